@@ -73,10 +73,10 @@ enum Step {
 /// Runs everything, or the given step.
 pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     match &arguments.step {
-        Some(Step::Inside(options)) => run::run(options).map(Tally::of),
+        Some(Step::Inside(options)) => run::run(options).map(|ok| Tally::of("chaos", ok)),
         None => {
             let tally = in_namespaces(&arguments.options)?;
-            tally.print_skipped();
+            tally.print_details();
             Ok(tally)
         }
     }
@@ -99,7 +99,8 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount"]).arg(std::env::current_exe()?).args(["chaos", "inside"]);
     command.args(["--seconds", &options.seconds.to_string()]);
-    command.args(["--seed", &options.seed.map_or_else(new_seed, Ok)?.to_string()]);
+    let seed = options.seed.map_or_else(new_seed, Ok)?;
+    command.args(["--seed", &seed.to_string()]);
     if let Some(meta) = options.meta {
         command.args(["--meta", if meta == Meta::Etcd { "etcd" } else { "directory" }]);
     }
@@ -108,7 +109,7 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
     }
 
     let status = command.stdin(Stdio::null()).status().context("cannot run unshare")?;
-    let mut tally = Tally::of(status.success());
+    let mut tally = Tally::of(&format!("chaos, seed {seed}"), status.success());
     tally.skipped = abilities(options.uses_etcd()).skipped;
     Ok(tally)
 }

@@ -23,23 +23,23 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     // This takes minutes, so it runs beside the checks.
     hosts::begin();
 
-    let mut tally = Tally::of(succeeds(cargo().args(["fmt", "--all", "--check"]))?);
+    let mut tally = Tally::of("cargo fmt", succeeds(cargo().args(["fmt", "--all", "--check"]))?);
     tally.add(tidy::run()?);
     tally.add(hosts::lint()?);
-    tally.add(Tally::of(clippy()?));
-    tally.add(Tally::of(documentation()?));
+    tally.add(Tally::of("clippy", clippy()?));
+    tally.add(Tally::of("documentation", documentation()?));
     tally.add(test::run(&test::Arguments::default())?);
-    tally.add(Tally::of(endless()?));
-    tally.add(Tally::of(sim::few()?));
+    tally.add(Tally::of("halfmoon bench endless", endless()?));
+    tally.add(Tally::of("sim", sim::few()?));
     tally.add(cost::run()?);
 
-    tally.print_skipped();
+    tally.print_details();
     let skips_fail = arguments.no_skips && !tally.skipped.is_empty();
     if skips_fail {
         println!("{} were skipped, and --no-skips was given", tally.skipped.len());
     }
-    println!("{} passed, {} failed", tally.passed, tally.failed);
-    Ok(tally.failed == 0 && !skips_fail)
+    println!("{} passed, {} failed", tally.passed, tally.failed.len());
+    Ok(tally.failed.is_empty() && !skips_fail)
 }
 
 fn clippy() -> anyhow::Result<bool> {
@@ -69,5 +69,5 @@ pub(crate) fn mutants() -> anyhow::Result<bool> {
     let mut command = cargo();
     command.args(["run", "--quiet", "--package", "halfmoon-protocol"]);
     command.args(["--features", "mutants", "--bin", "mutants"]);
-    Ok(succeeds(&mut command)? && tally.passed > 0 && tally.failed == 0)
+    Ok(succeeds(&mut command)? && tally.passed > 0 && tally.failed.is_empty())
 }

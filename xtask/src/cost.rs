@@ -45,7 +45,7 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
         counts.insert(name, instructions.into());
     }
     std::fs::write(root().join(FILE), serde_json::to_string_pretty(&counts)? + "\n")?;
-    Ok(Tally::of(true))
+    Ok(Tally::default())
 }
 
 /// Compares the counts with those that are written down.
@@ -72,7 +72,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
                 "  more than {MAY_DIFFER_PERCENT} %: mend it, or run `cargo xtask cost --write`"
             );
         }
-        tally.add(Tally::of(is_same));
+        tally.add(Tally::of(&format!("cost of {name}"), is_same));
     }
     Ok(tally)
 }

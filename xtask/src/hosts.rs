@@ -72,10 +72,10 @@ enum Step {
 /// Runs everything, or the given step.
 pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     match &arguments.step {
-        Some(Step::Inside(arguments)) => run::run(arguments).map(Tally::of),
+        Some(Step::Inside(arguments)) => run::run(arguments).map(|ok| Tally::of("hosts", ok)),
         None => {
             let tally = in_namespaces(&arguments.options)?;
-            tally.print_skipped();
+            tally.print_details();
             Ok(tally)
         }
     }
@@ -102,7 +102,8 @@ pub(crate) fn lint() -> anyhow::Result<Tally> {
     }
     let mut command = Command::new("ansible-lint");
     command.args(["--offline", "--nocolor", "--profile", "production"]);
-    succeeds(command.current_dir(root().join("deploy"))).map(Tally::of)
+    let ok = succeeds(command.current_dir(root().join("deploy")))?;
+    Ok(Tally::of("ansible-lint", ok))
 }
 
 /// Prepares what needs this machine's network, and starts the run in namespaces of its own.
@@ -156,7 +157,7 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
     }
     let status = child.wait()?;
     drop(alive);
-    Ok(Tally::of(status.success()))
+    Ok(Tally::of("hosts", status.success()))
 }
 
 /// Builds the functions that are deployed. Returns their folder.

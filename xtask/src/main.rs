@@ -83,7 +83,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
     let tally = match command {
         Command::Test(arguments) => {
             let tally = test::run(&arguments)?;
-            tally.print_skipped();
+            tally.print_details();
             println!("{tally}");
             tally
         }
@@ -99,12 +99,12 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
         Command::Hosts(arguments) => hosts::command(&arguments)?,
         Command::Deb(arguments) => return deb::command(&arguments),
     };
-    Ok(tally.failed == 0)
+    Ok(tally.failed.is_empty())
 }
 
 impl std::fmt::Display for Tally {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { passed, failed, skipped } = self;
-        write!(f, "{passed} passed, {failed} failed, {} skipped", skipped.len())
+        write!(f, "{passed} passed, {} failed, {} skipped", failed.len(), skipped.len())
     }
 }

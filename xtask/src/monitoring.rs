@@ -51,7 +51,7 @@ fn operator_files() -> PathBuf {
 
 pub(crate) fn command() -> anyhow::Result<Tally> {
     let tally = run()?;
-    tally.print_skipped();
+    tally.print_details();
     println!("{tally}");
     Ok(tally)
 }
@@ -70,18 +70,19 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
         &["test", "rules", "alerts.test.yml"],
     ] {
         let mut promtool = Command::new("promtool");
-        tally.add(Tally::of(succeeds(promtool.args(arguments).current_dir(operator_files()))?));
+        let ok = succeeds(promtool.args(arguments).current_dir(operator_files()))?;
+        tally.add(Tally::of(&format!("promtool {}", arguments.join(" ")), ok));
     }
 
     println!("$ monitoring");
     let folder = target().join(format!("monitoring-{}", std::process::id()));
     fs::create_dir_all(&folder)?;
     let outcome = watch(&folder);
-    match &outcome {
-        Ok(()) => fs::remove_dir_all(&folder)?,
-        Err(error) => println!("monitoring: {error:#}; {} has the logs", folder.display()),
+    if outcome.is_ok() {
+        fs::remove_dir_all(&folder)?;
     }
-    tally.add(Tally::of(outcome.is_ok()));
+    let logs = format!("{} has the logs", folder.display());
+    tally.add(Tally::judged("monitoring", outcome.context(logs)));
     Ok(tally)
 }
 

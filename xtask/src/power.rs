@@ -50,7 +50,7 @@ pub(crate) fn command(arguments: Arguments) -> anyhow::Result<Tally> {
         Some(Step::Write(arguments)) => writer::run(&arguments).map(|()| Tally::default()),
         None => {
             let tally = run(arguments.losses, arguments.kills)?;
-            tally.print_skipped();
+            tally.print_details();
             println!("{tally}");
             Ok(tally)
         }
@@ -236,11 +236,7 @@ fn expect_loss(audit: Audit) -> anyhow::Result<String> {
 
 /// Prints the result of a check, and counts it.
 fn report(name: &str, result: anyhow::Result<String>) -> Tally {
-    match &result {
-        Ok(summary) => println!("{name}: {summary}"),
-        Err(error) => println!("{name}: FAILED: {error:#}"),
-    }
-    Tally::of(result.is_ok())
+    Tally::judged(name, result.map(|summary| println!("{name}: {summary}")))
 }
 
 /// Cuts a cluster's power `losses` times while it takes reservations, or until something is missing.

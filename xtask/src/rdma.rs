@@ -71,7 +71,7 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     let tally = match &arguments.script {
         Some(script) => with_machine("a script", |machine| {
             let outcome = machine.run(script, &[], TIME_MAX)?;
-            Ok(Tally::of(outcome.status == Some(0)))
+            Ok(Tally::of("the script", outcome.status == Some(0)))
         })?,
         None if arguments.two_machines => wire::run()?,
         None if arguments.whole => with_machine("a cluster over Soft-RoCE", cluster::run)?,
@@ -80,7 +80,7 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
             run_tests(machine, arguments.filter.as_deref())
         })?,
     };
-    tally.print_skipped();
+    tally.print_details();
     println!("{tally}");
     Ok(tally)
 }
@@ -103,9 +103,8 @@ fn run_tests(machine: &Machine, filter: Option<&str>) -> anyhow::Result<Tally> {
     let Outcome { status, lines } = machine.run(&script, &[], TIME_MAX)?;
 
     let mut tally = test::cargo_tally(&lines);
-    if status != Some(0) && tally.failed == 0 {
-        println!("the machine ended before its tests did");
-        tally.failed = 1;
+    if status != Some(0) && tally.failed.is_empty() {
+        tally.add(Tally::failure("tests over Soft-RoCE: the machine ended before they did"));
     }
     Ok(tally)
 }

@@ -10,31 +10,49 @@ use anyhow::Context as _;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) passed: u64,
-    pub(crate) failed: u64,
+    /// The names of failed checks. What is known of the cause follows, on the same line or on indented ones.
+    pub(crate) failed: Vec<String>,
     /// Checks that could not run on this machine, and why: `name: why`.
     pub(crate) skipped: Vec<String>,
 }
 
 impl Tally {
     /// One check that passed or failed.
-    pub(crate) fn of(ok: bool) -> Self {
-        Self { passed: u64::from(ok), failed: u64::from(!ok), skipped: vec![] }
+    pub(crate) fn of(name: &str, ok: bool) -> Self {
+        if ok { Self { passed: 1, ..Self::default() } } else { Self::failure(name) }
+    }
+
+    /// One check with its verdict. What is wrong is also printed at once.
+    pub(crate) fn judged(name: &str, verdict: Result<(), impl std::fmt::Display>) -> Self {
+        let Err(why) = verdict else { return Self::of(name, true) };
+        let failure = format!("{name}: {why:#}");
+        println!("failed: {failure}");
+        Self::failure(failure)
+    }
+
+    /// One check that failed. `name` may go on with the cause.
+    pub(crate) fn failure(name: impl Into<String>) -> Self {
+        Self { failed: vec![name.into()], ..Self::default() }
     }
 
     /// One check that could not run on this machine.
     pub(crate) fn skip(name: &str, why: impl std::fmt::Display) -> Self {
-        Self { passed: 0, failed: 0, skipped: vec![format!("{name}: {why}")] }
+        Self { skipped: vec![format!("{name}: {why}")], ..Self::default() }
     }
 
     pub(crate) fn add(&mut self, other: Self) {
         self.passed += other.passed;
-        self.failed += other.failed;
+        self.failed.extend(other.failed);
         self.skipped.extend(other.skipped);
     }
 
-    pub(crate) fn print_skipped(&self) {
+    /// Prints what was skipped, and then what failed.
+    pub(crate) fn print_details(&self) {
         for skipped in &self.skipped {
             println!("skipped: {skipped}");
+        }
+        for failed in &self.failed {
+            println!("failed: {failed}");
         }
     }
 }

@@ -11,6 +11,10 @@ use crate::{build, chaos, hosts, monitoring, power, rdma, run};
 /// names, and returns. It is then counted as skipped, and not as passed.
 const SKIP_FILE: &str = "HALFMOON_SKIP_FILE";
 
+/// How many lines of a failed test's output are repeated at the end. The message of a panic is among them,
+/// unless the test has printed more than that.
+const DETAIL_LINES_MAX: usize = 40;
+
 #[derive(clap::Args, Default)]
 pub(crate) struct Arguments {
     /// Run only tests whose names contain this. This leaves out all layers except the unit and integration
@@ -86,8 +90,8 @@ fn cargo_tests(arguments: &Arguments) -> anyhow::Result<Tally> {
     let output = if nextest { Output::Stderr } else { Output::Stdout };
     let (ok, lines) = tee(&mut command, output)?;
     let mut tally = if nextest { nextest_tally(&lines) } else { cargo_tally(&lines) };
-    if !ok && tally.failed == 0 {
-        tally.failed = 1;
+    if !ok && tally.failed.is_empty() {
+        tally.add(Tally::failure("unit and integration tests"));
     }
 
     for line in fs::read_to_string(&skip_file)?.lines() {
@@ -109,8 +113,8 @@ fn doc_tests(arguments: &Arguments) -> anyhow::Result<Tally> {
     }
     let (ok, lines) = tee(&mut command, Output::Stdout)?;
     let mut tally = cargo_tally(&lines);
-    if !ok && tally.failed == 0 {
-        tally.failed = 1;
+    if !ok && tally.failed.is_empty() {
+        tally.add(Tally::failure("doctests"));
     }
     Ok(tally)
 }
@@ -123,44 +127,78 @@ fn has_library(package: &str) -> anyhow::Result<bool> {
     Ok(targets.into_iter().flatten().any(|target| target["kind"][0] == "lib"))
 }
 
-/// Reads the counts from nextest's last line: `Summary [ 1.2s] 24 tests run: 23 passed (1 slow), 1 failed, 2
-/// skipped`.
+/// Reads what nextest prints at the end: a line with the counts, and then each failed test with its output.
+/// The line is like `Summary [ 1.2s] 24 tests run: 23 passed (1 slow), 1 failed, 2 skipped`.
 fn nextest_tally(lines: &[String]) -> Tally {
     let mut tally = Tally::default();
-    let Some(line) = lines.iter().rev().find(|line| line.trim_start().starts_with("Summary ["))
-    else {
-        return tally;
-    };
-    let counts = line.split_once("run:").map_or("", |(_, counts)| counts);
-    for part in counts.split(',') {
-        let mut words = part.split_whitespace();
-        let count = words.next().and_then(|word| word.parse().ok()).unwrap_or(0);
-        match words.next() {
-            Some("passed") => tally.passed += count,
-            Some("failed" | "timed" | "exec") => tally.failed += count,
-            _ => {}
+    let mut lines = lines.iter().skip_while(|line| !line.trim_start().starts_with("Summary ["));
+    let counts = lines.next().and_then(|line| line.split_once("run:"));
+    for part in counts.map_or("", |(_, counts)| counts).split(',') {
+        if let Some((count, "passed")) = first_words(part) {
+            tally.passed += count;
+        }
+    }
+
+    let mut is_failure = false;
+    for line in lines {
+        if let Some((status, name)) = nextest_result(line) {
+            is_failure = !matches!(status, "SLOW" | "LEAK" | "PASS");
+            if is_failure {
+                tally.failed.push(name.to_owned());
+            }
+        } else if is_failure
+            && line.starts_with("    ")
+            && let Some(failed) = tally.failed.last_mut()
+        {
+            append_detail(failed, line);
         }
     }
     tally
 }
 
-/// Adds up libtest's lines, `test result: ok. 13 passed; 0 failed; 1 ignored; …`.
+/// Reads a result of nextest, `FAIL [ 0.143s] (3/3) package test`. Returns the status, and the package
+/// with the test.
+fn nextest_result(line: &str) -> Option<(&str, &str)> {
+    let (status, rest) = line.split_once(" [")?;
+    let (seconds, rest) = rest.split_once("s] (")?;
+    seconds.trim_start_matches(['>', ' ']).parse::<f64>().ok()?;
+    let (_, name) = rest.split_once(") ")?;
+    Some((status.trim(), name))
+}
+
+/// Adds a line of a failed test's output to its name, unless the output is long already.
+fn append_detail(failed: &mut String, line: &str) {
+    if !line.trim().is_empty() && failed.lines().count() <= DETAIL_LINES_MAX {
+        failed.push('\n');
+        failed.push_str(line);
+    }
+}
+
+/// The number and the word that a part of a summary begins with, such as `23 passed (1 slow)`.
+fn first_words(part: &str) -> Option<(u64, &str)> {
+    let mut words = part.split_whitespace();
+    Some((words.next()?.parse().ok()?, words.next()?))
+}
+
+/// Adds up libtest's lines, `test result: ok. 13 passed; 0 failed; 1 ignored; …`. Before them, it lists what
+/// failed, each name on an indented line.
 pub(crate) fn cargo_tally(lines: &[String]) -> Tally {
     let mut tally = Tally::default();
+    let mut is_list = false;
     for line in lines {
-        let Some((_, counts)) =
+        if let Some((_, counts)) =
             line.strip_prefix("test result: ").and_then(|rest| rest.split_once(". "))
-        else {
-            continue;
-        };
-        for part in counts.split(';') {
-            let mut words = part.split_whitespace();
-            let count = words.next().and_then(|word| word.parse().ok()).unwrap_or(0);
-            match words.next() {
-                Some("passed") => tally.passed += count,
-                Some("failed") => tally.failed += count,
-                _ => {}
+        {
+            for part in counts.split(';') {
+                if let Some((count, "passed")) = first_words(part) {
+                    tally.passed += count;
+                }
             }
+        }
+
+        is_list = line == "failures:" || is_list && line.starts_with("    ");
+        if is_list && let Some(name) = line.strip_prefix("    ") {
+            tally.failed.push(name.to_owned());
         }
     }
     tally
@@ -170,19 +208,44 @@ pub(crate) fn cargo_tally(lines: &[String]) -> Tally {
 mod tests {
     use super::*;
 
+    fn lines(text: &str) -> Vec<String> {
+        text.lines().map(str::to_owned).collect()
+    }
+
     #[test]
-    fn the_runners_summaries_are_understood() {
-        let lines = |text: &str| vec!["noise".to_owned(), text.to_owned()];
-        let nextest = "     Summary [   1.2s] 27 tests run: 23 passed (1 slow), 3 failed, 1 timed \
-                       out, 2 skipped";
-        assert_eq!(
-            nextest_tally(&lines(nextest)),
-            Tally { passed: 23, failed: 4, skipped: vec![] }
+    fn what_nextest_prints_is_understood() {
+        let output = lines(
+            "        FAIL [   0.143s] (2/5) halfmoon-log trims
+     Summary [   1.2s] 5 tests run: 3 passed (1 slow), 1 failed, 1 timed out, 2 skipped
+        SLOW [> 60.000s] (1/5) halfmoon-log fills
+        FAIL [   0.143s] (2/5) halfmoon-log trims
+  stderr ───
+
+    assertion `left == right` failed
+     TIMEOUT [ 300.012s] (5/5) halfmoon-cli::cluster starts
+error: test run failed",
         );
-        let libtest = "test result: FAILED. 12 passed; 1 failed; 0 ignored; 0 measured; 3 filtered \
-                       out; finished in 0.47s";
-        let two = [lines(libtest), lines(libtest)].concat();
-        assert_eq!(cargo_tally(&two), Tally { passed: 24, failed: 2, skipped: vec![] });
+        let trims = "halfmoon-log trims\n    assertion `left == right` failed";
+        let failed = vec![trims.to_owned(), "halfmoon-cli::cluster starts".to_owned()];
+        assert_eq!(nextest_tally(&output), Tally { passed: 3, failed, skipped: vec![] });
         assert_eq!(nextest_tally(&lines("")), Tally::default());
+    }
+
+    #[test]
+    fn what_libtest_prints_is_understood() {
+        let output = lines(
+            "failures:
+
+---- trims stdout ----
+assertion failed
+
+failures:
+    trims
+
+test result: FAILED. 12 passed; 1 failed; 0 ignored; 0 measured; 3 filtered out; finished in 0.47s
+test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.01s",
+        );
+        let failed = vec!["trims".to_owned()];
+        assert_eq!(cargo_tally(&output), Tally { passed: 14, failed, skipped: vec![] });
     }
 }

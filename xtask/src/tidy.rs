@@ -59,7 +59,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
         }
     }
     println!("tidy: {} files, {} violations", files.len(), violations.len());
-    Ok(Tally::of(violations.is_empty()))
+    Ok(Tally::of("tidy", violations.is_empty()))
 }
 
 /// All text files that git tracks, and new ones that it does not ignore.

@@ -72,10 +72,7 @@ fn check(
         Some(status) => Err(format!("the script ended with {status}")),
         None => Err("the machine ended before the script did".to_owned()),
     };
-    if let Err(why) = &verdict {
-        println!("rdma, {name}: {why}");
-    }
-    Ok(Tally::of(verdict.is_ok()))
+    Ok(Tally::judged(&format!("rdma, {name}"), verdict))
 }
 
 /// Runs the demo.

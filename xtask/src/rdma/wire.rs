@@ -75,12 +75,7 @@ fn run_machines(image: &Image, folder: &Path) -> anyhow::Result<Tally> {
         threads.into_iter().map(|thread| thread.join().ok()).collect::<Vec<_>>()
     });
     let outcomes = outcomes.into_iter().flatten().collect::<anyhow::Result<Vec<Outcome>>>()?;
-
-    let verdict = judge(&outcomes);
-    if let Err(why) = &verdict {
-        println!("rdma, two machines: {why}");
-    }
-    Ok(Tally::of(verdict.is_ok()))
+    Ok(Tally::judged("rdma, two machines", judge(&outcomes)))
 }
 
 fn judge(outcomes: &[Outcome]) -> Result<(), String> {
