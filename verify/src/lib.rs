@@ -226,7 +226,7 @@ fn audit(node: &Inspection, payloads: Payloads, report: &mut Report) -> Vec<Stor
         let seq = record.seq();
         log_audit.record(record, |flaw| report.flaw(|| format!("record {seq}: {flaw}")));
 
-        // This is set at the first record of the log. All records before it are trimmed.
+        // The audit of steps is created at the first record of the log. All earlier records are trimmed.
         let step_audit =
             step_audit.get_or_insert_with(|| StepAudit::after(seq.prev().max(SeqNum(start))));
         let is_step = payloads == Payloads::Steps && record.kind() == RecordKind::Data;

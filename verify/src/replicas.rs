@@ -5,8 +5,8 @@
 //!
 //! Another log may end earlier. It may also end with *stale* records: records of an older epoch which the
 //! reference lacks. Such a node was down when a new epoch began, and will cut its stale records when it
-//! learns of that epoch. But no stale record may be on a quorum, and no two records of one epoch may have the
-//! same position.
+//! learns of that epoch. But no stale record may be on a quorum, and two different records of one epoch may
+//! never have the same position.
 
 use halfmoon_meta::ClusterInfo;
 use halfmoon_storage::Inspection;

@@ -149,8 +149,8 @@ fn report_damaged_files(node: &Inspection, report: &mut Report) -> bool {
 /// Of the `nodes`, `complete` were checked and have all of the state. In the worst case, all members that are
 /// not complete belong to the quorum. The rest of the quorum must be among the complete nodes.
 fn holders_needed(quorum: usize, nodes: usize, complete: usize) -> usize {
-    // The directories of some members may be missing. So a quorum of two is taken for that of three members,
-    // and a quorum of three for that of five.
+    // The directories of some members may be missing. So this assumes at least three members if the quorum is
+    // two, and at least five if it is three.
     let members = nodes.max(2 * quorum - 1);
     quorum.saturating_sub(members - complete)
 }

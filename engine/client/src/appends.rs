@@ -37,7 +37,7 @@ impl Appends {
         index as u64
     }
 
-    /// Gives back the token of an append that was not taken.
+    /// Gives back the token of an append that could not be submitted.
     pub(crate) fn cancel(&mut self, token: u64) {
         self.release(token);
     }

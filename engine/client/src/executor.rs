@@ -19,8 +19,8 @@ pub(crate) use alarms::{AlarmId, Alarms};
 /// The most tasks at once.
 pub const TASKS_MAX: usize = 64 * 1024;
 
-/// The places that are kept for [`Executor::spawn_reserved`]. All other tasks may wait for the tasks that it
-/// starts.
+/// The number of slots that are kept for [`Executor::spawn_reserved`]. Its tasks need room even in a full
+/// executor, because all other tasks may be waiting for them.
 const TASKS_RESERVED: usize = 256;
 
 /// The most polls in one run. After that, the driver looks at the network again.
@@ -31,7 +31,7 @@ const POLLS_PER_RUN: usize = 4096;
 #[derive(Clone)]
 pub struct Executor(Rc<Shared>);
 
-/// There are [`TASKS_MAX`] tasks.
+/// The executor has no room for another task. See [`TASKS_MAX`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("all {TASKS_MAX} tasks are in use")]
 pub struct TooManyTasks;
@@ -198,7 +198,7 @@ impl Executor {
     /// many polls, or when its time limit is reached. Returns whether more tasks are ready.
     pub fn run_ready(&self, now_ns: u64) -> bool {
         self.set_now(now_ns);
-        // Without a limit, the clock stands still.
+        // Without a time limit, `clock_ns` is always 0, so it never ends the run.
         let clock_ns = || self.0.run_limit.borrow().as_ref().map_or(0, |limit| (limit.clock_ns)());
         let run_ns = self.0.run_limit.borrow().as_ref().map_or(u64::MAX, |limit| limit.run_ns);
         let began_ns = clock_ns();

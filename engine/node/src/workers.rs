@@ -5,10 +5,11 @@
 //! memory.
 //!
 //! A root's *session* answers what a function asks for. It holds a worker as an [`AcquiredWorker`]. The
-//! session may go before its function ends. Then the invocation is *abandoned*: nothing that the function
+//! session may end before its function does. Then the invocation is *abandoned*: nothing that the function
 //! still does has an effect.
 //!
-//! `start` has the start of processes, `end` has their end, and `departure` has the end of invocations.
+//! The module `start` starts processes, and `end` handles their end. `departure` handles invocations that
+//! leave their worker.
 //!
 //! [`AcquiredWorker`]: acquired::AcquiredWorker
 
@@ -100,9 +101,10 @@ pub(crate) struct Workers {
     without_binary: RefCell<BTreeMap<Version, Vec<WorkerId>>>,
     /// Binaries that the engine must fetch from the storage nodes.
     missing_binaries: RefCell<Vec<Version>>,
-    /// Why a binary did not start, the last time that it did not.
+    /// The error of each binary's last failed start.
     start_errors: RefCell<BTreeMap<Version, AcquireError>>,
-    /// Binaries with a function that seems to have missed a file. The log names each of them once.
+    /// Binaries with a function that seems to have failed because it could not use a file. The operator is
+    /// warned once for each binary.
     missed_files: RefCell<BTreeSet<Version>>,
 
     /// Abandoned invocations, in the order in which they must have ended.
@@ -160,7 +162,7 @@ impl Workers {
     /// Begins no more attempts of roots. Those that run come to their end.
     pub(crate) fn drain(&self) {
         self.admission.set(Admission::CalleesOnly);
-        // Dropping their requests tells the roots that wait.
+        // A root that waits for a worker notices that its request is dropped, and stops waiting.
         self.requests.borrow_mut().retain(|_, request| !request.is_root);
     }
 
@@ -301,8 +303,8 @@ impl Workers {
         }
     }
 
-    /// Sends what waits for workers. Call this at the end of each turn. Returns whether something has to wait
-    /// for room on the way to a worker: then the main thread must look again soon.
+    /// Sends the queued messages to the workers. Call this at the end of each turn. Returns whether a message
+    /// still waits for room in its channel. If so, the main thread must call this again soon.
     pub(crate) fn flush(&self) -> bool {
         let (mut waits, mut broken) = (false, Vec::new());
         for (id, process) in self.processes.borrow_mut().iter_mut() {
@@ -347,7 +349,8 @@ impl Workers {
         self.processes.borrow().values().map(status).collect()
     }
 
-    /// Tells the operator which settings open files, if a function has failed because it did not find one.
+    /// Warns the operator if a function has failed because it could not use a file. The warning names the
+    /// settings that give access to files.
     fn explain_missed_file(
         &self,
         version: Version,

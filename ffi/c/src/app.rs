@@ -41,9 +41,10 @@ pub const HM_PROTOCOL_AUTO_SPACE: i32 = 5;
 /// The functions and tables of a program.
 pub struct hm_app {
     app: App,
-    /// How long functions are attempted again, if they are added from now on.
+    /// How long a failing function is attempted again. This applies to functions that are added from now on.
     retry_for: Option<Duration>,
-    /// Whether functions may run on several threads at once, if they are added from now on.
+    /// Whether a function may run on several threads at once. This applies to functions that are added from
+    /// now on.
     thread_safe: bool,
 }
 

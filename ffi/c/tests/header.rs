@@ -52,11 +52,11 @@ const BEGINNINGS: [&str; 5] =
 /// An item of the interface.
 struct Item {
     docs: Vec<String>,
-    /// The code up to the body, or with the fields of a struct, in one line.
+    /// The declaration, joined into one line. A function comes without its body, a struct with its fields.
     code: String,
 }
 
-/// The public items of a source file that are part of the interface, formatted by rustfmt.
+/// Finds the items of the interface in a source file. The file must be formatted by rustfmt.
 fn items(source: &str) -> Vec<Item> {
     let mut items = Vec::new();
     let mut docs = Vec::new();
@@ -118,7 +118,8 @@ fn c_type(rust: &str) -> String {
     .to_owned()
 }
 
-/// Translates a Rust type to C, and adds a space if a name or a star may follow only after one.
+/// Translates a Rust type to C, so that a name or a star can follow: adds a space, unless the type ends with
+/// a star.
 fn spaced(rust: &str) -> String {
     let c = c_type(rust);
     if c.ends_with('*') { c } else { format!("{c} ") }

@@ -4,7 +4,7 @@
 
 #include "halfmoon.h"
 
-/* Asks for another attempt twice, with the status that it returns. */
+/* Returns HM_RETRY in the first two attempts, and a result in the third. */
 static int32_t later(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *user) {
     (void)input, (void)input_len, (void)user;
     uint32_t attempt = 0;
@@ -14,7 +14,7 @@ static int32_t later(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *
     return hm_return(ctx, (const uint8_t *)"paid", 4);
 }
 
-/* A side effect that cannot be made in the first attempt. Its output is then the reason. */
+/* A side effect that fails in the first attempt, and then gives the reason as its output. */
 static int32_t pay(hm_output *output, void *user) {
     uint32_t *attempt = user;
     const char *text = *attempt == 1 ? "away" : "paid";

@@ -45,7 +45,7 @@ pub struct Learner {
     history: Vec<EpochStart>,
     /// The tables, which may end before the window does.
     order: Order,
-    /// The records after the end of the tables, and at least some before.
+    /// The newest records, as bytes: all that are not in the tables yet, and usually some that are.
     window: Window,
     /// The highest position that is known to be committed.
     committed: SeqNum,

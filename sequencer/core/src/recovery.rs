@@ -100,8 +100,8 @@ pub enum RecoveryError {
 pub struct Recovery {
     epoch: Epoch,
     window_bytes: usize,
-    /// What was learned before a log is chosen, perhaps of another log. A standby has learned it, or it was
-    /// read from a storage node that is lost.
+    /// The records that are known before a log is chosen. They may belong to another log. This sequencer has
+    /// learned them as a standby, or has read them from a storage node whose lane then went down.
     learned: Option<Learner>,
     /// The member sets. A quorum of each of them has to be sealed.
     member_sets: Vec<Vec<NodeId>>,
@@ -281,8 +281,8 @@ impl Recovery {
         Some(Recovered { order, window, history, opening, source, known_before })
     }
 
-    /// Chooses the log to read, once a quorum of every member set is sealed. If one is being read, it stays
-    /// the chosen one, because a quorum has answered before.
+    /// Chooses the log to read, once a quorum of every member set is sealed. A log that is already being read
+    /// stays the chosen one, because a quorum had answered when it was chosen.
     fn choose_log(&mut self) -> Result<(), RecoveryError> {
         if self.reading.is_some() || !self.has_quorums() {
             return Ok(());

@@ -7,9 +7,8 @@ use std::collections::VecDeque;
 
 use halfmoon_wire::{LocalId, broken};
 
-/// At most this many chunks of 1024 ids are kept for one incarnation. They lie between the ids that it has
-/// reported as answered and its newest append. If an engine goes further, its appends are refused as
-/// `Overloaded`.
+/// At most this many chunks of 1024 ids are kept for one incarnation. The chunks hold the ids that the engine
+/// has not yet reported as answered. An append that would need one more chunk is refused as `Overloaded`.
 pub const SENT_CHUNKS_MAX: usize = 1024;
 
 /// The number of 64-bit words in a chunk. Each bit stands for an id.

@@ -97,9 +97,9 @@ pub trait Watch {
     /// Whether there is something to take. This is called often, and makes no system call.
     fn ready(&mut self) -> bool;
 
-    /// Asks for a descriptor to become readable when something comes, because the thread is about to sleep.
-    /// The owner of this source has started an operation that waits for the descriptor, so the thread wakes
-    /// up. Returns whether something has come already.
+    /// Tells the source to make its descriptor readable at the next event. The reactor calls this before it
+    /// sleeps. The owner of the source has started an operation that waits for the descriptor, so the event
+    /// ends the sleep. Returns whether an event has come already.
     fn arm(&mut self) -> bool;
 }
 
@@ -216,9 +216,9 @@ impl Reactor {
         self.enter(None)
     }
 
-    /// Does a [`turn`](Self::turn). If there is nothing to take, this first sleeps until there is something,
-    /// or until a [`Waker`] is called, for at most `at_most`. With io_uring and without spinning, it usually
-    /// makes one system call, or none.
+    /// Does a [`turn`](Self::turn). If there is nothing to take, this sleeps first. The sleep ends when there
+    /// is something to take, when a [`Waker`] is called, or after `at_most`. With io_uring and without
+    /// spinning, a wait usually makes one system call, or none.
     pub fn wait(&mut self, at_most: Duration) -> Result<(), ReactorError> {
         // A wake-up ends this wait, even if it came before the call.
         if self.waker.take_signal() || self.untaken > 0 || at_most.is_zero() || self.is_ready() {

@@ -184,7 +184,7 @@ impl fmt::Debug for LoadedCertificates {
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     Arc::clone(PROVIDER.get_or_init(|| {
-        // The library prefers a key exchange that takes some ten times as long as the first one here.
+        // X25519 comes first. The library prefers SECP384R1, which takes some ten times as long.
         let kx_groups = vec![X25519, SECP256R1, SECP384R1];
         Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
     }))

@@ -11,7 +11,8 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 
 use crate::TlsError;
 
-/// The certificates of the authorities that are trusted. An authority's own one comes first.
+/// The certificates of the authorities that are trusted. In the directory of an authority, its own
+/// certificate comes first.
 pub(crate) const AUTHORITY: &str = "ca.pem";
 /// The certificate, and those between it and its authority.
 pub(crate) const CERTIFICATE: &str = "cert.pem";

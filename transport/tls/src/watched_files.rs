@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// A value that was read from files, and is read again when one of them has changed. If the new files cannot
-/// be used, the last value stays, and the log says why.
+/// be used, the last value stays, and a warning says why.
 pub struct WatchedFiles<T> {
     files: Vec<PathBuf>,
     read: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
@@ -16,13 +16,12 @@ pub struct WatchedFiles<T> {
 /// The value in use.
 struct Current<T> {
     value: Arc<T>,
-    /// What the files were like when the value was read.
+    /// The stamps of the files at the last attempt to read them, even if that attempt failed.
     stamps: Vec<Option<Stamp>>,
 }
 
-/// What differs between a file and its changed or replaced version. The time is that of the last change,
-/// which includes changes of the file's name and rights. Programs cannot set it, unlike the time of the last
-/// write.
+/// The metadata that shows whether a file was changed or replaced. The time is the file's `ctime`, which also
+/// moves when its name or permissions change. Programs cannot set it, unlike `mtime`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Stamp {
     device: u64,

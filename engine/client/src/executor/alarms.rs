@@ -6,8 +6,8 @@ use std::task::Waker;
 
 use rustc_hash::FxHashMap;
 
-/// Cancelled entries stay in the heap for a while. They are cleared away when there are this many more of
-/// them than others.
+/// Cancelled entries stay in the heap for a while. They are cleared away when they outnumber the live entries
+/// by more than this.
 const CANCELLED_MAX: usize = 256;
 
 /// Wakers by the number that they wait for.

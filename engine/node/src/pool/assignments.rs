@@ -16,7 +16,8 @@ pub(super) struct Capacity {
     threads: usize,
     /// Async invocations.
     tasks: usize,
-    /// The most invocations that may run here: the lowest limit of those that do.
+    /// The most invocations that may run here at once. A new invocation with a lower limit lowers this to
+    /// that limit.
     invocations_max: usize,
     /// Whether the worker gets no further invocations.
     is_closed: bool,
@@ -28,12 +29,12 @@ pub(super) struct Capacity {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Assignments {
     pub(super) capacity: Capacity,
-    /// The place of the worker among all that are busy.
+    /// A busy worker takes one place in the pool's [`Shares`]. This is the kind of that place.
     pub(super) place: Place,
-    /// The place counts for this function, which is the function of a root.
+    /// The function whose share the worker counts towards. It is the root function of one of the invocations.
     pub(super) root: FunctionName,
     invocations: BTreeMap<Ticket, Assigned>,
-    /// The number of invocations here for each function of a root.
+    /// The number of invocations in this worker, by the function of their root.
     roots: BTreeMap<FunctionName, usize>,
 }
 
@@ -51,7 +52,7 @@ impl Capacity {
     pub(super) const fn new(place: Place) -> Self {
         let invocations_max = match place {
             Place::Shared => usize::MAX,
-            // By P2, a worker that is set aside runs one invocation.
+            // By rule P2 of the pool, a worker that is set aside runs one invocation.
             Place::Aside => 1,
         };
         Self { threads: 0, tasks: 0, invocations_max, is_closed: false, is_unfit: false }
@@ -126,8 +127,8 @@ impl Assignments {
         self.invocations.insert(ticket, Assigned { function, root, runs_as });
     }
 
-    /// Removes an invocation. The place counts for another root from now on if this one has no other
-    /// invocations here.
+    /// Removes an invocation. The worker counts towards the share of one root function. If that function has
+    /// no invocation left here, the worker counts towards another one that has.
     pub(super) fn remove(
         &mut self,
         ticket: Ticket,

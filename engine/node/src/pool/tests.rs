@@ -6,8 +6,8 @@ use halfmoon_channel::limits::THREADS_MAX;
 
 use super::*;
 
-/// Four workers that all functions share, and those that are set aside. By rule S1, a function that is alone
-/// gets three of the four.
+/// A pool with four shared workers, besides those that are set aside for callees. By rule S1 of [`Shares`], a
+/// function that is alone gets three of the four.
 const CONFIG: PoolConfig = PoolConfig {
     workers_max: DEPTH_MAX + 4,
     workers_min: 1,
@@ -15,7 +15,7 @@ const CONFIG: PoolConfig = PoolConfig {
     idle_for: Duration::from_secs(10),
 };
 
-/// The shared workers of a machine with two cores.
+/// A pool with as many workers as a machine with two cores has by default.
 const LARGER: PoolConfig = PoolConfig { workers_max: DEPTH_MAX + 32, queue_max: 4096, ..CONFIG };
 
 /// An invocation of an isolated function, whose binary has this number.

@@ -1,5 +1,5 @@
-//! Handles the messages of peers. A client that has a new sequencer also catches up here: it reads the part
-//! of the log that the sequencer no longer has in memory from storage nodes.
+//! Handles the messages of peers. A client that has a new sequencer also catches up here: it asks storage
+//! nodes for the part of the log that the sequencer no longer has in memory.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -120,11 +120,11 @@ impl<D: Directory> Session<D> {
     /// Follows the sequencer that has sent this welcome, unless it was deposed.
     fn welcomed(&mut self, lane: LaneId, welcome: &Welcome<'_>) -> Result<(), Fault> {
         let epoch = welcome.epoch;
-        let start = welcome.history.last().filter(|start| start.epoch == epoch);
-        let start = *start.ok_or(Fault::History)?;
-        let opening = start.first;
+        let epoch_start = welcome.history.last().filter(|start| start.epoch == epoch);
+        let epoch_start = *epoch_start.ok_or(Fault::History)?;
+        let opening = epoch_start.first;
         let core = self.core.clone();
-        let entered = core.view.borrow_mut().enter(start, welcome.start, welcome.members);
+        let entered = core.view.borrow_mut().enter(epoch_start, welcome.start, welcome.members);
         match entered {
             Ok(Entered::Again) => {}
             Ok(Entered::New) => {
@@ -197,8 +197,8 @@ impl<D: Directory> Session<D> {
     }
 }
 
-/// A task that reads what lies before the sequencer's window from storage nodes. It then has the sequencer
-/// stream the rest.
+/// A task that asks storage nodes for the records before the sequencer's window. It then asks the sequencer
+/// to stream the rest.
 struct CatchUp {
     core: Rc<Core>,
     /// See [`Session::sequencer_changes`].
@@ -305,7 +305,7 @@ fn copied(reply: StateReply<'_>) -> Reply {
             let keys = items.iter().map(|item| item.key.to_vec()).collect();
             Reply::Keys(KeyPage { keys, is_last: end })
         }
-        // An engine does not ask for views.
+        // An engine never asks a storage node to take a view of its state.
         StateReply::View(_) => Reply::Failed,
         StateReply::Failed(why) => {
             tracing::debug!(why, "a storage node cannot serve a request");

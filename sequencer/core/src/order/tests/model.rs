@@ -178,7 +178,8 @@ enum Op {
         engine: u32,
         incarnation: u64,
     },
-    /// Moves the safe point to a part of the committed log, and the start of the log to a part of that.
+    /// Moves the safe point to a percentage of the committed position. Moves the start of the log to a
+    /// percentage of the safe point.
     MoveSafePoint {
         percent_of_committed: u64,
         start_percent: u64,
@@ -189,8 +190,8 @@ enum Op {
     ForgetTrimmed {
         places_max: usize,
     },
-    /// Begins a new epoch. It has a part of the uncommitted records. Of the log that may be trimmed, a part
-    /// is.
+    /// Begins a new epoch. Its log keeps `kept_percent` of the uncommitted records. Storage has trimmed
+    /// `trimmed_percent` of the records that it may trim.
     TakeOver {
         kept_percent: u64,
         trimmed_percent: u64,
