@@ -87,7 +87,7 @@ impl Benchmark for Options {
         let deployed =
             Deployed::new(gateways, &[Protocol::HalfmoonRead], Values::USUAL, say).await?;
 
-        // Engines start workers when they are needed. So the first calls do not count.
+        // Warm up without measuring, because engines start workers only when they are needed.
         let most_clients = self.clients.iter().copied().max().unwrap_or(1);
         for work in WORK {
             load(&deployed, work, most_clients, Duration::from_secs(1), 0).await;

@@ -142,8 +142,8 @@ async fn read_and_write(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
 /// Reads and writes values in turn.
 fn mix(ctx: &mut Ctx, work: ReadsAndWrites) -> Result<()> {
     let table = work.values.table();
-    // The reads are spread evenly over 100 operations, of which this call does a part. So all calls have
-    // nearly the same number of reads, and loads can be compared after a short time.
+    // The reads are spread evenly over a cycle of 100 operations. Each call begins at a random place in the
+    // cycle. So all calls have nearly the same number of reads, and loads can be compared after a short time.
     let first = random_from(work.seed) % 100;
     let reads_before = |operation: u64| operation * u64::from(work.reads_percent) / 100;
     let is_read = |number: u32| {
@@ -152,7 +152,8 @@ fn mix(ctx: &mut Ctx, work: ReadsAndWrites) -> Result<()> {
     };
 
     for number in 0..work.operations {
-        // Under every protocol, an operation would ask an external store once. So one pause is right for all.
+        // The pause stands for one request to an external store. Each operation would make one such request,
+        // whatever the protocol.
         std::thread::sleep(Duration::from_micros(work.store_us));
         let random = random_from(work.seed ^ u64::from(number));
         if is_read(number) {

@@ -17,7 +17,8 @@ use crate::work::RELAXED;
 
 /// How long an engine may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// How long engines may refuse to let the system choose. They do so in the first moments after an update.
+/// How long engines may refuse to let the system choose. They refuse for a moment after the nodes were
+/// upgraded to a new release.
 const ACCEPTED_WITHIN: Duration = Duration::from_secs(60);
 /// The pause before an engine is asked again.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -77,14 +78,15 @@ async fn ask(gateways: &Gateways, method: Method, path: &str) -> anyhow::Result<
     Ok(client.send(call).await?)
 }
 
-/// Returns the body of a reply. One with an error code is an error.
+/// Returns the body of a reply. Fails unless the reply's status is a success.
 fn body_of(path: &str, reply: Reply) -> anyhow::Result<Bytes> {
     let text = String::from_utf8_lossy(&reply.body);
     anyhow::ensure!(reply.status.is_success(), "{path} answered {}: {text}", reply.status);
     Ok(reply.body)
 }
 
-/// Lets the system choose the protocol of a table: the `relaxed` one in the namespace of this protocol.
+/// Lets the system choose how the table [`RELAXED`] is logged. Each protocol has a namespace with such a
+/// table, and `protocol` selects the namespace.
 pub(super) async fn let_system_choose(
     gateways: &Gateways,
     protocol: Protocol,
@@ -106,7 +108,7 @@ pub(super) async fn let_system_choose(
     }
 }
 
-/// Asks about the `relaxed` table in the namespace of this protocol.
+/// Asks about the table [`RELAXED`] in the namespace of this protocol.
 pub(super) async fn table(gateways: &Gateways, protocol: Protocol) -> anyhow::Result<Table> {
     #[derive(Deserialize)]
     struct Answer {

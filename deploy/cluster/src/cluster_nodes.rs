@@ -21,7 +21,7 @@ pub const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The number in the greeting of this command. No node has it.
 const GREETER: NodeId = NodeId(u32::MAX);
 
-/// The part of a node in the cluster, and whether it answers.
+/// What part a node plays in the cluster, and whether it answers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
@@ -50,7 +50,7 @@ pub struct KnownNode {
     pub entry: Option<NodeEntry>,
     /// What the node runs, if it has published an entry.
     pub program: Option<Program>,
-    /// The node's part in the cluster.
+    /// What part the node plays in the cluster.
     pub state: State,
     /// Whether the node has answered.
     pub answers: bool,
@@ -76,13 +76,13 @@ pub fn list(meta: &Arc<dyn MetaStore>) -> anyhow::Result<ClusterNodes> {
     let info = cluster::read(&**meta)?;
     let published = versions::list(&**meta)?;
     let entries: Vec<NodeEntry> = published.iter().map(|(entry, _)| entry.clone()).collect();
-    let has_used_disk: BTreeSet<NodeId> = disks::list(&**meta)?.into_iter().collect();
+    let nodes_with_disk: BTreeSet<NodeId> = disks::list(&**meta)?.into_iter().collect();
     let answers = greet(info.id(), &entries)?;
     let engines = answering_engines(&entries)?;
 
     // Storage nodes are listed even if they have not published an entry.
     let mut known: BTreeMap<NodeKey, Option<(NodeEntry, Program)>> = BTreeMap::new();
-    for node in info.recovery_sets().flat_map(MemberSet::nodes).chain(has_used_disk.clone()) {
+    for node in info.recovery_sets().flat_map(MemberSet::nodes).chain(nodes_with_disk.clone()) {
         known.insert((Role::Storage, node), None);
     }
     for (entry, program) in published {
@@ -95,7 +95,7 @@ pub fn list(meta: &Arc<dyn MetaStore>) -> anyhow::Result<ClusterNodes> {
         let greeting = answers.statuses.get(&(role, node)).copied();
         let is_answering = greeting.is_some() || engines.contains(&(role, node));
         let state = match role {
-            Role::Storage => storage_state(&info, node, is_answering, &has_used_disk),
+            Role::Storage => storage_state(&info, node, is_answering, &nodes_with_disk),
             Role::Sequencer | Role::Engine | Role::Observer if is_answering => State::Up,
             Role::Sequencer | Role::Engine | Role::Observer => State::Down,
         };
@@ -125,7 +125,7 @@ fn storage_state(
     info: &ClusterInfo,
     node: NodeId,
     is_answering: bool,
-    has_used_disk: &BTreeSet<NodeId>,
+    nodes_with_disk: &BTreeSet<NodeId>,
 ) -> State {
     if info.members.nodes().contains(&node) {
         match (is_answering, info.has_state(node)) {
@@ -135,7 +135,7 @@ fn storage_state(
         }
     } else if info.is_needed(node) {
         State::Leaving
-    } else if has_used_disk.contains(&node) {
+    } else if nodes_with_disk.contains(&node) {
         State::Left
     } else if is_answering {
         State::Spare
@@ -220,7 +220,7 @@ pub enum Lanes {
     Unknown,
 }
 
-/// Asks an engine which storage nodes it is connected to. In a cluster with tokens, this needs one that has
+/// Asks an engine which storage nodes it is connected to. In a cluster with tokens, this needs a token with
 /// the right `admin`.
 pub async fn storage_lanes(engine: &NodeEntry, credentials: &Credentials) -> Lanes {
     let address = engine.admin.or(engine.gateway);

@@ -1,7 +1,9 @@
-//! Init: the record that makes one run of a root win, before any effect of its tree.
+//! Init: the record of the beginning of a root. A root may have several runs. The run that gets the Init
+//! *wins*, and only that run has effects. The Init comes before any effect of the root's *tree*: the root,
+//! its callees, their callees, and so on.
 //!
-//! - I1. The Init stands at position 0 of `Step(root)`, so at most one run ever has one. It is a record of
-//!   its own, or part of the first step.
+//! - I1. The Init is in the first record with the tag of the root's steps (`Step(root)`), so at most one run
+//!   ever has one. It is a record of its own, or part of the first step.
 //! - I2. Some things happen only once an Init *of their own run* is durable: steps of callees, log-free
 //!   writes, side effects, the acknowledgement of an asynchronous request, and the reply to a request with a
 //!   key.
@@ -62,8 +64,9 @@ impl<O: Ops> Attempt<O> {
 
     /// Waits for the answer to an Init that was sent in the background. If none was, this waits for ever.
     ///
-    /// A driver waits for this beside a worker or a callee, because a callee whose Init was refused would
-    /// wait in vain. The future may be dropped, and this called again.
+    /// While a driver waits for a worker or a callee, it also waits for this future. Otherwise, if the Init
+    /// is refused, a callee that needs it would wait in vain. The driver may drop the future, and call this
+    /// function again.
     pub async fn watch_init(&mut self) -> ProtocolResult<(), O> {
         if !matches!(self.init, InitState::Sent(_)) || broken!(NeverWatchesInit) {
             return std::future::pending().await;
@@ -106,10 +109,12 @@ impl<O: Ops> Attempt<O> {
                 Ok(())
             }
             AppendOutcome::Conflict { condition: 0, winner: Some(winner) } => {
-                // The attempt ends here if the winner is of another run.
+                // The first condition has failed: the root has a record already. The attempt ends here if
+                // that record is of another run.
                 self.log.learn([winner]);
                 self.peek().map(drop)
             }
+            // The second condition has failed: the log has a request to cancel the root.
             AppendOutcome::Conflict { condition: 1, .. } => Err(Stop::Cancelled),
             AppendOutcome::Conflict { .. } | AppendOutcome::Gap { .. } => {
                 Err(Fault::Gap { position: 0 }.into())

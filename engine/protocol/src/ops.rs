@@ -1,5 +1,7 @@
 //! The operations on the log and the state store that the protocols need. The engine implements them, and so
 //! does the mock world of the exhaustive tests.
+//!
+//! The *sub-stream* of a tag is the sequence of all records that have this tag.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -26,8 +28,8 @@ pub trait Value: Clone {
         bytes
     }
 
-    /// The value in a form that can be kept as long as the root runs. It does not take up limited memory that
-    /// other functions wait for.
+    /// The value in a form that can be kept as long as the root runs. This form holds no buffer of a worker.
+    /// Those buffers are limited, and other functions wait for them.
     #[must_use]
     fn kept(&self) -> Self {
         self.clone()
@@ -52,7 +54,7 @@ pub struct Append {
 pub struct StreamRecord {
     /// The record's position in the log.
     pub seq: SeqNum,
-    /// The record's position in the sub-stream of that tag, from 0.
+    /// The record's place in the sub-stream of that tag, counted from 0.
     pub position: u64,
     /// The payload (see [`crate::payload`]).
     pub payload: Arc<[u8]>,
@@ -64,16 +66,16 @@ pub struct StreamRecord {
 pub enum AppendOutcome {
     /// The record is committed at this position, and the local index has applied it.
     Appended(SeqNum),
-    /// A condition failed, and nothing was appended. The winner is committed by now, and the local index has
-    /// applied it.
+    /// A condition failed, and nothing was appended. The record in `winner` is committed by now, and the
+    /// local index has applied it.
     Conflict {
         /// Index of the first condition that failed.
         condition: usize,
-        /// The record because of which the condition failed, found by the condition's tag. `None`: the tag
-        /// has fewer records than expected. For example, an Init is still missing.
+        /// The record that made the condition fail, found by the condition's tag. `None`: the tag has fewer
+        /// records than expected. For example, an Init is still missing.
         winner: Option<StreamRecord>,
     },
-    /// The step has a position beyond the end of its instance's steps. This is a mistake of the protocols.
+    /// The step would leave a gap after the last step of its instance. This is a mistake of the protocols.
     Gap {
         /// Index of the condition that failed.
         condition: usize,
@@ -229,8 +231,8 @@ pub trait Ops {
     /// Makes a value from bytes that were inside a record.
     fn inline(&self, bytes: &[u8]) -> Self::Value;
 
-    /// Copies a value to where the function cannot change it any more. Returns the copy, and a hash of 128
-    /// bits.
+    /// Copies a value to where the function cannot change it any more. Returns the copy, and its 128-bit
+    /// hash.
     fn pin(&self, value: &Self::Value) -> (Self::Value, u128);
 
     /// A number that no attempt ever gets a second time.

@@ -2,7 +2,7 @@
 //!
 //! All reads of the body are from one position in the log, and its writes are buffered. The commit is one
 //! record, on the condition that nothing which was read has changed since. If something has, the body runs
-//! again at a later position.
+//! again at a later position. In this module, a *run* is one execution of the body, not the run of a root.
 //!
 //! - T1. The commit record says where the body read. So another attempt runs the body once, at that position.
 //! - T2. A transaction leaves no record if its first run buffered no writes, and no log-free write came
@@ -13,11 +13,11 @@
 //!   random draws the same numbers again.
 //! - T5. A transaction runs until it commits. After a conflict, it reserves its objects (see
 //!   [`crate::reservations`]). It does not commit while another transaction has reserved one of them. The
-//!   first run waits for that at its end. It cannot wait before it reads: it may leave no record, so it has
-//!   to read at the same position in every attempt.
+//!   first run waits for such reservations only at its end, and not before it reads. That run may leave no
+//!   record, so it has to read at the same position in every attempt.
 //! - T6. If a run buffered no writes, its commit has no conditions, because the transaction takes effect
-//!   where it read. There is one exception: if a log-free write came before the transaction, the reads have
-//!   to come after it.
+//!   where it read. There is one exception: a log-free write came before the transaction. Then the commit has
+//!   conditions, because the reads have to take effect after that write.
 //! - T7. If a checkpoint is due when the transaction commits, the checkpoint is made before the transaction.
 //!   The body then runs again, as if for the first time.
 
@@ -53,7 +53,8 @@ pub enum Commit {
     Committed,
     /// The body has to run again from its start. It then reads at another position in the log.
     Again,
-    /// An earlier release gave this transaction up and recorded that, so every attempt gets the same answer.
+    /// An earlier release of Halfmoon gave this transaction up and recorded that, so every attempt gets the
+    /// same answer.
     TooManyConflicts,
 }
 
@@ -92,7 +93,7 @@ impl<V> Frame<V> {
 enum Recorded {
     /// The transaction has committed. Its body read at this position.
     Commit(SeqNum),
-    /// An earlier release gave the transaction up.
+    /// An earlier release of Halfmoon gave the transaction up.
     TooManyConflicts,
 }
 

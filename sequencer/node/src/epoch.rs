@@ -12,8 +12,8 @@ use halfmoon_wire::{
 use crate::host::{Now, Options};
 use crate::metrics::Snapshot;
 
-/// Places of trimmed records that are removed from the tables in one turn, besides those that make room for
-/// appends. This takes a small part of a millisecond.
+/// How many places of trimmed records [`Order`] removes from its tables of tags in one turn. This takes a
+/// small part of a millisecond. Places that are removed to make room for appends do not count.
 const FORGOTTEN_PER_TURN: usize = 512;
 
 /// The shortest time between two reports of progress to storage nodes, in ns. They fold the log in pieces,
@@ -34,7 +34,7 @@ pub(crate) struct OpenEpoch {
     next_progress_at_ns: u64,
     /// Whether the log is trimmed.
     collect: bool,
-    /// Whether the tables still have many entries of the trimmed part of the log.
+    /// Whether `order` still has places of trimmed records to remove from its tables of tags.
     pub(crate) has_trimmed: bool,
     history: Vec<EpochStart>,
     members: Vec<NodeId>,
@@ -139,7 +139,7 @@ impl OpenEpoch {
         } else {
             Err(UnknownEngine)
         };
-        // An evicted incarnation learns this from the stream, or when it appends.
+        // An incarnation learns of its eviction from the stream, or when it appends.
         renewed.unwrap_or_else(|error| tracing::debug!(engine = engine.0, "{error}"));
     }
 

@@ -181,8 +181,8 @@ pub enum ClusterError {
         /// How many must stay.
         needed: usize,
     },
-    /// Too few members of an earlier set would stay. A recovery asks that set until an earlier change is in
-    /// effect.
+    /// Too few members of an earlier set would stay. Until the change from that set is in effect, a sequencer
+    /// that takes over needs a quorum of the set to recover the log.
     #[error(
         "an earlier change of members is not in effect yet: of the members that a recovery asks until then, \
          {kept} would stay, and {needed} must. Wait until `halfmoon node list` shows no node as leaving"
@@ -274,8 +274,8 @@ pub enum ClusterError {
 }
 
 impl ClusterError {
-    /// Logs this error, together with its `consequence`. If the store has not answered, only developers see
-    /// the line, because the node reports that the store is away once, and not with each failed request.
+    /// Logs this error, together with its `consequence`. If the store has not answered, the line has the
+    /// level `debug`. The node reports such an outage once, so each failed request need not report it again.
     pub fn log(&self, consequence: &str) {
         if let Self::Store(error) | Self::Unknown(error) = self
             && (error.is_silence() || matches!(error, MetaError::NotWaitedFor))

@@ -33,8 +33,8 @@ pub(crate) fn decode<T: DeserializeOwned>(key: &str, entry: &Entry) -> Result<T,
     };
     let parsed = serde_json::from_slice(&entry.value).map_err(corrupt);
 
-    // A later release may have written fields that this one does not know. Then its version is the better
-    // explanation of the error.
+    // A value that names a later lane version is refused, even if it parses. If it does not parse, a later
+    // release may have written fields that this one does not know. So the version is the better explanation.
     let active =
         serde_json::from_slice(&entry.value).map_or(0, |value: Versioned| value.lane_version);
     if active > Versions::OURS.newest() { Err(MetaError::TooOld { active }) } else { parsed }

@@ -41,7 +41,8 @@ impl UntilStopped {
             && CHECK_EVERY * self.vain_waits.load(Ordering::Relaxed) >= LAST_CALLS_MAX
     }
 
-    /// Makes a call to the store. `None` if the call was abandoned.
+    /// Makes a call to the store. `None` if the call was abandoned, or its thread ended without an answer or
+    /// did not start.
     fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&dyn MetaStore) -> T + Send + 'static,

@@ -11,8 +11,8 @@ use halfmoon_wire::NodeId;
 
 use crate::NodeError;
 
-/// The current format of directories. Release 0.1.0 has format 1. It would not notice that a part of the log
-/// is folded, so it has to refuse this format.
+/// The current format of directories. Release 0.1.0 has format 1, and would not notice that a part of the log
+/// is folded. The higher number makes that release refuse the directory.
 const FORMAT: u32 = 2;
 
 /// What the file `identity` says: the node and cluster that a directory belongs to, the ids of its logs, and

@@ -47,7 +47,7 @@ pub struct Role<T, D: Disk> {
     store_files: Option<StoreFiles>,
 }
 
-/// Everything except the endpoint, which passes events to it.
+/// All parts of the role except the endpoint. The endpoint passes its events to the core.
 struct Core<D: Disk> {
     config: RoleConfig,
     disk: D,
@@ -291,10 +291,10 @@ impl<T: Transport, D: Disk> Role<T, D> {
         Ok(turn.more || has_more_garbage || core.has_more_to_copy())
     }
 
-    /// Takes the cluster's record from the metadata store, after this node has claimed its directory there.
-    /// The record says whether the node has all of the state. If neither the record nor the disk says so, the
-    /// node copies the state from the other members and from replaced nodes. Before this call the node
-    /// answers no reads.
+    /// Learns from `info` whether this node has all of the state. The caller reads `info` from the metadata
+    /// store, after the node has claimed its directory there. If neither `info` nor the disk says that the
+    /// node has all of the state, the node copies it from the other members and from replaced nodes. Before
+    /// this call the node answers no reads.
     pub fn learn(&mut self, info: &ClusterInfo) {
         self.core.copying.learn(info.has_state(self.core.config.node), info.replaced());
     }
@@ -522,7 +522,7 @@ impl<D: Disk> Core<D> {
     }
 
     /// Begins as many writes of both logs as possible, so that they leave with one system call. Also begins
-    /// reads of the log, and has segments prepared and taken back.
+    /// reads of the log, asks the helper for new segments, and hands trimmed ones back to it.
     fn begin_writes(&mut self) -> Result<(), NodeError> {
         let Self { replica, log_writer, disk, helper, metrics, .. } = self;
         let (mut writes, mut bytes) = (0, 0);
@@ -575,8 +575,8 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// Does what is due at this time: marks in idle logs, the end of a node with a full disk, and the next
-    /// step of a fetch.
+    /// Does what is due at this time: writes a mark to each idle log, ends the node if its disk stays full,
+    /// and takes the next step of a fetch.
     fn do_timed_work(&mut self) -> Result<(), NodeError> {
         if self.now.saturating_duration_since(self.last_write) >= MARK_AFTER {
             self.last_write = self.now;
@@ -595,6 +595,7 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
+    /// Writes a *mark* to each log that needs one. A mark says on disk that everything before it is durable.
     fn mark(&mut self) {
         if self.replica.log().needs_mark() {
             self.replica.log_mut().mark();

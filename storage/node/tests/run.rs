@@ -235,7 +235,7 @@ fn a_node_that_is_stopped_no_longer_waits_for_the_writes_of_an_earlier_process()
     serve_once(config.clone()).unwrap();
 
     for log in ["log", "state"] {
-        // A write that is under way keeps its lock, just as this variable does.
+        // A write that is under way holds a lock on its segment. The test takes that lock in its place.
         let segment = dir.path().join("data").join(log).join("0000000000000001.seg");
         let writing = File::options().write(true).open(segment).unwrap();
         writing.lock().unwrap();

@@ -27,7 +27,7 @@ macro_rules! functions {
 
         impl Library {
             /// # Safety
-            /// `handle` is one of libibverbs, and is never closed.
+            /// `handle` is what `dlopen` returned for libibverbs, and is never closed.
             unsafe fn find(handle: *mut c_void) -> Result<Self, Missing> {
                 Ok(Self {
                     $($name: {

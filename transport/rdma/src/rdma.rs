@@ -1,8 +1,11 @@
 //! The transport over RDMA and TCP.
 //!
-//! This file has its state, and the end of lanes. The modules below it decide whether a lane uses RDMA
-//! (`negotiation`), try RDMA again later (`trial`), handle what links report (`links`), and notice adapters
-//! that come or go (`hotplug`).
+//! A *link* is the RDMA connection of a lane. A *trial* finds out whether a lane over TCP could use RDMA by
+//! now.
+//!
+//! This file has the state of the transport, and ends lanes. The modules below it decide whether a lane uses
+//! RDMA (`negotiation`), try RDMA again later (`trial`), handle what links report (`links`), and notice
+//! adapters that come or go (`hotplug`).
 
 mod hotplug;
 mod links;
@@ -52,7 +55,7 @@ pub struct Rdma {
     devices: Vec<Rc<Device>>,
     /// If `devices` is empty, the reason.
     no_adapter: Option<NoRdma>,
-    /// Why a lane does not use RDMA, if there is a reason of its own for this lane.
+    /// Why a lane does not use RDMA, if the reason concerns only this lane.
     why_tcp: BTreeMap<LaneId, NoRdma>,
     /// `None`: this node never uses RDMA, and does not look for adapters.
     events: Option<EventPoll>,
@@ -282,9 +285,11 @@ impl Rdma {
             drop(state.link.take());
             own_reason = state.down_reason.or(state.closing.map(|closing| closing.reason));
 
-            // If the peer ends a lane soon after its start, RDMA may fail there, and would fail again. The
-            // same holds for a lane that is soon corrupt: some adapters are set to show a later write before
-            // an earlier one.
+            // Three things suggest that RDMA would fail again with this peer:
+            // - The peer has ended the lane soon after its start. RDMA may have failed on its side.
+            // - The lane was corrupt soon after its start. Some adapters are configured to make a later write
+            //   visible before an earlier one.
+            // - The lane has ended in a negotiation that took unusually long.
             let was_short = state.up_since.is_some_and(|since| since.elapsed() < SHORT_LIFE);
             let is_suspicious =
                 own_reason.as_ref().is_none_or(|reason| *reason == DownReason::Corrupt);
@@ -485,7 +490,7 @@ impl Transport for Rdma {
 }
 
 impl Drop for Rdma {
-    /// Takes the queues from the reactor, which may outlive this object.
+    /// Removes the completion queues of all lanes from the reactor, which may outlive this object.
     fn drop(&mut self) {
         for lane in self.lanes.keys().chain(self.tcp_lanes.keys()) {
             self.queues.borrow_mut().remove(*lane);

@@ -32,8 +32,9 @@ impl Staging {
         usize::try_from(start % self.size).ok()
     }
 
-    /// The length of the longest piece that can be taken now. If the result is less than `min_len`, no piece
-    /// of `min_len` bytes fits.
+    /// The length of the longest piece that can be taken now. The end of the ring is used if it has room for
+    /// `min_len` bytes, even if the beginning has more. If the result is less than `min_len`, no piece of
+    /// `min_len` bytes fits.
     pub(crate) fn longest(&self, min_len: usize) -> usize {
         if self.given_back == self.taken {
             return usize::try_from(self.size).unwrap_or(usize::MAX);

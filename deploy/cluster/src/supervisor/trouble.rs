@@ -11,13 +11,13 @@ use crate::exit_reason::ExitReason;
 
 /// The base of the pause between failed starts. It doubles with each failed start.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often the pause doubles. It is 12.8 s at most. So a node whose port is busy for a day costs little,
-/// and starts soon after the port is free.
+/// How often the pause doubles. The longest pause is 12.8 s. So a node whose port is busy for a day costs
+/// little, and starts soon after the port is free.
 const DOUBLINGS_MAX: u32 = 8;
 /// How long a node with a full disk waits before it is started anyway. The file system may not show new room,
 /// for example if a quota was raised.
 const FULL_PAUSE: Duration = Duration::from_secs(60);
-/// How many more free bytes count as room.
+/// A full disk counts as having room again once its free bytes have grown by this much.
 const ROOM_BYTES: u64 = 1 << 20;
 /// How long a node waits if its directory cannot be used. The pause is long, because each start reads all of
 /// the node's log again.

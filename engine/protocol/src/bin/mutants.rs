@@ -19,7 +19,7 @@ fn main() -> io::Result<ExitCode> {
                 format!("{}: SURVIVED {by}", verdict.rule)
             }
         };
-        // If the output is closed, the last line reports that.
+        // If the output is closed, the `writeln!` of the summary below returns the error.
         drop(writeln!(out, "{line}"));
     });
 

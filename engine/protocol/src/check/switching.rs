@@ -37,7 +37,7 @@ async fn switch(
     mock: &Mock,
 ) -> Result<(), Stop<TestValue, Never>> {
     // The phases of the table before, during and after its change.
-    let (old, open, new) = if table.effective() == Protocol::HalfmoonWrite {
+    let (old, changing, new) = if table.effective() == Protocol::HalfmoonWrite {
         (Phase::Write, Phase::ToRead, Phase::Read)
     } else {
         (Phase::Read, Phase::ToWrite, Phase::Write)
@@ -45,7 +45,8 @@ async fn switch(
 
     let object = Object { table: table.name.clone(), key: b"k".to_vec() };
     let phase_at = |upto| mock.transitions(&table.name, upto).phase(&table.name);
-    let begin = async |upto, begins| {
+    // Appends the record that begins a phase. Returns false if another change came after `upto`.
+    let begin_phase = async |upto, begins| {
         let known = mock.transitions(&table.name, upto);
         let phases = known.of(&table.name).map_or(Vec::new(), |(_, last)| last.phases.clone());
         let (table, begins) = (table.name.clone(), Some(begins));
@@ -61,25 +62,28 @@ async fn switch(
         // This engine may lag behind the log. Then it learns of an earlier change by a conflict.
         let upto = mock.applied();
         let Some((since, _)) = phase_at(upto).filter(|(_, phase)| phase.is_switching()) else {
+            // No change is under way. Only `Complete` begins one, and only if it is the table's first.
             if phase_at(upto).is_some() || switcher == Switcher::BeginAnew {
                 return Ok(());
             }
-            begin(upto, open).await?;
+            begin_phase(upto, changing).await?;
             continue;
         };
 
         if switcher == Switcher::BeginAnew {
-            if begin(upto, old).await? {
-                begin(mock.applied(), open).await?;
+            // A return to the old phase gives the change up.
+            if begin_phase(upto, old).await? {
+                begin_phase(mock.applied(), changing).await?;
             }
             return Ok(());
         }
 
+        // Wait for the roots that began before the change. Then convert the object, and complete the change.
         mock.drained(since).await;
         let upto = mock.applied();
-        let is_open = || phase_at(mock.applied()) == Some((since, open));
-        if convert(mock, &object, open, is_open).await? == Converted::Yes
-            && begin(upto, new).await?
+        let is_under_way = || phase_at(mock.applied()) == Some((since, changing));
+        if convert(mock, &object, changing, is_under_way).await? == Converted::Yes
+            && begin_phase(upto, new).await?
         {
             return Ok(());
         }
@@ -115,12 +119,12 @@ impl World {
 }
 
 impl Mock {
-    /// How a table is logged, as this engine knows it up to a position.
+    /// How a table is logged, as the log says it up to a position.
     fn transitions(&self, table: &str, upto: SeqNum) -> Transitions {
         self.stage.0.borrow().world.transitions(table, upto)
     }
 
-    /// A declared table, for a root that began at a position.
+    /// How a declared table is logged for a root that began at `began`, as far as this engine knows the log.
     pub(crate) fn table(&self, declared: &TableSpec, began: SeqNum) -> TableSpec {
         let known = self.transitions(&declared.name, self.known());
         self.noted(known.spec(declared.clone(), began))

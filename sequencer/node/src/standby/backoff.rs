@@ -11,8 +11,9 @@ const FREE_TAKEOVERS: u32 = 8;
 /// The time of suspicion is doubled at most this often.
 const DOUBLED_MAX: u32 = 10;
 
-/// The period after which one takeover is forgotten, in ns. So two sequencers that never see each other begin
-/// 288 epochs a day, each of them 144.
+/// The period after which one takeover is forgotten, in ns. In the long run, a sequencer that keeps taking
+/// over does so once per period, or 144 times a day. So two sequencers that never see each other begin 288
+/// epochs a day.
 const FORGOTTEN_AFTER_NS: u64 = 600_000_000_000;
 
 /// The recent takeovers of this sequencer that were caused by silence.

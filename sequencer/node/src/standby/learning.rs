@@ -1,7 +1,8 @@
 //! How a standby learns the log of the active sequencer.
 //!
-//! It *follows the stream*, once the active sequencer still has the next record in memory. It *catches up*
-//! before that: it reads earlier records from storage nodes, piece by piece.
+//! First the standby *catches up*: it reads earlier records from storage nodes, piece by piece. Near the end
+//! of the log, it *follows the stream* of the active sequencer instead. For that, the active sequencer must
+//! still have the next record in memory.
 
 use halfmoon_order::{LearnError, Learner};
 use halfmoon_transport::LaneId;

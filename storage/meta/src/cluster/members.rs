@@ -5,6 +5,8 @@
 //! 2. A quorum of them commits the opening record of that epoch ([`mark_committed`]). From then on, no
 //!    recovery asks the earlier members.
 //! 3. Each new member copies the state from the others ([`mark_copied`]). This may take longer than step 2.
+//!
+//! In a *recovery*, a sequencer that begins an epoch asks the members what the log has.
 
 use halfmoon_wire::{Epoch, NodeId};
 
@@ -21,12 +23,12 @@ use crate::{ClusterError, MetaStore, disks};
 /// - **For the state:** every acknowledged write must be on a member that has the state and stays. Each
 ///   quorum of the new set needs such a member, too, so that this also holds for later writes. Of three
 ///   members, two must have the state and stay.
-/// - **For the log:** a quorum of each earlier set that a recovery still asks.
+/// - **For the log:** a recovery may still ask earlier sets of members. A quorum of each such set must stay.
 ///
 /// # Errors
-/// [`ClusterError::TooManyPending`]; [`ClusterError::BadMembers`]; [`ClusterError::WouldLoseState`] and
-/// [`ClusterError::WouldLoseLog`] if too few members stay; [`ClusterError::DiskKnown`] if an added node has
-/// stored something before. Errors of the store.
+/// [`ClusterError::TooManyPending`]; [`ClusterError::BadMembers`]; [`ClusterError::SizeChanged`];
+/// [`ClusterError::WouldLoseState`] and [`ClusterError::WouldLoseLog`] if too few members stay;
+/// [`ClusterError::DiskKnown`] if an added node has stored something before. Errors of the store.
 pub fn propose_members(
     store: &dyn MetaStore,
     members: &[NodeId],

@@ -1,32 +1,41 @@
 //! Garbage collection: decides what this node folds, trims and deletes, and when. The package `halfmoon-fold`
 //! decides how that changes the state store.
 //!
-//! The node works in *steps*. A step folds the log up to the newest safe point, then deletes what is due, and
-//! then searches a few stored values for those without a name. What needs more preparation is deleted in
-//! *rounds*, which last for several steps (G4, G5).
+//! A record, a base or a kept result *names* a stored value if it has the value's id. A value that nothing
+//! names is *unnamed*.
+//!
+//! The node works in *steps*, which have nothing to do with the steps of functions. A step folds the log up
+//! to the newest safe point, then deletes what is due, and then searches a few stored values for unnamed
+//! ones. Unnamed values and tombstones cannot be deleted at once. They are deleted in *rounds*, which last
+//! for several steps (G4, G5).
 //!
 //! - G1. Records before the newest committed safe point are folded, because no reader has a cursor there any
 //!   more. A node folds only as far as its log is durable, and equals the log of the epoch.
-//! - G2. The sequencer is told how far this node has folded once that is durable.
+//! - G2. The node reports to the sequencer only the folds that are durable.
 //! - G3. The log is trimmed as far as its own records allow, and never beyond what is durably folded here.
-//! - G4. A stored value without a name is deleted in a round of two parts. First, the safe point passes every
-//!   position that a root may have had when it stored the value. After that, such a root appends nothing
-//!   more. Then everything up to there is folded. A stored value without a name by then never gets one.
-//!   Stored values that are stored again in the meantime wait for the next round. Binaries of functions are
-//!   deleted in the same way, because a deployment is appended like a step of a root that began where its
-//!   binary was stored.
-//! - G5. The tombstone of a cell is deleted once no older value can come back. First, every member has the
-//!   tombstone or something newer, as an engine has said. Then the safe point passes everything that is
-//!   committed by then, so every root that may have read or written an older value has ended. Once all
-//!   members have folded the record that says so, they refuse messages that are still on their way from such
-//!   roots. Writes that this node has accepted earlier are in its embedded database, and are not replayed
-//!   after a crash.
+//! - G4. An unnamed value is deleted once no record can name it any more. Its round waits for two things:
+//!   - The safe point passes every position at which a root may have stored the value. After that, such a
+//!     root appends nothing more.
+//!   - Everything up to there is folded. If the value is still unnamed then, it stays so.
 //!
-//! There is a pause between two steps, so an object that is written often is written once to the state store.
-//! Within a step, the embedded database rests after each task for as long as the task took. If the step takes
-//! longer than the pause, the log may grow faster than it is folded, so the rest of the step has no such
-//! pauses. After a few tasks, the changes are made durable. So a long log is trimmed while the rest of it is
-//! folded, and a crash costs little.
+//!   A value that is stored again in the meantime waits for the next round. Binaries of functions are deleted
+//!   in the same way, because a deployment is appended as if by a root that began where the binary was
+//!   stored.
+//! - G5. The tombstone of a cell is deleted once no older value can come back. Its round waits for four
+//!   things:
+//!   - An engine says that every member has the tombstone, or something newer.
+//!   - The safe point passes everything that is committed by then. So every root has ended that may have read
+//!     or written an older value.
+//!   - All members have folded the record of that safe point. From then on, they refuse messages that are
+//!     still on their way from such roots.
+//!   - The state log has trimmed the writes that this node accepted until then. So they are in the embedded
+//!     database, and are not replayed after a crash.
+//!
+//! At most one step begins in each period (`fold_every`), unless the disk is full. So an object that is
+//! written often reaches the state store only once per step. Within a step, the embedded database rests after
+//! each task for as long as the task took. If a step outlasts the period, the log may grow faster than it is
+//! folded, so the database stops resting. After a few tasks, the changes are made durable. So the beginning
+//! of a long log is trimmed while its end is still being folded, and a crash costs little.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,7 +61,8 @@ pub(super) struct Collecting {
     log_start: SeqNum,
     /// The position up to which every member has folded the log. It never falls.
     slowest: SeqNum,
-    /// The last report of that position in this epoch; 0 while a member copies the state.
+    /// The sequencer's last report of `slowest` in this epoch. A report may be lower than `slowest`: it is 0
+    /// while a member copies the state.
     last_slowest: SeqNum,
     /// The position up to which this node has folded the log, as it last told the sequencer.
     reported_folded: Option<SeqNum>,
@@ -69,7 +79,8 @@ pub(super) struct Collecting {
     latest_ns: u64,
     value_round: Option<ValueRound>,
     tombstone_round: Option<TombstoneRound>,
-    /// The end of the log at the last welcome; `None` before that.
+    /// The end of the log, according to the last *welcome*: the message in which a sequencer describes its
+    /// log. `None` before the first one.
     tail: Option<SeqNum>,
     /// The last binary or stored value that was checked for a name.
     last_swept: Key,
@@ -97,12 +108,13 @@ struct Step {
 /// The round in which stored values and binaries are deleted (G4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct ValueRound {
-    /// The round is about the stored values and binaries that were found without a name when the log was
-    /// folded up to here.
+    /// The round deletes the stored values and binaries that were found unnamed when the log was folded up to
+    /// here.
     found_upto: SeqNum,
     /// No root has stored one of them at a later position.
     last_stored: SeqNum,
-    /// Set once the safe point has passed `last_stored`. The record that says so is not after this position.
+    /// Set once the safe point has passed `last_stored`. The record of that safe point is at or before this
+    /// position.
     passed_at: Option<SeqNum>,
 }
 
@@ -111,13 +123,14 @@ struct ValueRound {
 struct TombstoneRound {
     /// The number of this round. Tombstones of earlier rounds are deleted with it.
     number: u64,
-    /// The position up to which this node had folded the log when the round began. Once the sequencer reports
-    /// that all members have folded more, its report of the committed position is later than the beginning of
-    /// the round.
+    /// The position up to which this node had folded the log when the round began. If a report of the
+    /// sequencer says that all members have folded more, it was made after the round began. Only such a
+    /// report sets `committed`.
     folded_at_begin: SeqNum,
     /// Everything that was committed when the round began is before this position, or at it.
     committed: Option<SeqNum>,
-    /// Set once the safe point has passed `committed`. The record that says so is not after this position.
+    /// Set once the safe point has passed `committed`. The record of that safe point is at or before this
+    /// position.
     passed_at: Option<SeqNum>,
     /// Set once all members have folded that record. This is the last entry that the state log had accepted
     /// by then.
@@ -162,7 +175,8 @@ impl Collecting {
     /// which every member has folded the log.
     pub(super) fn note_progress(&mut self, committed: SeqNum, slowest: SeqNum) {
         self.committed = self.committed.max(committed);
-        // A member that copies the state takes it from others that have folded this far.
+        // The report falls while a member copies the state. The earlier position still holds, because the
+        // member copies from others that have folded this far.
         self.slowest = self.slowest.max(slowest);
         self.last_slowest = slowest;
         if let Some(round) = &mut self.tombstone_round
@@ -176,12 +190,13 @@ impl Collecting {
     /// values were stored, so it deletes none of them before its next welcome.
     fn note_copied(&mut self) {
         self.tail = None;
-        // The sources may no longer have the notes about some binaries. So the search begins again.
+        // Notes in the state store mark the binaries that may be deleted. The nodes that this one has copied
+        // from may no longer have all of those notes. So the search begins again.
         self.last_swept = Arc::from([]);
     }
 
-    /// The end of the log at the last welcome that this node got with all of the state. No node that has made
-    /// an older write knew more of the log.
+    /// The end of the log, according to the last welcome that this node got while it had all of the state. If
+    /// a write was made before that welcome, its writer knew no later position.
     pub(super) const fn tail(&self) -> Option<SeqNum> {
         self.tail
     }
@@ -227,8 +242,8 @@ impl Collecting {
             None => begin.tombstones,
         };
 
-        // Everything that a root could append is folded (G4). The values that were stored since must be
-        // known.
+        // Everything that a root could append must be folded (G4). The node must also know which values were
+        // stored since the round began.
         let is_ready = |round: &ValueRound| {
             round.passed_at.is_some_and(|passed_at| folded >= passed_at)
                 || broken!(ValueDeletedEarly)
@@ -355,8 +370,8 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// Notes for both rounds what the safe point has passed. The record that names it is committed, and not
-    /// after `committed`.
+    /// Notes for both rounds what the safe point has passed. The record of this safe point is committed, and
+    /// is at or before `committed`.
     fn continue_rounds(&mut self, safe_point: SeqNum, committed: SeqNum) {
         let collecting = &mut self.collecting;
         if let Some(round) = &mut collecting.value_round
@@ -450,7 +465,7 @@ impl<D: Disk> Core<D> {
         false
     }
 
-    /// Has the records that were read folded.
+    /// Gives the records that were read to the embedded database, which folds them.
     fn fold_records(&mut self) {
         let step = &mut self.collecting.step;
         let (records, upto) = (std::mem::take(&mut step.records), step.read_upto);
