@@ -1,8 +1,8 @@
 //! `halfmoon doctor`: checks whether a host is set up for RDMA, io_uring, durable writes and the sandbox of
 //! functions.
 //!
-//! Most checks turn texts of the kernel's files into findings. [`files`] reads the files. Other checks try
-//! something: a ring, the disk, the sandbox.
+//! Most checks get their findings from the kernel's files, which [`files`] reads. The other checks try out
+//! io_uring, the disk and the sandbox.
 
 mod disk;
 mod files;

@@ -133,7 +133,8 @@ fn describe(cluster: &ClusterNodes) -> Vec<String> {
     lines
 }
 
-/// If some nodes speak a newer lane version than the cluster uses, says which nodes it waits for.
+/// Says which nodes keep the cluster from using a newer lane version. Returns `None` if no node speaks a
+/// newer version than the cluster uses.
 fn version_note(cluster: &ClusterNodes) -> Option<String> {
     let in_use = cluster.info.lane_version;
     let newest_of = |seen: &KnownNode| Some(seen.program.as_ref()?.versions.newest());

@@ -3,6 +3,8 @@
 //! The sequencer answers only if it *refuses* an append. Otherwise, the answer is the append's own record,
 //! which comes back with the log. In this file, a refusal is also called a *verdict*: it may have to wait
 //! before it becomes the answer.
+//!
+//! Each incarnation of an engine numbers its appends from 1. This number is the append's *local id*.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -106,7 +108,8 @@ pub struct Submissions {
     first_pending: u64,
     /// No append with a local id below this one is in the state [`State::Waiting`].
     next_waiting: u64,
-    /// When appends are sent again, in ns, and their local ids. Some of them may not be paused any more.
+    /// Paused appends: the time at which to send one again, in ns, and its local id. An entry may stay here
+    /// after its append has left the state [`State::Paused`].
     paused: BinaryHeap<Reverse<(u64, u64)>>,
     /// Appends that have lost a conflict: the position of the winner, and the local id. They wait until the
     /// winner is applied.
@@ -179,8 +182,8 @@ impl Submissions {
         }
 
         check(append)?;
-        // `pending` also has an entry for each append that was answered before the oldest one. So its length
-        // is limited, and not the number of appends without an answer.
+        // An answered append keeps its entry in `pending` until all older appends are answered, too. So the
+        // limit applies to the length of `pending`, which may be more than `unanswered`.
         if self.pending.len() >= IN_FLIGHT_MAX || self.bytes >= IN_FLIGHT_BYTES_MAX {
             return Err(SubmitError::Full);
         }

@@ -48,7 +48,7 @@ const FORGOTTEN_PER_ENTRY: usize = 2;
 #[derive(Debug, Default)]
 pub struct TagIndex {
     tags: FxHashMap<Tag, Entries>,
-    /// All entries of the index, in the order of the log: a record with one of its tags.
+    /// All entries of the index, in the order of the log. A record has one *entry* for each of its tags.
     places: VecDeque<(SeqNum, Tag)>,
     /// The last applied position.
     applied: SeqNum,
@@ -161,9 +161,9 @@ impl TagIndex {
         self.log_start = self.log_start.max(start);
     }
 
-    /// Lets the index forget the trimmed records up to `seq`. If it has more than `kept_max` entries of
-    /// trimmed records, it may also forget the oldest of them. This call forgets at most `forget_max`
-    /// entries.
+    /// Lets the index forget the trimmed records up to `seq`. The index may also forget later trimmed
+    /// records, the oldest first, until at most `kept_max` entries of trimmed records are left. This call
+    /// itself forgets at most `forget_max` entries.
     pub(crate) fn drop_trimmed(&mut self, seq: SeqNum, kept_max: usize, forget_max: usize) {
         self.droppable = self.droppable.max(seq.min(self.log_start));
 

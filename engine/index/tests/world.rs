@@ -41,7 +41,7 @@ struct Sequencer {
 struct Node {
     /// The highest epoch that the node has promised.
     promised: u64,
-    /// The epoch that the log was compared with.
+    /// The last epoch that the node has joined. Its log is a prefix of that epoch's log.
     epoch: u64,
     log: Vec<TestRecord>,
 }
@@ -133,8 +133,8 @@ impl World {
     /// Begins an epoch. All nodes but `absent` promise it, and the best of their logs becomes its log.
     fn new_epoch(&mut self, absent: usize) {
         let epoch = self.sequencers.len() as u64 + 1;
-        let sealed: Vec<_> = (0..3).filter(|node| *node != absent).collect();
-        for node in &sealed {
+        let present: Vec<_> = (0..3).filter(|node| *node != absent).collect();
+        for node in &present {
             self.nodes[*node].promised = epoch;
         }
 
@@ -143,7 +143,7 @@ impl World {
             (log.last().map_or(0, |record| record.epoch), log.len())
         };
 
-        let best = sealed.into_iter().max_by_key(rank).unwrap();
+        let best = present.into_iter().max_by_key(rank).unwrap();
         let mut log = self.nodes[best].log.clone();
         let opening = log.len() + 1;
         log.push(record(opening, epoch, 0, None));

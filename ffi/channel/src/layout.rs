@@ -3,12 +3,13 @@
 //! ```text
 //! 0        header page: word 0 magic, 1 layout version, 2 size of the memory, 3 size of a ring,
 //!                       4 size of the arena, 5 newest version of the messages that the engine knows;
-//!                       from byte 512 seven cache lines, one word used of each;
-//!                       from byte 1024 a word for each thread of the worker, in every fourth word
+//!          byte 512:    seven words, each in its own cache line: four ring positions, three sleep words
+//!          byte 1024:   the sleep words of the worker's other threads, four words apart
 //! 4096     ring engine → worker
 //! +256 KiB ring worker → engine
 //! +256 KiB arena: the engine allocates from the first third, and the worker from the rest
 //! ```
+//! A thread sets its *sleep word* to say that it sleeps, and has to be woken for a message.
 
 use std::sync::atomic::Ordering;
 
@@ -26,8 +27,11 @@ pub const LAYOUT_VERSION: u32 = 2;
 /// say whether they know it: the engine in the header, and the worker in its hello.
 pub const MANY_INVOCATIONS_VERSION: u32 = 3;
 
-/// From this version of the messages on, a worker need not ask before a side effect that comes directly after
-/// the record of another one. It may still ask each time. Only the engine says that it knows this version.
+/// From this version of the messages on, a worker may leave out a question between two side effects.
+///
+/// Before a side effect, a worker asks whether another attempt has recorded it already. With this version, it
+/// need not ask if it has just recorded another side effect. It may still ask each time. Only the engine says
+/// that it knows this version.
 const EFFECTS_VERSION: u32 = 4;
 
 /// The first word of the memory.
@@ -71,14 +75,13 @@ pub(crate) const WORKER_SLEEPS: usize = CONTROL_WORD + 4 * CACHE_LINE_WORDS;
 pub(crate) const ENGINE_SLEEPS: usize = CONTROL_WORD + 5 * CACHE_LINE_WORDS;
 /// Like [`WORKER_SLEEPS`], for the thread that takes the messages for async functions.
 const TASKS_SLEEP: usize = CONTROL_WORD + 6 * CACHE_LINE_WORDS;
-/// Like [`WORKER_SLEEPS`], for the worker's other threads: the first of their words.
+/// Where the sleep words of the worker's other threads begin. They are used like [`WORKER_SLEEPS`].
 const THREADS_SLEEP: usize = 1024 / WORD;
 /// The distance between the words of two threads.
 const THREAD_WORDS: usize = 4;
 const _: () = assert!((THREADS_SLEEP + THREADS_MAX as usize * THREAD_WORDS) * WORD <= HEADER_BYTES);
 
-/// The index of the word in which a thread says that it sleeps: the thread that takes the messages for this
-/// slot.
+/// The index of the sleep word of the thread that takes this slot's messages.
 pub(crate) fn sleep_word(slot: Slot) -> usize {
     match slot.thread() {
         Some(0) => WORKER_SLEEPS,

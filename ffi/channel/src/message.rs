@@ -16,14 +16,15 @@
 //! the messages. Each invocation then has a [`Slot`], and this conversation goes on in each slot. A message
 //! names its slot, unless that is the first one.
 //!
-//! Each side may use the other's state buffers for some time:
+//! A value that is too long for a message is in a *state buffer* in the shared memory. The message names the
+//! buffer, and the buffer then belongs to the receiver for some time:
 //!
-//! | a buffer that is named | belongs to the receiver |
-//! |---|---|
-//! | by the worker, in a `Write` | until the engine releases it, perhaps long after the answer |
-//! | by the worker, in another operation | until the engine has answered |
-//! | by the worker, in `Finish` | until the engine releases it, or in version 2 until the next `Invoke` |
-//! | by the engine | until the worker releases it |
+//! | sender | message | the receiver has the buffer |
+//! |---|---|---|
+//! | worker | `Write` | until the engine releases it, perhaps long after the answer |
+//! | worker | another operation | until the engine has answered |
+//! | worker | `Finish` | until the engine releases it, or in version 2 until the next `Invoke` |
+//! | engine | any | until the worker releases it |
 //!
 //! The buffer of a `Write` may be released late, because storage reads the value from there, perhaps even
 //! after the `Finish`.
@@ -127,8 +128,8 @@ pub enum ToWorker<'a> {
         /// The answer.
         outcome: Outcome<'a>,
     },
-    /// The engine does not read a buffer from a write any more. It may send this at any time, and does not
-    /// wake the worker.
+    /// The engine gives back the buffer of a `Write` or a `Finish`, and does not read it any more. The engine
+    /// may send this at any time, and does not wake the worker.
     Release(Buffer),
     /// Asks the process to exit. The engine sends this while no invocation runs.
     Shutdown,
@@ -193,8 +194,8 @@ codes! {
         UnknownFunction = 2,
         /// A name, key or value exceeds its limit.
         TooLong = 3,
-        /// The operation is not allowed here: it is an effect below a read-only function, or something that a
-        /// transaction's body may not do.
+        /// The operation is not allowed here. Either it is an effect in a read-only function or in one of
+        /// that function's callees, or it is something that a transaction's body may not do.
         NotAllowed = 4,
         /// The table is not declared transactional.
         NotTransactional = 5,
@@ -229,7 +230,7 @@ codes! {
 }
 
 codes! {
-    /// How urgent a line of log is.
+    /// How urgent a line of a function's diagnostic log is.
     Level {
         /// A person has to act.
         Error = 1,
@@ -261,7 +262,7 @@ pub enum Request<'a> {
     },
     /// The worker does not read a buffer of the engine any more. This is not answered.
     Release(Buffer),
-    /// A line of log. This is not answered.
+    /// A line of the function's diagnostic log. This is not answered.
     Log {
         /// How urgent the line is.
         level: Level,
@@ -280,8 +281,8 @@ pub enum Finish<'a> {
     /// The function returned an error. This is a result like any other, so the function is not attempted
     /// again.
     Failed(Data<'a>),
-    /// The function has returned after the outcome `Ended`, which had ended its attempt. Its result does not
-    /// count.
+    /// The engine had ended the attempt, by the outcome `Ended` or by [`ToWorker::GiveUp`]. Now the function
+    /// has stopped, too. Its result does not count.
     Unwound,
     /// The attempt has failed because of the function, for example by a panic. Attempt it again.
     Crashed {

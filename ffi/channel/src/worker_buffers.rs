@@ -156,8 +156,8 @@ impl DerefMut for Draft {
     fn deref_mut(&mut self) -> &mut [u8] {
         let at = self.buffers.byte_offset(self.buffer);
         // SAFETY: as in `deref`, and `self` is borrowed exclusively. The engine reads the buffer at the same
-        // time only if the worker breaks the rule in the type's documentation. It is another process, reads
-        // by atomics, and does not trust the bytes.
+        // time only if the worker breaks the rule in the type's documentation. Even then, the engine is
+        // another process, reads by atomics, and does not trust the bytes.
         unsafe { self.buffers.mapping.bytes_mut(at, self.buffer.len_bytes()) }
     }
 }

@@ -129,7 +129,8 @@ impl Ctx {
         recorded.json()
     }
 
-    /// Records the result of `effect`, unless it has to be tried again later, like [`Ctx::try_side_effect`].
+    /// Records the result of `effect`, like [`Ctx::try_side_effect`]. If `effect` returns `Err`, nothing is
+    /// recorded, and the function is attempted again later.
     pub fn try_side_effect_json<T: Serialize + DeserializeOwned>(
         &mut self,
         effect: impl FnOnce() -> Result<T>,
@@ -193,8 +194,8 @@ impl AsyncCtx {
         self.call(function, encode(input)?).await?.json()
     }
 
-    /// Records the result of `effect`, unless it has to be tried again later, like
-    /// [`AsyncCtx::try_side_effect`].
+    /// Records the result of `effect`, like [`AsyncCtx::try_side_effect`]. If `effect` returns `Err`, nothing
+    /// is recorded, and the function is attempted again later.
     pub async fn try_side_effect_json<T: Serialize + DeserializeOwned>(
         &mut self,
         effect: impl Future<Output = Result<T>>,

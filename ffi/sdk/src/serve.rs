@@ -13,8 +13,8 @@ use crate::link::{Link, Port, ready};
 use crate::ops::Ops;
 use crate::{App, AppError, Ctx, DESCRIBE_ENV, Error, Result, SDK};
 
-/// The stack of a thread that runs functions. It is as large as that of a process usually is. Only the used
-/// part takes memory.
+/// The stack size of a thread that runs functions. A process's main thread usually has the same size. Only
+/// the used part of a stack takes memory.
 const STACK_BYTES: usize = 8 * 1024 * 1024;
 
 /// Why a program has stopped serving.

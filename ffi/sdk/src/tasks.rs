@@ -26,7 +26,7 @@ use crate::ops::Ops;
 use crate::serve::{RunOutcome, conclude, panic_text};
 use crate::{App, AsyncCtx, Result};
 
-/// How long a function that needs room for a value pauses before it tries again.
+/// If there is no room for a value, the function tries again after this pause.
 const ROOM_PAUSE: Duration = Duration::from_millis(1);
 
 /// The code of an async function.

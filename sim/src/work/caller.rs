@@ -144,7 +144,7 @@ impl Caller {
         }
     }
 
-    /// Calls functions at once, and waits for their results.
+    /// Calls several functions concurrently, and waits for their results.
     pub(super) async fn call(&self, callees: &[(&str, &[u8])]) -> ProgramResult<Vec<Vec<u8>>> {
         let mut calls = Vec::new();
         for (function, input) in callees {

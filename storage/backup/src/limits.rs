@@ -17,11 +17,12 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 pub const VIEWS_ATTEMPTS_MAX: u32 = 20;
 /// The pause before storage nodes are asked again, after too few of them had a view.
 pub const VIEWS_RETRY: Duration = Duration::from_millis(200);
-/// The first views are taken at once. If no cut can be made from them, each node takes its next view when its
-/// log reaches a later position. This is the distance from the end of the log to that position. Each further
-/// attempt uses four times the distance.
+/// How many records ahead of the end of the log the second views are taken.
+///
+/// The first views are taken at once. If they do not fit together, the backup names a later position, and
+/// each node takes its next view when its log gets there. Each further attempt goes four times as far ahead.
 pub const AHEAD_MIN: u64 = 16;
-/// The longest distance from the end of the log to that position.
+/// How many records ahead of the end of the log views are taken at most.
 pub const AHEAD_MAX: u64 = 1 << 16;
 /// How many times in a row storage nodes are asked for records that they do not have.
 pub const LOG_ATTEMPTS_MAX: usize = 100;

@@ -51,24 +51,26 @@ pub fn restore(
         let no_member = || BackupError::NoMember { node: node.0, members: "others".to_owned() };
         let directory = restored::directory(meta, node)?.ok_or_else(no_member)?;
         let config = RoleConfig::new(path.clone(), node, info.id());
+        // A node gets only one restored directory. Here, another one was filled for it before.
         if directory.is_whole && !FilledDirectory::exists(&config) {
             return Err(ClusterError::RestoredBefore { node: node.0 }.into());
         }
+
         match DirectoryFiller::begin(&config, directory.log, &manifest.beginning())? {
-            Restoration::Unfilled(restore) => unfilled.push((node, restore)),
-            Restoration::Filled(restored) => filled.push((node, restored)),
+            Restoration::Unfilled(filler) => unfilled.push((node, filler)),
+            Restoration::Filled(complete) => filled.push((node, complete)),
             Restoration::Published => {}
         }
     }
 
     fill(manifest, target, &mut unfilled, progress)?;
-    for (node, restore) in unfilled {
-        filled.push((node, restore.finish(SeqNum(manifest.folded))?));
+    for (node, filler) in unfilled {
+        filled.push((node, filler.finish(SeqNum(manifest.folded))?));
     }
 
     let has_filled_any = !filled.is_empty();
-    for (node, restored) in filled {
-        publish(meta, node, restored)?;
+    for (node, complete) in filled {
+        publish(meta, node, complete)?;
     }
     Ok(NewCluster { info, has_filled_any })
 }
@@ -118,12 +120,12 @@ fn fill(
 fn publish(
     meta: &dyn MetaStore,
     node: NodeId,
-    restored: FilledDirectory,
+    complete: FilledDirectory,
 ) -> Result<(), BackupError> {
     if !restored::directory(meta, node)?.is_some_and(|directory| directory.is_whole) {
         restored::mark_whole(meta, node)?;
     }
-    Ok(restored.publish()?)
+    Ok(complete.publish()?)
 }
 
 impl Manifest {

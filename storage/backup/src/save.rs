@@ -63,7 +63,7 @@ struct Views {
 /// The log of a backup.
 struct Log {
     parts: Vec<Part>,
-    /// The view of the node whose log began where this one does.
+    /// The first of the views. The backup's log begins after the `start` of this view.
     view: StateView,
     /// The time of the record at the cut, in ns since 1970.
     cut_ns: u64,
@@ -89,7 +89,7 @@ struct Output<'a> {
 /// Makes a backup of the cluster whose metadata is in `meta`. `progress` is called from time to time.
 ///
 /// # Errors
-/// The backup is not complete. Its files are never mistaken for a backup.
+/// After an error, the backup is not complete. The files that were written are never mistaken for a backup.
 pub fn save(
     meta: &dyn MetaStore,
     target: &Target,
@@ -121,6 +121,7 @@ pub fn save(
     Err(BackupError::Trimmed)
 }
 
+/// Makes one attempt: writes the log and the state. Returns the manifest, which is not written yet.
 fn try_to_save(meta: &dyn MetaStore, output: &mut Output<'_>) -> Result<Manifest, BackupError> {
     let info = cluster::read(meta)?;
     let (mut nodes, missing) = Nodes::connect(meta, &info)?;
@@ -129,13 +130,14 @@ fn try_to_save(meta: &dyn MetaStore, output: &mut Output<'_>) -> Result<Manifest
 
     let log = read_log(&mut nodes, &views, output)?;
     let state = read_state(&mut nodes, &views, output)?;
-    // Otherwise, records between both positions would be missing.
+    // The state has to be folded at least up to the start of the log. Otherwise, the backup would lack the
+    // records in between.
     if state.folded < log.view.start {
         return Err(BackupError::Trimmed);
     }
 
-    // The cluster may have gone on to later epochs and incarnations. They do no harm, because the new cluster
-    // begins with higher numbers.
+    // Meanwhile, the cluster may have gone on to later epochs and incarnations. The manifest gets these later
+    // numbers. That does no harm, because a restored cluster begins with still higher ones.
     let later_info = cluster::read(meta)?;
     let incarnations = meta_nodes::incarnations(meta)?;
     let start_epoch = log.view.begins;
@@ -303,8 +305,8 @@ fn is_committed(
 /// next node is asked.
 fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result<Log, BackupError> {
     let mut writer = PartWriter::new("log", output.target.clone());
-    // The log must not begin later than the state is folded. The state is merged from the first views, so the
-    // log begins where that of the first node did.
+    // There must be no gap between the folded state and the log. The state is merged from the first views in
+    // `views.all`. So the backup's log begins where the first node's log began when that node took its view.
     let view = views.all[0].view;
     let mut epoch = view.epoch;
     let mut next = view.start.next();
@@ -312,12 +314,12 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
     // The epoch of the last record, and its time.
     let mut last = None;
 
-    let mut asked = 0;
+    let mut nodes_tried = 0;
     let mut attempts_in_vain = 0;
     while next <= views.cut {
-        let lane = views.all[asked % views.all.len()].lane;
+        let lane = views.all[nodes_tried % views.all.len()].lane;
         let Some(answer) = ask_for_records(nodes, lane, epoch, next)? else {
-            asked += 1;
+            nodes_tried += 1;
             attempts_in_vain += 1;
             if attempts_in_vain > views.all.len() {
                 return Err(BackupError::Gone);
@@ -334,7 +336,7 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
         if records.is_empty() {
             // The node is in another epoch, or has not flushed so much yet.
             epoch = epoch.max(epoch_of_node);
-            asked += 1;
+            nodes_tried += 1;
             attempts_in_vain += 1;
             if attempts_in_vain > LOG_ATTEMPTS_MAX {
                 return Err(BackupError::Gone);
@@ -366,8 +368,8 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
 
     let parts = writer.finish()?;
     match last {
-        // The first record of this epoch was committed with the cut. So no recovery can choose a log without
-        // the cut.
+        // The record at the cut is of the views' epoch. So the quorum that has flushed this record has also
+        // flushed the epoch's opening record, and no recovery can choose a log without the cut.
         Some((epoch, cut_ns)) if epoch == view.epoch => Ok(Log { parts, view, cut_ns }),
         _ => Err(BackupError::Trimmed),
     }
@@ -377,26 +379,26 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
 /// `None` if the node does not answer.
 fn ask_for_records(
     nodes: &mut Nodes,
-    asked: LaneId,
+    asked_lane: LaneId,
     epoch: Epoch,
     from: SeqNum,
 ) -> Result<Option<Vec<u8>>, BackupError> {
     let asked_token = nodes.new_token();
     let max_bytes = u32::try_from(MESSAGE_MAX_BYTES - MESSAGE_HEAD_BYTES).unwrap_or(u32::MAX);
     let request = Message::ReadLog { token: asked_token, epoch, raw: false, from, max_bytes };
-    nodes.send(asked, &request.to_bytes());
+    nodes.send(asked_lane, &request.to_bytes());
 
     let deadline = Instant::now() + ANSWER_PATIENCE;
     while let Some(event) = nodes.next(deadline)? {
         match event {
-            NodeEvent::Message(lane, message) if lane == asked => {
+            NodeEvent::Message(lane, message) if lane == asked_lane => {
                 if let Ok(Message::LogChunk { token, .. }) = Message::parse(&message)
                     && token == asked_token
                 {
                     return Ok(Some(message));
                 }
             }
-            NodeEvent::Down(lane) if lane == asked => return Ok(None),
+            NodeEvent::Down(lane) if lane == asked_lane => return Ok(None),
             NodeEvent::Message(..) | NodeEvent::Down(_) => {}
         }
     }

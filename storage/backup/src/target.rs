@@ -65,7 +65,8 @@ impl Target {
     /// environment variables, which begin with `AWS_`, give access to a bucket.
     ///
     /// # Errors
-    /// [`BackupError::Address`]; a variable with a wrong value. No request is sent yet.
+    /// [`BackupError::Address`] if the address has none of these forms. [`BackupError::Target`] if a variable
+    /// has a wrong value. This function sends no request yet.
     pub fn open(address: &str) -> Result<Self, BackupError> {
         let wrong_address = || BackupError::Address { address: address.to_owned() };
         if address.is_empty() {
@@ -96,7 +97,8 @@ impl Target {
     /// Finds the newest complete backup here, or the one that the address itself names.
     ///
     /// # Errors
-    /// [`BackupError::NoBackup`]; the backup is damaged, or the place cannot be read.
+    /// [`BackupError::NoBackup`] if there is no complete backup. Other errors if the backup is damaged, or if
+    /// the place cannot be read.
     pub fn newest(&self) -> Result<Backup, BackupError> {
         if let Some(backup) = self.clone().into_backup()? {
             return Ok(backup);

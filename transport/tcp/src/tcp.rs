@@ -50,7 +50,7 @@ pub struct Tcp {
     next_silence_check: Instant,
     pub(crate) lanes: LaneMap<Connection>,
     /// Lanes that had nothing to send when a write was posted, in the order of these writes. The next flush
-    /// sends on these lanes first, because a role posts first what others wait for.
+    /// sends on these lanes first, because a role posts its most urgent writes first.
     posted: Vec<LaneId>,
     regions: Regions,
     occurrences: Vec<Occurrence>,
@@ -66,20 +66,19 @@ pub struct Tcp {
 }
 
 impl Tcp {
-    /// A transport without lanes, whose lanes are not encrypted.
+    /// Creates a transport whose lanes are not encrypted.
     #[must_use]
     pub fn new(reactor: SharedReactor) -> Self {
         Self::with(reactor, None)
     }
 
-    /// A transport without lanes. They use TLS if this process has certificates.
+    /// Creates a transport whose lanes use TLS if this process has certificates.
     #[must_use]
     pub fn of_process(reactor: SharedReactor) -> Self {
         Self::with(reactor, Certificates::chosen())
     }
 
-    /// A transport without lanes. With certificates, its lanes use TLS, and both peers have to show a
-    /// certificate.
+    /// Creates a transport. With certificates, its lanes use TLS, and both peers have to show a certificate.
     #[must_use]
     pub fn with(reactor: SharedReactor, certificates: Option<Certificates>) -> Self {
         let waker = reactor.borrow().waker();
@@ -170,8 +169,8 @@ impl Tcp {
         self.start(LISTENER_TOKEN, Op::Readable(listener));
     }
 
-    /// If all lanes are in use, takes down the one whose peer dialled the longest time ago and has not
-    /// greeted. So strangers do not keep nodes out.
+    /// Frees a lane if all are in use: takes down the oldest accepted lane whose peer has not greeted.
+    /// Otherwise, strangers could occupy all lanes and keep nodes out.
     fn make_place(&mut self) {
         if self.lanes.lanes().count() < MAX_LANES {
             return;
@@ -378,7 +377,7 @@ impl Tcp {
         }
 
         // A small body is applied once all of it has arrived. The rest of a large one is received directly
-        // into the region. A body that has to be dropped is dropped as it arrives.
+        // into the region. If the region was withdrawn, the body is dropped as it arrives.
         if len < LARGE_BYTES && memory.is_some() {
             return Ok(Applied::NotYet);
         }
@@ -472,8 +471,8 @@ impl Tcp {
         let Some(connection) = self.lanes.remove(lane) else { return };
         let reason = connection.closing.clone().unwrap_or(reason);
 
-        // The log names only peers that have dialled this node. If this node has dialled, its role logs the
-        // reason, which it learns from the event.
+        // The transport reports an untrusted peer only if that peer has dialled. If this node has dialled,
+        // its role learns the reason from the event, and reports it.
         if connection.origin == Origin::Accepted
             && let DownReason::Untrusted { why } = &reason
         {
@@ -633,7 +632,7 @@ impl Transport for Tcp {
         let lanes =
             self.lanes.iter().filter(|(_, connection)| connection.stage == Stage::Up).count()
                 as u64;
-        // Without TLS, the kernel reads the memory directly.
+        // Only lanes with TLS add to `copied_bytes`. Without TLS, the kernel reads the memory directly.
         let tcp = TransportTraffic { lanes, bytes: self.posted_bytes, copied: self.copied_bytes };
         Traffic { tcp, ..Traffic::default() }
     }

@@ -1,4 +1,4 @@
-# SSH uses the same addresses. Remove this line if SSH knows the hosts by their names.
+# SSH uses the same address as a host's nodes. Remove this line if SSH knows the hosts by their names.
 ansible_host: "{{ address }}"
 
 # Settings of all nodes, as `halfmoon config` names them.

@@ -1,5 +1,5 @@
-# Replaces a member whose host is not in the inventory any more by a member on a new host. `etcd_joiners` are
-# the hosts whose members have never started.
+# Replaces a lost member of etcd by a member on a new host. A member is lost if its host is not in the
+# inventory any more. `etcd_joiners` are the hosts whose members have never started.
 - name: Check whether this member has started before
   ansible.builtin.stat: {path: /var/lib/etcd/halfmoon/member}
   register: etcd_member

@@ -83,10 +83,10 @@ impl Ctx {
 
     /// Runs `body` so that all its reads and writes happen at one moment, or not at all.
     ///
-    /// If others have changed what `body` read, it runs again. So it should have no other effects. It runs
-    /// until it commits, however many transactions change the same objects. These then take turns, the oldest
-    /// first, and the wait does not count towards the function's time limit. Keep the body short, because
-    /// others wait for it.
+    /// The body runs again if others have changed what it has read. So the body should have no other effects.
+    /// It runs until it commits, however many transactions change the same objects. Such transactions take
+    /// turns, the oldest first. The wait for a turn does not count towards the function's time limit. Keep
+    /// the body short, because others wait for it.
     ///
     /// Others see the writes once this call has returned `Ok`, and so do reads of this function outside the
     /// transaction. If the body returns `Err`, its writes are dropped.

@@ -61,7 +61,9 @@ impl History {
             places.iter().rev().find(|place| place.seq == winner)
         };
 
-        let is_true = match *failed {
+        let is_justified = match *failed {
+            // Without a winner, the record must not have this tag, because that would be a gap. And the tag
+            // must have been too short as the append's engine knew it, or it may have been trimmed since.
             Condition::Length { tag, length } if winner == SeqNum::ZERO => {
                 !append.tags.contains(&tag)
                     && (append.lengths[number] < length || self.was_trimmed(tag, append.floor))
@@ -72,7 +74,7 @@ impl History {
             Condition::NothingAfter { tag, after } => winner > after && winner_in(tag).is_some(),
         };
 
-        if !is_true {
+        if !is_justified {
             let what = format!(
                 "append {index} lost {failed:?} to {winner}; the log reaches {}",
                 self.end()
@@ -88,7 +90,8 @@ impl History {
     fn judge_gap(&mut self, index: usize, condition: u16, found: u64) {
         let append = &self.appends[index];
         let number = usize::from(condition);
-        let is_true = append.conditions.get(number).is_some_and(|failed| match *failed {
+        let is_justified = append.conditions.get(number).is_some_and(|failed| match *failed {
+            // The tag cannot be shorter than the append's engine knew it, unless it was trimmed since.
             Condition::Length { tag, length } => {
                 append.tags.contains(&tag)
                     && found < length
@@ -97,7 +100,7 @@ impl History {
             Condition::NothingAfter { .. } => false,
         });
 
-        if !is_true {
+        if !is_justified {
             self.report(REFUSAL, format!("append {index}: condition {condition} has no gap"));
         }
     }
@@ -110,8 +113,8 @@ impl History {
             Condition::NothingAfter { after, .. } => *after < safe_point,
             Condition::Length { .. } => false,
         };
-        let is_true = append.floor < safe_point || append.conditions.iter().any(is_below);
-        if !is_true || safe_point > self.safe_point {
+        let is_justified = append.floor < safe_point || append.conditions.iter().any(is_below);
+        if !is_justified || safe_point > self.safe_point {
             let what = format!("append {index} is below no committed safe point {safe_point}");
             self.report(REFUSAL, what);
         }

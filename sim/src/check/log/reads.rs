@@ -20,6 +20,7 @@ impl History {
         let KnownPart { after, applied } = known;
         self.judge_start(after);
 
+        // The engine must know of the latest start of the log that its applied records name.
         let applied_starts = self.starts.partition_point(|start| start.record <= applied);
         let start =
             applied_starts.checked_sub(1).map_or(SeqNum::ZERO, |last| self.starts[last].after);
@@ -74,8 +75,8 @@ impl History {
         }
     }
 
-    /// Judges the end of the log, as a client was told. When the client asked, the log was known to reach up
-    /// to `known`.
+    /// Judges the answer that the log ends at `tail`. When the client asked, the log was known to reach up to
+    /// `known`.
     pub fn judge_tail(&mut self, known: SeqNum, tail: SeqNum) {
         self.counts.reads += 1;
         if tail < known {
