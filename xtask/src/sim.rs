@@ -10,8 +10,8 @@ use crate::run::{announce, cargo};
 /// The number of seeds in `ci`.
 const CI_SEEDS: u64 = 300;
 
-/// With this setting, unused memory of a ring is never touched. glibc gets zeroed pages only for memory that
-/// it maps separately.
+/// An environment variable that makes glibc map each large allocation separately, such as the ring of a lane.
+/// Only such memory comes zeroed from the kernel. So the unused part of a ring is never touched.
 const MALLOC: (&str, &str) = ("MALLOC_MMAP_THRESHOLD_", "131072");
 
 #[derive(clap::Args)]

@@ -69,7 +69,8 @@ pub fn table(namespace: &str, table: &str) -> String {
 }
 
 /// The known names that are similar to `wanted`, the most similar first. A name is similar if at most a third
-/// of its letters differ, or if one of the two names contains the other.
+/// of its letters differ. If `wanted` has at least three letters, it is also enough that one of the two names
+/// contains the other.
 #[must_use]
 pub fn similar<'a>(wanted: &str, known: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut ranked: Vec<(usize, &str)> = Vec::new();

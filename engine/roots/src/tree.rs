@@ -23,12 +23,12 @@ pub(crate) struct Tree {
     pub(crate) need_init: Notify,
     /// The tree's appends so far.
     pub(crate) appends: Cell<Appends>,
-    /// Whether there are effects, or may be, that are not in the log: a write to a cell, a side effect, or a
-    /// root that was started beside this one.
+    /// Whether the tree may have effects that are not in the log: a write to a cell, a side effect, or the
+    /// start of a detached root.
     has_unlogged_effects: Cell<bool>,
     /// Other ids under which the state store may have the result of the call with the root's key.
     pub(crate) names: RefCell<Vec<InstanceId>>,
-    /// When the root last got its present floor, in ns. Since then, it has held the log there.
+    /// When the root got its present floor, in ns. Since then, the log could not be trimmed beyond it.
     held_since_ns: Cell<u64>,
     waits: Rc<Waits>,
     reservation_waits: Rc<ReservationWaits>,
@@ -36,8 +36,8 @@ pub(crate) struct Tree {
     /// limited, because the log takes only so many appends without an answer.
     unanswered: RefCell<Vec<Pending>>,
     /// Puts of cells that no quorum has acknowledged. They may take effect at any time, whether an attempt
-    /// still waits for them or not. Only the newest put of each object is kept, because it settles the
-    /// others.
+    /// still waits for them or not. Only the newest put of each object is kept: once it is acknowledged, the
+    /// older ones cannot change the cell any more.
     puts: RefCell<BTreeMap<Object, Put>>,
 }
 
@@ -208,7 +208,8 @@ impl Tree {
         if self.is_settled() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Forgets the appends that are answered. Any other wakes the task of this context when its answer comes.
+    /// Forgets the appends that are answered. Each remaining append wakes the task of `context` when its
+    /// answer comes.
     fn forget_answered(&self, context: &mut Context<'_>) {
         let mut unanswered = self.unanswered.borrow_mut();
         unanswered.retain_mut(|pending| Pin::new(&mut pending.append).poll(context).is_pending());

@@ -26,8 +26,8 @@ const STACK_BYTES: usize = 256 * 1024;
 /// waits until the process runs another program, or ends because `act` has returned.
 ///
 /// # Safety
-/// `act` only makes system calls, and does not panic. Locks may be taken for ever in the new process, and
-/// what it changes in memory is changed here as well.
+/// `act` must only make system calls, and must not panic. A lock that the new process waits for may never be
+/// released. What the new process changes in memory is changed in this process as well.
 unsafe fn start_child<F: FnMut()>(mut act: F) -> Result<Pid, Errno> {
     extern "C" fn run<F: FnMut()>(act: *mut c_void) -> c_int {
         // SAFETY: the pointer is the one below, and the thread that owns `act` waits.
@@ -58,7 +58,7 @@ unsafe fn start_child<F: FnMut()>(mut act: F) -> Result<Pid, Errno> {
 /// Restores the default handlers of signals, and unblocks all signals.
 ///
 /// # Safety
-/// This process has its own table of handlers, which no running program uses.
+/// This process must have its own table of handlers, and no running program may use that table.
 unsafe fn use_default_handlers() {
     // SAFETY: the pointers are valid for the calls. Signals that cannot be changed are refused.
     unsafe {

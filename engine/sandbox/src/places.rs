@@ -33,19 +33,20 @@ const LOOKUP_PATHS: [&str; 5] = [
 /// The file that names the DNS servers. It is often a link to a file of the program that writes it.
 const RESOLVER: &str = "/etc/resolv.conf";
 
-/// [`LOOKUP_PATHS`], and the file that names the DNS servers, if it is really elsewhere.
+/// [`LOOKUP_PATHS`], and the place of the file that names the DNS servers, if a link leads out of `/etc`.
 pub(crate) fn lookup_paths() -> impl Iterator<Item = PathBuf> {
     let resolver = fs::canonicalize(RESOLVER).ok().map(|file| path_to_show(&file));
     let resolver = resolver.filter(|path| !path.starts_with("/etc"));
     LOOKUP_PATHS.iter().map(PathBuf::from).chain(resolver)
 }
 
-/// What to show of the host so that functions see this file. It is replaced when the network changes. If only
-/// the file were shown, functions would go on seeing the old one. So its directory is shown, unless that is a
-/// large one of the host, such as `/run`.
+/// The path of the host to show to functions, so that they see `file`, which names the DNS servers.
+///
+/// The file is replaced when the network changes. If only the file were shown, functions would go on seeing
+/// the old one. So its directory is shown, unless that is a top-level directory, such as `/run`.
 fn path_to_show(file: &Path) -> PathBuf {
     match file.parent() {
-        // The root and the name of a directory directly in it are two components.
+        // A top-level directory has two components: `/` and its name.
         Some(directory) if directory.components().count() > 2 => directory.to_owned(),
         Some(_) | None => file.to_owned(),
     }

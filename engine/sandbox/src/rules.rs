@@ -4,7 +4,7 @@
 //! A process in a Landlock domain cannot read the memory, the environment and the open files of processes
 //! outside the domain, even if the same user runs them. From Linux 6.12 on, it cannot send them signals
 //! either, or connect to their abstract sockets. Where functions have no root directory of their own, rules
-//! also close files.
+//! also refuse access to files.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -1,7 +1,8 @@
 //! A program in the sandbox tries to reach things outside.
 //!
-//! The program is this test binary itself, which runs [`a_program_inside`] there. For each attempt that must
-//! fail, another test leaves out the part of the sandbox that refuses it. Then the attempt has to succeed.
+//! The program is this test binary itself, which runs [`a_program_inside`] there. Most attempts that must
+//! fail are made again in another test, without the part of the sandbox that refuses them. Then they must not
+//! be refused.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -159,8 +160,8 @@ fn sandbox_without(parts: &[Part], options: &Options) -> Sandbox {
     Sandbox::build(options, missing).unwrap()
 }
 
-/// Whether a test has to be skipped, because the host refuses one of these parts. Then the file of skipped
-/// tests gets its name, so that it does not look as if it had passed.
+/// Whether a test has to be skipped, because the host refuses one of these parts. If so, the test's name is
+/// added to the file of skipped tests, so that the test does not seem to have passed.
 fn is_skipped(test: &str, sandbox: &Sandbox, parts: &[Part]) -> bool {
     let why = sandbox.why_missing(parts);
     if why.is_empty() {
@@ -296,7 +297,8 @@ fn functions_can_use_the_paths_that_are_opened_for_them_but_no_hidden_ones() {
     // If root runs the engine, functions run as another user.
     fs::set_permissions(top.path(), Permissions::from_mode(0o777)).unwrap();
 
-    // The engine's program lies in a directory that is closed to the other user, below an open one.
+    // The function's program lies in the engine's directory. That is inside a directory which the other user
+    // cannot enter, although it can enter `top`.
     let (open, closed) = (top.path().join("open"), top.path().join("closed"));
     let hidden = closed.join("engine");
     for directory in [&open, &hidden] {
@@ -328,7 +330,8 @@ fn functions_can_use_the_paths_that_are_opened_for_them_but_no_hidden_ones() {
         assert!(!succeeds(&write_in(top.path()), &options, missing), "{missing:?}");
         assert!(!succeeds(&read_in(&hidden), &options, missing), "{missing:?}");
 
-        // Landlock cannot open a directory in which something is hidden, but only its other entries.
+        // If something in a directory is hidden, Landlock can allow only the other entries, and not the
+        // directory itself.
         let writable = if missing.is_empty() { top.path() } else { &open };
         options.write = vec![writable.to_owned()];
         assert!(succeeds(&write_in(writable), &options, missing), "{missing:?}");

@@ -40,9 +40,9 @@ pub enum Effect {
         /// The first position that is needed.
         from: SeqNum,
     },
-    /// Note that the log now begins after this position. The log on this node ended earlier, and no node has
-    /// the records in between any more. So this node has to copy the state, unless its own state already
-    /// includes these records.
+    /// Note that the log now begins after this position. This node lacked records up to there, and could not
+    /// get them from other nodes. So it has to copy the state, unless its own state already includes these
+    /// records.
     BeganAnew {
         /// The position.
         start: SeqNum,

@@ -8,10 +8,10 @@
 //!   accepted earlier are before the promise in the log. The answer to the seal waits until both are durable.
 //! - W1. The log may have records at its end that the log of the new epoch lacks. The node cuts them when it
 //!   gets the welcome. It publishes a watermark in the new epoch only once that cut is durable.
-//! - B1. The log of the new epoch may be trimmed, and begin after the end of the node's log. If the node's
-//!   log is an older part of it, the node asks other storage nodes for the records in between. If they no
-//!   longer have them, or if the node's log is no part of it, the node's log begins again where the log of
-//!   the epoch does. Promises stay in force.
+//! - B1. The log of the new epoch may be trimmed, and begin after the end of the node's log. If the node only
+//!   lags behind, it asks other storage nodes for the records in between. If these records are gone, or if
+//!   the node's log is no part of the epoch's log, the node's log begins again where the epoch's log does.
+//!   Promises stay in force.
 //!
 //! The shell passes in messages and completed writes, and carries out the [`Effect`]s in order.
 
@@ -172,8 +172,9 @@ impl Replica {
             return Ok(());
         }
 
-        // The two logs are equal up to here. If this node already follows the epoch, this is the end of its
-        // log. Then `tail` may be too low, because a welcome on an earlier lane can arrive late.
+        // The node's log equals the sequencer's up to `agreed`. If the node already follows the epoch, all of
+        // its log agrees. `tail` is not used then, because it may be too low: a welcome on an earlier lane
+        // can arrive late.
         let agreed = if self.epoch() == Some(epoch) {
             accepted.end
         } else if broken!(OwnLengthAfterSeal) {
@@ -182,8 +183,8 @@ impl Replica {
             agreement((&accepted.history, accepted.end), (history, tail))
         };
 
-        // If the other log begins after the trimmed part of this one, the two may have no epoch in common.
-        // Then they do not contradict each other.
+        // If the sequencer's log is trimmed further than the node's, the two may have no epoch in common.
+        // That is no contradiction.
         let is_older = agreed == SeqNum::ZERO && accepted.trimmed < start;
         if agreed < accepted.trimmed && !is_older {
             return Err(StreamError::Trimmed { epoch, agreed });
@@ -470,7 +471,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Answers the seals whose promise is durable, with everything that was accepted before.
+    /// Answers each seal once its promise is durable, and so is everything that was accepted before (S1).
     fn answer_seals(&mut self) {
         let durable = self.log.durable();
         let accepted = self.log.accepted();

@@ -247,8 +247,8 @@ impl Fixture {
         self.log = Log::resume(CONFIG, recovered);
 
         let found = self.read_back();
-        let is_it = |(ticket, state): &&(Ticket, State)| *ticket >= durable && state.equals(&found);
-        let Some((_, state)) = self.expected.iter().find(is_it).cloned() else {
+        let fits = |(ticket, state): &&(Ticket, State)| *ticket >= durable && state.equals(&found);
+        let Some((_, state)) = self.expected.iter().find(fits).cloned() else {
             panic!("{:?} was read back, after {durable:?} was durable", self.log.accepted());
         };
         self.expected = vec![(Ticket(0), state.clone()), (Ticket(1), state)];
@@ -267,8 +267,8 @@ impl Fixture {
 
         let mut next = summary.trimmed.next();
         while next <= summary.end {
-            // From even positions, the run is read alone. From odd ones, it is read with those that continue
-            // it.
+            // The index has one entry for each run of batches. At an even position, this reads one run. At an
+            // odd position, it also reads the runs that follow directly.
             let run_bytes_max = next.0 % 2 * READ_MAX_BYTES;
             let run = self.log.find(next, run_bytes_max).expect("every position is indexed");
             let start = usize::try_from(run.offset).unwrap();

@@ -140,8 +140,8 @@ impl Contents {
 
     /// Adds what the record of an Init or a Finish says about its roots.
     fn add_roots(&mut self, entry: Entry, kept_until_ns: u64) {
-        // A checkpoint repeats the Init, with another name for its input. All nodes have to keep the first
-        // Init.
+        // A checkpoint repeats the Init, but may name another stored value as its input. All nodes have to
+        // keep the first Init, so checkpoints are skipped.
         let is_checkpoint = matches!(entry.body, Body::Checkpoint { .. });
         for init in entry.inits().filter(|init| init.keeps_result && !is_checkpoint) {
             // Once the result of a root has expired, a new root can have the same idempotency key, and so the
@@ -157,7 +157,8 @@ impl Contents {
 }
 
 impl Changes {
-    /// Writes the base of an object, unless the store has a newer one, because the records are folded again.
+    /// Writes the base of an object, unless the store has this base or a newer one. That happens if the
+    /// records are folded again.
     fn write_base<S: StoreContents>(
         &mut self,
         store: &S,
@@ -232,8 +233,8 @@ impl Changes {
         Ok(())
     }
 
-    /// Appends deployments to the registry. The registry is an object in several parts, numbered from 0. The
-    /// bases of the parts have all folded deployments.
+    /// Appends deployments to the registry. The registry is an object in several parts, numbered from 0.
+    /// Together, the bases of these parts hold every deployment that was folded.
     fn write_deployments<S: StoreContents>(
         &mut self,
         store: &S,

@@ -33,16 +33,17 @@ pub enum Kind {
     Result = b'r',
     /// A piece of a function's binary.
     Binary = b'f',
-    /// The base with this key says that its object was deleted at this position.
+    /// A note about a base, which says that its object was deleted at the position `when`.
     DeletionNote = b'd',
-    /// The result with this key is kept until this time.
+    /// A note about a result, which is kept until the time `when`.
     ExpiryNote = b't',
-    /// Nothing named the stored value or binary with this key when the log was folded up to this position.
+    /// A note about a stored value or a binary that nothing named once the log was folded up to `when`.
     UnnamedNote = b'u',
-    /// Every member has this tombstone of a cell, or something newer. It can be deleted with this round.
+    /// A note about a cell's tombstone. Every member has the tombstone, or something newer. So it can be
+    /// deleted in the round `when`.
     TombstoneNote = b'e',
-    /// A root with a record at this position may still run something: one binary, or all functions as they
-    /// were deployed at a second position.
+    /// A note about what a root may still run: one binary, or all functions as they were deployed at some
+    /// position. `when` is the position of the root's record.
     NeedNote = b'n',
 }
 

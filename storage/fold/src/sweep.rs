@@ -1,5 +1,5 @@
-//! Searches, slowly, for stored values and binaries that have neither a name nor a note. For example, a root
-//! may have stored a value and ended before it appended a record that names it.
+//! Searches, slowly, for stored values and binaries that nothing names and that have no note. For example, a
+//! root may have stored a value, and ended before it appended a record that names the value.
 
 use halfmoon_wire::SeqNum;
 
@@ -8,11 +8,11 @@ use crate::key::{self, Key, Kind};
 use crate::task::add_note;
 use crate::{Outcome, StoreContents, TaskResult, Writes};
 
-/// A task that goes through some binaries or stored values, and gives notes to those without a name. The
-/// binaries come first, in the order of their keys, and then the stored values.
+/// A task that goes through some binaries or stored values. It gives a note to each binary, and to each value
+/// that nothing names. The binaries come first, in the order of their keys, and then the stored values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sweep {
-    /// The last key of the task before. It is empty at the beginning.
+    /// The last key that the previous task has looked at. It is empty for the first task.
     pub after: Key,
     /// The number of binaries or stored values in one task.
     pub count: usize,

@@ -6,7 +6,8 @@
 //! - the *extent*: how far the peer has filled the ring from which this side receives,
 //! - that ring ([`mailbox`]).
 //!
-//! The sides learn of each other's region by a greeting, which also has the role's own hello.
+//! The sides learn of each other's region by a greeting. The greeting also carries the *hello*: bytes with
+//! which the role introduces itself to the peer.
 
 pub(crate) mod greeting;
 
@@ -245,13 +246,13 @@ impl<T: Transport> Endpoint<T> {
         self.lanes.lanes().next().is_some()
     }
 
-    /// The version that a lane uses; 0 if it is not up.
+    /// The version that a lane uses; 0 before the lane is up, and once it is down.
     pub fn version(&self, lane: LaneId) -> u16 {
         let peer = self.lanes.get(lane).and_then(|state| state.peer.as_ref());
         peer.map_or(0, |peer| peer.version)
     }
 
-    /// The longest message that a lane carries, in bytes; 0 if it is not up.
+    /// The longest message that a lane carries, in bytes; 0 before the lane is up, and once it is down.
     pub fn max_message_bytes(&self, lane: LaneId) -> usize {
         let peer = self.lanes.get(lane).and_then(|state| state.peer.as_ref());
         peer.map_or(0, |peer| mailbox::max_message_bytes(peer.ring_bytes))
@@ -332,7 +333,7 @@ impl<T: Transport> Endpoint<T> {
             .map_err(|error| send_error(&mut state.longest_refused, error, len))
     }
 
-    /// Hands to the system what was sent, with one call per peer and not one per message.
+    /// Hands all sent messages to the operating system, with one call per peer and not one per message.
     pub fn flush(&mut self) {
         let mut sent_on = mem::take(&mut self.sent_on);
         // A lane without room is tried again later.
@@ -553,8 +554,9 @@ fn note_refused(longest_refused: &mut Option<usize>, len: usize) {
     *longest_refused = Some(longest_refused.unwrap_or(0).max(len));
 }
 
-/// Turns the error of the transport into one for the role. `len` is the length of the write. If the transport
-/// is full, any length fits once it has room again.
+/// Turns the error of the transport into one for the role. `len` is the length of the write.
+///
+/// A full transport is noted as a refusal of 0 bytes, because any length fits once it has room again.
 fn send_error(longest_refused: &mut Option<usize>, error: PostError, len: usize) -> SendError {
     match error {
         PostError::Full => {

@@ -33,8 +33,8 @@ pub enum Refusal {
     Conflict {
         /// The index of the condition in the append's list.
         condition: u16,
-        /// The position of the winner. For [`Condition::Length`], this is the record that has the place in
-        /// the tag. For [`Condition::NothingAfter`], it is the last record of the tag.
+        /// The position of the winner. For [`Condition::Length`], this is the record that has taken the
+        /// tag's place number `length`. For [`Condition::NothingAfter`], it is the last record of the tag.
         ///
         /// 0: there is no winner, because the tag is shorter than expected. For example, an Init is still
         /// missing. If the record itself was to join this tag, the refusal is [`Refusal::Gap`] instead.

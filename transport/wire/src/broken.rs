@@ -110,7 +110,7 @@ rules! {
     ScanMissesOverlay,
     /// A member reports that it has copied the state before the copy is durable.
     CopiedBeforeDurable,
-    /// An execution gets the time stamp at its cursor, even if stamps have fallen since it began.
+    /// A function gets the timestamp at its cursor, even if the log's time has gone back since it began.
     TimeGoesBack,
     /// A storage node folds all that is committed, and not only what lies below the safe point.
     FoldedPastSafePoint,
@@ -136,29 +136,29 @@ rules! {
     TombstoneOnQuorum,
     /// Storage nodes do not keep the result of a root when its records are trimmed.
     ResultForgotten,
-    /// A member that copies the state goes on folding from where its sources were at the end, not at the
-    /// beginning.
+    /// A member that has copied the state skips records when it goes on folding. It takes the position that
+    /// its source had folded to at the end of a read, and not at the beginning.
     CopyFoldedTooFar,
     /// A function's binary is deleted although a function has it.
     UsedBinaryDeleted,
-    /// A binary that no function has any more is deleted although a root may run it that goes on from a
-    /// checkpoint.
+    /// A binary that no function has any more is deleted, although a root that goes on from a checkpoint may
+    /// still run it.
     BinaryOfCheckpointDeleted,
     /// A binary is deleted although it was stored again meanwhile, to be deployed again.
     BinaryPutForgotten,
     /// A deployment gets into the log although storage nodes may have deleted its binary by then.
     DeploymentTooLate,
-    /// A root that begins anew runs the binary that its function had when it was asked for.
+    /// A root that begins anew runs the binary that was deployed when its request came.
     OldBinaryAsked,
-    /// An engine records a side effect that was made without a question as if the function never had asked.
-    /// Another attempt does ask, and so finds other answers in a checkpoint.
+    /// A function makes a side effect without first asking whether a result is recorded, and the engine does
+    /// not ask in its place. Another attempt does ask, and so finds other answers in a checkpoint.
     UnaskedEffect,
     /// A lane comes up with a node of another cluster whose certificate the same authority has signed.
     OtherClusterTrusted,
     /// A peer may say that it is another node than its certificate names.
     OtherNodeTrusted,
-    /// A storage node takes a view of its state before its embedded database has every write that the node
-    /// has accepted.
+    /// A storage node takes a *view* of its state, a snapshot for a backup, before its embedded database has
+    /// every write that the node has accepted.
     ViewMissesWrites,
     /// A view of the state also has writes that a storage node has accepted after it was asked for.
     ViewHasLaterWrites,

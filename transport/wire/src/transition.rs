@@ -1,7 +1,8 @@
 //! Changes of how a table is logged, and the payload of their records.
 //!
-//! Such a record has the tag of deployments, and that of its table's changes. It repeats what nodes still
-//! need of the earlier changes of the table. So only the last one has to be kept.
+//! The record of a change has two tags: the tag of all deployments, and the tag of the changes of its table.
+//! The record repeats what nodes still need of the table's earlier changes. So only the last record has to be
+//! kept.
 
 use crate::limits::TABLE_NAME_MAX_BYTES;
 use crate::{DecodeError, Incarnation, NodeId, Reader, SeqNum, Writer};

@@ -186,7 +186,7 @@ impl Cluster {
             .args(["--listen", &format!("{address}:0"), "--http", &format!("{address}:{PORT}")])
             .args(["--meta", &place.meta(), "--data-dir"])
             .arg(data)
-            // The node ends when this input ends, however this process ends.
+            // The node ends when this pipe closes. So it never outlives this process, even after a kill.
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(self.log(node)?);
@@ -233,7 +233,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends one [`Self::kill`], and starts the node if no other fault keeps it down.
+    /// Undoes one [`Self::kill`], and starts the node if no other fault keeps it down.
     pub(super) fn release(&mut self, node: Node) -> anyhow::Result<()> {
         let process = self.process(node)?;
         process.kept_down_by = process.kept_down_by.saturating_sub(1);
@@ -318,7 +318,7 @@ impl Cluster {
 
     /// Sets a node's wall clock ahead or back.
     pub(super) fn set_clock(&self, node: Node, by_s: i64) -> anyhow::Result<()> {
-        // The node never reads half of the file.
+        // The file is replaced by a rename, so that the node never reads half of it.
         let new = self.place.folder.join("clock-new");
         fs::write(&new, format!("{by_s:+}\n"))?;
         Ok(fs::rename(new, self.place.clock(node))?)
@@ -370,8 +370,8 @@ impl Cluster {
         Ok(killed)
     }
 
-    /// Checks the nodes' disks with `halfmoon verify`. Returns its output, as an inner error if there is a
-    /// flaw.
+    /// Checks the nodes' disks with `halfmoon verify`. The inner result has its output, and is an error if
+    /// the check has found a flaw.
     pub(super) fn verify(&self) -> anyhow::Result<Result<String, String>> {
         let output = Command::new(&self.place.program)
             .args(["verify", "--data-dir"])

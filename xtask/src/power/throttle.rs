@@ -22,7 +22,7 @@ pub(super) struct Throttle {
     group: PathBuf,
     /// The name of the file that takes the limit.
     file: &'static str,
-    /// What this file expects before the number of bytes: it begins with the number of the device.
+    /// The text that comes before the limit in that file: the number of the device, and `wbps=` in version 2.
     prefix: String,
 }
 
@@ -41,6 +41,7 @@ impl Throttle {
     /// Creates a group that limits writes to the device of the file system at `mount`.
     pub(super) fn new(mount: &Path) -> anyhow::Result<Self> {
         let device = fs::metadata(mount)?.st_dev();
+        // Linux packs the major and the minor number of a device into these bits.
         let (major, minor) = (device >> 8 & 0xfff, device & 0xff | device >> 12 & 0xfff00);
         let (group, file) = Self::make_group(&format!("halfmoon-{}", std::process::id()))?;
         let key = if file == "io.max" { "wbps=" } else { "" };

@@ -23,8 +23,8 @@ const TIME_MAX: Duration = Duration::from_secs(600);
 const DEMO: &str =
     "demo --transport rdma --quick --protocols halfmoon-read --segment-mib 4 --rate 20";
 
-/// In the output of [`REMOVED`], the line with the bytes that nodes had written before the device was removed
-/// begins like this.
+/// The label of a line in the output of [`REMOVED`]. The line says how many bytes the nodes had written
+/// before the device was removed.
 const BEFORE_REMOVAL: &str = "before the removal";
 
 /// Runs all three checks.
@@ -128,14 +128,14 @@ fn judge_removed(lines: &[String]) -> Result<(), String> {
     }
 }
 
-/// The number in the last line that begins with `label`.
+/// The number after `label`, in the last line that has both.
 fn number(lines: &[String], label: &str) -> Result<u64, String> {
     let number = |line: &String| line.split_once(label)?.1.strip_prefix(": ")?.trim().parse().ok();
     lines.iter().rev().find_map(number).ok_or_else(|| format!("no line says: {label}"))
 }
 
-/// The transport may copy the first value, because an engine registers its memory only when the first value
-/// comes in.
+/// Checks that values go over RDMA and are not copied. The transport may copy the first value, because an
+/// engine registers its memory only when that value comes in. So only its copies of the last value count.
 fn judge_values(lines: &[String]) -> Result<(), String> {
     if number(lines, "values in place")? == 0 {
         return Err("no value was written straight into a function's memory".to_owned());

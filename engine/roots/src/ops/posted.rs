@@ -19,8 +19,8 @@ pub(crate) struct Pending {
     pub(crate) _under_way: UnderWay,
 }
 
-/// A future of the answer to a posted append. If this is dropped, the append may still get into the log. So
-/// the tree then keeps it.
+/// A future of the answer to a posted append. If the future is dropped early, the append may still get into
+/// the log. So the root's [`Tree`] then keeps the append.
 pub(crate) struct Posted {
     answer: Pin<Box<dyn Future<Output = Result<AppendOutcome, OpsError>>>>,
     /// `None` once the append is answered.
@@ -29,7 +29,7 @@ pub(crate) struct Posted {
 }
 
 impl Posted {
-    /// Waits for an append that was sent. `translate` makes its answer one for the protocols.
+    /// Waits for an append that was sent. `translate` converts the log's answer for the protocols.
     pub(super) fn new<F>(
         tree: Rc<Tree>,
         pending: Pending,

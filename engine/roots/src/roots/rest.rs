@@ -19,17 +19,18 @@ use crate::sync::first_of;
 use crate::tail_lease;
 use crate::tree::Tree;
 
-/// How long a caller waits for a root that only fails, in ns. After that, the caller is told. A worker that
-/// died and a node that restarts take less time, and a person can wait for so long.
+/// How long a caller waits for a root whose attempts keep failing, in ns. After that, the caller is told of
+/// the failures. Replacing a dead worker or restarting a node takes less time, and a person can still wait
+/// that long.
 pub(super) const PATIENCE_NS: u64 = 5_000_000_000;
 /// A root whose next attempt is farther off than this, in ns, frees its seat.
 const LONG_REST_NS: u64 = 1_000_000_000;
 /// How often a resting root checks whether the log has a request to cancel it, in ns. Another engine may have
 /// logged the request, and then failed to tell this one.
 const LOOK_EVERY_NS: u64 = 10_000_000_000;
-/// How long a resting root may hold the log at one position, in ns. After that, its last checkpoint is made
-/// anew at the end of the log. This is longer than for running roots, because an engine may have very many
-/// resting ones.
+/// How long a resting root may *hold* the log at one position, in ns: the log cannot be trimmed beyond the
+/// root's floor. After that, the root's last checkpoint is made anew at the end of the log. This time is
+/// longer than for running roots, because an engine may have very many resting ones.
 const HOLD_RESTING_MAX_NS: u64 = 600_000_000_000;
 /// How long an attempt under way may take to notice that its root is cancelled, in ns. After that, its worker
 /// is killed.
@@ -98,8 +99,8 @@ pub(super) async fn wait_after_failure(
         return true;
     }
 
-    // The client can safely send a root without effects again. So this engine tries such a root for longer
-    // only if its function says how often.
+    // If the root has no effects, the client can safely send its request again. So this engine gives up such
+    // a root here, unless its function declares a number of attempts.
     let has_effects = has_effects(engine, root);
     let goes_on = has_effects || limits.counts_attempts();
     match verdict {
@@ -165,7 +166,7 @@ pub(super) async fn park(engine: &Rc<Engine>, root: &Root, error: &str) {
 /// or if another engine has ended it.
 async fn rest(engine: &Rc<Engine>, root: &Root, until_ns: Option<u64>) {
     root.is_resting.set(true);
-    let mut last_hold_less_ns = 0;
+    let mut last_try_ns = 0;
 
     while root.is_resting.get() && !is_cancelled(engine, root) {
         let now_ns = engine.executor.now_ns();
@@ -173,10 +174,10 @@ async fn rest(engine: &Rc<Engine>, root: &Root, until_ns: Option<u64>) {
             break;
         }
 
-        // If the root could not hold less of the log the last time, it is not tried again at once.
-        let since_ns = root.tree.held_since_ns().max(last_hold_less_ns);
+        // `hold_less` may fail to move the floor. `last_try_ns` keeps it from being tried again at once.
+        let since_ns = root.tree.held_since_ns().max(last_try_ns);
         if now_ns.saturating_sub(since_ns) >= HOLD_RESTING_MAX_NS {
-            last_hold_less_ns = now_ns;
+            last_try_ns = now_ns;
             hold_less(engine, root).await;
             continue;
         }
@@ -189,8 +190,8 @@ async fn rest(engine: &Rc<Engine>, root: &Root, until_ns: Option<u64>) {
     root.is_resting.set(false);
 }
 
-/// Has a resting root hold less of the log, if that is possible. A root without effects begins anew at the
-/// end of the log. Any other root needs its last checkpoint there, so that is made anew.
+/// Tries to move a resting root to the end of the log, so that more of the log can be trimmed. A root without
+/// effects begins anew there. For any other root, its last checkpoint is made anew there.
 async fn hold_less(engine: &Rc<Engine>, root: &Root) {
     root.tree.prune();
     if root.tree.is_settled() && !has_effects(engine, root) {

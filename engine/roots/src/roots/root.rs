@@ -62,8 +62,8 @@ pub(crate) struct Root {
     pub(crate) began_ns: u64,
     /// The number of the root's attempts that this engine has begun.
     pub(crate) attempts: Cell<u32>,
-    /// The most invocations in the worker of the next attempt; `None` means any number. There is a limit once
-    /// a worker has died that ran several invocations.
+    /// The most invocations in the worker of the next attempt; `None` means any number. The root gets a limit
+    /// if its worker dies while that worker runs several invocations.
     pub(super) invocations_max: Cell<Option<usize>>,
     /// Why the last attempt did not end; `None` if there was none.
     pub(super) last_trouble: RefCell<Option<String>>,
@@ -99,12 +99,12 @@ pub(crate) struct Root {
     pub(super) is_accepted: Cell<bool>,
     /// Whether the root's id comes from an idempotency key, as far as this engine knows.
     pub(super) is_keyed: bool,
-    /// Whether the root was begun here by a client's request. Without a trace in the log, it is only needed
-    /// while a client waits for it.
+    /// Whether a client's request has begun the root here. As long as the log has nothing of such a root, the
+    /// root is only needed while a client waits for it.
     pub(super) is_of_client: bool,
 }
 
-/// What a request with a root's key has to do with the root.
+/// How a request relates to the root that has the same idempotency key.
 pub(super) enum KeyUse {
     /// The root runs this very request.
     Same,
@@ -268,7 +268,7 @@ impl Root {
         retry.next_in_ms.is_some_and(|ms| ms > PATIENCE_NS / 1_000_000).then_some(retry)
     }
 
-    /// What a request with the root's key has to do with the root.
+    /// How a request with the root's idempotency key relates to the root.
     pub(super) fn key_use(&self, engine: &Engine, wanted: &Requested) -> KeyUse {
         let own = self.requested.borrow();
         let is_own = own.as_ref().is_some_and(|own| own == wanted);

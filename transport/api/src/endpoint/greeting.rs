@@ -15,10 +15,12 @@
 //!
 //! The lane uses the newest version that both sides speak.
 //!
-//! Nodes that speak only version 3 take the bytes from 12 to 15 for one number. They repeat it in each entry
-//! that they write to the ring, and do nothing else with it. So byte 15 could get another meaning.
+//! Nodes that speak only version 3 read the bytes from 12 to 15 as one number. They repeat it in each entry
+//! that they write to the ring, and do nothing else with it. So byte 15 can count the newer versions without
+//! disturbing these nodes.
 //!
-//! A greeting has the layout of its oldest version. Magic and versions keep their places in all later ones.
+//! A greeting has the layout of the oldest version that its sender speaks. The magic and the versions keep
+//! their places in all later layouts.
 
 use halfmoon_wire::Versions;
 

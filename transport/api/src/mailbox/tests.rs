@@ -1,4 +1,5 @@
-//! Tests of rings, with memory in place of a transport.
+//! Tests of rings, with memory in place of a transport. The rules M1 to M4 are in `mailbox.rs`, and T2 is in
+//! `contract.rs`.
 
 use std::collections::VecDeque;
 
@@ -175,7 +176,9 @@ proptest! {
         for (word, garbage) in memory.words().iter().zip(&words) {
             word.store(garbage.to_le(), Ordering::Release);
         }
+        // Positions start at `SIZE`. So the first entry has the position that the reader expects.
         memory.words()[0].store((SIZE as u64).to_le(), Ordering::Release);
+
         let mut reader = RingReader::new(SIZE, EPOCH);
         let is_accepted = reader.note_extent(extent).is_ok();
         prop_assert_eq!(is_accepted, extent == 0 || (SIZE..=2 * SIZE).contains(&(extent as usize)));
