@@ -5,8 +5,8 @@
 //!
 //! Another log may end earlier. It may also end with *stale* records: records of an older epoch which the
 //! reference lacks. Such a node was down when a new epoch began, and will cut its stale records when it
-//! learns of that epoch. But no stale record may be on a quorum, and two different records of one epoch may
-//! never have the same position.
+//! learns of that epoch. But a stale record must never have been acknowledged, and two different records of
+//! one epoch must never have the same position.
 
 use halfmoon_meta::ClusterInfo;
 use halfmoon_storage::Inspection;
@@ -45,6 +45,8 @@ struct RecordSummary {
 
 /// What is kept of a node's log.
 struct LogSummary {
+    /// The highest epoch that the node has promised.
+    promised: u64,
     /// The position of the first record.
     first: u64,
     records: Vec<RecordSummary>,
@@ -60,7 +62,8 @@ struct SafePointRecord {
 impl LogSummary {
     /// Reads a node's log. If a part cannot be read, that is a flaw, and the log ends before it.
     fn read(node: &Inspection, report: &mut Report) -> Self {
-        let mut log = Self { first: 1, records: Vec::new(), safe_points: Vec::new() };
+        let promised = node.promised().0;
+        let mut log = Self { promised, first: 1, records: Vec::new(), safe_points: Vec::new() };
         let read = node.records(|record| {
             let position = record.seq().0;
             if log.records.is_empty() {
@@ -97,6 +100,12 @@ impl LogSummary {
     /// The position of the last record.
     fn end(&self) -> u64 {
         self.first + self.records.len() as u64 - 1
+    }
+
+    /// The first epoch after `epoch` of which the log has a record.
+    fn epoch_after(&self, epoch: u64) -> Option<u64> {
+        let index = self.records.partition_point(|record| record.epoch <= epoch);
+        self.records.get(index).map(|record| record.epoch)
     }
 
     /// The epoch of the last record, and its position. The log for which they are highest is the reference.
@@ -186,8 +195,12 @@ fn end_on_quorum(replicas: &[Replica], quorum: usize) -> u64 {
     ends.get(quorum - 1).copied().unwrap_or(0)
 }
 
-/// Checks that the reference has each record that is on a quorum, because such a record was acknowledged.
-/// Reports only the first record that is missing. Those after it usually have the same cause.
+/// Checks that the reference has each record that was on a quorum before the next epoch began. Such a record
+/// may have been acknowledged. Reports only the first record that is missing, because those after it usually
+/// have the same cause.
+///
+/// A node that has promised an even later epoch does not count. It may have got the record from the sequencer
+/// of that epoch, which then failed before it had committed anything.
 fn check_acknowledged(
     logs: &[LogSummary],
     reference: &LogSummary,
@@ -203,8 +216,10 @@ fn check_acknowledged(
                 continue;
             }
 
-            let holders = logs.iter().filter(|log| log.at(position) == Some(record)).count();
-            if holders >= quorum {
+            let next_epoch = reference.epoch_after(record.epoch).unwrap_or(u64::MAX);
+            let had_it_before =
+                |log: &&LogSummary| log.at(position) == Some(record) && log.promised <= next_epoch;
+            if logs.iter().filter(had_it_before).count() >= quorum {
                 report.flaw(|| {
                     format!(
                         "position {position}: a record of epoch {} is on a quorum, and the log of the \
@@ -275,7 +290,8 @@ mod tests {
                 is_opening: records.last().is_none_or(|before| before.epoch != *epoch),
             });
         }
-        LogSummary { first: 1, records, safe_points: Vec::new() }
+        let promised = epochs.last().copied().unwrap_or(0);
+        LogSummary { promised, first: 1, records, safe_points: Vec::new() }
     }
 
     /// The log without its first records.
@@ -346,6 +362,20 @@ mod tests {
 
         let (_, report) = check(&[old(), new(), new()]);
         assert_eq!(report.flaws, 0, "{:?}", report.first_flaws);
+    }
+
+    #[test]
+    fn a_record_may_be_replaced_if_only_a_failed_takeover_has_brought_it_onto_a_quorum() {
+        let old = |promised| LogSummary { promised, ..log(&[1, 1, 1], 0) };
+        let new = || log(&[1, 1, 2], 0);
+
+        // The sequencer of epoch 3 has copied the record from the first node to the second one.
+        let (_, report) = check(&[old(3), old(3), new()]);
+        assert_eq!(report.flaws, 0, "{:?}", report.first_flaws);
+
+        // Both nodes had the record when epoch 2 began.
+        let (_, report) = check(&[old(1), old(2), new()]);
+        assert_eq!(report.flaws, 1);
     }
 
     #[test]
