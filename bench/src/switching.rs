@@ -60,8 +60,8 @@ pub struct Options {
         value_parser = clap::value_parser!(u32).range(0..=100))]
     pub reads: Vec<u32>,
 
-    /// What the system is to save. With `space`, only the protocols are compared, by the bytes that the log
-    /// grows by.
+    /// Whether the system chooses protocols for speed or for a small log. With `space`, only the protocols
+    /// are compared, by the growth of the log.
     #[arg(long, value_enum, ignore_case = true, default_value_t = Prefer::Time)]
     pub prefer: Prefer,
 
@@ -83,7 +83,7 @@ pub struct Options {
     pub repeats: Repeats,
 }
 
-/// What the system is to save by its choice.
+/// What the system optimizes when it chooses a protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Prefer {

@@ -47,7 +47,7 @@ pub(crate) struct TableSet {
     #[arg(long, value_enum, ignore_case = true)]
     pub(crate) protocol: TableProtocol,
 
-    /// What the system is to save. Only with --protocol auto.
+    /// Whether the system chooses the protocol for speed or for a small log. Only with --protocol auto.
     #[arg(long, value_enum, ignore_case = true)]
     pub(crate) prefer: Option<TablePreference>,
 

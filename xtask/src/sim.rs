@@ -72,7 +72,7 @@ fn mutants() -> anyhow::Result<bool> {
 }
 
 /// Runs the seeds that have to pass before a change lands.
-pub(crate) fn few() -> anyhow::Result<bool> {
+pub(crate) fn short() -> anyhow::Result<bool> {
     let mut command = Command::new(build::released()?.join("halfmoon-sim"));
     command.args(["--seeds".to_owned(), CI_SEEDS.to_string(), "--jobs".to_owned(), "2".to_owned()]);
     succeeds(command.env(MALLOC.0, MALLOC.1), true)

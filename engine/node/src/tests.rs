@@ -435,7 +435,7 @@ fn keyed(function: &str, key: &str, input: &[u8]) -> Invoke {
     Invoke {
         id,
         keyed: true,
-        names: Vec::new(),
+        known_ids: Vec::new(),
         function,
         input: input.to_vec(),
         consistency: Consistency::Sequential,

@@ -49,7 +49,7 @@ pub struct Invoke {
     pub keyed: bool,
     /// The ids under which the log may already have the call with this key. The first of these that the log
     /// has is used. If it has none, `id` is used.
-    pub names: Vec<InstanceId>,
+    pub known_ids: Vec<InstanceId>,
     /// The function to run.
     pub function: FunctionName,
     /// The function's input.

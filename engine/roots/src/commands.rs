@@ -30,7 +30,7 @@ pub fn carry_out(
     match command {
         Command::Invoke(invoke, reply) => match known_id(engine, &invoke) {
             Some(id) if id != invoke.id => {
-                let known = Invoke { id, names: Vec::new(), ..*invoke };
+                let known = Invoke { id, known_ids: Vec::new(), ..*invoke };
                 reply.send(Invoked::KnownAs(Box::new(known))).ok();
             }
             Some(_) | None => roots::invoke(engine, *invoke, reply),
@@ -67,7 +67,7 @@ pub fn carry_out(
 
 /// The id under which the log already has the call with this key, if it has one.
 fn known_id(engine: &Engine, invoke: &Invoke) -> Option<InstanceId> {
-    invoke.names.iter().copied().find(|id| engine.log.tag_len(tag::step(*id)) > 0)
+    invoke.known_ids.iter().copied().find(|id| engine.log.tag_len(tag::step(*id)) > 0)
 }
 
 /// Starts a task that sends the answer to a command. If there is no room for the task, `reply` is dropped.

@@ -29,7 +29,7 @@ impl Engine {
     /// record waits for them.
     pub(crate) fn apply_deploy(&self, record: RecordRef<'_>) {
         let (seq, payload) = (record.seq(), record.payload());
-        if !Transition::is_one(payload) {
+        if !Transition::is_transition(payload) {
             self.last_deployment.set(seq);
         }
         if let Some(early) = &mut *self.early_deployments.borrow_mut() {
@@ -43,7 +43,7 @@ impl Engine {
 
     /// Adds a deployment, or a change of how a table is logged, to the registry.
     fn register(&self, seq: SeqNum, payload: &[u8]) {
-        if Transition::is_one(payload) {
+        if Transition::is_transition(payload) {
             match Transition::parse(payload) {
                 Ok(change) => self.registry.borrow_mut().apply_transition(seq, change),
                 Err(error) => tracing::warn!(%seq, %error, "a change of a table is skipped"),
@@ -75,7 +75,7 @@ impl Engine {
         all.extend(folded);
 
         for (seq, payload) in &all {
-            if !Transition::is_one(payload) {
+            if !Transition::is_transition(payload) {
                 self.last_deployment.set(self.last_deployment.get().max(*seq));
             }
             self.register(*seq, payload);

@@ -399,14 +399,14 @@ impl Ops for EngineOps {
 
     fn kept_root(&self, root: InstanceId) -> KeptResult {
         let own = self.kept_of(root);
-        if self.tree.names.borrow().is_empty() {
+        if self.tree.other_ids.borrow().is_empty() {
             return own;
         }
 
         // All questions are on their way before the first answer is awaited.
         let mut others = Vec::new();
-        for name in self.tree.names.borrow().iter() {
-            others.push(self.kept_of(*name));
+        for id in self.tree.other_ids.borrow().iter() {
+            others.push(self.kept_of(*id));
         }
         KeptResult::new(&self.engine, &self.tree, async move {
             let mut kept = own.await?;

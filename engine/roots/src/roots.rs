@@ -119,7 +119,7 @@ pub(crate) fn note_init(engine: &Engine, root: &Root) {
     let floor = engine.intents.borrow().find(root.id).map(|unfinished| unfinished.floor);
     if let Some(floor) = floor.filter(|floor| *floor > root.floor.get()) {
         root.floor.set(floor);
-        root.tree.note_hold(engine.executor.now_ns());
+        root.tree.note_new_floor(engine.executor.now_ns());
     }
 
     for (request, reply) in root.other_inputs.take() {

@@ -99,7 +99,7 @@ impl TestEngine {
         Invoke {
             id: InstanceId(self.last_request.get()),
             keyed: false,
-            names: Vec::new(),
+            known_ids: Vec::new(),
             function: name(function),
             input: input.to_vec(),
             consistency: Consistency::Sequential,

@@ -27,7 +27,7 @@ pub(crate) struct Tree {
     /// start of a detached root.
     has_unlogged_effects: Cell<bool>,
     /// Other ids under which the state store may have the result of the call with the root's key.
-    pub(crate) names: RefCell<Vec<InstanceId>>,
+    pub(crate) other_ids: RefCell<Vec<InstanceId>>,
     /// When the root got its present floor, in ns. Since then, the log could not be trimmed beyond it.
     held_since_ns: Cell<u64>,
     waits: Rc<Waits>,
@@ -112,11 +112,11 @@ impl Tree {
 
     /// How long the tree has waited for reservations in all, in ns.
     pub(crate) fn reservation_waits_ns(&self, now_ns: u64) -> u64 {
-        self.reservation_waits.total_ns.get() + self.reservation_wait_ns(now_ns)
+        self.reservation_waits.total_ns.get() + self.present_reservation_wait_ns(now_ns)
     }
 
     /// How long the present wait for a reservation has lasted, in ns; 0 if there is none.
-    pub(crate) fn reservation_wait_ns(&self, now_ns: u64) -> u64 {
+    pub(crate) fn present_reservation_wait_ns(&self, now_ns: u64) -> u64 {
         let ReservationWaits { waiting, since_ns, .. } = &*self.reservation_waits;
         if waiting.get() == 0 { 0 } else { now_ns.saturating_sub(since_ns.get()) }
     }
@@ -146,7 +146,7 @@ impl Tree {
     }
 
     /// Notes that the root has another floor from now on.
-    pub(crate) fn note_hold(&self, now_ns: u64) {
+    pub(crate) fn note_new_floor(&self, now_ns: u64) {
         self.held_since_ns.set(now_ns);
     }
 

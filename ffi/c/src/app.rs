@@ -62,8 +62,8 @@ pub struct hm_options {
     pub read_only: bool,
 }
 
-/// A function. It sets its result with hm_return, or its error with hm_fail. It returns HM_OK, or
-/// the status of the operation because of which it cannot go on.
+/// A function. It sets its result with hm_return, or its error with hm_fail. It returns HM_OK. If
+/// an operation has failed and the function cannot go on, it returns the status of that operation.
 pub type hm_function = Option<
     unsafe extern "C" fn(
         ctx: *mut hm_ctx<'_>,
@@ -88,9 +88,9 @@ pub unsafe extern "C" fn hm_app_free(app: *mut hm_app) {
     }
 }
 
-/// Adds a table. `protocol` is an HM_PROTOCOL_ number. Set `relaxed` if others may see writes to
-/// different objects in another order, unless hm_fence comes between them. Set `transactional` if
-/// transactions use it.
+/// Adds a table. `protocol` is an HM_PROTOCOL_ number. If the table is `relaxed`, others may see
+/// writes to different objects in another order than they were made. A call of hm_fence between two
+/// writes keeps their order. Only a `transactional` table can be used in transactions.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_table(
     app: *mut hm_app,
@@ -135,7 +135,7 @@ pub unsafe extern "C" fn hm_app_retry_for(app: *mut hm_app, time_ms: u64) -> i32
 
 /// Says whether functions may run on several threads at once. If so, one process runs many
 /// invocations, each on a thread of its own. Otherwise, each invocation has a process of its own.
-/// This applies to functions that are added after this call. Without it, they are not thread-safe.
+/// This applies to functions that are added after this call. The default is false.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_thread_safe(app: *mut hm_app, thread_safe: bool) -> i32 {
     // SAFETY: as in `hm_app_table`.

@@ -216,7 +216,7 @@ pub unsafe extern "C" fn hm_value_free(value: *mut hm_value) {
     }
 }
 
-/// Gives the id of this execution of the function, 16 bytes. It is the same in every attempt.
+/// Gives the id of this invocation, 16 bytes. It is the same in every attempt.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_instance(ctx: *mut hm_ctx<'_>, out: *mut u8) -> i32 {
     let ctx = context!(ctx);
@@ -225,8 +225,8 @@ pub unsafe extern "C" fn hm_instance(ctx: *mut hm_ctx<'_>, out: *mut u8) -> i32 
     ctx.run(|ctx| Ok(ctx.instance()), |id| status_of_write(write_id(id)))
 }
 
-/// Gives the number of this attempt, from 1. It differs between attempts, so use it only for
-/// logging.
+/// Gives the number of this attempt, from 1. It differs between attempts, so it must not decide
+/// which operations the function does.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_attempt(ctx: *mut hm_ctx<'_>, out: *mut u32) -> i32 {
     let ctx = context!(ctx);
@@ -493,7 +493,7 @@ pub unsafe extern "C" fn hm_join(
 }
 
 /// Starts a function exactly once, without waiting for its end. `out` gets the id of its instance,
-/// 16 bytes. It may be null.
+/// 16 bytes. `out` may be null.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_spawn(
     ctx: *mut hm_ctx<'_>,
@@ -589,7 +589,7 @@ pub unsafe extern "C" fn hm_fence(ctx: *mut hm_ctx<'_>) -> i32 {
     context!(ctx).run(Ctx::fence, |()| HM_OK)
 }
 
-/// Writes a line to the engine's log. `level`: 1 error, 2 warning, 3 information, 4 debugging.
+/// Writes a line to the engine's output. `level`: 1 error, 2 warning, 3 information, 4 debugging.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_log(ctx: *mut hm_ctx<'_>, level: i32, line: *const c_char) -> i32 {
     let line = parse!(text(line));

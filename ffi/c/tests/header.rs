@@ -9,20 +9,20 @@ const PREAMBLE: &str = "\
  *
  * This file is generated from the sources of the package halfmoon-c. Do not edit it.
  *
- * Rules for all functions:
+ * Rules for all hm_ functions:
  * - A pointer points to what its type says, for as long as the call lasts. It may be null only where
  *   the comment says so. A pointer and a length stand for that many bytes; the pointer may be null
  *   if the length is 0. Texts are UTF-8 and end with a NUL.
- * - Use a handle on the thread that got it, in one call at a time. All functions run on the thread
+ * - Use a handle on the thread that got it, in one call at a time. Your functions run on the thread
  *   that called hm_serve, unless hm_app_thread_safe says otherwise.
  * - Handles are opaque. If you have to free a handle, its comment says so. Free it once, and do not
  *   use it after that.
- * - A function that returns int32_t returns one of the HM_ statuses below. If it is not HM_OK, what
- *   the function leaves in places for results is undefined, unless the comment says otherwise.
- * - No function unwinds or jumps over its caller: a fault inside aborts the process, and the engine
- *   attempts the invocation again. Callbacks must not unwind or jump over this library.
+ * - An int32_t result is one of the HM_ statuses below, except that of hm_serve. If it is not
+ *   HM_OK, the output parameters are undefined, unless the comment says otherwise.
+ * - No hm_ function unwinds or jumps over its caller: a fault inside aborts the process, and the
+ *   engine attempts the invocation again. Callbacks must not unwind or jump over this library.
  *
- * A function may be attempted more than once. Each attempt must do the same operations with the
+ * Your functions may be attempted more than once. Each attempt must do the same operations with the
  * same arguments. Time, random numbers and results of side effects are the same in every attempt.
  */
 #ifndef HALFMOON_H

@@ -35,7 +35,7 @@ pub(crate) struct OpenEpoch {
     /// Whether the log is trimmed.
     collect: bool,
     /// Whether `order` still has places of trimmed records to remove from its tables of tags.
-    pub(crate) has_trimmed: bool,
+    pub(crate) has_more_to_forget: bool,
     history: Vec<EpochStart>,
     members: Vec<NodeId>,
     lease_ms: u32,
@@ -98,7 +98,7 @@ impl OpenEpoch {
             told_progress: Progress::default(),
             next_progress_at_ns: 0,
             collect,
-            has_trimmed: false,
+            has_more_to_forget: false,
             history,
             members,
             lease_ms,
@@ -217,8 +217,8 @@ impl OpenEpoch {
 
         self.told_progress = progress;
         self.next_progress_at_ns = now.mono_ns.saturating_add(PROGRESS_EVERY_NS);
-        let Progress { committed, folded_by_all: slowest } = progress;
-        Some(Message::Progress { epoch: self.order.epoch(), committed, slowest })
+        let Progress { committed, folded_by_all } = progress;
+        Some(Message::Progress { epoch: self.order.epoch(), committed, folded_by_all })
     }
 
     /// Returns the time at which storage nodes must be told new progress, in ns.
@@ -250,7 +250,7 @@ impl OpenEpoch {
             counts.evictions += 1;
         }
 
-        self.has_trimmed = self.order.forget_trimmed(FORGOTTEN_PER_TURN);
+        self.has_more_to_forget = self.order.forget_trimmed(FORGOTTEN_PER_TURN);
         if !self.collect {
             return;
         }

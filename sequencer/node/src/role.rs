@@ -182,8 +182,9 @@ impl<T: Transport> Role<T> {
         self.endpoint.flush();
         core.publish_metrics();
 
-        let has_trimmed = matches!(&core.stage, Stage::Open(open) if open.has_trimmed);
-        let more = polled.more || has_dialled || has_trimmed;
+        let has_more_to_forget =
+            matches!(&core.stage, Stage::Open(open) if open.has_more_to_forget);
+        let more = polled.more || has_dialled || has_more_to_forget;
         Ok(Turn { more, deadline_ns: core.deadline_ns(now) })
     }
 

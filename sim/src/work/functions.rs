@@ -332,7 +332,7 @@ impl Client {
         Invoke {
             id,
             keyed: true,
-            names: Vec::new(),
+            known_ids: Vec::new(),
             function: program.function(),
             input: program.input(),
             consistency: if sees_all { Consistency::Linearizable } else { Consistency::Sequential },

@@ -567,7 +567,7 @@ impl<D: Disk> Core<D> {
             let log = self.replica.log_mut();
             let are_too_many = log.trimmed_segments() as u64 > kept_max;
             let must_free = are_too_many || self.room.error().is_some();
-            let keep_after = if must_free { SeqNum::MAX } else { self.collecting.slowest() };
+            let keep_after = if must_free { SeqNum::MAX } else { self.collecting.folded_by_all() };
 
             let Some(dropped) = log.drop_segment(keep_after) else { return Ok(()) };
             self.log_writer.hand_back(dropped, &mut *self.helper)?;

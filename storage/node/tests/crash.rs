@@ -71,7 +71,7 @@ fn a_crash_at_any_point_of_a_fold_or_a_trim_loses_nothing() {
         let upto = sequencer.end;
         sequencer.report_progress(Progress {
             start: folded,
-            slowest: folded,
+            folded_by_all: folded,
             ..Progress::default()
         });
         while metrics.snapshot().folded < upto || metrics.snapshot().log_start < folded {

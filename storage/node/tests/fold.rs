@@ -145,7 +145,7 @@ fn a_base_is_still_there_after_its_record_is_trimmed_and_the_node_restarts() {
         sequencer.wait_until_durable(&mut node);
     }
     let upto = sequencer.end;
-    sequencer.report_progress(Progress { start: upto, slowest: upto, ..Progress::default() });
+    sequencer.report_progress(Progress { start: upto, folded_by_all: upto, ..Progress::default() });
     sequencer.wait_until_folded(&mut node, upto);
 
     let metrics = node.role.metrics();
@@ -310,16 +310,16 @@ fn a_deleted_object_has_a_base_until_every_member_has_folded_the_deletion() {
     let (mut node, mut sequencer, mut peer) = open_node(dir.path());
     sequencer.write(&object(1), inline(b"old"));
     let deleted = sequencer.write(&object(1), None);
-    let mut base_after_step = |slowest| {
-        sequencer.report_progress(Progress { slowest, ..Progress::default() });
+    let mut base_after_step = |folded_by_all| {
+        sequencer.report_progress(Progress { folded_by_all, ..Progress::default() });
         let upto = sequencer.end - 1;
         sequencer.wait_until_folded(&mut node, upto);
         base(&mut peer, &mut node, 1, reader_at(upto))
     };
 
     // Each step begins once the one before has deleted what was due.
-    for slowest in [0, deleted - 1, deleted - 1, deleted - 1] {
-        assert_eq!(base_after_step(slowest), BaseAnswer::Deleted(deleted));
+    for folded_by_all in [0, deleted - 1, deleted - 1, deleted - 1] {
+        assert_eq!(base_after_step(folded_by_all), BaseAnswer::Deleted(deleted));
     }
     while base_after_step(deleted) != BaseAnswer::None {}
 }
@@ -359,8 +359,8 @@ fn a_tombstone_is_deleted_once_no_older_value_can_come_back() {
 
     // A root that may have read the old value holds back the safe point. It may write that value back.
     for safe_point in 2..=20 {
-        let slowest = safe_point - 2;
-        sequencer.report_progress(Progress { safe_point, slowest, ..Progress::default() });
+        let folded_by_all = safe_point - 2;
+        sequencer.report_progress(Progress { safe_point, folded_by_all, ..Progress::default() });
         sequencer.wait_until_folded(&mut node, safe_point - 1);
         assert!(has_tombstone(&mut peer, &mut node));
     }
@@ -370,7 +370,7 @@ fn a_tombstone_is_deleted_once_no_older_value_can_come_back() {
     // That root has ended.
     while has_tombstone(&mut peer, &mut node) {
         let folded = sequencer.end;
-        sequencer.report_progress(Progress { slowest: folded - 1, ..Progress::default() });
+        sequencer.report_progress(Progress { folded_by_all: folded - 1, ..Progress::default() });
         sequencer.wait_until_folded(&mut node, folded);
     }
     let is_accepted = write(&mut peer, &mut node, put(5, late, old_value));
@@ -529,7 +529,11 @@ impl Members {
     fn fold(&mut self, count: usize) {
         let (start, upto) = (self.folded, self.sequencers[0].end);
         for sequencer in &mut self.sequencers {
-            sequencer.report_progress(Progress { start, slowest: start, ..Progress::default() });
+            sequencer.report_progress(Progress {
+                start,
+                folded_by_all: start,
+                ..Progress::default()
+            });
         }
         for (sequencer, node) in self.sequencers.iter_mut().zip(&mut self.nodes).take(count) {
             sequencer.wait_until_folded(node, upto);

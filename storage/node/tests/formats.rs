@@ -135,7 +135,7 @@ fn the_log_of_the_first_release_is_folded_and_trimmed_whole() {
 
     // All of the old log is trimmed, and every member has folded it.
     let upto = sequencer.end;
-    sequencer.report_progress(Progress { start: upto, slowest: upto, ..Progress::default() });
+    sequencer.report_progress(Progress { start: upto, folded_by_all: upto, ..Progress::default() });
     sequencer.wait_until_folded(&mut node, upto);
     let metrics = node.role.metrics();
     run_until(&mut [&mut node], &mut [], |_, _| metrics.snapshot().log_start == upto);

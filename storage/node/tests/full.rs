@@ -75,7 +75,7 @@ fn a_node_with_a_full_disk_makes_room_by_folding_and_trimming() {
         let end = sequencer.end;
         sequencer.report_progress(Progress {
             start: folded,
-            slowest: folded,
+            folded_by_all: folded,
             ..Progress::default()
         });
         sequencer.wait_until_folded(node, end);

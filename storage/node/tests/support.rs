@@ -351,7 +351,7 @@ pub struct Progress {
     /// The log begins after this position.
     pub start: u64,
     /// Every member has folded the log up to here.
-    pub slowest: u64,
+    pub folded_by_all: u64,
 }
 
 impl Sequencer {
@@ -425,12 +425,16 @@ impl Sequencer {
     /// Orders a record with the safe point and the start of the log. Then says that all records are
     /// committed, and how far every member has folded the log.
     pub fn report_progress(&mut self, progress: Progress) {
-        let Progress { safe_point, start, slowest } = progress;
+        let Progress { safe_point, start, folded_by_all } = progress;
         let safe_point = if safe_point == 0 { self.end + 1 } else { safe_point };
         let content = SafePoint { safe_point: SeqNum(safe_point), start: SeqNum(start) };
         self.order(RecordKind::SafePoint, &[], &content.to_bytes());
         let (epoch, committed) = (Epoch(self.epoch), SeqNum(self.end));
-        self.peer.send(&Message::Progress { epoch, committed, slowest: SeqNum(slowest) });
+        self.peer.send(&Message::Progress {
+            epoch,
+            committed,
+            folded_by_all: SeqNum(folded_by_all),
+        });
     }
 
     /// Moves the safe point to the end of the log, and waits until the node has folded the log up to there.

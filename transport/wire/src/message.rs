@@ -203,7 +203,7 @@ pub enum Message<'a> {
         committed: SeqNum,
         /// Every member has folded the log up to here. 0: a member is still copying the state, or does not
         /// answer.
-        slowest: SeqNum,
+        folded_by_all: SeqNum,
     },
     /// Asks whether the node has promised a higher epoch than the sequencer's. Once a quorum has, the
     /// sequencer's epoch is over.
@@ -416,8 +416,8 @@ impl<'a> Message<'a> {
             Self::Folded { epoch, seq } => {
                 out.u8(20).epoch(*epoch).seq(*seq);
             }
-            Self::Progress { epoch, committed, slowest } => {
-                out.u8(21).epoch(*epoch).seq(*committed).seq(*slowest);
+            Self::Progress { epoch, committed, folded_by_all } => {
+                out.u8(21).epoch(*epoch).seq(*committed).seq(*folded_by_all);
             }
             Self::Confirm { epoch, token } => {
                 out.u8(17).epoch(*epoch).u64(*token);
@@ -536,7 +536,7 @@ impl<'a> Message<'a> {
             21 => Self::Progress {
                 epoch: reader.epoch()?,
                 committed: reader.seq()?,
-                slowest: reader.seq()?,
+                folded_by_all: reader.seq()?,
             },
             22 => Self::Leave,
             30 => Self::AskStatus,

@@ -130,7 +130,7 @@ impl Transition {
 
     /// Whether the payload of a record with the tag of deployments is a change, and not a deployment.
     #[must_use]
-    pub fn is_one(payload: &[u8]) -> bool {
+    pub fn is_transition(payload: &[u8]) -> bool {
         payload.first() == Some(&CHANGE)
     }
 
@@ -212,7 +212,10 @@ mod tests {
 
         let deployments = [&b"{}"[..], &Deployment { unused: vec![[1; 32]], text: b"" }.encode()];
         for deployment in deployments {
-            assert!(!Transition::is_one(deployment) && Transition::table_of(deployment).is_none());
+            assert!(
+                !Transition::is_transition(deployment)
+                    && Transition::table_of(deployment).is_none()
+            );
         }
     }
 }

@@ -217,7 +217,7 @@ fn state_samples() -> Vec<Message<'static>> {
         answer(StateReply::Failed("disk full")),
         Message::Leave,
         Message::Folded { epoch: Epoch(4), seq: SeqNum(10) },
-        Message::Progress { epoch: Epoch(4), committed: SeqNum(10), slowest: SeqNum(8) },
+        Message::Progress { epoch: Epoch(4), committed: SeqNum(10), folded_by_all: SeqNum(8) },
     ]
 }
 

@@ -155,7 +155,7 @@ async fn parse(
     let invoke = Invoke {
         id,
         keyed: key.is_some(),
-        names: known_ids,
+        known_ids,
         function,
         input,
         consistency,

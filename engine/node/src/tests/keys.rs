@@ -40,12 +40,12 @@ fn a_call_that_the_log_has_under_the_quoted_key_is_found() {
     assert_eq!(returned(&engine.call(recorded.clone())), Some(&b"in"[..]));
 
     let plain = keyed("f", "k1", b"in");
-    let again = Invoke { names: vec![plain.id, recorded.id], ..plain };
+    let again = Invoke { known_ids: vec![plain.id, recorded.id], ..plain };
     let Invoked::KnownAs(known) = engine.call(again) else { panic!("the log has it") };
-    assert_eq!((known.id, known.names.len()), (recorded.id, 0));
+    assert_eq!((known.id, known.known_ids.len()), (recorded.id, 0));
 
     let other = keyed("f", "k2", b"in");
-    let other = Invoke { names: vec![other.id], ..other };
+    let other = Invoke { known_ids: vec![other.id], ..other };
     assert_eq!(returned(&engine.call(other)), Some(&b"in"[..]));
 }
 

@@ -166,7 +166,7 @@ fn a_trimmed_call_that_was_recorded_with_a_quoted_key_is_found_without_the_quote
     engine.trim();
 
     let plain = keyed("f", "k1", &large);
-    let plain = Invoke { names: vec![plain.id, recorded.id], ..plain };
+    let plain = Invoke { known_ids: vec![plain.id, recorded.id], ..plain };
     for incarnation in 2..4 {
         assert_eq!(returned(&engine.call(plain.clone())), Some(&large[..]));
         let with_other_input = Invoke { input: b"other".to_vec(), ..plain.clone() };

@@ -16,7 +16,7 @@ use halfmoon_wire::{SeqNum, broken, tag};
 
 use super::dismiss::answer_of_leaving;
 use super::limits::Failures;
-use super::rest::{Failure, cancelled_long_ago, is_cancelled, park, wait_after_failure};
+use super::rest::{Failure, is_cancelled, park, wait_after_failure, wait_for_forced_cancel};
 use super::{Origin, Root, newest_root_ever, note_init};
 use crate::command::{Consistency, Ended, Invoke, Invoked};
 use crate::engine::{Engine, client_end};
@@ -424,7 +424,7 @@ async fn run(
     };
 
     let ran = session::run(engine, &root.tree, plan, attempt);
-    match first_of(ran, cancelled_long_ago(engine, root)).await {
+    match first_of(ran, wait_for_forced_cancel(engine, root)).await {
         Either::First(ran) => ran,
         // The session is dropped, which ends its worker.
         Either::Second(()) => Err(AttemptLost::Stop(Stop::Cancelled)),

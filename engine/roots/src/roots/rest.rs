@@ -174,11 +174,11 @@ async fn rest(engine: &Rc<Engine>, root: &Root, until_ns: Option<u64>) {
             break;
         }
 
-        // `hold_less` may fail to move the floor. `last_try_ns` keeps it from being tried again at once.
+        // `raise_floor` may fail to move the floor. `last_try_ns` keeps it from being tried again at once.
         let since_ns = root.tree.held_since_ns().max(last_try_ns);
         if now_ns.saturating_sub(since_ns) >= HOLD_RESTING_MAX_NS {
             last_try_ns = now_ns;
-            hold_less(engine, root).await;
+            raise_floor(engine, root).await;
             continue;
         }
 
@@ -192,11 +192,11 @@ async fn rest(engine: &Rc<Engine>, root: &Root, until_ns: Option<u64>) {
 
 /// Tries to move a resting root to the end of the log, so that more of the log can be trimmed. A root without
 /// effects begins anew there. For any other root, its last checkpoint is made anew there.
-async fn hold_less(engine: &Rc<Engine>, root: &Root) {
+async fn raise_floor(engine: &Rc<Engine>, root: &Root) {
     root.tree.prune();
     if root.tree.is_settled() && !has_effects(engine, root) {
         root.floor.set(engine.log.applied());
-        root.tree.note_hold(engine.executor.now_ns());
+        root.tree.note_new_floor(engine.executor.now_ns());
         return;
     }
 
@@ -216,7 +216,7 @@ pub(super) fn is_cancelled(engine: &Engine, root: &Root) -> bool {
 }
 
 /// Returns once the root is cancelled and an attempt under way has had time to notice that.
-pub(super) async fn cancelled_long_ago(engine: &Engine, root: &Root) {
+pub(super) async fn wait_for_forced_cancel(engine: &Engine, root: &Root) {
     root.cancel.notified().await;
     engine.executor.sleep(CANCEL_WITHIN_NS).await;
 }

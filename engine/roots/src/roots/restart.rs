@@ -121,7 +121,7 @@ pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
     let invoke = Invoke {
         id: next_root(newest),
         keyed: true,
-        names: Vec::new(),
+        known_ids: Vec::new(),
         function,
         input: input.bytes().to_vec(),
         consistency: Consistency::Sequential,

@@ -124,11 +124,11 @@ impl Root {
         };
 
         let tree = Rc::<Tree>::default();
-        tree.note_hold(now_ns);
+        tree.note_new_floor(now_ns);
         if let Origin::Client(invoke) = &origin {
             // The state store may have the result of this call under another id.
-            let others = invoke.names.iter().copied().filter(|name| *name != id);
-            tree.names.replace(others.collect());
+            let others = invoke.known_ids.iter().copied().filter(|other| *other != id);
+            tree.other_ids.replace(others.collect());
         }
 
         let declared_at = floor.get();
@@ -222,7 +222,7 @@ impl Root {
     /// Why the root has not ended yet, as far as this engine knows. Other transactions may change the same
     /// objects, the log or the state store may owe an answer, or the last attempt may have broken off.
     pub(crate) fn trouble(&self, now_ns: u64) -> Option<String> {
-        let reserved_ns = self.tree.reservation_wait_ns(now_ns);
+        let reserved_ns = self.tree.present_reservation_wait_ns(now_ns);
         if reserved_ns >= WAITS_SHOWN_NS {
             let reserved_s = reserved_ns / 1_000_000_000;
             return Some(format!(

@@ -60,10 +60,10 @@ pub(super) struct Collecting {
     /// The position after which the log begins, as its own records say.
     log_start: SeqNum,
     /// The position up to which every member has folded the log. It never falls.
-    slowest: SeqNum,
-    /// The sequencer's last report of `slowest` in this epoch. A report may be lower than `slowest`: it is 0
+    folded_by_all: SeqNum,
+    /// The sequencer's last report of `folded_by_all` in this epoch. A report may be lower than `folded_by_all`: it is 0
     /// while a member copies the state.
-    last_slowest: SeqNum,
+    last_folded_by_all: SeqNum,
     /// The position up to which this node has folded the log, as it last told the sequencer.
     reported_folded: Option<SeqNum>,
     step: Step,
@@ -142,8 +142,8 @@ impl Collecting {
         Self {
             committed: SeqNum::ZERO,
             log_start: SeqNum::ZERO,
-            slowest: SeqNum::ZERO,
-            last_slowest: SeqNum::ZERO,
+            folded_by_all: SeqNum::ZERO,
+            last_folded_by_all: SeqNum::ZERO,
             reported_folded: None,
             step: Step::default(),
             step_began: None,
@@ -162,7 +162,7 @@ impl Collecting {
     pub(super) fn enter_epoch(&mut self, tail: SeqNum) {
         self.committed = SeqNum::ZERO;
         self.reported_folded = None;
-        self.last_slowest = SeqNum::ZERO;
+        self.last_folded_by_all = SeqNum::ZERO;
         self.tombstone_round = None;
         self.tail = self.tail.max(Some(tail));
         if let Some(round) = &mut self.value_round {
@@ -173,14 +173,14 @@ impl Collecting {
 
     /// Notes what the sequencer of the epoch has reported: the committed position, and the position up to
     /// which every member has folded the log.
-    pub(super) fn note_progress(&mut self, committed: SeqNum, slowest: SeqNum) {
+    pub(super) fn note_progress(&mut self, committed: SeqNum, folded_by_all: SeqNum) {
         self.committed = self.committed.max(committed);
         // The report falls while a member copies the state. The earlier position still holds, because the
         // member copies from others that have folded this far.
-        self.slowest = self.slowest.max(slowest);
-        self.last_slowest = slowest;
+        self.folded_by_all = self.folded_by_all.max(folded_by_all);
+        self.last_folded_by_all = folded_by_all;
         if let Some(round) = &mut self.tombstone_round
-            && slowest > round.folded_at_begin
+            && folded_by_all > round.folded_at_begin
         {
             round.committed.get_or_insert(committed);
         }
@@ -202,8 +202,8 @@ impl Collecting {
     }
 
     /// The position up to which every member has folded the log.
-    pub(super) const fn slowest(&self) -> SeqNum {
-        self.slowest
+    pub(super) const fn folded_by_all(&self) -> SeqNum {
+        self.folded_by_all
     }
 
     /// Whether it is time for the next step.
@@ -230,7 +230,7 @@ impl Collecting {
         last_trimmed: u64,
     ) -> Delete {
         let begin = self.next_ranges;
-        let slowest = if broken!(DeletionForgotten) { folded } else { self.slowest };
+        let folded_by_all = if broken!(DeletionForgotten) { folded } else { self.folded_by_all };
 
         // The state log no longer has older writes, so a crash does not bring them back (G5).
         let are_writes_trimmed = |round: &TombstoneRound| {
@@ -255,7 +255,7 @@ impl Collecting {
         };
 
         Delete {
-            deletions: begin.deletions..slowest.0 + 1,
+            deletions: begin.deletions..folded_by_all.0 + 1,
             expiries: begin.expiries..self.latest_ns.saturating_add(1),
             unnamed: begin.unnamed..unnamed_end,
             needs: begin.needs..needs_end,
@@ -384,7 +384,7 @@ impl<D: Disk> Core<D> {
         if round.committed.is_some_and(|position| safe_point > position) {
             round.passed_at.get_or_insert(committed);
         }
-        if round.passed_at.is_some_and(|position| collecting.last_slowest >= position) {
+        if round.passed_at.is_some_and(|position| collecting.last_folded_by_all >= position) {
             round.last_entry.get_or_insert(self.state.last_accepted());
         }
     }

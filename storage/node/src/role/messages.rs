@@ -126,9 +126,9 @@ impl<D: Disk> Core<D> {
             Message::WatermarkHere { epoch, region } => {
                 self.lanes.set_watermark_region(lane, epoch, RegionId(region));
             }
-            Message::Progress { epoch, committed, slowest } if from_sequencer => {
+            Message::Progress { epoch, committed, folded_by_all } if from_sequencer => {
                 if self.replica.epoch() == Some(epoch) {
-                    self.collecting.note_progress(committed, slowest);
+                    self.collecting.note_progress(committed, folded_by_all);
                 }
             }
             Message::ReadLog { token, epoch, raw, from, max_bytes } => {
