@@ -30,7 +30,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     tally.add(Tally::of("documentation", documentation()?));
     tally.add(test::run(&test::Arguments::default())?);
     tally.add(Tally::of("halfmoon bench endless", endless()?));
-    tally.add(Tally::of("sim", sim::few()?));
+    tally.add(Tally::of("sim", sim::short()?));
     tally.add(cost::run()?);
 
     tally.print_details();
