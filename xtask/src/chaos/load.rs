@@ -1,7 +1,6 @@
 //! Clients that make reservations through all gateways. A history has the answer to each reservation, and its
 //! time.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -9,9 +8,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::audit::{ClientAnswer, Row, Snapshot};
+use super::audit::{ClientAnswer, Snapshot};
 use super::plan::Random;
 use crate::http::{Reply, Request, send};
 
@@ -136,24 +136,33 @@ impl Gateways {
     /// Reads what the state has of these reservations, and how many places are left.
     pub(super) fn inspect(&self, ids: &[String], within: Duration) -> anyhow::Result<Snapshot> {
         let headers = [("halfmoon-consistency", "linearizable")];
-        let mut inputs = vec![json!({ "capacity": true, "atomic": true })];
-        for ids in ids.chunks(LOOKED_UP_AT_ONCE) {
-            inputs.push(json!({ "ids": ids, "atomic": true }));
-        }
+        let read = |input: Value| self.invoke("inspect", &headers, &input, within);
 
-        let mut snapshot = Snapshot::default();
-        for input in inputs {
-            let mut part = self.invoke("inspect", &headers, &input, within)?;
-            let mut take = |name: &str| part[name].take();
-            let (rooms, seats) = (take("rooms_left"), take("seats_left"));
-            let (rows, orders) = (take("rows"), take("orders"));
-            snapshot.rooms_left.extend(serde_json::from_value::<BTreeMap<u32, u32>>(rooms)?);
-            snapshot.seats_left.extend(serde_json::from_value::<BTreeMap<u32, u32>>(seats)?);
-            snapshot.rows.extend(serde_json::from_value::<BTreeMap<String, Row>>(rows)?);
-            snapshot.orders.extend(serde_json::from_value::<BTreeMap<String, u32>>(orders)?);
+        let mut objects = read(json!({ "objects": true, "atomic": true }))?;
+        let mut snapshot = Snapshot {
+            rooms_left: take_map(&mut objects, "rooms_left")?,
+            seats_left: take_map(&mut objects, "seats_left")?,
+            ..Snapshot::default()
+        };
+        // The audit would not miss an object that it does not get.
+        let (hotels, flights) = (snapshot.rooms_left.len(), snapshot.seats_left.len());
+        anyhow::ensure!(
+            hotels == HOTELS && flights == HOTELS,
+            "the state has only {hotels} hotels and {flights} flights"
+        );
+
+        for ids in ids.chunks(LOOKED_UP_AT_ONCE) {
+            let mut part = read(json!({ "ids": ids, "atomic": true }))?;
+            snapshot.rows.append(&mut take_map(&mut part, "rows")?);
+            snapshot.orders.append(&mut take_map(&mut part, "orders")?);
         }
         Ok(snapshot)
     }
+}
+
+/// Takes the map with this name out of the result of `inspect`.
+fn take_map<M: DeserializeOwned>(result: &mut Value, name: &str) -> anyhow::Result<M> {
+    serde_json::from_value(result[name].take()).with_context(|| format!("no map of {name}"))
 }
 
 /// One reservation, as its client saw it.
