@@ -556,7 +556,7 @@ impl Record {
     /// Never: the bytes were parsed before.
     #[must_use]
     pub fn view(&self) -> RecordRef<'_> {
-        RecordRef::parse(&self.0).expect("the bytes were parsed when the record was made")
+        RecordRef::parse_again(&self.0).expect("the bytes were parsed when the record was made")
     }
 }
 

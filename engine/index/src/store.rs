@@ -79,7 +79,7 @@ impl Store {
         let index = usize::try_from(seq.0.checked_sub(self.first.0)?).ok()?;
         let location = self.locations.get(index)?;
         let chunk = self.chunks.get(self.chunk_index(*location))?;
-        RecordRef::parse(chunk.get(location.offset as usize..)?).ok()
+        RecordRef::parse_again(chunk.get(location.offset as usize..)?).ok()
     }
 
     /// Drops the records after `seq`.

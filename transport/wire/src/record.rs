@@ -19,6 +19,9 @@ use crate::{
 /// Bytes of a record before its tags.
 pub const RECORD_HEADER_BYTES: usize = size_of::<Header>();
 
+/// What errors call a record.
+const WHAT: &str = "record";
+
 /// The kind of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u16)]
@@ -196,7 +199,22 @@ impl NewRecord<'_> {
 impl<'a> RecordRef<'a> {
     /// Takes a record from the front of `bytes`, and checks it.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, DecodeError> {
-        const WHAT: &str = "record";
+        let (header, bytes) = Self::split_off(bytes)?;
+        if checksum(bytes) != header.crc {
+            return Err(DecodeError::Checksum { what: WHAT });
+        }
+        Ok(Self { header, kind: RecordKind::try_from(header.kind)?, bytes })
+    }
+
+    /// Like [`Self::parse`], but does not compute the checksum. This is for records that were parsed before,
+    /// and have stayed in the memory of this process since.
+    pub fn parse_again(bytes: &'a [u8]) -> Result<Self, DecodeError> {
+        let (header, bytes) = Self::split_off(bytes)?;
+        Ok(Self { header, kind: RecordKind::try_from(header.kind)?, bytes })
+    }
+
+    /// Returns the header and the bytes of the record at the front of `bytes`, if its lengths are right.
+    fn split_off(bytes: &'a [u8]) -> Result<(Header, &'a [u8]), DecodeError> {
         let head = bytes.get(..RECORD_HEADER_BYTES).ok_or(DecodeError::Truncated {
             what: WHAT,
             need: RECORD_HEADER_BYTES - bytes.len().min(RECORD_HEADER_BYTES),
@@ -215,12 +233,7 @@ impl<'a> RecordRef<'a> {
         let bytes = bytes
             .get(..len)
             .ok_or(DecodeError::Truncated { what: WHAT, need: len - bytes.len().min(len) })?;
-        if checksum(bytes) != header.crc {
-            return Err(DecodeError::Checksum { what: WHAT });
-        }
-
-        let kind = RecordKind::try_from(header.kind)?;
-        Ok(Self { header, kind, bytes })
+        Ok((header, bytes))
     }
 
     /// The record's own bytes.
