@@ -8,6 +8,8 @@ use std::time::Duration;
 pub const SEGMENT_DEFAULT_BYTES: u64 = 64 << 20;
 /// The most free files that each log keeps for later segments.
 pub const POOL_MAX: usize = 2;
+/// A new file for a segment is filled with zeros in writes of this size. An append may have to wait for one.
+pub const FILL_PIECE_BYTES: usize = 1 << 20;
 /// The most reads of the log from disk at the same time.
 pub const READS_MAX: usize = 8;
 /// The most requests that wait until they can read the log from disk. Further ones are told to ask another

@@ -11,13 +11,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use halfmoon_log::{Batch, Log, LogConfig, Recovered, Run, Scan, SegmentId};
+use halfmoon_reactor::AlignedBuffer;
 use rustix::fs::{Advice, fadvise};
 
 use crate::NodeError;
 use crate::data_dir::sync_dir;
 use crate::error::room;
 use crate::host::{OpenedLog, Segment};
-use crate::limits::{POOL_MAX, SCRUB_PIECE_BYTES};
+use crate::limits::{FILL_PIECE_BYTES, POOL_MAX, SCRUB_PIECE_BYTES};
 use crate::locks;
 
 /// The segment files of one log.
@@ -36,9 +37,6 @@ pub(crate) enum EmptyLog {
     /// The log is damaged, because it had segments once.
     IsDamaged,
 }
-
-/// What new files are filled with.
-static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
 impl SegmentDir {
     /// Opens the directory of a log that will be written, and creates it if necessary.
@@ -234,11 +232,16 @@ impl SegmentDir {
 
         let path = self.path.join("pool").join("new");
         let write = || {
-            let mut file = File::create(&path)?;
+            // Through the page cache, all zeros would reach the disk at once, and appends would wait.
+            let create = true;
+            let (mut file, _) = halfmoon_reactor::open_direct(&path, create)?;
+            file.set_len(0)?;
+
+            let zeros = AlignedBuffer::zeroed(FILL_PIECE_BYTES);
             let mut missing = self.segment_bytes;
             while missing > 0 {
-                let len = usize::try_from(missing).unwrap_or(usize::MAX).min(ZEROS.len());
-                file.write_all(&ZEROS[..len])?;
+                let len = usize::try_from(missing).unwrap_or(usize::MAX).min(FILL_PIECE_BYTES);
+                file.write_all(&zeros.bytes()[..len])?;
                 missing -= len as u64;
             }
             file.sync_all()
