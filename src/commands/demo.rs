@@ -41,7 +41,7 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
         .into());
     say(BASELINES.into());
     if let Some(why) = halfmoon_rdma::why_unavailable(arguments.settings.transport.into()) {
-        say(format!("no RDMA here ({why}): nodes talk over TCP"));
+        say(format!("no RDMA here ({why}): nodes talk over sockets"));
     }
 
     private::by_default();

@@ -115,7 +115,7 @@ async fn serve(
     }
 
     if let Some(why) = halfmoon_rdma::why_unavailable(options.cluster.settings.transport.into()) {
-        print(&format!("  no RDMA here ({why}): nodes talk over TCP"));
+        print(&format!("  no RDMA here ({why}): nodes talk over sockets"));
     }
 
     // The durability is that of the founded cluster, whatever the options say now.
