@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use halfmoon_cluster::settings::{NodeSettings, Transport};
 use halfmoon_reactor::Options;
+use halfmoon_tcp::UnixSockets;
 use serde::Serialize;
 
 /// How often each floor is measured.
@@ -39,13 +41,28 @@ impl Floors {
     }
 }
 
-/// Measures the floors on an idle machine. `directory` is on the disk that is measured. A measurement begins
-/// after each `interval`, or as soon as the one before has ended if that is zero.
-pub fn floors(directory: &Path, interval: Duration) -> anyhow::Result<Floors> {
-    let options = Options::default();
-    let delays = halfmoon_tcp::floor::one_way_delays(MEASUREMENTS, interval, options)?;
-    let flushes =
-        halfmoon_reactor::floor::durable_writes(directory, WRITERS, MEASUREMENTS, interval)?;
+/// Measures the floors on an idle machine, with threads that wait and talk as nodes with these settings do.
+/// `directory` is on the disk that is measured. A measurement begins after each `interval`, or as soon as the
+/// one before has ended if that is zero.
+pub fn floors(
+    directory: &Path,
+    interval: Duration,
+    settings: &NodeSettings,
+) -> anyhow::Result<Floors> {
+    let options = Options { polling: settings.polling.polling(), ..Options::default() };
+    let sockets = match settings.transport {
+        Transport::Auto => UnixSockets::Everywhere,
+        Transport::Tcp | Transport::Rdma => UnixSockets::Nowhere,
+    };
+
+    let delays = halfmoon_tcp::floor::one_way_delays(MEASUREMENTS, interval, options, sockets)?;
+    let flushes = halfmoon_reactor::floor::durable_writes(
+        directory,
+        WRITERS,
+        MEASUREMENTS,
+        interval,
+        options,
+    )?;
     // Each measurement has the times of all writers, the fastest first.
     let of_second_writer = flushes.into_iter().filter_map(|times| times.get(1).copied()).collect();
     Ok(Floors { d_us: median_us(delays), f_us: median_us(of_second_writer) })

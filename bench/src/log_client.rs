@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use halfmoon_client::{AppendRequest, Appended, Driver, Log, MetaDirectory, Options};
 use halfmoon_meta::{MetaStore, cluster, nodes};
-use halfmoon_reactor::{Options as ReactorOptions, Reactor, SharedReactor};
+use halfmoon_reactor::{Options as ReactorOptions, Polling, Reactor, SharedReactor};
 use halfmoon_tcp::Tcp;
 use halfmoon_wire::{NodeId, Role, SeqNum, Tag};
 
@@ -37,8 +37,8 @@ pub struct LogClient {
 
 impl LogClient {
     /// Joins the log of the cluster that `meta` describes, as the engine `node`.
-    pub fn join(meta: Arc<dyn MetaStore>, node: NodeId) -> anyhow::Result<Self> {
-        let mut client = Self::dial(meta, node, Role::Engine)?;
+    pub fn join(meta: Arc<dyn MetaStore>, node: NodeId, polling: Polling) -> anyhow::Result<Self> {
+        let mut client = Self::dial(meta, node, Role::Engine, polling)?;
         let log = client.driver.log();
         let first_append = async move { append(&log, &[0; 16]).await };
         client.run(UP_WITHIN, first_append)?.context("the log did not take a first append")?;
@@ -46,8 +46,13 @@ impl LogClient {
     }
 
     /// Connects a client, without waiting for any answer.
-    pub(crate) fn dial(meta: Arc<dyn MetaStore>, node: NodeId, role: Role) -> anyhow::Result<Self> {
-        let reactor = Reactor::shared(ReactorOptions::default())?;
+    pub(crate) fn dial(
+        meta: Arc<dyn MetaStore>,
+        node: NodeId,
+        role: Role,
+        polling: Polling,
+    ) -> anyhow::Result<Self> {
+        let reactor = Reactor::shared(ReactorOptions { polling, ..ReactorOptions::default() })?;
         let cluster = cluster::read(&*meta)?.id();
         let incarnation = nodes::next_incarnation(&*meta, node)?;
         let waker = reactor.borrow().waker();
@@ -147,10 +152,12 @@ impl LogClient {
                 let (log, latency_us) = (log.clone(), Rc::clone(&latencies_of_all));
                 let appends = async move {
                     let payload = vec![7; size_bytes];
-                    while Instant::now() < end {
-                        let begin = Instant::now();
+                    let mut begin = Instant::now();
+                    while begin < end {
                         append(&log, &payload).await?;
-                        latency_us.borrow_mut().saturating_record(nanos(begin.elapsed()) / 1000);
+                        let now = Instant::now();
+                        latency_us.borrow_mut().saturating_record(nanos(now - begin) / 1000);
+                        begin = now;
                     }
                     anyhow::Ok(())
                 };

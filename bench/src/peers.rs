@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use halfmoon_cluster::settings::NodeSettings;
 use halfmoon_cluster::{Gateways, wait_until_up};
 use serde::{Serialize, Serializer};
 use tokio::runtime::Runtime;
@@ -208,17 +209,18 @@ impl Serialize for Request {
     }
 }
 
-/// Measures durable appends. The data of the other systems goes into `directory`. `say` gets a line of
-/// progress now and then.
+/// Measures durable appends. `settings` are those of the cluster's nodes. The data of the other systems goes
+/// into `directory`. `say` gets a line of progress now and then.
 pub fn appends(
     options: &Options,
+    settings: &NodeSettings,
     log: &mut LogClient,
     directory: &Path,
     say: &dyn Fn(String),
 ) -> anyhow::Result<Measured> {
     let runtime = runtime()?;
     std::fs::create_dir_all(directory)?;
-    let floors_before = floors(directory, Duration::ZERO)?;
+    let floors_before = floors(directory, Duration::ZERO, settings)?;
     let servers = Servers::start(options, Subject::Records, &runtime, directory, say)?;
 
     let mut loads = options.loads(&[Request::Append { bytes: options.size }], &servers);
@@ -228,7 +230,7 @@ pub fn appends(
         log.peak(load.clients as usize, bytes as usize, round.lasting)
     })?;
 
-    let floors = floors_before.between(floors(directory, Duration::ZERO)?);
+    let floors = floors_before.between(floors(directory, Duration::ZERO, settings)?);
     measured.floor_ms = Some(floors.append_us() / 1e3);
     Ok(measured)
 }
@@ -236,6 +238,7 @@ pub fn appends(
 /// Measures calls of functions, as [`appends`] does.
 pub fn calls(
     options: &Options,
+    settings: &NodeSettings,
     gateways: Arc<Gateways>,
     directory: &Path,
     say: &(dyn Fn(String) + Send + Sync),
@@ -249,14 +252,14 @@ pub fn calls(
     let servers = Servers::start(options, Subject::Functions, &runtime, directory, say)?;
     let loads = options.loads(&WORK.map(Request::Call), &servers);
 
-    let floors_before = floors(directory, Duration::ZERO)?;
+    let floors_before = floors(directory, Duration::ZERO, settings)?;
     let mut measured = measure(options, loads, servers, &runtime, say, |load, round| {
         let Request::Call(work) = load.work else { anyhow::bail!("a function is no record") };
         let calls = functions::load(&deployed, work, load.clients, round.lasting, round.number);
         Ok(runtime.block_on(calls))
     })?;
 
-    let floors = floors_before.between(floors(directory, Duration::ZERO)?);
+    let floors = floors_before.between(floors(directory, Duration::ZERO, settings)?);
     measured.floor_ms = Some(floors.append_us() / 1e3);
     Ok(measured)
 }

@@ -229,7 +229,7 @@ pub fn serve(
 }
 
 fn options(polling: Polling) -> Options {
-    Options { spin: polling.spin(), ..Options::default() }
+    Options { polling, ..Options::default() }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a count, for a rate")]

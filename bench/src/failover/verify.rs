@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use halfmoon_meta::MetaStore;
+use halfmoon_reactor::Polling;
 use halfmoon_wire::{NodeId, RecordKind, RecordRef, Role, SeqNum};
 use serde::Serialize;
 
@@ -51,7 +52,7 @@ pub fn verify(
     node: NodeId,
     appends: &[Append],
 ) -> anyhow::Result<Findings> {
-    let mut reader = LogClient::dial(meta, node, Role::Observer)?;
+    let mut reader = LogClient::dial(meta, node, Role::Observer, Polling::Sleeping)?;
     let in_log: Rc<RefCell<AllInLog>> = Rc::default();
     let records = Rc::new(Cell::new(0));
     let (in_log_so_far, records_so_far) = (Rc::clone(&in_log), Rc::clone(&records));

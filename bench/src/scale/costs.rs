@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use halfmoon_cluster::settings::NodeSettings;
 use halfmoon_cluster::supervisor::Usage;
 use halfmoon_meta::MetaStore;
+use halfmoon_reactor::Polling;
 use halfmoon_wire::{NodeId, encoded_len};
 use serde::Serialize;
 
@@ -62,6 +64,8 @@ pub struct Cluster<'a> {
     pub meta: &'a (dyn Fn() -> anyhow::Result<Arc<dyn MetaStore>> + Sync),
     /// Lists the nodes of the cluster.
     pub nodes: &'a dyn Fn() -> Vec<Usage>,
+    /// The settings of the nodes.
+    pub settings: &'a NodeSettings,
     /// A directory on the disk that the nodes use.
     pub directory: &'a Path,
 }
@@ -94,8 +98,8 @@ struct Followers {
 
 /// Measures the costs of an append. There are two measurements, each of which takes the time `lasting`.
 pub fn measure(cluster: &Cluster<'_>, lasting: Duration) -> anyhow::Result<Costs> {
-    let floors = floors(cluster.directory, Duration::ZERO)?;
-    let mut log = LogClient::join((cluster.meta)()?, CLIENT)?;
+    let floors = floors(cluster.directory, Duration::ZERO, cluster.settings)?;
+    let mut log = LogClient::join((cluster.meta)()?, CLIENT, Polling::Sleeping)?;
     // The first appends do not count.
     log.peak(DEPTH, PAYLOAD_BYTES, lasting / 4)?;
 
@@ -162,7 +166,7 @@ fn load_with_followers(
 
 /// Follows the log until the load is over. Returns the processor time that this took, in ns.
 fn follow(meta: Arc<dyn MetaStore>, node: NodeId, shared: &Followers) -> anyhow::Result<f64> {
-    let mut log = LogClient::join(meta, node)?;
+    let mut log = LogClient::join(meta, node, Polling::Sleeping)?;
     shared.up.fetch_add(1, Ordering::Release);
     let before_ns = processor_ns("thread-self")?;
     while !shared.is_over.load(Ordering::Acquire) {

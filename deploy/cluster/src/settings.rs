@@ -51,9 +51,8 @@ pub struct NodeSettings {
         env = "HALFMOON_TRANSPORT")]
     pub transport: Transport,
 
-    /// How a node waits for work. A node that polls, always or for a while, answers sooner, but needs a
-    /// processor of its own. Without one, it slows everything down.
-    #[arg(long, value_enum, ignore_case = true, default_value_t = PollingName::Sleeping,
+    /// How a node waits for work. A node that polls answers sooner, but uses more processor time.
+    #[arg(long, value_enum, ignore_case = true, default_value_t = PollingName::Adaptive,
         env = "HALFMOON_POLLING")]
     pub polling: PollingName,
 
@@ -231,7 +230,7 @@ impl NodeSettings {
     pub(crate) fn set_up_sequencer(&self, config: &mut halfmoon_sequencer::Config) {
         config.transport = self.transport.into();
         config.versions = Versions::up_to(self.lane_version);
-        config.reactor.spin = self.polling.polling().spin();
+        config.reactor.polling = self.polling.polling();
         config.replace_after = Duration::from_secs(self.replace_after_s.into());
         config.places_max = (u64::from(self.log_table_mib) << 20) / halfmoon_sequencer::PLACE_BYTES;
         config.collect = self.collect;
@@ -241,7 +240,7 @@ impl NodeSettings {
     pub(crate) fn set_up_storage(&self, config: &mut halfmoon_storage::Config) {
         config.transport = self.transport.into();
         config.versions = Versions::up_to(self.lane_version);
-        config.spin = self.polling.polling().spin();
+        config.polling = self.polling.polling();
         config.role.segment_bytes = u64::from(self.segment_mib) << 20;
         config.role.state_segment_bytes = config.role.segment_bytes;
         config.role.keep_results = self.keep_results();
@@ -251,7 +250,7 @@ impl NodeSettings {
     pub(crate) fn set_up_engine(&self, config: &mut halfmoon_engine::Config) {
         config.transport = self.transport.into();
         config.versions = Versions::up_to(self.lane_version);
-        config.reactor.spin = self.polling.polling().spin();
+        config.reactor.polling = self.polling.polling();
         config.sandbox = self.sandbox_options(&config.data_dir);
         config.drain = self.drain();
         config.worker_memory_mib = self.worker_memory_mib;
@@ -379,9 +378,9 @@ impl Transport {
 /// How a node waits for work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum PollingName {
-    /// Polls all the time.
+    /// Polls all the time. The node needs a processor of its own.
     Busy,
-    /// Polls for a while, then sleeps.
+    /// Polls while work comes often, and no other program needs the processor.
     Adaptive,
     /// Sleeps as soon as there is no work.
     Sleeping,

@@ -6,10 +6,10 @@
 //! checks the word. On both sides, a full fence is between the two steps. So at least one of the two sees the
 //! other's first step, and no wake-up is lost.
 
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{hint, io};
 
 use rustix::event::EventfdFlags;
 use rustix::thread::futex;
@@ -78,40 +78,4 @@ pub(crate) fn wake(sleeps: &AtomicU32) {
 pub(crate) fn ring(doorbell: BorrowedFd<'_>) {
     // A non-blocking eventfd fails only if it is full, and then it has already woken the engine.
     _ = rustix::io::write(doorbell, &1_u64.to_ne_bytes());
-}
-
-/// Checks for messages for a while, instead of sleeping at once. The number of checks doubles after a message
-/// has come in that time, and halves after none has.
-#[derive(Debug)]
-pub(crate) struct Spin {
-    /// The most checks.
-    max: u32,
-    /// How many checks are made the next time.
-    budget: u32,
-}
-
-/// The least number of checks, unless spinning is off.
-const SPIN_MIN: u32 = 16;
-
-impl Spin {
-    /// Spins for at most `max` checks. 0 turns spinning off.
-    pub(crate) const fn new(max: u32) -> Self {
-        Self { max, budget: max }
-    }
-
-    /// Checks until `is_ready`, or until the budget is used up. Returns the last result.
-    pub(crate) fn until(&mut self, is_ready: impl Fn() -> bool) -> bool {
-        if is_ready() {
-            return true;
-        }
-        for _ in 0..self.budget {
-            hint::spin_loop();
-            if is_ready() {
-                self.budget = self.budget.saturating_mul(2).min(self.max);
-                return true;
-            }
-        }
-        self.budget = (self.budget / 2).max(SPIN_MIN.min(self.max));
-        false
-    }
 }

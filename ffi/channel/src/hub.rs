@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use rustix::process::Pid;
 
-use crate::bell::{self, Spin};
+use crate::bell;
 use crate::codec::{message_buffer, parse_slot};
 use crate::layout::{ENGINE_SLEEPS, Layout, TO_ENGINE, TO_WORKER, sleep_word};
 use crate::limits::{ENTRY_MAX_BYTES, PARALLEL_REQUESTS_MAX, THREADS_MAX};
 use crate::message::{Operation, Request, Slot, ToWorker};
 use crate::ring::{self, Consumer, Producer, PushError};
 use crate::sys::Mapping;
+use crate::waiting::Waiting;
 use crate::worker::{Incoming, WorkerError, take_over};
 use crate::worker_buffers::{WorkerBuffers, lock};
 
@@ -265,18 +266,23 @@ impl Hub {
     pub(crate) fn wait(
         &self,
         slot: Slot,
-        spin: &mut Spin,
+        waiting: &mut Waiting,
         patience: Duration,
     ) -> Result<(), WorkerError> {
-        if spin.until(|| ring::has_more(&self.mapping, TO_WORKER)) {
+        if waiting.spin(|| ring::has_more(&self.mapping, TO_WORKER)) {
             return Ok(());
         }
 
-        let sleeps = self.mapping.flag(sleep_word(slot));
         let has_nothing_to_do = || {
             let is_woken = slot == Slot::ANY_TASK && self.tasks_woken.load(Ordering::Relaxed);
             !is_woken && lock(&self.receiving).is_quiet(slot)
         };
+        // A worker with many invocations sleeps. Then it gets many messages with one wake-up.
+        if self.running() <= 1 && waiting.poll(patience, || !has_nothing_to_do()) {
+            return Ok(());
+        }
+
+        let sleeps = self.mapping.flag(sleep_word(slot));
         if bell::prepare_sleep(sleeps, has_nothing_to_do) {
             bell::sleep(sleeps, patience);
             if !ring::has_more(&self.mapping, TO_WORKER) {

@@ -35,6 +35,7 @@ mod ring;
 mod sys;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod waiting;
 mod worker;
 mod worker_buffers;
 
@@ -58,6 +59,7 @@ pub use worker_buffers::{ArenaValue, Draft};
 pub const CHANNEL_FD_ENV: &str = "HALFMOON_CHANNEL_FD";
 /// Environment variable with the number of the descriptor of the engine's doorbell.
 pub const DOORBELL_FD_ENV: &str = "HALFMOON_DOORBELL_FD";
-/// Environment variable with the most times that a worker checks for a message before it sleeps. The default
-/// is 0 on machines with two cores or fewer, because spinning would take the engine's core.
+/// Environment variable with the most times that a worker checks for a message when it spins. The default
+/// is 0 on machines with two cores or fewer, because spinning would take the engine's core. If the variable
+/// is set to 0, the worker does not poll either.
 pub const SPIN_ENV: &str = "HALFMOON_SPIN";

@@ -14,7 +14,6 @@ use halfmoon_wire::DecodeError;
 use rustix::process::Pid;
 
 use crate::arena::{AllocError, Buffer};
-use crate::bell::Spin;
 use crate::codec::TooLong;
 use crate::hub::{Hub, ROOM_PATIENCE};
 use crate::layout::{LAYOUT_VERSION, Layout, LayoutError, MANY_INVOCATIONS_VERSION};
@@ -23,8 +22,9 @@ use crate::message::{Data, Finish, Level, Operation, Request, Slot, ToWorker};
 use crate::operation::OutcomeOf;
 use crate::ring::RingError;
 use crate::sys::{self, Mapping};
+use crate::waiting::Waiting;
 use crate::worker_buffers::{ArenaValue, Draft, WorkerBuffers};
-use crate::{CHANNEL_FD_ENV, DOORBELL_FD_ENV, SPIN_ENV};
+use crate::{CHANNEL_FD_ENV, DOORBELL_FD_ENV};
 
 /// Why the worker could not open its channel.
 #[derive(Debug, thiserror::Error)]
@@ -161,14 +161,14 @@ pub type Answer = OutcomeOf<Received, String>;
 #[derive(Debug)]
 pub struct WorkerSide {
     sender: Sender,
-    spin: Spin,
+    waiting: Waiting,
 }
 
 /// The worker's side of its channel, for all async functions together.
 #[derive(Debug)]
 pub struct TaskSide {
     hub: Arc<Hub>,
-    spin: Spin,
+    waiting: Waiting,
 }
 
 /// Wakes the thread of async functions.
@@ -195,10 +195,6 @@ pub struct Sender {
 const PATIENCE: Duration = Duration::from_secs(1);
 /// How long the other threads sleep. The process ends with its first thread.
 const LONG_PATIENCE: Duration = Duration::from_secs(3600);
-/// How often a worker checks for messages before it sleeps, on machines with cores to spare.
-const SPIN_DEFAULT: u32 = 2_000;
-/// A machine with this many cores or fewer has none to spare.
-const SMALL_MACHINE_CORES: usize = 2;
 
 /// Opens the channel that this process was started with. Returns `None` if there is none. `sdk` has the name
 /// and version of the caller. Call this only once.
@@ -229,15 +225,6 @@ fn number(name: &'static str) -> Result<Option<RawFd>, ConnectError> {
     parsed.map(Some).ok_or(ConnectError::Environment { name, value })
 }
 
-/// The most checks before the worker sleeps.
-fn spin_max() -> u32 {
-    let configured = std::env::var(SPIN_ENV).ok().and_then(|text| text.parse().ok());
-    configured.unwrap_or_else(|| {
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        if cores <= SMALL_MACHINE_CORES { 0 } else { SPIN_DEFAULT }
-    })
-}
-
 impl WorkerSide {
     /// Opens a channel whose engine is in this process. This is for tests.
     pub fn connect_in_process(
@@ -263,7 +250,7 @@ impl WorkerSide {
     }
 
     fn new(sender: Sender) -> Self {
-        Self { sender, spin: Spin::new(spin_max()) }
+        Self { sender, waiting: Waiting::from_env() }
     }
 
     fn greet(&self, sdk: &str) -> Result<(), WorkerError> {
@@ -276,29 +263,31 @@ impl WorkerSide {
     #[must_use]
     pub fn tasks(&self) -> Option<TaskSide> {
         let hub = &self.sender.hub;
-        hub.supports_many.then(|| TaskSide { hub: Arc::clone(hub), spin: Spin::new(spin_max()) })
+        hub.supports_many.then(|| TaskSide { hub: Arc::clone(hub), waiting: Waiting::from_env() })
     }
 
     /// Waits for the engine's next message.
     pub fn receive(&mut self) -> Result<Incoming, WorkerError> {
-        let Self { sender: Sender { hub, slot }, spin } = self;
+        let Self { sender: Sender { hub, slot }, waiting } = self;
         let patience = if *slot == Slot::FIRST { PATIENCE } else { LONG_PATIENCE };
         loop {
             if let Some(incoming) = hub.take(*slot)? {
+                waiting.end();
                 return Ok(incoming);
             }
-            hub.wait(*slot, spin, patience)?;
+            hub.wait(*slot, waiting, patience)?;
         }
     }
 
     /// Waits a moment for the engine's next message. This is for a thread that needs room for a value. It
     /// must not wait for a release, because another thread may take that.
     pub fn receive_soon(&mut self) -> Result<Option<Incoming>, WorkerError> {
-        let Self { sender: Sender { hub, slot }, spin } = self;
+        let Self { sender: Sender { hub, slot }, waiting } = self;
         if let Some(incoming) = hub.take(*slot)? {
             return Ok(Some(incoming));
         }
-        hub.wait(*slot, spin, ROOM_PATIENCE)?;
+        hub.wait(*slot, waiting, ROOM_PATIENCE)?;
+        waiting.end();
         hub.take(*slot)
     }
 }
@@ -321,9 +310,10 @@ impl TaskSide {
             let was_woken = self.hub.were_tasks_woken();
             self.hub.take_tasks(into)?;
             if was_woken || !into.is_empty() {
+                self.waiting.end();
                 return Ok(());
             }
-            self.hub.wait(Slot::ANY_TASK, &mut self.spin, LONG_PATIENCE)?;
+            self.hub.wait(Slot::ANY_TASK, &mut self.waiting, LONG_PATIENCE)?;
         }
     }
 

@@ -89,7 +89,8 @@ fn measure(
     let layout = Layout::new(Some(directory.join("state")))?;
     let supervisor = supervise(&layout, options, EnginePorts::new(0, 0)?, common)?;
     let logs = || place_of_logs(&layout);
-    let mut client = LogClient::join(layout.open()?, BENCH_NODE).with_context(logs)?;
+    let polling = options.settings.polling.polling();
+    let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling).with_context(logs)?;
     let cluster = supervisor.cluster();
     let plan = plan(options);
     let mut runs = Vec::new();

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use super::figures::local_provenance;
 use super::{BENCH_NODE, cluster_options, place_of_logs, with_directory};
-use crate::cli::{BenchLog, Common};
+use crate::cli::{BenchLog, Common, NodeSettings};
 use crate::commands::print;
 
 /// The size of records, in bytes, for appends one at a time.
@@ -33,10 +33,10 @@ struct FloorPair {
 }
 
 impl FloorPair {
-    fn measure(directory: &Path) -> anyhow::Result<Self> {
+    fn measure(directory: &Path, settings: &NodeSettings) -> anyhow::Result<Self> {
         Ok(Self {
-            idle: floors(directory, IDLE_EVERY)?,
-            back_to_back: floors(directory, Duration::ZERO)?,
+            idle: floors(directory, IDLE_EVERY, settings)?,
+            back_to_back: floors(directory, Duration::ZERO, settings)?,
         })
     }
 }
@@ -74,15 +74,16 @@ fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Res
     };
 
     say("measuring the floors D and F …");
-    let before = FloorPair::measure(directory)?;
+    let before = FloorPair::measure(directory, &options.settings)?;
     let layout = Layout::new(Some(directory.join("state")))?;
     let founded = layout.found(options.durability.into(), None)?;
     let cluster_options =
         cluster_options(EnginePorts::new(0, 0)?, options.standbys, &options.settings, common);
     let supervisor = Supervisor::start(layout.clone(), founded, cluster_options)?;
     let lasting = Duration::from_secs(options.seconds);
-    let mut client =
-        LogClient::join(layout.open()?, BENCH_NODE).with_context(|| place_of_logs(&layout))?;
+    let polling = options.settings.polling.polling();
+    let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling)
+        .with_context(|| place_of_logs(&layout))?;
     say("measuring appends one at a time …");
     let mut latencies = Vec::new();
     let appends = client.idle(SIZE_BYTES, lasting)?;
@@ -107,7 +108,7 @@ fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Res
     drop(client);
     supervisor.stop();
     say("measuring the floors again …");
-    let after = FloorPair::measure(directory)?;
+    let after = FloorPair::measure(directory, &options.settings)?;
     Ok(Measured {
         idle: Single { floors: before.idle.between(after.idle), append: idle },
         back_to_back: Single {

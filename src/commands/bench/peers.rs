@@ -26,7 +26,7 @@ pub(super) fn results(
     arguments: &BenchPeers,
     common: &Common,
 ) -> anyhow::Result<(Results, Provenance)> {
-    let options = &arguments.options;
+    let BenchPeers { options, settings, .. } = arguments;
     let say = |line: String| drop(writeln!(std::io::stderr(), "{line}"));
     let measured = with_directory(arguments.data_dir.as_ref(), |directory| {
         let mut measured = Measured::default();
@@ -34,8 +34,9 @@ pub(super) fn results(
             // This cluster has no engines, because they would only take time of the processors.
             let data = directory.join("log");
             let appends = with_cluster(arguments, 0, &data, common, |layout, _| {
-                let mut log = LogClient::join(layout.open()?, BENCH_NODE)?;
-                peers::appends(options, &mut log, &directory.join("peers"), &say)
+                let mut log =
+                    LogClient::join(layout.open()?, BENCH_NODE, settings.polling.polling())?;
+                peers::appends(options, settings, &mut log, &directory.join("peers"), &say)
             });
             measured = measured.and(appends?);
         }
@@ -43,7 +44,7 @@ pub(super) fn results(
             let data = directory.join("functions");
             let calls = with_cluster(arguments, 1, &data, common, |_, supervisor| {
                 let gateways = Gateways::new(supervisor.cluster()).into();
-                peers::calls(options, gateways, &directory.join("peers"), &say)
+                peers::calls(options, settings, gateways, &directory.join("peers"), &say)
             });
             measured = measured.and(calls?);
         }

@@ -71,7 +71,8 @@ fn measure(
     let cluster_options = supervisor::Options { spares: 1, ..without_spare };
     let supervisor = Supervisor::start(layout.clone(), founded, cluster_options)?;
     let logs = || place_of_logs(&layout);
-    let mut client = LogClient::join(layout.open()?, BENCH_NODE).with_context(logs)?;
+    let polling = options.settings.polling.polling();
+    let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling).with_context(logs)?;
     let load = ReplaceOptions {
         rate_per_s: rate(options),
         size_bytes: options.size as usize,

@@ -12,8 +12,8 @@ use halfmoon_meta::Durability;
 
 use super::figures::{local_provenance, options_text, publish};
 use super::{cluster_options, place_of_logs, with_directory};
-use crate::cli::Common;
 use crate::cli::bench::BenchScale;
+use crate::cli::{Common, NodeSettings, PollingName};
 
 pub(super) fn run(arguments: &BenchScale, common: &Common) -> anyhow::Result<ExitCode> {
     let (results, provenance) = results(arguments, common)?;
@@ -25,14 +25,15 @@ pub(super) fn results(
     common: &Common,
 ) -> anyhow::Result<(Results, Provenance)> {
     let options = &arguments.options;
+    // The time in which a node polls would count as the cost of appends.
+    let settings = &NodeSettings { polling: PollingName::Sleeping, ..arguments.settings.clone() };
     let costs = with_directory(arguments.data_dir.as_ref(), |directory| {
         let layout = Layout::new(Some(directory.join("state")))?;
         let founded = layout.found(Durability::Flush, None)?;
-        let cluster_options =
-            cluster_options(EnginePorts::new(0, 0)?, 0, &arguments.settings, common);
+        let cluster_options = cluster_options(EnginePorts::new(0, 0)?, 0, settings, common);
         let supervisor = Supervisor::start(layout.clone(), founded, cluster_options)?;
         let usage = supervisor.usage();
-        let cluster = Cluster { meta: &|| layout.open(), nodes: &*usage, directory };
+        let cluster = Cluster { meta: &|| layout.open(), nodes: &*usage, settings, directory };
         let costs = scale::measure(&cluster, Duration::from_secs(options.seconds))
             .with_context(|| place_of_logs(&layout))?;
         supervisor.stop();

@@ -4,6 +4,8 @@ use std::os::linux::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use halfmoon_reactor::Options;
+
 use super::Finding;
 use super::files::Files;
 
@@ -113,7 +115,13 @@ fn direct_writes(directory: &Path) -> Finding {
 fn flush(directory: &Path) -> Finding {
     let folder = directory.join(format!(".halfmoon-doctor-{}", std::process::id()));
     let measured = std::fs::create_dir(&folder).and_then(|()| {
-        halfmoon_reactor::floor::durable_writes(&folder, 1, FLUSHES, Duration::ZERO)
+        halfmoon_reactor::floor::durable_writes(
+            &folder,
+            1,
+            FLUSHES,
+            Duration::ZERO,
+            Options::default(),
+        )
     });
     std::fs::remove_dir_all(&folder).ok();
     match measured {

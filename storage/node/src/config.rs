@@ -9,6 +9,7 @@ use halfmoon_log::limits::TAIL_MAX_BYTES;
 use halfmoon_log::{Contents, LogConfig, LogId};
 use halfmoon_meta::MetaStore;
 use halfmoon_rdma::Choice;
+use halfmoon_reactor::Polling;
 use halfmoon_transport::{ListenError, TrafficGauge};
 use halfmoon_wire::{NodeId, Versions};
 
@@ -69,9 +70,8 @@ pub struct Config {
     pub listen: String,
     /// The address that is published, if it is not the one listened on.
     pub advertise: Option<SocketAddr>,
-    /// How long the main thread looks for work before it sleeps. This should be zero if other programs use
-    /// the same processors.
-    pub spin: Duration,
+    /// How the main thread waits for work.
+    pub polling: Polling,
     /// How the logs on the disk are read again to find damage.
     pub scrub: ScrubPace,
     /// Whether to use `poll` instead of io_uring.
@@ -156,7 +156,7 @@ impl Config {
             meta,
             listen,
             advertise: None,
-            spin: Duration::ZERO,
+            polling: Polling::Sleeping,
             scrub: ScrubPace::default(),
             no_uring: false,
             versions: Versions::OURS,

@@ -202,7 +202,7 @@ fn serve(
 }
 
 pub(crate) fn reactor_options(config: &Config) -> Options {
-    Options { backend: config.no_uring.then_some(Backend::Poll), spin: config.spin }
+    Options { backend: config.no_uring.then_some(Backend::Poll), polling: config.polling }
 }
 
 /// Does one turn of the role, and waits for the next event.

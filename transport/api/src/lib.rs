@@ -9,7 +9,8 @@
 //! - [`endpoint`]: the interface for roles: dial, listen, send, write, poll.
 //!
 //! Besides these, [`local`] is the transport between endpoints of one process. `conformance` (a feature of
-//! that name) has the tests that every transport passes.
+//! that name) has the tests that every transport passes. [`polling`] decides when a thread that waits for
+//! messages looks for them instead of sleeping.
 //!
 //! A role's loop looks like this:
 //!
@@ -42,6 +43,7 @@ pub mod local;
 pub mod mailbox;
 pub mod memory;
 pub mod metrics;
+pub mod polling;
 pub mod regions;
 
 pub use carrier::{Carrier, NoRdma, PeerLane};

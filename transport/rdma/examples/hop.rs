@@ -76,7 +76,7 @@ fn rest(reactor: &SharedReactor) {
 }
 
 fn node(name: &[u8]) -> Node {
-    let options = Options { spin: Polling::Busy.spin(), ..Options::default() };
+    let options = Options { polling: Polling::Busy, ..Options::default() };
     let reactor = Reactor::shared(options).unwrap();
     let rdma = Rdma::new(reactor.clone(), Choice::Rdma);
     Node { reactor, endpoint: Endpoint::new(rdma, EndpointOptions::new(name.to_vec())) }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
-use crate::{AlignedBuffer, BLOCK_BYTES, Op, Options, Reactor, open_direct};
+use crate::{AlignedBuffer, BLOCK_BYTES, Op, Options, Reactor, UserId, open_direct};
 
 /// The size of each writer's file in bytes.
 const FILE_BYTES: u64 = 4 << 20;
@@ -21,12 +21,13 @@ pub fn durable_writes(
     writers: usize,
     rounds: usize,
     interval: Duration,
+    options: Options,
 ) -> io::Result<Vec<Vec<Duration>>> {
     let barrier = Arc::new(Barrier::new(writers));
     let mut threads = Vec::new();
     for index in 0..writers {
         let (path, barrier) = (dir.join(format!("floor-{index}")), Arc::clone(&barrier));
-        let write = move || measure_writes(&path, rounds, interval, &barrier);
+        let write = move || measure_writes(&path, rounds, interval, options, &barrier);
         threads.push(std::thread::spawn(write));
     }
 
@@ -49,50 +50,56 @@ fn measure_writes(
     path: &Path,
     rounds: usize,
     interval: Duration,
+    options: Options,
     barrier: &Barrier,
 ) -> io::Result<Vec<Duration>> {
-    let prepared = prepare(path);
+    let mut writer = Writer::new(path, options);
     let mut times = Vec::with_capacity(rounds);
-    let mut reactor = Reactor::new(Options::default()).map_err(io::Error::other)?;
-    let user = reactor.register();
-    let mut buffer = AlignedBuffer::zeroed(BLOCK_BYTES);
-
     let mut due = Instant::now();
     for round in 0..rounds {
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
         due += interval;
-        // Every writer waits at every barrier, even if its file could not be prepared.
+        // A writer that has failed still comes to every barrier, because the others wait for it there.
         barrier.wait();
-        let Ok(file) = &prepared else { continue };
-        let offset = (round as u64 * BLOCK_BYTES as u64) % FILE_BYTES;
-
-        let begin = Instant::now();
-        let file = Arc::clone(file);
-        reactor.start(user, 0, Op::Write { file, buffer, len: BLOCK_BYTES, offset, durable: true });
-        let done = loop {
-            reactor.wait(Duration::from_secs(1)).map_err(io::Error::other)?;
-            if let Some(done) = reactor.take(user) {
-                break done;
-            }
-        };
-        times.push(begin.elapsed());
-        done.result?;
-
-        buffer = match done.op {
-            Op::Write { buffer, .. } => buffer,
-            Op::Readable(_)
-            | Op::Writable(_)
-            | Op::Recv { .. }
-            | Op::RecvMemory { .. }
-            | Op::Send { .. }
-            | Op::SendMemory { .. }
-            | Op::Read { .. } => AlignedBuffer::zeroed(BLOCK_BYTES),
-        };
+        let Ok(working) = &mut writer else { continue };
+        match working.write((round * BLOCK_BYTES) as u64 % FILE_BYTES) {
+            Ok(time) => times.push(time),
+            Err(error) => writer = Err(error),
+        }
     }
 
-    prepared?;
+    writer?;
     std::fs::remove_file(path)?;
     Ok(times)
+}
+
+/// Writes to one file.
+struct Writer {
+    reactor: Reactor,
+    user: UserId,
+    file: Arc<std::fs::File>,
+}
+
+impl Writer {
+    fn new(path: &Path, options: Options) -> io::Result<Self> {
+        let mut reactor = Reactor::new(options).map_err(io::Error::other)?;
+        Ok(Self { user: reactor.register(), reactor, file: prepare(path)? })
+    }
+
+    /// Writes one block durably. Returns how long that has taken.
+    fn write(&mut self, offset: u64) -> io::Result<Duration> {
+        let (file, buffer) = (Arc::clone(&self.file), AlignedBuffer::zeroed(BLOCK_BYTES));
+        let write = Op::Write { file, buffer, len: BLOCK_BYTES, offset, durable: true };
+
+        let begin = Instant::now();
+        self.reactor.start(self.user, 0, write);
+        loop {
+            self.reactor.wait(Duration::from_secs(1)).map_err(io::Error::other)?;
+            if let Some(done) = self.reactor.take(self.user) {
+                return done.result.map(|_| begin.elapsed());
+            }
+        }
+    }
 }
 
 /// Writes a file full of zeros, and opens it for direct I/O.

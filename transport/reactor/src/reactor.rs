@@ -9,6 +9,8 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use halfmoon_transport::polling::Poller;
+
 use crate::op::{Done, Op};
 use crate::poll::Poll;
 use crate::uring::Uring;
@@ -19,21 +21,19 @@ use crate::waker::Waker;
 pub struct Options {
     /// The backend to use. `None`: io_uring if possible.
     pub backend: Option<Backend>,
-    /// How long to look for completions before sleeping. A wait that is not longer than this never sleeps.
-    ///
-    /// Use zero if there are more threads than processors. A thread that does not sleep might then take the
-    /// processor from the very thread that it waits for.
-    pub spin: Duration,
+    /// How the thread waits.
+    pub polling: Polling,
 }
 
-/// How a node waits for work.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// How a thread waits for work.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Polling {
-    /// The thread looks for work without a pause, and never sleeps.
+    /// The thread looks for work without a pause, and never sleeps. It needs a processor of its own.
     Busy,
-    /// The thread looks for work for 50 µs, and then sleeps.
+    /// While work comes often, the thread looks for more before it sleeps: see [`Poller`].
     Adaptive,
     /// The thread sleeps at once.
+    #[default]
     Sleeping,
 }
 
@@ -48,16 +48,6 @@ impl Polling {
             Self::Busy => "busy",
             Self::Adaptive => "adaptive",
             Self::Sleeping => "sleeping",
-        }
-    }
-
-    /// How long the thread looks for work before it sleeps.
-    #[must_use]
-    pub const fn spin(self) -> Duration {
-        match self {
-            Self::Busy => Duration::MAX,
-            Self::Adaptive => Duration::from_micros(50),
-            Self::Sleeping => Duration::ZERO,
         }
     }
 }
@@ -120,7 +110,8 @@ pub struct Reactor {
     /// The number of completions in all queues.
     untaken: usize,
     waker: Waker,
-    spin: Duration,
+    polling: Polling,
+    poller: Poller,
     watched: Vec<Rc<RefCell<dyn Watch>>>,
 }
 
@@ -159,9 +150,15 @@ impl Reactor {
         };
 
         let waker = Waker::new().map_err(ReactorError::Event)?;
-        let queues = vec![VecDeque::new()];
-        let (spin, watched) = (options.spin, Vec::new());
-        let mut reactor = Self { driver, queues, untaken: 0, waker, spin, watched };
+        let mut reactor = Self {
+            driver,
+            queues: vec![VecDeque::new()],
+            untaken: 0,
+            waker,
+            polling: options.polling,
+            poller: Poller::default(),
+            watched: Vec::new(),
+        };
         reactor.watch_waker();
         Ok(reactor)
     }
@@ -218,20 +215,50 @@ impl Reactor {
 
     /// Does a [`turn`](Self::turn). If there is nothing to take, this sleeps first. The sleep ends when there
     /// is something to take, when a [`Waker`] is called, or after `at_most`. With io_uring and without
-    /// spinning, a wait usually makes one system call, or none.
+    /// polling, a wait usually makes one system call, or none.
     pub fn wait(&mut self, at_most: Duration) -> Result<(), ReactorError> {
         // A wake-up ends this wait, even if it came before the call.
         if self.waker.take_signal() || self.untaken > 0 || at_most.is_zero() || self.is_ready() {
             return self.enter(None);
         }
 
-        let spin = self.spin.min(at_most);
-        let has_work = !spin.is_zero() && self.spin_for(spin)?;
-        if has_work || spin == at_most {
-            return Ok(());
+        match self.polling {
+            Polling::Busy => self.spin(at_most),
+            Polling::Adaptive => self.poll_or_sleep(at_most),
+            Polling::Sleeping => self.sleep(at_most),
         }
+    }
 
-        let at_most = at_most - spin;
+    /// Looks for work until there is some, without sleeping.
+    fn spin(&mut self, at_most: Duration) -> Result<(), ReactorError> {
+        let end = Instant::now() + at_most;
+        while !self.has_work()? && Instant::now() < end {
+            std::hint::spin_loop();
+        }
+        Ok(())
+    }
+
+    /// Looks for work for as long as the poller allows, and then sleeps.
+    fn poll_or_sleep(&mut self, at_most: Duration) -> Result<(), ReactorError> {
+        let began = Instant::now();
+        let mut poller = std::mem::take(&mut self.poller);
+        let mut looked = Ok(false);
+        let is_over = poller.poll(began, at_most, || {
+            looked = self.has_work();
+            !matches!(looked, Ok(false))
+        });
+        self.poller = poller;
+        looked?;
+
+        if !is_over {
+            self.sleep(at_most.saturating_sub(began.elapsed()))?;
+        }
+        self.poller.note_wait(began.elapsed());
+        Ok(())
+    }
+
+    /// Sleeps until there is work.
+    fn sleep(&mut self, at_most: Duration) -> Result<(), ReactorError> {
         let may_sleep = self.waker.prepare_sleep() && !self.arm();
         let entered = self.enter(may_sleep.then_some(at_most));
         self.waker.end_sleep();
@@ -239,19 +266,10 @@ impl Reactor {
         entered
     }
 
-    /// Looks for completions without sleeping. Returns whether there is something to do.
-    fn spin_for(&mut self, time: Duration) -> Result<bool, ReactorError> {
-        let end = Instant::now() + time;
-        loop {
-            self.enter(None)?;
-            if self.waker.take_signal() || self.untaken > 0 || self.is_ready() {
-                return Ok(true);
-            }
-            if Instant::now() >= end {
-                return Ok(false);
-            }
-            std::hint::spin_loop();
-        }
+    /// Does a [`turn`](Self::turn). Returns whether the thread has something to do.
+    fn has_work(&mut self) -> Result<bool, ReactorError> {
+        self.enter(None)?;
+        Ok(self.waker.take_signal() || self.untaken > 0 || self.is_ready())
     }
 
     /// Whether something that is watched has an event.

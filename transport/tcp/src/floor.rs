@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use halfmoon_reactor::{Options, Reactor, ReactorError};
 use halfmoon_transport::{Endpoint, EndpointOptions, Event, LaneId, ListenError};
 
-use crate::Tcp;
+use crate::{Tcp, UnixSockets};
 
 /// Why D could not be measured.
 #[derive(Debug, thiserror::Error)]
@@ -34,9 +34,10 @@ pub fn one_way_delays(
     rounds: usize,
     interval: Duration,
     options: Options,
+    sockets: UnixSockets,
 ) -> Result<Vec<Duration>, FloorError> {
     let (address_sender, address_receiver) = std::sync::mpsc::channel();
-    let echo = std::thread::spawn(move || echo(options, &address_sender));
+    let echo = std::thread::spawn(move || echo(options, sockets, &address_sender));
     let address = address_receiver.recv().map_err(|_| FloorError::Lost)?;
     let samples = ping(&address, rounds, interval, options);
     echo.join().map_err(|_| FloorError::Lost)??;
@@ -50,9 +51,10 @@ struct End {
 }
 
 impl End {
-    fn new(options: Options) -> Result<Self, FloorError> {
+    fn new(options: Options, sockets: UnixSockets) -> Result<Self, FloorError> {
         let reactor = Reactor::shared(options)?;
-        let endpoint = Endpoint::new(Tcp::new(reactor.clone()), EndpointOptions::new(Vec::new()));
+        let transport = Tcp::new(reactor.clone()).with_unix_sockets(sockets);
+        let endpoint = Endpoint::new(transport, EndpointOptions::new(Vec::new()));
         Ok(Self { reactor, endpoint })
     }
 
@@ -77,9 +79,10 @@ impl End {
 /// lane.
 fn echo(
     options: Options,
+    sockets: UnixSockets,
     address_sender: &std::sync::mpsc::Sender<String>,
 ) -> Result<(), FloorError> {
-    let mut end = End::new(options)?;
+    let mut end = End::new(options, sockets)?;
     let address = end.endpoint.listen("127.0.0.1:0")?;
     address_sender.send(address).map_err(|_| FloorError::Lost)?;
     loop {
@@ -102,7 +105,7 @@ fn ping(
     interval: Duration,
     options: Options,
 ) -> Result<Vec<Duration>, FloorError> {
-    let mut end = End::new(options)?;
+    let mut end = End::new(options, UnixSockets::Everywhere)?;
     let lane = end.endpoint.dial(address).map_err(|_| FloorError::Lost)?;
     let up = |event: Event<'_>| matches!(event, Event::Up { .. }).then_some(());
     end.next(up)?;

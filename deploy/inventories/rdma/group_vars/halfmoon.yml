@@ -5,7 +5,6 @@ halfmoon_settings:
   rdma_service_level: 3
   rdma_traffic_class: 104
 
-# Nodes with a machine of their own need not sleep. Engines sleep, because they share theirs with functions.
+# A sequencer with a machine of its own need not sleep.
 halfmoon_role_settings:
   sequencer: {polling: busy}
-  storage: {polling: adaptive}

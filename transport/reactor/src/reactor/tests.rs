@@ -9,6 +9,8 @@ use std::thread;
 
 use halfmoon_transport::{HeapMemory, Memory, memory};
 
+use halfmoon_transport::polling::POLL_MAX;
+
 use super::*;
 use crate::{AlignedBuffer, BLOCK_BYTES};
 
@@ -254,32 +256,51 @@ impl Watch for CountingSource {
 /// In each of these cases, the reactor would wait for longer than the test may take if it missed the event.
 #[test]
 fn an_event_of_a_watched_source_ends_a_wait() {
-    let new_reactor = |spin| Reactor::new(Options { backend: None, spin }).unwrap();
+    let new_reactor = |polling| Reactor::new(Options { backend: None, polling }).unwrap();
 
-    let mut reactor = new_reactor(Duration::ZERO);
+    let mut reactor = new_reactor(Polling::Sleeping);
     let source = CountingSource::watched_by(&mut reactor, Some(1), false);
     reactor.wait(2 * LONG).unwrap();
     assert_eq!(source.borrow().times_armed, 0, "the event was there before the wait");
 
-    let mut reactor = new_reactor(Duration::ZERO);
+    let mut reactor = new_reactor(Polling::Sleeping);
     let source = CountingSource::watched_by(&mut reactor, None, true);
     reactor.wait(2 * LONG).unwrap();
     assert_eq!((source.borrow().checks, source.borrow().times_armed), (1, 1));
 
-    let mut reactor = new_reactor(LONG);
+    let mut reactor = new_reactor(Polling::Busy);
     let source = CountingSource::watched_by(&mut reactor, Some(100), false);
     reactor.wait(2 * LONG).unwrap();
     assert_eq!(source.borrow().checks, 100, "the reactor checks the source until it has an event");
 }
 
 #[test]
-fn a_reactor_sleeps_only_if_it_may_wait_for_longer_than_it_spins() {
+fn only_a_busy_reactor_does_not_sleep_when_nothing_comes() {
     let wait = Duration::from_millis(1);
-    for (spin, expected_sleeps) in [(LONG, 0), (wait, 0), (Duration::from_nanos(1), 1)] {
-        let mut reactor = Reactor::new(Options { backend: None, spin }).unwrap();
+    let cases = [(Polling::Busy, 0), (Polling::Adaptive, 1), (Polling::Sleeping, 1)];
+    for (polling, expected_sleeps) in cases {
+        let mut reactor = Reactor::new(Options { backend: None, polling }).unwrap();
         let source = CountingSource::watched_by(&mut reactor, None, false);
         reactor.wait(wait).unwrap();
         // The source is armed before each sleep.
-        assert_eq!(source.borrow().times_armed, expected_sleeps, "with a spin of {spin:?}");
+        assert_eq!(source.borrow().times_armed, expected_sleeps, "{polling:?}");
     }
+}
+
+#[test]
+fn an_adaptive_reactor_looks_for_work_after_short_waits_and_sleeps_after_long_ones() {
+    let mut reactor = Reactor::new(Options { backend: None, polling: Polling::Adaptive }).unwrap();
+    reactor.poller.note_wait(POLL_MAX);
+    // The first check comes before any wait, and the second one is the first look.
+    let source = CountingSource::watched_by(&mut reactor, Some(2), false);
+    reactor.wait(2 * LONG).unwrap();
+    assert_eq!((source.borrow().checks, source.borrow().times_armed), (2, 0));
+
+    source.borrow_mut().ready_from_check = None;
+    for _ in 0..10 {
+        reactor.wait(2 * POLL_MAX).unwrap();
+    }
+    source.borrow_mut().checks = 0;
+    reactor.wait(POLL_MAX).unwrap();
+    assert_eq!(source.borrow().checks, 1, "the reactor does not look again");
 }

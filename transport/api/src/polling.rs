@@ -1,0 +1,148 @@
+//! Adaptive polling: a thread without work looks for more for a while, and does not sleep at once.
+//!
+//! To wake a sleeping processor takes longer than everything else about a message, above all in a virtual
+//! machine. Polling saves that time, but keeps the processor busy. Three rules limit what it costs:
+//!
+//! - **A thread polls only if work has come soon lately.** Short waits earn it *credit*, and long ones use
+//!   that up. So an idle thread sleeps, and no thread polls in vain for longer than its short waits took.
+//! - **It yields its processor after each look.** So nodes can share a processor, and all of them poll.
+//! - **It stops for a while if a yield takes long.** Then another thread has real work for the processor. A
+//!   thread that sleeps gets the processor back sooner, and finds more work at once when it wakes.
+
+use std::time::{Duration, Instant};
+
+/// The longest time for which a thread polls. It covers an append on a disk with a fast flush. After a longer
+/// wait, the time to wake up hardly counts.
+pub const POLL_MAX: Duration = Duration::from_millis(1);
+
+/// The most credit. When a load ends, a thread polls in vain for this long in all.
+const CREDIT_MAX: Duration = Duration::from_millis(4);
+
+/// A yield that takes longer than this shows that the processor is needed for other work.
+const YIELD_MAX: Duration = Duration::from_micros(500);
+
+/// After such a yield, a thread does not poll for this many times as long as the yield took. So it loses only
+/// a small part of its time to such yields.
+const PAUSE_TIMES: u32 = 20;
+
+/// The longest of these pauses. A yield also takes long if the whole process is stopped.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Decides when one thread polls.
+#[derive(Debug, Default)]
+pub struct Poller {
+    credit: Duration,
+    /// The time until which the thread does not poll, because its processor is needed for other work.
+    paused_until: Option<Instant>,
+}
+
+impl Poller {
+    /// Polls in a wait that `began` then, and may last for `at_most`. Returns whether `has_work` has found
+    /// something. If not, the caller sleeps for the rest of its wait.
+    pub fn poll(
+        &mut self,
+        began: Instant,
+        at_most: Duration,
+        mut has_work: impl FnMut() -> bool,
+    ) -> bool {
+        if !self.may_poll(began) {
+            return false;
+        }
+
+        let end = began + at_most.min(POLL_MAX);
+        while !has_work() {
+            let before = Instant::now();
+            if before >= end || !self.may_poll(before) {
+                return false;
+            }
+            std::thread::yield_now();
+            self.note_yield(before, Instant::now());
+        }
+        true
+    }
+
+    /// Notes how long a wait has lasted, with its polling and its sleep. Call this after every wait.
+    pub fn note_wait(&mut self, waited: Duration) {
+        self.credit = if waited <= POLL_MAX {
+            (self.credit + waited).min(CREDIT_MAX)
+        } else {
+            self.credit.saturating_sub(POLL_MAX)
+        };
+    }
+
+    fn may_poll(&self, now: Instant) -> bool {
+        self.credit >= POLL_MAX && self.paused_until.is_none_or(|until| now >= until)
+    }
+
+    fn note_yield(&mut self, before: Instant, after: Instant) {
+        let took = after.saturating_duration_since(before);
+        if took > YIELD_MAX {
+            self.paused_until = Some(after + (took * PAUSE_TIMES).min(PAUSE_MAX));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHORT: Duration = Duration::from_micros(200);
+    const LONG: Duration = Duration::from_millis(10);
+
+    /// A poller that has had so many short waits that it has all credit.
+    fn under_load() -> Poller {
+        let mut poller = Poller::default();
+        for _ in 0..1000 {
+            poller.note_wait(SHORT);
+        }
+        poller
+    }
+
+    #[test]
+    fn a_thread_that_only_exchanges_heartbeats_never_polls() {
+        let mut poller = Poller::default();
+        for waited in [SHORT, SHORT, SHORT, LONG].repeat(100) {
+            assert!(!poller.poll(Instant::now(), LONG, || true));
+            poller.note_wait(waited);
+        }
+    }
+
+    #[test]
+    fn a_thread_polls_under_load_and_stops_soon_after_its_end() {
+        let mut poller = under_load();
+        for _ in 0..CREDIT_MAX.as_micros() / POLL_MAX.as_micros() {
+            assert!(poller.poll(Instant::now(), LONG, || true));
+            poller.note_wait(LONG);
+        }
+        assert!(!poller.poll(Instant::now(), LONG, || true));
+    }
+
+    #[test]
+    fn a_thread_stops_polling_when_its_time_is_over() {
+        let now = Instant::now();
+        for (began, at_most) in [(now, Duration::ZERO), (now - POLL_MAX, LONG)] {
+            let mut looks = 0;
+            let has_work = || {
+                looks += 1;
+                false
+            };
+            assert!(!under_load().poll(began, at_most, has_work));
+            assert_eq!(looks, 1);
+        }
+    }
+
+    #[test]
+    fn a_long_yield_makes_a_thread_pause_in_proportion() {
+        let day = Duration::from_secs(24 * 3600);
+        for (took, pause) in [(LONG, LONG * PAUSE_TIMES), (day, PAUSE_MAX)] {
+            let (mut poller, before) = (under_load(), Instant::now());
+            poller.note_yield(before, before + YIELD_MAX);
+            assert!(poller.may_poll(before + YIELD_MAX));
+
+            let after = before + took;
+            poller.note_yield(before, after);
+            assert!(!poller.may_poll(after + pause - SHORT));
+            assert!(poller.may_poll(after + pause));
+        }
+    }
+}
