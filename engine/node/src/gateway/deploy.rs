@@ -70,7 +70,7 @@ pub(super) struct DeployQuery {
 struct TemporaryBinary(PathBuf);
 
 pub(super) async fn deploy(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     Extension(body_memory): Extension<BodyMemory>,
     Extension(caller): Extension<Caller>,
     query: Result<Query<DeployQuery>, QueryRejection>,

@@ -7,6 +7,7 @@ mod list;
 mod locate;
 
 use std::str::FromStr as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
@@ -78,7 +79,7 @@ fn relay(id: InstanceId, reply: Reply) -> Response {
 }
 
 pub(super) async fn show(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     Path(id): Path<String>,
     requester: Requester,
 ) -> Response {
@@ -117,7 +118,7 @@ pub(super) struct ResumeQuery {
 }
 
 pub(super) async fn resume(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     Path(id): Path<String>,
     query: Result<Query<ResumeQuery>, QueryRejection>,
     requester: Requester,
@@ -179,7 +180,7 @@ fn not_parked(why: String) -> Problem {
 }
 
 pub(super) async fn cancel(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     Path(id): Path<String>,
     requester: Requester,
 ) -> Response {
@@ -221,7 +222,7 @@ async fn try_cancel(
 }
 
 pub(super) async fn retry(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     Path(id): Path<String>,
     requester: Requester,
 ) -> Response {

@@ -1,5 +1,6 @@
 //! Handles calls: parses the request, and answers when the function has ended or is sure to run.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Extension;
@@ -30,7 +31,7 @@ const CONSISTENCY: HeaderName = HeaderName::from_static("halfmoon-consistency");
 
 /// Runs a function, and answers with its result.
 pub(super) async fn invoke(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     Extension(body_memory): Extension<BodyMemory>,
     Extension(caller): Extension<Caller>,
     name: Result<Path<String>, PathRejection>,
@@ -42,7 +43,7 @@ pub(super) async fn invoke(
 
 /// Runs a function, and answers once it is sure to run.
 pub(super) async fn start(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     Extension(body_memory): Extension<BodyMemory>,
     Extension(caller): Extension<Caller>,
     name: Result<Path<String>, PathRejection>,

@@ -1,5 +1,7 @@
 //! The list of all requests that the gateway answers, and the handlers of the simple ones.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::uri::PathAndQuery;
@@ -26,14 +28,14 @@ pub(super) struct Route {
     /// Whether the request is a call, or asks about one. Other requests go to the address for administration,
     /// if there is one.
     is_call: bool,
-    handler: fn() -> MethodRouter<Context>,
+    handler: fn() -> MethodRouter<Arc<Context>>,
 }
 
 const fn route(
     method: Method,
     path: &'static str,
     required_right: RequiredRight,
-    handler: fn() -> MethodRouter<Context>,
+    handler: fn() -> MethodRouter<Arc<Context>>,
 ) -> Route {
     let is_call = matches!(required_right, Nothing | InNamespace(Right::Invoke));
     Route { method, path, required_right, is_call, handler }
@@ -94,7 +96,7 @@ pub(super) fn router(context: Context, body_memory: BodyMemory, route_set: Route
         .layer(Extension(body_memory))
         .fallback(no_such_path)
         .method_not_allowed_fallback(wrong_method)
-        .with_state(context)
+        .with_state(Arc::new(context))
 }
 
 /// Removes surplus slashes from a path: `//v1/functions/` becomes `/v1/functions`. Clients produce them when
@@ -121,7 +123,7 @@ pub(super) fn remove_surplus_slashes(uri: &mut Uri) {
 }
 
 async fn functions(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     let may_see = |function: &Value| caller.may_see(function["name"].as_str().unwrap_or_default());
@@ -129,7 +131,7 @@ async fn functions(
 }
 
 async fn all_tables(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     let may_see = |table: &Value| {
@@ -158,19 +160,19 @@ async fn show_list(
     }
 }
 
-async fn status(State(context): State<Context>) -> Response {
+async fn status(State(context): State<Arc<Context>>) -> Response {
     match ask(&context, |reply| Command::Show(Document::Engine, reply)).await {
         Ok(status) => answer::document(StatusCode::OK, &status),
         Err(unanswered) => Problem::from(unanswered).into_response(),
     }
 }
 
-async fn metrics(State(context): State<Context>) -> Response {
+async fn metrics(State(context): State<Arc<Context>>) -> Response {
     let content_type = HeaderValue::from_static("text/plain; version=0.0.4");
     ([(CONTENT_TYPE, content_type)], context.metrics.to_prometheus()).into_response()
 }
 
-async fn readiness(State(context): State<Context>) -> Response {
+async fn readiness(State(context): State<Arc<Context>>) -> Response {
     if context.commands.is_ready() {
         return answer::document(StatusCode::OK, &json!({ "status": "ready" }));
     }

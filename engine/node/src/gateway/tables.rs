@@ -1,5 +1,7 @@
 //! Handles requests that set the protocol of a table: how its reads and writes are logged.
 
+use std::sync::Arc;
+
 use axum::Extension;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
@@ -26,7 +28,7 @@ pub(super) struct SetQuery {
 }
 
 pub(super) async fn set(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
     Path(table): Path<String>,
     query: Result<Query<SetQuery>, QueryRejection>,

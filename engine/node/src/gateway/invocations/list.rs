@@ -1,6 +1,7 @@
 //! Lists the invocations of all engines.
 
 use std::fmt::Display;
+use std::sync::Arc;
 
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
@@ -49,7 +50,7 @@ struct PeerList {
 }
 
 pub(in crate::gateway) async fn list(
-    State(context): State<Context>,
+    State(context): State<Arc<Context>>,
     query: Result<Query<ListQuery>, QueryRejection>,
     requester: Requester,
 ) -> Response {
