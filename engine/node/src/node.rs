@@ -217,11 +217,7 @@ impl Node {
         self.update_metrics();
 
         let is_busy = pace.busy || command_count > 0 || self.engine.executor().has_ready();
-        let sleep = if is_busy || !self.workers.prepare_sleep() {
-            Duration::ZERO
-        } else {
-            self.longest_sleep(pace, waits_for_room)
-        };
+        let sleep = if is_busy { Duration::ZERO } else { self.longest_sleep(pace, waits_for_room) };
         self.reactor.borrow_mut().wait(sleep)?;
         self.workers.awake();
         self.bell.reset(&self.reactor);

@@ -323,6 +323,12 @@ impl Workers {
         waits
     }
 
+    /// Whether a worker has sent something that was not taken yet.
+    pub(crate) fn has_message(&self) -> bool {
+        let processes = self.processes.borrow();
+        processes.values().any(|process| !process.is_killed && process.channel.has_request())
+    }
+
     /// Call this before the main thread sleeps. Returns false if a worker has sent something meanwhile.
     pub(crate) fn prepare_sleep(&self) -> bool {
         let processes = self.processes.borrow();

@@ -1,12 +1,16 @@
-//! The doorbell that workers ring to wake the engine's main thread.
+//! How the engine's main thread learns of messages from workers. While it polls, it looks into their channels.
+//! While it sleeps, they ring its doorbell.
 
+use std::cell::RefCell;
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use halfmoon_channel::Doorbell;
-use halfmoon_reactor::{Op, SharedReactor, UserId};
+use halfmoon_reactor::{Op, SharedReactor, UserId, Watch};
 
 use super::error::{RunError, system};
+use crate::workers::Workers;
 
 /// The workers' doorbell, watched by the reactor.
 pub(super) struct WatchedBell {
@@ -15,8 +19,28 @@ pub(super) struct WatchedBell {
     user: UserId,
 }
 
+/// The channels of all workers, watched by the reactor. The reactor must not keep the workers alive.
+struct WatchedChannels(Weak<Workers>);
+
+impl Watch for WatchedChannels {
+    fn ready(&mut self) -> bool {
+        self.0.upgrade().is_some_and(|workers| workers.has_message())
+    }
+
+    fn arm(&mut self) -> bool {
+        self.0.upgrade().is_some_and(|workers| !workers.prepare_sleep())
+    }
+}
+
 impl WatchedBell {
-    pub(super) fn new(doorbell: Doorbell, reactor: &SharedReactor) -> Result<Self, RunError> {
+    pub(super) fn new(
+        doorbell: Doorbell,
+        workers: &Rc<Workers>,
+        reactor: &SharedReactor,
+    ) -> Result<Self, RunError> {
+        let channels = WatchedChannels(Rc::downgrade(workers));
+        reactor.borrow_mut().watch(Rc::new(RefCell::new(channels)));
+
         let watched_fd = doorbell.as_fd().try_clone_to_owned();
         let watched_fd = Arc::new(watched_fd.map_err(system("watch the workers' doorbell"))?);
         let user = reactor.borrow_mut().register();

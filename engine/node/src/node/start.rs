@@ -111,7 +111,7 @@ impl Node {
 
         let entry = node_entry(&config, incarnation, gateway.addresses());
         let constants = constants(cluster.durability, &reactor.borrow(), &sandbox);
-        let bell = WatchedBell::new(doorbell, &reactor)?;
+        let bell = WatchedBell::new(doorbell, &workers, &reactor)?;
         let successor = Successor::new(Arc::clone(&config.meta), config.node, incarnation)
             .map_err(system("start a thread"))?;
 
