@@ -2,20 +2,20 @@
  *
  * This file is generated from the sources of the package halfmoon-c. Do not edit it.
  *
- * Rules for all functions:
+ * Rules for all hm_ functions:
  * - A pointer points to what its type says, for as long as the call lasts. It may be null only where
  *   the comment says so. A pointer and a length stand for that many bytes; the pointer may be null
  *   if the length is 0. Texts are UTF-8 and end with a NUL.
- * - Use a handle on the thread that got it, in one call at a time. All functions run on the thread
+ * - Use a handle on the thread that got it, in one call at a time. Your functions run on the thread
  *   that called hm_serve, unless hm_app_thread_safe says otherwise.
  * - Handles are opaque. If you have to free a handle, its comment says so. Free it once, and do not
  *   use it after that.
- * - A function that returns int32_t returns one of the HM_ statuses below. If it is not HM_OK, what
- *   the function leaves in places for results is undefined, unless the comment says otherwise.
- * - No function unwinds or jumps over its caller: a fault inside aborts the process, and the engine
- *   attempts the invocation again. Callbacks must not unwind or jump over this library.
+ * - An int32_t result is one of the HM_ statuses below, except that of hm_serve. If it is not
+ *   HM_OK, the output parameters are undefined, unless the comment says otherwise.
+ * - No hm_ function unwinds or jumps over its caller: a fault inside aborts the process, and the
+ *   engine attempts the invocation again. Callbacks must not unwind or jump over this library.
  *
- * A function may be attempted more than once. Each attempt must do the same operations with the
+ * Your functions may be attempted more than once. Each attempt must do the same operations with the
  * same arguments. Time, random numbers and results of side effects are the same in every attempt.
  */
 #ifndef HALFMOON_H
@@ -100,8 +100,8 @@ typedef struct hm_pending hm_pending;
 /* Where a side effect puts its result. */
 typedef struct hm_output hm_output;
 
-/* A function. It sets its result with hm_return, or its error with hm_fail. It returns HM_OK, or
- * the status of the operation because of which it cannot go on. */
+/* A function. It sets its result with hm_return, or its error with hm_fail. It returns HM_OK. If
+ * an operation has failed and the function cannot go on, it returns the status of that operation. */
 typedef int32_t (*hm_function)(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *user);
 
 /* The body of a transaction. HM_OK commits, any other status drops its writes. It may run again. */
@@ -120,9 +120,9 @@ hm_app *hm_app_new(void);
 /* Frees a program that is not served. Null is allowed. */
 void hm_app_free(hm_app *app);
 
-/* Adds a table. `protocol` is an HM_PROTOCOL_ number. Set `relaxed` if others may see writes to
- * different objects in another order, unless hm_fence comes between them. Set `transactional` if
- * transactions use it. */
+/* Adds a table. `protocol` is an HM_PROTOCOL_ number. If the table is `relaxed`, others may see
+ * writes to different objects in another order than they were made. A call of hm_fence between two
+ * writes keeps their order. Only a `transactional` table can be used in transactions. */
 int32_t hm_app_table(hm_app *app, const char *name, int32_t protocol, bool relaxed,
     bool transactional);
 
@@ -133,7 +133,7 @@ int32_t hm_app_retry_for(hm_app *app, uint64_t time_ms);
 
 /* Says whether functions may run on several threads at once. If so, one process runs many
  * invocations, each on a thread of its own. Otherwise, each invocation has a process of its own.
- * This applies to functions that are added after this call. Without it, they are not thread-safe. */
+ * This applies to functions that are added after this call. The default is false. */
 int32_t hm_app_thread_safe(hm_app *app, bool thread_safe);
 
 /* Adds a function. It gets `user` with each call. `options` may be null. */
@@ -155,11 +155,11 @@ size_t hm_value_len(const hm_value *value);
 /* Frees a value. Null is allowed. */
 void hm_value_free(hm_value *value);
 
-/* Gives the id of this execution of the function, 16 bytes. It is the same in every attempt. */
+/* Gives the id of this invocation, 16 bytes. It is the same in every attempt. */
 int32_t hm_instance(hm_ctx *ctx, uint8_t *out);
 
-/* Gives the number of this attempt, from 1. It differs between attempts, so use it only for
- * logging. */
+/* Gives the number of this attempt, from 1. It differs between attempts, so it must not decide
+ * which operations the function does. */
 int32_t hm_attempt(hm_ctx *ctx, uint32_t *out);
 
 /* The text of the last error of an operation, valid until the next error. Empty if there is none. */
@@ -221,7 +221,7 @@ int32_t hm_call_async(hm_ctx *ctx, const char *function, const uint8_t *input, s
 int32_t hm_join(hm_ctx *ctx, hm_pending *pending, hm_value **out);
 
 /* Starts a function exactly once, without waiting for its end. `out` gets the id of its instance,
- * 16 bytes. It may be null. */
+ * 16 bytes. `out` may be null. */
 int32_t hm_spawn(hm_ctx *ctx, const char *function, const uint8_t *input, size_t input_len,
     uint8_t *out);
 
@@ -249,7 +249,7 @@ int32_t hm_try_side_effect(hm_ctx *ctx, hm_try_effect effect, void *user, hm_val
 /* Makes earlier writes visible to others before anything that comes after this call. */
 int32_t hm_fence(hm_ctx *ctx);
 
-/* Writes a line to the engine's log. `level`: 1 error, 2 warning, 3 information, 4 debugging. */
+/* Writes a line to the engine's output. `level`: 1 error, 2 warning, 3 information, 4 debugging. */
 int32_t hm_log(hm_ctx *ctx, int32_t level, const char *line);
 
 #ifdef __cplusplus
