@@ -154,6 +154,9 @@ pub const COPY_TELL_EVERY: Duration = Duration::from_secs(1);
 /// How often a node folds, by default. An object that is written more often is written to the state store
 /// once in this time. So the log has the records of a few times this duration.
 pub const FOLD_EVERY: Duration = Duration::from_secs(1);
+/// A node folds sooner once it has written this many bytes to the log. Otherwise, the records of a busy log
+/// would leave its memory before they are folded, and would have to be read back from disk.
+pub const FOLD_AFTER_BYTES: u64 = 24 << 20;
 /// How long results of roots with a key are kept by default, after their records are trimmed.
 pub const KEEP_RESULTS: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many bytes of the trimmed log are kept by default, for members that lag behind. A member that lags

@@ -535,6 +535,7 @@ impl<D: Disk> Core<D> {
         if writes > 0 {
             add(&metrics.log_writes, writes);
             add(&metrics.log_write_bytes, bytes);
+            self.collecting.note_written(bytes);
             self.last_write = self.now;
         }
 

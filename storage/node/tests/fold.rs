@@ -7,7 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use halfmoon_meta::{FileStore, cluster};
-use halfmoon_storage::limits::{FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, STORE_GARBAGE_BYTES};
+use halfmoon_storage::limits::{
+    FOLD_AFTER_BYTES, FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, STORE_GARBAGE_BYTES,
+};
 use halfmoon_storage::{NodeError, RoleConfig, Snapshot};
 use halfmoon_wire::payload::{Body, Entry, Init, KeptRoot, Mode, Object, Point, Status, Stored};
 use halfmoon_wire::*;
@@ -492,6 +494,29 @@ fn a_long_log_is_folded_in_several_steps_that_are_durable() {
         (seq.0 >= last).then_some(())
     });
     assert!(reached.iter().any(|seq| (1..last).contains(seq)), "{reached:?}");
+}
+
+#[test]
+fn a_busy_log_is_folded_before_the_period_is_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let fold_every = Duration::from_secs(24 * 3600);
+    let config = RoleConfig { fold_every, ..config(dir.path(), 1) };
+    let mut node = Node::try_open(config, dir.path()).unwrap();
+    let mut sequencer = Sequencer::open(1, &mut node);
+    // The first step of a node is due at once.
+    sequencer.fold_all(&mut node);
+
+    let long = vec![7; 100_000];
+    for _ in 0..=FOLD_AFTER_BYTES / long.len() as u64 {
+        sequencer.order(RecordKind::Data, &[], &long);
+        sequencer.wait_until_durable(&mut node);
+    }
+    sequencer.write(&object(1), inline(b"last"));
+    let upto = sequencer.fold_all(&mut node);
+
+    let mut peer = Peer::dial(WireRole::Engine, 200, &mut node);
+    let answer = base(&mut peer, &mut node, 1, reader_at(upto));
+    assert_eq!(answer, BaseAnswer::Value(upto, b"last".to_vec()));
 }
 
 /// The value of an object, with the position of its record. `None` if there is no value.

@@ -26,6 +26,10 @@ const APPLY_PER_TURN: usize = 8 * 1024;
 /// another sequencer.
 const STALL_NS: u64 = 100_000_000;
 
+/// An engine reports before its time once it has applied this many bytes of records. Storage nodes wait for
+/// the report to fold them, and keep only so many in memory.
+const REPORT_AFTER_BYTES: u64 = 8 << 20;
+
 /// All lanes of a client.
 pub(super) struct Session<D> {
     core: Rc<Core>,
@@ -57,6 +61,8 @@ struct ReportTimes {
     /// The time between two reports, in ns.
     every_ns: u64,
     next_ns: u64,
+    /// The next report is also due once the records that were applied have this many bytes in all.
+    next_bytes: u64,
 }
 
 impl<D> Session<D> {
@@ -284,15 +290,18 @@ impl<D: Directory> Session<D> {
         }
     }
 
-    /// Sends the report that renews the engine's lease.
+    /// Sends the report that renews the engine's lease, and lets the safe point move.
     fn report(&mut self) {
         let now_ns = self.core.executor.now_ns();
         let Some(times) = self.report_times.as_mut() else { return };
-        if now_ns < times.next_ns || self.role != Role::Engine {
+        let applied_bytes = self.core.view.borrow().window().applied_bytes;
+        let is_due = now_ns >= times.next_ns || applied_bytes >= times.next_bytes;
+        if !is_due || self.role != Role::Engine {
             return;
         }
 
         times.next_ns = now_ns.saturating_add(times.every_ns);
+        times.next_bytes = applied_bytes + REPORT_AFTER_BYTES;
         let applied = self.core.applied();
         let least_floor = self.core.least_floor.get().filter(|_| !broken!(RootsNotReported));
         let safe_point = least_floor.map_or(applied, |floor| floor.min(applied));

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use halfmoon_client::testing::{ENGINE, INCARNATION, Report, World};
-use halfmoon_client::{Appended, Limits, LogError};
+use halfmoon_client::{AppendRequest, Appended, Limits, LogError};
 use halfmoon_wire::{Incarnation, LocalId, NodeId, Origin, RecordKind, SeqNum};
 
 use super::{TAG, append, at_length, request};
@@ -188,4 +188,25 @@ fn reports_name_the_applied_position_and_the_least_floor() {
     world.driver.log().set_safe_point(None);
     let report = Report { safe_point: 2, ..report };
     world.until("another report", |world| world.sequencer().reports.last() == Some(&report));
+}
+
+#[test]
+fn an_engine_reports_before_its_time_if_the_log_grows_fast() {
+    let mut world = World::new();
+    world.ready();
+
+    // These records have more than the 8 MiB after which a report is due.
+    let (log, payload) = (world.driver.log(), vec![7; 90_000]);
+    for _ in 0..120 {
+        log.post(&AppendRequest { payload: &payload, ..request(&[], &[]) }).unwrap();
+    }
+    // Posted records wait a moment before they leave.
+    world.rounds(5);
+
+    // From here on the clock stands still, so the time of the next report never comes.
+    let now_ns = world.now_ns;
+    world.until("a report of these records", |world| {
+        world.now_ns = now_ns;
+        world.sequencer().reports.last().is_some_and(|report| report.applied > 90)
+    });
 }

@@ -1,5 +1,5 @@
-//! How the engine's main thread learns of messages from workers. While it polls, it looks into their channels.
-//! While it sleeps, they ring its doorbell.
+//! How the engine's main thread learns of messages from workers. While it polls, it looks into their
+//! channels. While it sleeps, they ring its doorbell.
 
 use std::cell::RefCell;
 use std::os::fd::{AsFd as _, OwnedFd};

@@ -31,11 +31,12 @@
 //!   - The state log has trimmed the writes that this node accepted until then. So they are in the embedded
 //!     database, and are not replayed after a crash.
 //!
-//! At most one step begins in each period (`fold_every`), unless the disk is full. So an object that is
-//! written often reaches the state store only once per step. Within a step, the embedded database rests after
-//! each task for as long as the task took. If a step outlasts the period, the log may grow faster than it is
-//! folded, so the database stops resting. After a few tasks, the changes are made durable. So the beginning
-//! of a long log is trimmed while its end is still being folded, and a crash costs little.
+//! A step is due after a period (`fold_every`), after [`FOLD_AFTER_BYTES`] of log, or if the disk is full. So
+//! an object that is written often reaches the state store only once per step. Within a step, the embedded
+//! database rests after each task for as long as the task took. If the next step is due already, the log may
+//! grow faster than it is folded, so the database stops resting. After a few tasks, the changes are made
+//! durable. So the beginning of a long log is trimmed while its end is still being folded, and a crash costs
+//! little.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,7 +50,9 @@ use halfmoon_wire::{Message, Records, SeqNum, ValueId, broken};
 use super::Core;
 use crate::NodeError;
 use crate::disk::Disk;
-use crate::limits::{FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, FOLD_TURN_BYTES, SWEEP_VALUES};
+use crate::limits::{
+    FOLD_AFTER_BYTES, FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, FOLD_TURN_BYTES, SWEEP_VALUES,
+};
 use crate::metrics::{add, set};
 use crate::reads::{FoldAnswer, ReadRequest, Requester};
 
@@ -61,14 +64,16 @@ pub(super) struct Collecting {
     log_start: SeqNum,
     /// The position up to which every member has folded the log. It never falls.
     folded_by_all: SeqNum,
-    /// The sequencer's last report of `folded_by_all` in this epoch. A report may be lower than `folded_by_all`: it is 0
-    /// while a member copies the state.
+    /// The sequencer's last report of `folded_by_all` in this epoch. A report may be lower than
+    /// `folded_by_all`: it is 0 while a member copies the state.
     last_folded_by_all: SeqNum,
     /// The position up to which this node has folded the log, as it last told the sequencer.
     reported_folded: Option<SeqNum>,
     step: Step,
     /// When the last step began.
     step_began: Option<Instant>,
+    /// The bytes that were written to the log since then.
+    written_bytes: u64,
     /// When the embedded database got the task that it works on.
     task_began: Option<Instant>,
     /// The time until which the embedded database rests.
@@ -147,6 +152,7 @@ impl Collecting {
             reported_folded: None,
             step: Step::default(),
             step_began: None,
+            written_bytes: 0,
             task_began: None,
             rests_until: None,
             next_ranges: RangeEnds::default(),
@@ -206,9 +212,15 @@ impl Collecting {
         self.folded_by_all
     }
 
+    /// Notes that this many bytes are written to the log.
+    pub(super) const fn note_written(&mut self, bytes: u64) {
+        self.written_bytes += bytes;
+    }
+
     /// Whether it is time for the next step.
     fn is_step_due(&self, every: Duration, now: Instant) -> bool {
-        self.step_began.is_none_or(|began| now.saturating_duration_since(began) >= every)
+        self.written_bytes >= FOLD_AFTER_BYTES
+            || self.step_began.is_none_or(|began| now.saturating_duration_since(began) >= every)
     }
 
     /// Adds records that were read from disk.
@@ -393,6 +405,7 @@ impl<D: Disk> Core<D> {
     fn begin_step(&mut self, goal: SeqNum) {
         let folded = self.state.folded();
         self.collecting.step_began = Some(self.now);
+        self.collecting.written_bytes = 0;
         self.collecting.step = Step {
             goal,
             read_upto: folded,

@@ -157,7 +157,8 @@ impl<D: Directory> Session<D> {
         core.lane_up(Peer::Sequencer);
 
         let every_ns = u64::from(welcome.lease_ms) * 1_000_000 / REPORTS_PER_LEASE;
-        self.report_times = Some(ReportTimes { every_ns, next_ns: core.executor.now_ns() });
+        let next_ns = core.executor.now_ns();
+        self.report_times = Some(ReportTimes { every_ns, next_ns, next_bytes: 0 });
 
         self.sequencer_changes.set(self.sequencer_changes.get() + 1);
         let catch_up = CatchUp {

@@ -77,8 +77,8 @@ fn a_key_is_the_same_with_and_without_quotes() {
 
 #[test]
 fn a_call_that_the_log_has_under_the_quoted_key_is_answered() {
-    // The log has the call under the id that is made of the key with its quotes. `invoke.known_ids` lists the ids
-    // of all forms of a key, so the engine finds that call.
+    // The log has the call under the id that is made of the key with its quotes. `invoke.known_ids` lists the
+    // ids of all forms of a key, so the engine finds that call.
     let quoted = halfmoon_protocol::ids::root("travel.search", b"\"k1\"");
     let (fixture, _invocations) = answer_invocations(move |invoke| {
         if invoke.known_ids.contains(&quoted) {
