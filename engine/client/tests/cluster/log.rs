@@ -195,18 +195,23 @@ fn an_engine_reports_before_its_time_if_the_log_grows_fast() {
     let mut world = World::new();
     world.ready();
 
+    // The clock stands still, so the time of the next report never comes.
+    let now_ns = world.now_ns;
+    let until = |world: &mut World, what, is_done: &dyn Fn(&mut World) -> bool| {
+        world.until(what, |world| {
+            world.now_ns = now_ns;
+            is_done(world)
+        });
+    };
+
     // These records have more than the 8 MiB after which a report is due.
     let (log, payload) = (world.driver.log(), vec![7; 90_000]);
-    for _ in 0..120 {
+    for _ in 0..100 {
+        let before = log.applied();
         log.post(&AppendRequest { payload: &payload, ..request(&[], &[]) }).unwrap();
+        until(&mut world, "the record", &|_| log.applied() > before);
     }
-    // Posted records wait a moment before they leave.
-    world.rounds(5);
-
-    // From here on the clock stands still, so the time of the next report never comes.
-    let now_ns = world.now_ns;
-    world.until("a report of these records", |world| {
-        world.now_ns = now_ns;
+    until(&mut world, "a report of these records", &|world| {
         world.sequencer().reports.last().is_some_and(|report| report.applied > 90)
     });
 }
