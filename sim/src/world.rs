@@ -226,8 +226,8 @@ enum Phase {
     Calm {
         until: u64,
     },
-    /// All machines have lost power. Every engine has to see the log up to `upto` again in time, and then
-    /// what is stored is checked.
+    /// All machines have lost power. Before the time `until`, every engine has to see the log up to `upto`
+    /// again. Then the stored data is checked.
     Recovery {
         until: u64,
         upto: u64,
@@ -236,7 +236,8 @@ enum Phase {
     Over,
 }
 
-/// What the trace of a run notes. Each kind has numbers of its own.
+/// The kinds of events that the trace of a run notes. [`World::note`] adds a number to the value of the kind,
+/// so the values are far apart.
 #[derive(Clone, Copy)]
 enum Traced {
     Turn = 0,
@@ -500,7 +501,7 @@ impl World {
         }
     }
 
-    /// Adds what happens now to the trace. `number` says to what it happens, or which fault it is.
+    /// Adds an event to the trace. `number` identifies the machine or node that it affects, or the fault.
     fn note(&mut self, kind: Traced, number: usize) {
         let what = kind as u64 + number as u64;
         for part in [what, self.env.now(), self.work.history().borrow().end().0] {

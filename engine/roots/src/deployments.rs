@@ -1,8 +1,7 @@
 //! Deployments: how an engine learns of earlier ones, and how it makes a new one.
 //!
-//! A deployment is a record in the log. When that record is trimmed, the deployment goes on in the state
-//! store. So an engine that starts reads the state store, too. It takes no request before it knows all
-//! deployments.
+//! A deployment is a record in the log. When that record is trimmed, the state store keeps the deployment. So
+//! an engine that starts reads the state store, too. It takes no request before it knows all deployments.
 
 use std::rc::Rc;
 
@@ -63,7 +62,7 @@ impl Engine {
     }
 
     /// Waits until the registry has all deployments up to the applied position. Call this once the engine has
-    /// seen the end of the log. Only then it is known where the log begins.
+    /// seen the end of the log. Before that, the engine does not know where the log begins.
     pub(crate) async fn know_deployments(self: &Rc<Self>) -> Result<(), LogError> {
         if self.early_deployments.borrow().is_none() {
             return Ok(());
@@ -137,8 +136,8 @@ impl Engine {
             tail_lease::renew(&self).await.map_err(|error| unavailable(error.to_string()))?;
         }
 
-        // This may have to wait until the safe point moves on. So it comes before this deployment holds the
-        // safe point.
+        // A table may have to be switched before transactions can use it, and the switch may wait for the
+        // safe point to move on. So the tables are made ready before the deployment holds the safe point.
         for table in manifest.tables.iter().filter(|table| table.transactional) {
             let table = names::table(&namespace, &table.name);
             let ready = switching::ready_for_transactions(&self, &table).await;
@@ -153,8 +152,8 @@ impl Engine {
             .map_err(|error| unavailable(format!("cannot store the binary: {error}")))?;
 
         for _ in 0..DEPLOY_TRIES_MAX {
-            // The deployment was checked against the registry as of this position. So the log takes it only
-            // if no other one came after that.
+            // The deployment is checked against the registry as of this position. So the log must take it
+            // only if no other deployment has come since.
             let after = self.log.applied();
             let known = self.registry.borrow().namespace(&namespace);
             let deploy = Deploy {
@@ -191,10 +190,12 @@ impl Engine {
 
 /// Keeps the safe point from passing a position, for as long as this lives.
 ///
-/// A deployment needs this. Storage nodes may delete a binary that is not deployed once the safe point has
-/// passed the position at which it was stored. If the safe point passes it nevertheless, the log refuses the
-/// deployment. The conversion of a table needs this, too, because storage nodes refuse writes of cells from
-/// before the safe point.
+/// A deployment needs this. Once the safe point has passed the position at which a binary was stored, storage
+/// nodes may delete the binary, unless it is deployed. If the safe point passes that position in spite of the
+/// hold, the log refuses the deployment.
+///
+/// The conversion of a table needs this, too, because storage nodes refuse writes of cells from before the
+/// safe point.
 pub(crate) struct HeldSafePoint {
     floor: SeqNum,
     engine: Rc<Engine>,

@@ -40,8 +40,8 @@ use room::received;
 
 /// How long one operation of the state store, or the look-up of one record, may take, in ns.
 const OPERATION_WITHIN_NS: u64 = 10_000_000_000;
-/// The most objects of one tree whose puts are not acknowledged. If there are more, they are put again before
-/// the next object is. Only attempts that fail again and again leave so many.
+/// The most objects of one tree whose puts are not acknowledged. At this limit, these puts are repeated
+/// before a new one begins. Only attempts that fail again and again leave so many.
 const UNFINISHED_PUTS_MAX: usize = 1024;
 
 /// What the protocols of one attempt can use.
@@ -217,8 +217,8 @@ impl EngineOps {
         self.tree.appends.set(of_tree);
     }
 
-    /// Sends an append by `send`, at once or a little later. The future of its answer does not have to be
-    /// polled for that.
+    /// Hands an append to `send`, which sends it at once or a little later. The append goes out even if the
+    /// returned future is never polled.
     fn submit(
         &self,
         append: &Append,

@@ -1,9 +1,10 @@
-//! Places that all functions share, so that none keeps the others out.
+//! Divides a limited number of places among functions, so that no function keeps the others out. A *place* is
+//! a worker, a place in a queue, or a seat.
 //!
-//! - S1. A function gets a further place only while it has fewer than twice as many places as are free
-//!   (`FREE_FACTOR`). So a function that is alone gets two thirds of all places. If others were there before,
-//!   it gets a part of what they have left. The last eighth of all places (`NEWCOMERS_PART`) is for functions
-//!   that have no place yet. The last half of that eighth is for namespaces that have none.
+//! - S1. A function gets a further place only while its number of places is less than twice the number of
+//!   free ones (`FREE_FACTOR`). So a function that is alone gets two thirds of all places. If others were
+//!   there before, it gets a part of what they have left. The last eighth of all places (`NEWCOMERS_PART`) is
+//!   for functions that have no place yet. The last half of that eighth is for namespaces that have none.
 //! - S2. [`DEPTH_MAX`] more places are set aside for callees, so that no call waits forever. A callee at
 //!   depth d that gets no place by S1 takes one of these, as long as fewer than d of them are taken. Suppose
 //!   that all invocations with a place wait for callees. The deepest of these callees still gets a place,
@@ -14,8 +15,8 @@ use std::collections::BTreeMap;
 use crate::host::DEPTH_MAX;
 use crate::names::FunctionName;
 
-/// A function may have this many times as many places as are free. A higher factor would leave less to
-/// others. A lower one would leave places idle when a function is alone.
+/// The number of free places, multiplied by this factor, limits the places of one function. A higher factor
+/// would leave less to others. A lower one would leave places idle when a function is alone.
 const FREE_FACTOR: usize = 2;
 /// One in this many places is for functions that have no place yet. On a small machine, that is enough for
 /// four functions, beside those that take all they can.
@@ -51,8 +52,8 @@ impl Shares {
         Self { places, taken: 0, aside: 0, functions, namespaces: BTreeMap::new() }
     }
 
-    /// Finds a place for an invocation, if it may have one now. The invocation is at this depth in a tree of
-    /// calls, and the place counts as one of `function`, which the root of the tree runs.
+    /// Finds a place for an invocation, if it may have one now. `depth` is the invocation's depth in its tree
+    /// of calls. `function` is the function of the tree's root, and the place counts towards its share.
     #[must_use]
     pub fn find(&self, function: &FunctionName, depth: usize) -> Option<Place> {
         let free = self.places.saturating_sub(self.taken);

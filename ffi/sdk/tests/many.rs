@@ -246,7 +246,7 @@ fn after_an_attempt_was_ended_its_thread_runs_other_invocations() {
 fn an_async_function_also_runs_in_an_engine_that_lets_only_one_invocation_run_at_a_time() {
     async fn count(ctx: &mut AsyncCtx, input: &[u8]) -> Result<Vec<u8>> {
         let count = ctx.update("t", input, |old| vec![old.map_or(1, |old| old[0] + 1)]).await?;
-        // The worker has timers for functions. Nothing else here depends on this one.
+        // This sleep only shows that a function can use the worker's timers.
         tokio::time::sleep(Duration::from_millis(1)).await;
         Ok(count)
     }

@@ -8,8 +8,8 @@
 //! - An append that is answered is in the log, after everything that was answered before it began. One that
 //!   is refused is not in the log, and the reason for the refusal is committed and true.
 //! - A read of a tag returns the first or last record in the range that was asked for.
-//! - The log is trimmed no further than a quorum of storage nodes has folded it. Who reads a trimmed record
-//!   learns that it is trimmed, and never gets another one.
+//! - The log is trimmed no further than a quorum of storage nodes has folded it. A reader that asks for a
+//!   trimmed record learns that it is trimmed, and never gets another record in its place.
 
 mod answers;
 mod reads;
@@ -121,9 +121,9 @@ struct Append {
     len: usize,
     /// The last position that any client was told when the append was asked for.
     after: SeqNum,
-    /// The length of each condition's tag, as the append's engine knew it then. Another engine may have known
-    /// a longer tag. But a refusal that names no record may come from a deposed sequencer, which knows no
-    /// more than this engine.
+    /// The length of each condition's tag, as the append's engine knew it when the append was asked for. A
+    /// refusal that names no record is judged by these lengths, even if another engine knew a longer tag. The
+    /// reason is that such a refusal may come from a deposed sequencer, which knows no more than this engine.
     lengths: Vec<u64>,
     /// The position of the append's record, once an engine has applied it.
     seq: Option<SeqNum>,
@@ -137,7 +137,7 @@ pub struct NewAppend<'a> {
     pub floor: SeqNum,
     /// The conditions.
     pub conditions: &'a [Condition],
-    /// The sub-streams.
+    /// The tags of the record.
     pub tags: &'a [Tag],
     /// Bytes of the payload.
     pub len: usize,
@@ -290,8 +290,8 @@ impl History {
         }
     }
 
-    /// Notes the records before this one, with which an engine begins. If no engine has applied them, they
-    /// are trimmed. They are only records of sequencers, because there were no engines then.
+    /// An engine begins with `record`. Notes the earlier records that no engine has applied. These are
+    /// trimmed. Sequencers made all of them, because there were no engines then.
     fn note_missed(&mut self, record: &RecordRef<'_>) {
         if record.seq() <= self.end().next() {
             return;
@@ -466,7 +466,8 @@ impl History {
         self.last(tag) <= self.missed_upto
     }
 
-    /// Whether what an engine knew of a tag, when it had applied the log up to `applied`, may be trimmed.
+    /// Whether the records that a tag had up to `applied` may be trimmed by now. These are the records that
+    /// an engine knew at that position.
     fn was_trimmed(&self, tag: Tag, applied: SeqNum) -> bool {
         let last = self.upto(tag, applied).last();
         last.is_some_and(|place| place.seq <= self.shared.folded_by_quorum())

@@ -36,7 +36,7 @@ const ASKED_TWICE: u64 = 200_000;
 const ASKED_LATER: u64 = 100_000;
 /// The chance, in millionths, that a client does not wait for a root's result, but asks for it later.
 const ONLY_STARTED: u64 = 150_000;
-/// The chance, in millionths, that a client with an audit first sends another audit, which has no key.
+/// The chance, in millionths, that a client sends an extra audit without a key before it asks for an audit.
 const AUDIT_WITHOUT_KEY: u64 = 500_000;
 /// The chance, in millionths, that a client switches the protocol of a table before its next root.
 const SWITCHED: u64 = 150_000;
@@ -52,8 +52,8 @@ const PAUSE_MIN_NS: u64 = MILLI;
 /// The longest pause before a client asks again, in ns.
 const PAUSE_MAX_NS: u64 = 50 * MILLI;
 
-/// The number of runs of a body after which its transaction must have committed, whatever fails meanwhile.
-/// If reservations work, no transaction needs half as many.
+/// A transaction must commit before its body has run more often than this, whatever fails meanwhile. If
+/// reservations work, no transaction needs half as many tries.
 const RUNS_MAX: u32 = 12;
 
 /// The number of workflows whose objects are read at the end.
@@ -234,7 +234,7 @@ impl FunctionWork {
         self.engines.borrow().values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Makes a client of this process of an engine. Each client of the process has another number.
+    /// Makes a client for this process of an engine. No two clients of the process have the same `number`.
     fn client(
         self: &Rc<Self>,
         process: &EngineProcess,
@@ -419,7 +419,7 @@ impl Client {
         }
     }
 
-    /// Deploys the programs, in binaries that only this process of the engine deploys.
+    /// Deploys the programs. A random salt makes the binaries differ from those of every other process.
     async fn deploy(mut self) {
         let salt = format!("{:x}", self.random.draw());
         for application in programs::applications(&salt) {

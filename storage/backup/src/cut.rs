@@ -1,22 +1,22 @@
 //! Chooses the *cut*, the position where the log of a backup ends, and the views of the state that fit it.
 //!
-//! Storage nodes take views of their state at almost the same moment, while engines go on writing. With its
-//! view, a node reports two positions:
+//! A *view* is a snapshot of a storage node's state store. The nodes take their views at almost the same
+//! moment, while engines go on writing. With its view, a node reports two positions:
 //!
 //! - `end`: how much of the log the node had when it took the view.
 //! - `latest`: no write in the view comes from a function that had seen more of the log than this.
 //!
-//! A view fits a cut if `latest <= cut <= end`. For a backup of the log up to the cut, and of enough views
-//! that fit it, this holds:
+//! A view fits a cut if `latest <= cut <= end`. A backup has the log up to the cut, and enough views that fit
+//! the cut. Then these rules hold:
 //!
 //! - K1. *Nothing is missing.* A write is acknowledged before its function goes on to a record or a reply
 //!   that depends on it. So before a node had the record at the cut, a quorum had every write that the
 //!   records up to the cut depend on. The backup has the views of so many nodes that one of them is in that
 //!   quorum.
 //! - K2. *Nothing is from the future.* No view has a write whose function had seen a record after the cut. So
-//!   what functions did after they had seen such a record has not happened in the new cluster, and it has
-//!   replaced nothing that the new cluster needs. A function that had seen less goes on from the cut there,
-//!   and makes the same writes again.
+//!   the new cluster has none of these later writes, and they have overwritten nothing that it needs. A
+//!   function that had seen no such record goes on from the cut in the new cluster, and makes the same writes
+//!   again.
 //! - K3. *Such a cut can always be made.* For that, the backup names a position that no node has yet. Each
 //!   node takes its view when its log reaches the position, and only then flushes the record there. Until a
 //!   quorum has taken views, the position is not committed, so no function has seen it. So all views of this

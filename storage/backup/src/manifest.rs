@@ -24,7 +24,7 @@ pub struct Manifest {
     pub members: usize,
     pub(crate) durability: Durability,
     pub(crate) authentication: Authentication,
-    /// The active version of the cluster.
+    /// The lane version that is active in the cluster.
     pub(crate) lane_version: u16,
     /// The time of the record at the cut, in ns since 1970.
     pub cut_ns: u64,

@@ -51,7 +51,7 @@ pub fn restore(
         let no_member = || BackupError::NoMember { node: node.0, members: "others".to_owned() };
         let directory = restored::directory(meta, node)?.ok_or_else(no_member)?;
         let config = RoleConfig::new(path.clone(), node, info.id());
-        // A node gets only one restored directory. Here, another one was filled for it before.
+        // A node gets only one restored directory. It is an error if a different one was filled before.
         if directory.is_whole && !FilledDirectory::exists(&config) {
             return Err(ClusterError::RestoredBefore { node: node.0 }.into());
         }

@@ -20,7 +20,8 @@ struct Piece {
 pub(crate) struct Tail {
     pieces: VecDeque<Piece>,
     bytes: usize,
-    /// How many bytes are kept. While the oldest records are not folded, [`TAIL_UNFOLDED_TIMES`] as many are.
+    /// The most bytes that are kept. While the oldest records are not folded, the limit is multiplied by
+    /// [`TAIL_UNFOLDED_TIMES`].
     limit: usize,
     /// The position up to which the log is folded, as the node has last said.
     folded: SeqNum,

@@ -1,7 +1,7 @@
 //! Tests the recovery of a log with random operations and crashes.
 //!
-//! A crash may leave any blocks of the writes that were under way on the disk. The log must read back with
-//! every change that was durable, and may also have the first few of those that were only accepted.
+//! If writes are under way at a crash, any of their blocks may reach the disk. The log must read back with
+//! every change that was durable. It may also have the first few changes that were only accepted.
 #![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeMap;

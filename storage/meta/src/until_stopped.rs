@@ -23,8 +23,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(10);
 pub struct UntilStopped {
     store: Arc<dyn MetaStore>,
     stop: Arc<AtomicBool>,
-    /// How many times calls have waited in vain for [`CHECK_EVERY`] since the process was asked to end. The
-    /// time between calls does not count, because the process may have other work to do.
+    /// The number of waits that have timed out since the process was asked to end. Each one took
+    /// [`CHECK_EVERY`]. The time between calls does not count, because the process may have other work to do.
     vain_waits: AtomicU32,
 }
 

@@ -99,7 +99,7 @@ impl Sequencer {
         self.endpoint.send(lane, &[&Message::Tail { token, seq }.to_bytes()]).unwrap();
     }
 
-    /// Takes all lanes down, and goes on.
+    /// Closes all lanes. The sequencer keeps running.
     pub fn drop_lanes(&mut self) {
         for lane in self.lanes.drain(..) {
             self.endpoint.close(lane);

@@ -1,8 +1,9 @@
 //! Starts an invocation once more if it failed or was cancelled.
 //!
-//! The id of the new root is derived from that of the old one. So two such requests, even to two engines,
-//! start only one new root. From then on, the new root stands for the old one: the newest root answers
-//! questions about the old one, and requests under its key. The old root stays in the log as it was.
+//! The id of the new root is derived from that of the old one. So two requests for a restart, even to two
+//! engines, start only one new root. From then on, the newest root stands for the old one. It answers
+//! questions about the old root, and also the requests that have the old root's key. The old root stays in
+//! the log as it was.
 
 use std::rc::Rc;
 

@@ -33,8 +33,9 @@ const REMEMBERED_MAX: usize = 100_000;
 /// The keys of some objects.
 type Keys = BTreeSet<Vec<u8>>;
 
-/// Converts all objects of a table, whose switch is in this phase. Returns false if the table is no longer in
-/// that phase, or if the engine stops.
+/// Converts all objects of a table during the phase that `switch` names. Returns false if the conversion is
+/// not complete: the table has left that phase, the engine stops, or the conversion has to begin anew after a
+/// pause.
 pub(super) async fn convert_table(
     engine: &Rc<Engine>,
     table: &str,
@@ -45,7 +46,8 @@ pub(super) async fn convert_table(
     // Objects whose writes are in the log get a base when the log is folded. So the log is read first, and
     // then the list of bases. In the other order, an object that is folded in between could be missed.
     let mut keys = written_in_log(engine, table).await?;
-    // Lists have the keys after a given one. So the empty key is in none of them.
+    // The state store lists only the keys after a given one, so it never lists the empty key. That key is
+    // added here.
     keys.insert(Vec::new());
     let mut converted: Keys = keys.iter().take(REMEMBERED_MAX).cloned().collect();
     if !convert_objects(engine, table, switch, keys).await? {
@@ -79,7 +81,7 @@ pub(super) async fn convert_table(
     Ok(true)
 }
 
-/// The keys of a table's objects that records in the log write.
+/// Scans the log for writes to a table. Returns the keys of the written objects.
 async fn written_in_log(engine: &Rc<Engine>, table: &str) -> Result<Keys, Halt> {
     let mut keys = Keys::new();
     let add_written = |keys: &mut Keys, record: RecordRef<'_>| {
@@ -107,7 +109,7 @@ async fn written_in_log(engine: &Rc<Engine>, table: &str) -> Result<Keys, Halt> 
     Ok(keys)
 }
 
-/// Converts these objects. Returns false if there is no need to go on.
+/// Converts these objects. Returns false if the conversion is not complete, as [`convert_table`] does.
 async fn convert_objects(
     engine: &Rc<Engine>,
     table: &str,
@@ -152,7 +154,8 @@ async fn convert_objects(
     Ok(goes_on)
 }
 
-/// Converts an object. Returns false if the table is no longer in this phase, or if the engine stops.
+/// Converts an object. Returns false if the table has left the phase that `switch` names, if the engine
+/// stops, or if the object still has to be converted after [`TRIES_MAX`] tries.
 async fn convert_object(
     engine: &Rc<Engine>,
     object: &Object,

@@ -83,10 +83,12 @@ impl Ops {
 impl Ctx {
     /// Reads an object.
     ///
-    /// An execution sees the log up to its last step, so that every attempt reads the same. A read is no
-    /// step, except in a table under `halfmoon-write`. So a loop that only reads finds the same value for
-    /// ever, whatever others write. Writes, transactions, side effects and results of calls that wrote
-    /// something move the execution on. To wait for what another call writes, use [`Ctx::read_latest`].
+    /// A function sees the data as of its last *step*, an operation that is recorded in the log. So every
+    /// attempt reads the same value. A read is not a step, except in a table under `halfmoon-write`. So a
+    /// loop that only reads finds the same value for ever, whatever others write.
+    ///
+    /// The function sees newer data after a write, a transaction or a side effect, and after it gets the
+    /// result of a call that wrote something. To wait for what another call writes, use [`Ctx::read_latest`].
     pub fn read(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
         ready(self.ops.read(table, key.as_ref()))
     }
