@@ -1,6 +1,6 @@
 # Copies all data of the running cluster to a bucket or directory. Name the target like this:
 # `-e backup_target=s3://BUCKET/PREFIX`. Put the environment variables for a bucket into `backup_environment`,
-# in group_vars/halfmoon.yml. A directory is on the first storage host.
+# in group_vars/halfmoon.yml. If the target is a directory, its path refers to the first storage host.
 - name: Make a backup
   hosts: storage[0]
   become: true

@@ -70,7 +70,7 @@ groups:
           summary: Storage node {{ $labels.node }} is more than a minute behind the others.
           help: docs/operating/alerts.md#halfmoonstoragebehind
 
-      # A spare has no log, and nothing to copy.
+      # The condition on segments leaves out spares, which have no log and nothing to copy.
       - alert: HalfmoonCopyStalled
         expr: |
           halfmoon_storage_state_whole == 0
@@ -111,7 +111,7 @@ groups:
           summary: The tables of the log are {{ $value | humanizePercentage }} full.
           help: docs/operating/alerts.md#halfmoonlogfillsup
 
-      # New calls are refused from seven eighths on.
+      # New calls are refused once the tables are seven eighths full.
       - alert: HalfmoonLogFillsUp
         expr: max by (cluster) (halfmoon_log_places / halfmoon_log_places_max) > 0.8
         for: 1m

@@ -153,7 +153,7 @@ pub(crate) fn compare<'a>(
 
     check_acknowledged(&logs, reference, quorum, report);
 
-    // Only with the logs of all members is it known how many members have a record.
+    // This check counts the members that have a record, so it needs the logs of all members.
     if let Some(info) = info
         && nodes.len() >= info.members.nodes().len()
     {
@@ -166,7 +166,7 @@ pub(crate) fn compare<'a>(
 
 /// Returns the position up to which a log agrees with the reference.
 fn agreeing_end(node: u32, log: &LogSummary, reference: &LogSummary, report: &mut Report) -> u64 {
-    // If one of the two nodes has trimmed a record, it was on a quorum. So the logs agreed there.
+    // A record that one of the two nodes has trimmed was on a quorum. So the logs agreed there.
     let first = log.first.max(reference.first);
     let mut agrees_to = (first - 1).min(log.end());
 
@@ -199,8 +199,8 @@ fn end_on_quorum(replicas: &[Replica], quorum: usize) -> u64 {
 /// may have been acknowledged. Reports only the first record that is missing, because those after it usually
 /// have the same cause.
 ///
-/// A node that has promised an even later epoch does not count. It may have got the record from the sequencer
-/// of that epoch, which then failed before it had committed anything.
+/// A node does not count towards this quorum if it has promised an epoch after that next one. It may have got
+/// the record from the sequencer of the later epoch, which then failed before it had committed anything.
 fn check_acknowledged(
     logs: &[LogSummary],
     reference: &LogSummary,

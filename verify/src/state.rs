@@ -146,8 +146,9 @@ fn report_damaged_files(node: &Inspection, report: &mut Report) -> bool {
 
 /// Returns how many of the checked nodes must have a value that a quorum has acknowledged.
 ///
-/// Of the `nodes`, `complete` were checked and have all of the state. In the worst case, all members that are
-/// not complete belong to the quorum. The rest of the quorum must be among the complete nodes.
+/// `nodes` is the number of nodes. `complete` is the number of those that were checked and have all of the
+/// state. In the worst case, all other members belong to the quorum. The rest of the quorum must be among the
+/// complete nodes.
 fn holders_needed(quorum: usize, nodes: usize, complete: usize) -> usize {
     // The directories of some members may be missing. So this assumes at least three members if the quorum is
     // two, and at least five if it is three.

@@ -72,7 +72,7 @@ struct Entries {
 }
 
 /// The positions of a tag's records. Most tags have one record, such as an Init or the only step of a
-/// function. These take no memory of their own.
+/// function. Such a tag needs no allocation.
 #[derive(Debug)]
 enum Seqs {
     One(SeqNum),
@@ -161,9 +161,11 @@ impl TagIndex {
         self.log_start = self.log_start.max(start);
     }
 
-    /// Lets the index forget the trimmed records up to `seq`. The index may also forget later trimmed
-    /// records, the oldest first, until at most `kept_max` entries of trimmed records are left. This call
-    /// itself forgets at most `forget_max` entries.
+    /// Marks the trimmed records up to `seq` as droppable. If more than `kept_max` entries of trimmed records
+    /// would remain, the oldest of them become droppable, too.
+    ///
+    /// This call forgets at most `forget_max` droppable entries. Later calls and new records make the index
+    /// forget the rest.
     pub(crate) fn drop_trimmed(&mut self, seq: SeqNum, kept_max: usize, forget_max: usize) {
         self.droppable = self.droppable.max(seq.min(self.log_start));
 

@@ -33,14 +33,14 @@ const LOOKUP_PATHS: [&str; 5] = [
 /// The file that names the DNS servers. It is often a link to a file of the program that writes it.
 const RESOLVER: &str = "/etc/resolv.conf";
 
-/// [`LOOKUP_PATHS`], and the place of the file that names the DNS servers, if a link leads out of `/etc`.
+/// [`LOOKUP_PATHS`], and one more path if [`RESOLVER`] is a link to a file outside `/etc`.
 pub(crate) fn lookup_paths() -> impl Iterator<Item = PathBuf> {
     let resolver = fs::canonicalize(RESOLVER).ok().map(|file| path_to_show(&file));
     let resolver = resolver.filter(|path| !path.starts_with("/etc"));
     LOOKUP_PATHS.iter().map(PathBuf::from).chain(resolver)
 }
 
-/// The path of the host to show to functions, so that they see `file`, which names the DNS servers.
+/// Returns the path that functions are shown, so that they can read `file`. That file names the DNS servers.
 ///
 /// The file is replaced when the network changes. If only the file were shown, functions would go on seeing
 /// the old one. So its directory is shown, unless that is a top-level directory, such as `/run`.

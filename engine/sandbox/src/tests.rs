@@ -17,7 +17,8 @@ use rustix::process::Pid;
 
 use super::*;
 
-/// Variables that tell the program what to look for: a directory, the process and a socket of the engine.
+/// Environment variables that tell the program what to look for: the engine's directory, its process id, and
+/// its abstract socket.
 const DIRECTORY: &str = "PRY_DIRECTORY";
 const PROCESS: &str = "PRY_PROCESS";
 const SOCKET: &str = "PRY_SOCKET";
@@ -277,8 +278,8 @@ fn each_attempt_succeeds_without_the_part_that_refuses_it() {
     if rustix::process::geteuid().is_root() {
         assert_succeed_without(&[Part::OwnProcesses], &["see the engine's arguments"]);
     } else {
-        // If root ran this, the program would have no capabilities, and could not read the environment of a
-        // process that has them.
+        // This attempt cannot succeed in a test that root runs. The program has no capabilities, so it may
+        // not read the environment of a process that has some.
         let missing = [Part::View, Part::Landlock];
         assert_succeed_without(&missing, &["read the engine's environment"]);
     }

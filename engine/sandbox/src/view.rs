@@ -73,7 +73,7 @@ pub(crate) struct View {
     pub(crate) program_steps: Vec<Step>,
     /// Directories that become read-only at the end, besides the root.
     pub(crate) read_only: Arc<[CString]>,
-    /// The directory in which the process starts, if it can see that.
+    /// The directory in which the process starts, if the view has this directory.
     pub(crate) start_directory: Arc<CStr>,
 }
 
@@ -91,8 +91,8 @@ pub(crate) struct ViewOptions<'a> {
     pub(crate) has_own_processes: bool,
     /// The user that functions become, if they become another one.
     pub(crate) new_user: Option<u32>,
-    /// The user and group that run the engine, if that is not root. Only root can mount files without a user
-    /// namespace, which needs these ids.
+    /// The user and group that run the engine, if that is not root. Any user but root needs a user namespace
+    /// to mount files, and these ids are mapped into it.
     pub(crate) mapped_ids: Option<(u32, u32)>,
 }
 
@@ -189,7 +189,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Shows a directory, or makes the same link if the path is one. If there is nothing, this does nothing.
+    /// Shows a directory. If the path is a link, the view gets the same link instead. A path that does not
+    /// exist is skipped.
     fn show_or_link(&mut self, path: &Path) -> io::Result<()> {
         match fs::read_link(path) {
             Ok(target) => self.make_link(&target, path),
@@ -230,7 +231,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Makes `/proc`. If the host does not allow one with the function's own processes only, it has all.
+    /// Makes `/proc`. It shows only the function's own processes if the host allows that. Otherwise it shows
+    /// all processes.
     fn show_processes(&mut self, own_only: bool) -> io::Result<()> {
         self.make_directory(Path::new("/proc"))?;
         if own_only {

@@ -12,8 +12,9 @@ use halfmoon_wire::{
 use crate::host::{Now, Options};
 use crate::metrics::Snapshot;
 
-/// How many places of trimmed records [`Order`] removes from its tables of tags in one turn. This takes a
-/// small part of a millisecond. Places that are removed to make room for appends do not count.
+/// [`Order`] has an entry, a *place*, for each tag of each record. In one turn, it removes this many places
+/// of trimmed records, which takes a small part of a millisecond. It may remove more to make room for
+/// appends.
 const FORGOTTEN_PER_TURN: usize = 512;
 
 /// The shortest time between two reports of progress to storage nodes, in ns. They fold the log in pieces,
@@ -117,8 +118,8 @@ impl OpenEpoch {
         if let Err(error) = self.leases.note_connected(now.mono_ns, engine, incarnation, start) {
             return log_unknown(engine, error);
         }
-        // An engine that is not admitted may have been evicted long ago. It has to apply more of the log
-        // first.
+        // Only an admitted engine may become an heir. Any other engine may have been evicted long ago, and
+        // has to apply more of the log before it is admitted.
         if is_admitted {
             self.leases.let_inherit(engine, incarnation);
         }

@@ -1,4 +1,5 @@
-//! The types that the role and its host exchange.
+//! The types that the role and its *host* exchange. The host is the code that runs the role: it passes in the
+//! time, and calls the metadata store.
 
 use halfmoon_order::{EngineStatus, ReadProgress, RecoveryError};
 use halfmoon_wire::{Epoch, NodeId, SeqNum, Versions};
@@ -10,15 +11,15 @@ pub struct Options {
     pub cluster: u128,
     /// The number of this node.
     pub node: NodeId,
-    /// Whether this sequencer waits for others to take over when it finds no active one at its start.
-    /// Otherwise it takes over at once.
+    /// What this sequencer does if it finds no active one at its start. A patient sequencer first waits for
+    /// another one to take over. An impatient one takes over at once.
     pub is_patient: bool,
     /// How long an engine may be silent before it is evicted, in ms.
     pub lease_ms: u32,
     /// The size of the window in bytes: the latest records, which are kept in memory.
     pub window_bytes: usize,
-    /// The most places in tags that the log may have. A record has one in each of its tags. Trimmed records
-    /// do not count.
+    /// A record has one *place* in each of its tags. The log may have at most this many places. Trimmed
+    /// records do not count.
     pub places_max: u64,
     /// Whether the log is trimmed. If not, the safe point does not move either.
     pub collect: bool,

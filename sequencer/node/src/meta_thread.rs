@@ -33,7 +33,7 @@ pub(crate) enum Notice {
     View(ClusterView),
     /// This sequencer has taken the epoch.
     EpochTaken(NewEpoch),
-    /// The store has failed, so that the active sequencer is not known, or the epoch was not taken.
+    /// The store has failed. So the sequencer could not look up the active one, or could not take the epoch.
     StoreFailed,
     /// Another sequencer has taken this epoch.
     Deposed { by: Epoch },
@@ -137,9 +137,9 @@ impl MetaWorker {
     }
 
     fn run(mut self, requests: &Receiver<Request>, notices: &Sender<Notice>) {
-        // Other nodes have to find a sequencer that takes over, so it publishes its address before that.
+        // Other nodes have to find this sequencer once it takes over. So its address is published beforehand.
         self.publish_once();
-        // Requests that are tried again. There is at most one to publish, and one to mark members.
+        // Requests that are tried again: at most one `Publish` and one `MarkMembersCommitted`.
         let mut unfinished: Vec<Request> = Vec::new();
         let mut next_round = Instant::now() + ROUND_EVERY;
         loop {

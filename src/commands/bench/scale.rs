@@ -25,13 +25,15 @@ pub(super) fn results(
     common: &Common,
 ) -> anyhow::Result<(Results, Provenance)> {
     let options = &arguments.options;
-    // The time in which a node polls would count as the cost of appends.
+    // The nodes sleep instead of polling. Otherwise the time of polling would count as the cost of appends.
     let settings = &NodeSettings { polling: PollingName::Sleeping, ..arguments.settings.clone() };
+
     let costs = with_directory(arguments.data_dir.as_ref(), |directory| {
         let layout = Layout::new(Some(directory.join("state")))?;
         let founded = layout.found(Durability::Flush, None)?;
         let cluster_options = cluster_options(EnginePorts::new(0, 0)?, 0, settings, common);
         let supervisor = Supervisor::start(layout.clone(), founded, cluster_options)?;
+
         let usage = supervisor.usage();
         let cluster = Cluster { meta: &|| layout.open(), nodes: &*usage, settings, directory };
         let costs = scale::measure(&cluster, Duration::from_secs(options.seconds))
@@ -39,6 +41,7 @@ pub(super) fn results(
         supervisor.stop();
         Ok(costs)
     })?;
+
     let results =
         Results::new(scale::NAME, options_text(options), &scale::simulate(options, costs));
     Ok((results, local_provenance("costs of an append measured under load".to_owned())))

@@ -3,10 +3,10 @@
 //! - B1. A binary is in use from its deployment until a later deployment says that no function uses it any
 //!   more.
 //! - B2. After that, a root that began earlier may still run the binary. Most roots hold back the safe point
-//!   until they end. So the later deployment is not folded yet, and the binary still counts as in use. Two
-//!   kinds of roots do not hold it back so far: a root that goes on from a checkpoint, and a root that a
-//!   function has started, because that function has chosen the binary. Their records leave notes of what
-//!   they may run.
+//!   until they end. So the later deployment is not folded yet, and the binary still counts as in use. But
+//!   the safe point can pass that deployment while two kinds of roots still need the binary. One is a root
+//!   that goes on from a checkpoint. The other is a detached root, whose binary was chosen by the function
+//!   that started it. When the records of such roots are folded, they leave notes of what the roots may run.
 //! - B3. A note counts until the safe point has passed it. By then its root has ended, or has left a later
 //!   note.
 //! - B4. A binary is stored before the record that deploys it is appended. So binaries are deleted in the
@@ -50,7 +50,7 @@ struct Usage {
     until: Option<SeqNum>,
 }
 
-/// What happens to a stored value or a binary that was found without a name.
+/// What happens to a stored value or a binary that nothing named when it got its note.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
     /// It is kept, because something names it now.
@@ -96,8 +96,8 @@ impl Need {
 }
 
 impl Binaries {
-    /// Reads the deployments, and the notes of what roots need. The safe point has passed all positions
-    /// before `passed`, so earlier notes do not count any more.
+    /// Reads the deployments, and the notes of what roots need. Notes of positions before `passed` are
+    /// skipped, because the safe point has passed them (B3).
     pub(crate) fn read<S: StoreContents>(store: &S, passed: u64) -> Result<Self, S::Error> {
         let mut needs = BTreeSet::new();
         let mut from = key::note(Kind::NeedNote, passed, &[]);

@@ -1,4 +1,4 @@
-//! Deletes what has a note, once the note is due.
+//! Handles the notes that are due, and deletes the things that they are about.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,17 +19,17 @@ pub(crate) const NOTES_MAX: usize = 1024;
 /// A task stops after it has deleted this many pieces of binaries, or a few more.
 const PIECES_MAX: usize = 1024;
 
-/// A task that deletes what is due. For each kind of note, it has the range of positions, times or rounds
-/// that are due. Each range begins where the last one ended, because a state store takes long to skip the
-/// keys that it has deleted.
+/// A task that deletes what is due. A note is filed under a position, a time or a round. For each kind of
+/// note, the task has the range that is due. Each range begins where that of the previous task ended, because
+/// a state store takes long to skip the keys that it has deleted.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Delete {
     /// Positions of deletions that every member has folded. The bases of these deleted objects are deleted.
     pub deletions: Range<u64>,
     /// Times, in ns since 1970. The results that were kept until then are deleted.
     pub expiries: Range<u64>,
-    /// Positions up to which the log was folded. Stored values and binaries that had no name at that time are
-    /// deleted, unless something names them now.
+    /// Positions up to which the log was folded. A stored value or binary that nothing named at such a
+    /// position is deleted, unless something names it now.
     pub unnamed: Range<u64>,
     /// Positions that the safe point has passed. Notes of what roots needed there are deleted.
     pub needs: Range<u64>,
@@ -114,7 +114,7 @@ impl Delete {
         Ok(notes.len() == NOTES_MAX)
     }
 
-    /// Deletes stored values and binaries without a name.
+    /// Deletes the stored values and binaries that nothing names.
     fn delete_unnamed<S: StoreContents>(
         &self,
         store: &S,

@@ -34,7 +34,7 @@ struct Contents {
     deployments: Vec<DeploymentRecord>,
     /// The stored values that the records name, and the binaries that no function uses any more.
     named: BTreeSet<Key>,
-    /// What roots may still run, each with the position of the last record that says so.
+    /// The binaries that roots may still need, each with the position of the last record that says so.
     needs: BTreeMap<Need, SeqNum>,
 }
 
@@ -60,7 +60,7 @@ struct DeploymentRecord {
 /// What a fold changes in the store.
 struct Changes {
     writes: Writes,
-    /// Stored values and binaries that may have no name any more.
+    /// Stored values and binaries that may no longer be named by anything. Each gets a note (F4 in `lib.rs`).
     unnamed: BTreeSet<Key>,
     /// The earliest time at which one of the new results expires.
     first_expiry_ns: u64,
@@ -185,7 +185,7 @@ impl Changes {
         Ok(())
     }
 
-    /// Notes that the store will have this base, so the stored value that it names gets no note.
+    /// Removes the stored value that this base names from `unnamed`, because the store will have the base.
     fn note_named(&mut self, key: &Key, base: &Base<'_>) {
         if let BaseValue::Large(id) = base.value {
             self.unnamed.remove(&key::value_of_base(key, id));

@@ -18,10 +18,11 @@
 //!   says so. That base stays until every member has folded the deletion. Otherwise a member that copies the
 //!   state could bring the value back.
 //! - F3. A result is kept for a stated time.
-//! - F4. A stored value may be deleted once nothing in the store names it, and no new record can name it. New
-//!   records can only come from the roots that may have stored the value. So the value gets a note first.
-//!   Once these roots have ended, and all of their records are folded, the value is deleted, unless something
-//!   in the store names it by then. Binaries of functions are deleted in the same way.
+//! - F4. A stored value may be deleted once nothing in the store names it, and no new record can name it. So
+//!   the value first gets a note. Only a root that may have stored the value can still append a record that
+//!   names it. The node waits until all such roots have ended, and all of their records are folded. Then it
+//!   deletes the value, unless something in the store names it by then. Binaries of functions are deleted in
+//!   the same way.
 //!
 //! The formats of keys and values are in `docs/formats/state.md`.
 

@@ -30,8 +30,8 @@ impl Waker {
         Ok(Self { shared: Arc::new(Shared { event, signalled, asleep }) })
     }
 
-    /// Makes the reactor's current or next wait return. Publish what the reactor is to notice before this
-    /// call.
+    /// Makes the reactor's current or next wait return. The caller must first publish whatever the reactor is
+    /// to notice.
     pub fn wake(&self) {
         // SeqCst, as in `prepare_sleep`: one of the two stores comes first. So either the reactor sees the
         // signal before it sleeps, or this thread sees that the reactor is asleep.

@@ -177,9 +177,9 @@ fn what_a_deposed_sequencer_still_orders_is_never_committed() {
         assert_eq!(node.log.len(), 4);
         assert!(node.log.iter().all(|bytes| !String::from_utf8_lossy(bytes).contains("old one")));
     }
+
     // The first sequencer learns that its epoch is over, and becomes a standby. Its engines notice.
     assert!(cluster.role(FIRST).note_taken_epoch(Epoch(2)));
-
     cluster.wait_until(|cluster| cluster.engines[engine].is_down);
     cluster.wait_until_learned(FIRST);
     assert_eq!(cluster.role(FIRST).status().standby.unwrap().learned, SeqNum(4));
@@ -348,7 +348,8 @@ fn a_standby_reads_a_long_log_from_storage_and_only_its_end_from_the_active_sequ
         }
     }
 
-    // The active sequencer has all records in memory. The first hundred are read from storage all the same.
+    // The active sequencer has all records in memory. But a standby follows it only for the last 4096
+    // (`FOLLOW_WITHIN`), so it reads the first hundred from storage.
     let sent_bytes = |cluster: &mut Cluster| cluster.role(FIRST).metrics().snapshot().stream_bytes;
     let before = sent_bytes(&mut cluster);
     cluster.add_standby(SECOND);

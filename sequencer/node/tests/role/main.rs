@@ -192,7 +192,7 @@ fn the_log_is_trimmed_once_two_storage_nodes_have_folded_it() {
     let (end, start_before) = (world.storage[0].end(), world.storage[0].start);
     assert!(end.0 <= last.0 + SAFE_POINTS_AFTER, "an idle log gets too many safe points: {end}");
 
-    // The next sequencer begins at this position, and so do its engines.
+    // The next sequencer begins where the trimmed log starts, and so do its engines.
     world.storage[2].is_hanging = true;
     world.start_next_sequencer(2);
     world.wait_until_open();
@@ -418,7 +418,8 @@ fn a_silent_engine_is_evicted_and_can_append_nothing_after_that() {
 
     world.engine(ENGINE).append(1, 1, &[], b"late");
     world.wait_until(|world| world.engine(ENGINE).refusals() == [(1, Refusal::Evicted)]);
-    // The engine connects again and learns that it was evicted. It gets no lease, or it could become an heir.
+    // The engine connects again and learns that it was evicted. It gets no lease, because with a lease it
+    // could become an heir.
     world.connect_engine(ENGINE, 3);
     let with_lease: Vec<_> = world.role.status().engines.iter().map(|engine| engine.node).collect();
     assert_eq!(with_lease, [OTHER_ENGINE]);
