@@ -1,5 +1,5 @@
-//! The results of the benchmark `log`: how long one durable append takes, and how many the log takes in a
-//! second.
+//! The results of the benchmark `log`: how long one durable append takes, and how many appends the log
+//! accepts in a second.
 //!
 //! Beside each latency stands its *floor*, the least that an append can take with this network and this disk.
 //! See [`crate::floors`].

@@ -81,7 +81,7 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     }
 }
 
-/// A run up to the demo, as one of many tests.
+/// The short run, which ends with the demo. `cargo xtask test` has it among its tests.
 pub(crate) fn short() -> anyhow::Result<Tally> {
     println!("$ hosts");
     in_namespaces(&Options::default())
@@ -169,7 +169,7 @@ fn functions() -> anyhow::Result<PathBuf> {
     Ok(target().join("debug/examples"))
 }
 
-/// Packages of one program, which pass for several releases.
+/// Packages that all contain the same program, but pretend to be different releases.
 struct Releases {
     first: PathBuf,
     /// The release to upgrade to. Only a run of all steps needs it.
@@ -194,7 +194,7 @@ impl Releases {
     }
 }
 
-/// Packs a package again, with another lane version than its nodes really speak.
+/// Packs a package again. The new package claims a lane version that its nodes do not speak.
 fn make_incompatible(package: &Path, folder: &Path) -> anyhow::Result<PathBuf> {
     const SCRIPT: &str = r#"set -e
 rm -rf "$0"

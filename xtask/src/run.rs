@@ -98,7 +98,7 @@ pub(crate) enum Output {
     Stderr,
 }
 
-/// Runs a command and shows its output. Returns the lines of one of its outputs.
+/// Runs a command and shows its output. Returns whether it succeeded, and the lines of one of its outputs.
 pub(crate) fn tee(command: &mut Command, output: Output) -> anyhow::Result<(bool, Vec<String>)> {
     announce(command);
     let program = command.get_program().to_string_lossy().into_owned();

@@ -8,7 +8,8 @@ use serde::Serialize;
 use super::trend::{Measurement, Trend, median};
 use super::{Outcome, Sample};
 
-/// A trend does not include the first minutes: this time, or a third of the load if that is less.
+/// A trend leaves out the beginning of the load: this much time, or a third of the load's duration if that is
+/// less.
 const SETTLED_AFTER: Duration = Duration::from_secs(300);
 /// A figure is level if it grows by no more than this share of its median, or by no more than its noise.
 const GROWTH_SHARE: f64 = 0.1;
@@ -19,8 +20,8 @@ const MEMORY_NOISE_MIB: f64 = 32.0;
 /// The noise of an engine's memory. An engine keeps the newest 64 MiB of the log in memory, with an index,
 /// and a slow machine needs minutes to write so much.
 const ENGINE_NOISE_MIB: f64 = 96.0;
-/// The space of a storage node that does not depend on the objects: segments of its logs that are prepared or
-/// not full, the journal and the deleted values of its tables, and its reserve for a full disk.
+/// The disk space of a storage node that does not depend on the objects. It holds the segments that are
+/// prepared or not full, the embedded database's journal and deleted values, and the reserve for a full disk.
 const DISK_FIXED_MIB: f64 = 1229.0;
 /// The space that a storage node may take for objects, as a multiple of their size.
 const DISK_FACTOR: f64 = 2.0;
@@ -82,7 +83,7 @@ impl Figure {
     }
 }
 
-/// The bar for a share of the highest value. Only the highest value itself gets the highest bar.
+/// The bar for a share of the highest value. The height is rounded up, so only zero gets the lowest bar.
 fn bar_of_height(share: f64) -> char {
     let mut height = 0.0;
     for bar in BARS {

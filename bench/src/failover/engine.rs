@@ -21,7 +21,7 @@ use crate::travel::Travel;
 /// The number of clients. Each sends its next reservation when it has the answer to the last one. They start
 /// together, so that many reservations run at once.
 const CLIENTS: u32 = 32;
-/// An engine is killed in a moment in which at least so many roots are unfinished there.
+/// An engine is killed when it has at least this many unfinished roots.
 const ROOTS_WANTED: u64 = 4;
 /// How long to wait for such a moment. After that, the engine is killed anyway.
 const ROOTS_WITHIN: Duration = Duration::from_secs(2);
@@ -126,7 +126,7 @@ pub async fn run(
     })
 }
 
-/// Kills or stops an engine in the middle of its work, and waits until other engines have ended that.
+/// Kills or stops an engine in the middle of its work, and waits until other engines have finished that work.
 async fn let_engine_die(
     gateways: &Gateways,
     engine: usize,

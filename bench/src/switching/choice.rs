@@ -18,7 +18,7 @@ const LAST_RECORDS_WITHIN: Duration = Duration::from_millis(200);
 /// The results for all loads.
 #[derive(Debug, Serialize)]
 pub(super) struct Choice {
-    /// What the system was to save.
+    /// What the system was told to optimize.
     prefer: Prefer,
     loads: Vec<SteadyLoad>,
 }
@@ -36,8 +36,8 @@ struct SteadyLoad {
     log_bytes: f64,
     /// The lowest and the highest growth in a round.
     log_bytes_range: [f64; 2],
-    /// What a call cost in each round: time in ms, or bytes of the log, depending on what the system was to
-    /// save.
+    /// What a call cost in each round: time in ms, or bytes of the log, depending on what the system was told
+    /// to optimize.
     #[serde(skip)]
     costs: Vec<f64>,
 }
@@ -117,7 +117,7 @@ impl SteadyLoad {
 }
 
 impl Choice {
-    /// What a call cost, in % of the cost under the better one of both protocols.
+    /// What a call cost, in % of its cost under the better fixed protocol, at the same share of reads.
     fn percent_of_better(&self, load: &SteadyLoad) -> f64 {
         let under_fixed_protocol = self.loads.iter().filter(|other| {
             other.reads_percent == load.reads_percent && other.protocol != Protocol::Auto

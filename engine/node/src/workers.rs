@@ -107,7 +107,7 @@ pub(crate) struct Workers {
     /// warned once for each binary.
     missed_files: RefCell<BTreeSet<Version>>,
 
-    /// Abandoned invocations, in the order in which they must have ended.
+    /// Abandoned invocations, in the order of their deadlines.
     abandoned: RefCell<VecDeque<AbandonedInvocation>>,
     /// Abandoned invocations that have ended since the last turn, each with its worker.
     ended_abandoned: RefCell<Vec<(WorkerId, Ticket)>>,
@@ -207,7 +207,8 @@ impl Workers {
 
     /// Takes the messages of all workers, and sends them delayed answers.
     fn handle_messages(&self, now: Duration) {
-        // The workers are borrowed in the loop, so what follows from their messages comes after it.
+        // The loop borrows the workers. So it only notes which ones need an action, and the actions come
+        // after the loop.
         let (mut greeted, mut silent, mut broken) = (Vec::new(), Vec::new(), Vec::new());
         for (id, process) in self.processes.borrow_mut().iter_mut() {
             if process.is_killed {

@@ -20,8 +20,8 @@ use crate::host::PutReader;
 use crate::segment_dir::{EmptyLog, SegmentDir};
 use crate::state::{LoggedWrites, StateEntry, damaged_files, visit_contents};
 
-/// How often the log of a running node is read if it seems damaged. A batch that was read in the middle of
-/// its write is whole the next time.
+/// How many times the log of a running node is read, at most, if it seems damaged. A batch that was read in
+/// the middle of its write is whole the next time.
 const TRIES_MAX: u32 = 5;
 
 /// The contents of a node's directory. No node can start with the directory while this is held.
@@ -218,7 +218,7 @@ impl Inspection {
     /// its start.
     ///
     /// # Errors
-    /// [`NodeError::Locked`] if the node runs. The store is damaged.
+    /// [`NodeError::Locked`] if the node runs; another error if the store is damaged.
     pub fn state(&self, mut visit: impl FnMut(StateItem<'_>)) -> Result<(), NodeError> {
         if self.is_running() {
             return Err(NodeError::Locked { path: self.root.clone() });

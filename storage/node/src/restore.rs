@@ -236,7 +236,7 @@ impl DirectoryFiller {
 }
 
 impl FilledDirectory {
-    /// Whether there is such a directory, or one that was published. Creates nothing.
+    /// Whether the node's directory is filled, or published already. Creates nothing.
     #[must_use]
     pub fn exists(config: &RoleConfig) -> bool {
         ["identity", RESTORED].iter().any(|name| config.data_dir.join(name).exists())

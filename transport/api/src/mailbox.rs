@@ -30,7 +30,7 @@
 //! - **M3.** An entry does not wrap. A pad entry covers the rest of a lap. If not even a header fits there,
 //!   both sides skip the rest.
 //! - **M4.** If an entry that the extent covers fails its check, it is corrupt, and the lane ends. The same
-//!   holds for an extent that falls, or that runs ahead of the credit.
+//!   holds for an extent that falls, or that is more than one lap ahead of what the receiver has read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -64,8 +64,9 @@ const PAD: u32 = 2;
 
 /// The longest message that a ring of this size carries, in bytes.
 ///
-/// Together with a pad and the credit that is held back, such a message takes less than half of the ring. So
-/// a sender that waits for room gets it once the receiver has read everything.
+/// Such a message takes a quarter of the ring, and the pad before it takes less. The credit may lag behind
+/// the receiver by up to an eighth of the ring. Together, that is less than the ring. So a sender that waits
+/// for room gets it once the receiver has read everything.
 pub fn max_message_bytes(ring_bytes: usize) -> usize {
     ring_bytes / MESSAGE_SHARE - HEADER_BYTES
 }
@@ -343,9 +344,9 @@ impl RingReader {
         ReadResult::Corrupt
     }
 
-    /// The position where the next entry begins. At the end of a lap, some bytes may be skipped before it.
-    /// They count as read only together with the entry. Until the sender has placed that, it would refuse a
-    /// credit for them.
+    /// The position where the next entry begins. At the end of a lap, some bytes may be skipped before that
+    /// entry. The skipped bytes count as read only together with the entry, because the sender would refuse a
+    /// credit for them until it has placed the entry.
     fn expected(&self) -> u64 {
         let left = self.size - self.position % self.size;
         if left < HEADER_BYTES as u64 { self.position + left } else { self.position }

@@ -3,7 +3,7 @@
 //! To wake a sleeping processor takes longer than everything else about a message, above all in a virtual
 //! machine. Polling saves that time, but keeps the processor busy. Three rules limit what it costs:
 //!
-//! - **A thread polls only if work has come soon lately.** Short waits earn it *credit*, and long ones use
+//! - **A thread polls only if its recent waits were short.** Short waits earn it *credit*, and long ones use
 //!   that up. So an idle thread sleeps, and no thread polls in vain for longer than its short waits took.
 //! - **It yields its processor after each look.** So nodes can share a processor, and all of them poll.
 //! - **It stops for a while if a yield takes long.** Then another thread has real work for the processor. A
@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 /// wait, the time to wake up hardly counts.
 pub const POLL_MAX: Duration = Duration::from_millis(1);
 
-/// The most credit. When a load ends, a thread polls in vain for this long in all.
+/// The most credit that a thread can have. When a load ends, this is the total time for which the thread
+/// polls in vain.
 const CREDIT_MAX: Duration = Duration::from_millis(4);
 
 /// A yield that takes longer than this shows that the processor is needed for other work.
@@ -37,8 +38,8 @@ pub struct Poller {
 }
 
 impl Poller {
-    /// Polls in a wait that `began` then, and may last for `at_most`. Returns whether `has_work` has found
-    /// something. If not, the caller sleeps for the rest of its wait.
+    /// Polls during a wait. The wait has begun at `began`, and may last for `at_most`. Returns whether
+    /// `has_work` has found something. If not, the caller sleeps for the rest of its wait.
     pub fn poll(
         &mut self,
         began: Instant,

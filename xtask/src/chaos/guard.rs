@@ -8,8 +8,9 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-/// Waits for the end of its input, which is the end of this process. Then it unmounts one folder after the
-/// other. It tries again while nodes that are still ending use their folder.
+/// The guard's script. It waits until its input is closed, which happens at the latest when `xtask` ends.
+/// Then it unmounts one folder after the other. It tries again while a folder is still used by nodes that are
+/// ending.
 const SCRIPT: &str = "cat > /dev/null\n\
     for folder in \"$@\"; do\n\
     \x20   for turn in $(seq 100); do\n\

@@ -60,7 +60,7 @@ pub enum RunError {
     Behind,
 }
 
-/// Makes the error of the system into an error of an engine that cannot do `what`.
+/// Turns an I/O error into [`RunError::System`]. `what` is the action that failed.
 pub(super) fn system(what: &'static str) -> impl Fn(std::io::Error) -> RunError {
     move |source| RunError::System { what, source }
 }

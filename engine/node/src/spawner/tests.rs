@@ -69,8 +69,8 @@ impl Fixture {
         how
     }
 
-    /// Starts worker 1, which starts a process: through the command `prefix`, if it is not empty. The worker
-    /// ends after [`Fixture::let_parent_end`]. The process itself never ends.
+    /// Starts worker 1, which starts a descendant. `prefix` is put before the descendant's command, and may
+    /// be empty. The worker ends after [`Fixture::let_parent_end`]. The descendant never ends by itself.
     fn spawn_parent(&self, prefix: &str) -> Descendant {
         let [output, end, never] =
             ["output", "end", "never"].map(|name| self.directory.path().join(name));

@@ -13,10 +13,11 @@ use super::process::WorkerProcess;
 use super::{Admission, Workers};
 use crate::pool::WorkerId;
 
-/// After this many turns, a ring is empty, even if it was full of the shortest messages.
+/// Each turn takes a limited number of messages from a worker's ring. After this many turns, the ring is
+/// empty, even if it was full of the shortest messages.
 const TURNS_TO_EMPTY_RING: usize = 32;
 
-/// Lost workers that are remembered, for sessions that have yet to notice.
+/// The most lost workers that are remembered for sessions that have yet to notice.
 const LOST_WORKERS_MAX: usize = 256;
 
 /// A worker that has ended, or is being killed.

@@ -1,5 +1,5 @@
-//! Breaks each rule of the protocols, and prints which test has noticed. Fails if no test has noticed one of
-//! them.
+//! Breaks each rule of the protocols, and prints which test has noticed. Fails if any broken rule goes
+//! unnoticed.
 
 #![forbid(unsafe_code)]
 

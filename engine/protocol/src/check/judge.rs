@@ -105,8 +105,8 @@ impl PartialOrder<'_> {
         self.add(place, ordered, front)
     }
 
-    /// Adds the operation at `place`, a function and an index in it, unless the operation has observed
-    /// nothing.
+    /// Adds the operation at `place`, which is a function and an index in it. An operation that has observed
+    /// nothing is left out.
     fn add(&mut self, place: (u8, u8), ordered: Ordered, front: Front) -> Front {
         let Some(observed) = self.observed.get(&place) else { return front };
         let effects: Vec<Observed> =

@@ -166,7 +166,7 @@ pub fn posting_neither_blocks_nor_completes_and_a_full_lane_says_so<T: Transport
     let mut posted = 0;
     let mut full = false;
 
-    // The peer does nothing meanwhile, so what the lane takes is what it queues.
+    // The peer does nothing meanwhile, so the lane has to queue every write that it takes.
     while !full && posted < TURNS {
         let token = Some(Token(posted as u64));
         match sender.site.transport.post_write(to_receiver, to, Source::bytes(&bytes), token) {
@@ -368,7 +368,7 @@ pub fn a_withdrawal_among_writes_costs_no_lane_and_in_the_end_nothing_more_lands
     assert!(receiver.seen.is_empty() && receiver.site.transport.has_room(to_sender));
 }
 
-/// The address was in use before.
+/// The test dials an address where a node has listened before, and is gone now.
 pub fn an_address_where_no_node_listens_takes_the_lane_down<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {

@@ -55,8 +55,8 @@ pub(crate) struct Greeting<'a> {
     pub(crate) hello: &'a [u8],
 }
 
-/// Returns the epoch of a ring, which all entries of the ring repeat. It consists of the ring's number among
-/// the rings of this node, and of the number of newer versions that the node speaks.
+/// Returns the epoch of a ring, which all entries of the ring repeat. Its low three bytes are the ring's
+/// number among the rings of this node. Its high byte says how many newer versions the node speaks.
 pub(crate) fn ring_epoch(number: u32, versions: Versions) -> u32 {
     let number = number % (1 << RING_BITS);
     u32::from(versions.newer()) << RING_BITS | number

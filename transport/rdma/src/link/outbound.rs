@@ -134,8 +134,8 @@ impl Link {
         }
     }
 
-    /// Makes the queued writes independent of these registrations, by copying their data. Requests that the
-    /// adapter has already still hold them, but end or fail within a few seconds.
+    /// Makes the queued writes independent of these registrations, by copying their data. Requests that were
+    /// handed to the adapter still hold the registrations, but they end or fail within a few seconds.
     pub(crate) fn release(&mut self, registrations: &[Rc<Registration>]) -> io::Result<()> {
         for item in &mut self.queue {
             let Item::Write(write) = item else { continue };
@@ -391,8 +391,8 @@ impl Link {
         Ok(())
     }
 
-    /// The position up to which `staging` belongs to requests that the adapter has. Writes that are still
-    /// queued have taken their room after it.
+    /// The position up to which `staging` is used by requests that were handed to the adapter. The room of
+    /// writes that are still queued comes after this position.
     fn staged_until(&self) -> u64 {
         let position_before = |item: &Item| match item {
             Item::Write(QueuedWrite { data: Data::Staged { position_before, .. }, .. }) => {
@@ -447,11 +447,11 @@ fn reported_items(lens: impl ExactSizeIterator<Item = usize>) -> impl Iterator<I
     })
 }
 
-/// The length of the next piece of a write: at most `max_len`. `left` bytes of the write still go to
-/// `address`.
+/// The length of the next piece of a write: at most `max_len`. The rest of the write has `left` bytes, and
+/// begins at `address`.
 ///
-/// Only the last piece may end within a word of the target, because an adapter writes a word of eight bytes
-/// whole only if it is within one piece.
+/// Only the last piece may end in the middle of a word of the target. An adapter writes the eight bytes of a
+/// word at once only if they are all in one piece.
 fn piece_len(address: u64, left: usize, max_len: usize) -> usize {
     if left <= max_len {
         return left;

@@ -51,7 +51,8 @@ impl Node {
         link.map_or(0, Link::unreturned_notes)
     }
 
-    /// Why the last request failed that was handed to the adapter directly. `None`: it has not failed yet.
+    /// The failure of the last request that the test has handed directly to the adapter. `None`: the request
+    /// has not failed yet.
     fn failure(&mut self, lane: LaneId) -> Option<Failure> {
         let link = self.transport.lanes.get_mut(&lane)?.link.as_mut()?;
         let mut failure = None;
@@ -176,7 +177,8 @@ fn the_adapter_refuses_a_peer_that_does_not_leave_a_withdrawn_region() {
         bytes_of(&memory)[..64] == [1; 64]
     });
 
-    // From here on, the rogue does not poll. So it does not learn that it has to leave.
+    // From here on, the rogue does not poll. So it does not learn that it has to leave the region, which
+    // means to stop writing to it.
     node.transport.withdraw(region);
     wait_for("the end of the time to leave", || {
         node.turn();
@@ -332,7 +334,7 @@ impl OwnDevice {
         assert!(added.success());
     }
 
-    /// The command that removes the adapter. It takes until all programs have closed the adapter.
+    /// The command that removes the adapter. The command ends only when all programs have closed the adapter.
     pub(super) fn removal() -> std::process::Command {
         command("rdma link delete rxe_own")
     }
@@ -424,7 +426,7 @@ fn if_the_first_words_take_long_the_next_lane_to_that_address_uses_tcp() {
 
     let (mut node, address) = listening();
     for Case { left_ms, hangs_up, avoids_rdma } in [
-        // No time at all has passed.
+        // More than the three seconds are left. So however slow the test is, no time seems to have passed.
         Case { left_ms: 60_000, hangs_up: true, avoids_rdma: false },
         Case { left_ms: 2700, hangs_up: true, avoids_rdma: true },
         Case { left_ms: 0, hangs_up: false, avoids_rdma: true },

@@ -63,8 +63,8 @@ pub(super) struct Embedded {
     pub(super) view: DatabaseView,
 }
 
-/// The key of the note that says how much is durable, and which journal has the note. No other key begins
-/// like this.
+/// The key of the note that says how much is durable. The note also names the journal to which it was
+/// written. No other key begins with `!`.
 pub(super) const SYNCED_KEY: &[u8; 7] = b"!synced";
 
 impl Embedded {
@@ -120,8 +120,8 @@ impl Embedded {
         StoreFiles(vec![self.cells.clone(), self.values.clone()])
     }
 
-    /// Makes all writes durable, with a note that the database has the state log up to this entry, and how
-    /// far the log is folded.
+    /// Makes all writes durable, together with a note. The note says that the database has the state log up
+    /// to `last_entry`, and how far the log is folded.
     fn persist(&self, last_entry: u64) -> Result<(), NodeError> {
         let newest_journal =
             || journals::newest(&self.path).map_err(NodeError::directory("list", &self.path));
@@ -129,8 +129,8 @@ impl Embedded {
             let journal = newest_journal()?;
             let note = [last_entry, journal, self.folded.0].map(u64::to_le_bytes).concat();
             self.cells.insert(SYNCED_KEY, note).map_err(self.failed())?;
-            // If another journal was begun in the meantime, the note may be there, and name the wrong
-            // journal.
+            // If another journal was begun in the meantime, the note may be in the new journal, but name the
+            // old one. Then the note is written again.
             if newest_journal()? == journal {
                 return self.database.persist(PersistMode::SyncAll).map_err(self.failed());
             }
@@ -332,8 +332,10 @@ impl Embedded {
     }
 }
 
-/// Reads the first page after a key. `range` returns a range of a keyspace. In the order of keys, the cells
-/// lie between other kinds, which are in the other keyspace. So three ranges are joined.
+/// Reads the first page after a key. `range` returns a range of a keyspace.
+///
+/// Cells have a keyspace of their own. The keys of the other keyspace sort partly before them, and partly
+/// after them. So three ranges are joined.
 pub(super) fn read_page(
     embedded: &Embedded,
     after: &[u8],
@@ -372,10 +374,12 @@ impl StoreContents for Embedded {
     }
 }
 
-/// Returns how much of a node's logs the database has. `note` is its newest note about that. The note may
-/// have survived in a table, while writes before it were lost with a damaged part of a journal. So it only
-/// counts as far as the sound part of the journals says the same. If the journal of the note was deleted,
-/// everything in it is in tables.
+/// Returns how much of a node's logs the database has. `note` is the database's newest note about that.
+///
+/// The note may claim too much. It may have survived in a table file, while earlier writes were lost with a
+/// damaged part of a journal. So the note counts only up to the positions that the sound part of the journals
+/// confirms. But if the note's journal was deleted, all its writes are in table files, and the note counts in
+/// full.
 fn durable_part(note: &[u8], journals: &Journals) -> Synced {
     let noted = Synced::parse(note);
     let journal = note.get(8..).and_then(parse_u64);
