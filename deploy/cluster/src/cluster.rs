@@ -24,7 +24,7 @@ pub enum Part {
 /// The progress of a storage node towards membership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Joining {
-    /// The node is no member, and none is proposed to become one.
+    /// The node is not a member, and is not proposed as one.
     No,
     /// The node becomes a member with the next epoch.
     Proposed,

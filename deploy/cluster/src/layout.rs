@@ -200,7 +200,7 @@ impl EnginePorts {
         })
     }
 
-    /// Checks that the ports are free. Otherwise, each engine would find that out by itself.
+    /// Checks that the ports are free. Without this check, a busy port shows only when its engine starts.
     pub fn check(self) -> anyhow::Result<()> {
         for (_, address) in self.engines() {
             TcpListener::bind(address).with_context(|| {

@@ -37,7 +37,8 @@ impl ProcessMetrics {
         let version = env!("CARGO_PKG_VERSION");
         let _ok =
             writeln!(text, "{name}{{role=\"{role}\",node=\"{node}\",version=\"{version}\"}} 1");
-        // An engine has this metric among its own ones.
+
+        // An engine reports `halfmoon_ready` with its own metrics.
         if self.role != Role::Engine {
             let is_ready = u64::from(self.health.check_ready(Instant::now()).is_ok());
             let help = "1 if this node serves, 0 if it starts, stops, or waits for something.";

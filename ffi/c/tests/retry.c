@@ -14,7 +14,7 @@ static int32_t later(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *
     return hm_return(ctx, (const uint8_t *)"paid", 4);
 }
 
-/* A side effect that fails in the first attempt, and then gives the reason as its output. */
+/* A side effect. In the first attempt it fails, and its output is the reason. Later it succeeds. */
 static int32_t pay(hm_output *output, void *user) {
     uint32_t *attempt = user;
     const char *text = *attempt == 1 ? "away" : "paid";

@@ -1,15 +1,21 @@
 //! The layout of the shared memory, and its header.
 //!
 //! ```text
-//! 0        header page: word 0 magic, 1 layout version, 2 size of the memory, 3 size of a ring,
-//!                       4 size of the arena, 5 newest version of the messages that the engine knows;
-//!          byte 512:    seven words, each in its own cache line: four ring positions, three sleep words
-//!          byte 1024:   the sleep words of the worker's other threads, four words apart
+//! at byte
+//! 0        word 0: magic
+//!          word 1: version of the layout
+//!          word 2: size of the memory
+//!          word 3: size of a ring
+//!          word 4: size of the arena
+//!          word 5: newest version of the messages that the engine knows
+//! 512      seven words, each in its own cache line: four ring positions, three sleep words
+//! 1024     the sleep words of the worker's other threads, four words apart
 //! 4096     ring engine → worker
 //! +256 KiB ring worker → engine
 //! +256 KiB arena: the engine allocates from the first third, and the worker from the rest
 //! ```
-//! A thread sets its *sleep word* to say that it sleeps, and has to be woken for a message.
+//! The first 4096 bytes are the header. A thread sets its *sleep word* to say that it sleeps, and has to be
+//! woken for a message.
 
 use std::sync::atomic::Ordering;
 
@@ -27,11 +33,11 @@ pub const LAYOUT_VERSION: u32 = 2;
 /// say whether they know it: the engine in the header, and the worker in its hello.
 pub const MANY_INVOCATIONS_VERSION: u32 = 3;
 
-/// From this version of the messages on, a worker may leave out a question between two side effects.
+/// From this version of the messages on, a worker may leave out `SideEffectBegin` between two side effects.
 ///
 /// Before a side effect, a worker asks whether another attempt has recorded it already. With this version, it
-/// need not ask if it has just recorded another side effect. It may still ask each time. Only the engine says
-/// that it knows this version.
+/// need not ask if it has just recorded another side effect. It may still ask each time. The engine names
+/// this version in the header. The worker does not name it in its hello.
 const EFFECTS_VERSION: u32 = 4;
 
 /// The first word of the memory.
@@ -109,7 +115,7 @@ pub enum LayoutError {
     /// The memory is too small for a channel, or does not begin with the right word.
     #[error("this is not a Halfmoon channel")]
     NotAChannel,
-    /// Another release has made the memory.
+    /// The engine is of another version of Halfmoon, with another layout.
     #[error("the engine speaks layout {theirs} and this function was built for {ours}: rebuild it")]
     Version {
         /// The engine's layout.

@@ -7,14 +7,14 @@
 //!   Ask{id, operation} ────────────────────▶
 //!         ◀───────────────────────────────── Reply{id, outcome}      … one per Ask
 //!         ◀───────────────────────────────── Release(buffer)         … one per buffer of a write
-//!   Finish ────────────────────────────────▶                         every Ask is answered before
+//!   Finish ────────────────────────────────▶                         only once every Ask is answered
 //! ```
 //! The engine handles the operations of an invocation in the order in which they are in the ring. It may
 //! answer them in any order. Ids grow by one for as long as the worker lives.
 //!
 //! A worker can run several invocations at once, if both sides know version [`MANY_INVOCATIONS_VERSION`] of
 //! the messages. Each invocation then has a [`Slot`], and this conversation goes on in each slot. A message
-//! names its slot, unless that is the first one.
+//! names its slot, unless that is the first one. With version 2, a worker runs one invocation at a time.
 //!
 //! A value that is too long for a message is in a *state buffer* in the shared memory. The message names the
 //! buffer, and the buffer then belongs to the receiver for some time:
@@ -23,7 +23,7 @@
 //! |---|---|---|
 //! | worker | `Write` | until the engine releases it, perhaps long after the answer |
 //! | worker | another operation | until the engine has answered |
-//! | worker | `Finish` | until the engine releases it, or in version 2 until the next `Invoke` |
+//! | worker | `Finish` | until the engine releases it. With version 2: until the next `Invoke` |
 //! | engine | any | until the worker releases it |
 //!
 //! The buffer of a `Write` may be released late, because storage reads the value from there, perhaps even
@@ -43,7 +43,8 @@ pub struct Slot(u32);
 impl Slot {
     /// The slot of the worker's first thread.
     pub const FIRST: Self = Self(0);
-    /// A slot for an async function. It stands for the thread that takes the messages of all async functions.
+    /// One thread takes the messages of all async functions. Any of their slots can stand for that thread,
+    /// and this is the last of them.
     pub(crate) const ANY_TASK: Self = Self(THREADS_MAX + TASKS_MAX - 1);
 
     /// The slot with this number, if there is one.
@@ -199,7 +200,9 @@ codes! {
         NotAllowed = 4,
         /// The table is not declared transactional.
         NotTransactional = 5,
-        /// An earlier release gave the transaction up after too many conflicts, and recorded that.
+        /// An earlier version of Halfmoon gave the transaction up after too many conflicts, and recorded
+        /// that.
+        ///
         /// Transactions now run until they commit, so no new one is refused for this reason.
         TooManyConflicts = 6,
         /// The transaction touches more objects than the limit.
@@ -248,7 +251,8 @@ codes! {
 pub enum Request<'a> {
     /// The first message of a worker.
     Hello {
-        /// The layout for which the worker was built.
+        /// The version of the messages that the worker uses: [`crate::LAYOUT_VERSION`] or
+        /// [`crate::MANY_INVOCATIONS_VERSION`].
         layout: u32,
         /// Name and version of the worker's SDK.
         sdk: &'a str,

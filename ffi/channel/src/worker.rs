@@ -193,11 +193,12 @@ pub struct Sender {
 
 /// How long a worker's first thread sleeps before it checks whether its engine still lives.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How long the other threads sleep. The process ends with its first thread.
+/// How long the other threads sleep. They need not watch the engine, because the process ends with its first
+/// thread.
 const LONG_PATIENCE: Duration = Duration::from_secs(3600);
 
-/// Opens the channel that this process was started with. Returns `None` if there is none. `sdk` has the name
-/// and version of the caller. Call this only once.
+/// Opens the channel that this process was started with. Returns `None` if there is none. `sdk` is the name
+/// and version of the worker's SDK. Call this only once.
 ///
 /// The process is killed when its engine dies.
 pub fn connect_from_env(sdk: &str) -> Result<Option<WorkerSide>, ConnectError> {
@@ -279,8 +280,10 @@ impl WorkerSide {
         }
     }
 
-    /// Waits a moment for the engine's next message. This is for a thread that needs room for a value. It
-    /// must not wait for a release, because another thread may take that.
+    /// Waits a moment for the engine's next message. Returns `None` if none has come.
+    ///
+    /// A thread calls this while it needs room for a value. It must not block until the engine releases a
+    /// buffer, because another thread may take that message from the ring.
     pub fn receive_soon(&mut self) -> Result<Option<Incoming>, WorkerError> {
         let Self { sender: Sender { hub, slot }, waiting } = self;
         if let Some(incoming) = hub.take(*slot)? {
@@ -304,7 +307,7 @@ impl TaskSide {
     /// without a message, when [`Self::waker`] is used.
     ///
     /// # Errors
-    /// [`WorkerError::EngineGone`] also after [`Sender::close`].
+    /// After [`Sender::close`], the error is [`WorkerError::EngineGone`], even if the engine still lives.
     pub fn receive(&mut self, into: &mut Vec<(Slot, Incoming)>) -> Result<(), WorkerError> {
         loop {
             let was_woken = self.hub.were_tasks_woken();
@@ -367,9 +370,11 @@ impl Sender {
         self.hub.supports_many
     }
 
-    /// Whether the function may make a side effect directly after another one was recorded, without
-    /// [`Operation::SideEffectBegin`]. When the engine has answered the first one with `Done`, no other
-    /// attempt has come further, so none can have recorded the second one.
+    /// Whether the function may leave out [`Operation::SideEffectBegin`] between two side effects in a row.
+    ///
+    /// That operation asks whether another attempt has recorded the next side effect already. If the engine
+    /// has answered the previous side effect with `Done`, no other attempt is ahead of this one. So there is
+    /// no need to ask.
     #[must_use]
     pub fn may_skip_effect_begin(&self) -> bool {
         self.hub.may_skip_effect_begin
@@ -425,7 +430,7 @@ impl Sender {
         self.hub.buffers.draft(len)
     }
 
-    /// Whether the engine has drafts that it will still release.
+    /// Whether the worker has lent drafts to the engine, and has not got them back yet.
     #[must_use]
     pub fn has_lent(&self) -> bool {
         self.hub.buffers.has_lent()

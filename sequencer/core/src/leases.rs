@@ -5,7 +5,7 @@
 //! order of these steps matters. In any other order, a root could be lost:
 //!
 //! 1. The engine's lease ends.
-//! 2. The Evict record is put into the stream.
+//! 2. The Evict record is put into the *stream*, the records that the sequencer has ordered and sends out.
 //! 3. Each heir applies the record, and reports a position that includes what it has inherited.
 //! 4. The report of the dead engine is dropped.
 //!
@@ -64,7 +64,7 @@ struct Lease {
     needed: LeastNeeded,
     /// The last position that the engine is known to have applied. It needs the log after that.
     applied: SeqNum,
-    /// Reports from before the engine has applied this position do not count.
+    /// The engine's reports count only once it has applied this position.
     counts_from: SeqNum,
 }
 
@@ -194,8 +194,8 @@ impl Leases {
         }
     }
 
-    /// Notes a report of an engine, which renews its lease. A lease that has ended goes on unless the engine
-    /// was evicted. `needed` is the least position that the engine's roots need.
+    /// Notes a report of an engine, and renews its lease. Even a lease that has ended is renewed, unless the
+    /// engine was evicted. `needed` is the least position that the engine's roots need.
     pub fn note_report(
         &mut self,
         now_ns: u64,
@@ -323,10 +323,10 @@ impl Leases {
         self.engines.values().map(|lease| lease.applied).min().unwrap_or(SeqNum::MAX)
     }
 
-    /// Returns the next safe point for the stream, with the start of the log, if it is worth a record.
+    /// Returns the next safe point and start of the log, if it is time to put them into the stream.
     ///
-    /// It is worth one if it is far above the `current` one, or if the last move was some time ago. If
-    /// nothing but safe points follows, at most [`SAFE_POINTS_AFTER`] more are worth it.
+    /// A large move from `current` is made at once. A small one waits until the last move was some time ago.
+    /// An idle log gets at most [`SAFE_POINTS_AFTER`] more safe points.
     pub fn next_safe_point(
         &mut self,
         now_ns: u64,
@@ -343,6 +343,7 @@ impl Leases {
             self.least_needed().unwrap_or_default()
         };
 
+        // Both the safe point and the start of the log may move. Each move is a pair (from, to).
         let safe_point = needed.min(log.committed);
         let start = log.folded.min(self.least_applied()).min(current.safe_point.prev());
         let moves = [(current.safe_point, safe_point), (current.start, start)];
@@ -350,6 +351,7 @@ impl Leases {
         // Safe points are records, too. Without this limit, each one would be a reason for the next.
         let limit = SeqNum(log.last_other.0.saturating_add(SAFE_POINTS_AFTER));
         let is_worth_it = moves.iter().any(|(from, to)| to.min(&limit) > from);
+
         let is_far =
             moves.iter().any(|(from, to)| to.0 >= from.0.saturating_add(SAFE_POINT_STRIDE));
         let is_due = now_ns.saturating_sub(self.last_safe_point_ns) >= self.safe_point_period_ns;

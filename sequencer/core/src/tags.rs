@@ -3,6 +3,8 @@
 //!
 //! A record has a *place* in each of its tags. Each place has a *link* to the place before it in the same
 //! tag. Places of trimmed records do not count, and are removed little by little.
+//!
+//! A *position in a tag* is the number of a place, counted from 0. A position in the log is a [`SeqNum`].
 
 use std::collections::VecDeque;
 
@@ -13,19 +15,21 @@ use rustc_hash::FxHashMap;
 /// its tags. Places of trimmed records do not count.
 pub const PLACES_MAX_DEFAULT: u64 = 1 << 26;
 
-/// Bytes of memory that one place may take, here or in the index of an engine. Most tags have one record, and
-/// a table is at least half full.
+/// Bytes of memory that one place may take, here or in the index of an engine. This estimate assumes that
+/// most tags have one record, and that the hash tables are at least half full.
 pub const PLACE_BYTES: u64 = 96;
 
-/// For each new place, this many places of trimmed records are removed. So the table does not grow as long as
-/// there are enough of them.
+/// For each new place, this many places of trimmed records are removed. So the table does not grow while it
+/// still has places of trimmed records.
 const FORGOTTEN_PER_PLACE: usize = 2;
 
 /// A shard with at least this capacity gives memory back once it is less than an eighth full.
 const SHRINK_FROM: usize = 1024;
 
-/// If an append expects a length of its tag that is at most this far behind, its refusal names the record at
-/// that position. This limits how far one append can make the sequencer search.
+/// The most places that the sequencer searches back in a tag, for one condition of an append.
+///
+/// If a tag is longer than an append expects, another record has the place that the append wanted. The
+/// refusal names that record, unless it is further back than this.
 pub const CONFLICT_REACH_MAX: u64 = 1 << 16;
 
 /// The table is split into shards, because a growing shard stops the ordering thread while it is copied.
@@ -48,10 +52,10 @@ pub struct TableSizes {
 /// The end of a tag.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TagState {
-    /// The position of the last record in the tag, plus 1. This is not a count, because trimmed records had
-    /// positions too.
+    /// The position in the tag that the next record gets. This is not a count of the tag's records, because
+    /// trimmed records had positions, too.
     pub(crate) length: u64,
-    /// The last record.
+    /// The position in the log of the tag's last record.
     pub(crate) last: SeqNum,
     /// The index of the last record's link.
     link: u64,

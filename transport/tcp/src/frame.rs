@@ -10,6 +10,8 @@
 //! 20  4      zero
 //! 24         body
 //! ```
+//!
+//! A greeting may *offer* a region to find out whether the peer has RDMA, too. `offer.rs` explains this.
 
 /// Bytes of a frame before its body.
 pub(crate) const HEADER_BYTES: usize = 24;

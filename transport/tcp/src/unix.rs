@@ -12,7 +12,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockop
 /// How many peers may have connected and not been accepted yet. Further ones use TCP.
 const BACKLOG: i32 = 128;
 
-/// The addresses of nodes beside which there is a Unix socket for peers of the same machine.
+/// Says which TCP addresses have a Unix socket beside them, for peers of the same machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum UnixSockets {
     /// Beside all addresses.
@@ -57,9 +57,9 @@ pub(crate) fn listen_beside(address: &str) -> rustix::io::Result<Arc<OwnedFd>> {
     Ok(Arc::new(socket))
 }
 
-/// Connects to the Unix socket beside an address. Returns `None` if there is none on this machine. Any
-/// process may have taken the name, so the one that listens has to belong to the same user as this one, or to
-/// root.
+/// Connects to the Unix socket beside an address. Returns `None` if there is none on this machine.
+///
+/// Any process may have taken the socket's name. So the listener has to run as this node's user, or as root.
 pub(crate) fn dial_beside(address: &str) -> Option<OwnedFd> {
     let socket = open().ok()?;
     rustix::net::connect(&socket, &beside(address).ok()?).ok()?;

@@ -21,10 +21,10 @@ use crate::{Certificates, TlsError};
 /// The private key of an authority, in its directory.
 const AUTHORITY_KEY: &str = "ca-key.pem";
 
-/// All certificates that an authority has issued, in its directory. Only these can be revoked.
+/// The file in an authority's directory with all certificates that it has issued. Only these can be revoked.
 const ISSUED: &str = "issued.pem";
 
-/// An authority's certificate is for a user with this name.
+/// The holder's name in the certificate of an authority, as in `authority.prod.halfmoon`.
 const AUTHORITY_HOLDER: &str = "authority";
 
 /// A new certificate is valid from this long before now, because the clocks of other machines may be behind.
@@ -232,7 +232,8 @@ impl Authority {
         list.signed_by(&self.issuer).and_then(|list| list.pem()).map_err(failed)
     }
 
-    /// What the certificate in a directory says, if it fits the request, is of this authority, and can stay.
+    /// Returns what the certificate in a directory says, unless a new one is needed. The certificate has to
+    /// fit the request, and be signed by this authority. It must not be revoked, or need renewal.
     fn find_issued(&self, request: &CertificateRequest, directory: &Path) -> Option<Content> {
         let loaded = Certificates::open(directory).ok()?.now();
         let content = loaded.content()?;

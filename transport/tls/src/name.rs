@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 
-/// The last part of the name of each node and user. It tells these names from those of hosts: a host that is
-/// called `storage-1.prod` is not taken for a node.
+/// The last part of the name of each node and user. Without it, a host that is called `storage-1.prod` would
+/// be taken for a node.
 const LAST_PART: &str = "halfmoon";
 
 /// The longest part of a DNS name.

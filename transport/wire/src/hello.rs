@@ -50,7 +50,7 @@ pub const HELLO_VERSION: u32 = 2;
 const HELLO_MAGIC: u32 = 0x4846_4d4e;
 
 impl Hello {
-    /// The hello's bytes. In all later versions, the version must stay in this place.
+    /// The hello's bytes. The version follows the magic number, and must stay there in all later layouts.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();

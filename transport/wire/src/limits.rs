@@ -23,9 +23,13 @@ pub const HISTORY_MAX: usize = 4096;
 pub const HEIRS_MAX: usize = 256;
 /// The most bytes of one piece of a function's binary.
 pub const BINARY_PIECE_BYTES: usize = 256 * 1024;
-/// The longest key in the embedded database of a storage node, in bytes. It is that of a note for garbage
-/// collection: the note's kind and position, then a cell's key (its kind, the table's name with its length,
-/// and the object's key), then the cell's tombstone.
+/// The longest key in the embedded database of a storage node, in bytes.
+///
+/// The longest keys are the notes for garbage collection that a cell was deleted. They have three parts:
+///
+/// - the note's kind, and the round of garbage collection
+/// - the cell's key: its kind, the table's name with its length, and the object's key
+/// - the cell's tombstone
 pub const STORED_KEY_MAX_BYTES: usize = 1 + 8 + 1 + 2 + TABLE_NAME_MAX_BYTES + KEY_MAX_BYTES + 29;
 /// The longest value in the embedded database of a storage node, in bytes: a cell's rank and its value.
 pub const STORED_VALUE_MAX_BYTES: usize = VALUE_MAX_BYTES + 8 + 4 + 16 + 1;

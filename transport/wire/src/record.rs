@@ -106,7 +106,7 @@ pub struct Open {
     pub members: Vec<NodeId>,
 }
 
-/// The payload of the record that evicts an engine incarnation. After this record, the log has none of that
+/// The payload of the record that evicts an engine incarnation. No later record in the log is from that
 /// incarnation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Evict {

@@ -9,7 +9,7 @@ use crate::state::take_hash;
 use crate::transition::Transition;
 use crate::{DecodeError, ObjectKey, Reader, SeqNum, Writer};
 
-/// If the value of an object has so many bytes, further deployments go to the next object.
+/// Once the value of an object has this many bytes, further deployments go to the next object.
 pub const PART_BYTES: usize = 1 << 20;
 /// The most unused binaries that one deployment names. The next deployment names the others.
 pub const UNUSED_MAX: usize = 256;

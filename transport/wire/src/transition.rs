@@ -1,5 +1,8 @@
 //! Changes of how a table is logged, and the payload of their records.
 //!
+//! A *change* is one record, whose payload is a [`Transition`]. A *switch* takes a table from one protocol to
+//! the other, in several changes. A change may begin a new [`Phase`] of its table.
+//!
 //! The record of a change has two tags: the tag of all deployments, and the tag of the changes of its table.
 //! The record repeats what nodes still need of the table's earlier changes. So only the last record has to be
 //! kept.
@@ -9,7 +12,7 @@ use crate::{DecodeError, Incarnation, NodeId, Reader, SeqNum, Writer};
 
 /// The first byte of a change's payload. A deployment begins with another byte.
 const CHANGE: u8 = 1;
-/// The most phases that a change names. If there are so many, the next switch waits until invocations from
+/// The most phases that a change names. If it names this many, the next switch waits until invocations from
 /// earlier phases have ended.
 pub const PHASES_MAX: usize = 64;
 /// The most switches that a change lists. These are the latest ones.
@@ -59,7 +62,7 @@ pub struct Transition {
     pub phases: Vec<(SeqNum, Phase)>,
     /// The phase that begins with this record, if any.
     pub begins: Option<Phase>,
-    /// The engine that carries out the present switch, if there is one.
+    /// The engine that made this change. During a switch, that engine carries out the switch.
     pub switcher: (NodeId, Incarnation),
     /// How often another engine went on with this switch.
     pub takeovers: u32,

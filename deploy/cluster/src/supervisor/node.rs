@@ -84,8 +84,8 @@ impl Node {
             && self.trouble.as_ref().is_none_or(may_be_over)
     }
 
-    /// Whether the log has the reason why the node is down. The next process then logs nothing before it
-    /// serves.
+    /// Whether the reason why the node is down has been logged already. If so, the node's next process logs
+    /// nothing before it serves.
     pub(super) fn is_reason_logged(&self) -> bool {
         let has_lasting_reason = |trouble: &Trouble| trouble.ending != ExitReason::Failed;
         self.failed_starts >= 2 || self.trouble.as_ref().is_some_and(has_lasting_reason)
@@ -145,7 +145,8 @@ impl Node {
         }
     }
 
-    /// The notice to other processes, if a person may have to help the node.
+    /// The node's entry in the file of nodes that are down, which `halfmoon status` reads. `None` unless the
+    /// node may need a person's help.
     pub(super) fn down(&self) -> Option<DownNode> {
         let why = if let Some(why) = self.messages.waits_for() {
             why

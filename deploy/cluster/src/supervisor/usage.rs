@@ -36,7 +36,7 @@ impl Supervisor {
 
 impl Shared {
     fn usage(&self) -> Vec<Usage> {
-        // To measure takes a while, and nobody waits for the lock meanwhile.
+        // Measuring takes a while. So the list is copied first, and the lock is not held meanwhile.
         let processes: Vec<_> = self
             .lock()
             .by_id

@@ -21,7 +21,7 @@ struct Request {
     tags: Vec<u64>,
 }
 
-/// An append of [`ENGINE`] that belongs to no root.
+/// An append of [`ENGINE`] that belongs to no root. `local` is the engine's id for the append.
 fn request(local: u64, conditions: &[Condition], tags: &[u64]) -> Request {
     Request {
         engine: ENGINE.0,
@@ -33,10 +33,12 @@ fn request(local: u64, conditions: &[Condition], tags: &[u64]) -> Request {
     }
 }
 
+/// The condition that a tag has this length.
 fn length(tag: u64, length: u64) -> Condition {
     Condition::Length { tag: Tag(tag), length }
 }
 
+/// The condition that a tag has no record after the position `after` of the log.
 fn nothing_after(tag: u64, after: u64) -> Condition {
     Condition::NothingAfter { tag: Tag(tag), after: SeqNum(after) }
 }
@@ -45,6 +47,7 @@ const fn point(safe_point: u64, start: u64) -> SafePoint {
     SafePoint { safe_point: SeqNum(safe_point), start: SeqNum(start) }
 }
 
+/// The refusal of an append whose condition with this index fails. The record at `winner` is in the way.
 fn conflict(condition: u16, winner: u64) -> Verdict {
     Verdict::Refused(Refusal::Conflict { condition, winner: SeqNum(winner) })
 }
@@ -110,8 +113,8 @@ fn a_refused_append_is_judged_again_when_it_is_sent_again() {
 
     machine.append(&request(3, &[], &[6]));
 
-    // The next epoch has none of these appends. So the record that was in the way of append 2 is gone. Append
-    // 3 is sent again first. Append 2 has a lower id, and is judged all the same.
+    // The next epoch has none of these appends. So nothing is in the way of append 2 any more. It is sent
+    // again after append 3, and is not taken for a duplicate, although its id is lower.
     let log = machine.log(SeqNum(1));
     let mut next_epoch = Machine::from_log(2, &log[..1]);
     assert_eq!(next_epoch.append(&request(3, &[], &[6])), Verdict::Ordered(SeqNum(3)));
@@ -195,6 +198,7 @@ fn appends_of_a_root_below_the_safe_point_are_refused_as_soon_as_it_has_moved() 
     assert_eq!(machine.order.committed_safe_point(), point(6, 0));
     assert_eq!(machine.append(&from_old_root(12)), root_gone);
 
+    // An append of a root is also refused if one of its conditions names a position below the safe point.
     let old_condition = request(12, &[nothing_after(7, 5)], &[5]);
     let from_root = Request { floor: SeqNum(6), ..old_condition.clone() };
     assert_eq!(machine.append(&from_root), root_gone);
@@ -290,7 +294,7 @@ fn an_evicted_engine_can_append_nothing_even_if_its_eviction_is_trimmed() {
     assert!(!next_epoch.order.admit(ENGINE, INCARNATION, evicted_at.prev()));
     assert_eq!(next_epoch.append(&append), send_again);
 
-    // An engine that has applied the eviction is another incarnation, which may append.
+    // Once the engine has applied its eviction, it begins a new incarnation, which may append.
     let later = Incarnation(INCARNATION.0 + 1);
     assert!(next_epoch.order.admit(ENGINE, later, evicted_at));
     let append = Request { incarnation: later.0, ..append };

@@ -31,7 +31,7 @@ struct Node {
 }
 
 impl Node {
-    /// Returns the answer to a seal.
+    /// Returns the node's answer to a *seal*, a new sequencer's request to promise its epoch.
     fn sealed_log(&self) -> SealedLog {
         let mut history: Vec<EpochStart> = self.epoch_at_start.into_iter().collect();
         for bytes in &self.log {
@@ -137,7 +137,7 @@ impl Cluster {
         }
     }
 
-    /// The standby learns up to `count` records of a sequencer's stream, and up to where the log is
+    /// The standby learns at most `count` records of a sequencer's stream. It also learns how far the log is
     /// committed.
     fn learn(&mut self, sequencer: usize, count: usize) {
         let Some(active) = self.sequencers.get(sequencer) else { return };
@@ -177,9 +177,8 @@ impl Cluster {
             by_reading.recovered.order.latest_safe_point()
         );
 
-        // A standby may know that more records are trimmed. So the tables are compared only if nothing is
-        // trimmed. It may also know that more records are committed. So the comparison leaves out the field
-        // `uncommitted` of `Order`, and the fields after it.
+        // A standby may know better what is trimmed and what is committed. So the tables are compared only if
+        // nothing is trimmed, and only up to the field `uncommitted` of `Order`, which is left out.
         if by_reading.log_start() == SeqNum(1) {
             let tables = |sequencer: &Sequencer| {
                 let all = format!("{:?}", sequencer.recovered.order);

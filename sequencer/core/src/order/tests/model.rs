@@ -115,6 +115,8 @@ impl Model {
         is_duplicate.then_some(Verdict::Duplicate)
     }
 
+    /// Refuses an append that names too old a position. For an append of a root, the limit is the safe point.
+    /// An append without a root has the floor `SeqNum::MAX`, and its limit is the start of the log.
     fn judge_floor(&self, request: &Request) -> Option<Verdict> {
         let SafePoint { safe_point, start } = self.latest_safe_point;
         let least = if request.floor == SeqNum::MAX { start } else { safe_point };
