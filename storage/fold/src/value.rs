@@ -20,8 +20,11 @@ use crate::key::Kind;
 #[must_use]
 pub fn is_at_least_as_new(key: &[u8], a: &[u8], b: &[u8]) -> bool {
     if Kind::Result.is_of(key) {
-        let has_end = |stored| KeptRoot::decode(stored).ok().map(|past| past.end.is_some());
-        return has_end(a) >= has_end(b);
+        // Once a result has expired, a later root may use the same idempotency key.
+        let progress = |stored| {
+            KeptRoot::decode(stored).ok().map(|root| (root.init.cursor, root.end.is_some()))
+        };
+        return progress(a) >= progress(b);
     }
     let seq = |stored| Base::parse(stored).ok().map(|base| base.seq);
     seq(a) >= seq(b)
@@ -93,7 +96,43 @@ impl<'a> Base<'a> {
 
 #[cfg(test)]
 mod tests {
+    use halfmoon_wire::InstanceId;
+    use halfmoon_wire::payload::{End, Init, Mode, Point, Status};
+
     use super::*;
+
+    const ROOT: InstanceId = InstanceId(1);
+
+    /// What is stored of a root that began at this cursor.
+    fn kept_root(cursor: u64, has_ended: bool) -> Vec<u8> {
+        let init = Init {
+            root: ROOT,
+            cursor: Some(SeqNum(cursor)),
+            function: "f".to_owned(),
+            version: [0; 32],
+            input: Stored::Inline(Vec::new()),
+            fingerprint: 0,
+            mode: Mode::Halfmoon,
+            read_only: false,
+            keeps_result: true,
+            trace: None,
+        };
+        let result = Stored::Inline(Vec::new());
+        let end =
+            End { status: Status::Returned, result, point: Point::default(), kept_until_ns: 0 };
+        KeptRoot { init, end: has_ended.then_some(end) }.encode()
+    }
+
+    #[test]
+    fn a_later_root_with_the_same_key_is_newer_than_the_result_of_an_earlier_one() {
+        let key = crate::key::result(ROOT);
+        let oldest_first =
+            [kept_root(5, false), kept_root(5, true), kept_root(9, false), kept_root(9, true)];
+        for pair in oldest_first.windows(2) {
+            assert!(is_at_least_as_new(&key, &pair[1], &pair[0]));
+            assert!(!is_at_least_as_new(&key, &pair[0], &pair[1]));
+        }
+    }
 
     #[test]
     fn a_base_comes_back_as_it_was_and_an_incomplete_one_is_refused() {
