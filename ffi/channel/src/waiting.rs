@@ -67,10 +67,10 @@ impl Waiting {
         poller.poll(*self.began.get_or_insert_with(Instant::now), at_most, is_ready)
     }
 
-    /// Notes that the wait is over.
-    pub(crate) fn end(&mut self) {
+    /// Notes that the wait is over. It was allowed to last for `at_most`.
+    pub(crate) fn end(&mut self, at_most: Duration) {
         if let (Some(poller), Some(began)) = (&mut self.poller, self.began.take()) {
-            poller.note_wait(began.elapsed());
+            poller.note_wait(began.elapsed(), at_most);
         }
     }
 }
@@ -87,7 +87,7 @@ mod tests {
             let mut waiting = Waiting::new(configured);
             assert!(!waiting.poll(POLL_MAX, || true), "a new thread has no credit");
             if let Some(poller) = &mut waiting.poller {
-                poller.note_wait(POLL_MAX);
+                poller.note_wait(POLL_MAX, Duration::MAX);
             }
             assert_eq!(waiting.poll(POLL_MAX, || true), polls, "with {configured:?}");
         }
@@ -96,9 +96,9 @@ mod tests {
     #[test]
     fn a_long_wait_uses_up_credit() {
         let mut waiting = Waiting::new(None);
-        waiting.poller.as_mut().unwrap().note_wait(POLL_MAX);
+        waiting.poller.as_mut().unwrap().note_wait(POLL_MAX, Duration::MAX);
         waiting.began = Some(Instant::now() - 2 * POLL_MAX);
-        waiting.end();
+        waiting.end(Duration::MAX);
         assert!(!waiting.poll(POLL_MAX, || true));
     }
 }

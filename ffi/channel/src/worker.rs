@@ -273,7 +273,7 @@ impl WorkerSide {
         let patience = if *slot == Slot::FIRST { PATIENCE } else { LONG_PATIENCE };
         loop {
             if let Some(incoming) = hub.take(*slot)? {
-                waiting.end();
+                waiting.end(patience);
                 return Ok(incoming);
             }
             hub.wait(*slot, waiting, patience)?;
@@ -290,7 +290,7 @@ impl WorkerSide {
             return Ok(Some(incoming));
         }
         hub.wait(*slot, waiting, ROOM_PATIENCE)?;
-        waiting.end();
+        waiting.end(ROOM_PATIENCE);
         hub.take(*slot)
     }
 }
@@ -313,7 +313,7 @@ impl TaskSide {
             let was_woken = self.hub.were_tasks_woken();
             self.hub.take_tasks(into)?;
             if was_woken || !into.is_empty() {
-                self.waiting.end();
+                self.waiting.end(LONG_PATIENCE);
                 return Ok(());
             }
             self.hub.wait(Slot::ANY_TASK, &mut self.waiting, LONG_PATIENCE)?;

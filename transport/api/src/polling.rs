@@ -62,12 +62,13 @@ impl Poller {
         true
     }
 
-    /// Notes how long a wait has lasted, with its polling and its sleep. Call this after every wait.
-    pub fn note_wait(&mut self, waited: Duration) {
-        self.credit = if waited <= POLL_MAX {
+    /// Notes how long a wait has lasted, with its polling and its sleep. Call this after every wait. If the
+    /// wait has lasted for `at_most`, no work has come, and it earns no credit however short it was.
+    pub fn note_wait(&mut self, waited: Duration, at_most: Duration) {
+        self.credit = if waited <= POLL_MAX && waited < at_most {
             (self.credit + waited).min(CREDIT_MAX)
         } else {
-            self.credit.saturating_sub(POLL_MAX)
+            self.credit.saturating_sub(waited.min(POLL_MAX))
         };
     }
 
@@ -94,7 +95,7 @@ mod tests {
     fn under_load() -> Poller {
         let mut poller = Poller::default();
         for _ in 0..1000 {
-            poller.note_wait(SHORT);
+            poller.note_wait(SHORT, Duration::MAX);
         }
         poller
     }
@@ -104,7 +105,7 @@ mod tests {
         let mut poller = Poller::default();
         for waited in [SHORT, SHORT, SHORT, LONG].repeat(100) {
             assert!(!poller.poll(Instant::now(), LONG, || true));
-            poller.note_wait(waited);
+            poller.note_wait(waited, Duration::MAX);
         }
     }
 
@@ -113,9 +114,18 @@ mod tests {
         let mut poller = under_load();
         for _ in 0..CREDIT_MAX.as_micros() / POLL_MAX.as_micros() {
             assert!(poller.poll(Instant::now(), LONG, || true));
-            poller.note_wait(LONG);
+            poller.note_wait(LONG, Duration::MAX);
         }
         assert!(!poller.poll(Instant::now(), LONG, || true));
+    }
+
+    #[test]
+    fn a_thread_that_tries_something_again_and_again_sleeps_in_between() {
+        let mut poller = under_load();
+        for _ in 0..100 {
+            poller.note_wait(SHORT, SHORT);
+        }
+        assert!(!poller.poll(Instant::now(), SHORT, || true));
     }
 
     #[test]

@@ -253,7 +253,7 @@ impl Reactor {
         if !is_over {
             self.sleep(at_most.saturating_sub(began.elapsed()))?;
         }
-        self.poller.note_wait(began.elapsed());
+        self.poller.note_wait(began.elapsed(), at_most);
         Ok(())
     }
 

@@ -290,7 +290,7 @@ fn only_a_busy_reactor_does_not_sleep_when_nothing_comes() {
 #[test]
 fn an_adaptive_reactor_looks_for_work_after_short_waits_and_sleeps_after_long_ones() {
     let mut reactor = Reactor::new(Options { backend: None, polling: Polling::Adaptive }).unwrap();
-    reactor.poller.note_wait(POLL_MAX);
+    reactor.poller.note_wait(POLL_MAX, LONG);
     // The reactor checks the source once when the wait begins, and again when it looks for work.
     let source = CountingSource::watched_by(&mut reactor, Some(2), false);
     reactor.wait(2 * LONG).unwrap();
