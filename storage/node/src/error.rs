@@ -192,8 +192,8 @@ pub enum NodeError {
     },
     /// The files of the embedded database are damaged, and no other member has the state.
     #[error(
-        "{what}. But this node is the only member: no other node has what it lost. Restore {} from a backup, \
-         or found the cluster anew",
+        "{what}. But this node is the only member: no other node has what it lost. The data in {} cannot be \
+         repaired: make a new cluster, with `halfmoon restore` if there is a backup",
         path.display()
     )]
     StateGone {
