@@ -52,7 +52,7 @@ pub struct Nodes {
 pub struct Faults {
     /// Workers that were killed.
     pub workers: u32,
-    /// Those of them that were running a function which changes something.
+    /// The killed workers that were running a function which changes something.
     pub aimed: u32,
     /// Nodes that were killed.
     pub kills: Nodes,

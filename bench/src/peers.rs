@@ -83,9 +83,9 @@ pub enum Peer {
 /// What a system is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Subject {
-    /// It keeps records. Appends are compared.
+    /// The system keeps records. Appends are compared.
     Records,
-    /// It runs functions. Calls are compared.
+    /// The system runs functions. Calls are compared.
     Functions,
 }
 
@@ -120,9 +120,9 @@ pub struct Kind {
 /// What a request does.
 #[derive(Clone, Copy, Debug)]
 enum Request {
-    /// It appends a record of this size.
+    /// The request appends a record of this size.
     Append { bytes: u32 },
-    /// It calls the function that does this work.
+    /// The request calls the function that does this work.
     Call(Work),
 }
 

@@ -249,7 +249,7 @@ mod tests {
 
     use super::*;
 
-    /// This many successful calls in one second, all with this latency.
+    /// A load of `count` successful calls in one second, all with this latency.
     fn calls(latency_ms: u64, count: u64) -> Calls {
         let mut calls = Calls::new();
         (0..count).for_each(|_| calls.note(Duration::from_millis(latency_ms), Ok(())));

@@ -102,7 +102,7 @@ impl Default for DiskProfile {
 /// What a node loses when it crashes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Crash {
-    /// Its process. The machine goes on.
+    /// The node loses its process. The machine goes on.
     Process,
     /// The power of its machine.
     Power,

@@ -66,7 +66,7 @@ fn cluster_options(
     }
 }
 
-/// The same settings without garbage collection, for benchmarks that compare the whole log with all answers
+/// Turns garbage collection off in these settings, for benchmarks that compare the whole log with all answers
 /// at the end.
 fn without_collection(settings: &NodeSettings) -> NodeSettings {
     NodeSettings { collect: false, ..settings.clone() }

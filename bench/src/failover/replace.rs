@@ -59,11 +59,11 @@ pub struct Phase {
     pub lasted_s: f64,
     /// The number of acknowledged appends that were due in this phase.
     pub appends: u64,
-    /// Their median latency, from the scheduled start.
+    /// The median latency of these appends, from the scheduled start.
     pub p50_ms: f64,
     /// The latency that 99 of 100 of them do not exceed.
     pub p99_ms: f64,
-    /// Their longest latency.
+    /// The longest latency of these appends.
     pub latency_max_ms: f64,
     /// The longest time between two acknowledgements, the second of which came in this phase.
     pub gap_ms: f64,

@@ -78,11 +78,11 @@ struct Switch {
 /// The latency of the slowest calls around a switch. `None`: there was no call in this time.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize)]
 struct Slowest {
-    /// That of the calls between the switch before and this one.
+    /// The slowest call between the switch before and this one.
     before_ms: Option<f64>,
-    /// That of the calls that were under way during the switch.
+    /// The slowest call that was under way during the switch.
     during_ms: Option<f64>,
-    /// That of the calls between this switch and the next one.
+    /// The slowest call between this switch and the next one.
     after_ms: Option<f64>,
 }
 

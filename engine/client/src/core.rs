@@ -78,7 +78,7 @@ pub(crate) struct Core {
 /// Why the client has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Ended {
-    /// Its owner has closed it.
+    /// The client's owner has closed it.
     Closed,
     /// The log is not the one that this client has seen before.
     Broken,

@@ -41,9 +41,9 @@ pub struct State(pub(crate) Rc<Core>);
 /// The objects of a table that [`State::objects`] lists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ListedKeys {
-    /// Those that have a base.
+    /// The objects that have a base.
     Bases,
-    /// Those that have a cell.
+    /// The objects that have a cell.
     Cells,
 }
 

@@ -1,7 +1,7 @@
 //! Decides which invocation runs in which worker process. The caller starts and stops the processes.
 //!
-//! [`Shares`] counts who has how many workers, and who has how many places in the queue. Its rules S1 and S2
-//! say who may have another one.
+//! [`Shares`] counts the workers and the places in the queue that each function has. Its rules S1 and S2
+//! say whether a function may have another one.
 //!
 //! - P1. A worker runs functions of one binary. An isolated function has its worker to itself, and other
 //!   functions share theirs. An invocation gets a worker of its own only if no shared one has room.

@@ -1,8 +1,8 @@
 //! The protocol `halfmoon-read`: a read appends nothing, and a write is one record.
 //!
 //! - R1. A read depends only on (object, cursor, log), so every attempt reads the same.
-//! - R2. A stored value is durable before the record that names it. So whoever finds the record finds the
-//!   value.
+//! - R2. A stored value is durable before the record that names it. So a reader that finds the record finds
+//!   the value.
 //! - R3. The id of a stored value never names another value. That is why the run is part of the id.
 
 use halfmoon_wire::{SeqNum, tag};

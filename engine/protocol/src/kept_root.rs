@@ -22,7 +22,7 @@ pub(crate) enum KeptRootState<Q> {
     Nothing,
     /// The attempt has asked, and has no answer yet.
     Asked(Q),
-    /// This is kept of the root.
+    /// What is kept of the root.
     Known(Box<KeptRoot>),
 }
 

@@ -123,7 +123,7 @@ pub enum Invoked {
     Running,
     /// The root's attempts have failed for a while. It is tried again, whether the caller waits or not.
     Retrying(Retry),
-    /// It is not known now whether the root runs. This is the reason.
+    /// The engine does not know whether the root runs. The text says why.
     Unsure(String),
     /// Too many attempts have failed. The root waits to be resumed or cancelled.
     Parked {

@@ -46,7 +46,7 @@ const AT_ONCE_MAX: usize = 4;
 /// How long a switch may wait for invocations that began before it, in ns. Meanwhile, operations on the table
 /// cost more. After this time, the switch is given up.
 const DRAIN_WITHIN_NS: u64 = 60_000_000_000;
-/// The same limit for a switch that the system has chosen, in ns. It is shorter, because such a switch only
+/// How long a switch that the system has chosen may wait, in ns. This is shorter, because such a switch only
 /// saves time or room.
 const DRAIN_CHOSEN_WITHIN_NS: u64 = 10_000_000_000;
 /// The pause after a switch that was given up, before it is begun again, in ns.

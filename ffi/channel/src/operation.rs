@@ -140,7 +140,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
         }
     }
 
-    /// The same operation, with its name, key and value converted.
+    /// Converts the name, the key and the value of an operation.
     pub fn map<N, K, V>(
         self,
         to_name: impl FnOnce(Name) -> N,
@@ -240,7 +240,7 @@ impl<'a> Operation<'a> {
 }
 
 impl<Value, Text> OutcomeOf<Value, Text> {
-    /// The same outcome, with its value and text converted.
+    /// Converts the value and the text of an outcome.
     pub fn try_map<V, T, Error>(
         self,
         to_value: impl FnOnce(Value) -> Result<V, Error>,

@@ -205,7 +205,7 @@ fn a_worker_that_scribbles_while_the_engine_reads_harms_only_itself() {
 /// A worker that puts its messages into the ring by itself.
 struct Forger {
     test: TestEngine,
-    /// Its position in the ring, in words.
+    /// The worker's position in the ring, in words.
     head: u64,
 }
 

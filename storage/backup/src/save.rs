@@ -36,9 +36,9 @@ pub enum Progress {
         /// The last position of the log that the backup will have.
         position: SeqNum,
     },
-    /// This many bytes of the log are read.
+    /// The bytes of the log that are read so far.
     Log(u64),
-    /// This many bytes of the state are read.
+    /// The bytes of the state that are read so far.
     State(u64),
 }
 

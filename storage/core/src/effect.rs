@@ -70,13 +70,13 @@ pub struct WelcomeInfo<'a> {
 /// What has happened to records that a sequencer or another storage node has sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StreamOutcome {
-    /// They were accepted, or were here already.
+    /// The records were accepted, or were here already.
     Accepted,
-    /// They were ignored, because they are of another epoch, or are not the next ones.
+    /// The records were ignored, because they are of another epoch, or are not the next ones.
     Ignored,
-    /// They begin too late, because the other node has trimmed the next record.
+    /// The records begin too late, because the other node has trimmed the next record.
     NextIsTrimmed,
-    /// They were refused, because there is no room. The node asks for them again when there is.
+    /// The records were refused, because there is no room. The node asks for them again when there is.
     Full,
 }
 

@@ -53,11 +53,11 @@ struct Usage {
 /// What happens to a stored value or a binary that nothing named when it got its note.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// It is kept, because something names it now.
+    /// The value is kept, because something names it now.
     Keep,
-    /// It is judged again later, because something may still need it.
+    /// The value is judged again later, because something may still need it.
     JudgeLater,
-    /// It is deleted, because nothing will ever need it.
+    /// The value is deleted, because nothing will ever need it.
     Delete,
 }
 

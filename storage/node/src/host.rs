@@ -110,7 +110,7 @@ pub enum HelperEvent<F> {
     PeerAddress {
         /// The peer.
         node: NodeId,
-        /// Its address, or `None` if it has published none.
+        /// The node's address, or `None` if it has published none.
         address: Option<SocketAddr>,
     },
     /// The directory says that the node has all of the state.

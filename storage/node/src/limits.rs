@@ -81,7 +81,7 @@ pub const ROOM_LEAST_BYTES: u64 = 64 << 20;
 /// How many bytes are read at once when the disk is checked.
 pub const SCRUB_PIECE_BYTES: usize = 1 << 20;
 /// How long after its start a node begins to check its state store for damage. This early check finds what
-/// the disk has lost while the machine was off, before somebody needs it. It does not begin at once, because
+/// the disk has lost while the machine was off, before a reader needs it. It does not begin at once, because
 /// the start itself reads much.
 pub const SCRUB_STORE_AFTER: Duration = Duration::from_secs(10);
 

@@ -18,7 +18,7 @@ use crate::limits::{MESSAGE_HEAD_BYTES, READS_MAX, READS_WAITING_MAX};
 use crate::log_writer::{LogWriter, TOKEN_SHIFT};
 use crate::metrics::{Metrics, add};
 
-/// Who has requested records.
+/// The origin of a request for records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Requester {
     /// A peer.

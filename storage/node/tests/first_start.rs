@@ -21,7 +21,7 @@ fn start(dir: &Path) -> Node {
     node
 }
 
-/// This is not a test by itself. The test below runs it in a child process, which it kills.
+/// A helper, and not a test by itself. The test below runs it in a child process, which it kills.
 #[test]
 fn first_start() {
     if let Some(dir) = std::env::var_os(CHILD_DIR) {

@@ -155,7 +155,7 @@ impl Inbox {
 }
 
 impl Load {
-    /// The same counters from the peer's view.
+    /// Returns these counters from the peer's view.
     fn for_peer(&self) -> Self {
         Self { sent: Arc::clone(&self.received), received: Arc::clone(&self.sent) }
     }

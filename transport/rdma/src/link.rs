@@ -169,17 +169,17 @@ struct QueuedWrite {
 
 /// Where the bytes of a queued write are.
 enum Data {
-    /// They are in `staging`, at this offset.
+    /// The bytes are in `staging`, at this offset.
     Staged {
         offset: usize,
         /// The position of `staging` before room was taken for them.
         position_before: u64,
     },
-    /// They were copied from the caller, and have to be copied to `staging` before they leave.
+    /// The bytes were copied from the caller, and have to be copied to `staging` before they leave.
     Bytes(Vec<u8>),
-    /// They are in memory that is not registered, and have to be copied to `staging` before they leave.
+    /// The bytes are in memory that is not registered, and have to be copied to `staging` before they leave.
     Memory { memory: Arc<dyn Memory>, offset: usize },
-    /// They are in registered memory, and leave directly from there.
+    /// The bytes are in registered memory, and leave directly from there.
     Registered { source: Rc<Registration>, offset: usize },
 }
 

@@ -79,7 +79,7 @@ pub struct Append<'a> {
     pub payload: &'a [u8],
 }
 
-/// The same as an [`Append`], with borrowed lists. An engine encodes its appends from this.
+/// An [`Append`] with borrowed lists. An engine encodes its appends from this.
 #[derive(Clone, Copy, Debug)]
 pub struct AppendParts<'a> {
     /// The engine's number for this append.
@@ -96,7 +96,7 @@ pub struct AppendParts<'a> {
     pub payload: &'a [u8],
 }
 
-/// The same as an [`Append`], with lists that are still encoded. The sequencer judges an append in this form,
+/// An [`Append`] with lists that are still encoded. The sequencer judges an append in this form,
 /// so it need not allocate memory for the lists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AppendView<'a> {

@@ -16,7 +16,7 @@ pub struct Load {
     pub reads: u32,
     /// Writes.
     pub writes: u32,
-    /// Those writes that come after the write of another object. They may need a fence.
+    /// The writes that come after the write of another object. They may need a fence.
     pub after_others: u32,
     /// Bytes of a value, on average.
     pub value_bytes: u32,

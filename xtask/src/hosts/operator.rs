@@ -88,7 +88,7 @@ impl<'a> Operator<'a> {
         Self { program, folder, hosts }
     }
 
-    /// The same operator, who asks the etcd of other hosts.
+    /// Makes the operator ask the etcd of other hosts.
     pub(super) fn with_hosts(self, hosts: &'a [u8]) -> Self {
         Self { hosts, ..self }
     }

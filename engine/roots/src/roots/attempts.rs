@@ -353,7 +353,7 @@ async fn start(
     }
 }
 
-/// The same request, for the version of the function that is deployed at `cursor`. A root without effects may
+/// Changes a request to the version of the function that is deployed at `cursor`. A root without effects may
 /// begin anew long after it was asked for. The version of that time may be gone by then.
 fn as_deployed(engine: &Engine, cursor: SeqNum, request: Request<Value>) -> Request<Value> {
     let name = FunctionName::parse(&request.function, DEFAULT_NAMESPACE).ok();

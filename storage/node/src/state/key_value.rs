@@ -70,7 +70,7 @@ pub enum KeyValueEvent {
         /// The keys that it has changed.
         changed: Vec<Key>,
     },
-    /// This much is durable.
+    /// How much of the database is durable now.
     Persisted(Synced),
     /// The value of a key was read.
     Value {

@@ -166,7 +166,7 @@ pub fn a_full_lane_tells_when_there_is_room<T: Transport>(mut world: impl FnMut(
     assert!(receiver.seen.iter().all(|seen| *seen == SeenEvent::Message(to_sender, bytes.clone())));
 }
 
-/// This is tried with each pair of versions that a release and the one before it can have.
+/// Tries each pair of versions that a release and the one before it can have.
 pub fn two_nodes_talk_in_the_newest_version_that_both_speak<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
