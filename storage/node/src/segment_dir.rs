@@ -232,10 +232,9 @@ impl SegmentDir {
 
         let path = self.path.join("pool").join("new");
         let write = || {
+            File::create(&path)?;
             // Through the page cache, all zeros would reach the disk at once, and appends would wait.
-            let create = true;
-            let (mut file, _) = halfmoon_reactor::open_direct(&path, create)?;
-            file.set_len(0)?;
+            let (mut file, _) = halfmoon_reactor::open_direct(&path, false)?;
 
             let zeros = AlignedBuffer::zeroed(FILL_PIECE_BYTES);
             let mut missing = self.segment_bytes;
