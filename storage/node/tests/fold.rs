@@ -504,6 +504,7 @@ fn a_busy_log_is_folded_before_the_period_is_over() {
     let mut node = Node::try_open(config, dir.path()).unwrap();
     let mut sequencer = Sequencer::open(1, &mut node);
     // The first step of a node is due at once.
+    sequencer.write(&object(1), inline(b"first"));
     sequencer.fold_all(&mut node);
 
     let long = vec![7; 100_000];
