@@ -7,7 +7,7 @@ use std::time::Instant;
 use halfmoon_index::{Limits, NewAppend, Submissions, View};
 use halfmoon_wire::{
     Epoch, EpochStart, Incarnation, Message, NewRecord, NodeId, Open, Origin, RecordKind, SeqNum,
-    Tag, TagPosition,
+    Tag, TagPlace,
 };
 
 /// How many appends are sent at a time.
@@ -67,8 +67,8 @@ fn main() {
             record.origin = Origin { engine, incarnation, local: append.local };
             // The first tag is new, and every append has the second one.
             let tags = [
-                TagPosition::new(append.tags[0], 0),
-                TagPosition::new(append.tags[1], append.local.0 - 1),
+                TagPlace::new(append.tags[0], 0),
+                TagPlace::new(append.tags[1], append.local.0 - 1),
             ];
             NewRecord { tags: &tags, payload: append.payload, ..record }.encode(&mut stream);
             submissions.sent(0);

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use halfmoon_wire::{SeqNum, Tag, TagPosition};
+use halfmoon_wire::{SeqNum, Tag, TagPlace};
 use rustc_hash::FxHashMap;
 use thiserror::Error;
 
@@ -136,7 +136,7 @@ impl TagIndex {
     pub fn apply(
         &mut self,
         seq: SeqNum,
-        tags: impl Iterator<Item = TagPosition>,
+        tags: impl Iterator<Item = TagPlace>,
     ) -> Result<(), TagError> {
         for place in tags {
             self.add(seq, place)?;
@@ -264,8 +264,8 @@ impl TagIndex {
     }
 
     /// Adds the record at `seq` to one of its tags.
-    fn add(&mut self, seq: SeqNum, place: TagPosition) -> Result<(), TagError> {
-        let (tag, found) = (place.tag(), place.position());
+    fn add(&mut self, seq: SeqNum, place: TagPlace) -> Result<(), TagError> {
+        let (tag, found) = (place.tag(), place.place());
         let len = found.saturating_add(1);
         match self.tags.get_mut(&tag) {
             // The record names the tag twice.
@@ -331,7 +331,7 @@ mod tests {
             for (at, tags) in log.iter().enumerate() {
                 let seq = SeqNum(at as u64 + 1);
                 let tags: Vec<_> =
-                    tags.iter().map(|tag| TagPosition::new(Tag(*tag), index.len(Tag(*tag)))).collect();
+                    tags.iter().map(|tag| TagPlace::new(Tag(*tag), index.len(Tag(*tag)))).collect();
                 index.apply(seq, tags.into_iter()).unwrap();
             }
 
@@ -344,8 +344,8 @@ mod tests {
             for (tag, bound) in reads {
                 let all = records_of(tag);
                 prop_assert_eq!(index.len(Tag(tag)), all.len() as u64);
-                for (position, seq) in all.iter().enumerate() {
-                    prop_assert_eq!(index.at(Tag(tag), position as u64), Some(SeqNum(*seq)));
+                for (place, seq) in all.iter().enumerate() {
+                    prop_assert_eq!(index.at(Tag(tag), place as u64), Some(SeqNum(*seq)));
                 }
                 prop_assert_eq!(index.at(Tag(tag), all.len() as u64), None);
 
@@ -367,12 +367,12 @@ mod tests {
     #[test]
     fn places_go_on_if_the_first_records_of_a_tag_are_trimmed() {
         let mut index = TagIndex::default();
-        index.apply(SeqNum(40), [TagPosition::new(Tag(1), 7)].into_iter()).unwrap();
-        index.apply(SeqNum(41), [TagPosition::new(Tag(1), 8)].into_iter()).unwrap();
+        index.apply(SeqNum(40), [TagPlace::new(Tag(1), 7)].into_iter()).unwrap();
+        index.apply(SeqNum(41), [TagPlace::new(Tag(1), 8)].into_iter()).unwrap();
         assert_eq!(index.len(Tag(1)), 9);
         assert_eq!(index.at(Tag(1), 8), Some(SeqNum(41)));
         assert_eq!(index.at(Tag(1), 6), None);
-        let error = index.apply(SeqNum(42), [TagPosition::new(Tag(1), 8)].into_iter()).unwrap_err();
+        let error = index.apply(SeqNum(42), [TagPlace::new(Tag(1), 8)].into_iter()).unwrap_err();
         assert_eq!((error.expected, error.found), (9, 8));
     }
 
@@ -388,7 +388,7 @@ mod tests {
             for (at, tags) in log.iter().enumerate() {
                 let seq = at as u64 + 1;
                 let places: Vec<_> =
-                    tags.iter().map(|tag| TagPosition::new(Tag(*tag), index.len(Tag(*tag)))).collect();
+                    tags.iter().map(|tag| TagPlace::new(Tag(*tag), index.len(Tag(*tag)))).collect();
                 index.apply(SeqNum(seq), places.into_iter()).unwrap();
 
                 let (behind, dropped, kept_max, forget_max) = steps[at];
@@ -421,7 +421,7 @@ mod tests {
     #[test]
     fn a_record_that_names_a_tag_twice_stands_in_it_once() {
         let mut index = TagIndex::default();
-        let twice = [TagPosition::new(Tag(1), 0), TagPosition::new(Tag(1), 0)];
+        let twice = [TagPlace::new(Tag(1), 0), TagPlace::new(Tag(1), 0)];
         index.apply(SeqNum(1), twice.into_iter()).unwrap();
         assert_eq!(index.places(), 1);
         assert_eq!(index.seqs(Tag(1)), [SeqNum(1)]);

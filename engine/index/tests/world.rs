@@ -87,7 +87,7 @@ fn record(seq: usize, epoch: u64, local: u64, step: Option<u64>) -> TestRecord {
         _ => Origin { engine: ENGINE, incarnation: INCARNATION, local: LocalId(local) },
     };
 
-    let tags: Vec<_> = step.iter().map(|position| TagPosition::new(STEP, *position)).collect();
+    let tags: Vec<_> = step.iter().map(|place| TagPlace::new(STEP, *place)).collect();
     let mut bytes = Vec::new();
     NewRecord {
         seq: SeqNum(seq as u64),

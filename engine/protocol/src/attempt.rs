@@ -125,7 +125,7 @@ pub struct Attempt<O: Ops> {
 #[derive(Clone, Debug)]
 pub struct Progress {
     cursor_moves: u32,
-    /// The position of the next step.
+    /// The place of the next step.
     next: u64,
     point: Point,
     last_written: Option<Object>,
@@ -521,8 +521,8 @@ impl<O: Ops> Attempt<O> {
         let (run, instance) = (self.identity.run, self.identity.instance);
         let object = Object::of_instance(instance);
         let own = &result;
-        let step = self.step(async |attempt, position| {
-            let id = ids::unique_value_id(run, instance, position, attempt.ops.nonce());
+        let step = self.step(async |attempt, place| {
+            let id = ids::unique_value_id(run, instance, place, attempt.ops.nonce());
             Ok(Body::SideEffect { result: attempt.keep(&object, id, own).await? })
         });
 

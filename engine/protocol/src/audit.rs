@@ -69,12 +69,12 @@ pub enum StepFlaw {
         instance: InstanceId,
     },
     /// The record has an Init, but it is neither the first step of its root nor a checkpoint.
-    #[error("root {root} has an Init at position {position} of its steps")]
+    #[error("root {root} has an Init at place {place} of its steps")]
     MisplacedInit {
         /// The root.
         root: InstanceId,
-        /// The position among the root's steps.
-        position: u64,
+        /// The place among the root's steps.
+        place: u64,
     },
     /// A record of a tree comes before the tree's Init.
     #[error("{kind} of {instance} comes before an Init of its run")]
@@ -193,13 +193,13 @@ impl StepAudit {
             flaw(StepFlaw::MissingTag { kind: Body::Init.kind(), instance: root });
         }
 
-        let position = position(record, tag::step(root)).unwrap_or_default();
+        let place = place_in(record, tag::step(root)).unwrap_or_default();
         let is_known =
             self.roots.insert(root, Root { init: record.seq(), finished: false }).is_some();
-        let is_first = !is_known && position == 0;
+        let is_first = !is_known && place == 0;
         let is_checkpoint = matches!(entry.body, Body::Checkpoint { .. });
         if is_first == is_checkpoint {
-            flaw(StepFlaw::MisplacedInit { root, position });
+            flaw(StepFlaw::MisplacedInit { root, place });
         }
 
         self.runs.insert(run, root);
@@ -268,13 +268,13 @@ fn only_tag(entry: &Entry) -> Option<Tag> {
     }
 }
 
-/// The position of a record among those with this tag. `None`: the record does not have the tag.
-fn position(record: RecordRef<'_>, tag: Tag) -> Option<u64> {
-    record.tags().find(|pos| pos.tag() == tag).map(|pos| pos.position())
+/// The place of a record among those with this tag. `None`: the record does not have the tag.
+fn place_in(record: RecordRef<'_>, tag: Tag) -> Option<u64> {
+    record.tags().find(|at| at.tag() == tag).map(|at| at.place())
 }
 
 fn has(record: RecordRef<'_>, tag: Tag) -> bool {
-    position(record, tag).is_some()
+    place_in(record, tag).is_some()
 }
 
 #[cfg(test)]

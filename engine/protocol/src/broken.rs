@@ -19,9 +19,9 @@ pub enum Broken {
     CounterNotHandedDown,
     /// A transaction that met a conflict and then writes nothing leaves no record.
     RetryWithoutRecord,
-    /// An attempt that loses the position of a step keeps its own outcome and its own cursor.
+    /// An attempt that loses the place of a step keeps its own outcome and its own cursor.
     AdoptedNothing,
-    /// An attempt that loses the position of a step takes the cursor of the winner, but keeps its own
+    /// An attempt that loses the place of a step takes the cursor of the winner, but keeps its own
     /// outcome.
     AdoptedSeqnumOnly,
     /// The steps of a callee need an Init of its root, but not one of its own run.
@@ -70,7 +70,7 @@ pub enum Broken {
     /// A commit has no conditions on objects that did not exist when the transaction read them.
     UncheckedAbsence,
     /// The conditions of a step are judged in the wrong order: first that the root is not cancelled, and then
-    /// that the position is free.
+    /// that the place is free.
     CancelJudgedFirst,
     /// An attempt goes on although another run of its root has won.
     NoRestart,
@@ -78,7 +78,7 @@ pub enum Broken {
     NeverAsksForInit,
     /// A root does not hear that the Init which its callee waits for was refused.
     NeverWatchesInit,
-    /// A transaction takes any commit at the next position for its own.
+    /// A transaction takes any commit at the next place for its own.
     AnyCommitIsMine,
     /// A transaction goes on at its own cursor although a rival attempt has committed at another one.
     CommitCursorIgnored,

@@ -223,8 +223,8 @@ async fn log_done<O: Ops>(
     let (run, instance) = (attempt.identity.run, attempt.identity.instance);
     let (object, point) = (Object::of_instance(instance), attempt.point);
     let Ended { status, result: own_result, .. } = &ended;
-    let step = attempt.step(async |attempt, position| {
-        let id = ids::unique_value_id(run, instance, position, attempt.ops.nonce());
+    let step = attempt.step(async |attempt, place| {
+        let id = ids::unique_value_id(run, instance, place, attempt.ops.nonce());
         let result = attempt.keep(&object, id, own_result).await?;
         Ok(Body::CallDone { call, status: *status, result, point: join_points(point, ended.point) })
     });

@@ -59,8 +59,8 @@ pub(crate) struct LastCheckpoint {
     history: History,
     /// The position of the record in the log.
     seq: SeqNum,
-    /// The position of the record among the root's steps.
-    position: u64,
+    /// The place of the record among the root's steps.
+    place: u64,
     /// Whether the function has still to come to the checkpoint. Until then, it gets its answers from
     /// `history`.
     is_ahead: bool,
@@ -97,28 +97,28 @@ impl<V> Answers<V> {
 
 impl LastCheckpoint {
     /// Parses the history of the checkpoint at `seq`.
-    pub(crate) fn parse(seq: SeqNum, position: u64, history: &[u8]) -> Result<Self, Fault> {
+    pub(crate) fn parse(seq: SeqNum, place: u64, history: &[u8]) -> Result<Self, Fault> {
         let history = History::decode(history).map_err(|source| Fault::Corrupt { seq, source })?;
-        Ok(Self { history, seq, position, is_ahead: true })
+        Ok(Self { history, seq, place, is_ahead: true })
     }
 
     /// The steps that an attempt finds if it starts from the checkpoint. They stand directly before the
-    /// checkpoint, which keeps its position.
+    /// checkpoint, which keeps its place.
     pub(crate) fn steps(&self) -> StepLog {
-        let first = self.position.saturating_sub(self.history.steps.len() as u64);
+        let first = self.place.saturating_sub(self.history.steps.len() as u64);
         let mut log = StepLog::at(first);
         let steps = (first..).zip(&self.history.steps);
-        log.learn(steps.map(|(position, step)| StreamRecord {
+        log.learn(steps.map(|(place, step)| StreamRecord {
             seq: self.seq,
-            position,
+            place,
             payload: step.as_slice().into(),
         }));
         log
     }
 
-    /// The position after the checkpoint.
-    pub(crate) const fn next_position(&self) -> u64 {
-        self.position + 1
+    /// The place after the checkpoint.
+    pub(crate) const fn next_place(&self) -> u64 {
+        self.place + 1
     }
 
     /// After the checkpoint, functions of the tree are told no time before this one.
@@ -143,16 +143,16 @@ impl<O: Ops> Attempt<O> {
     /// itself.
     fn is_at_checkpoint(&self) -> bool {
         let last = self.last_checkpoint.as_ref().filter(|last| last.is_ahead);
-        last.is_some_and(|last| last.position == self.log.next)
+        last.is_some_and(|last| last.place == self.log.next)
     }
 
     /// Notes that the function has come to the last checkpoint. It is an error if steps before the checkpoint
     /// are left.
     pub(crate) fn pass_checkpoint(&mut self) -> ProtocolResult<(), O> {
         if !self.is_at_checkpoint() {
-            let (position, recorded) = (self.log.next, "something else, before a checkpoint,");
+            let (place, recorded) = (self.log.next, "something else, before a checkpoint,");
             let now = "another operation";
-            return Err(Fault::NotDeterministic { position, recorded, now }.into());
+            return Err(Fault::NotDeterministic { place, recorded, now }.into());
         }
         self.go_on_after_checkpoint();
         Ok(())
@@ -162,7 +162,7 @@ impl<O: Ops> Attempt<O> {
     pub(crate) fn go_on_after_checkpoint(&mut self) {
         if let Some(last) = self.last_checkpoint.as_mut().filter(|last| last.is_ahead) {
             last.is_ahead = false;
-            self.log.next = last.next_position();
+            self.log.next = last.next_place();
             (self.point, self.last_written) = (Point { cursor: last.seq, counter: 0 }, None);
             self.last_marker = LastMarker::at(last.seq);
         }
@@ -187,7 +187,7 @@ impl<O: Ops> Attempt<O> {
     pub(crate) fn forget_later_answers(&mut self) {
         self.answers.forget_after(self.cursor_moves);
         if let Some(last) = &mut self.last_checkpoint {
-            last.is_ahead = self.log.next <= last.position;
+            last.is_ahead = self.log.next <= last.place;
             // Before the checkpoint, the log may be trimmed.
             self.point.cursor = self.point.cursor.max(last.seq);
         }
@@ -352,7 +352,7 @@ impl<O: Ops> Attempt<O> {
         let Some(last) = self.last_checkpoint.take().filter(|last| last.is_ahead) else {
             return Ok(false);
         };
-        self.log.next = last.next_position();
+        self.log.next = last.next_place();
         let step_is_due = last.history.next == NextOperation::Step || broken!(RenewedAnywhere);
         let has_later_step = self.log.ahead().next().is_some();
         if !step_is_due || has_later_step {
@@ -361,7 +361,7 @@ impl<O: Ops> Attempt<O> {
         self.append_checkpoint(last.history).await
     }
 
-    /// Appends a checkpoint with this history at the next position. Returns whether there is one now.
+    /// Appends a checkpoint with this history at the next place. Returns whether there is one now.
     async fn append_checkpoint(&mut self, history: History) -> ProtocolResult<bool, O> {
         let Draft { run, append } = match self.draft_checkpoint(&history).await {
             Ok(draft) => draft,
@@ -372,14 +372,14 @@ impl<O: Ops> Attempt<O> {
         let floor = append.floor;
         match self.ops.append(append).await.map_err(Stop::Ops)? {
             AppendOutcome::Appended(seq) => {
-                let position = self.log.next;
+                let place = self.log.next;
                 (self.identity.run, self.identity.floor) = (run, floor);
                 (self.init, self.earliest_now_ns) =
                     (InitState::Known(seq), history.earliest_now_ns);
-                (self.log, self.last_marker) = (StepLog::at(position + 1), LastMarker::at(seq));
+                (self.log, self.last_marker) = (StepLog::at(place + 1), LastMarker::at(seq));
                 (self.point, self.last_written) = (Point { cursor: seq, counter: 0 }, None);
                 self.last_checkpoint =
-                    Some(LastCheckpoint { history, seq, position, is_ahead: false });
+                    Some(LastCheckpoint { history, seq, place, is_ahead: false });
                 self.answers = Answers::default();
                 Ok(true)
             }
@@ -426,7 +426,7 @@ impl<O: Ops> Attempt<O> {
     /// Collects the history up to now. `None`: it is too long for a checkpoint.
     async fn draft_history(&self) -> ProtocolResult<Option<History>, O> {
         let (mut history, first) = match &self.last_checkpoint {
-            Some(last) => (last.history.clone(), last.next_position()),
+            Some(last) => (last.history.clone(), last.next_place()),
             None => (History::default(), 0),
         };
 
@@ -440,7 +440,7 @@ impl<O: Ops> Attempt<O> {
         let steps = self.ops.stream(tag::step(self.identity.root)).await.map_err(Stop::Ops)?;
         let wanted = first..self.log.next;
         let mut count = 0;
-        for step in steps.into_iter().filter(|step| wanted.contains(&step.position)) {
+        for step in steps.into_iter().filter(|step| wanted.contains(&step.place)) {
             count += 1;
             if let Some(entry) = self.carried_step(parse(&step)?).await? {
                 history.steps.push(entry.encode());

@@ -58,10 +58,10 @@ pub enum Fault {
         seq: SeqNum,
     },
     /// The function did something else in an earlier attempt.
-    #[error("step {position} was {recorded} in an earlier attempt and is {now} in this one")]
+    #[error("step {place} was {recorded} in an earlier attempt and is {now} in this one")]
     NotDeterministic {
-        /// The position among the instance's steps.
-        position: u64,
+        /// The place among the instance's steps.
+        place: u64,
         /// The kind of the record.
         recorded: &'static str,
         /// The kind of the operation.
@@ -85,11 +85,11 @@ pub enum Fault {
         #[source]
         source: DecodeError,
     },
-    /// A step was to get a position beyond the end of its instance's steps. This is a mistake in Halfmoon.
-    #[error("step {position} lies beyond the end of its stream")]
+    /// A step was to get a place beyond the end of its instance's steps. This is a mistake in Halfmoon.
+    #[error("step {place} lies beyond the end of its stream")]
     Gap {
-        /// The position among the instance's steps.
-        position: u64,
+        /// The place among the instance's steps.
+        place: u64,
     },
     /// An unfinished root has an Init, but the log that it reads from is gone. This must not happen unless
     /// the root's engine was evicted.

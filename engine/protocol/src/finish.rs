@@ -140,7 +140,7 @@ impl<O: Ops> Finish<O> {
                     attempt.log.learn([winner]);
                 }
                 AppendOutcome::Gap { condition: 0 } => {
-                    return Err(Fault::Gap { position: attempt.log.next }.into());
+                    return Err(Fault::Gap { place: attempt.log.next }.into());
                 }
                 // The log has no Init of this run. The run has lost, or was finished and trimmed.
                 AppendOutcome::Conflict { .. } | AppendOutcome::Gap { .. } => {

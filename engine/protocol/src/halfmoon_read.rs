@@ -86,10 +86,10 @@ pub(crate) async fn record<O: Ops>(
 ) -> ProtocolResult<Step, O> {
     let (run, instance) = (attempt.identity.run, attempt.identity.instance);
     let step = attempt
-        .step(async |attempt, position| {
+        .step(async |attempt, place| {
             let stored = match value {
                 Some(value) => {
-                    let id = ids::value_id(run, instance, position);
+                    let id = ids::value_id(run, instance, place);
                     Some(attempt.keep(object, id, value).await?) // R2
                 }
                 None => None,

@@ -117,7 +117,7 @@ impl<O: Ops> Attempt<O> {
             // The second condition has failed: the log has a request to cancel the root.
             AppendOutcome::Conflict { condition: 1, .. } => Err(Stop::Cancelled),
             AppendOutcome::Conflict { .. } | AppendOutcome::Gap { .. } => {
-                Err(Fault::Gap { position: 0 }.into())
+                Err(Fault::Gap { place: 0 }.into())
             }
             AppendOutcome::RootGone => Err(Stop::RootGone),
         }
@@ -190,7 +190,7 @@ impl<O: Ops> Attempt<O> {
             }
         };
 
-        if first.position > 0 {
+        if first.place > 0 {
             // The first steps of the root are trimmed.
             return Err(Stop::RootGone);
         }

@@ -55,7 +55,7 @@ pub struct StreamRecord {
     /// The record's position in the log.
     pub seq: SeqNum,
     /// The record's place in the sub-stream of that tag, counted from 0.
-    pub position: u64,
+    pub place: u64,
     /// The payload (see [`crate::payload`]).
     pub payload: Arc<[u8]>,
 }

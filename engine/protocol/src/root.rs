@@ -134,8 +134,8 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
     };
 
     // The checkpoint has the steps before it.
-    let first = attempt.last_checkpoint.as_ref().map_or(0, LastCheckpoint::next_position);
-    attempt.log.learn(steps.into_iter().filter(|step| step.position >= first));
+    let first = attempt.last_checkpoint.as_ref().map_or(0, LastCheckpoint::next_place);
+    attempt.log.learn(steps.into_iter().filter(|step| step.place >= first));
     attempt.peek()?;
     if attempt.identity.mode == Mode::Boki {
         attempt.ensure_init().await?;
@@ -342,7 +342,7 @@ async fn attempt_of_logged_run<O: Ops>(
     last: LastInit,
 ) -> ProtocolResult<Attempt<O>, O> {
     let LastInit::Shown(shown) = last else { return Err(Stop::RootGone) };
-    let ShownInit { seq, position, run, init, checkpoint } = *shown;
+    let ShownInit { seq, place, run, init, checkpoint } = *shown;
     let cursor = init.cursor.unwrap_or(seq);
     let object = Object::of_instance(root);
     let value = step_log::load(&ops, &object, &init.input).await?;
@@ -364,7 +364,7 @@ async fn attempt_of_logged_run<O: Ops>(
 
     if let Some(checkpoint) = checkpoint {
         let history = step_log::load(&attempt.ops, &object, &checkpoint.history).await?;
-        let last = LastCheckpoint::parse(seq, position, &history.to_vec())?;
+        let last = LastCheckpoint::parse(seq, place, &history.to_vec())?;
         attempt.log = last.steps();
         attempt.earliest_now_ns = last.earliest_now_ns();
         attempt.last_checkpoint = Some(last);
@@ -390,8 +390,8 @@ enum LastInit {
 struct ShownInit {
     /// The position of the record in the log.
     seq: SeqNum,
-    /// The position of the record among the root's steps.
-    position: u64,
+    /// The place of the record among the root's steps.
+    place: u64,
     run: RunId,
     init: Init,
     /// If the record is a checkpoint: what it says besides.
@@ -419,8 +419,8 @@ fn last_init<V, E>(
         } else {
             None
         };
-        let (seq, position) = (step.seq, step.position);
-        let shown = ShownInit { seq, position, run, init, checkpoint };
+        let (seq, place) = (step.seq, step.place);
+        let shown = ShownInit { seq, place, run, init, checkpoint };
         return Ok(Some(LastInit::Shown(Box::new(shown))));
     }
 

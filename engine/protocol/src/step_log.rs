@@ -1,8 +1,8 @@
 //! Steps: each instance has a stream of records, which is the one history of all its attempts.
 //!
-//! - S1. Record k of instance i stands at position k of `Step(i)`, once and for all.
+//! - S1. Record k of instance i stands at place k of `Step(i)`, once and for all.
 //! - S2. A recorded step is *replayed*: the attempt takes the outcome from the record, and does not execute
-//!   the step again. Two attempts may also append a step at one position. The one that loses then *adopts*
+//!   the step again. Two attempts may also append a step at one place. The one that loses then *adopts*
 //!   the winner's record as the outcome of its own step. This goes before all other reasons to refuse the
 //!   step.
 //! - S3. The cursor after a step is the record's position in the log, so it is equal in all attempts.
@@ -23,9 +23,9 @@ use crate::{Attempt, Fault, Object, Ops, ProtocolResult, Stop, ids};
 /// The steps that an attempt knows of its instance.
 #[derive(Default)]
 pub(crate) struct StepLog {
-    /// The known records, by their position among the steps.
+    /// The known records, by their place among the steps.
     records: BTreeMap<u64, StreamRecord>,
-    /// The position of the next step.
+    /// The place of the next step.
     pub(crate) next: u64,
 }
 
@@ -44,24 +44,24 @@ pub(crate) struct Step {
 pub(crate) enum Logged {
     /// The step is in the log.
     Step(Step),
-    /// Another record has the position. The attempt knows it now, and has to replay it.
-    PositionTaken,
+    /// Another record has the place. The attempt knows it now, and has to replay it.
+    PlaceTaken,
     /// One of the step's own conditions failed, because of the record at this position in the log.
     ConditionFailed(SeqNum),
 }
 
 impl StepLog {
-    /// No step is known, and the next one gets this position.
+    /// No step is known, and the next one gets this place.
     pub(crate) fn at(next: u64) -> Self {
         Self { next, ..Self::default() }
     }
 
     /// Adds steps of the instance to the known ones.
     pub(crate) fn learn(&mut self, records: impl IntoIterator<Item = StreamRecord>) {
-        self.records.extend(records.into_iter().map(|record| (record.position, record)));
+        self.records.extend(records.into_iter().map(|record| (record.place, record)));
     }
 
-    /// The known records from the next position on.
+    /// The known records from the next place on.
     pub(crate) fn ahead(&self) -> impl Iterator<Item = &StreamRecord> {
         self.records.range(self.next..).map(|(_, record)| record)
     }
@@ -69,7 +69,7 @@ impl StepLog {
 
 impl<O: Ops> Attempt<O> {
     /// Takes the next step. If it is recorded, it is replayed. Otherwise, `prepare` makes it for its
-    /// position, and it is logged. `prepare` runs again if an Init turns out to have that position.
+    /// place, and it is logged. `prepare` runs again if an Init turns out to have that place.
     pub(crate) async fn step<P>(&mut self, prepare: P) -> ProtocolResult<Step, O>
     where
         P: AsyncFn(&Self, u64) -> ProtocolResult<Body, O>,
@@ -92,7 +92,7 @@ impl<O: Ops> Attempt<O> {
             let body = prepare(self, self.log.next).await?;
             match self.append_step(body, &[]).await? {
                 Logged::Step(step) => return Ok(step),
-                Logged::PositionTaken | Logged::ConditionFailed(_) => {}
+                Logged::PlaceTaken | Logged::ConditionFailed(_) => {}
             }
         }
     }
@@ -144,7 +144,7 @@ impl<O: Ops> Attempt<O> {
         Ok(None)
     }
 
-    /// Appends a step at the next position. `own` are conditions besides those that every step has.
+    /// Appends a step at the next place. `own` are conditions besides those that every step has.
     pub(crate) async fn append_step(
         &mut self,
         body: Body,
@@ -152,17 +152,17 @@ impl<O: Ops> Attempt<O> {
     ) -> ProtocolResult<Logged, O> {
         if self.is_before_checkpoint() {
             self.pass_checkpoint()?;
-            return Ok(Logged::PositionTaken);
+            return Ok(Logged::PlaceTaken);
         }
 
-        // The step's own position is judged first: an attempt that has lost it adopts the winner's record,
+        // The step's own place is judged first: an attempt that has lost it adopts the winner's record,
         // even if the root was cancelled meanwhile (S2).
         let identity = &self.identity;
-        let position_is_free =
+        let place_is_free =
             Condition::Length { tag: tag::step(identity.instance), length: self.log.next };
         let not_cancelled = Condition::Length { tag: tag::cancel(identity.root), length: 0 };
         let mut tags = vec![tag::step(identity.instance)];
-        let mut conditions = vec![position_is_free];
+        let mut conditions = vec![place_is_free];
         if !self.is_root() && !broken!(ConditionNamesRoot) && !broken!(NoInitCondition) {
             // The condition names the run, because an Init of another run of this root does not count.
             conditions.push(Condition::Length { tag: tag::init(identity.run), length: 1 });
@@ -195,7 +195,7 @@ impl<O: Ops> Attempt<O> {
                 Ok(Logged::Step(Step { seq, body, adopted: false }))
             }
             AppendOutcome::Conflict { condition, winner } => match judged.get(condition) {
-                Some(failed) if *failed == position_is_free => self.adopt(winner, body),
+                Some(failed) if *failed == place_is_free => self.adopt(winner, body),
                 Some(failed) if *failed == not_cancelled => Err(Stop::Cancelled),
                 Some(failed) if own.contains(failed) => {
                     let winner = winner.map_or(SeqNum::ZERO, |winner| winner.seq);
@@ -204,23 +204,21 @@ impl<O: Ops> Attempt<O> {
                 // The Init was there when this step was prepared, and has been trimmed since.
                 Some(_) | None => Err(Stop::RootGone),
             },
-            AppendOutcome::Gap { condition: 0 } => {
-                Err(Fault::Gap { position: self.log.next }.into())
-            }
+            AppendOutcome::Gap { condition: 0 } => Err(Fault::Gap { place: self.log.next }.into()),
             AppendOutcome::Gap { .. } | AppendOutcome::RootGone => Err(Stop::RootGone),
         }
     }
 
-    /// Takes note of the record that has the position of this step. The caller replays it, so it becomes the
+    /// Takes note of the record that has the place of this step. The caller replays it, so it becomes the
     /// outcome of the step.
     fn adopt(&mut self, winner: Option<StreamRecord>, body: Body) -> ProtocolResult<Logged, O> {
-        let position = self.log.next;
-        let winner = winner.ok_or(Stop::Fault(Fault::Gap { position }))?;
+        let place = self.log.next;
+        let winner = winner.ok_or(Stop::Fault(Fault::Gap { place }))?;
         self.log.learn([winner]);
         let keeps_own = broken!(AdoptedNothing) || broken!(AdoptedSeqnumOnly);
         if keeps_own && let Some((seq, entry)) = self.peek()? {
-            if self.log.next != position || matches!(entry.body, Body::Finish { .. }) {
-                return Ok(Logged::PositionTaken);
+            if self.log.next != place || matches!(entry.body, Body::Finish { .. }) {
+                return Ok(Logged::PlaceTaken);
             }
             let point = self.point;
             self.pass(seq);
@@ -230,7 +228,7 @@ impl<O: Ops> Attempt<O> {
             return Ok(Logged::Step(Step { seq, body, adopted: false }));
         }
 
-        Ok(Logged::PositionTaken)
+        Ok(Logged::PlaceTaken)
     }
 
     /// Notes that the attempt has the step at `seq` behind it.
@@ -291,8 +289,8 @@ impl<O: Ops> Attempt<O> {
         recorded: &Body,
         now: &'static str,
     ) -> ProtocolResult<T, O> {
-        let position = self.log.next.saturating_sub(1);
-        Err(Fault::NotDeterministic { position, recorded: recorded.kind(), now }.into())
+        let place = self.log.next.saturating_sub(1);
+        Err(Fault::NotDeterministic { place, recorded: recorded.kind(), now }.into())
     }
 }
 

@@ -267,7 +267,7 @@ async fn commit<O: Ops>(
 
         match append_commit(attempt, frame, run).await? {
             Logged::Step(_) => return Ok(Commit::Committed),
-            Logged::PositionTaken => {}
+            Logged::PlaceTaken => {}
             Logged::ConditionFailed(winner) => {
                 if let Some(reservation) = &mut attempt.reservation {
                     reservation.lose();
@@ -361,14 +361,13 @@ async fn append_commit<O: Ops>(
     frame: &Frame<O::Value>,
     run: Run,
 ) -> ProtocolResult<Logged, O> {
-    let (run_id, instance, position) =
+    let (run_id, instance, place) =
         (attempt.identity.run, attempt.identity.instance, attempt.log.next);
     let mut writes: Vec<(Object, Option<Stored>)> = Vec::with_capacity(frame.writes.len());
     for (object, value) in &frame.writes {
         let stored = match value {
             Some(value) => {
-                let id =
-                    ids::transaction_value_id(run_id, instance, position, object, frame.cursor);
+                let id = ids::transaction_value_id(run_id, instance, place, object, frame.cursor);
                 Some(attempt.keep(object, id, value).await?)
             }
             None => None,

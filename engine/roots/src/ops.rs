@@ -143,10 +143,9 @@ impl EngineOps {
     async fn load(&self, seq: SeqNum, tag: Tag) -> Result<StreamRecord, OpsError> {
         let copy = |record: halfmoon_wire::RecordRef<'_>| {
             // A record without this tag says nothing about what was looked for. So its payload is left out.
-            let place = record.tags().find(|place| place.tag() == tag);
+            let place = record.tags().find(|at| at.tag() == tag).map(|at| at.place());
             let payload = if place.is_some() { record.payload() } else { &[] };
-            let position = place.map_or(0, |place| place.position());
-            StreamRecord { seq, position, payload: Arc::from(payload) }
+            StreamRecord { seq, place: place.unwrap_or(0), payload: Arc::from(payload) }
         };
 
         if let Some(found) = self.engine.log.with_cached(seq, copy) {

@@ -40,7 +40,7 @@ struct PreviousRecord {
 /// The end of a tag.
 #[derive(Clone, Copy, Debug)]
 struct TagEnd {
-    /// The position in the tag that the next record gets.
+    /// The place in the tag that the next record gets.
     next: u64,
     /// The last record of the tag.
     last: SeqNum,
@@ -91,14 +91,14 @@ pub enum LogFlaw {
         /// The difference.
         ns: u64,
     },
-    /// Positions within a tag are dense.
+    /// Places within a tag are dense.
     #[error("it is number {found} of its tag {tag:?}, whose next is {expected}")]
-    TagPosition {
+    TagPlace {
         /// The tag.
         tag: Tag,
-        /// The position in the record.
+        /// The place in the record.
         found: u64,
-        /// The next position of the tag.
+        /// The next place of the tag.
         expected: u64,
     },
     /// An id of an engine's incarnation is in the log at most once.
@@ -217,11 +217,11 @@ impl LogAudit {
         self.previous = Some(PreviousRecord { seq, epoch, time_ns });
     }
 
-    /// Checks the position of a record in each of its tags.
+    /// Checks the place of a record in each of its tags.
     fn check_tags(&mut self, record: RecordRef<'_>, flaw: &mut impl FnMut(LogFlaw)) {
         let seq = record.seq();
         for place in record.tags() {
-            let (tag, found) = (place.tag(), place.position());
+            let (tag, found) = (place.tag(), place.place());
             let end = TagEnd { next: found.saturating_add(1), last: seq };
             let expected = match self.tags.insert(tag, end) {
                 // A tag begins anew once all of its records are trimmed.
@@ -234,7 +234,7 @@ impl LogAudit {
                 None => found,
             };
             if found != expected {
-                flaw(LogFlaw::TagPosition { tag, found, expected });
+                flaw(LogFlaw::TagPlace { tag, found, expected });
             }
         }
     }
@@ -273,7 +273,7 @@ impl LogAudit {
 
 #[cfg(test)]
 mod tests {
-    use halfmoon_wire::{LocalId, NewRecord, Origin, TagPosition};
+    use halfmoon_wire::{LocalId, NewRecord, Origin, TagPlace};
 
     use super::*;
 
@@ -305,9 +305,9 @@ mod tests {
             record.encode(&mut self.bytes);
         }
 
-        /// Adds a record at a position of a tag.
-        fn add_to_tag(&mut self, tag: u64, position: u64) {
-            self.add(|record| record.tags = vec![TagPosition::new(Tag(tag), position)].leak());
+        /// Adds a record at a place of a tag.
+        fn add_to_tag(&mut self, tag: u64, place: u64) {
+            self.add(|record| record.tags = vec![TagPlace::new(Tag(tag), place)].leak());
         }
 
         /// Adds a record that moves the safe point. The log is not trimmed.
@@ -376,15 +376,15 @@ mod tests {
     }
 
     #[test]
-    fn wrong_positions_in_a_tag_are_reported() {
+    fn wrong_places_in_a_tag_are_reported() {
         let gap = flaws_of(|log| {
             log.add_to_tag(7, 0);
             log.add_to_tag(7, 2);
         });
-        assert!(matches!(gap[..], [LogFlaw::TagPosition { found: 2, expected: 1, .. }]));
+        assert!(matches!(gap[..], [LogFlaw::TagPlace { found: 2, expected: 1, .. }]));
 
         let not_from_zero = flaws_of(|log| log.add_to_tag(8, 1));
-        assert!(matches!(not_from_zero[..], [LogFlaw::TagPosition { found: 1, expected: 0, .. }]));
+        assert!(matches!(not_from_zero[..], [LogFlaw::TagPlace { found: 1, expected: 0, .. }]));
     }
 
     #[test]

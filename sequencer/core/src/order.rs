@@ -11,12 +11,12 @@
 use halfmoon_wire::limits::CLOCK_WRONG_NS;
 use halfmoon_wire::{
     AppendView, Condition, Epoch, Evict, Incarnation, LocalId, NewRecord, NodeId, Open, Origin,
-    RecordKind, RecordRef, Refusal, SafePoint, SeqNum, Tag, TagPosition, broken,
+    RecordKind, RecordRef, Refusal, SafePoint, SeqNum, Tag, TagPlace, broken,
 };
 use rustc_hash::FxHashMap;
 
 use crate::sent::SentIds;
-use crate::tags::{AtPosition, TableSizes, TagState, Tags};
+use crate::tags::{AtPlace, TableSizes, TagState, Tags};
 use crate::window::Window;
 
 /// The tables have at most this many engines, including evicted ones.
@@ -100,7 +100,7 @@ pub struct Order {
     /// The committed safe point. All other nodes use this one.
     committed_safe_point: SafePoint,
     /// The places of the record that is being ordered. The buffer is kept, so that no append allocates one.
-    places: Vec<TagPosition>,
+    places: Vec<TagPlace>,
 }
 
 /// A record that moves the safe point.
@@ -284,7 +284,7 @@ impl Order {
         let seq = self.next;
         self.places.clear();
         for tag in append.tags() {
-            self.places.push(TagPosition::new(tag, self.tags.join(tag, seq)));
+            self.places.push(TagPlace::new(tag, self.tags.join(tag, seq)));
         }
 
         self.engines.entry(engine).or_default().sent_or_new(incarnation).insert(append.local);
@@ -398,7 +398,7 @@ impl Order {
             self.last_other = seq;
         }
         for place in record.tags() {
-            self.tags.join_at(place.tag(), seq, place.position());
+            self.tags.join_at(place.tag(), seq, place.place());
         }
 
         self.last_epoch = found;
@@ -487,14 +487,12 @@ impl Order {
         })
     }
 
-    /// Refuses an append because another record has the position in the tag that it expects to be free.
-    fn refuse_for_winner(&self, condition: u16, state: TagState, position: u64) -> Refusal {
-        match self.tags.find_at(state, position) {
-            AtPosition::Record(winner) => Refusal::Conflict { condition, winner },
-            AtPosition::Trimmed => {
-                Refusal::RootGone { safe_point: self.latest_safe_point.safe_point }
-            }
-            AtPosition::TooFar => Refusal::Invalid,
+    /// Refuses an append because another record has the place in the tag that it expects to be free.
+    fn refuse_for_winner(&self, condition: u16, state: TagState, place: u64) -> Refusal {
+        match self.tags.find_at(state, place) {
+            AtPlace::Record(winner) => Refusal::Conflict { condition, winner },
+            AtPlace::Trimmed => Refusal::RootGone { safe_point: self.latest_safe_point.safe_point },
+            AtPlace::TooFar => Refusal::Invalid,
         }
     }
 

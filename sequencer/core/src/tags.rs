@@ -4,7 +4,7 @@
 //! A record has a *place* in each of its tags. Each place has a *link* to the place before it in the same
 //! tag. Places of trimmed records do not count, and are removed little by little.
 //!
-//! A *position in a tag* is the number of a place, counted from 0. A position in the log is a [`SeqNum`].
+//! The places of a tag are counted from 0. A *position* is always one in the log, a [`SeqNum`].
 
 use std::collections::VecDeque;
 
@@ -52,8 +52,8 @@ pub struct TableSizes {
 /// The end of a tag.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TagState {
-    /// The position in the tag that the next record gets. This is not a count of the tag's records, because
-    /// trimmed records had positions, too.
+    /// The place in the tag that the next record gets. This is not a count of the tag's records, because
+    /// trimmed records had places, too.
     pub(crate) length: u64,
     /// The position in the log of the tag's last record.
     pub(crate) last: SeqNum,
@@ -70,9 +70,9 @@ struct Link {
     prev: u64,
 }
 
-/// The record at a position of a tag.
+/// The record at a place of a tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum AtPosition {
+pub(crate) enum AtPlace {
     Record(SeqNum),
     /// The record is trimmed.
     Trimmed,
@@ -124,19 +124,19 @@ impl Tags {
         more == 0 || self.sizes().places.saturating_add(more as u64) <= self.places_max
     }
 
-    /// Puts the newest record at the end of a tag, and returns its position there. A record that names a tag
+    /// Puts the newest record at the end of a tag, and returns its place there. A record that names a tag
     /// twice has one place in it.
     pub(crate) fn join(&mut self, tag: Tag, seq: SeqNum) -> u64 {
         self.add_place(tag, seq, None)
     }
 
-    /// Puts the newest record at a given position in a tag.
-    pub(crate) fn join_at(&mut self, tag: Tag, seq: SeqNum, position: u64) {
-        self.add_place(tag, seq, Some(position));
+    /// Puts the newest record at a given place in a tag.
+    pub(crate) fn join_at(&mut self, tag: Tag, seq: SeqNum, place: u64) {
+        self.add_place(tag, seq, Some(place));
     }
 
-    /// Puts the newest record into a tag, at `position` or at the end. Returns its position.
-    fn add_place(&mut self, tag: Tag, seq: SeqNum, position: Option<u64>) -> u64 {
+    /// Puts the newest record into a tag, at `place` or at the end. Returns its place.
+    fn add_place(&mut self, tag: Tag, seq: SeqNum, place: Option<u64>) -> u64 {
         let empty = TagState { length: 0, last: SeqNum::ZERO, link: NO_LINK };
         let state = self.shards[shard_of(tag)].entry(tag.0).or_insert_with(|| {
             self.len += 1;
@@ -147,24 +147,24 @@ impl Tags {
             return state.length - 1;
         }
 
-        // The positions of a tag begin again at 0 once all of its records are trimmed.
+        // The places of a tag begin again at 0 once all of its records are trimmed.
         if state.last <= self.start {
             *state = empty;
         }
 
-        let position = position.unwrap_or(state.length);
+        let place = place.unwrap_or(state.length);
         let prev = std::mem::replace(&mut state.link, self.next_link);
-        (state.length, state.last) = (position.saturating_add(1), seq);
+        (state.length, state.last) = (place.saturating_add(1), seq);
         self.push_link(Link { seq, tag, prev });
         self.forget_trimmed(FORGOTTEN_PER_PLACE);
-        position
+        place
     }
 
-    /// Finds the record at `position`, which is lower than the tag's length.
-    pub(crate) fn find_at(&self, state: TagState, position: u64) -> AtPosition {
-        let steps_back = (state.length - 1).saturating_sub(position);
+    /// Finds the record at `place`, which is lower than the tag's length.
+    pub(crate) fn find_at(&self, state: TagState, place: u64) -> AtPlace {
+        let steps_back = (state.length - 1).saturating_sub(place);
         if steps_back > CONFLICT_REACH_MAX {
-            return AtPosition::TooFar;
+            return AtPlace::TooFar;
         }
 
         let mut link = self.link(state.link);
@@ -173,7 +173,7 @@ impl Tags {
         }
 
         let kept = link.filter(|link| link.seq > self.start);
-        kept.map_or(AtPosition::Trimmed, |link| AtPosition::Record(link.seq))
+        kept.map_or(AtPlace::Trimmed, |link| AtPlace::Record(link.seq))
     }
 
     /// Notes that the log is trimmed up to `start`. A tag without a later record is treated as if it had

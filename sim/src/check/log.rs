@@ -48,7 +48,7 @@ pub struct History {
     /// The records that engines have applied, by position.
     records: Vec<AppliedRecord>,
     /// The records of each tag, in order.
-    tags: FxHashMap<Tag, Vec<Place>>,
+    tags: FxHashMap<Tag, Vec<TagRecord>>,
     /// The appends that clients have asked for. Their names are indices into this list.
     appends: Vec<Append>,
     /// The last position that any client was told.
@@ -100,9 +100,9 @@ pub struct LogCounts {
 
 /// A record's place in a tag.
 #[derive(Clone, Copy)]
-struct Place {
+struct TagRecord {
     seq: SeqNum,
-    position: u64,
+    place: u64,
 }
 
 /// A record as engines apply it.
@@ -368,16 +368,15 @@ impl History {
             self.last_other = seq;
         }
 
-        for place in record.tags() {
-            let (tag, position) = (place.tag(), place.position());
+        for at in record.tags() {
+            let (tag, place) = (at.tag(), at.place());
             let expected = self.length(tag);
-            let begins_anew = position == 0 && self.may_be_trimmed(tag);
-            if position != expected && !begins_anew {
-                let what =
-                    format!("record {seq} is number {position} of tag {tag}, not {expected}");
+            let begins_anew = place == 0 && self.may_be_trimmed(tag);
+            if place != expected && !begins_anew {
+                let what = format!("record {seq} is number {place} of tag {tag}, not {expected}");
                 self.report(CONDITIONS, what);
             }
-            self.tags.entry(tag).or_default().push(Place { seq, position });
+            self.tags.entry(tag).or_default().push(TagRecord { seq, place });
         }
 
         self.records.push(AppliedRecord { bytes: record.bytes().into(), append });
@@ -444,21 +443,21 @@ impl History {
     }
 
     /// The records of a tag up to a position.
-    fn upto(&self, tag: Tag, last: SeqNum) -> &[Place] {
+    fn upto(&self, tag: Tag, last: SeqNum) -> &[TagRecord] {
         let places = self.tags.get(&tag).map_or(&[][..], Vec::as_slice);
-        &places[..places.partition_point(|place| place.seq <= last)]
+        &places[..places.partition_point(|record| record.seq <= last)]
     }
 
     /// The length of a tag at the end of the log. Once all of it is trimmed, it begins anew.
     fn length(&self, tag: Tag) -> u64 {
         let last = self.tags.get(&tag).and_then(|places| places.last());
-        last.filter(|place| place.seq > self.start()).map_or(0, |place| place.position + 1)
+        last.filter(|record| record.seq > self.start()).map_or(0, |record| record.place + 1)
     }
 
     /// The position of a tag's last record.
     fn last(&self, tag: Tag) -> SeqNum {
         let last = self.tags.get(&tag).and_then(|places| places.last());
-        last.map_or(SeqNum::ZERO, |place| place.seq)
+        last.map_or(SeqNum::ZERO, |record| record.seq)
     }
 
     /// Whether a safe point that no engine has applied may have trimmed all of a tag.
@@ -470,7 +469,7 @@ impl History {
     /// an engine knew at that position.
     fn was_trimmed(&self, tag: Tag, applied: SeqNum) -> bool {
         let last = self.upto(tag, applied).last();
-        last.is_some_and(|place| place.seq <= self.shared.folded_by_quorum())
+        last.is_some_and(|record| record.seq <= self.shared.folded_by_quorum())
     }
 
     /// Each record that an engine has applied, in order.

@@ -14,7 +14,7 @@ use halfmoon_fold::{
 use halfmoon_wire::payload::{Body, Entry, Init, KeptRoot, Mode, Object, Point, Status, Stored};
 use halfmoon_wire::registry::{Deployment, PART_BYTES, Part};
 use halfmoon_wire::{
-    Epoch, InstanceId, NewRecord, ObjectKey, Origin, RecordKind, RunId, SeqNum, Tag, TagPosition,
+    Epoch, InstanceId, NewRecord, ObjectKey, Origin, RecordKind, RunId, SeqNum, Tag, TagPlace,
     ValueId, registry, tag,
 };
 
@@ -173,7 +173,7 @@ fn large(id: u128) -> Stored {
 }
 
 fn record(seq: u64, tags: &[Tag], payload: &[u8]) -> Vec<u8> {
-    let tags: Vec<_> = tags.iter().map(|tag| TagPosition::new(*tag, 0)).collect();
+    let tags: Vec<_> = tags.iter().map(|tag| TagPlace::new(*tag, 0)).collect();
     let mut bytes = Vec::new();
     NewRecord {
         seq: SeqNum(seq),

@@ -320,7 +320,7 @@ pub fn record(seq: u64, epoch: u64, payload: &[u8]) -> Vec<u8> {
         origin: Origin::default(),
         floor: SeqNum(0),
         kind: RecordKind::Data,
-        tags: &[TagPosition::new(Tag(seq), 0)],
+        tags: &[TagPlace::new(Tag(seq), 0)],
         payload,
     }
     .encode(&mut bytes);
@@ -405,7 +405,7 @@ impl Sequencer {
     pub fn order(&mut self, kind: RecordKind, tags: &[Tag], payload: &[u8]) -> u64 {
         self.end += 1;
         let (epoch, seq) = (Epoch(self.epoch), SeqNum(self.end));
-        let tags: Vec<_> = tags.iter().map(|tag| TagPosition::new(*tag, 0)).collect();
+        let tags: Vec<_> = tags.iter().map(|tag| TagPlace::new(*tag, 0)).collect();
         let mut records = Vec::new();
         let (time_ns, origin, floor) = (self.end, Origin::default(), SeqNum(0));
         NewRecord { seq, epoch, time_ns, origin, floor, kind, tags: &tags, payload }

@@ -32,7 +32,7 @@ pub use message::{
 };
 pub use record::{
     Evict, NewRecord, Open, RECORD_HEADER_BYTES, RecordKind, RecordRef, Records, SafePoint,
-    TagPosition, encoded_len,
+    TagPlace, encoded_len,
 };
 pub use state::{
     Landing, ObjectKey, StateReply, StateRequest, StateView, StoredCell, StoredItem, ValueSource,

@@ -4,7 +4,7 @@
 //!  0        4        8        16       24       32            40       48       56       60
 //!  | len u32| crc u32| seq    | epoch  | time   | incarnation | local  | floor  | engine | payload len
 //!  64       66         68       72
-//!  | kind   | tag count| pad    | (tag, position) × count | payload | zeros up to 8 |
+//!  | kind   | tag count| pad    | (tag, place) × count | payload | zeros up to 8 |
 //! ```
 //! `crc` is CRC32C over the whole record with the field itself left out.
 
@@ -39,9 +39,9 @@ pub enum RecordKind {
 /// A tag of a record, and the record's place in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Pod, Zeroable)]
 #[repr(C)]
-pub struct TagPosition {
+pub struct TagPlace {
     tag: u64,
-    position: u64,
+    place: u64,
 }
 
 /// The bytes of a record before its tags.
@@ -80,7 +80,7 @@ pub struct NewRecord<'a> {
     /// The kind of the record.
     pub kind: RecordKind,
     /// The record's tags, and its place in each.
-    pub tags: &'a [TagPosition],
+    pub tags: &'a [TagPlace],
     /// The payload. The log does not look into it.
     pub payload: &'a [u8],
 }
@@ -133,7 +133,7 @@ pub struct SafePoint {
 /// Bytes of a record with this many tags, and a payload of this length.
 #[must_use]
 pub const fn encoded_len(tags: usize, payload: usize) -> usize {
-    (RECORD_HEADER_BYTES + tags * size_of::<TagPosition>() + payload).next_multiple_of(8)
+    (RECORD_HEADER_BYTES + tags * size_of::<TagPlace>() + payload).next_multiple_of(8)
 }
 
 /// The checksum of a record's bytes. It leaves out the field that holds the checksum.
@@ -142,11 +142,11 @@ fn checksum(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(head), tail)
 }
 
-impl TagPosition {
-    /// The record is number `position` of `tag`.
+impl TagPlace {
+    /// The record is number `place` of `tag`.
     #[must_use]
-    pub const fn new(tag: Tag, position: u64) -> Self {
-        Self { tag: tag.0, position }
+    pub const fn new(tag: Tag, place: u64) -> Self {
+        Self { tag: tag.0, place }
     }
 
     /// The tag.
@@ -157,8 +157,8 @@ impl TagPosition {
 
     /// The record's place in the tag, from 0.
     #[must_use]
-    pub const fn position(&self) -> u64 {
-        self.position
+    pub const fn place(&self) -> u64 {
+        self.place
     }
 }
 
@@ -283,11 +283,10 @@ impl<'a> RecordRef<'a> {
     }
 
     /// The record's tags, and its place in each.
-    pub fn tags(&self) -> impl ExactSizeIterator<Item = TagPosition> + use<'a> {
-        let end =
-            RECORD_HEADER_BYTES + usize::from(self.header.tag_count) * size_of::<TagPosition>();
+    pub fn tags(&self) -> impl ExactSizeIterator<Item = TagPlace> + use<'a> {
+        let end = RECORD_HEADER_BYTES + usize::from(self.header.tag_count) * size_of::<TagPlace>();
         self.bytes[RECORD_HEADER_BYTES..end]
-            .chunks_exact(size_of::<TagPosition>())
+            .chunks_exact(size_of::<TagPlace>())
             .map(bytemuck::pod_read_unaligned)
     }
 
@@ -295,7 +294,7 @@ impl<'a> RecordRef<'a> {
     #[must_use]
     pub fn payload(&self) -> &'a [u8] {
         let start =
-            RECORD_HEADER_BYTES + usize::from(self.header.tag_count) * size_of::<TagPosition>();
+            RECORD_HEADER_BYTES + usize::from(self.header.tag_count) * size_of::<TagPlace>();
         &self.bytes[start..start + self.header.payload_len as usize]
     }
 }

@@ -6,7 +6,7 @@ use halfmoon_wire::*;
 use proptest::prelude::*;
 
 /// The bytes of a record.
-fn record(seq: u64, tags: &[TagPosition], payload: &[u8]) -> Vec<u8> {
+fn record(seq: u64, tags: &[TagPlace], payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     NewRecord {
         seq: SeqNum(seq),
@@ -28,7 +28,7 @@ proptest! {
         tags in prop::collection::vec((any::<u64>(), any::<u64>()), 0..8),
         payload in prop::collection::vec(any::<u8>(), 0..600),
     ) {
-        let tags: Vec<_> = tags.iter().map(|(tag, place)| TagPosition::new(Tag(*tag), *place)).collect();
+        let tags: Vec<_> = tags.iter().map(|(tag, place)| TagPlace::new(Tag(*tag), *place)).collect();
         let bytes = record(7, &tags, &payload);
         prop_assert_eq!(bytes.len() % 8, 0);
 
@@ -44,7 +44,7 @@ proptest! {
         bit in 0..(128usize * 8),
         payload in prop::collection::vec(any::<u8>(), 40),
     ) {
-        let mut bytes = record(7, &[TagPosition::new(Tag(1), 2)], &payload);
+        let mut bytes = record(7, &[TagPlace::new(Tag(1), 2)], &payload);
         let bit = bit % (bytes.len() * 8);
         bytes[bit / 8] ^= 1 << (bit % 8);
         prop_assert!(RecordRef::parse(&bytes).is_err());

@@ -56,13 +56,12 @@ impl SharedLog {
         tags: &[Tag],
         payload: &[u8],
     ) {
-        let position = |tag: &Tag| self.seqs(*tag).len() as u64;
-        let positions: Vec<_> =
-            tags.iter().map(|tag| TagPosition::new(*tag, position(tag))).collect();
+        let place = |tag: &Tag| self.seqs(*tag).len() as u64;
+        let places: Vec<_> = tags.iter().map(|tag| TagPlace::new(*tag, place(tag))).collect();
         let seq = SeqNum(self.records.len() as u64 + 1);
-        for pos in &positions {
-            let seqs = self.tags.entry(pos.tag()).or_default();
-            seqs.truncate(usize::try_from(pos.position()).unwrap());
+        for at in &places {
+            let seqs = self.tags.entry(at.tag()).or_default();
+            seqs.truncate(usize::try_from(at.place()).unwrap());
             seqs.push(seq);
         }
 
@@ -74,7 +73,7 @@ impl SharedLog {
             origin,
             floor,
             kind,
-            tags: &positions,
+            tags: &places,
             payload,
         }
         .encode(&mut bytes);
@@ -120,7 +119,7 @@ impl SharedLog {
 
     /// The folded entries of the protocols with this tag.
     fn entries(&self, tag: Tag) -> impl Iterator<Item = (SeqNum, payload::Entry)> {
-        let tagged = self.folded().filter(move |record| record.tags().any(|pos| pos.tag() == tag));
+        let tagged = self.folded().filter(move |record| record.tags().any(|pos| at.tag() == tag));
         tagged.filter_map(|record| {
             Some((record.seq(), payload::Entry::decode(record.payload()).ok()?))
         })
@@ -132,7 +131,7 @@ impl SharedLog {
         if wanted == registry::Part::new(0).object() {
             let (mut all, mut last) = (Vec::new(), None);
             for record in self.folded() {
-                if record.tags().any(|pos| pos.tag() == tag::registry()) {
+                if record.tags().any(|pos| at.tag() == tag::registry()) {
                     registry::add(&mut all, record.seq(), record.payload());
                     last = Some(record.seq());
                 }

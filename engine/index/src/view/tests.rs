@@ -1,7 +1,7 @@
 //! The tests write a log as a list of records: `open(1, 1)` opens epoch 1 at position 1, and `data(2, 1)` is
 //! a record of that epoch at position 2.
 
-use halfmoon_wire::{Incarnation, LocalId, NewRecord, Open, Origin, Tag, TagPosition};
+use halfmoon_wire::{Incarnation, LocalId, NewRecord, Open, Origin, Tag, TagPlace};
 
 use super::*;
 
@@ -13,7 +13,7 @@ struct TestRecord {
     epoch: u64,
     kind: RecordKind,
     payload: Vec<u8>,
-    tags: Vec<TagPosition>,
+    tags: Vec<TagPlace>,
 }
 
 /// An engine's record.
@@ -239,8 +239,8 @@ fn point(seq: u64, safe_point: u64, start: u64) -> TestRecord {
 }
 
 /// A record with this place in the tag 4.
-fn tagged(seq: u64, position: u64) -> TestRecord {
-    TestRecord { tags: vec![TagPosition::new(Tag(4), position)], ..data(seq, 1) }
+fn tagged(seq: u64, place: u64) -> TestRecord {
+    TestRecord { tags: vec![TagPlace::new(Tag(4), place)], ..data(seq, 1) }
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn a_view_that_has_applied_nothing_begins_where_the_log_does() {
 }
 
 #[test]
-fn a_record_that_skips_a_position_of_its_tag_stops_the_view() {
+fn a_record_that_skips_a_place_of_its_tag_stops_the_view() {
     let mut view = entered(1, 1);
     extend(&mut view, 1, &[open(1, 1), tagged(2, 0), tagged(3, 2)]).unwrap();
     commit(&mut view, 1, 3);

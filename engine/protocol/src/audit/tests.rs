@@ -1,7 +1,7 @@
 //! Each test makes a short log of one root and its callees, and looks at the flaws that the audit finds.
 
 use halfmoon_wire::{
-    Epoch, Incarnation, LocalId, NewRecord, NodeId, Origin, RecordKind, Records, TagPosition,
+    Epoch, Incarnation, LocalId, NewRecord, NodeId, Origin, RecordKind, Records, TagPlace,
 };
 
 use super::*;
@@ -11,7 +11,7 @@ use crate::payload::{Object, Stored};
 
 const ROOT: InstanceId = InstanceId(7);
 
-/// A record with its tags, and its position among the records of each.
+/// A record with its tags, and its place among the records of each.
 type TaggedEntry = (Entry, Vec<(Tag, u64)>);
 
 /// The Init of [`ROOT`].
@@ -41,15 +41,15 @@ fn begin() -> TaggedEntry {
     (first, vec![(tag::step(ROOT), 0), (tag::init(ids::run_of(&init())), 0), (tag::intent(), 0)])
 }
 
-/// A step at this position of an instance.
-fn step(instance: InstanceId, position: u64, body: Body) -> TaggedEntry {
-    (entry(instance, body), vec![(tag::step(instance), position)])
+/// A step at this place of an instance.
+fn step(instance: InstanceId, place: u64, body: Body) -> TaggedEntry {
+    (entry(instance, body), vec![(tag::step(instance), place)])
 }
 
 /// The end of the root.
-fn end(position: u64) -> TaggedEntry {
+fn end(place: u64) -> TaggedEntry {
     let (result, point) = (Stored::Inline(vec![1]), Point::default());
-    step(ROOT, position, Body::Finish { status: Status::Returned, result, point })
+    step(ROOT, place, Body::Finish { status: Status::Returned, result, point })
 }
 
 /// The flaws of a log, and its counts.
@@ -61,7 +61,7 @@ fn flaws(log: &[TaggedEntry]) -> (Vec<StepFlaw>, StepCounts) {
 fn flaws_after(start: SeqNum, floor: SeqNum, log: &[TaggedEntry]) -> (Vec<StepFlaw>, StepCounts) {
     let mut bytes = Vec::new();
     for (index, (entry, tags)) in log.iter().enumerate() {
-        let tags: Vec<_> = tags.iter().map(|(tag, at)| TagPosition::new(*tag, *at)).collect();
+        let tags: Vec<_> = tags.iter().map(|(tag, at)| TagPlace::new(*tag, *at)).collect();
         let record = NewRecord {
             seq: SeqNum(start.0 + index as u64 + 1),
             epoch: Epoch(1),

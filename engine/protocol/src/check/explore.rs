@@ -213,7 +213,7 @@ impl<'a> Explorer<'a> {
             return Err(what.clone());
         }
 
-        positions_are_unique(self.scenario, &state.world.log)?;
+        places_are_unique(self.scenario, &state.world.log)?;
         if is_final {
             steps_are_sound(&state.world, SeqNum::ZERO)?;
             steps_are_sound(&state.world, state.world.garbage.start())?;
@@ -311,19 +311,19 @@ fn agreed(root: usize, first: &Reply, replies: &[&Reply]) -> Result<Vec<Observed
     }
 }
 
-/// Checks that no two records have the same position in a tag, even if one of them is trimmed. So each run
-/// has only one Init. Some tags are exceptions, whose positions begin at 0 again once all of their records
+/// Checks that no two records have the same place in a tag, even if one of them is trimmed. So each run
+/// has only one Init. Some tags are exceptions, whose places begin at 0 again once all of their records
 /// are trimmed: those of objects, those of changes of tables, and those that all roots share.
-fn positions_are_unique(scenario: &Scenario, log: &[world::Record]) -> Result<(), String> {
+fn places_are_unique(scenario: &Scenario, log: &[world::Record]) -> Result<(), String> {
     let mut taken = BTreeSet::new();
     let objects = scenario.tables.iter().map(|table| tag::object(&table.name, b"k"));
     let changes = scenario.tables.iter().map(|table| tag::transition(&table.name));
     let shared = [tag::intent(), tag::registry()];
     let exceptions: Vec<_> = shared.into_iter().chain(objects).chain(changes).collect();
     for record in log {
-        for (tag, position) in &record.tags {
-            if !exceptions.contains(tag) && !taken.insert((*tag, *position)) {
-                return Err(format!("two records at position {position} of {tag:?}"));
+        for (tag, place) in &record.tags {
+            if !exceptions.contains(tag) && !taken.insert((*tag, *place)) {
+                return Err(format!("two records at place {place} of {tag:?}"));
             }
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use halfmoon_wire::{
     Condition, Epoch, Incarnation, InstanceId, LocalId, NewRecord, NodeId, Origin, RecordKind,
-    SeqNum, Tag, TagPosition, ValueId, WriteRank, tag,
+    SeqNum, Tag, TagPlace, ValueId, WriteRank, tag,
 };
 
 use super::garbage::Garbage;
@@ -36,7 +36,7 @@ pub(crate) struct Counts {
 
 /// A record of the log.
 pub(crate) struct Record {
-    /// The record's tags, each with its position there.
+    /// The record's tags, each with its place there.
     pub(crate) tags: Vec<(Tag, u64)>,
     pub(crate) floor: SeqNum,
     pub(crate) payload: Arc<[u8]>,
@@ -59,7 +59,7 @@ pub(crate) struct World {
 /// The records of a tag that are not trimmed.
 #[derive(Default)]
 pub(super) struct Stream {
-    /// The position of the first of them in the tag.
+    /// The place of the first of them in the tag.
     pub(super) first: u64,
     /// The indices of the records in the log.
     pub(super) records: Vec<usize>,
@@ -77,8 +77,8 @@ pub(super) struct Fingerprints {
 
 /// A record's bytes, as a log would hold them at this index.
 pub(crate) fn encode(index: usize, record: &Record, bytes: &mut Vec<u8>) {
-    let tags: Vec<TagPosition> =
-        record.tags.iter().map(|(tag, position)| TagPosition::new(*tag, *position)).collect();
+    let tags: Vec<TagPlace> =
+        record.tags.iter().map(|(tag, place)| TagPlace::new(*tag, *place)).collect();
     let record = NewRecord {
         seq: SeqNum(index as u64 + 1),
         epoch: Epoch(1),
@@ -132,13 +132,13 @@ impl World {
         SeqNum(self.log.len() as u64)
     }
 
-    /// The record at this position of a tag.
-    fn found(&self, tag: Tag, position: u64) -> Option<StreamRecord> {
+    /// The record at this place of a tag.
+    fn found(&self, tag: Tag, place: u64) -> Option<StreamRecord> {
         let stream = self.streams.get(&tag)?;
-        let index = usize::try_from(position.checked_sub(stream.first)?).ok()?;
+        let index = usize::try_from(place.checked_sub(stream.first)?).ok()?;
         let index = *stream.records.get(index)?;
         let payload = Arc::clone(&self.log[index].payload);
-        Some(StreamRecord { seq: SeqNum(index as u64 + 1), position, payload })
+        Some(StreamRecord { seq: SeqNum(index as u64 + 1), place, payload })
     }
 
     fn length(&self, tag: Tag) -> u64 {
@@ -148,7 +148,7 @@ impl World {
     /// The records of a stream, in order.
     pub(crate) fn stream(&self, tag: Tag) -> Vec<StreamRecord> {
         let Some(stream) = self.streams.get(&tag) else { return Vec::new() };
-        (stream.first..stream.len()).filter_map(|position| self.found(tag, position)).collect()
+        (stream.first..stream.len()).filter_map(|place| self.found(tag, place)).collect()
     }
 
     /// The last record of a tag at or before `max`.

@@ -229,7 +229,7 @@ fn a_new_epoch_refuses_roots_below_the_safe_point_that_is_in_the_log() {
 }
 
 #[test]
-fn positions_in_a_tag_are_the_same_for_a_machine_that_has_only_the_trimmed_log() {
+fn places_in_a_tag_are_the_same_for_a_machine_that_has_only_the_trimmed_log() {
     let mut machine = Machine::new();
     for local in 1..=9 {
         machine.append(&request(local, &[], &[5]));

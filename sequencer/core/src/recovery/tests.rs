@@ -93,14 +93,14 @@ impl Sequencer {
         log
     }
 
-    /// Judges an append that expects to get this position in the only tag.
-    fn append(&mut self, local: u64, position: u64) -> Verdict {
+    /// Judges an append that expects to get this place in the only tag.
+    fn append(&mut self, local: u64, place: u64) -> Verdict {
         let tag = Tag(1);
         let append = Append {
             local: LocalId(local),
             kind: RecordKind::Data,
             floor: SeqNum::MAX,
-            conditions: vec![Condition::Length { tag, length: position }],
+            conditions: vec![Condition::Length { tag, length: place }],
             tags: vec![tag],
             payload: b"",
         };
@@ -325,7 +325,7 @@ enum Op {
     TakeOver { answering: Vec<usize> },
     StandbyTakesOver { answering: Vec<usize> },
     Learn { sequencer: usize, count: usize },
-    Append { sequencer: usize, local: u64, position: u64 },
+    Append { sequencer: usize, local: u64, place: u64 },
     Follow { sequencer: usize, node: usize, count: usize },
     MoveSafePoint { sequencer: usize },
     Trim { sequencer: usize, node: usize },
@@ -343,8 +343,11 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
     let standby_takes_over = quorum.prop_map(|answering| Op::StandbyTakesOver { answering });
     let learn =
         (sequencer(), count()).prop_map(|(sequencer, count)| Op::Learn { sequencer, count });
-    let append = (sequencer(), 1u64..8, 0u64..4)
-        .prop_map(|(sequencer, local, position)| Op::Append { sequencer, local, position });
+    let append = (sequencer(), 1u64..8, 0u64..4).prop_map(|(sequencer, local, place)| Op::Append {
+        sequencer,
+        local,
+        place,
+    });
     let follow = (sequencer(), node(), count()).prop_map(|(sequencer, node, count)| Op::Follow {
         sequencer,
         node,
@@ -378,10 +381,10 @@ proptest! {
                 Op::TakeOver { answering } => cluster.take_over(&answering),
                 Op::StandbyTakesOver { answering } => cluster.standby_takes_over(&answering),
                 Op::Learn { sequencer, count } => cluster.learn(index(sequencer), count),
-                Op::Append { sequencer, local, position } => {
+                Op::Append { sequencer, local, place } => {
                     let index = index(sequencer);
                     if let Some(sequencer) = cluster.sequencers.get_mut(index) {
-                        sequencer.append(local, position);
+                        sequencer.append(local, place);
                     }
                 }
                 Op::Follow { sequencer, node, count } => {

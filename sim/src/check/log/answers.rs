@@ -58,7 +58,7 @@ impl History {
 
         let winner_in = |tag| {
             let places = self.tags.get(&tag)?;
-            places.iter().rev().find(|place| place.seq == winner)
+            places.iter().rev().find(|record| record.seq == winner)
         };
 
         let is_justified = match *failed {
@@ -69,7 +69,7 @@ impl History {
                     && (append.lengths[number] < length || self.was_trimmed(tag, append.floor))
             }
             Condition::Length { tag, length } => {
-                winner_in(tag).is_some_and(|place| place.position == length)
+                winner_in(tag).is_some_and(|record| record.place == length)
             }
             Condition::NothingAfter { tag, after } => winner > after && winner_in(tag).is_some(),
         };

@@ -31,8 +31,8 @@ impl History {
             );
         }
 
-        let last = self.upto(tag, applied).last().filter(|place| place.seq > after);
-        let expected = last.map_or(0, |place| place.position + 1);
+        let last = self.upto(tag, applied).last().filter(|record| record.seq > after);
+        let expected = last.map_or(0, |record| record.place + 1);
         self.judge_read(tag, expected == length, || format!("length {length}, not {expected}"));
     }
 
@@ -40,7 +40,7 @@ impl History {
     /// after `after`.
     pub fn judge_previous(&mut self, tag: Tag, max: SeqNum, found: Option<SeqNum>, after: SeqNum) {
         self.judge_start(after);
-        let last = self.upto(tag, max).last().map(|place| place.seq);
+        let last = self.upto(tag, max).last().map(|record| record.seq);
         let expected = last.filter(|seq| *seq > after);
         let what = || format!("before {max}: {found:?}, not {expected:?}");
         self.judge_read(tag, expected == found, what);
@@ -51,8 +51,8 @@ impl History {
     pub fn judge_next(&mut self, tag: Tag, min: SeqNum, found: Option<SeqNum>, known: KnownPart) {
         self.judge_start(known.after);
         let (places, min) = (self.upto(tag, known.applied), min.max(known.after.next()));
-        let next = places.get(places.partition_point(|place| place.seq < min));
-        let expected = next.map(|place| place.seq);
+        let next = places.get(places.partition_point(|record| record.seq < min));
+        let expected = next.map(|record| record.seq);
         let what = || format!("after {min}: {found:?}, not {expected:?}");
         self.judge_read(tag, expected == found, what);
     }

@@ -39,13 +39,13 @@ enum Record {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Place {
     tag: u64,
-    position: u64,
+    place: u64,
 }
 
 /// A record of a tag.
 struct TagRecord {
-    /// The position in the tag.
-    position: u64,
+    /// The place in the tag.
+    place: u64,
     /// The position in the log.
     seq: u64,
 }
@@ -71,14 +71,14 @@ impl Model {
         for (seq, record) in self.records_from(self.latest_safe_point.start.0 + 1) {
             let Record::Data { places, .. } = record else { continue };
             if let Some(place) = places.iter().find(|place| place.tag == tag) {
-                found.push(TagRecord { position: place.position, seq });
+                found.push(TagRecord { place: place.place, seq });
             }
         }
         found
     }
 
     fn length(&self, tag: u64) -> u64 {
-        self.records_of(tag).last().map_or(0, |last| last.position + 1)
+        self.records_of(tag).last().map_or(0, |last| last.place + 1)
     }
 
     fn judge(&self, request: &Request) -> Verdict {
@@ -150,7 +150,7 @@ impl Model {
             return None;
         }
         if length > expected {
-            let winner = records.iter().find(|record| record.position == expected);
+            let winner = records.iter().find(|record| record.place == expected);
             return Some(winner.map_or(self.root_gone(), |winner| conflict(index, winner.seq)));
         }
         Some(if request.tags.contains(&tag) {
@@ -166,7 +166,7 @@ impl Model {
 
     /// Adds the record of an append that was ordered.
     fn append(&mut self, request: &Request) {
-        let place = |tag: &u64| Place { tag: *tag, position: self.length(*tag) };
+        let place = |tag: &u64| Place { tag: *tag, place: self.length(*tag) };
         let places = request.tags.iter().map(place).collect();
         let Request { engine, incarnation, local, .. } = *request;
         self.log.push(Record::Data { engine, incarnation, local, places });
@@ -365,7 +365,7 @@ impl Pair {
             let origin = record.origin();
             let found = (origin.engine.0, origin.incarnation.0, origin.local.0);
             assert_eq!(found, (*engine, *incarnation, *local));
-            let found = record.tags().map(|at| Place { tag: at.tag().0, position: at.position() });
+            let found = record.tags().map(|at| Place { tag: at.tag().0, place: at.place() });
             assert_eq!(found.collect::<Vec<_>>(), *places);
         }
     }
