@@ -358,6 +358,6 @@ impl<T: Transport> Visit<T> {
 
 /// A greeting like that of an endpoint. It names a region that does not exist.
 fn stranger_greeting() -> Vec<u8> {
-    let epoch = greeting::ring_epoch(1, Versions::OURS);
-    greeting::encode(Versions::OURS, RegionId(1), epoch, RING_BYTES, b"stranger")
+    let ring_id = greeting::make_ring_id(1, Versions::OURS);
+    greeting::encode(Versions::OURS, RegionId(1), ring_id, RING_BYTES, b"stranger")
 }

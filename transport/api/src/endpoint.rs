@@ -405,9 +405,9 @@ impl<T: Transport> Endpoint<T> {
         let EndpointOptions { ring_bytes, versions, .. } = self.options;
         let inbound = Arc::new(HeapMemory::new(HEAD_BYTES + ring_bytes));
         self.last_ring = self.last_ring.wrapping_add(1);
-        let epoch = greeting::ring_epoch(self.last_ring, versions);
+        let ring_id = greeting::make_ring_id(self.last_ring, versions);
 
-        let reader = RingReader::new(ring_bytes, epoch);
+        let reader = RingReader::new(ring_bytes, ring_id);
         let exposed = self.transport.expose(inbound.clone(), Access::Lane(lane));
         let (peer, closing, longest_refused) = (None, false, None);
         let state = Lane { dialled, inbound, reader, peer, closing, longest_refused };
@@ -416,7 +416,7 @@ impl<T: Transport> Endpoint<T> {
         match exposed {
             Ok(region) => {
                 let hello = &self.options.hello;
-                let greeting = greeting::encode(versions, region, epoch, ring_bytes, hello);
+                let greeting = greeting::encode(versions, region, ring_id, ring_bytes, hello);
                 self.transport.greet(lane, &greeting);
             }
             Err(_) => self.close_with(lane, DownReason::Closed),
@@ -432,8 +432,8 @@ impl<T: Transport> Endpoint<T> {
         if let Err(reason) = self.transport.vouch(lane, greeting.hello) {
             return self.close_with(lane, reason);
         }
-        let Greeting { version, region: inbound, epoch, ring_bytes, hello } = greeting;
-        let writer = RingWriter::new(ring_bytes, epoch);
+        let Greeting { version, region: inbound, ring_id, ring_bytes, hello } = greeting;
+        let writer = RingWriter::new(ring_bytes, ring_id);
         state.peer = Some(Peer { version, inbound, ring_bytes, writer });
         handle(Event::Up { lane, hello, dialled: state.dialled, version });
     }

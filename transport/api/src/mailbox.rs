@@ -6,12 +6,11 @@
 //! ```text
 //! word 0   position: where the entry begins in an endless stream of bytes, which starts at the ring's size
 //! word 1   length of the payload (low half) and kind (high half)
-//! word 2   CRC32C of position, length, kind, epoch and payload (low half) and epoch (high half)
+//! word 2   CRC32C of position, length, kind, ring id and payload (low half) and ring id (high half)
 //! then     payload, and zeros up to a multiple of eight
 //! ```
 //!
-//! The *epoch* of a ring is a number that its entries repeat, so that no entry of an earlier ring is
-//! accepted.
+//! The *id* of a ring is a number that its entries repeat, so that no entry of an earlier ring is accepted.
 //!
 //! Two more words go with each ring:
 //!
@@ -87,7 +86,7 @@ struct Header {
     position: u64,
     len: u32,
     kind: u32,
-    epoch: u32,
+    ring_id: u32,
 }
 
 impl Header {
@@ -97,7 +96,7 @@ impl Header {
         bytes[..8].copy_from_slice(&self.position.to_le_bytes());
         bytes[8..12].copy_from_slice(&self.len.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.kind.to_le_bytes());
-        bytes[16..].copy_from_slice(&self.epoch.to_le_bytes());
+        bytes[16..].copy_from_slice(&self.ring_id.to_le_bytes());
         crc32c::crc32c(&bytes)
     }
 
@@ -107,7 +106,7 @@ impl Header {
         bytes[8..12].copy_from_slice(&self.len.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.kind.to_le_bytes());
         bytes[16..20].copy_from_slice(&crc.to_le_bytes());
-        bytes[20..].copy_from_slice(&self.epoch.to_le_bytes());
+        bytes[20..].copy_from_slice(&self.ring_id.to_le_bytes());
         bytes
     }
 }
@@ -172,7 +171,7 @@ impl Placement {
 #[derive(Debug)]
 pub struct RingWriter {
     size: u64,
-    epoch: u32,
+    ring_id: u32,
     /// Where the next entry begins.
     position: u64,
     /// The last credit: the receiver has read the ring up to here.
@@ -184,11 +183,11 @@ pub struct RingWriter {
 
 impl RingWriter {
     /// A writer for an empty ring. `size` must be a ring size, see [`is_ring_size`].
-    pub fn new(size: usize, epoch: u32) -> Self {
+    pub fn new(size: usize, ring_id: u32) -> Self {
         assert!(is_ring_size(size));
         let max_message = max_message_bytes(size);
         let size = size as u64;
-        Self { size, epoch, position: size, credit: size, extent: size, max_message }
+        Self { size, ring_id, position: size, credit: size, extent: size, max_message }
     }
 
     /// Notes the credit, as the receiver has written it.
@@ -225,7 +224,8 @@ impl RingWriter {
 
         let start = self.start(len);
         let payload_len = u32::try_from(len).map_err(|_| too_long)?;
-        let header = Header { position: start, len: payload_len, kind: MESSAGE, epoch: self.epoch };
+        let header =
+            Header { position: start, len: payload_len, kind: MESSAGE, ring_id: self.ring_id };
         let crc = parts.iter().fold(header.crc(), |crc, part| crc32c::crc32c_append(crc, part));
 
         Ok(Placement {
@@ -267,7 +267,7 @@ impl RingWriter {
         let payload_bytes = (start - self.position).checked_sub(HEADER_BYTES as u64)?;
         // This is less than MAX_RING_BYTES, so it fits into a u32.
         let len = u32::try_from(payload_bytes).unwrap_or(u32::MAX);
-        let header = Header { position: self.position, len, kind: PAD, epoch: self.epoch };
+        let header = Header { position: self.position, len, kind: PAD, ring_id: self.ring_id };
         Some((self.position % self.size, header.encode(header.crc())))
     }
 }
@@ -287,7 +287,7 @@ pub enum ReadResult<'a> {
 #[derive(Debug)]
 pub struct RingReader {
     size: u64,
-    epoch: u32,
+    ring_id: u32,
     /// The ring was read up to here.
     position: u64,
     /// Entries are in place up to here.
@@ -301,12 +301,12 @@ pub struct RingReader {
 
 impl RingReader {
     /// A reader for fresh, zeroed memory. `size` must be a ring size, see [`is_ring_size`].
-    pub fn new(size: usize, epoch: u32) -> Self {
+    pub fn new(size: usize, ring_id: u32) -> Self {
         assert!(is_ring_size(size));
         let max_message = max_message_bytes(size);
         let size = size as u64;
         let (position, extent, credit) = (size, size, size);
-        Self { size, epoch, position, extent, credit, max_message, copy: Vec::new() }
+        Self { size, ring_id, position, extent, credit, max_message, copy: Vec::new() }
     }
 
     /// Notes the extent, as the sender has written it.
@@ -374,12 +374,12 @@ impl RingReader {
 
         let position = u64::from_le(word_0.load(Ordering::Acquire));
         let (len, kind) = halves(word_1);
-        let (crc, epoch) = halves(word_2);
-        let header = Header { position, len, kind, epoch };
+        let (crc, ring_id) = halves(word_2);
+        let header = Header { position, len, kind, ring_id };
 
         let end_of_lap = expected + self.size - offset;
         let next = expected + entry_bytes(len as usize) as u64;
-        if position != expected || epoch != self.epoch || next > self.extent.min(end_of_lap) {
+        if position != expected || ring_id != self.ring_id || next > self.extent.min(end_of_lap) {
             return Entry::Corrupt;
         }
 

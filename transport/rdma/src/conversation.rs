@@ -17,9 +17,9 @@ use halfmoon_transport::{
 
 use crate::message::Message;
 
-/// The epoch of every ring. Epochs tell apart rings that use the same memory one after the other. Here, each
+/// The id of every ring. Ids tell apart rings that use the same memory one after the other. Here, each
 /// ring has memory of its own.
-const EPOCH: u32 = 1;
+const RING_ID: u32 = 1;
 
 /// The region begins with two words, and the ring follows them.
 const HEAD_BYTES: usize = 2 * WORD;
@@ -56,8 +56,8 @@ impl Conversation {
         Some(Self {
             memory,
             region,
-            reader: RingReader::new(MIN_RING_BYTES, EPOCH),
-            writer: RingWriter::new(MIN_RING_BYTES, EPOCH),
+            reader: RingReader::new(MIN_RING_BYTES, RING_ID),
+            writer: RingWriter::new(MIN_RING_BYTES, RING_ID),
             peer_region: None,
             greeting: Vec::new(),
             deadline: None,

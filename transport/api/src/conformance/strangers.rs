@@ -23,7 +23,7 @@ impl<T: Transport> Visit<T> {
     /// The writer of the node's ring.
     fn writer(&self) -> RingWriter {
         let ring = self.ring();
-        RingWriter::new(ring.ring_bytes, ring.epoch)
+        RingWriter::new(ring.ring_bytes, ring.ring_id)
     }
 
     /// Writes an entry where a ring's writer has placed it, and then the extent, which covers the entry.

@@ -49,24 +49,24 @@ pub(crate) struct Greeting<'a> {
     pub(crate) version: u16,
     /// The inbound region of the peer.
     pub(crate) region: RegionId,
-    /// The epoch of the ring in that region ([`ring_epoch`]).
-    pub(crate) epoch: u32,
+    /// The id of the ring in that region ([`make_ring_id`]).
+    pub(crate) ring_id: u32,
     pub(crate) ring_bytes: usize,
     pub(crate) hello: &'a [u8],
 }
 
-/// Returns the epoch of a ring, which all entries of the ring repeat. Its low three bytes are the ring's
+/// Returns the id of a ring, which all entries of the ring repeat. Its low three bytes are the ring's
 /// number among the rings of this node. Its high byte says how many newer versions the node speaks.
-pub(crate) fn ring_epoch(number: u32, versions: Versions) -> u32 {
+pub(crate) fn make_ring_id(number: u32, versions: Versions) -> u32 {
     let number = number % (1 << RING_BITS);
     u32::from(versions.newer()) << RING_BITS | number
 }
 
-/// Encodes a greeting. `epoch` is that of the ring ([`ring_epoch`]).
+/// Encodes a greeting. `ring_id` comes from [`make_ring_id`].
 pub(crate) fn encode(
     versions: Versions,
     region: RegionId,
-    epoch: u32,
+    ring_id: u32,
     ring_bytes: usize,
     hello: &[u8],
 ) -> Vec<u8> {
@@ -76,7 +76,7 @@ pub(crate) fn encode(
     // The endpoint accepts no hello that is longer than MAX_HELLO_BYTES.
     bytes.extend(u16::try_from(hello.len()).unwrap_or(u16::MAX).to_le_bytes());
     bytes.extend(region.0.to_le_bytes());
-    bytes.extend(epoch.to_le_bytes());
+    bytes.extend(ring_id.to_le_bytes());
     bytes.extend((ring_bytes as u64).to_le_bytes());
     bytes.extend(hello);
     bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
@@ -103,7 +103,7 @@ fn parse_fields(bytes: &[u8], version: u16) -> Option<Greeting<'_>> {
     let (_, rest) = body.split_at_checked(6)?;
     let (len, rest) = rest.split_first_chunk()?;
     let (region, rest) = rest.split_first_chunk()?;
-    let (epoch, rest) = rest.split_first_chunk()?;
+    let (ring_id, rest) = rest.split_first_chunk()?;
     let (ring_bytes, hello) = rest.split_first_chunk()?;
     let ring_bytes = usize::try_from(u64::from_le_bytes(*ring_bytes)).ok()?;
 
@@ -113,7 +113,7 @@ fn parse_fields(bytes: &[u8], version: u16) -> Option<Greeting<'_>> {
     is_valid.then(|| Greeting {
         version,
         region: RegionId(u32::from_le_bytes(*region)),
-        epoch: u32::from_le_bytes(*epoch),
+        ring_id: u32::from_le_bytes(*ring_id),
         ring_bytes,
         hello,
     })
@@ -131,16 +131,16 @@ mod tests {
     const NEW: Versions = Versions::from(3, 1);
 
     fn greeting(versions: Versions) -> Vec<u8> {
-        encode(versions, RegionId(7), ring_epoch(5, versions), 8192, b"engine 1")
+        encode(versions, RegionId(7), make_ring_id(5, versions), 8192, b"engine 1")
     }
 
     #[test]
     fn a_parsed_greeting_has_the_newest_version_that_both_sides_speak() {
         for (theirs, ours, version) in [(OLD, OLD, 3), (OLD, NEW, 3), (NEW, OLD, 3), (NEW, NEW, 4)]
         {
-            let (bytes, epoch) = (greeting(theirs), ring_epoch(5, theirs));
+            let (bytes, ring_id) = (greeting(theirs), make_ring_id(5, theirs));
             let (region, ring_bytes, hello) = (RegionId(7), 8192, &b"engine 1"[..]);
-            let expected = Greeting { version, region, epoch, ring_bytes, hello };
+            let expected = Greeting { version, region, ring_id, ring_bytes, hello };
             assert_eq!(parse(&bytes, ours), Ok(expected));
         }
     }

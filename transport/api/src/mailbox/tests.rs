@@ -11,8 +11,8 @@ use crate::memory::{HeapMemory, Memory};
 /// The size of the rings, in bytes.
 const SIZE: usize = MIN_RING_BYTES;
 
-/// The epoch of the rings.
-const EPOCH: u32 = 3;
+/// The id of the rings.
+const RING_ID: u32 = 3;
 
 /// A write that a transport carries.
 struct Write {
@@ -23,7 +23,7 @@ struct Write {
 
 /// An empty ring.
 fn new_ring() -> (HeapMemory, RingWriter, RingReader) {
-    (HeapMemory::new(SIZE), RingWriter::new(SIZE, EPOCH), RingReader::new(SIZE, EPOCH))
+    (HeapMemory::new(SIZE), RingWriter::new(SIZE, RING_ID), RingReader::new(SIZE, RING_ID))
 }
 
 /// The writes for a message: the pad, if there is one, and the entry.
@@ -179,7 +179,7 @@ proptest! {
         // Positions start at `SIZE`. So the first entry has the position that the reader expects.
         memory.words()[0].store((SIZE as u64).to_le(), Ordering::Release);
 
-        let mut reader = RingReader::new(SIZE, EPOCH);
+        let mut reader = RingReader::new(SIZE, RING_ID);
         let is_accepted = reader.note_extent(extent).is_ok();
         prop_assert_eq!(is_accepted, extent == 0 || (SIZE..=2 * SIZE).contains(&(extent as usize)));
         for _ in 0..4 {
@@ -189,9 +189,9 @@ proptest! {
 }
 
 #[test]
-fn an_entry_of_another_epoch_is_corrupt() {
+fn an_entry_of_another_ring_is_corrupt() {
     let (memory, _, mut reader) = new_ring();
-    let mut writer = RingWriter::new(SIZE, EPOCH - 1);
+    let mut writer = RingWriter::new(SIZE, RING_ID - 1);
     place(&mut writer, &memory, b"old");
     share_extent(&mut writer, &mut reader);
     assert_eq!(reader.next(memory.words()), ReadResult::Corrupt);
@@ -216,7 +216,7 @@ fn an_entry_of_an_earlier_lap_is_not_read_again() {
 
 #[test]
 fn an_extent_that_falls_or_runs_ahead_of_the_credit_is_refused() {
-    let mut reader = RingReader::new(SIZE, EPOCH);
+    let mut reader = RingReader::new(SIZE, RING_ID);
     let (read, known) = (SIZE as u64, SIZE as u64 + 64);
     reader.note_extent(known).unwrap();
     for extent in [0, known - 8, read + SIZE as u64 + 8, u64::MAX] {
@@ -227,7 +227,7 @@ fn an_extent_that_falls_or_runs_ahead_of_the_credit_is_refused() {
 
 #[test]
 fn no_message_is_placed_over_one_that_was_not_read() {
-    let mut writer = RingWriter::new(SIZE, EPOCH);
+    let mut writer = RingWriter::new(SIZE, RING_ID);
     let message = payload(SIZE / 8 - HEADER_BYTES, 1);
     for _ in 0..8 {
         let placement = writer.place(&[&message]).unwrap();
@@ -242,7 +242,7 @@ fn no_message_is_placed_over_one_that_was_not_read() {
 
 #[test]
 fn a_credit_that_falls_or_runs_ahead_of_the_writer_is_refused() {
-    let mut writer = RingWriter::new(SIZE, EPOCH);
+    let mut writer = RingWriter::new(SIZE, RING_ID);
     let message = payload(SIZE / 8 - HEADER_BYTES, 1);
     for _ in 0..8 {
         let placement = writer.place(&[&message]).unwrap();
@@ -258,7 +258,7 @@ fn a_credit_that_falls_or_runs_ahead_of_the_writer_is_refused() {
 
 #[test]
 fn a_message_longer_than_a_quarter_of_the_ring_is_refused() {
-    let writer = RingWriter::new(SIZE, EPOCH);
+    let writer = RingWriter::new(SIZE, RING_ID);
     let limit = max_message_bytes(SIZE);
     assert!(writer.place(&[&payload(limit, 1)]).is_ok());
     let refused = writer.place(&[&payload(limit, 1), b"x"]);
