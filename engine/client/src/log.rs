@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use halfmoon_index::{NewAppend, Outcome, SubmitError, Window};
+use halfmoon_index::{LogStats, NewAppend, Outcome, SubmitError};
 use halfmoon_wire::{
     Epoch, Message, NodeId, RecordRef, Refusal, SeqNum, Tag, broken, limits::RECORD_MAX_BYTES,
 };
@@ -232,8 +232,8 @@ impl Log {
 
     /// The part of the log that is not trimmed.
     #[must_use]
-    pub fn window(&self) -> Window {
-        self.0.view.borrow().window()
+    pub fn stats(&self) -> LogStats {
+        self.0.view.borrow().stats()
     }
 
     /// Whether this incarnation of the engine was evicted.
@@ -382,7 +382,7 @@ impl Log {
     /// How many places the records in the log have in tags.
     #[must_use]
     pub fn places(&self) -> TagPlaces {
-        let taken = self.0.view.borrow().tags().places();
+        let taken = self.0.view.borrow().tags().place_count();
         TagPlaces { taken, max: self.0.places_max.get() }
     }
 

@@ -13,17 +13,17 @@
 
 mod clock;
 mod commit;
+mod stats;
 mod store;
 mod submit;
 mod tags;
 mod view;
-mod window;
 
 pub use clock::Clock;
 pub use commit::Commit;
+pub use stats::LogStats;
 pub use submit::{
     Answer, IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, NewAppend, Outcome, Submissions, SubmitError,
 };
 pub use tags::{NotYet, TagError, TagIndex};
 pub use view::{ApplyError, EnterError, Entered, Limits, Progress, StreamError, View};
-pub use window::Window;

@@ -47,9 +47,9 @@ const FORGOTTEN_PER_ENTRY: usize = 2;
 /// ```
 #[derive(Debug, Default)]
 pub struct TagIndex {
-    tags: FxHashMap<Tag, Entries>,
+    tags: FxHashMap<Tag, TagRecords>,
     /// All entries of the index, in the order of the log. A record has one *entry* for each of its tags.
-    places: VecDeque<(SeqNum, Tag)>,
+    entries: VecDeque<(SeqNum, Tag)>,
     /// The last applied position.
     applied: SeqNum,
     /// The log is trimmed up to here, according to the records applied here.
@@ -63,7 +63,7 @@ pub struct TagIndex {
 
 /// The records of one tag, in order.
 #[derive(Debug)]
-struct Entries {
+struct TagRecords {
     /// The place of the last record, plus one. If the tag has begun anew, `seqs` may be longer, because it
     /// also has records from before that.
     len: u64,
@@ -117,7 +117,7 @@ impl Seqs {
     }
 }
 
-impl Entries {
+impl TagRecords {
     /// The records since the tag has last begun anew. The last one has the place `len - 1`.
     fn since_begin(&self) -> &[SeqNum] {
         let seqs = self.seqs.as_slice();
@@ -171,7 +171,7 @@ impl TagIndex {
 
         // Of the trimmed entries, the last `kept_max` may stay. This is the index of the one before them.
         let newest_excess = self.trimmed().checked_sub(kept_max + 1);
-        if let Some((seq, _)) = newest_excess.and_then(|index| self.places.get(index)) {
+        if let Some((seq, _)) = newest_excess.and_then(|index| self.entries.get(index)) {
             self.droppable = self.droppable.max(*seq);
         }
 
@@ -220,9 +220,9 @@ impl TagIndex {
     /// The record with this place in the tag, if the index has it.
     #[must_use]
     pub fn at(&self, tag: Tag, place: u64) -> Option<SeqNum> {
-        let entries = self.tags.get(&tag)?;
-        let seqs = entries.since_begin();
-        let from_end = usize::try_from(entries.len.checked_sub(place)?).ok()?;
+        let records = self.tags.get(&tag)?;
+        let seqs = records.since_begin();
+        let from_end = usize::try_from(records.len.checked_sub(place)?).ok()?;
         seqs.get(seqs.len().checked_sub(from_end)?).copied()
     }
 
@@ -230,15 +230,15 @@ impl TagIndex {
     /// tag has no record, or all of them are trimmed.
     #[must_use]
     pub fn len(&self, tag: Tag) -> u64 {
-        let entries = self.tags.get(&tag).filter(|entries| entries.last() > self.log_start);
-        entries.map_or(0, |entries| entries.len)
+        let records = self.tags.get(&tag).filter(|records| records.last() > self.log_start);
+        records.map_or(0, |records| records.len)
     }
 
     /// The records of the tag that the index has, in the order of the log. If the tag has begun anew, these
     /// are only the records since then.
     #[must_use]
     pub fn seqs(&self, tag: Tag) -> &[SeqNum] {
-        self.later(self.tags.get(&tag).map_or(&[], Entries::since_begin))
+        self.later(self.tags.get(&tag).map_or(&[], TagRecords::since_begin))
     }
 
     /// The number of tags.
@@ -249,13 +249,13 @@ impl TagIndex {
 
     /// The number of places that the records of the log have in all tags.
     #[must_use]
-    pub fn places(&self) -> u64 {
-        (self.places.len() - self.trimmed()) as u64
+    pub fn place_count(&self) -> u64 {
+        (self.entries.len() - self.trimmed()) as u64
     }
 
     /// How many entries of the index are of trimmed records.
     fn trimmed(&self) -> usize {
-        self.places.partition_point(|(seq, _)| *seq <= self.log_start)
+        self.entries.partition_point(|(seq, _)| *seq <= self.log_start)
     }
 
     /// Checks that the log is applied up to `bound`.
@@ -269,29 +269,29 @@ impl TagIndex {
         let len = found.saturating_add(1);
         match self.tags.get_mut(&tag) {
             // The record names the tag twice.
-            Some(entries) if entries.last() == seq && entries.len == len => return Ok(()),
-            Some(entries) => {
-                let expected = if entries.last() > self.log_start { entries.len } else { 0 };
+            Some(records) if records.last() == seq && records.len == len => return Ok(()),
+            Some(records) => {
+                let expected = if records.last() > self.log_start { records.len } else { 0 };
                 if found != expected {
                     return Err(TagError { seq, tag, expected, found });
                 }
-                entries.seqs.push(seq);
-                entries.len = len;
+                records.seqs.push(seq);
+                records.len = len;
             }
             // Earlier records of the tag may have been trimmed.
             None => {
-                self.tags.insert(tag, Entries { len, seqs: Seqs::One(seq) });
+                self.tags.insert(tag, TagRecords { len, seqs: Seqs::One(seq) });
             }
         }
 
-        self.places.push_back((seq, tag));
+        self.entries.push_back((seq, tag));
         self.forget(FORGOTTEN_PER_ENTRY);
         Ok(())
     }
 
     /// All records of the tag that the index has, also those from before the tag has begun anew.
     fn all(&self, tag: Tag) -> &[SeqNum] {
-        self.later(self.tags.get(&tag).map_or(&[], |entries| entries.seqs.as_slice()))
+        self.later(self.tags.get(&tag).map_or(&[], |records| records.seqs.as_slice()))
     }
 
     /// The positions in `seqs` that readers may find.
@@ -302,13 +302,13 @@ impl TagIndex {
     /// Forgets up to `max` entries, the oldest first, as far as it may.
     fn forget(&mut self, max: usize) {
         for _ in 0..max {
-            let Some((seq, tag)) = self.places.front().copied() else { return };
+            let Some((seq, tag)) = self.entries.front().copied() else { return };
             if seq > self.droppable {
                 return;
             }
-            self.places.pop_front();
+            self.entries.pop_front();
             self.index_start = self.index_start.max(seq);
-            if self.tags.get_mut(&tag).is_some_and(|entries| entries.seqs.remove_first()) {
+            if self.tags.get_mut(&tag).is_some_and(|records| records.seqs.remove_first()) {
                 self.tags.remove(&tag);
             }
         }
@@ -336,7 +336,7 @@ mod tests {
             }
 
             let applied = log.len() as u64;
-            prop_assert_eq!(index.places(), log.iter().map(|tags| tags.len() as u64).sum::<u64>());
+            prop_assert_eq!(index.place_count(), log.iter().map(|tags| tags.len() as u64).sum::<u64>());
             let records_of = |tag: u64| -> Vec<u64> {
                 (1..=applied).filter(|seq| log[*seq as usize - 1].contains(&tag)).collect()
             };
@@ -412,9 +412,9 @@ mod tests {
             }
 
             let left = log.iter().skip(start as usize).map(|tags| tags.len() as u64).sum::<u64>();
-            prop_assert_eq!(index.places(), left);
+            prop_assert_eq!(index.place_count(), left);
             index.drop_trimmed(SeqNum(u64::MAX), 0, usize::MAX);
-            prop_assert_eq!(index.places.len() as u64, left);
+            prop_assert_eq!(index.entries.len() as u64, left);
         }
     }
 
@@ -423,7 +423,7 @@ mod tests {
         let mut index = TagIndex::default();
         let twice = [TagPlace::new(Tag(1), 0), TagPlace::new(Tag(1), 0)];
         index.apply(SeqNum(1), twice.into_iter()).unwrap();
-        assert_eq!(index.places(), 1);
+        assert_eq!(index.place_count(), 1);
         assert_eq!(index.seqs(Tag(1)), [SeqNum(1)]);
     }
 }

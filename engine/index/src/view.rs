@@ -7,8 +7,8 @@ use halfmoon_wire::{
 };
 use thiserror::Error;
 
+use crate::stats::{LogStats, Marks};
 use crate::store::Store;
-use crate::window::{Marks, Window};
 use crate::{Clock, Commit, TagError, TagIndex};
 
 /// The most entries of trimmed records that the index forgets in one turn. It also forgets some whenever it
@@ -295,11 +295,11 @@ impl View {
 
     /// The size and the age of the applied log.
     #[must_use]
-    pub fn window(&self) -> Window {
+    pub fn stats(&self) -> LogStats {
         let records = self.applied().0.saturating_sub(self.tags.log_start().0);
         let safe_point_age_ns = self.marks.age_ns(self.safe_point);
         let (bytes, applied_bytes) = (self.marks.bytes(), self.marks.all_bytes());
-        Window { records, bytes, applied_bytes, safe_point_age_ns }
+        LogStats { records, bytes, applied_bytes, safe_point_age_ns }
     }
 
     /// Makes readers find no record up to `seq`, because no storage node has the log up to there any more.

@@ -249,11 +249,11 @@ impl Node {
         let places = self.engine.log().places();
         metrics.log_places.store(places.taken, Ordering::Relaxed);
         metrics.log_places_max.store(places.max, Ordering::Relaxed);
-        let window = self.engine.log().window();
-        metrics.log_records.store(window.records, Ordering::Relaxed);
-        metrics.log_bytes.store(window.bytes, Ordering::Relaxed);
-        metrics.log_applied_bytes_total.store(window.applied_bytes, Ordering::Relaxed);
-        let age_s = window.safe_point_age_ns / 1_000_000_000;
+        let stats = self.engine.log().stats();
+        metrics.log_records.store(stats.records, Ordering::Relaxed);
+        metrics.log_bytes.store(stats.bytes, Ordering::Relaxed);
+        metrics.log_applied_bytes_total.store(stats.applied_bytes, Ordering::Relaxed);
+        let age_s = stats.safe_point_age_ns / 1_000_000_000;
         metrics.safe_point_age_seconds.store(age_s, Ordering::Relaxed);
 
         metrics.lanes_tcp.store(traffic.tcp.lanes, Ordering::Relaxed);

@@ -61,11 +61,11 @@ fn sequencers(engine: &Engine) -> Vec<Value> {
 
 /// How long the log is, and which root keeps it from being trimmed.
 fn log(engine: &Engine) -> Value {
-    let window = engine.log.window();
+    let stats = engine.log.stats();
     json!({
-        "records": window.records,
-        "bytes": window.bytes,
-        "safe_point_age_ms": window.safe_point_age_ns / 1_000_000,
+        "records": stats.records,
+        "bytes": stats.bytes,
+        "safe_point_age_ms": stats.safe_point_age_ns / 1_000_000,
         "held_by": holder(engine),
     })
 }

@@ -160,9 +160,9 @@ impl World {
             named.insert((value.object, value.id));
         };
 
-        let window = usize::try_from(self.garbage.start().0).expect("it fits");
+        let start = usize::try_from(self.garbage.start().0).expect("it fits");
         for entry in
-            self.log[window..].iter().filter_map(|record| Entry::decode(&record.payload).ok())
+            self.log[start..].iter().filter_map(|record| Entry::decode(&record.payload).ok())
         {
             entry.stored_values(&mut names);
         }

@@ -9,9 +9,9 @@ const MARK_EVERY: u64 = 64;
 /// The longest time between two marks, in ns. Ages are accurate to within this time.
 const MARK_EVERY_NS: u64 = 1_000_000_000;
 
-/// The untrimmed part of the log. The *window* of a sequencer is something else: the records in its memory.
+/// The size and the age of the untrimmed part of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Window {
+pub struct LogStats {
     /// The number of records.
     pub records: u64,
     /// The bytes of these records, and of a few records before them.
