@@ -176,9 +176,9 @@ impl State {
         self.write_until(deadline_ns, self.put(&put)).await
     }
 
-    /// The base of an object: its value at `cursor`, if no record after `floor` has written it. Here, `floor`
-    /// is the position where the reader's index begins ([`crate::Log::index_start`]). The answer comes from a
-    /// node that has folded the log that far.
+    /// The base of an object: its value at `cursor`, if no record after `min_folded` has written it. Here,
+    /// `min_folded` is the position where the reader's index begins ([`crate::Log::index_start`]). The answer
+    /// comes from a node that has folded the log that far.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unknown`.
@@ -186,14 +186,14 @@ impl State {
         &self,
         table: &str,
         key: &[u8],
-        floor: SeqNum,
+        min_folded: SeqNum,
         cursor: SeqNum,
         lent: Option<LentMemory>,
         deadline_ns: u64,
     ) -> Result<BaseAnswer, StateError> {
         let object = object(table, key)?;
         let landing = lent.as_ref().map(LentMemory::landing);
-        let request = StateRequest::GetBase { object, floor, cursor, landing };
+        let request = StateRequest::GetBase { object, min_folded, cursor, landing };
         #[expect(clippy::wildcard_enum_match_arm, reason = "all others are no answers to this")]
         let read = self.one_answer(&request, lent.as_ref(), |reply| match reply {
             Reply::Value(None) => Some(BaseAnswer::Absent),
@@ -227,17 +227,17 @@ impl State {
     /// What is kept of a root whose records are trimmed: an encoded
     /// [`KeptRoot`](halfmoon_wire::payload::KeptRoot).
     /// `None` if there was no such root, or if its result is no longer kept. The answer comes from a node
-    /// that has folded the log at least up to `floor`, where the reader's index begins.
+    /// that has folded the log at least up to `min_folded`, where the reader's index begins.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unknown`.
     pub async fn past(
         &self,
         root: InstanceId,
-        floor: SeqNum,
+        min_folded: SeqNum,
         deadline_ns: u64,
     ) -> Result<Option<Vec<u8>>, StateError> {
-        let request = StateRequest::GetResult { root, floor, landing: None };
+        let request = StateRequest::GetResult { root, min_folded, landing: None };
         #[expect(clippy::wildcard_enum_match_arm, reason = "all others are no answers to this")]
         let read = self.one_answer(&request, None, |reply| match reply {
             Reply::Value(None | Some(ReadValue { value: None, .. })) => Some(None),

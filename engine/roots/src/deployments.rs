@@ -147,7 +147,7 @@ impl Engine {
         let held = HeldSafePoint::new(Rc::clone(&self));
         let deadline_ns = self.executor.now_ns() + BINARY_WITHIN_NS;
         self.state
-            .put_binary(version.0, &binary, held.floor, deadline_ns)
+            .put_binary(version.0, &binary, held.position, deadline_ns)
             .await
             .map_err(|error| unavailable(format!("cannot store the binary: {error}")))?;
 
@@ -170,7 +170,7 @@ impl Engine {
             let unused = self.registry.borrow().unused_after(&deploy);
             let unused = unused.into_iter().map(|version| version.0).collect();
             let request = AppendRequest {
-                floor: if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.floor },
+                floor: if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.position },
                 conditions: &[Condition::NothingAfter { tag: tag::registry(), after }],
                 tags: &[tag::registry()],
                 payload: &Deployment { unused, text: &text }.encode(),
@@ -197,23 +197,23 @@ impl Engine {
 /// The conversion of a table needs this, too, because storage nodes refuse writes of cells from before the
 /// safe point.
 pub(crate) struct HeldSafePoint {
-    floor: SeqNum,
+    position: SeqNum,
     engine: Rc<Engine>,
 }
 
 impl HeldSafePoint {
     pub(crate) fn new(engine: Rc<Engine>) -> Self {
-        let floor = engine.log.applied();
-        engine.deployment_floors.borrow_mut().push(floor);
-        Self { floor, engine }
+        let position = engine.log.applied();
+        engine.safe_point_holds.borrow_mut().push(position);
+        Self { position, engine }
     }
 }
 
 impl Drop for HeldSafePoint {
     fn drop(&mut self) {
-        let mut floors = self.engine.deployment_floors.borrow_mut();
-        if let Some(index) = floors.iter().position(|floor| *floor == self.floor) {
-            floors.swap_remove(index);
+        let mut holds = self.engine.safe_point_holds.borrow_mut();
+        if let Some(index) = holds.iter().position(|held| *held == self.position) {
+            holds.swap_remove(index);
         }
     }
 }

@@ -94,7 +94,7 @@ pub struct Engine {
     /// The floors of all roots here.
     floors: Rc<Floors>,
     /// The positions that the safe point must not pass because of deployments and conversions of tables.
-    pub(crate) deployment_floors: RefCell<Vec<SeqNum>>,
+    pub(crate) safe_point_holds: RefCell<Vec<SeqNum>>,
 
     // The roots here.
     /// The roots that have a task here.
@@ -161,7 +161,7 @@ impl Engine {
             spans,
             registry: RefCell::default(),
             early_deployments: RefCell::new(Some(BTreeMap::new())),
-            deployment_floors: RefCell::default(),
+            safe_point_holds: RefCell::default(),
             floors: Rc::default(),
             intents: RefCell::default(),
             roots: RefCell::default(),
@@ -482,8 +482,8 @@ impl Engine {
         let intents = self.intents.borrow();
         // This covers the roots that the engine has not taken up yet.
         let of_intents = if intents.is_empty() { None } else { intents.least_floor(self.me) };
-        let of_deployments = self.deployment_floors.borrow().iter().copied().min();
-        [self.floors.least(), of_intents, of_deployments].into_iter().flatten().min()
+        let of_holds = self.safe_point_holds.borrow().iter().copied().min();
+        [self.floors.least(), of_intents, of_holds].into_iter().flatten().min()
     }
 
     /// Starts a root in a namespace that logs nothing. No caller waits for it.

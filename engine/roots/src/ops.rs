@@ -127,15 +127,15 @@ impl EngineOps {
         // these, too.
         let last = log.steps(tag::step(root)).last().copied();
         let last_trimmed = last.filter(|last| *last <= log.start()).unwrap_or(SeqNum::ZERO);
-        let floor = log.index_start().max(last_trimmed);
+        let min_folded = log.index_start().max(last_trimmed);
 
         let (state, deadline_ns) = (self.engine.state.clone(), self.deadline_ns());
         KeptResult::new(&self.engine, &self.tree, async move {
             // The log was never trimmed, so nothing is kept elsewhere.
-            if floor == SeqNum::ZERO {
+            if min_folded == SeqNum::ZERO {
                 return Ok(None);
             }
-            Ok(state.past(root, floor, deadline_ns).await?)
+            Ok(state.past(root, min_folded, deadline_ns).await?)
         })
     }
 
@@ -376,14 +376,14 @@ impl Ops for EngineOps {
     }
 
     async fn base(&self, object: &Object, cursor: SeqNum) -> Result<Base<Value>, OpsError> {
-        let floor = self.engine.log.index_start();
+        let min_folded = self.engine.log.index_start();
         // The log was never trimmed, so the index would have shown any write.
-        if floor == SeqNum::ZERO {
+        if min_folded == SeqNum::ZERO {
             return Ok(Base::Value(None));
         }
         let Object { table, key } = object;
         let deadline_ns = self.deadline_ns();
-        let read = |lent| self.engine.state.base(table, key, floor, cursor, lent, deadline_ns);
+        let read = |lent| self.engine.state.base(table, key, min_folded, cursor, lent, deadline_ns);
         let (base, room) = self.read_with_room(read).await?;
         Ok(match base {
             BaseAnswer::Absent => Base::Value(None),

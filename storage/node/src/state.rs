@@ -451,8 +451,9 @@ impl<F: Clone> State<F> {
             StateRequest::GetValue { object, id, landing } => {
                 self.read(value(ValueForm::Value, key::value(object, id), landing), lanes);
             }
-            StateRequest::GetBase { floor, .. } | StateRequest::GetResult { floor, .. }
-                if !self.has_folded(floor) =>
+            StateRequest::GetBase { min_folded, .. }
+            | StateRequest::GetResult { min_folded, .. }
+                if !self.has_folded(min_folded) =>
             {
                 let behind = StateReply::Failed("this node has not folded the log that far yet");
                 lanes.answer(id, behind);

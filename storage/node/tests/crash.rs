@@ -42,7 +42,7 @@ fn check_after_crash(dir: &Path, values: &Values, acknowledged: u64) {
     for (key, expected) in values {
         let object = object(*key);
         let (object, at) = (ObjectKey { table: &object.table, key: &object.key }, SeqNum(upto));
-        let request = StateRequest::GetBase { object, floor: at, cursor: at, landing: None };
+        let request = StateRequest::GetBase { object, min_folded: at, cursor: at, landing: None };
         let found = peer.request(&mut node, request, |reply| match reply {
             StateReply::Value(Some((_, Some(ValueSource::Inline(value))))) => Some(value.to_vec()),
             StateReply::Value(None | Some((_, None))) => None,

@@ -26,7 +26,7 @@ enum BaseAnswer {
     None,
     /// The reader has to start over at a newer cursor.
     TooOld,
-    /// The node has not folded the log up to the reader's floor.
+    /// The node has not folded the log up to where the reader's index begins.
     NotFolded,
 }
 
@@ -46,21 +46,22 @@ fn inline(value: &[u8]) -> Option<Stored> {
 #[derive(Clone, Copy)]
 struct Reader {
     /// The reader's index has all records from here on.
-    floor: u64,
+    min_folded: u64,
     /// The position as of which it reads.
     cursor: u64,
 }
 
-/// A reader whose floor and cursor are the same.
+/// A reader whose index begins at its cursor.
 fn reader_at(seq: u64) -> Reader {
-    Reader { floor: seq, cursor: seq }
+    Reader { min_folded: seq, cursor: seq }
 }
 
 /// Requests the base of an object.
 fn base(peer: &mut Peer, node: &mut Node, key: u8, reader: Reader) -> BaseAnswer {
     let object = object(key);
-    let (floor, cursor) = (SeqNum(reader.floor), SeqNum(reader.cursor));
-    let request = StateRequest::GetBase { object: borrow(&object), floor, cursor, landing: None };
+    let (min_folded, cursor) = (SeqNum(reader.min_folded), SeqNum(reader.cursor));
+    let request =
+        StateRequest::GetBase { object: borrow(&object), min_folded, cursor, landing: None };
     peer.request(node, request, |reply| match reply {
         StateReply::Value(Some((seq, Some(ValueSource::Inline(value))))) => {
             BaseAnswer::Value(seq.0, value.to_vec())
@@ -105,7 +106,7 @@ fn a_node_answers_requests_for_a_base_only_within_what_it_has_folded() {
     let second = sequencer.write(&object(1), inline(b"new"));
     let deleted = sequencer.write(&object(2), None);
     sequencer.wait_until_durable(&mut node);
-    let reader = Reader { floor: first, cursor: deleted };
+    let reader = Reader { min_folded: first, cursor: deleted };
     assert_eq!(base(&mut peer, &mut node, 1, reader), BaseAnswer::NotFolded);
 
     // The safe point is now after all of these records, and before the next one.
@@ -120,9 +121,9 @@ fn a_node_answers_requests_for_a_base_only_within_what_it_has_folded() {
     assert_eq!(base(&mut peer, &mut node, 2, reader), BaseAnswer::Deleted(deleted));
     assert_eq!(base(&mut peer, &mut node, 3, reader), BaseAnswer::None);
 
-    let late_floor = Reader { floor: deleted + 1, cursor: not_folded };
-    assert_eq!(base(&mut peer, &mut node, 1, late_floor), BaseAnswer::NotFolded);
-    let old_cursor = Reader { floor: 0, cursor: first };
+    let late_index = Reader { min_folded: deleted + 1, cursor: not_folded };
+    assert_eq!(base(&mut peer, &mut node, 1, late_index), BaseAnswer::NotFolded);
+    let old_cursor = Reader { min_folded: 0, cursor: first };
     assert_eq!(base(&mut peer, &mut node, 1, old_cursor), BaseAnswer::TooOld);
     assert_eq!(base(&mut peer, &mut node, 3, old_cursor), BaseAnswer::TooOld);
 
@@ -420,9 +421,9 @@ fn the_disk_space_of_deleted_values_is_freed() {
 }
 
 /// Requests what is kept of a root.
-fn result(peer: &mut Peer, node: &mut Node, root: u128, floor: u64) -> Option<KeptRoot> {
-    let (root, floor) = (InstanceId(root), SeqNum(floor));
-    let request = StateRequest::GetResult { root, floor, landing: None };
+fn result(peer: &mut Peer, node: &mut Node, root: u128, min_folded: u64) -> Option<KeptRoot> {
+    let (root, min_folded) = (InstanceId(root), SeqNum(min_folded));
+    let request = StateRequest::GetResult { root, min_folded, landing: None };
     peer.request(node, request, |reply| match reply {
         StateReply::Value(None) => None,
         StateReply::Value(Some((_, Some(ValueSource::Inline(past))))) => {

@@ -68,8 +68,12 @@ impl LogContents {
                 other => panic!("{other:?}"),
             })
         };
-        let base =
-            |object| StateRequest::GetBase { object, floor: upto, cursor: upto, landing: None };
+        let base = |object| StateRequest::GetBase {
+            object,
+            min_folded: upto,
+            cursor: upto,
+            landing: None,
+        };
 
         for (object, (seq, value)) in &self.writes {
             let key = ObjectKey { table: &object.table, key: &object.key };
@@ -85,7 +89,7 @@ impl LogContents {
             assert_eq!(ask(base(key)), expected.map(|value| (*seq, value)), "{object:?}");
         }
         for (root, end) in &self.results {
-            let request = StateRequest::GetResult { root: *root, floor: upto, landing: None };
+            let request = StateRequest::GetResult { root: *root, min_folded: upto, landing: None };
             let past = ask(request).map(|(_, past)| KeptRoot::decode(&past).unwrap());
             assert_eq!(past.unwrap().end.map(|end| end.result), *end);
         }

@@ -112,7 +112,7 @@ pub enum StateRequest<'a> {
         object: ObjectKey<'a>,
         /// The reader's index begins after this position. Only a node that has folded the log up to here
         /// answers.
-        floor: SeqNum,
+        min_folded: SeqNum,
         /// The reader wants the object as it was at this position. If the node has folded more of the log,
         /// and the object may have had another value here, the answer is [`StateReply::TooOld`].
         cursor: SeqNum,
@@ -126,7 +126,7 @@ pub enum StateRequest<'a> {
         root: InstanceId,
         /// The reader's index begins after this position. Only a node that has folded the log up to here
         /// answers.
-        floor: SeqNum,
+        min_folded: SeqNum,
         /// Where a large answer goes.
         landing: Option<Landing>,
     },
@@ -401,14 +401,14 @@ impl<'a> StateRequest<'a> {
                 out.u128(id.0).seq(at);
                 value.encode(out);
             }
-            Self::GetBase { object, floor, cursor, landing } => {
+            Self::GetBase { object, min_folded, cursor, landing } => {
                 out.u8(4);
                 object.encode(out);
-                out.seq(floor).seq(cursor);
+                out.seq(min_folded).seq(cursor);
                 put_landing(out, landing);
             }
-            Self::GetResult { root, floor, landing } => {
-                out.u8(9).u128(root.0).seq(floor);
+            Self::GetResult { root, min_folded, landing } => {
+                out.u8(9).u128(root.0).seq(min_folded);
                 put_landing(out, landing);
             }
             Self::GetRank { object } => {
@@ -450,7 +450,7 @@ impl<'a> StateRequest<'a> {
             8 => Self::Scan { after: reader.bytes(STORED_KEY_MAX_BYTES)?, offset: reader.u32()? },
             9 => Self::GetResult {
                 root: reader.instance()?,
-                floor: reader.seq()?,
+                min_folded: reader.seq()?,
                 landing: reader.option(Landing::decode)?,
             },
             11 => Self::View { from: reader.seq()? },
@@ -488,7 +488,7 @@ impl<'a> StateRequest<'a> {
             },
             4 => Self::GetBase {
                 object,
-                floor: reader.seq()?,
+                min_folded: reader.seq()?,
                 cursor: reader.seq()?,
                 landing: reader.option(Landing::decode)?,
             },

@@ -173,8 +173,8 @@ fn state_samples() -> Vec<Message<'static>> {
             at: SeqNum(7),
             value: ValueSource::Staged { offset: 8, len: 100_000, crc: 0x1234_5678 },
         }),
-        state(StateRequest::GetBase { object, floor: SeqNum(2), cursor: SeqNum(6), landing }),
-        state(StateRequest::GetResult { root: InstanceId(9), floor: SeqNum(2), landing }),
+        state(StateRequest::GetBase { object, min_folded: SeqNum(2), cursor: SeqNum(6), landing }),
+        state(StateRequest::GetResult { root: InstanceId(9), min_folded: SeqNum(2), landing }),
         answer(StateReply::TooOld),
         state(StateRequest::PutBinary {
             hash: [3; 32],

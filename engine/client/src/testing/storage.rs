@@ -284,8 +284,9 @@ impl Storage {
     /// state store.
     fn folded(&mut self, lane: LaneId, token: u64, request: StateRequest<'_>) {
         match request {
-            StateRequest::GetBase { floor, .. } | StateRequest::GetResult { floor, .. }
-                if floor.0 >= self.log.borrow().safe_point.max(1) =>
+            StateRequest::GetBase { min_folded, .. }
+            | StateRequest::GetResult { min_folded, .. }
+                if min_folded.0 >= self.log.borrow().safe_point.max(1) =>
             {
                 self.answer(lane, token, StateReply::Failed("it has not folded that much"));
             }

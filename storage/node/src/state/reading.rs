@@ -1,11 +1,11 @@
 //! Reads from the overlay, the cache, or the embedded database on its thread.
 //!
 //! A *base* is the value of an object where the log begins. An engine needs it if its index has no write of
-//! the object. The request names two positions: the reader's *cursor*, as of which it reads, and the reader's
-//! *floor*, from which on its index has all records.
+//! the object. The request names two positions: the reader's *cursor*, as of which it reads, and
+//! `min_folded`, after which the reader's index has all records.
 //!
-//! - The node answers only if it has folded the log up to the floor. Otherwise both the node and the reader's
-//!   index might lack a write.
+//! - The node answers only if it has folded the log up to `min_folded`. Otherwise both the node and the
+//!   reader's index might lack a write.
 //! - The answer is "too old" if the base is newer than the cursor. The object may have had another value as
 //!   of the cursor. The same holds if there is no base, and the node has folded the log beyond the cursor.
 //!   The reader then starts over at a newer cursor.
@@ -125,9 +125,9 @@ impl<F: Clone> State<F> {
         }
     }
 
-    /// Whether this node has folded the log up to a reader's floor.
-    pub(super) fn has_folded(&self, floor: SeqNum) -> bool {
-        self.folded >= floor || broken!(BaseNotFolded)
+    /// Whether this node has folded the log up to where the reader's index begins.
+    pub(super) fn has_folded(&self, min_folded: SeqNum) -> bool {
+        self.folded >= min_folded || broken!(BaseNotFolded)
     }
 
     /// Notes a read that the database is about to begin. Returns its id.
