@@ -311,7 +311,7 @@ fn payload(number: u64, size_bytes: usize) -> Vec<u8> {
 
 /// Appends a record, and waits until it is committed. Returns its position.
 async fn append(log: &Log, executor: &Executor, payload: &[u8]) -> anyhow::Result<SeqNum> {
-    let request = AppendRequest { floor: SeqNum::MAX, conditions: &[], tags: &[TAG], payload };
+    let request = AppendRequest { horizon: SeqNum::MAX, conditions: &[], tags: &[TAG], payload };
     loop {
         match log.append(&request).await {
             Ok(Appended::At(position)) => return Ok(position),

@@ -184,7 +184,7 @@ pub(crate) fn nanos(duration: Duration) -> u64 {
 
 /// Appends a record, and waits until it is committed. Returns its position.
 async fn append(log: &Log, payload: &[u8]) -> anyhow::Result<SeqNum> {
-    let request = AppendRequest { floor: SeqNum::MAX, conditions: &[], tags: &[TAG], payload };
+    let request = AppendRequest { horizon: SeqNum::MAX, conditions: &[], tags: &[TAG], payload };
     match log.append(&request).await? {
         Appended::At(seq) => Ok(seq),
         other @ (Appended::Conflict { .. }

@@ -81,8 +81,8 @@ impl Log {
         for _ in 0..times {
             self.appended += 1;
             let append = NewAppend {
-                // No safe point passes this floor, so the sequencer refuses no append.
-                floor: SeqNum::MAX,
+                // No safe point passes this horizon, so the sequencer refuses no append.
+                horizon: SeqNum::MAX,
                 conditions: &[],
                 tags: &[Tag(self.appended % TAGS)],
                 payload: &[7; PAYLOAD_BYTES],

@@ -54,8 +54,8 @@ pub(crate) struct Core {
     pub(crate) requests: RefCell<Requests>,
     pub(crate) outboxes: RefCell<Outboxes>,
     pub(crate) observers: RefCell<Vec<Observer>>,
-    /// The least floor of the engine's unfinished roots; `None` if there are none.
-    pub(crate) least_floor: Cell<Option<SeqNum>>,
+    /// The least horizon of the engine's unfinished roots; `None` if there are none.
+    pub(crate) least_horizon: Cell<Option<SeqNum>>,
     /// Why the client has ended, if it has.
     pub(crate) ended: Cell<Option<Ended>>,
     /// The known sequencers, for reports of the client's state.
@@ -189,7 +189,7 @@ impl Core {
             requests: RefCell::default(),
             outboxes: RefCell::default(),
             observers: RefCell::default(),
-            least_floor: Cell::new(None),
+            least_horizon: Cell::new(None),
             ended: Cell::new(None),
             sequencers: RefCell::default(),
             counts: Counts::default(),

@@ -260,14 +260,14 @@ impl Log {
         self.0.submissions.borrow().unanswered()
     }
 
-    /// Sets the least floor of the engine's unfinished roots, or `None` if it has none. The engine reports it
-    /// to the sequencer as its safe point.
+    /// Sets the least horizon of the engine's unfinished roots, or `None` if it has none. The engine reports
+    /// it to the sequencer as its safe point.
     ///
     /// A report also names the applied position. This promises that the safe point covers all roots which the
     /// engine has inherited up to there. So an observer that is shown an Evict record calls this before it
     /// returns.
-    pub fn set_safe_point(&self, least_floor: Option<SeqNum>) {
-        self.0.least_floor.set(least_floor);
+    pub fn set_safe_point(&self, least_horizon: Option<SeqNum>) {
+        self.0.least_horizon.set(least_horizon);
     }
 
     /// Shows every record to `observer`, in order, from the next one applied on. This happens before any task

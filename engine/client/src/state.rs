@@ -250,7 +250,8 @@ impl State {
     }
 
     /// Puts a function's binary on a quorum of nodes, under its BLAKE3 hash. The nodes keep it at least until
-    /// the safe point has passed the position `at`. This is the floor of the record that deploys the binary.
+    /// the safe point has passed the position `at`. This is the horizon of the record that deploys the
+    /// binary.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unavailable`.

@@ -30,7 +30,7 @@ fn main() {
         epoch,
         time_ns: 0,
         origin: Origin::default(),
-        floor: SeqNum::MAX,
+        horizon: SeqNum::MAX,
         kind: RecordKind::Open,
         tags: &[],
         payload: &Open { members: MEMBERS.to_vec() }.to_bytes(),
@@ -46,7 +46,7 @@ fn main() {
         for token in 0..BATCH {
             let tags = [Tag((1 << 40) + submitted), Tag(3)];
             let append =
-                NewAppend { floor: SeqNum(1), conditions: &[], tags: &tags, payload: &payload };
+                NewAppend { horizon: SeqNum(1), conditions: &[], tags: &tags, payload: &payload };
             submissions.submit(token, &append).unwrap();
             submitted += 1;
         }

@@ -137,7 +137,7 @@ mod tests {
             epoch: Epoch(1),
             time_ns: 0,
             origin: Origin::default(),
-            floor: SeqNum::MAX,
+            horizon: SeqNum::MAX,
             kind: RecordKind::Data,
             tags: &[],
             payload: &vec![0; len],

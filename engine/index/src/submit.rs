@@ -38,7 +38,7 @@ const SPARE_BYTES_MAX: usize = 8 * 1024;
 #[derive(Clone, Copy, Debug)]
 pub struct NewAppend<'a> {
     /// The initial cursor of the root that the record belongs to. `SeqNum::MAX`: it belongs to none.
-    pub floor: SeqNum,
+    pub horizon: SeqNum,
     /// The conditions, which are judged in this order.
     pub conditions: &'a [Condition],
     /// The tags of the record.
@@ -190,9 +190,9 @@ impl Submissions {
 
         let local = LocalId(self.first_pending + self.pending.len() as u64);
         let mut message = self.spare.pop().unwrap_or_default();
-        let NewAppend { floor, conditions, tags, payload } = *append;
+        let NewAppend { horizon, conditions, tags, payload } = *append;
         let kind = RecordKind::Data;
-        let parts = AppendParts { local, kind, floor, conditions, tags, payload };
+        let parts = AppendParts { local, kind, horizon, conditions, tags, payload };
         encode_append(&mut message, self.epoch, &parts);
 
         self.bytes += message.len();

@@ -94,7 +94,7 @@ fn record(seq: usize, epoch: u64, local: u64, step: Option<u64>) -> TestRecord {
         epoch: Epoch(epoch),
         time_ns: 0,
         origin,
-        floor: SeqNum::MAX,
+        horizon: SeqNum::MAX,
         kind,
         tags: &tags,
         payload: &Open { members: MEMBERS.to_vec() }.to_bytes(),
@@ -168,7 +168,7 @@ impl World {
         let tags = [STEP];
         let count = usize::from(conditional);
         let append = NewAppend {
-            floor: SeqNum::MAX,
+            horizon: SeqNum::MAX,
             conditions: &conditions[..count],
             tags: &tags[..count],
             payload: b"",

@@ -382,7 +382,7 @@ impl TestEngine {
         let entry = Entry { instance: id, run: RunId(0), init: None, body: Body::Cancel };
         let tag = tag::cancel(id);
         let append = self.inner.log().append(&AppendRequest {
-            floor: SeqNum::MAX,
+            horizon: SeqNum::MAX,
             conditions: &[Condition::Length { tag, length: 0 }],
             tags: &[tag],
             payload: &entry.encode(),

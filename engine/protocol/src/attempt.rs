@@ -133,7 +133,7 @@ pub struct Progress {
 
 impl<O: Ops> Attempt<O> {
     pub(crate) fn new(ops: O, identity: Identity, input: Input<O::Value>, point: Point) -> Self {
-        let began = identity.floor;
+        let began = identity.horizon;
         Self {
             ops,
             identity,
@@ -184,7 +184,7 @@ impl<O: Ops> Attempt<O> {
             instance,
             root: envelope.root,
             run: envelope.run,
-            floor: envelope.floor,
+            horizon: envelope.horizon,
             function: envelope.function,
             version: [0; 32],
             mode: envelope.mode,
@@ -558,7 +558,7 @@ impl<O: Ops> Attempt<O> {
             Some(open) => open.frame.cursor,
             None => self.point.cursor,
         };
-        let time_ns = self.ops.timestamp(self.identity.floor, cursor).await.map_err(Stop::Ops)?;
+        let time_ns = self.ops.timestamp(self.identity.horizon, cursor).await.map_err(Stop::Ops)?;
         let time_ns = time_ns.max(self.earliest_now_ns);
         self.note_time(time_ns);
         Ok(time_ns)

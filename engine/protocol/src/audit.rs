@@ -230,7 +230,7 @@ impl StepAudit {
             }
             Some(_) => {}
             // The root began before the log does, so its Init may be trimmed.
-            None if record.floor() <= self.start && self.start > SeqNum::ZERO => {}
+            None if record.horizon() <= self.start && self.start > SeqNum::ZERO => {}
             None => return flaw(StepFlaw::BeforeInit { kind, instance }),
         }
 

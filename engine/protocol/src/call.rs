@@ -29,8 +29,8 @@ pub struct Envelope<V> {
     pub root: InstanceId,
     /// The root's run.
     pub run: RunId,
-    /// The root's initial cursor: the floor of every append of the tree.
-    pub floor: SeqNum,
+    /// The root's initial cursor: the horizon of every append of the tree.
+    pub horizon: SeqNum,
     /// The position at which the root began.
     pub began: SeqNum,
     /// The caller's number for this call.
@@ -151,7 +151,7 @@ pub(crate) async fn begin<O: Ops>(
         instance: ids::callee(identity.run, identity.instance, call),
         root: identity.root,
         run: identity.run,
-        floor: identity.floor,
+        horizon: identity.horizon,
         began: attempt.began,
         call,
         function: function.to_owned(),

@@ -369,11 +369,11 @@ impl<O: Ops> Attempt<O> {
             Err(stop) => return Err(stop),
         };
 
-        let floor = append.floor;
+        let horizon = append.horizon;
         match self.ops.append(append).await.map_err(Stop::Ops)? {
             AppendOutcome::Appended(seq) => {
                 let place = self.log.next;
-                (self.identity.run, self.identity.floor) = (run, floor);
+                (self.identity.run, self.identity.horizon) = (run, horizon);
                 (self.init, self.earliest_now_ns) =
                     (InitState::Known(seq), history.earliest_now_ns);
                 (self.log, self.last_marker) = (StepLog::at(place + 1), LastMarker::at(seq));
@@ -397,12 +397,12 @@ impl<O: Ops> Attempt<O> {
 
     /// Makes the record of a checkpoint. The values that the record names are durable when this returns.
     async fn draft_checkpoint(&self, history: &History) -> ProtocolResult<Draft, O> {
-        let (floor, run_before) = (self.ops.applied(), self.identity.run);
-        // Later choices stay in the log, because the log is not trimmed after the new floor.
+        let (horizon, run_before) = (self.ops.applied(), self.identity.run);
+        // Later choices stay in the log, because the log is not trimmed after the new horizon.
         let chosen =
             root::chosen_version(&self.ops, self.identity.root, self.chosen_version).await?;
-        let (root, run) = (self.identity.root, ids::run_after(run_before, floor));
-        let init = self.init_for_run(run, floor).await?;
+        let (root, run) = (self.identity.root, ids::run_after(run_before, horizon));
+        let init = self.init_for_run(run, horizon).await?;
         let value = self.ops.inline(&history.encode());
         let id = ids::unique_value_id(run, root, self.log.next, self.ops.nonce());
         let object = Object::of_instance(root);
@@ -416,7 +416,7 @@ impl<O: Ops> Attempt<O> {
                 Condition::Length { tag: tag::cancel(root), length: 0 },
                 Condition::Length { tag: tag::init(run_before), length: 1 },
             ],
-            floor,
+            horizon,
             payload: entry.encode(),
         };
 
@@ -434,7 +434,7 @@ impl<O: Ops> Attempt<O> {
             history.earlier.push(history.next);
         }
         history.writes = self.point.counter;
-        let earliest_now_ns = self.ops.timestamp(self.identity.floor, self.point.cursor).await;
+        let earliest_now_ns = self.ops.timestamp(self.identity.horizon, self.point.cursor).await;
         history.earliest_now_ns = self.earliest_now_ns.max(earliest_now_ns.map_err(Stop::Ops)?);
 
         let steps = self.ops.stream(tag::step(self.identity.root)).await.map_err(Stop::Ops)?;

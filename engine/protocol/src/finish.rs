@@ -176,7 +176,7 @@ impl<O: Ops> Attempt<O> {
 
         let mut entry = self.entry(Body::Finish { status: ended.status, result, point });
         if repeats_init {
-            entry.init = Some(self.init_for_run(identity.run, identity.floor).await?);
+            entry.init = Some(self.init_for_run(identity.run, identity.horizon).await?);
         }
 
         Ok(Append {
@@ -185,7 +185,7 @@ impl<O: Ops> Attempt<O> {
                 Condition::Length { tag: tag::step(identity.instance), length: self.log.next },
                 Condition::Length { tag: tag::init(identity.run), length: 1 },
             ],
-            floor: identity.floor,
+            horizon: identity.horizon,
             payload: entry.encode(),
         })
     }

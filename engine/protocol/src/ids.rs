@@ -79,11 +79,11 @@ pub fn run_of_record(entry: &Entry, init: &Init) -> RunId {
     if is_repetition { entry.run } else { run_of(init) }
 }
 
-/// The run that begins with a checkpoint, when the run `before` ends. `floor` is the root's initial cursor
-/// from there on. An attempt that begins at `floor` without the checkpoint belongs to another run.
+/// The run that begins with a checkpoint, when the run `before` ends. `horizon` is the root's initial cursor
+/// from there on. An attempt that begins at `horizon` without the checkpoint belongs to another run.
 #[must_use]
-pub fn run_after(before: RunId, floor: SeqNum) -> RunId {
-    RunId(Hasher::new("halfmoon checkpoint").u128(before.0).u64(floor.0).id())
+pub fn run_after(before: RunId, horizon: SeqNum) -> RunId {
+    RunId(Hasher::new("halfmoon checkpoint").u128(before.0).u64(horizon.0).id())
 }
 
 /// The run of a detached root. There is only one, because the root starts at the record with its Init.

@@ -134,7 +134,7 @@ impl<O: Ops> Attempt<O> {
                 Condition::Length { tag: tag::step(root), length: 0 },
                 Condition::Length { tag: tag::cancel(root), length: 0 },
             ],
-            floor: self.identity.floor,
+            horizon: self.identity.horizon,
             payload: entry.encode(),
         })
     }
@@ -143,15 +143,19 @@ impl<O: Ops> Attempt<O> {
     /// ended before, the attempt stops here.
     pub(crate) async fn first_init(&mut self) -> ProtocolResult<Init, O> {
         self.stop_if_root_has_ended().await?;
-        self.init_for_run(self.identity.run, self.identity.floor).await
+        self.init_for_run(self.identity.run, self.identity.horizon).await
     }
 
-    /// The Init of this root for a run that begins at `floor`.
-    pub(crate) async fn init_for_run(&self, run: RunId, floor: SeqNum) -> ProtocolResult<Init, O> {
+    /// The Init of this root for a run that begins at `horizon`.
+    pub(crate) async fn init_for_run(
+        &self,
+        run: RunId,
+        horizon: SeqNum,
+    ) -> ProtocolResult<Init, O> {
         let identity = &self.identity;
         Ok(Init {
             root: identity.root,
-            cursor: Some(floor),
+            cursor: Some(horizon),
             function: identity.function.clone(),
             version: identity.version,
             input: self.keep_input(identity.root, run, &self.input).await?,

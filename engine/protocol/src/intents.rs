@@ -27,7 +27,7 @@ pub struct Unfinished {
     /// The engine that has to end the root.
     pub owner: Owner,
     /// A lower bound of the root's initial cursor. The safe point does not pass it.
-    pub floor: SeqNum,
+    pub horizon: SeqNum,
     /// A lower bound of the position at which the root began. A checkpoint does not change this.
     pub began: SeqNum,
     /// The position of the root's Init.
@@ -38,28 +38,29 @@ pub struct Unfinished {
 #[derive(Debug, Default)]
 pub struct Intents {
     roots: BTreeMap<InstanceId, Unfinished>,
-    /// The floors of all roots, by owner. Each engine needs the least floor of its own roots in every turn.
-    floors: BTreeSet<(Owner, SeqNum, InstanceId)>,
+    /// The horizons of all roots, by owner. Each engine needs the least horizon of its own roots in every
+    /// turn.
+    horizons: BTreeSet<(Owner, SeqNum, InstanceId)>,
 }
 
 impl Intents {
     /// Notes the first Init of `root`, which is in the record at `init`. `owner` has appended the record, and
-    /// `floor` is the record's floor.
-    pub fn note_init(&mut self, root: InstanceId, owner: Owner, floor: SeqNum, init: SeqNum) {
-        self.note_checkpoint(root, Unfinished { owner, floor, began: floor, init });
+    /// `horizon` is the record's horizon.
+    pub fn note_init(&mut self, root: InstanceId, owner: Owner, horizon: SeqNum, init: SeqNum) {
+        self.note_checkpoint(root, Unfinished { owner, horizon, began: horizon, init });
     }
 
-    /// Notes a checkpoint of `root`, which changes its owner, its floor, and the position of its Init.
+    /// Notes a checkpoint of `root`, which changes its owner, its horizon, and the position of its Init.
     pub fn note_checkpoint(&mut self, root: InstanceId, now: Unfinished) {
         self.note_finish(root);
         self.roots.insert(root, now);
-        self.floors.insert((now.owner, now.floor, root));
+        self.horizons.insert((now.owner, now.horizon, root));
     }
 
     /// Notes that the Finish of `root` is applied. Returns whether the root was unfinished.
     pub fn note_finish(&mut self, root: InstanceId) -> bool {
         let ended = self.roots.remove(&root);
-        ended.is_some_and(|ended| self.floors.remove(&(ended.owner, ended.floor, root)))
+        ended.is_some_and(|ended| self.horizons.remove(&(ended.owner, ended.horizon, root)))
     }
 
     /// Gives the roots of an evicted engine incarnation, and those of all earlier ones, to its heirs. Returns
@@ -76,9 +77,9 @@ impl Intents {
             if let Some((engine, incarnation)) = evict.heir_of(*id)
                 && root.owner != (Owner { engine, incarnation })
             {
-                self.floors.remove(&(root.owner, root.floor, *id));
+                self.horizons.remove(&(root.owner, root.horizon, *id));
                 root.owner = Owner { engine, incarnation };
-                self.floors.insert((root.owner, root.floor, *id));
+                self.horizons.insert((root.owner, root.horizon, *id));
                 moved.push(*id);
             }
         }
@@ -97,10 +98,11 @@ impl Intents {
         own.map(|(id, root)| (*id, *root))
     }
 
-    /// The unfinished root with the least floor. It keeps more of the log from being trimmed than any other.
+    /// The unfinished root with the least horizon. It keeps more of the log from being trimmed than any
+    /// other.
     #[must_use]
     pub fn oldest(&self) -> Option<(InstanceId, Unfinished)> {
-        let oldest = self.roots.iter().min_by_key(|(_, root)| root.floor);
+        let oldest = self.roots.iter().min_by_key(|(_, root)| root.horizon);
         oldest.map(|(id, root)| (*id, *root))
     }
 
@@ -116,11 +118,11 @@ impl Intents {
         self.roots.values().map(|root| root.owner)
     }
 
-    /// The least floor of the unfinished roots of `owner`.
+    /// The least horizon of the unfinished roots of `owner`.
     #[must_use]
-    pub fn least_floor(&self, owner: Owner) -> Option<SeqNum> {
-        let least = self.floors.range((owner, SeqNum::ZERO, InstanceId(0))..).next();
-        least.filter(|(of, ..)| *of == owner).map(|(_, floor, _)| *floor)
+    pub fn least_horizon(&self, owner: Owner) -> Option<SeqNum> {
+        let least = self.horizons.range((owner, SeqNum::ZERO, InstanceId(0))..).next();
+        least.filter(|(of, ..)| *of == owner).map(|(_, horizon, _)| *horizon)
     }
 
     /// The number of unfinished roots in the whole cluster.
@@ -150,11 +152,11 @@ mod tests {
         Evict { engine: evicted.engine, incarnation: evicted.incarnation, heirs }
     }
 
-    /// Unfinished roots, each given by its id, its owner and its floor.
+    /// Unfinished roots, each given by its id, its owner and its horizon.
     fn with_roots(roots: &[(u128, Owner, u64)]) -> Intents {
         let mut intents = Intents::default();
-        for (id, owner, floor) in roots {
-            intents.note_init(InstanceId(*id), *owner, SeqNum(*floor), SeqNum(floor + 1));
+        for (id, owner, horizon) in roots {
+            intents.note_init(InstanceId(*id), *owner, SeqNum(*horizon), SeqNum(horizon + 1));
         }
         intents
     }
@@ -166,8 +168,8 @@ mod tests {
         intents.note_finish(InstanceId(11));
         assert_eq!(intents.note_evict(&evict(a, b)), [InstanceId(10)]);
         assert_eq!(intents.of(b).map(|(id, _)| id.0).collect::<Vec<_>>(), [10, 12]);
-        assert_eq!(intents.least_floor(b), Some(SeqNum(5)));
-        assert_eq!(intents.least_floor(a), None);
+        assert_eq!(intents.least_horizon(b), Some(SeqNum(5)));
+        assert_eq!(intents.least_horizon(a), None);
     }
 
     #[test]
@@ -204,10 +206,10 @@ mod tests {
     fn a_root_with_a_checkpoint_holds_less_of_the_log_and_belongs_to_the_engine_that_made_it() {
         let (a, b) = (owner(1, 1), owner(2, 1));
         let mut intents = with_roots(&[(10, a, 5)]);
-        let (floor, began, init) = (SeqNum(50), SeqNum(5), SeqNum(51));
-        intents.note_checkpoint(InstanceId(10), Unfinished { owner: b, floor, began, init });
+        let (horizon, began, init) = (SeqNum(50), SeqNum(5), SeqNum(51));
+        intents.note_checkpoint(InstanceId(10), Unfinished { owner: b, horizon, began, init });
         assert_eq!(intents.first_begun().map(|(_, root)| root.began), Some(SeqNum(5)));
-        assert_eq!((intents.least_floor(a), intents.least_floor(b)), (None, Some(SeqNum(50))));
+        assert_eq!((intents.least_horizon(a), intents.least_horizon(b)), (None, Some(SeqNum(50))));
         assert!(intents.note_finish(InstanceId(10)));
         assert!(intents.is_empty());
     }

@@ -8,7 +8,7 @@
 //! - P2. The attempt asks after it has loaded the root's steps. The storage node that answers has folded the
 //!   log at least up to where the index began. So each record up to the initial cursor is either among the
 //!   steps or in the answer. If there is a later record, the log refuses the Init: the place of the Init
-//!   is taken, or the root's floor is too old.
+//!   is taken, or the root's horizon is too old.
 
 use halfmoon_wire::InstanceId;
 

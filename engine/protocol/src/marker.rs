@@ -68,17 +68,17 @@ impl<O: Ops> Attempt<O> {
 
     /// Whether a marker is due, by rule M1.
     async fn is_marker_due(&mut self) -> ProtocolResult<bool, O> {
-        let (floor, cursor) = (self.identity.floor, self.point.cursor);
+        let (horizon, cursor) = (self.identity.horizon, self.point.cursor);
         if cursor <= self.last_marker.seq {
             return Ok(false);
         }
         let since_ns = match self.last_marker.time_ns {
             Some(time_ns) => time_ns,
-            None => self.ops.timestamp(floor, self.last_marker.seq).await.map_err(Stop::Ops)?,
+            None => self.ops.timestamp(horizon, self.last_marker.seq).await.map_err(Stop::Ops)?,
         };
         self.last_marker.time_ns = Some(since_ns);
 
-        let now_ns = self.ops.timestamp(floor, cursor).await.map_err(Stop::Ops)?;
+        let now_ns = self.ops.timestamp(horizon, cursor).await.map_err(Stop::Ops)?;
         Ok(now_ns.saturating_sub(since_ns) >= HOLD_MAX_NS)
     }
 }

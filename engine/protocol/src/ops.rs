@@ -44,7 +44,7 @@ pub struct Append {
     /// The conditions. All of them must hold, and they are judged in this order.
     pub conditions: Vec<Condition>,
     /// The initial cursor of the root. If it is below the safe point, the sequencer refuses the append.
-    pub floor: SeqNum,
+    pub horizon: SeqNum,
     /// The payload (see [`crate::payload`]).
     pub payload: Vec<u8>,
 }
@@ -80,7 +80,7 @@ pub enum AppendOutcome {
         /// Index of the condition that failed.
         condition: usize,
     },
-    /// The floor, or the position of a condition, is below the safe point.
+    /// The horizon, or the position of a condition, is below the safe point.
     RootGone,
 }
 

@@ -66,7 +66,7 @@ pub enum Started<O: Ops> {
     Nothing,
 }
 
-/// What a driver does about an attempt whose snapshot or floor is gone.
+/// What a driver does about an attempt whose snapshot or horizon is gone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reload<V> {
     /// Another attempt has ended the root. This is the reply.
@@ -86,7 +86,7 @@ pub struct Identity {
     /// The root's run.
     pub run: RunId,
     /// The root's initial cursor.
-    pub floor: SeqNum,
+    pub horizon: SeqNum,
     /// Name of the function.
     pub function: String,
     /// Version of the root's binary. In a callee, this is zero: callees run the version that the root sees.
@@ -245,7 +245,7 @@ pub async fn cancel<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<(), O> 
     let append = Append {
         tags: vec![tag::cancel(root)],
         conditions: vec![Condition::Length { tag: tag::cancel(root), length: 0 }],
-        floor: SeqNum::MAX,
+        horizon: SeqNum::MAX,
         payload: entry.encode(),
     };
 
@@ -273,7 +273,7 @@ pub async fn choose_version<O: Ops>(
     let append = Append {
         tags: vec![tag::resume(root)],
         conditions: Vec::new(),
-        floor: SeqNum::MAX,
+        horizon: SeqNum::MAX,
         payload: entry.encode(),
     };
 
@@ -317,7 +317,7 @@ fn attempt_of_new_run<O: Ops>(
         instance: root,
         root,
         run: ids::run(root, cursor, &request.function, &request.version, request.input.fingerprint),
-        floor: cursor,
+        horizon: cursor,
         function: request.function,
         version: request.version,
         mode: request.mode,
@@ -350,7 +350,7 @@ async fn attempt_of_logged_run<O: Ops>(
         instance: root,
         root,
         run,
-        floor: cursor,
+        horizon: cursor,
         function: init.function,
         version: init.version,
         mode: init.mode,

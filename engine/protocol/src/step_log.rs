@@ -182,8 +182,8 @@ impl<O: Ops> Attempt<O> {
         }
         add_tags_of(&body, &mut tags);
 
-        let floor = self.identity.floor;
-        let append = Append { tags, conditions, floor, payload: entry.encode() };
+        let horizon = self.identity.horizon;
+        let append = Append { tags, conditions, horizon, payload: entry.encode() };
         let judged = append.conditions.clone();
 
         match self.ops.append(append).await.map_err(Stop::Ops)? {

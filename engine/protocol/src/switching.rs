@@ -59,7 +59,7 @@ pub async fn change<O: Ops>(ops: &O, upto: SeqNum, change: &Transition) -> Proto
     let append = Append {
         tags: vec![tag::registry(), tag::transition(&change.table)],
         conditions: vec![Condition::NothingAfter { tag: tag::registry(), after: upto }],
-        floor: SeqNum::MAX,
+        horizon: SeqNum::MAX,
         payload: change.encode(),
     };
 
@@ -177,7 +177,7 @@ async fn to_log<O: Ops>(
     }
 
     let append =
-        Append { tags: vec![object.tag()], conditions, floor: upto, payload: entry.encode() };
+        Append { tags: vec![object.tag()], conditions, horizon: upto, payload: entry.encode() };
     match ops.append(append).await.map_err(Stop::Ops)? {
         AppendOutcome::Appended(_) => Ok(Converted::Yes),
         AppendOutcome::Conflict { .. } | AppendOutcome::Gap { .. } | AppendOutcome::RootGone => {

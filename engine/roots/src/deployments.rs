@@ -170,7 +170,7 @@ impl Engine {
             let unused = self.registry.borrow().unused_after(&deploy);
             let unused = unused.into_iter().map(|version| version.0).collect();
             let request = AppendRequest {
-                floor: if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.position },
+                horizon: if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.position },
                 conditions: &[Condition::NothingAfter { tag: tag::registry(), after }],
                 tags: &[tag::registry()],
                 payload: &Deployment { unused, text: &text }.encode(),

@@ -16,7 +16,7 @@ use halfmoon_protocol::root::{self, Request, Requested};
 use halfmoon_wire::{Evict, InstanceId, NodeId, RecordKind, RecordRef, SeqNum, tag};
 
 use crate::command::Ended;
-use crate::floors::{Floor, Floors};
+use crate::horizons::{Horizon, Horizons};
 use crate::host::Host;
 use crate::ids::Draw;
 use crate::metrics::{Metrics, count};
@@ -91,8 +91,8 @@ pub struct Engine {
     pub(crate) caught_up: Cell<bool>,
     /// Whether the log was lately applied up to its tail.
     pub(crate) lease: TailLease,
-    /// The floors of all roots here.
-    floors: Rc<Floors>,
+    /// The horizons of all roots here.
+    horizons: Rc<Horizons>,
     /// The positions that the safe point must not pass because of deployments and conversions of tables.
     pub(crate) safe_point_holds: RefCell<Vec<SeqNum>>,
 
@@ -162,7 +162,7 @@ impl Engine {
             registry: RefCell::default(),
             early_deployments: RefCell::new(Some(BTreeMap::new())),
             safe_point_holds: RefCell::default(),
-            floors: Rc::default(),
+            horizons: Rc::default(),
             intents: RefCell::default(),
             roots: RefCell::default(),
             seats: Seats::new(ROOTS_MAX),
@@ -267,7 +267,7 @@ impl Engine {
 
     /// Prepares the engine's report to the sequencer. Call this in each turn, before the client's part of it.
     pub fn before_turn(&self) {
-        self.log.set_safe_point(self.least_floor());
+        self.log.set_safe_point(self.least_horizon());
     }
 
     /// Takes up roots that newly applied records have given to this engine. Call this in each turn, after the
@@ -318,14 +318,14 @@ impl Engine {
             Ok(Intent::Inits(roots)) => {
                 for root in roots {
                     let mut intents = self.intents.borrow_mut();
-                    intents.note_init(root, owner, record.floor(), record.seq());
+                    intents.note_init(root, owner, record.horizon(), record.seq());
                     drop(intents);
                     self.note_init(root, owner, record);
                 }
             }
             Ok(Intent::Checkpoint { root, began }) => {
-                let (floor, init) = (record.floor(), record.seq());
-                let unfinished = Unfinished { owner, floor, began, init };
+                let (horizon, init) = (record.horizon(), record.seq());
+                let unfinished = Unfinished { owner, horizon, began, init };
                 self.intents.borrow_mut().note_checkpoint(root, unfinished);
                 self.note_init(root, owner, record);
             }
@@ -391,7 +391,7 @@ impl Engine {
             self.heir.set(evict.heirs.first().map(|(heir, _)| *heir));
         }
         if evict.heirs.contains(&(self.me.engine, self.me.incarnation)) {
-            moved.retain(|root| self.own_floor(*root).is_some());
+            moved.retain(|root| self.own_horizon(*root).is_some());
             let inherited = moved.len() as u64;
             self.metrics.roots_taken_over_total.fetch_add(inherited, Ordering::Relaxed);
             let now_ns = self.executor.now_ns();
@@ -405,7 +405,7 @@ impl Engine {
         // This must come before the engine reports that it has applied this record. After that report, the
         // sequencer ignores the safe point of the evicted engine. From then on, only the safe point of this
         // engine keeps what the inherited roots need.
-        self.log.set_safe_point(self.least_floor());
+        self.log.set_safe_point(self.least_horizon());
     }
 
     /// Updates the metrics of takeovers. If a takeover is over now, `took_ns` is the time that it took.
@@ -437,8 +437,8 @@ impl Engine {
                 let next =
                     self.to_take_up.borrow_mut().get_mut(&function).and_then(VecDeque::pop_front);
                 let Some(id) = next else { break };
-                // Without a floor, the root has ended meanwhile, or belongs to another engine.
-                let Some(floor) = self.own_floor(id) else { continue };
+                // Without a horizon, the root has ended meanwhile, or belongs to another engine.
+                let Some(horizon) = self.own_horizon(id) else { continue };
 
                 // A task may still run the root here. When the task ends, it sees that the root is this
                 // engine's, and goes on with it.
@@ -446,7 +446,7 @@ impl Engine {
                     continue;
                 }
 
-                let root = Root::new(id, Origin::Log, self.hold(floor), self.executor.now_ns());
+                let root = Root::new(id, Origin::Log, self.hold(horizon), self.executor.now_ns());
                 root.seat.replace(Some(seat));
                 if !roots::begin(self, &root) {
                     self.to_take_up.borrow_mut().entry(function).or_default().push_front(id);
@@ -457,11 +457,11 @@ impl Engine {
         self.to_take_up.borrow_mut().retain(|_, waiting| !waiting.is_empty());
     }
 
-    /// The floor of a root, if the root is unfinished and belongs to this engine.
+    /// The horizon of a root, if the root is unfinished and belongs to this engine.
     #[must_use]
-    pub fn own_floor(&self, id: InstanceId) -> Option<SeqNum> {
+    pub fn own_horizon(&self, id: InstanceId) -> Option<SeqNum> {
         let intents = self.intents.borrow();
-        intents.find(id).filter(|root| root.owner == self.me).map(|root| root.floor)
+        intents.find(id).filter(|root| root.owner == self.me).map(|root| root.horizon)
     }
 
     /// What an unfinished root was requested to run, as the log has it.
@@ -471,28 +471,28 @@ impl Engine {
     }
 
     /// Holds the log from this position on, for a root.
-    pub(crate) fn hold(&self, from: SeqNum) -> Floor {
-        self.floors.hold(from)
+    pub(crate) fn hold(&self, from: SeqNum) -> Horizon {
+        self.horizons.hold(from)
     }
 
     /// The position from which on this engine needs the log. Its reports name this as its safe point. `None`
     /// if the engine has no unfinished root, and deploys nothing.
     #[must_use]
-    pub fn least_floor(&self) -> Option<SeqNum> {
+    pub fn least_horizon(&self) -> Option<SeqNum> {
         let intents = self.intents.borrow();
         // This covers the roots that the engine has not taken up yet.
-        let of_intents = if intents.is_empty() { None } else { intents.least_floor(self.me) };
+        let of_intents = if intents.is_empty() { None } else { intents.least_horizon(self.me) };
         let of_holds = self.safe_point_holds.borrow().iter().copied().min();
-        [self.floors.least(), of_intents, of_holds].into_iter().flatten().min()
+        [self.horizons.least(), of_intents, of_holds].into_iter().flatten().min()
     }
 
     /// Starts a root in a namespace that logs nothing. No caller waits for it.
     pub(crate) fn start_unlogged(self: &Rc<Self>, id: InstanceId, request: Request<Value>) {
-        let floor = self.log.applied();
+        let horizon = self.log.applied();
         let function = FunctionName::parse(&request.function, DEFAULT_NAMESPACE);
         let function = function.unwrap_or_else(|_| FunctionName::unknown());
         let (origin, now_ns) = (Origin::Request(Box::new(request)), self.executor.now_ns());
-        let root = Root::new(id, origin, self.hold(floor), now_ns);
+        let root = Root::new(id, origin, self.hold(horizon), now_ns);
         // The root is not refused, because no engine would start it later.
         root.seat.replace(Some(self.seats.take(&function)));
         if !roots::begin(self, &root) {

@@ -14,7 +14,7 @@
 //! - One thread, the engine's, holds all state. Other threads reach it by [`command::Commands`].
 //! - Nothing here reads a clock, draws a random number, or does I/O by itself: all that is passed in.
 //! - A worker that breaks a rule or a time limit, or dies, costs only the attempt that it ran.
-//! - The safe point that this engine reports is never above the floor of one of its roots. This holds from
+//! - The safe point that this engine reports is never above the horizon of one of its roots. This holds from
 //!   the root's Init until its Finish is applied.
 
 #![forbid(unsafe_code)]
@@ -23,7 +23,7 @@ pub mod command;
 mod commands;
 mod deployments;
 mod engine;
-mod floors;
+mod horizons;
 pub mod host;
 pub mod ids;
 mod listing;

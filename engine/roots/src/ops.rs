@@ -224,7 +224,7 @@ impl EngineOps {
         send: impl FnOnce(&Log, &AppendRequest<'_>) -> PendingAppend,
     ) -> Posted {
         let request = AppendRequest {
-            floor: append.floor,
+            horizon: append.horizon,
             conditions: &append.conditions,
             tags: &append.tags,
             payload: &append.payload,

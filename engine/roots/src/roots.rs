@@ -116,10 +116,10 @@ fn wait_for_key(root: &Root, request: Invoke, reply: oneshot::Sender<Invoked>) {
 /// requests with another input are answered now. If the Init is that of a checkpoint, the root needs less of
 /// the log from here on.
 pub(crate) fn note_init(engine: &Engine, root: &Root) {
-    let floor = engine.intents.borrow().find(root.id).map(|unfinished| unfinished.floor);
-    if let Some(floor) = floor.filter(|floor| *floor > root.floor.get()) {
-        root.floor.set(floor);
-        root.tree.note_new_floor(engine.executor.now_ns());
+    let horizon = engine.intents.borrow().find(root.id).map(|unfinished| unfinished.horizon);
+    if let Some(horizon) = horizon.filter(|horizon| *horizon > root.horizon.get()) {
+        root.horizon.set(horizon);
+        root.tree.note_new_horizon(engine.executor.now_ns());
     }
 
     for (request, reply) in root.other_inputs.take() {
@@ -153,20 +153,20 @@ async fn run(engine: &Rc<Engine>, mut root: Rc<Root>) {
             invoke(engine, request, reply);
         }
 
-        if engine.own_floor(root.id).is_none() {
+        if engine.own_horizon(root.id).is_none() {
             return;
         }
         rounds += 1;
         engine.executor.sleep(engine.backoff_ns(rounds)).await;
 
         // Meanwhile, the root may have ended, or another task may run it.
-        let Some(floor) = engine.own_floor(root.id) else { return };
+        let Some(horizon) = engine.own_horizon(root.id) else { return };
         if engine.stopping.get() || engine.roots.borrow().contains_key(&root.id) {
             return;
         }
 
         let seat = root.seat.take();
-        root = Root::new(root.id, Origin::Log, engine.hold(floor), engine.executor.now_ns());
+        root = Root::new(root.id, Origin::Log, engine.hold(horizon), engine.executor.now_ns());
         root.seat.replace(seat);
         engine.roots.borrow_mut().insert(root.id, Rc::clone(&root));
     }

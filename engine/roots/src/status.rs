@@ -74,12 +74,12 @@ fn log(engine: &Engine) -> Value {
 /// Other engines may have roots that are not in the log yet.
 fn holder(engine: &Engine) -> Option<Value> {
     let roots = engine.roots.borrow();
-    let here = roots.values().map(|root| (root.floor.get(), root.id, engine.me.engine));
+    let here = roots.values().map(|root| (root.horizon.get(), root.id, engine.me.engine));
     let oldest_in_log = engine.intents.borrow().oldest();
-    let oldest_in_log = oldest_in_log.map(|(id, root)| (root.floor, id, root.owner.engine));
+    let oldest_in_log = oldest_in_log.map(|(id, root)| (root.horizon, id, root.owner.engine));
 
-    let (floor, id, node) = here.chain(oldest_in_log).min()?;
-    if floor > engine.log.safe_point() {
+    let (horizon, id, node) = here.chain(oldest_in_log).min()?;
+    if horizon > engine.log.safe_point() {
         return None;
     }
 
@@ -99,7 +99,7 @@ fn engine_state(engine: &Engine) -> Value {
                 "id": root.id.to_string(),
                 "function": *root.function.borrow(),
                 "attempts": root.attempts.get(),
-                "cursor": root.floor.get().0,
+                "cursor": root.horizon.get().0,
                 "parked": *parked,
                 "trouble": root.trouble(engine.executor.now_ns()),
             })

@@ -307,9 +307,9 @@ fn hindrance(engine: &Engine, now: &TableState) -> Option<String> {
         return Some("invocations from before many switches have not ended".to_owned());
     }
     // A switch would have to wait for the oldest invocation, and the table would be slow meanwhile. An
-    // invocation whose floor has moved on since it began has run for long.
+    // invocation whose horizon has moved on since it began has run for long.
     let (id, root) = engine.intents.borrow().first_begun()?;
-    (root.began < root.floor)
+    (root.began < root.horizon)
         .then(|| format!("invocation {id} has run for long, and has not ended"))
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct Tree {
     has_unlogged_effects: Cell<bool>,
     /// Other ids under which the state store may have the result of the call with the root's key.
     pub(crate) other_ids: RefCell<Vec<InstanceId>>,
-    /// When the root got its present floor, in ns. Since then, the log could not be trimmed beyond it.
+    /// When the root got its present horizon, in ns. Since then, the log could not be trimmed beyond it.
     held_since_ns: Cell<u64>,
     waits: Rc<Waits>,
     reservation_waits: Rc<ReservationWaits>,
@@ -145,12 +145,12 @@ impl Tree {
         self.has_unlogged_effects.get()
     }
 
-    /// Notes that the root has another floor from now on.
-    pub(crate) fn note_new_floor(&self, now_ns: u64) {
+    /// Notes that the root has another horizon from now on.
+    pub(crate) fn note_new_horizon(&self, now_ns: u64) {
         self.held_since_ns.set(now_ns);
     }
 
-    /// When the root got its present floor, in ns.
+    /// When the root got its present horizon, in ns.
     pub(crate) fn held_since_ns(&self) -> u64 {
         self.held_since_ns.get()
     }

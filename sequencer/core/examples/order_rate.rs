@@ -74,7 +74,7 @@ fn message(index: u64, shape: Shape) -> Vec<u8> {
     let append = Append {
         local: LocalId(index + 1),
         kind: RecordKind::Data,
-        floor: SeqNum::MAX,
+        horizon: SeqNum::MAX,
         conditions: shape.conditions,
         tags: shape.tags,
         payload: &[7; PAYLOAD_BYTES],

@@ -120,10 +120,10 @@ pub enum LogFlaw {
         incarnation: Incarnation,
     },
     /// No append of a root that started below the safe point is taken.
-    #[error("its root started at {floor}, below the safe point {safe_point}")]
+    #[error("its root started at {horizon}, below the safe point {safe_point}")]
     BelowSafePoint {
         /// The initial cursor of the root.
-        floor: SeqNum,
+        horizon: SeqNum,
         /// The safe point at that moment.
         safe_point: SeqNum,
     },
@@ -251,9 +251,9 @@ impl LogAudit {
             flaw(LogFlaw::AfterEviction { engine, incarnation });
         }
 
-        let floor = record.floor();
-        if floor < self.safe_point {
-            flaw(LogFlaw::BelowSafePoint { floor, safe_point: self.safe_point });
+        let horizon = record.horizon();
+        if horizon < self.safe_point {
+            flaw(LogFlaw::BelowSafePoint { horizon, safe_point: self.safe_point });
         }
     }
 
@@ -295,7 +295,7 @@ mod tests {
                 epoch: Epoch(1),
                 time_ns: 1000 + self.last,
                 origin: Origin { local: LocalId(self.last), ..ORIGIN },
-                floor: SeqNum::MAX,
+                horizon: SeqNum::MAX,
                 kind: RecordKind::Data,
                 tags: &[],
                 payload: &[],
@@ -353,7 +353,7 @@ mod tests {
             log.add_to_tag(7, 0);
             log.add_to_tag(7, 1);
             log.add_safe_point(3);
-            log.add(|record| record.floor = SeqNum(3));
+            log.add(|record| record.horizon = SeqNum(3));
             log.add_eviction(1);
             log.add(|record| record.origin.incarnation = Incarnation(2));
         });
@@ -403,7 +403,7 @@ mod tests {
 
         let below_safe_point = flaws_of(|log| {
             log.add_safe_point(5);
-            log.add(|record| record.floor = SeqNum(4));
+            log.add(|record| record.horizon = SeqNum(4));
         });
         assert!(matches!(below_safe_point[..], [LogFlaw::BelowSafePoint { .. }]));
     }

@@ -3,8 +3,8 @@
 //! An append is judged once, with tables that follow from the log alone. Its record is put into the stream in
 //! the same call, so no position is ever promised and left empty.
 //!
-//! An append may be refused for its *floor*, the position at which its root began. If the floor is below the
-//! safe point, the log may lack what the root would read.
+//! An append may be refused for its *horizon*, the position at which its root began. If the horizon is below
+//! the safe point, the log may lack what the root would read.
 //!
 //! A record has a *place* in each of its tags.
 
@@ -271,7 +271,8 @@ impl Order {
             return Verdict::Refused(Refusal::Overloaded);
         }
 
-        if let Some(refusal) = self.check_floor(append).or_else(|| self.check_conditions(append)) {
+        if let Some(refusal) = self.check_horizon(append).or_else(|| self.check_conditions(append))
+        {
             return Verdict::Refused(refusal);
         }
 
@@ -288,7 +289,7 @@ impl Order {
         }
 
         self.engines.entry(engine).or_default().sent_or_new(incarnation).insert(append.local);
-        self.push(now_ns, origin, append.floor, RecordKind::Data, append.payload, window);
+        self.push(now_ns, origin, append.horizon, RecordKind::Data, append.payload, window);
         Verdict::Ordered(seq)
     }
 
@@ -429,15 +430,15 @@ impl Order {
     /// Refuses an append whose root began below the safe point at the end of the stream. It does not matter
     /// whether that safe point is committed, because later records are committed only together with it.
     ///
-    /// A record that belongs to no root has no floor. But its conditions can only be judged by records that
+    /// A record that belongs to no root has no horizon. But its conditions can only be judged by records that
     /// are not trimmed.
-    fn check_floor(&self, append: &AppendView<'_>) -> Option<Refusal> {
+    fn check_horizon(&self, append: &AppendView<'_>) -> Option<Refusal> {
         if broken!(BelowSafePoint) {
             return None;
         }
 
         let SafePoint { safe_point, start } = self.latest_safe_point;
-        let belongs_to_root = append.floor != SeqNum::MAX;
+        let belongs_to_root = append.horizon != SeqNum::MAX;
         let least = if belongs_to_root { safe_point } else { start };
         let is_below = |condition: Condition| match condition {
             Condition::NothingAfter { after, .. } => after < least,
@@ -445,7 +446,7 @@ impl Order {
         };
 
         // The engine holds this refusal back until it has applied that safe point, which is committed then.
-        let is_refused = append.floor < least || append.conditions().any(is_below);
+        let is_refused = append.horizon < least || append.conditions().any(is_below);
         is_refused.then_some(Refusal::RootGone { safe_point })
     }
 
@@ -563,7 +564,7 @@ impl Order {
         &mut self,
         now_ns: u64,
         origin: Origin,
-        floor: SeqNum,
+        horizon: SeqNum,
         kind: RecordKind,
         payload: &[u8],
         window: &mut Window,
@@ -572,7 +573,7 @@ impl Order {
 
         self.time_ns = stamp(self.time_ns, now_ns);
         let (seq, epoch, time_ns, tags) = (self.next, self.epoch, self.time_ns, &self.places);
-        window.push(&NewRecord { seq, epoch, time_ns, origin, floor, kind, tags, payload });
+        window.push(&NewRecord { seq, epoch, time_ns, origin, horizon, kind, tags, payload });
         if kind != RecordKind::SafePoint {
             self.last_other = seq;
         }

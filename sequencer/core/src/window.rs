@@ -195,7 +195,7 @@ mod tests {
             epoch: Epoch(1),
             time_ns: 0,
             origin: Origin::default(),
-            floor: SeqNum::MAX,
+            horizon: SeqNum::MAX,
             kind: RecordKind::Data,
             tags: &[],
             payload,

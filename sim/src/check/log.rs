@@ -115,7 +115,7 @@ struct AppliedRecord {
 
 /// An append that a client has asked for.
 struct Append {
-    floor: SeqNum,
+    horizon: SeqNum,
     conditions: Vec<Condition>,
     tags: Vec<Tag>,
     len: usize,
@@ -134,7 +134,7 @@ struct Append {
 #[derive(Clone, Copy, Debug)]
 pub struct NewAppend<'a> {
     /// The initial cursor.
-    pub floor: SeqNum,
+    pub horizon: SeqNum,
     /// The conditions.
     pub conditions: &'a [Condition],
     /// The tags of the record.
@@ -232,7 +232,7 @@ impl History {
     pub fn ask(&mut self, new: &NewAppend<'_>) -> AppendName {
         self.counts.appends += 1;
         self.appends.push(Append {
-            floor: new.floor,
+            horizon: new.horizon,
             conditions: new.conditions.to_vec(),
             tags: new.tags.to_vec(),
             len: new.len.max(NAME_BYTES),
@@ -394,7 +394,7 @@ impl History {
         };
 
         let is_as_asked = record.payload() == payload(AppendName(index as u64), append.len)
-            && record.floor() == append.floor
+            && record.horizon() == append.horizon
             && record.tags().map(|place| place.tag()).eq(append.tags.iter().copied());
         if !is_as_asked {
             self.report(ONCE, format!("record {seq} is not what append {index} asked for"));
@@ -423,8 +423,8 @@ impl History {
         Some(index)
     }
 
-    /// Judges whether a record's engine may append it: the engine was not evicted, and the record's floor is
-    /// not below the safe point.
+    /// Judges whether a record's engine may append it: the engine was not evicted, and the record's horizon
+    /// is not below the safe point.
     fn judge_origin(&self, record: &RecordRef<'_>) {
         let (seq, origin) = (record.seq(), record.origin());
         let is_of_origin = |evict: &Evict| {
@@ -435,9 +435,9 @@ impl History {
             self.report(CONDITIONS, format!("record {seq} is of an engine that was evicted"));
         }
 
-        if record.floor() < self.safe_point {
-            let (floor, safe_point) = (record.floor(), self.safe_point);
-            let what = format!("record {seq} has floor {floor}, below safe point {safe_point}");
+        if record.horizon() < self.safe_point {
+            let (horizon, safe_point) = (record.horizon(), self.safe_point);
+            let what = format!("record {seq} has horizon {horizon}, below safe point {safe_point}");
             self.report(CONDITIONS, what);
         }
     }

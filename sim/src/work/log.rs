@@ -42,7 +42,7 @@ pub(crate) struct LogWork {
 /// The initial cursors of all operations that are under way on one process of an engine. The engine's safe
 /// point does not pass the least of them.
 #[derive(Clone, Default)]
-pub(super) struct Floors {
+pub(super) struct Horizons {
     /// How many operations hold each position.
     held: Rc<RefCell<BTreeMap<SeqNum, usize>>>,
     /// Whether this process has once applied the log up to its end.
@@ -50,8 +50,8 @@ pub(super) struct Floors {
 }
 
 /// The initial cursor of one operation. Until it is dropped, the safe point does not pass it.
-pub(super) struct Floor {
-    floors: Floors,
+pub(super) struct Horizon {
+    horizons: Horizons,
     seq: SeqNum,
     process: EngineProcess,
 }
@@ -94,7 +94,7 @@ impl LogWork {
     async fn run_client(
         &self,
         process: &EngineProcess,
-        floors: &Floors,
+        horizons: &Horizons,
         kind: ClientKind,
         mut random: Random,
     ) {
@@ -114,9 +114,9 @@ impl LogWork {
             let is_alive = if reads_log {
                 self.read_log(process, &mut random).await
             } else if kind == ClientKind::Appends {
-                self.operate(process, floors, &mut random).await
+                self.operate(process, horizons, &mut random).await
             } else {
-                self.store(process, floors, &mut random).await
+                self.store(process, horizons, &mut random).await
             };
             if !is_alive {
                 return;
@@ -141,16 +141,16 @@ impl Work for LogWork {
         let mut kinds = vec![ClientKind::Appends; self.plan.clients];
         kinds.extend([ClientKind::AppendsNothing, ClientKind::ReadsLog]);
 
-        let floors = Floors::default();
+        let horizons = Horizons::default();
         for (client, kind) in kinds.into_iter().enumerate() {
             let salt =
                 (process.number as u64) << 48 | (client as u64) << 32 | process.incarnation.0;
             let random = Random::new(self.seed, Concern::Workload, salt);
-            let (running, floors) = (RunningClient::new(Rc::clone(&self)), floors.clone());
+            let (running, horizons) = (RunningClient::new(Rc::clone(&self)), horizons.clone());
             let own_process = process.clone();
             let task = async move {
                 let work = &running.0;
-                work.run_client(&own_process, &floors, kind, random).await;
+                work.run_client(&own_process, &horizons, kind, random).await;
             };
             assert!(process.executor.spawn(task).is_ok(), "an engine has few clients");
         }
@@ -189,7 +189,7 @@ impl Work for LogWork {
     }
 }
 
-impl Floors {
+impl Horizons {
     /// Waits until this process has applied the log up to its end, unless it has done so before. Returns
     /// `false` if the engine has ended.
     pub(super) async fn know_log(&self, process: &EngineProcess) -> bool {
@@ -200,11 +200,11 @@ impl Floors {
     }
 
     /// Begins an operation. Its initial cursor is the position up to which the engine has applied the log.
-    pub(super) fn hold(&self, process: &EngineProcess) -> Floor {
+    pub(super) fn hold(&self, process: &EngineProcess) -> Horizon {
         let seq = process.log.applied();
         *self.held.borrow_mut().entry(seq).or_default() += 1;
         self.update_safe_point(process);
-        Floor { floors: self.clone(), seq, process: process.clone() }
+        Horizon { horizons: self.clone(), seq, process: process.clone() }
     }
 
     fn update_safe_point(&self, process: &EngineProcess) {
@@ -212,23 +212,23 @@ impl Floors {
     }
 }
 
-impl Floor {
+impl Horizon {
     pub(super) fn seq(&self) -> SeqNum {
         self.seq
     }
 }
 
-impl Drop for Floor {
+impl Drop for Horizon {
     fn drop(&mut self) {
-        let mut floors = self.floors.held.borrow_mut();
-        if let Some(count) = floors.get_mut(&self.seq) {
+        let mut horizons = self.horizons.held.borrow_mut();
+        if let Some(count) = horizons.get_mut(&self.seq) {
             *count -= 1;
             if *count == 0 {
-                floors.remove(&self.seq);
+                horizons.remove(&self.seq);
             }
         }
-        drop(floors);
-        self.floors.update_safe_point(&self.process);
+        drop(horizons);
+        self.horizons.update_safe_point(&self.process);
     }
 }
 

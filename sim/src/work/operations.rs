@@ -6,7 +6,7 @@ use std::rc::Rc;
 use halfmoon_client::{AppendRequest, LogError, NewValue, StateError, Value};
 use halfmoon_wire::{Condition, InstanceId, SeqNum, Tag, ValueId, WriteRank};
 
-use super::log::{Floors, LogWork};
+use super::log::{Horizons, LogWork};
 use crate::check::log::{KnownPart, NewAppend, payload};
 use crate::host::engine::EngineProcess;
 use crate::plan::Scenario;
@@ -45,7 +45,7 @@ impl LogWork {
     pub(super) async fn operate(
         &self,
         process: &EngineProcess,
-        floors: &Floors,
+        horizons: &Horizons,
         random: &mut Random,
     ) -> bool {
         let append_percent = match self.plan.scenario {
@@ -57,11 +57,11 @@ impl LogWork {
         let drawn = random.below(100);
         if drawn < append_percent {
             let count = 1 + random.below(self.plan.burst);
-            self.append(process, floors, random, count).await
+            self.append(process, horizons, random, count).await
         } else if drawn < append_percent + read_percent {
             self.read_log(process, random).await
         } else {
-            self.store(process, floors, random).await
+            self.store(process, horizons, random).await
         }
     }
 
@@ -69,19 +69,19 @@ impl LogWork {
     async fn append(
         &self,
         process: &EngineProcess,
-        floors: &Floors,
+        horizons: &Horizons,
         random: &mut Random,
         count: u64,
     ) -> bool {
         // Until `held` is dropped, the safe point does not pass its position.
-        let held = floors.hold(process);
+        let held = horizons.hold(process);
         let mut under_way = Vec::new();
         for _ in 0..count {
             let tags = &draw_tags(random);
             let conditions = &self.conditions(process, tags, held.seq(), random);
-            // Now and then, the floor may be below the safe point. Then the append is refused.
+            // Now and then, the horizon may be below the safe point. Then the append is refused.
             let is_stale = random.chance(10_000);
-            let floor = if is_stale { held.seq().prev() } else { held.seq() };
+            let horizon = if is_stale { held.seq().prev() } else { held.seq() };
             let len = match random.below(100) {
                 0 if self.plan.scenario == Scenario::Log => 2000 + random.index(30_000),
                 _ => random.index(200),
@@ -91,10 +91,10 @@ impl LogWork {
                 .map(|condition| process.log.tag_len(tag_of(condition)))
                 .collect();
 
-            let new = NewAppend { floor, conditions, tags, len, lengths: tag_lengths };
+            let new = NewAppend { horizon, conditions, tags, len, lengths: tag_lengths };
             let name = self.history.borrow_mut().ask(&new);
             let payload = &payload(name, len);
-            let request = AppendRequest { floor, conditions, tags, payload };
+            let request = AppendRequest { horizon, conditions, tags, payload };
             under_way.push((name, process.log.append(&request)));
         }
 
@@ -114,7 +114,7 @@ impl LogWork {
         &self,
         process: &EngineProcess,
         tags: &[Tag],
-        floor: SeqNum,
+        horizon: SeqNum,
         random: &mut Random,
     ) -> Vec<Condition> {
         let mut conditions = Vec::new();
@@ -133,7 +133,7 @@ impl LogWork {
             }
             _ => {
                 if let Some(tag) = random.pick(tags) {
-                    conditions.push(Condition::NothingAfter { tag: *tag, after: floor });
+                    conditions.push(Condition::NothingAfter { tag: *tag, after: horizon });
                 }
             }
         }
@@ -197,16 +197,16 @@ impl LogWork {
     pub(super) async fn store(
         &self,
         process: &EngineProcess,
-        floors: &Floors,
+        horizons: &Horizons,
         random: &mut Random,
     ) -> bool {
         // Storage nodes refuse to write a cell for a root that has ended. So this operation acts like a root
         // that runs: its engine knows the log, and the safe point does not pass its initial cursor.
-        if !floors.know_log(process).await {
+        if !horizons.know_log(process).await {
             return false;
         }
 
-        let _held = floors.hold(process);
+        let _held = horizons.hold(process);
         let key = [u8::try_from(random.below(CELLS)).unwrap_or(0)];
         let deadline_ns = process.executor.now_ns() + WITHIN_NS;
         let result = match random.below(12) {
@@ -241,8 +241,8 @@ impl LogWork {
 
     /// Reads every cell and every stored value. Returns `false` if the engine has ended before that.
     pub(super) async fn read_all(&self, process: &EngineProcess) -> bool {
-        let floors = Floors::default();
-        if !floors.know_log(process).await {
+        let horizons = Horizons::default();
+        if !horizons.know_log(process).await {
             return false;
         }
 
@@ -250,7 +250,7 @@ impl LogWork {
         keys.extend((0..CELLS).map(|cell| vec![u8::try_from(cell).unwrap_or(0)]));
         keys.extend(self.single_writes.borrow().iter().map(|number| number.to_be_bytes().to_vec()));
         for key in keys {
-            let _held = floors.hold(process);
+            let _held = horizons.hold(process);
             let deadline_ns = process.executor.now_ns() + WITHIN_NS;
             let result = self.read_cell(process, &key, deadline_ns).await;
             if !self.judge_result(process, deadline_ns, result) {

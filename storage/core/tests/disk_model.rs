@@ -142,7 +142,7 @@ impl Fixture {
             epoch: Epoch(self.epoch),
             time_ns: self.record_count,
             origin: Origin::default(),
-            floor: SeqNum(0),
+            horizon: SeqNum(0),
             kind: RecordKind::Data,
             tags: &[],
             payload: &payload,

@@ -23,7 +23,7 @@ fn record(seq: u64, epoch: u64) -> Vec<u8> {
         epoch: Epoch(epoch),
         time_ns: 0,
         origin: Origin::default(),
-        floor: SeqNum(0),
+        horizon: SeqNum(0),
         kind: RecordKind::Data,
         tags: &[],
         payload: b"payload",

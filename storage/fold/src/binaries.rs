@@ -11,7 +11,7 @@
 //!   note.
 //! - B4. A binary is stored before the record that deploys it is appended. So binaries are deleted in the
 //!   same way as stored values (F4 in `lib.rs`). A binary stays at least until the safe point has passed the
-//!   position at which it was stored. The record has this position as its floor. So if the binary may be
+//!   position at which it was stored. The record has this position as its horizon. So if the binary may be
 //!   gone, the log refuses the record.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -180,7 +180,7 @@ fn record(seq: u64, tags: &[Tag], payload: &[u8]) -> Vec<u8> {
         epoch: Epoch(1),
         time_ns: seq,
         origin: Origin::default(),
-        floor: SeqNum(0),
+        horizon: SeqNum(0),
         kind: RecordKind::Data,
         tags: &tags,
         payload,

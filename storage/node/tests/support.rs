@@ -318,7 +318,7 @@ pub fn record(seq: u64, epoch: u64, payload: &[u8]) -> Vec<u8> {
         epoch: Epoch(epoch),
         time_ns: seq,
         origin: Origin::default(),
-        floor: SeqNum(0),
+        horizon: SeqNum(0),
         kind: RecordKind::Data,
         tags: &[TagPlace::new(Tag(seq), 0)],
         payload,
@@ -407,8 +407,8 @@ impl Sequencer {
         let (epoch, seq) = (Epoch(self.epoch), SeqNum(self.end));
         let tags: Vec<_> = tags.iter().map(|tag| TagPlace::new(*tag, 0)).collect();
         let mut records = Vec::new();
-        let (time_ns, origin, floor) = (self.end, Origin::default(), SeqNum(0));
-        NewRecord { seq, epoch, time_ns, origin, floor, kind, tags: &tags, payload }
+        let (time_ns, origin, horizon) = (self.end, Origin::default(), SeqNum(0));
+        NewRecord { seq, epoch, time_ns, origin, horizon, kind, tags: &tags, payload }
             .encode(&mut records);
         self.peer.send(&Message::Stream { epoch, first: seq, records: &records });
         self.end

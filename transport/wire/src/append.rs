@@ -70,7 +70,7 @@ pub struct Append<'a> {
     pub kind: RecordKind,
     /// The initial cursor of the root that the record belongs to. If it is below the safe point, the append
     /// is refused. `SeqNum::MAX`: the record belongs to no root.
-    pub floor: SeqNum,
+    pub horizon: SeqNum,
     /// The conditions, which are judged in this order. All of them must hold.
     pub conditions: Vec<Condition>,
     /// The tags that the record gets.
@@ -87,7 +87,7 @@ pub struct AppendParts<'a> {
     /// The kind of the record.
     pub kind: RecordKind,
     /// The initial cursor of the root.
-    pub floor: SeqNum,
+    pub horizon: SeqNum,
     /// The conditions, which are judged in this order.
     pub conditions: &'a [Condition],
     /// The tags that the record gets.
@@ -105,7 +105,7 @@ pub struct AppendView<'a> {
     /// The kind of the record.
     pub kind: RecordKind,
     /// The initial cursor of the root.
-    pub floor: SeqNum,
+    pub horizon: SeqNum,
     conditions: &'a [u8],
     tags: &'a [u8],
     /// The payload. The log does not look into it.
@@ -138,7 +138,7 @@ impl<'a> Append<'a> {
         AppendParts {
             local: self.local,
             kind: self.kind,
-            floor: self.floor,
+            horizon: self.horizon,
             conditions: &self.conditions,
             tags: &self.tags,
             payload: self.payload,
@@ -156,7 +156,7 @@ impl<'a> Append<'a> {
         Ok(Self {
             local: view.local,
             kind: view.kind,
-            floor: view.floor,
+            horizon: view.horizon,
             conditions: view.conditions().collect(),
             tags: view.tags().collect(),
             payload: view.payload,
@@ -169,7 +169,7 @@ impl<'a> AppendView<'a> {
     pub fn decode(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         let local = LocalId(reader.u64()?);
         let kind = RecordKind::try_from(reader.u16()?)?;
-        let floor = reader.seq()?;
+        let horizon = reader.seq()?;
         let conditions = list(reader, CONDITIONS_MAX, CONDITION_BYTES)?;
         if let Some(bad) =
             conditions.iter().step_by(CONDITION_BYTES).find(|kind| **kind > NOTHING_AFTER)
@@ -179,7 +179,7 @@ impl<'a> AppendView<'a> {
 
         let tags = list(reader, TAGS_MAX, TAG_BYTES)?;
         let payload = reader.bytes(RECORD_MAX_BYTES)?;
-        let view = Self { local, kind, floor, conditions, tags, payload };
+        let view = Self { local, kind, horizon, conditions, tags, payload };
 
         let len = crate::encoded_len(view.tags().len(), payload.len());
         if len > RECORD_MAX_BYTES {
@@ -212,7 +212,7 @@ impl<'a> AppendView<'a> {
 impl AppendParts<'_> {
     /// Appends the encoding.
     pub fn encode(&self, out: &mut Writer<'_>) {
-        out.u64(self.local.0).u16(self.kind as u16).seq(self.floor);
+        out.u64(self.local.0).u16(self.kind as u16).seq(self.horizon);
         out.u16(u16::try_from(self.conditions.len()).unwrap_or(u16::MAX));
         for condition in self.conditions {
             match *condition {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  0        4        8        16       24       32            40       48       56       60
-//!  | len u32| crc u32| seq    | epoch  | time   | incarnation | local  | floor  | engine | payload len
+//!  | len u32| crc u32| seq    | epoch  | time   | incarnation | local  | horizon| engine | payload len
 //!  64       66         68       72
 //!  | kind   | tag count| pad    | (tag, place) × count | payload | zeros up to 8 |
 //! ```
@@ -55,7 +55,7 @@ struct Header {
     time_ns: u64,
     incarnation: u64,
     local: u64,
-    floor: u64,
+    horizon: u64,
     engine: u32,
     payload_len: u32,
     kind: u16,
@@ -76,7 +76,7 @@ pub struct NewRecord<'a> {
     /// The engine that appended the record, and its number for the append.
     pub origin: Origin,
     /// The initial cursor of the root that the record belongs to.
-    pub floor: SeqNum,
+    pub horizon: SeqNum,
     /// The kind of the record.
     pub kind: RecordKind,
     /// The record's tags, and its place in each.
@@ -178,7 +178,7 @@ impl NewRecord<'_> {
             time_ns: self.time_ns,
             incarnation: self.origin.incarnation.0,
             local: self.origin.local.0,
-            floor: self.floor.0,
+            horizon: self.horizon.0,
             engine: self.origin.engine.0,
             payload_len: u32::try_from(self.payload.len()).expect("shorter than the record"),
             kind: self.kind as u16,
@@ -272,8 +272,8 @@ impl<'a> RecordRef<'a> {
 
     /// The initial cursor of the root that the record belongs to.
     #[must_use]
-    pub const fn floor(&self) -> SeqNum {
-        SeqNum(self.header.floor)
+    pub const fn horizon(&self) -> SeqNum {
+        SeqNum(self.header.horizon)
     }
 
     /// The record's kind.

@@ -138,7 +138,7 @@ pub enum StateRequest<'a> {
         total: u64,
         /// The offset of the piece.
         offset: u64,
-        /// The writer may deploy the binary by a record with this floor. So the node keeps the binary at
+        /// The writer may deploy the binary by a record with this horizon. So the node keeps the binary at
         /// least until the safe point has passed this position.
         at: SeqNum,
         /// The piece.

@@ -13,7 +13,7 @@ fn record(seq: u64, tags: &[TagPlace], payload: &[u8]) -> Vec<u8> {
         epoch: Epoch(3),
         time_ns: 17,
         origin: Origin { engine: NodeId(9), incarnation: Incarnation(2), local: LocalId(5) },
-        floor: SeqNum(1),
+        horizon: SeqNum(1),
         kind: RecordKind::Data,
         tags,
         payload,
@@ -87,7 +87,7 @@ fn samples() -> Vec<Message<'static>> {
             append: Append {
                 local: LocalId(3),
                 kind: RecordKind::Data,
-                floor: SeqNum(8),
+                horizon: SeqNum(8),
                 conditions: vec![
                     Condition::Length { tag: Tag(1), length: 3 },
                     Condition::NothingAfter { tag: Tag(2), after: SeqNum(4) },
@@ -270,7 +270,7 @@ fn an_append_that_is_parsed_in_place_is_as_it_was_sent() {
         };
 
         let (view_epoch, view) = append_view(&bytes).unwrap().unwrap();
-        assert_eq!((view_epoch, view.local, view.floor), (epoch, append.local, append.floor));
+        assert_eq!((view_epoch, view.local, view.horizon), (epoch, append.local, append.horizon));
         assert_eq!(view.conditions().collect::<Vec<_>>(), append.conditions);
         assert_eq!(view.tags().collect::<Vec<_>>(), append.tags);
         assert_eq!(view.payload, append.payload);

@@ -303,8 +303,8 @@ impl<D: Directory> Session<D> {
         times.next_ns = now_ns.saturating_add(times.every_ns);
         times.next_bytes = applied_bytes + REPORT_AFTER_BYTES;
         let applied = self.core.applied();
-        let least_floor = self.core.least_floor.get().filter(|_| !broken!(RootsNotReported));
-        let safe_point = least_floor.map_or(applied, |floor| floor.min(applied));
+        let least_horizon = self.core.least_horizon.get().filter(|_| !broken!(RootsNotReported));
+        let safe_point = least_horizon.map_or(applied, |horizon| horizon.min(applied));
         let answered = self.core.submissions.borrow().answered();
         let report = Message::Report { applied, safe_point, answered };
         self.core.say(Peer::Sequencer, &report);

@@ -27,7 +27,7 @@ pub struct SharedLog {
     indices: BTreeMap<(u32, u64, u64), usize>,
     /// The first position that the sequencer has in memory. Earlier records come from storage nodes.
     pub window_start: u64,
-    /// Appends with a floor below this position are refused. The records below this position are folded.
+    /// Appends with a horizon below this position are refused. The records below this position are folded.
     pub safe_point: u64,
     /// The log is trimmed up to this position.
     pub start: u64,
@@ -42,7 +42,7 @@ pub struct SharedLog {
 }
 
 impl SharedLog {
-    /// Appends a record with the highest possible floor.
+    /// Appends a record with the highest possible horizon.
     pub fn put(&mut self, kind: RecordKind, origin: Origin, tags: &[Tag], payload: &[u8]) {
         self.put_with(kind, origin, SeqNum::MAX, tags, payload);
     }
@@ -52,7 +52,7 @@ impl SharedLog {
         &mut self,
         kind: RecordKind,
         origin: Origin,
-        floor: SeqNum,
+        horizon: SeqNum,
         tags: &[Tag],
         payload: &[u8],
     ) {
@@ -71,7 +71,7 @@ impl SharedLog {
             epoch: Epoch(self.epoch),
             time_ns: 0,
             origin,
-            floor,
+            horizon,
             kind,
             tags: &places,
             payload,

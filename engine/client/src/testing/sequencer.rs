@@ -212,7 +212,7 @@ impl Sequencer {
             return;
         }
 
-        if append.floor.0 < log.safe_point {
+        if append.horizon.0 < log.safe_point {
             return refuse(Refusal::RootGone { safe_point: SeqNum(log.safe_point) });
         }
 
@@ -222,6 +222,6 @@ impl Sequencer {
             }
         }
 
-        log.put_with(RecordKind::Data, origin, append.floor, &append.tags, append.payload);
+        log.put_with(RecordKind::Data, origin, append.horizon, &append.tags, append.payload);
     }
 }

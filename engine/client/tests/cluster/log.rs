@@ -177,7 +177,7 @@ fn a_record_that_memory_has_dropped_comes_from_a_node_that_answers() {
 }
 
 #[test]
-fn reports_name_the_applied_position_and_the_least_floor() {
+fn reports_name_the_applied_position_and_the_least_horizon() {
     let mut world = World::new();
     world.ready();
     world.driver.log().post(&request(&[], &[])).unwrap();

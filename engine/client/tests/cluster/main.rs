@@ -17,7 +17,7 @@ use halfmoon_wire::{Condition, SeqNum, Tag, WriteRank};
 const TAG: Tag = Tag(5);
 
 fn request<'a>(conditions: &'a [Condition], tags: &'a [Tag]) -> AppendRequest<'a> {
-    AppendRequest { floor: SeqNum::MAX, conditions, tags, payload: b"payload" }
+    AppendRequest { horizon: SeqNum::MAX, conditions, tags, payload: b"payload" }
 }
 
 /// Appends a record without conditions, and waits for the answer.

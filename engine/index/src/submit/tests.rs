@@ -11,7 +11,8 @@ const INCARNATION: Incarnation = Incarnation(2);
 /// Submits an append.
 fn append(submissions: &mut Submissions, token: u64) -> LocalId {
     let tags = [Tag(1)];
-    let append = NewAppend { floor: SeqNum(3), conditions: &[], tags: &tags, payload: b"payload" };
+    let append =
+        NewAppend { horizon: SeqNum(3), conditions: &[], tags: &tags, payload: b"payload" };
     submissions.submit(token, &append).unwrap()
 }
 
@@ -49,9 +50,9 @@ fn record(
     payload: &[u8],
 ) {
     let mut bytes = Vec::new();
-    let (seq, floor) = (SeqNum(seq), SeqNum::MAX);
+    let (seq, horizon) = (SeqNum(seq), SeqNum::MAX);
     let epoch = Epoch(1);
-    NewRecord { seq, epoch, time_ns: 0, origin, floor, kind, tags: &[], payload }
+    NewRecord { seq, epoch, time_ns: 0, origin, horizon, kind, tags: &[], payload }
         .encode(&mut bytes);
     submissions.applied(&RecordRef::parse(&bytes).unwrap());
 }
@@ -255,23 +256,23 @@ fn an_eviction_ends_everything_once_its_record_is_applied() {
     assert!(submissions.is_evicted());
     let refused = Outcome::Refused(Refusal::Evicted);
     assert_eq!(answers(&mut submissions), [(50, refused), (51, refused)]);
-    let none = NewAppend { floor: SeqNum::MAX, conditions: &[], tags: &[], payload: b"" };
+    let none = NewAppend { horizon: SeqNum::MAX, conditions: &[], tags: &[], payload: b"" };
     assert_eq!(submissions.submit(52, &none), Err(SubmitError::Evicted));
 }
 
 #[test]
 fn appends_over_a_limit_are_refused_with_an_error() {
     let mut submissions = in_epoch(1);
-    let floor = SeqNum::MAX;
+    let horizon = SeqNum::MAX;
     let long = vec![0; limits::RECORD_MAX_BYTES];
-    let append = NewAppend { floor, conditions: &[], tags: &[], payload: &long };
+    let append = NewAppend { horizon, conditions: &[], tags: &[], payload: &long };
     assert!(matches!(submissions.submit(1, &append), Err(SubmitError::TooLarge { .. })));
 
     let tags = vec![Tag(1); limits::TAGS_MAX + 1];
-    let append = NewAppend { floor, conditions: &[], tags: &tags, payload: b"" };
+    let append = NewAppend { horizon, conditions: &[], tags: &tags, payload: b"" };
     assert!(matches!(submissions.submit(1, &append), Err(SubmitError::TooLarge { .. })));
 
-    let append = NewAppend { floor, conditions: &[], tags: &[], payload: b"" };
+    let append = NewAppend { horizon, conditions: &[], tags: &[], payload: b"" };
     for token in 0..IN_FLIGHT_MAX as u64 {
         submissions.submit(token, &append).unwrap();
     }

@@ -40,7 +40,7 @@ fn bytes(records: &[TestRecord]) -> Vec<u8> {
                 incarnation: Incarnation(1),
                 local: LocalId(record.seq),
             },
-            floor: SeqNum::MAX,
+            horizon: SeqNum::MAX,
             kind: record.kind,
             tags: &record.tags,
             payload: &record.payload,

@@ -192,7 +192,7 @@ fn a_root_without_a_running_attempt_is_cancelled_at_once_and_not_attempted_again
         assert_cancelled(&engine.answer(end));
         engine.until("its Finish", |engine| engine.inner.unfinished_of_cluster() == 0);
         engine.until("its end", |engine| engine.inner.unfinished() == 0);
-        assert_eq!(engine.inner.least_floor(), None, "the root still holds the safe point");
+        assert_eq!(engine.inner.least_horizon(), None, "the root still holds the safe point");
         assert_eq!(engine.counted(|m| &m.attempts_total), attempts);
 
         let listed = engine.list(with_states(vec![State::Cancelled])).listed;

@@ -229,7 +229,7 @@ fn a_root_whose_result_cannot_be_stored_yet_is_not_attempted_again() {
     // This takes longer than an operation of the state store may.
     engine.rounds(20_000);
     engine.unmute_storage();
-    engine.until("its end", |engine| engine.inner.own_floor(id).is_none());
+    engine.until("its end", |engine| engine.inner.own_horizon(id).is_none());
     assert_eq!(engine.counted(|m| &m.attempts_total), 1);
     let second = engine.call(keyed("f", "key", b""));
     assert_eq!(returned(&first), returned(&second), "{second:?}");

@@ -60,7 +60,7 @@ fn a_root_is_taken_over_even_while_a_request_with_its_key_is_refused() {
     gate.open();
     heir.until("the end of the root", |heir| heir.inner.unfinished_of_cluster() == 0);
     heir.rounds(20);
-    assert_eq!(heir.inner.least_floor(), None, "the root still holds the safe point");
+    assert_eq!(heir.inner.least_horizon(), None, "the root still holds the safe point");
     assert_eq!(heir.counted(|m| &m.roots_taken_over_unfinished), 0);
     let takeover = document(&heir.inner, Document::Engine)["takeovers"][0].clone();
     assert_eq!(takeover["roots"], 1);
@@ -93,7 +93,7 @@ fn a_root_whose_end_is_refused_below_the_safe_point_is_parked() {
 pub(super) struct ForeignRecord {
     tags: Vec<Tag>,
     payload: Vec<u8>,
-    floor: SeqNum,
+    horizon: SeqNum,
 }
 
 impl ForeignRecord {
@@ -104,7 +104,7 @@ impl ForeignRecord {
             if record.tags.contains(&tag::intent()) {
                 let parsed = RecordRef::parse(&record.bytes).unwrap();
                 let (tags, payload) = (record.tags.clone(), parsed.payload().to_vec());
-                records.push(Self { tags, payload, floor: parsed.floor() });
+                records.push(Self { tags, payload, horizon: parsed.horizon() });
             }
         }
         records
@@ -152,11 +152,11 @@ fn join_foreign_run(protocol: Protocol) {
     engine.commit_up_to(engine.inner.log().applied().0);
 
     // Other records fill the log up to the cursor of the root.
-    while engine.end_of_log() < init.floor.0 {
+    while engine.end_of_log() < init.horizon.0 {
         engine.world.log.borrow_mut().move_safe_point(0);
     }
     init.put_into_log_of(&engine);
-    engine.world.log.borrow_mut().move_safe_point(init.floor.0);
+    engine.world.log.borrow_mut().move_safe_point(init.horizon.0);
 
     let answer = engine.invoke(keyed("f", "key", b"in"));
     engine.until("its first append", |engine| engine.inner.log().unanswered() > 0);

@@ -118,8 +118,8 @@ fn a_root_whose_client_has_gone_holds_the_safe_point_while_its_init_is_under_way
     engine.until("the first append", |engine| engine.inner.log().unanswered() > 0);
     engine.rounds(OUTAGE_ROUNDS / 10);
 
-    // The engine reports its least floor, and the sequencer moves the safe point up to that.
-    let safe_point = engine.inner.least_floor().unwrap_or(engine.inner.log().applied());
+    // The engine reports its least horizon, and the sequencer moves the safe point up to that.
+    let safe_point = engine.inner.least_horizon().unwrap_or(engine.inner.log().applied());
     engine.world.log.borrow_mut().move_safe_point(safe_point.0);
     engine.commit_all();
     let end = engine.end_of_log();

@@ -57,8 +57,8 @@ fn flaws(log: &[TaggedEntry]) -> (Vec<StepFlaw>, StepCounts) {
     flaws_after(SeqNum::ZERO, SeqNum::MAX, log)
 }
 
-/// The flaws of a log that begins after `start`, if all roots in it have this floor.
-fn flaws_after(start: SeqNum, floor: SeqNum, log: &[TaggedEntry]) -> (Vec<StepFlaw>, StepCounts) {
+/// The flaws of a log that begins after `start`, if all roots in it have this horizon.
+fn flaws_after(start: SeqNum, horizon: SeqNum, log: &[TaggedEntry]) -> (Vec<StepFlaw>, StepCounts) {
     let mut bytes = Vec::new();
     for (index, (entry, tags)) in log.iter().enumerate() {
         let tags: Vec<_> = tags.iter().map(|(tag, at)| TagPlace::new(*tag, *at)).collect();
@@ -67,7 +67,7 @@ fn flaws_after(start: SeqNum, floor: SeqNum, log: &[TaggedEntry]) -> (Vec<StepFl
             epoch: Epoch(1),
             time_ns: 0,
             origin: Origin { engine: NodeId(1), incarnation: Incarnation(1), local: LocalId(1) },
-            floor,
+            horizon,
             kind: RecordKind::Data,
             tags: &tags,
             payload: &entry.encode(),

@@ -29,7 +29,7 @@ fn step(stage: &Stage, strand: usize) -> bool {
 
 /// Appends a record that no strand has made.
 fn plant(stage: &Stage, tag: halfmoon_wire::Tag, payload: Vec<u8>) {
-    let append = Append { tags: vec![tag], conditions: vec![], floor: SeqNum::ZERO, payload };
+    let append = Append { tags: vec![tag], conditions: vec![], horizon: SeqNum::ZERO, payload };
     stage.0.borrow_mut().world.append(&append);
 }
 
@@ -82,8 +82,8 @@ fn with_functions(stage: &Stage, mut scenario: Scenario, functions: &[&[Op]]) ->
     let other = make_stage(&Rc::new(scenario));
     for record in &stage.0.borrow().world.log {
         let tags = record.tags.iter().map(|(tag, _)| *tag).collect();
-        let (floor, payload) = (record.floor, record.payload.to_vec());
-        let append = Append { tags, conditions: vec![], floor, payload };
+        let (horizon, payload) = (record.horizon, record.payload.to_vec());
+        let append = Append { tags, conditions: vec![], horizon, payload };
         other.0.borrow_mut().world.append(&append);
     }
     other

@@ -48,11 +48,11 @@ impl Garbage {
         match intent(&append.payload) {
             Ok(Intent::Inits(roots)) => {
                 for root in roots {
-                    self.intents.note_init(root, ENGINE, append.floor, seq);
+                    self.intents.note_init(root, ENGINE, append.horizon, seq);
                 }
             }
             Ok(Intent::Checkpoint { root, began }) => {
-                let now = Unfinished { owner: ENGINE, floor: append.floor, began, init: seq };
+                let now = Unfinished { owner: ENGINE, horizon: append.horizon, began, init: seq };
                 self.intents.note_checkpoint(root, now);
             }
             Ok(Intent::Finish(root)) => {
@@ -114,7 +114,7 @@ impl World {
         if broken!(TrimmedPastSafePoint) {
             return self.tail();
         }
-        self.garbage.intents.least_floor(ENGINE).unwrap_or(self.tail()).min(self.tail())
+        self.garbage.intents.least_horizon(ENGINE).unwrap_or(self.tail()).min(self.tail())
     }
 
     /// Whether there is something to collect.
@@ -207,14 +207,14 @@ impl World {
     }
 
     /// Whether the sequencer refuses an append because it is based on a trimmed part of the log: because of
-    /// its floor, or of a condition.
-    pub(super) fn is_below_floor(&self, append: &Append) -> bool {
+    /// its horizon, or of a condition.
+    pub(super) fn is_below_horizon(&self, append: &Append) -> bool {
         if broken!(FloorUnchecked) {
             return false;
         }
-        let is_of_root = append.floor != SeqNum::MAX;
+        let is_of_root = append.horizon != SeqNum::MAX;
         let least = if is_of_root { self.garbage.safe_point } else { self.garbage.start() };
-        append.floor < least
+        append.horizon < least
             || append.conditions.iter().any(|condition| match condition {
                 Condition::NothingAfter { after, .. } => *after < least,
                 Condition::Length { .. } => false,

@@ -38,7 +38,7 @@ pub(crate) struct Counts {
 pub(crate) struct Record {
     /// The record's tags, each with its place there.
     pub(crate) tags: Vec<(Tag, u64)>,
-    pub(crate) floor: SeqNum,
+    pub(crate) horizon: SeqNum,
     pub(crate) payload: Arc<[u8]>,
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn encode(index: usize, record: &Record, bytes: &mut Vec<u8>) {
         epoch: Epoch(1),
         time_ns: 0,
         origin: Origin { engine: NodeId(1), incarnation: Incarnation(1), local: LocalId(1) },
-        floor: record.floor,
+        horizon: record.horizon,
         kind: RecordKind::Data,
         tags: &tags,
         payload: &record.payload,
@@ -160,7 +160,7 @@ impl World {
 
     /// The answer that the sequencer would give to an append.
     pub(crate) fn judge(&self, append: &Append) -> AppendOutcome {
-        if self.is_below_floor(append) {
+        if self.is_below_horizon(append) {
             return AppendOutcome::RootGone;
         }
 
@@ -210,7 +210,7 @@ impl World {
         }
 
         let payload = append.payload.as_slice().into();
-        self.log.push(Record { tags, floor: append.floor, payload });
+        self.log.push(Record { tags, horizon: append.horizon, payload });
         self.garbage.note(append, self.tail());
         outcome
     }

@@ -38,7 +38,7 @@ impl reservations::Shell for ReservationShell {
         count(&self.engine.metrics.turns_claimed_total);
         let tags = [tag::claims()];
         let request =
-            AppendRequest { floor: SeqNum::MAX, conditions: &[], tags: &tags, payload: &claim };
+            AppendRequest { horizon: SeqNum::MAX, conditions: &[], tags: &tags, payload: &claim };
         let _wait = self.tree.begin_operation(self.engine.executor.now_ns());
         if let Err(error) = self.engine.log.append(&request).await {
             // The transaction goes on without the claim.

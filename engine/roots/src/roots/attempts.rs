@@ -224,7 +224,7 @@ async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<Prepared, Invoked> 
 
     let span = trace::Open::request(engine, invoke.caller, root.id, &invoke.function);
     see_log(engine, &invoke).await?;
-    root.floor.set(engine.log.applied());
+    root.horizon.set(engine.log.applied());
     let function = find_function(engine, root, &invoke.function).await?;
 
     let mode = engine.registry.borrow().mode(function.name.namespace());
@@ -266,13 +266,13 @@ async fn find_function(
     root: &Root,
     name: &FunctionName,
 ) -> Result<Function, Invoked> {
-    let find = || engine.registry.borrow().function(name, root.floor.get()).cloned();
+    let find = || engine.registry.borrow().function(name, root.horizon.get()).cloned();
     if let Some(function) = find() {
         return Ok(function);
     }
 
     tail_lease::renew(engine).await.map_err(unavailable)?;
-    root.floor.set(engine.log.applied());
+    root.horizon.set(engine.log.applied());
     find().ok_or_else(|| Invoked::Unknown(engine.registry.borrow().similar_names(name)))
 }
 
@@ -330,7 +330,7 @@ async fn start(
 ) -> Result<Box<Attempt<EngineOps>>, Next> {
     root.run.set(None);
     let ops = EngineOps::new(Rc::clone(engine), Rc::clone(&root.tree));
-    let cursor = root.floor.get();
+    let cursor = root.horizon.get();
     // The first attempt begins where the function was looked up, so its request is up to date.
     let is_first = root.attempts.get() <= 1;
     let request = match request {
@@ -342,7 +342,7 @@ async fn start(
     match root::start(ops, start).await {
         Ok(Started::Run(attempt)) => {
             let identity = attempt.identity();
-            root.floor.set(identity.floor);
+            root.horizon.set(identity.horizon);
             root.run.set(Some(identity.run));
             *root.function.borrow_mut() = Some(identity.function.clone());
             Ok(attempt)
@@ -610,7 +610,7 @@ async fn after_cancel(engine: &Rc<Engine>, root: &Root) -> Next {
         return Next::StartOver;
     }
 
-    let point = call::Point { cursor: root.floor.get(), counter: 0 };
+    let point = call::Point { cursor: root.horizon.get(), counter: 0 };
     let result = Value::from(Vec::new());
     reply(engine, root, &call::Ended { status: Status::Cancelled, result, point });
     Next::Done
@@ -630,7 +630,7 @@ async fn after_trim(engine: &Rc<Engine>, root: &Root) -> Next {
             Next::Done
         }
         Ok(Reload::StartOver) => {
-            root.floor.set(engine.log.applied());
+            root.horizon.set(engine.log.applied());
             Next::StartOver
         }
         Err(Stop::Ops(error)) if error.is_outage() => Next::Outage(error.to_string()),

@@ -29,7 +29,7 @@ const LONG_REST_NS: u64 = 1_000_000_000;
 /// logged the request, and then failed to tell this one.
 const LOOK_EVERY_NS: u64 = 10_000_000_000;
 /// How long a resting root may *hold* the log at one position, in ns: the log cannot be trimmed beyond the
-/// root's floor. After that, the root's last checkpoint is made anew at the end of the log. This time is
+/// root's horizon. After that, the root's last checkpoint is made anew at the end of the log. This time is
 /// longer than for running roots, because an engine may have very many resting ones.
 const HOLD_RESTING_MAX_NS: u64 = 600_000_000_000;
 /// How long an attempt under way may take to notice that its root is cancelled, in ns. After that, its worker
@@ -174,11 +174,12 @@ async fn rest(engine: &Rc<Engine>, root: &Root, until_ns: Option<u64>) {
             break;
         }
 
-        // `raise_floor` may fail to move the floor. `last_try_ns` keeps it from being tried again at once.
+        // `raise_horizon` may fail to move the horizon. `last_try_ns` keeps it from being tried again at
+        // once.
         let since_ns = root.tree.held_since_ns().max(last_try_ns);
         if now_ns.saturating_sub(since_ns) >= HOLD_RESTING_MAX_NS {
             last_try_ns = now_ns;
-            raise_floor(engine, root).await;
+            raise_horizon(engine, root).await;
             continue;
         }
 
@@ -192,11 +193,11 @@ async fn rest(engine: &Rc<Engine>, root: &Root, until_ns: Option<u64>) {
 
 /// Tries to move a resting root to the end of the log, so that more of the log can be trimmed. A root without
 /// effects begins anew there. For any other root, its last checkpoint is made anew there.
-async fn raise_floor(engine: &Rc<Engine>, root: &Root) {
+async fn raise_horizon(engine: &Rc<Engine>, root: &Root) {
     root.tree.prune();
     if root.tree.is_settled() && !has_effects(engine, root) {
-        root.floor.set(engine.log.applied());
-        root.tree.note_new_floor(engine.executor.now_ns());
+        root.horizon.set(engine.log.applied());
+        root.tree.note_new_horizon(engine.executor.now_ns());
         return;
     }
 

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::rest::{PATIENCE_NS, RetryPlan};
 use crate::command::{Ended, Invoke, Invoked, Retry, Wait};
 use crate::engine::Engine;
-use crate::floors::Floor;
+use crate::horizons::Horizon;
 use crate::ids::fingerprint;
 use crate::seats::Seat;
 use crate::sync::Notify;
@@ -51,7 +51,7 @@ pub(crate) struct Root {
     // What the root takes up on this engine.
     /// From this position on, the root needs the log, so the engine does not let it be trimmed. This is the
     /// root's initial cursor. Before the first attempt has read the log, it may be an earlier position.
-    pub(crate) floor: Floor,
+    pub(crate) horizon: Horizon,
     /// The root's seat; `None` while it is parked, or rests for more than a second.
     pub(crate) seat: RefCell<Option<Seat>>,
     /// What the attempts of the root and of its callees share.
@@ -116,7 +116,7 @@ pub(super) enum KeyUse {
 }
 
 impl Root {
-    pub(crate) fn new(id: InstanceId, origin: Origin, floor: Floor, now_ns: u64) -> Rc<Self> {
+    pub(crate) fn new(id: InstanceId, origin: Origin, horizon: Horizon, now_ns: u64) -> Rc<Self> {
         let (requested, is_keyed) = match &origin {
             Origin::Client(invoke) => (Some(requested(invoke)), invoke.keyed),
             Origin::Request(request) => (None, request.keyed),
@@ -124,14 +124,14 @@ impl Root {
         };
 
         let tree = Rc::<Tree>::default();
-        tree.note_new_floor(now_ns);
+        tree.note_new_horizon(now_ns);
         if let Origin::Client(invoke) = &origin {
             // The state store may have the result of this call under another id.
             let others = invoke.known_ids.iter().copied().filter(|other| *other != id);
             tree.other_ids.replace(others.collect());
         }
 
-        let declared_at = floor.get();
+        let declared_at = horizon.get();
         let function = requested.as_ref().map(|requested| requested.function.clone());
         let is_of_client = matches!(origin, Origin::Client(_));
         Rc::new(Self {
@@ -143,7 +143,7 @@ impl Root {
             declared_at: Cell::new(declared_at),
             is_version_chosen: Cell::new(false),
 
-            floor,
+            horizon,
             seat: RefCell::default(),
             tree,
 

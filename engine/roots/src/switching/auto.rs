@@ -67,7 +67,7 @@ pub(super) fn report_loads(engine: &Rc<Engine>) {
     let task = async move {
         if !loads.is_empty() {
             let (tags, payload) = (vec![tag::loads()], loads::encode(&loads));
-            let append = Append { tags, conditions: Vec::new(), floor: SeqNum::MAX, payload };
+            let append = Append { tags, conditions: Vec::new(), horizon: SeqNum::MAX, payload };
             ops.append(append).await?;
         }
         if let Some((object, rank)) = probe {

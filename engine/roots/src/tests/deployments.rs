@@ -29,7 +29,11 @@ pub(super) fn a_late_deployment_is_refused() {
             engine.round();
         }
 
-        assert_eq!(engine.inner.least_floor(), Some(before), "the deployment holds the safe point");
+        assert_eq!(
+            engine.inner.least_horizon(),
+            Some(before),
+            "the deployment holds the safe point"
+        );
 
         if is_late {
             // The safe point passes the deployment all the same, as if the engine had been silent for long.
@@ -51,6 +55,6 @@ pub(super) fn a_late_deployment_is_refused() {
         } else {
             assert!(deployed.is_ok(), "{deployed:?}");
         }
-        assert_eq!(engine.inner.least_floor(), None, "the safe point can move on");
+        assert_eq!(engine.inner.least_horizon(), None, "the safe point can move on");
     }
 }

@@ -16,7 +16,7 @@ struct Request {
     engine: u32,
     incarnation: u64,
     local: u64,
-    floor: SeqNum,
+    horizon: SeqNum,
     conditions: Vec<Condition>,
     tags: Vec<u64>,
 }
@@ -27,7 +27,7 @@ fn request(local: u64, conditions: &[Condition], tags: &[u64]) -> Request {
         engine: ENGINE.0,
         incarnation: INCARNATION.0,
         local,
-        floor: SeqNum::MAX,
+        horizon: SeqNum::MAX,
         conditions: conditions.to_vec(),
         tags: tags.to_vec(),
     }
@@ -82,7 +82,7 @@ impl Machine {
         let append = halfmoon_wire::Append {
             local: LocalId(request.local),
             kind: RecordKind::Data,
-            floor: request.floor,
+            horizon: request.horizon,
             conditions: request.conditions.clone(),
             tags: request.tags.iter().copied().map(Tag).collect(),
             payload: b"payload",
@@ -185,7 +185,7 @@ fn appends_of_a_root_below_the_safe_point_are_refused_as_soon_as_it_has_moved() 
     }
 
     let root_gone = Verdict::Refused(Refusal::RootGone { safe_point: SeqNum(6) });
-    let from_old_root = |local| Request { floor: SeqNum(5), ..request(local, &[], &[5]) };
+    let from_old_root = |local| Request { horizon: SeqNum(5), ..request(local, &[], &[5]) };
     assert!(matches!(machine.append(&from_old_root(10)), Verdict::Ordered(_)));
 
     let record = machine.order.move_safe_point(0, point(6, 0), &mut machine.window).unwrap();
@@ -200,12 +200,12 @@ fn appends_of_a_root_below_the_safe_point_are_refused_as_soon_as_it_has_moved() 
 
     // An append of a root is also refused if one of its conditions names a position below the safe point.
     let old_condition = request(12, &[nothing_after(7, 5)], &[5]);
-    let from_root = Request { floor: SeqNum(6), ..old_condition.clone() };
+    let from_root = Request { horizon: SeqNum(6), ..old_condition.clone() };
     assert_eq!(machine.append(&from_root), root_gone);
     assert!(matches!(machine.append(&old_condition), Verdict::Ordered(_)), "it has no root");
 
     let new_condition = request(13, &[nothing_after(7, 6)], &[5]);
-    let from_root = Request { floor: SeqNum(6), ..new_condition };
+    let from_root = Request { horizon: SeqNum(6), ..new_condition };
     assert!(matches!(machine.append(&from_root), Verdict::Ordered(_)));
 }
 
@@ -220,11 +220,11 @@ fn a_new_epoch_refuses_roots_below_the_safe_point_that_is_in_the_log() {
     machine.order.note_committed(record);
     // The opening record of the new epoch is not committed yet.
     let mut next_epoch = Machine::from_log(2, &machine.log(SeqNum(1)));
-    let from_old_root = Request { floor: SeqNum(5), ..request(10, &[], &[5]) };
+    let from_old_root = Request { horizon: SeqNum(5), ..request(10, &[], &[5]) };
     let root_gone = Verdict::Refused(Refusal::RootGone { safe_point: SeqNum(6) });
     assert_eq!(next_epoch.append(&from_old_root), root_gone);
 
-    let from_new_root = Request { floor: SeqNum(6), ..request(10, &[], &[5]) };
+    let from_new_root = Request { horizon: SeqNum(6), ..request(10, &[], &[5]) };
     assert!(matches!(next_epoch.append(&from_new_root), Verdict::Ordered(_)));
 }
 
@@ -363,7 +363,7 @@ fn an_append_is_refused_while_the_window_is_full_and_ordered_later() {
     let append = |local| halfmoon_wire::Append {
         local: LocalId(local),
         kind: RecordKind::Data,
-        floor: SeqNum::MAX,
+        horizon: SeqNum::MAX,
         conditions: vec![],
         tags: vec![Tag(1)],
         payload: &payload,

@@ -99,7 +99,7 @@ impl Sequencer {
         let append = Append {
             local: LocalId(local),
             kind: RecordKind::Data,
-            floor: SeqNum::MAX,
+            horizon: SeqNum::MAX,
             conditions: vec![Condition::Length { tag, length: place }],
             tags: vec![tag],
             payload: b"",

@@ -222,7 +222,7 @@ fn opening(epoch: u64) -> Vec<u8> {
         epoch: Epoch(epoch),
         time_ns: 0,
         origin: Origin { incarnation: Incarnation(epoch), ..Origin::default() },
-        floor: SeqNum::MAX,
+        horizon: SeqNum::MAX,
         kind: RecordKind::Open,
         tags: &[],
         payload: &Open { members: STORAGE.to_vec() }.to_bytes(),

@@ -269,7 +269,7 @@ impl Client {
         let append = Append {
             local: LocalId(local),
             kind: RecordKind::Data,
-            floor: SeqNum::MAX,
+            horizon: SeqNum::MAX,
             conditions: conditions.to_vec(),
             tags: vec![Tag(1)],
             payload,

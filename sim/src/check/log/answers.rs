@@ -66,7 +66,7 @@ impl History {
             // must have been too short as the append's engine knew it, or it may have been trimmed since.
             Condition::Length { tag, length } if winner == SeqNum::ZERO => {
                 !append.tags.contains(&tag)
-                    && (append.lengths[number] < length || self.was_trimmed(tag, append.floor))
+                    && (append.lengths[number] < length || self.was_trimmed(tag, append.horizon))
             }
             Condition::Length { tag, length } => {
                 winner_in(tag).is_some_and(|record| record.place == length)
@@ -95,7 +95,7 @@ impl History {
             Condition::Length { tag, length } => {
                 append.tags.contains(&tag)
                     && found < length
-                    && (found >= append.lengths[number] || self.was_trimmed(tag, append.floor))
+                    && (found >= append.lengths[number] || self.was_trimmed(tag, append.horizon))
             }
             Condition::NothingAfter { .. } => false,
         });
@@ -113,7 +113,7 @@ impl History {
             Condition::NothingAfter { after, .. } => *after < safe_point,
             Condition::Length { .. } => false,
         };
-        let is_justified = append.floor < safe_point || append.conditions.iter().any(is_below);
+        let is_justified = append.horizon < safe_point || append.conditions.iter().any(is_below);
         if !is_justified || safe_point > self.safe_point {
             let what = format!("append {index} is below no committed safe point {safe_point}");
             self.report(REFUSAL, what);

@@ -82,7 +82,7 @@ impl Model {
     }
 
     fn judge(&self, request: &Request) -> Verdict {
-        let refused = self.judge_sender(request).or_else(|| self.judge_floor(request));
+        let refused = self.judge_sender(request).or_else(|| self.judge_horizon(request));
         if let Some(verdict) = refused {
             return verdict;
         }
@@ -116,15 +116,15 @@ impl Model {
     }
 
     /// Refuses an append that names too old a position. For an append of a root, the limit is the safe point.
-    /// An append without a root has the floor `SeqNum::MAX`, and its limit is the start of the log.
-    fn judge_floor(&self, request: &Request) -> Option<Verdict> {
+    /// An append without a root has the horizon `SeqNum::MAX`, and its limit is the start of the log.
+    fn judge_horizon(&self, request: &Request) -> Option<Verdict> {
         let SafePoint { safe_point, start } = self.latest_safe_point;
-        let least = if request.floor == SeqNum::MAX { start } else { safe_point };
+        let least = if request.horizon == SeqNum::MAX { start } else { safe_point };
         let is_below = |condition: &Condition| match condition {
             Condition::NothingAfter { after, .. } => *after < least,
             Condition::Length { .. } => false,
         };
-        let is_refused = request.floor < least || request.conditions.iter().any(is_below);
+        let is_refused = request.horizon < least || request.conditions.iter().any(is_below);
         is_refused.then(|| self.root_gone())
     }
 
@@ -211,8 +211,8 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
         prop::collection::vec(condition, 0..3),
         prop::collection::vec(0u64..4, 0..3),
     );
-    let append = append.prop_map(|((engine, incarnation, local), floor, conditions, tags)| {
-        Op::Append(Request { engine, incarnation, local, floor, conditions, tags })
+    let append = append.prop_map(|((engine, incarnation, local), horizon, conditions, tags)| {
+        Op::Append(Request { engine, incarnation, local, horizon, conditions, tags })
     });
 
     let evict =
