@@ -140,7 +140,7 @@ pub struct Invocation<'a> {
     /// The number of the attempt, from 1.
     pub attempt: u32,
     /// The time that the attempt has, in ms.
-    pub deadline_ms: u64,
+    pub time_limit_ms: u64,
     /// The input.
     pub input: &'a Value,
 }

@@ -249,7 +249,7 @@ impl Session {
             function: &self.plan.function.name,
             instance: self.attempt.identity().instance,
             attempt: self.plan.attempt_number,
-            deadline_ms: limit_ms,
+            time_limit_ms: limit_ms,
             input: self.attempt.input(),
         };
         self.worker.invoke(&invocation)?;

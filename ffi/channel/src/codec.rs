@@ -172,7 +172,7 @@ impl ToWorker<'_> {
         let mut to = Encoder(Writer(into));
         match self {
             Self::Invoke(invoke) => {
-                to.0.u8(1).u128(invoke.instance).u32(invoke.attempt).u64(invoke.deadline_ms);
+                to.0.u8(1).u128(invoke.instance).u32(invoke.attempt).u64(invoke.time_limit_ms);
                 to.function(invoke.function)?;
                 to.data(invoke.input)
             }
@@ -202,9 +202,9 @@ impl ToWorker<'_> {
         let message = match from.0.u8()? {
             1 => {
                 let (instance, attempt) = (from.0.u128()?, from.0.u32()?);
-                let (deadline_ms, function) = (from.0.u64()?, from.function()?);
+                let (time_limit_ms, function) = (from.0.u64()?, from.function()?);
                 let input = from.data()?;
-                ToWorker::Invoke(Invoke { function, instance, attempt, deadline_ms, input })
+                ToWorker::Invoke(Invoke { function, instance, attempt, time_limit_ms, input })
             }
             2 => ToWorker::Reply { id: from.0.u64()?, outcome: Outcome::decode(&mut from)? },
             3 => ToWorker::Shutdown,
@@ -236,8 +236,8 @@ impl Request<'_> {
         write_slot(slot, into);
         let mut to = Encoder(Writer(into));
         match self {
-            Self::Hello { layout, sdk } => {
-                to.0.u8(1).u32(*layout);
+            Self::Hello { version, sdk } => {
+                to.0.u8(1).u32(*version);
                 to.text(sdk)
             }
             Self::Ask { id, operation } => {
@@ -264,7 +264,7 @@ impl Request<'_> {
     pub fn decode(bytes: &[u8]) -> Result<Request<'_>, DecodeError> {
         let mut from = Decoder(Reader::new(bytes, "message from a worker"));
         let message = match from.0.u8()? {
-            1 => Request::Hello { layout: from.0.u32()?, sdk: from.text()? },
+            1 => Request::Hello { version: from.0.u32()?, sdk: from.text()? },
             2 => Request::Ask { id: from.0.u64()?, operation: Operation::decode(&mut from)? },
             RELEASE => Request::Release(from.buffer()?),
             4 => Request::Log { level: from.code(Level::from_code)?, text: from.text()? },

@@ -304,8 +304,8 @@ impl EngineSide {
 
     /// Checks a message against the rules of the conversation.
     fn check(&mut self, slot: Slot, request: &Request<'_>) -> Result<(), ChannelError> {
-        if let Request::Hello { layout, .. } = *request {
-            return self.conversation.note_hello(layout);
+        if let Request::Hello { version, .. } = *request {
+            return self.conversation.note_hello(version);
         }
 
         self.conversation.check_greeted()?;

@@ -148,7 +148,7 @@ pub struct Invoke<'a> {
     /// The number of this attempt, from 1.
     pub attempt: u32,
     /// Milliseconds that the attempt may take; 0 means no limit. The engine kills a worker that takes longer.
-    pub deadline_ms: u64,
+    pub time_limit_ms: u64,
     /// The input.
     pub input: Data<'a>,
 }
@@ -253,7 +253,7 @@ pub enum Request<'a> {
     Hello {
         /// The version of the messages that the worker uses: [`crate::LAYOUT_VERSION`] or
         /// [`crate::MANY_INVOCATIONS_VERSION`].
-        layout: u32,
+        version: u32,
         /// Name and version of the worker's SDK.
         sdk: &'a str,
     },

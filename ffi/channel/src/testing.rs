@@ -275,7 +275,7 @@ impl FakeEngine {
             function: &instance.function,
             instance: instance.id,
             attempt: number,
-            deadline_ms: 0,
+            time_limit_ms: 0,
             input,
         })?;
 

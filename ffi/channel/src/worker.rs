@@ -149,7 +149,7 @@ pub struct Invocation {
     /// The number of this attempt, from 1.
     pub attempt: u32,
     /// Milliseconds that the attempt may take; 0 means no limit.
-    pub deadline_ms: u64,
+    pub time_limit_ms: u64,
     /// The input.
     pub input: Received,
 }
@@ -256,8 +256,8 @@ impl WorkerSide {
 
     fn greet(&self, sdk: &str) -> Result<(), WorkerError> {
         let supports_many = self.sender.hub.supports_many;
-        let layout = if supports_many { MANY_INVOCATIONS_VERSION } else { LAYOUT_VERSION };
-        self.sender.send(&Request::Hello { layout, sdk })
+        let version = if supports_many { MANY_INVOCATIONS_VERSION } else { LAYOUT_VERSION };
+        self.sender.send(&Request::Hello { version, sdk })
     }
 
     /// The side for async functions. `None` if the engine lets only one invocation run at a time.
@@ -468,7 +468,7 @@ pub(crate) fn take_over(
             function: invoke.function.to_owned(),
             instance: invoke.instance,
             attempt: invoke.attempt,
-            deadline_ms: invoke.deadline_ms,
+            time_limit_ms: invoke.time_limit_ms,
             input: take_over_data(buffers, invoke.input)?,
         }),
         ToWorker::Reply { id, outcome } => {

@@ -38,7 +38,7 @@ impl Parts {
             function: &self.function,
             instance: self.wide_number,
             attempt: self.small_number,
-            deadline_ms: self.number,
+            time_limit_ms: self.number,
             input: self.data(),
         };
 
@@ -99,7 +99,7 @@ impl Parts {
             generation: self.small_number,
         };
         let mut requests = vec![
-            Request::Hello { layout: self.small_number, sdk: &self.text },
+            Request::Hello { version: self.small_number, sdk: &self.text },
             Request::Release(self.buffer.unwrap_or(buffer)),
             Request::Log { level, text: &self.text },
             Request::Finish(Finish::Returned(self.data())),

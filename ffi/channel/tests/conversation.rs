@@ -37,7 +37,7 @@ fn pair() -> (EngineSide, WorkerSide, Inbox) {
 
 fn invoke(engine: &mut EngineSide, input: &[u8]) -> Result<(), SendError> {
     let input = engine.place(input)?;
-    engine.invoke(&Invoke { function: "f", instance: 7, attempt: 2, deadline_ms: 0, input })
+    engine.invoke(&Invoke { function: "f", instance: 7, attempt: 2, time_limit_ms: 0, input })
 }
 
 /// Like [`pair`], with an invocation that the worker has taken.

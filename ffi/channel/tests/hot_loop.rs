@@ -42,7 +42,7 @@ fn the_engine_neither_copies_nor_allocates_in_a_loop_of_large_reads() {
     let mut inbox = Inbox::default();
     let input = Data::Inline(b"");
     engine.poll_request(&mut inbox).unwrap().unwrap();
-    let invoke = Invoke { function: "f", instance: 1, attempt: 1, deadline_ms: 0, input };
+    let invoke = Invoke { function: "f", instance: 1, attempt: 1, time_limit_ms: 0, input };
     engine.invoke(&invoke).unwrap();
     assert!(matches!(worker.receive().unwrap(), Incoming::Invoke(_)));
 

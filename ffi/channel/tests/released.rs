@@ -106,7 +106,7 @@ fn a_worker_of_release_0_1_0_is_served_as_that_release_served_it() {
     let workers_part = u32::try_from(arena_bytes / 3).unwrap();
     worker.send(&[&[1], &2_u32.to_le_bytes()[..], &counted(b"rust 0.1.0")].concat());
     let hello = engine.poll(&mut inbox).unwrap();
-    assert_eq!(hello, Some((Slot::FIRST, Request::Hello { layout: 2, sdk: "rust 0.1.0" })));
+    assert_eq!(hello, Some((Slot::FIRST, Request::Hello { version: 2, sdk: "rust 0.1.0" })));
 
     for round in 0..3_u64 {
         for runs_as in RunsAs::ALL {
@@ -114,7 +114,7 @@ fn a_worker_of_release_0_1_0_is_served_as_that_release_served_it() {
         }
 
         let input = Data::Inline(b"in");
-        let invoke = Invoke { function: "f", instance: 7, attempt: 1, deadline_ms: 9, input };
+        let invoke = Invoke { function: "f", instance: 7, attempt: 1, time_limit_ms: 9, input };
         engine.invoke_in(Slot::FIRST, &invoke).unwrap();
         assert!(RunsAs::ALL.into_iter().all(|runs_as| engine.vacant(runs_as).is_none()));
 
@@ -173,6 +173,6 @@ fn in_an_engine_of_release_0_1_0_a_worker_runs_one_invocation_at_a_time() {
     let [memory, doorbell] = engine.spawn_fds().map(|fd| fd.try_clone_to_owned().unwrap());
     let worker = WorkerSide::connect_in_process(&memory, doorbell, "new").unwrap();
     let hello = engine.poll(&mut inbox).unwrap();
-    assert_eq!(hello, Some((Slot::FIRST, Request::Hello { layout: 2, sdk: "new" })));
+    assert_eq!(hello, Some((Slot::FIRST, Request::Hello { version: 2, sdk: "new" })));
     assert!(worker.tasks().is_none() && worker.thread(1).is_none());
 }

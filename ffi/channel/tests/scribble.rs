@@ -57,7 +57,7 @@ impl TestEngine {
     /// found the channel broken.
     fn turn(&mut self) -> bool {
         let input = Data::Inline(b"in");
-        let invoke = Invoke { function: "f", instance: 1, attempt: 1, deadline_ms: 0, input };
+        let invoke = Invoke { function: "f", instance: 1, attempt: 1, time_limit_ms: 0, input };
         // This may fail because the worker is busy or its ring is broken. Both are fine.
         drop(self.engine.invoke(&invoke));
 
@@ -213,7 +213,7 @@ impl Forger {
     fn new() -> Self {
         let mut forger = Self { test: TestEngine::new(), head: 0 };
         let layout = halfmoon_channel::LAYOUT_VERSION;
-        assert!(forger.send(&Request::Hello { layout, sdk: "forged" }).is_ok());
+        assert!(forger.send(&Request::Hello { version, sdk: "forged" }).is_ok());
         forger
     }
 
@@ -245,7 +245,7 @@ impl Forger {
     }
 
     fn invoke(&mut self, input: Data<'_>) {
-        let invoke = Invoke { function: "f", instance: 1, attempt: 1, deadline_ms: 0, input };
+        let invoke = Invoke { function: "f", instance: 1, attempt: 1, time_limit_ms: 0, input };
         self.test.engine.invoke(&invoke).unwrap();
     }
 }
@@ -316,10 +316,10 @@ fn a_worker_says_hello_first_and_once() {
     assert!(matches!(refused, Err(ChannelError::Rules(_))));
 
     let mut forger = Forger::new();
-    let refused = forger.send(&Request::Hello { layout: 1, sdk: "again" });
+    let refused = forger.send(&Request::Hello { version: 1, sdk: "again" });
     assert!(matches!(refused, Err(ChannelError::Rules(_))));
 
     let mut forger = Forger { test: TestEngine::new(), head: 0 };
-    let refused = forger.send(&Request::Hello { layout: 77, sdk: "from the future" });
+    let refused = forger.send(&Request::Hello { version: 77, sdk: "from the future" });
     assert!(matches!(refused, Err(ChannelError::Version { theirs: 77 })));
 }

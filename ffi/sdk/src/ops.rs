@@ -42,10 +42,10 @@ impl Ops {
     }
 
     /// Prepares for the next invocation.
-    pub(crate) fn begin(&mut self, instance: u128, attempt: u32, deadline_ms: u64) {
+    pub(crate) fn begin(&mut self, instance: u128, attempt: u32, time_limit_ms: u64) {
         self.instance = instance;
         self.attempt = attempt;
-        self.time_limit = (deadline_ms != 0).then(|| Duration::from_millis(deadline_ms));
+        self.time_limit = (time_limit_ms != 0).then(|| Duration::from_millis(time_limit_ms));
         self.begun_calls.clear();
     }
 

@@ -164,8 +164,8 @@ fn attempt(
     mut ops: Ops,
     invocation: Invocation,
 ) -> Result<Ops, ServeError> {
-    let Invocation { function: name, instance, attempt, deadline_ms, input } = invocation;
-    ops.begin(instance, attempt, deadline_ms);
+    let Invocation { function: name, instance, attempt, time_limit_ms, input } = invocation;
+    ops.begin(instance, attempt, time_limit_ms);
     let Some(function) = threads.app.find(&name) else {
         ops.link.crashed(&format!("this program has no function {name:?}"))?;
         return Ok(ops);

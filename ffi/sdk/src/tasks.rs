@@ -156,10 +156,10 @@ fn serve(app: App, mut tasks: TaskSide, runtime: &Runtime) {
 
 /// Runs one attempt of an invocation, and tells the engine how it has ended.
 async fn attempt(app: Rc<App>, port: Port, invocation: Invocation) {
-    let Invocation { function: name, instance, attempt, deadline_ms, input } = invocation;
+    let Invocation { function: name, instance, attempt, time_limit_ms, input } = invocation;
     let mailbox = Rc::clone(&port.mailbox);
     let mut ops = Ops::new(Link::new(AnyPort::Task(port)));
-    ops.begin(instance, attempt, deadline_ms);
+    ops.begin(instance, attempt, time_limit_ms);
 
     let ran = match app.find(&name).map(|function| &function.handler) {
         Some(Handler::Async(handler)) => {

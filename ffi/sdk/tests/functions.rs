@@ -465,7 +465,7 @@ fn a_function_without_room_waits_until_the_engine_releases_a_buffer() {
     let [memory, doorbell] = engine.spawn_fds().map(|fd| fd.try_clone_to_owned().unwrap());
     let worker = std::thread::spawn(move || serve_in_process(&app, &memory, doorbell));
     let input = Data::Inline(b"");
-    let invoke = Invoke { function: "f", instance: 1, attempt: 1, deadline_ms: 0, input };
+    let invoke = Invoke { function: "f", instance: 1, attempt: 1, time_limit_ms: 0, input };
     engine.invoke(&invoke).unwrap();
 
     let mut inbox = Inbox::default();

@@ -48,7 +48,7 @@ impl Engine {
     fn invoke(&mut self, runs_as: RunsAs, function: &str, input: &[u8]) -> Slot {
         let slot = self.side.vacant(runs_as).unwrap();
         let input = self.side.place(input).unwrap();
-        let invoke = Invoke { function, instance: 1, attempt: 1, deadline_ms: 0, input };
+        let invoke = Invoke { function, instance: 1, attempt: 1, time_limit_ms: 0, input };
         self.side.invoke_in(slot, &invoke).unwrap();
         slot
     }

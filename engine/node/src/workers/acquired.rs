@@ -140,12 +140,17 @@ impl AcquiredWorker {
         invocation: &Invocation<'_>,
         input: &[u8],
     ) -> Result<(), SendError> {
-        let Invocation { function, instance, attempt, deadline_ms, .. } = *invocation;
+        let Invocation { function, instance, attempt, time_limit_ms, .. } = *invocation;
         let is_free = |slot: Slot| !process.invocations.contains_key(&slot);
         let slot = process.channel.vacant_among(self.runs_as, is_free).ok_or(SendError::Busy)?;
         let input = process.channel.place(input)?;
-        let invoke =
-            Invoke { function: function.name(), instance: instance.0, attempt, deadline_ms, input };
+        let invoke = Invoke {
+            function: function.name(),
+            instance: instance.0,
+            attempt,
+            time_limit_ms,
+            input,
+        };
         process.channel.invoke_in(slot, &invoke)?;
         self.slot.set(Some(slot));
 
