@@ -194,7 +194,7 @@ impl Drive {
     }
 
     /// Whether the disk is about to note that all of the state is here.
-    pub(crate) fn is_noting_whole(&self) -> bool {
+    pub(crate) fn is_completing_copy(&self) -> bool {
         self.0.borrow().chores.iter().any(Chore::notes_whole)
     }
 

@@ -458,7 +458,9 @@ impl World {
 
         self.note(Traced::Turn, machine);
         match self.machine(machine).turn() {
-            TurnResult::SleepUntil(_) if self.dies_while_noting(machine) => self.died(machine),
+            TurnResult::SleepUntil(_) if self.crash_during_copy_completion(machine) => {
+                self.died(machine)
+            }
             TurnResult::SleepUntil(at) => {
                 let took = 1 + self.pacing.below(self.plan.turn_ns);
                 self.paces[machine].busy_until = now + took;

@@ -48,7 +48,7 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
     let state = arguments.output.join("state");
     remove(&state)?;
     let layout = Layout::new(Some(state.clone()))?;
-    let founded = layout.found(halfmoon_meta::Durability::Flush, None)?;
+    let opened = layout.open_or_create(halfmoon_meta::Durability::Flush, None)?;
     let nodes = supervisor::Options {
         ports: EnginePorts::new(0, 2)?,
         standbys: 1,
@@ -60,7 +60,7 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
         log_files: true,
     };
 
-    let supervisor = Supervisor::start(layout.clone(), founded, nodes)?;
+    let supervisor = Supervisor::start(layout.clone(), opened, nodes)?;
     let gateways = Arc::new(Gateways::new(supervisor.cluster()));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let binary = std::env::current_exe().context("cannot tell where this program lies")?;

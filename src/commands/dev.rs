@@ -28,8 +28,8 @@ impl From<Durability> for halfmoon_meta::Durability {
 pub(crate) fn run(options: &Dev, common: Common) -> anyhow::Result<ExitCode> {
     let begin = Instant::now();
     let layout = Layout::new(options.cluster.data_dir.clone())?;
-    let founded =
-        layout.found(options.cluster.durability.into(), options.cluster.meta.as_deref())?;
+    let opened = layout
+        .open_or_create(options.cluster.durability.into(), options.cluster.meta.as_deref())?;
     let ports = EnginePorts::new(options.port, options.cluster.engines)?;
     ports.check()?;
     let nodes = Options {
@@ -44,11 +44,11 @@ pub(crate) fn run(options: &Dev, common: Common) -> anyhow::Result<ExitCode> {
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if options.in_process {
-        let roles = InProcess::start(&layout, founded, &nodes)?;
+        let roles = InProcess::start(&layout, opened, &nodes)?;
         runtime.block_on(serve(begin, roles.cluster(), &layout, options))?;
         roles.stop()?;
     } else {
-        let supervisor = Supervisor::start(layout.clone(), founded, nodes)?;
+        let supervisor = Supervisor::start(layout.clone(), opened, nodes)?;
         runtime.block_on(serve(begin, supervisor.cluster(), &layout, options))?;
         supervisor.stop();
     }
@@ -96,8 +96,8 @@ async fn serve(
     }
     let engines = gateways.cluster().engines();
     let standbys = if options.in_process { 0 } else { options.cluster.standbys };
-    let founded = cluster::read(&*layout.open()?)?;
-    let members = founded.members.nodes().len();
+    let opened = cluster::read(&*layout.open()?)?;
+    let members = opened.members.nodes().len();
     let spares = match options.cluster.spares {
         0 => String::new(),
         spares => format!(" ({spares} spare)"),
@@ -118,8 +118,8 @@ async fn serve(
         print(&format!("  no RDMA here ({why}): nodes talk over sockets"));
     }
 
-    // The durability is that of the founded cluster, whatever the options say now.
-    let durability = match founded.durability {
+    // The durability is that of the opened cluster, whatever the options say now.
+    let durability = match opened.durability {
         halfmoon_meta::Durability::Flush => {
             "flushed on two of three disks before it is acknowledged"
         }

@@ -29,8 +29,8 @@ fn check_outages_in(log: &str) {
 }
 
 #[test]
-fn without_etcd_requests_go_on_and_with_it_again_a_dead_sequencer_is_succeeded() {
-    let name = "without_etcd_requests_go_on_and_with_it_again_a_dead_sequencer_is_succeeded";
+fn requests_go_on_while_etcd_is_down_and_failover_works_once_it_is_back() {
+    let name = "requests_go_on_while_etcd_is_down_and_failover_works_once_it_is_back";
     let Some(mut etcd) = Etcd::start(name) else { return };
     let scratch = Scratch::new();
     let data = scratch.path("data");

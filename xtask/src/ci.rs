@@ -21,7 +21,7 @@ pub(crate) struct Arguments {
 /// Runs everything, the quick checks first. Returns whether everything passed.
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     // This takes minutes, so it runs beside the checks.
-    hosts::begin();
+    hosts::prepare_in_background();
 
     let mut tally = Tally::of("cargo fmt", succeeds(cargo().args(["fmt", "--all", "--check"]))?);
     tally.add(tidy::run()?);

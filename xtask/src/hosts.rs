@@ -82,14 +82,14 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
 }
 
 /// The short run, which ends with the demo. `cargo xtask test` has it among its tests.
-pub(crate) fn short() -> anyhow::Result<Tally> {
+pub(crate) fn run_short() -> anyhow::Result<Tally> {
     println!("$ hosts");
     in_namespaces(&Options::default())
 }
 
 /// Begins to make the system that hosts start from. That takes minutes, in which other checks can run.
-pub(crate) fn begin() {
-    if missing().is_none() {
+pub(crate) fn prepare_in_background() {
+    if missing_requirement().is_none() {
         // The run of the hosts tries it again, and reports what is wrong.
         std::thread::spawn(|| base::prepare(&folder()).map(drop));
     }
@@ -108,7 +108,7 @@ pub(crate) fn lint() -> anyhow::Result<Tally> {
 
 /// Prepares what needs this machine's network, and starts the run in namespaces of its own.
 fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
-    if let Some(why) = missing() {
+    if let Some(why) = missing_requirement() {
         return Ok(Tally::skip("hosts", why));
     }
     let folder = folder();
@@ -217,7 +217,7 @@ fn folder() -> PathBuf {
 }
 
 /// Why this machine cannot run hosts.
-fn missing() -> Option<String> {
+fn missing_requirement() -> Option<String> {
     if !is_root() {
         return Some("containers and network namespaces need root".to_owned());
     }

@@ -55,7 +55,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
         tally.add(chaos::short()?);
         tally.add(monitoring::run()?);
         tally.add(rdma::run()?);
-        tally.add(hosts::short()?);
+        tally.add(hosts::run_short()?);
     }
     Ok(tally)
 }

@@ -125,7 +125,7 @@ pub struct Space {
 impl Space {
     /// Whether the node took no more than it may.
     #[must_use]
-    pub fn is_enough(&self) -> bool {
+    pub fn is_within_limit(&self) -> bool {
         self.taken_mib <= self.allowed_mib
     }
 }

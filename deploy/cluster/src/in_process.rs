@@ -14,7 +14,7 @@ use halfmoon_wire::{NodeId, Role};
 use crate::credentials::Credentials;
 use crate::health::Health;
 use crate::http::Server;
-use crate::layout::{self, Founded, Layout};
+use crate::layout::{self, Layout, OpenCluster};
 use crate::options::RoleName;
 use crate::partition::Way;
 use crate::roles::{RoleOptions, choose_class, listen, run_role};
@@ -32,7 +32,7 @@ pub struct InProcess {
 
 /// The cluster, as benchmarks see it.
 struct ThreadCluster {
-    founded: Founded,
+    opened: OpenCluster,
     engines: usize,
     /// The directories of all nodes.
     directories: Vec<PathBuf>,
@@ -40,7 +40,7 @@ struct ThreadCluster {
 
 impl InProcess {
     /// Starts all nodes.
-    pub fn start(layout: &Layout, founded: Founded, options: &Options) -> anyhow::Result<Self> {
+    pub fn start(layout: &Layout, opened: OpenCluster, options: &Options) -> anyhow::Result<Self> {
         let Options { settings, ports, spares, .. } = options;
         let listen = listen(None, settings.transport)?;
         choose_class(settings);
@@ -83,7 +83,7 @@ impl InProcess {
         }
 
         start(RoleName::Sequencer, "sequencer", layout::SEQUENCER, None)?;
-        for node in layout.storage_nodes(&*founded.meta, *spares)? {
+        for node in layout.storage_nodes(&*opened.meta, *spares)? {
             start(RoleName::Storage, "storage", node, None)?;
         }
 
@@ -91,7 +91,7 @@ impl InProcess {
             stop,
             threads,
             cluster: Arc::new(ThreadCluster {
-                founded,
+                opened,
                 engines: ports.engines().count(),
                 directories,
             }),
@@ -122,7 +122,7 @@ impl Cluster for ThreadCluster {
 
     fn gateway(&self, engine: usize) -> Option<Server> {
         let id = layout::engine(u32::try_from(engine).ok()?);
-        let entry = nodes::find(&*self.founded.meta, Role::Engine, id).ok()??;
+        let entry = nodes::find(&*self.opened.meta, Role::Engine, id).ok()??;
         Credentials::own().engine(&entry, entry.gateway?).ok()
     }
 
@@ -153,7 +153,7 @@ impl Cluster for ThreadCluster {
     }
 
     fn joining(&self, node: u32) -> anyhow::Result<Joining> {
-        Ok(Joining::of(&cluster::read(&*self.founded.meta)?, NodeId(node)))
+        Ok(Joining::of(&cluster::read(&*self.opened.meta)?, NodeId(node)))
     }
 
     fn lane_traffic(&self) -> Option<LaneTraffic> {

@@ -13,7 +13,7 @@ use halfmoon_wire::{NodeId, Role};
 
 use crate::{paths, private};
 
-/// The storage nodes that a cluster on one machine is founded with.
+/// The storage nodes that a cluster on one machine is opened with.
 pub const STORAGE: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The first sequencer. The standbys have the next numbers.
 pub const SEQUENCER: NodeId = NodeId(10);
@@ -90,7 +90,11 @@ impl Layout {
 
     /// Creates the directories, and founds the cluster if there is none yet. As long as the result lives, no
     /// other process can run a cluster there.
-    pub fn found(&self, durability: Durability, meta: Option<&str>) -> anyhow::Result<Founded> {
+    pub fn open_or_create(
+        &self,
+        durability: Durability,
+        meta: Option<&str>,
+    ) -> anyhow::Result<OpenCluster> {
         let unusable =
             |what| format!("cannot {what} {}; choose another with --data-dir", self.root.display());
         private::directory(&self.root).with_context(|| unusable("make the data directory"))?;
@@ -122,7 +126,7 @@ impl Layout {
 
         let ends = Arc::new(AtomicBool::new(false));
         let meta = Arc::new(UntilStopped::new(store, Arc::clone(&ends)));
-        Ok(Founded { meta, ends, _lock: lock })
+        Ok(OpenCluster { meta, ends, _lock: lock })
     }
 
     /// The storage nodes that have to run here: all that the cluster needs, and `spares` more. Nodes that run
@@ -165,7 +169,7 @@ impl Layout {
 }
 
 /// A cluster whose data directory this process has locked.
-pub struct Founded {
+pub struct OpenCluster {
     /// The cluster's metadata.
     pub meta: Arc<dyn MetaStore>,
     /// Set when this process was asked to end. It then no longer waits for the metadata store.

@@ -24,7 +24,7 @@ pub use self::down::{DownNode, down_nodes};
 use self::node::Node;
 pub use self::usage::Usage;
 use crate::child_messages::ChildMessages;
-use crate::layout::{self, EnginePorts, Founded, Layout};
+use crate::layout::{self, EnginePorts, Layout, OpenCluster};
 use crate::options::Common;
 use crate::partition::Relays;
 use crate::settings::NodeSettings;
@@ -56,7 +56,7 @@ struct Shared {
     /// This program, which also runs the nodes.
     binary: PathBuf,
     layout: Layout,
-    founded: Founded,
+    opened: OpenCluster,
     options: Options,
     /// Where nodes listen. This is determined once, because the adapter may be gone when a node is started
     /// again.
@@ -122,9 +122,9 @@ impl Kind {
 
 impl Supervisor {
     /// Starts all nodes. They find each other through the metadata store.
-    pub fn start(layout: Layout, founded: Founded, options: Options) -> anyhow::Result<Self> {
+    pub fn start(layout: Layout, opened: OpenCluster, options: Options) -> anyhow::Result<Self> {
         let binary = std::env::current_exe().context("cannot tell where this program lies")?;
-        let storage = layout.storage_nodes(&*founded.meta, options.spares)?;
+        let storage = layout.storage_nodes(&*opened.meta, options.spares)?;
         let mut by_id: BTreeMap<_, _> =
             storage.into_iter().map(|id| (id, Node::new(Kind::Storage, id, ANY))).collect();
 
@@ -141,7 +141,7 @@ impl Supervisor {
         let nodes = Mutex::new(Nodes { by_id, traffic_before, is_stopping: false, notice });
         let relays = options.relays.then(Relays::start).transpose()?;
         let listen = roles::listen(None, options.settings.transport)?;
-        let shared = Shared { binary, layout, founded, options, listen, nodes, relays };
+        let shared = Shared { binary, layout, opened, options, listen, nodes, relays };
         let shared = Arc::new(shared);
 
         let watched = Arc::clone(&shared);
@@ -173,7 +173,7 @@ impl Supervisor {
     /// Ends the supervisor's thread, and then all children. Kills the children that take longer than
     /// `within`.
     fn end(&mut self, within: Duration) {
-        self.shared.founded.ends.store(true, Ordering::Release);
+        self.shared.opened.ends.store(true, Ordering::Release);
         self.shared.lock().is_stopping = true;
         if let Some(watcher) = self.watcher.take()
             && watcher.join().is_err()
@@ -304,7 +304,7 @@ impl Shared {
 
     /// Runs a node for every member and every spare. Ends the nodes that the cluster does not need any more.
     fn follow_members(&self) {
-        let meta = &*self.founded.meta;
+        let meta = &*self.opened.meta;
         let read = || {
             let info = cluster::read(meta)?;
             let wanted = self.layout.storage_nodes(meta, self.options.spares)?;
@@ -348,7 +348,7 @@ impl Shared {
         }
 
         // The metadata store may take long to answer. Nobody waits for the lock meanwhile.
-        let Ok(published) = nodes::list(&*self.founded.meta) else { return };
+        let Ok(published) = nodes::list(&*self.opened.meta) else { return };
         for node in self.lock().by_id.values_mut().filter(|node| is_in_trouble(node)) {
             let process = node.child.as_ref().map(Child::id);
             let is_serving = published.iter().any(|entry| {
@@ -368,7 +368,7 @@ impl Shared {
 
     /// The sequencer that has taken the last epoch.
     fn active_sequencer(&self) -> Option<NodeId> {
-        Some(cluster::read(&*self.founded.meta).ok()?.holder?.node())
+        Some(cluster::read(&*self.opened.meta).ok()?.holder?.node())
     }
 
     /// Starts the process of a node.

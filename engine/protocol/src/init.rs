@@ -65,8 +65,8 @@ impl<O: Ops> Attempt<O> {
     /// Waits for the answer to an Init that was sent in the background. If none was, this waits for ever.
     ///
     /// While a driver waits for a worker or a callee, it also waits for this future. Otherwise, if the Init
-    /// is refused, a callee that needs it would wait in vain. The driver may drop the future, and call this
-    /// function again.
+    /// is refused, a callee that needs it would wait for nothing. The driver may drop the future, and call
+    /// this function again.
     pub async fn watch_init(&mut self) -> ProtocolResult<(), O> {
         if !matches!(self.init, InitState::Sent(_)) || broken!(NeverWatchesInit) {
             return std::future::pending().await;

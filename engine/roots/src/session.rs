@@ -400,7 +400,7 @@ impl Session {
 }
 
 /// Waits for something in the session of a root. Meanwhile, this sends the root's Init if a callee needs
-/// that. If the Init is refused, this returns at once, because the callee would wait in vain.
+/// that. If the Init is refused, this returns at once, because the callee would wait for nothing.
 async fn wait_and_send_init<T>(
     tree: &Tree,
     attempt: &mut Attempt<EngineOps>,

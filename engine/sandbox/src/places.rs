@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_directory_of_a_replaced_file_is_shown_unless_it_is_a_large_one() {
+    fn the_directory_of_a_replaced_file_is_shown_unless_it_is_top_level() {
         for (file, shown) in [
             ("/run/systemd/resolve/stub-resolv.conf", "/run/systemd/resolve"),
             ("/run/resolv.conf", "/run/resolv.conf"),

@@ -341,7 +341,7 @@ fn functions_can_use_the_paths_that_are_opened_for_them_but_no_hidden_ones() {
 }
 
 #[test]
-fn an_engine_that_requires_protection_does_not_start_without() {
+fn an_engine_does_not_start_if_the_required_sandbox_is_unavailable() {
     let things = EngineThings::new();
     let options = Options { mode: Mode::Required, ..things.options() };
     let missing = [Part::View, Part::Landlock].map(|part| (part, "not here".to_owned()));

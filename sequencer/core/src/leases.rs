@@ -93,7 +93,7 @@ pub struct LogProgress {
     /// A quorum of members has folded the log up to here.
     pub folded: SeqNum,
     /// The last record that is not a safe point.
-    pub last_other: SeqNum,
+    pub last_non_safe_point: SeqNum,
 }
 
 /// An engine that has a lease, as the status shows it.
@@ -349,13 +349,13 @@ impl Leases {
         let moves = [(current.safe_point, safe_point), (current.start, start)];
 
         // Safe points are records, too. Without this limit, each one would be a reason for the next.
-        let limit = SeqNum(log.last_other.0.saturating_add(SAFE_POINTS_AFTER));
-        let is_worth_it = moves.iter().any(|(from, to)| to.min(&limit) > from);
+        let limit = SeqNum(log.last_non_safe_point.0.saturating_add(SAFE_POINTS_AFTER));
+        let makes_progress = moves.iter().any(|(from, to)| to.min(&limit) > from);
 
         let is_far =
             moves.iter().any(|(from, to)| to.0 >= from.0.saturating_add(SAFE_POINT_STRIDE));
         let is_due = now_ns.saturating_sub(self.last_safe_point_ns) >= self.safe_point_period_ns;
-        if !is_worth_it || !(is_far || is_due) {
+        if !makes_progress || !(is_far || is_due) {
             return None;
         }
 
@@ -646,9 +646,9 @@ mod tests {
     }
 
     /// The progress of a log that is committed up to 10,000.
-    const fn progress(folded: u64, last_other: u64) -> LogProgress {
-        let (folded, last_other) = (SeqNum(folded), SeqNum(last_other));
-        LogProgress { committed: SeqNum(10_000), folded, last_other }
+    const fn progress(folded: u64, last_non_safe_point: u64) -> LogProgress {
+        let (folded, last_non_safe_point) = (SeqNum(folded), SeqNum(last_non_safe_point));
+        LogProgress { committed: SeqNum(10_000), folded, last_non_safe_point }
     }
 
     #[test]

@@ -82,7 +82,7 @@ pub struct Order {
     epoch: Epoch,
     next: SeqNum,
     /// The position of the newest record that is not a safe point.
-    last_other: SeqNum,
+    last_non_safe_point: SeqNum,
     /// The epoch of the newest record.
     last_epoch: Epoch,
     /// The time stamp of the newest record.
@@ -136,7 +136,7 @@ impl Order {
         Self {
             epoch,
             next: SeqNum(1),
-            last_other: SeqNum::ZERO,
+            last_non_safe_point: SeqNum::ZERO,
             last_epoch: Epoch(0),
             time_ns: 0,
             tags: Tags::new(),
@@ -168,8 +168,8 @@ impl Order {
 
     /// The position of the last record that is not a safe point; 0 if there is none.
     #[must_use]
-    pub const fn last_other(&self) -> SeqNum {
-        self.last_other
+    pub const fn last_non_safe_point(&self) -> SeqNum {
+        self.last_non_safe_point
     }
 
     /// The safe point at the end of the stream.
@@ -396,7 +396,7 @@ impl Order {
         }
 
         if record.kind() != RecordKind::SafePoint {
-            self.last_other = seq;
+            self.last_non_safe_point = seq;
         }
         for place in record.tags() {
             self.tags.join_at(place.tag(), seq, place.place());
@@ -575,7 +575,7 @@ impl Order {
         let (seq, epoch, time_ns, tags) = (self.next, self.epoch, self.time_ns, &self.places);
         window.push(&NewRecord { seq, epoch, time_ns, origin, horizon, kind, tags, payload });
         if kind != RecordKind::SafePoint {
-            self.last_other = seq;
+            self.last_non_safe_point = seq;
         }
 
         self.last_epoch = epoch;

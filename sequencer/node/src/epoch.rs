@@ -259,7 +259,7 @@ impl OpenEpoch {
         let log = LogProgress {
             committed: self.commit.committed(),
             folded: self.folds.by_quorum(),
-            last_other: self.order.last_other(),
+            last_non_safe_point: self.order.last_non_safe_point(),
         };
         let current = self.order.latest_safe_point();
         if let Some(next) = self.leases.next_safe_point(now.mono_ns, current, log) {

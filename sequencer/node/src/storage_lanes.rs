@@ -109,9 +109,9 @@ impl StorageLanes {
 
     /// Whether the address of this node is being looked up.
     pub(crate) fn is_looking_up(&self, node: NodeId) -> bool {
-        let is_it =
+        let is_looked_up =
             |known: &StorageNode| known.node == node && matches!(known.state, State::LookingUp);
-        self.nodes.iter().any(is_it)
+        self.nodes.iter().any(is_looked_up)
     }
 
     /// Notes the lane on which a node was dialled.

@@ -60,7 +60,7 @@ pub struct History {
     /// point among them.
     missed_upto: SeqNum,
     /// The position of the last record that is no safe point.
-    last_other: SeqNum,
+    last_non_safe_point: SeqNum,
     /// The epoch of the last record.
     epoch: Epoch,
     /// The time of the last record.
@@ -172,7 +172,7 @@ impl History {
             safe_point: SeqNum::ZERO,
             starts: Vec::new(),
             missed_upto: SeqNum::ZERO,
-            last_other: SeqNum::ZERO,
+            last_non_safe_point: SeqNum::ZERO,
             epoch: Epoch(0),
             time_ns: 0,
             evictions: Vec::new(),
@@ -202,8 +202,8 @@ impl History {
 
     /// The last position that any engine has applied, apart from those of safe points.
     #[must_use]
-    pub fn last_other(&self) -> SeqNum {
-        self.last_other
+    pub fn last_non_safe_point(&self) -> SeqNum {
+        self.last_non_safe_point
     }
 
     /// The safe point, as of the last record that any engine has applied.
@@ -365,7 +365,7 @@ impl History {
         }
 
         if record.kind() != RecordKind::SafePoint {
-            self.last_other = seq;
+            self.last_non_safe_point = seq;
         }
 
         for at in record.tags() {

@@ -191,8 +191,8 @@ impl World {
     }
 
     /// Leaves the active sequencer behind with at most one member, and has another sequencer take over. What
-    /// is written in the group of the old sequencer is in vain, because there is no quorum. But it may be
-    /// more than what the other group has agreed on. Returns `false` if no sequencer is active.
+    /// is written in the group of the old sequencer is not committed, because there is no quorum. But it may
+    /// be more than what the other group has agreed on. Returns `false` if no sequencer is active.
     fn leave_active_behind(&mut self) -> bool {
         let first = self.chaos.index(SEQUENCERS);
         let mut sequencers = (0..SEQUENCERS).map(|next| (first + next) % SEQUENCERS);

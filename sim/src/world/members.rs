@@ -50,8 +50,8 @@ const OTHER_LAGS: u64 = 500_000;
 /// How an embedded database lags.
 const LAG: RareDelay = RareDelay { chance: 900_000, longest_ns: 200 * MILLI };
 
-/// Chance in a million, at every turn, that a node loses power while it notes that it has all of the state.
-const DIES_WHILE_NOTING: u64 = 200_000;
+/// Chance in a million, at every turn, that a node loses power while it records that it has all of the state.
+const CRASH_DURING_COPY_COMPLETION: u64 = 200_000;
 
 /// The members, and the spares that may replace one of them. Each member has a place, from 0. A new member
 /// gets the place of the one that it replaces.
@@ -289,14 +289,14 @@ impl World {
         }
     }
 
-    /// Cuts the power of a member now and then while it notes that it has all of the state. Returns whether
+    /// Cuts the power of a member now and then while it records that it has all of the state. Returns whether
     /// that has happened.
-    pub(super) fn dies_while_noting(&mut self, machine: usize) -> bool {
+    pub(super) fn crash_during_copy_completion(&mut self, machine: usize) -> bool {
         let Some(index) = self.storage_index(machine) else { return false };
         let dies = self.plan.replacements > 0
             && self.has_faults()
-            && self.storage[index].drive().is_noting_whole()
-            && self.chaos.chance(DIES_WHILE_NOTING);
+            && self.storage[index].drive().is_completing_copy()
+            && self.chaos.chance(CRASH_DURING_COPY_COMPLETION);
         if dies {
             self.storage[index].crash(Crash::Power);
         }

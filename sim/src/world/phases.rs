@@ -116,7 +116,7 @@ impl World {
     /// Whether every member has folded and trimmed the log up to its end. Safe points at the end do not
     /// count, because the sequencer writes no further safe point for them alone.
     fn is_collected(&self) -> bool {
-        let upto = self.work.history().borrow().last_other().prev();
+        let upto = self.work.history().borrow().last_non_safe_point().prev();
         self.members().all(|member| member.collected() >= upto)
     }
 

@@ -38,9 +38,9 @@ fn measure(
     directory: &Path,
 ) -> anyhow::Result<(Vec<Round>, Vec<Pair>)> {
     let layout = Layout::new(Some(directory.join("state")))?;
-    let founded = layout.found(Durability::Flush, None)?;
+    let opened = layout.open_or_create(Durability::Flush, None)?;
     let cluster_options = cluster_options(EnginePorts::new(0, 2)?, 0, &options.settings, common);
-    let supervisor = Supervisor::start(layout.clone(), founded, cluster_options)?;
+    let supervisor = Supervisor::start(layout.clone(), opened, cluster_options)?;
     let binary = function_binary()?;
     let seconds = if options.quick { 1 } else { options.seconds };
     let load = Options { clients: options.clients.clone(), lasting: Duration::from_secs(seconds) };

@@ -42,7 +42,10 @@ impl RunResults {
     /// storage node takes too much space.
     fn is_well(&self) -> bool {
         let is_level = self.figures.iter().all(|figure| figure.is_level != Some(false));
-        self.outcome.is_exact() && self.report.flaws == 0 && is_level && self.space.is_enough()
+        self.outcome.is_exact()
+            && self.report.flaws == 0
+            && is_level
+            && self.space.is_within_limit()
     }
 }
 
@@ -76,9 +79,9 @@ fn measure(
 
 /// Starts the cluster of a data directory.
 fn start(layout: &Layout, settings: &NodeSettings, common: &Common) -> anyhow::Result<Supervisor> {
-    let founded = layout.found(Durability::Flush, None)?;
+    let opened = layout.open_or_create(Durability::Flush, None)?;
     let cluster_options = cluster_options(EnginePorts::new(0, 2)?, 1, settings, common);
-    Supervisor::start(layout.clone(), founded, cluster_options)
+    Supervisor::start(layout.clone(), opened, cluster_options)
 }
 
 /// Runs the load, stops all nodes, starts them again, and waits for the first answer. Returns the outcome of
@@ -154,7 +157,7 @@ fn show(options: &BenchEndless, results: &RunResults) {
         live_bytes >> 20,
         space.taken_mib,
         space.allowed_mib,
-        if space.is_enough() { "" } else { ": TOO MUCH" }
+        if space.is_within_limit() { "" } else { ": TOO MUCH" }
     ));
 
     print(&format!("first answer {:.2} s after a new start", first_answer.as_secs_f64()));

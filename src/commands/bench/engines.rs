@@ -61,9 +61,9 @@ where
     B: Benchmark + clap::Args + std::fmt::Debug,
 {
     let layout = Layout::new(Some(directory.join("state")))?;
-    let founded = layout.found(Durability::Flush, None)?;
+    let opened = layout.open_or_create(Durability::Flush, None)?;
     let options = cluster_options(EnginePorts::new(0, ENGINES)?, 0, &arguments.settings, common);
-    let supervisor = Supervisor::start(layout.clone(), founded, options)?;
+    let supervisor = Supervisor::start(layout.clone(), opened, options)?;
     let figures =
         measure(supervisor.cluster(), arguments).with_context(|| place_of_logs(&layout))?;
     let traffic = supervisor.cluster().lane_traffic();

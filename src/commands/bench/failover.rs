@@ -66,13 +66,13 @@ fn supervise(
     ports: EnginePorts,
     common: &Common,
 ) -> anyhow::Result<Supervisor> {
-    let founded = layout.found(Durability::Flush.into(), None)?;
+    let opened = layout.open_or_create(Durability::Flush.into(), None)?;
     let settings = match options.role {
         VictimName::Engine => options.settings.clone(),
         VictimName::Sequencer | VictimName::Storage => without_collection(&options.settings),
     };
     let cluster_options = cluster_options(ports, options.standbys, &settings, common);
-    Supervisor::start(layout.clone(), founded, cluster_options)
+    Supervisor::start(layout.clone(), opened, cluster_options)
 }
 
 fn measure(

@@ -76,10 +76,10 @@ fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Res
     say("measuring the floors D and F …");
     let before = FloorPair::measure(directory, &options.settings)?;
     let layout = Layout::new(Some(directory.join("state")))?;
-    let founded = layout.found(options.durability.into(), None)?;
+    let opened = layout.open_or_create(options.durability.into(), None)?;
     let cluster_options =
         cluster_options(EnginePorts::new(0, 0)?, options.standbys, &options.settings, common);
-    let supervisor = Supervisor::start(layout.clone(), founded, cluster_options)?;
+    let supervisor = Supervisor::start(layout.clone(), opened, cluster_options)?;
     let lasting = Duration::from_secs(options.seconds);
     let polling = options.settings.polling.polling();
     let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling)

@@ -64,9 +64,9 @@ fn with_cluster(
     act: impl FnOnce(&Layout, &Supervisor) -> anyhow::Result<Measured>,
 ) -> anyhow::Result<Measured> {
     let layout = Layout::new(Some(directory.to_owned()))?;
-    let founded = layout.found(Durability::Flush, None)?;
+    let opened = layout.open_or_create(Durability::Flush, None)?;
     let options = cluster_options(EnginePorts::new(0, engines)?, 0, &arguments.settings, common);
-    let supervisor = Supervisor::start(layout.clone(), founded, options)?;
+    let supervisor = Supervisor::start(layout.clone(), opened, options)?;
     let measured = act(&layout, &supervisor).with_context(|| place_of_logs(&layout))?;
     supervisor.stop();
     Ok(measured)

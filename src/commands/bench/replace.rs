@@ -64,12 +64,12 @@ fn measure(
     };
 
     let layout = Layout::new(Some(directory.join("state")))?;
-    let founded = layout.found(Durability::Flush.into(), None)?;
+    let opened = layout.open_or_create(Durability::Flush.into(), None)?;
     let settings = without_collection(&options.settings);
     let without_spare =
         cluster_options(EnginePorts::new(0, 0)?, options.standbys, &settings, common);
     let cluster_options = supervisor::Options { spares: 1, ..without_spare };
-    let supervisor = Supervisor::start(layout.clone(), founded, cluster_options)?;
+    let supervisor = Supervisor::start(layout.clone(), opened, cluster_options)?;
     let logs = || place_of_logs(&layout);
     let polling = options.settings.polling.polling();
     let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling).with_context(logs)?;

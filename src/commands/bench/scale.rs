@@ -30,9 +30,9 @@ pub(super) fn results(
 
     let costs = with_directory(arguments.data_dir.as_ref(), |directory| {
         let layout = Layout::new(Some(directory.join("state")))?;
-        let founded = layout.found(Durability::Flush, None)?;
+        let opened = layout.open_or_create(Durability::Flush, None)?;
         let cluster_options = cluster_options(EnginePorts::new(0, 0)?, 0, settings, common);
-        let supervisor = Supervisor::start(layout.clone(), founded, cluster_options)?;
+        let supervisor = Supervisor::start(layout.clone(), opened, cluster_options)?;
 
         let usage = supervisor.usage();
         let cluster = Cluster { meta: &|| layout.open(), nodes: &*usage, settings, directory };

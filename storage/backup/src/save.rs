@@ -315,13 +315,13 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
     let mut last = None;
 
     let mut nodes_tried = 0;
-    let mut attempts_in_vain = 0;
+    let mut failed_attempts = 0;
     while next <= views.cut {
         let lane = views.all[nodes_tried % views.all.len()].lane;
         let Some(answer) = ask_for_records(nodes, lane, epoch, next)? else {
             nodes_tried += 1;
-            attempts_in_vain += 1;
-            if attempts_in_vain > views.all.len() {
+            failed_attempts += 1;
+            if failed_attempts > views.all.len() {
                 return Err(BackupError::Gone);
             }
             continue;
@@ -337,8 +337,8 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
             // The node is in another epoch, or has not flushed so much yet.
             epoch = epoch.max(epoch_of_node);
             nodes_tried += 1;
-            attempts_in_vain += 1;
-            if attempts_in_vain > LOG_ATTEMPTS_MAX {
+            failed_attempts += 1;
+            if failed_attempts > LOG_ATTEMPTS_MAX {
                 return Err(BackupError::Gone);
             }
             std::thread::sleep(LOG_RETRY);
@@ -361,7 +361,7 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
         }
 
         writer = writer.write(&[&records[..len]])?;
-        attempts_in_vain = 0;
+        failed_attempts = 0;
         bytes += len as u64;
         output.note_read(len, Progress::Log(bytes));
     }

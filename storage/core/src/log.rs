@@ -383,8 +383,8 @@ impl Log {
     /// Notes that the write with this number ([`Write::number`]) is complete. Returns whether the durable
     /// part of the log has grown.
     pub fn completed(&mut self, number: u64) -> bool {
-        let is_it = |write: &&mut PendingWrite| write.durable_after.number == number;
-        if let Some(write) = self.writes.iter_mut().find(is_it) {
+        let has_number = |write: &&mut PendingWrite| write.durable_after.number == number;
+        if let Some(write) = self.writes.iter_mut().find(has_number) {
             write.is_complete = true;
         }
 

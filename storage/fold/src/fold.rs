@@ -169,7 +169,7 @@ impl Changes {
         let old = found.as_ref().and_then(|stored| Base::parse(stored.as_ref()).ok());
         if let Some(old) = old {
             if old.seq >= new.seq {
-                self.note_named(key, &old);
+                self.keep_value_of(key, &old);
                 return Ok(());
             }
             if let BaseValue::Large(id) = old.value {
@@ -177,7 +177,7 @@ impl Changes {
             }
         }
 
-        self.note_named(key, new);
+        self.keep_value_of(key, new);
         self.writes.insert(key.clone(), Some(new.encode().into()));
         if new.value == BaseValue::Deleted {
             add_note(&mut self.writes, key::note(Kind::DeletionNote, new.seq.0, key));
@@ -186,7 +186,7 @@ impl Changes {
     }
 
     /// Removes the stored value that this base names from `unnamed`, because the store will have the base.
-    fn note_named(&mut self, key: &Key, base: &Base<'_>) {
+    fn keep_value_of(&mut self, key: &Key, base: &Base<'_>) {
         if let BaseValue::Large(id) = base.value {
             self.unnamed.remove(&key::value_of_base(key, id));
         }

@@ -25,20 +25,20 @@ pub struct UntilStopped {
     stop: Arc<AtomicBool>,
     /// The number of waits that have timed out since the process was asked to end. Each one took
     /// [`CHECK_EVERY`]. The time between calls does not count, because the process may have other work to do.
-    vain_waits: AtomicU32,
+    timed_out_waits: AtomicU32,
 }
 
 impl UntilStopped {
     /// Wraps `store`. Calls are abandoned some time after `stop` is set.
     #[must_use]
     pub fn new(store: Arc<dyn MetaStore>, stop: Arc<AtomicBool>) -> Self {
-        Self { store, stop, vain_waits: AtomicU32::new(0) }
+        Self { store, stop, timed_out_waits: AtomicU32::new(0) }
     }
 
     /// Whether the process was asked to end, and has waited for long enough.
     fn is_over(&self) -> bool {
         self.stop.load(Ordering::Acquire)
-            && CHECK_EVERY * self.vain_waits.load(Ordering::Relaxed) >= LAST_CALLS_MAX
+            && CHECK_EVERY * self.timed_out_waits.load(Ordering::Relaxed) >= LAST_CALLS_MAX
     }
 
     /// Makes a call to the store. `None` if the call was abandoned, or its thread ended without an answer or
@@ -67,7 +67,7 @@ impl UntilStopped {
                 Err(RecvTimeoutError::Timeout) if self.is_over() => return None,
                 Err(RecvTimeoutError::Timeout) => {
                     if self.stop.load(Ordering::Acquire) {
-                        self.vain_waits.fetch_add(1, Ordering::Relaxed);
+                        self.timed_out_waits.fetch_add(1, Ordering::Relaxed);
                     }
                 }
             }

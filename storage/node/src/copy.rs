@@ -210,8 +210,8 @@ impl StateCopy {
     /// Notes that a lane is up. Returns `false` if another node answers it than the one that was dialled,
     /// because two sources might then be the same node.
     pub(crate) fn lane_up(&mut self, lane: LaneId, hello: &Hello, now: Instant) -> bool {
-        let is_it = |source: &Source| source.stage == Stage::Dialling(lane);
-        let Some(index) = self.sources.iter().position(is_it) else { return true };
+        let is_dialled_on_lane = |source: &Source| source.stage == Stage::Dialling(lane);
+        let Some(index) = self.sources.iter().position(is_dialled_on_lane) else { return true };
         let source = &mut self.sources[index];
         if (hello.node, hello.role) != (source.node, Role::Storage) {
             self.fail(index, now);

@@ -85,8 +85,9 @@ impl Lanes {
 
     /// Finds the lane of the sequencer with this number.
     pub(crate) fn find_sequencer(&self, node: NodeId) -> Option<LaneId> {
-        let is_it = |lane: &Lane| lane.hello.role == Role::Sequencer && lane.hello.node == node;
-        self.up.iter().find(|(_, lane)| is_it(lane)).map(|(id, _)| *id)
+        let is_to_sequencer =
+            |lane: &Lane| lane.hello.role == Role::Sequencer && lane.hello.node == node;
+        self.up.iter().find(|(_, lane)| is_to_sequencer(lane)).map(|(id, _)| *id)
     }
 
     /// Lists the lanes for operators. `carrier` says whether a lane uses TCP or RDMA.

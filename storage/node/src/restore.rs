@@ -122,10 +122,10 @@ impl DirectoryFiller {
         }
 
         let identity = Identity::restored(config.node, config.cluster, log_id)?;
-        let is_it = |found: Identity| {
+        let is_same_identity = |found: Identity| {
             (found.node, found.cluster, found.log) == (config.node, config.cluster, log_id)
         };
-        if Identity::read(&directory.path(RESTORED))?.is_some_and(is_it) {
+        if Identity::read(&directory.path(RESTORED))?.is_some_and(is_same_identity) {
             return Ok(Restoration::Filled(FilledDirectory { directory }));
         }
         clear(&directory)?;
@@ -221,13 +221,13 @@ impl DirectoryFiller {
     }
 
     /// Waits for an event of the embedded database.
-    fn wait_for(&mut self, is_it: impl Fn(&KeyValueEvent) -> bool) -> Result<(), NodeError> {
+    fn wait_for(&mut self, is_awaited: impl Fn(&KeyValueEvent) -> bool) -> Result<(), NodeError> {
         loop {
             match self.database.next() {
                 Some(
                     KeyValueEvent::Failed(error) | KeyValueEvent::Unreadable { damage: error, .. },
                 ) => return Err(error),
-                Some(event) if is_it(&event) => return Ok(()),
+                Some(event) if is_awaited(&event) => return Ok(()),
                 Some(_) => {}
                 None => std::thread::park(),
             }

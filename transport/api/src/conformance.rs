@@ -92,7 +92,7 @@ fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
             return;
         }
     }
-    panic!("the test waits in vain for {what}");
+    panic!("the test timed out waiting for {what}");
 }
 
 /// A transport without an endpoint on top, for tests that do what no endpoint would do.

@@ -4,7 +4,8 @@
 //! machine. Polling saves that time, but keeps the processor busy. Three rules limit what it costs:
 //!
 //! - **A thread polls only if its recent waits were short.** Short waits earn it *credit*, and long ones use
-//!   that up. So an idle thread sleeps, and no thread polls in vain for longer than its short waits took.
+//!   that up. So an idle thread sleeps, and no thread polls without success for longer than its short waits
+//!   took.
 //! - **It yields its processor after each look.** So nodes can share a processor, and all of them poll.
 //! - **It stops for a while if a yield takes long.** Then another thread has real work for the processor. A
 //!   thread that sleeps gets the processor back sooner, and finds more work at once when it wakes.
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 pub const POLL_MAX: Duration = Duration::from_millis(1);
 
 /// The most credit that a thread can have. When a load ends, this is the total time for which the thread
-/// polls in vain.
+/// polls without success.
 const CREDIT_MAX: Duration = Duration::from_millis(4);
 
 /// A yield that takes longer than this shows that the processor is needed for other work.

@@ -6,7 +6,7 @@
 //! | `post` | what the sender does for one message |
 //! | `take` | what the receiver does for one message |
 //! | `done` | what the sender does once the adapter has done its work |
-//! | `vain` | polls that find nothing, one for each message |
+//! | `poll_empty` | polls that find nothing, one for each message |
 //! | `rest` | one wait of the reactor |
 //!
 //! Run `target/release/examples/hop` on a machine with an adapter. With the argument `wait`, it sets up its
@@ -55,7 +55,7 @@ fn done(endpoint: &mut Endpoint<Rdma>) -> usize {
 }
 
 #[inline(never)]
-fn vain(endpoint: &mut Endpoint<Rdma>) -> usize {
+fn poll_empty(endpoint: &mut Endpoint<Rdma>) -> usize {
     (0..MESSAGES).map(|_| poll(endpoint)).sum()
 }
 
@@ -127,6 +127,6 @@ fn main() {
 
     let polls = exchange(&mut sender, &mut receiver, lane, MESSAGES);
     println!("{MESSAGES} messages of {BYTES} bytes, received in {polls} polls");
-    assert_eq!(vain(&mut receiver.endpoint), 0);
+    assert_eq!(poll_empty(&mut receiver.endpoint), 0);
     println!("end");
 }

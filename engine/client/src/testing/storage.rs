@@ -114,7 +114,9 @@ impl Storage {
         for (lane, event) in LaneEvent::poll(&mut self.endpoint) {
             match event {
                 LaneEvent::Up(_) => self.offer_staging(lane),
-                LaneEvent::Message(bytes) => self.message(lane, Message::parse(&bytes).unwrap()),
+                LaneEvent::Message(bytes) => {
+                    self.handle_message(lane, Message::parse(&bytes).unwrap())
+                }
                 LaneEvent::Down => {
                     self.lanes.retain(|known| *known != lane);
                     self.watermark_places.retain(|(known, ..)| *known != lane);
@@ -154,7 +156,7 @@ impl Storage {
         self.endpoint.send(lane, &[&message.to_bytes()]).unwrap();
     }
 
-    fn message(&mut self, lane: LaneId, message: Message<'_>) {
+    fn handle_message(&mut self, lane: LaneId, message: Message<'_>) {
         match message {
             Message::WatermarkHere { epoch, region } => {
                 self.watermark_places.push((lane, epoch.0, RegionId(region)));
@@ -182,14 +184,14 @@ impl Storage {
                 if self.failing {
                     return self.answer(lane, token, StateReply::Failed("by order of the test"));
                 }
-                self.state(lane, token, request);
+                self.handle_state_request(lane, token, request);
             }
             other => panic!("{other:?}"),
         }
     }
 
     /// The bytes of a put. `None` if they do not match their checksum.
-    fn bytes(&mut self, lane: LaneId, source: ValueSource<'_>) -> Option<Vec<u8>> {
+    fn receive_bytes(&mut self, lane: LaneId, source: ValueSource<'_>) -> Option<Vec<u8>> {
         match source {
             ValueSource::Inline(bytes) => Some(bytes.to_vec()),
             ValueSource::Staged { offset, len, crc } => {
@@ -204,11 +206,11 @@ impl Storage {
     }
 
     /// Carries out a request to the state store.
-    fn state(&mut self, lane: LaneId, token: u64, request: StateRequest<'_>) {
+    fn handle_state_request(&mut self, lane: LaneId, token: u64, request: StateRequest<'_>) {
         match request {
             StateRequest::PutCell { object: key, rank, value, .. } => {
                 self.puts += 1;
-                let value = value.map(|source| self.bytes(lane, source));
+                let value = value.map(|source| self.receive_bytes(lane, source));
                 // There is a value, but its bytes do not match their checksum.
                 if value == Some(None) {
                     return self.answer(lane, token, StateReply::Failed("differs"));
@@ -218,7 +220,7 @@ impl Storage {
             }
             StateRequest::PutValue { object: key, id, value, .. } => {
                 self.puts += 1;
-                let Some(value) = self.bytes(lane, value) else {
+                let Some(value) = self.receive_bytes(lane, value) else {
                     return self.answer(lane, token, StateReply::Failed("differs"));
                 };
                 self.store.values.insert((object(key), id), value);
@@ -239,7 +241,7 @@ impl Storage {
                 let Some((rank, value)) = cell else {
                     return self.answer(lane, token, StateReply::Cell(None));
                 };
-                self.value(lane, token, landing, value.as_deref(), |value| {
+                self.answer_with_value(lane, token, landing, value.as_deref(), |value| {
                     StateReply::Cell(Some(StoredCell { rank, value }))
                 });
             }
@@ -248,7 +250,7 @@ impl Storage {
                 let Some(value) = found else {
                     return self.answer(lane, token, StateReply::Value(None));
                 };
-                self.value(lane, token, landing, Some(&value), |value| {
+                self.answer_with_value(lane, token, landing, Some(&value), |value| {
                     StateReply::Value(Some((SeqNum(0), value)))
                 });
             }
@@ -268,7 +270,7 @@ impl Storage {
                 let (total, bytes) = (binary.len() as u64, &binary[from..to]);
                 self.answer(lane, token, StateReply::Binary { total, bytes });
             }
-            _ => self.folded(lane, token, request),
+            _ => self.answer_from_folded(lane, token, request),
         }
     }
 
@@ -282,7 +284,7 @@ impl Storage {
 
     /// Answers a request for what the log says up to the safe point. A real node has folded that into its
     /// state store.
-    fn folded(&mut self, lane: LaneId, token: u64, request: StateRequest<'_>) {
+    fn answer_from_folded(&mut self, lane: LaneId, token: u64, request: StateRequest<'_>) {
         match request {
             StateRequest::GetBase { min_folded, .. }
             | StateRequest::GetResult { min_folded, .. }
@@ -310,7 +312,7 @@ impl Storage {
                     None => None,
                 };
 
-                self.value(lane, token, landing, value.as_deref(), |value| {
+                self.answer_with_value(lane, token, landing, value.as_deref(), |value| {
                     StateReply::Value(Some((seq, value)))
                 });
             }
@@ -319,7 +321,7 @@ impl Storage {
                 let Some(past) = past else {
                     return self.answer(lane, token, StateReply::Value(None));
                 };
-                self.value(lane, token, landing, Some(&past), |value| {
+                self.answer_with_value(lane, token, landing, Some(&past), |value| {
                     StateReply::Value(Some((SeqNum(0), value)))
                 });
             }
@@ -329,7 +331,7 @@ impl Storage {
 
     /// Answers with a value. A long one is written into the landing that the client has named, if it fits
     /// there.
-    fn value<'a>(
+    fn answer_with_value<'a>(
         &mut self,
         lane: LaneId,
         token: u64,

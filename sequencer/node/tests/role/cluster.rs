@@ -207,7 +207,7 @@ impl Cluster {
         while !is_done(self) {
             let processes = self.processes.values();
             let status: Vec<_> = processes.map(|process| process.role.status()).collect();
-            assert!(Instant::now() < end, "the test waits in vain: {status:?}");
+            assert!(Instant::now() < end, "the test timed out: {status:?}");
             self.turn();
         }
     }

@@ -107,7 +107,7 @@ impl World {
     fn wait_until(&mut self, mut is_done: impl FnMut(&mut Self) -> bool) {
         let end = Instant::now() + Duration::from_secs(20);
         while !is_done(self) {
-            assert!(Instant::now() < end, "the test waits in vain: {:?}", self.role.status());
+            assert!(Instant::now() < end, "the test timed out: {:?}", self.role.status());
             self.turn();
         }
     }

@@ -235,8 +235,8 @@ impl<F: Clone> State<F> {
 
         let Wanted::Page { after } = &pending.wanted else { return true };
         let offset = offset as usize;
-        let is_it = |sent: &PartlySent| sent.after == *after && offset < sent.value.len();
-        let Some(rest) = partly_sent.filter(is_it) else {
+        let is_requested = |sent: &PartlySent| sent.after == *after && offset < sent.value.len();
+        let Some(rest) = partly_sent.filter(is_requested) else {
             pending.answer(StateReply::Failed("read that value from its start again"), lanes);
             return true;
         };

@@ -85,8 +85,8 @@ impl<F: Clone> State<F> {
 
     /// Whether a view is kept for this lane.
     pub(crate) fn has_view(&self, lane: LaneId) -> bool {
-        let is_it = |view: &View| view.request.lane == lane && view.stage == Stage::Kept;
-        self.views.view.as_ref().is_some_and(is_it)
+        let is_kept_for_lane = |view: &View| view.request.lane == lane && view.stage == Stage::Kept;
+        self.views.view.as_ref().is_some_and(is_kept_for_lane)
     }
 
     /// Takes a view of everything that the node has accepted up to now. The request is answered once the
