@@ -163,7 +163,7 @@ impl Measured {
         }
 
         let mut lines = vec![format!(
-            "{}. With {} % reads, the better one of Halfmoon's protocols takes {} times as long as \
+            "{}. With {} % reads, the better of Halfmoon's two protocols takes {} times as long as \
              unlogged, and {} % less than boki.",
             described(store_us),
             shares.join(", "),

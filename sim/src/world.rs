@@ -333,7 +333,11 @@ impl World {
 
             events_now = if next > now { 0 } else { events_now + 1 };
             if events_now > EVENTS_AT_ONCE_MAX {
-                self.env.judge.report(next, "time passes", "something goes on for ever at once");
+                self.env.judge.report(
+                    next,
+                    "time passes",
+                    "events never end, and the clock stands still",
+                );
             }
 
             now = now.max(next);

@@ -214,8 +214,8 @@ impl Stores {
         if value_hash != newest.value_hash {
             report.flaw(|| {
                 format!(
-                    "node {node}: the cell of {} has another value than elsewhere, and was written at \
-                     the same place",
+                    "node {node}: the cell of {} has the same rank as on another node, but a \
+                     different value",
                     name(object)
                 )
             });

@@ -117,7 +117,9 @@ impl Engine {
                         Err(error) => error.to_string(),
                     }
                 }
-                Ok(Base::TooOld) => "the storage node takes the end of the log for old".to_owned(),
+                Ok(Base::TooOld) => {
+                    "the storage node answered \"too old\" to a read of the latest value".to_owned()
+                }
                 Err(OpsError::State(StateError::Closed)) => return Err(LogError::Closed),
                 Err(error) => error.to_string(),
             };

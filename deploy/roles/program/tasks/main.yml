@@ -46,7 +46,7 @@
     that: program_problems | length == 0
     fail_msg: >-
       {{ inventory_hostname }} has a problem: {{ program_problems | join('; ') }}. Nothing runs yet. Mend it, or add
-      the first word to halfmoon_accepted_problems.
+      the name of the check (the text before its colon) to halfmoon_accepted_problems.
   when: program_doctor.stdout is defined
   vars:
     program_problems: >-

@@ -22,8 +22,6 @@ pub(super) struct Address {
 
 impl Address {
     pub(super) fn parse(address: &str) -> Result<Self, MetaError> {
-        // The error first says that this is not the address of a metadata store. In the reasons, "one" means
-        // such an address.
         let refused = |why| MetaError::BadAddress { address: address.to_owned(), why };
         let (scheme, rest) = address.split_once("://").unwrap_or_default();
         let has_tls = match scheme.to_ascii_lowercase().as_str() {
@@ -31,10 +29,10 @@ impl Address {
             "etcds" | "https" => true,
             "http" => {
                 return Err(refused(
-                    "one begins with etcd://, also where etcd's own tools say http://",
+                    "an etcd address begins with etcd://, even where etcd's own tools use http://",
                 ));
             }
-            _ => return Err(refused("one begins with etcd:// or etcds://")),
+            _ => return Err(refused("an etcd address begins with etcd:// or etcds://")),
         };
 
         // etcd's own tools accept the scheme before each member.
