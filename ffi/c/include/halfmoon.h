@@ -70,7 +70,7 @@ extern "C" {
 /* The system chooses the protocol that leaves fewer bytes in the log. */
 #define HM_PROTOCOL_AUTO_SPACE 5
 
-/* The functions and tables of a program. */
+/* An app: the functions and tables of a program. */
 typedef struct hm_app hm_app;
 
 /* The settings of a function. Zero lets the engine choose. */
@@ -114,10 +114,10 @@ typedef void (*hm_effect)(hm_output *output, void *user);
  * that it cannot be done now, and `output` may have a text that says why. */
 typedef int32_t (*hm_try_effect)(hm_output *output, void *user);
 
-/* Makes a program without functions and tables. Never returns null. */
+/* Makes an app without functions and tables. Never returns null. */
 hm_app *hm_app_new(void);
 
-/* Frees a program that is not served. Null is allowed. */
+/* Frees an app that is not served. Null is allowed. */
 void hm_app_free(hm_app *app);
 
 /* Adds a table. `protocol` is an HM_PROTOCOL_ number. If the table is `relaxed`, others may see
@@ -126,9 +126,9 @@ void hm_app_free(hm_app *app);
 int32_t hm_app_table(hm_app *app, const char *name, int32_t protocol, bool relaxed,
     bool transactional);
 
-/* Sets for how long a function is attempted again while its attempts fail. The pauses grow. After
- * this time, the instance is parked with its error. This applies to functions that are added after
- * this call. Zero: an hour. */
+/* Sets for how long a function is attempted again while its attempts fail. The pause between two
+ * attempts grows with the number of failures. After `time_ms`, the instance is parked with its
+ * error. This applies to functions that are added after this call. Zero: an hour. */
 int32_t hm_app_retry_for(hm_app *app, uint64_t time_ms);
 
 /* Says whether functions may run on several threads at once. If so, one process runs many
@@ -140,10 +140,10 @@ int32_t hm_app_thread_safe(hm_app *app, bool thread_safe);
 int32_t hm_app_function(hm_app *app, const char *name, hm_function function, void *user,
     const hm_options *options);
 
-/* Serves the program's functions to the engine that started it, until the engine ends it. Frees
- * the program. Returns the exit status for the process. Names of functions and tables have 1 to 64
- * letters, digits, '_' and '-', and begin with a letter or '_'. A program with other names is
- * refused here, with an error that says why. */
+/* Serves the functions of `app` to the engine that started this process, until the engine ends
+ * the process. Frees `app`. Returns the exit status for the process. Names of functions and
+ * tables have 1 to 64 letters, digits, '_' and '-', and begin with a letter or '_'. An app with
+ * other names is refused here, with an error that says why. */
 int32_t hm_serve(hm_app *app);
 
 /* The bytes of a value. They stay valid until the value is freed. */
@@ -242,8 +242,9 @@ int32_t hm_output_set(hm_output *output, const uint8_t *data, size_t len);
 int32_t hm_side_effect(hm_ctx *ctx, hm_effect effect, void *user, hm_value **out);
 
 /* Like hm_side_effect, for an effect that may have to be tried again later. If `effect` does not
- * return HM_OK, nothing is recorded, this attempt is over, and the function is attempted again
- * later. This function then returns HM_RETRY: return it at once. */
+ * return HM_OK, nothing is recorded, this attempt is over, and your function is attempted again
+ * later. In that case, hm_try_side_effect returns HM_RETRY. Your function has to return HM_RETRY
+ * at once. */
 int32_t hm_try_side_effect(hm_ctx *ctx, hm_try_effect effect, void *user, hm_value **out);
 
 /* Makes earlier writes visible to others before anything that comes after this call. */

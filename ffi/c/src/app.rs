@@ -38,7 +38,7 @@ pub const HM_PROTOCOL_UNLOGGED: i32 = 4;
 /// The system chooses the protocol that leaves fewer bytes in the log.
 pub const HM_PROTOCOL_AUTO_SPACE: i32 = 5;
 
-/// The functions and tables of a program.
+/// An app: the functions and tables of a program.
 pub struct hm_app {
     app: App,
     /// How long a failing function is attempted again. This applies to functions that are added from now on.
@@ -73,13 +73,13 @@ pub type hm_function = Option<
     ) -> i32,
 >;
 
-/// Makes a program without functions and tables. Never returns null.
+/// Makes an app without functions and tables. Never returns null.
 #[unsafe(no_mangle)]
 pub extern "C" fn hm_app_new() -> *mut hm_app {
     Box::into_raw(Box::new(hm_app { app: App::new(), retry_for: None, thread_safe: false }))
 }
 
-/// Frees a program that is not served. Null is allowed.
+/// Frees an app that is not served. Null is allowed.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_free(app: *mut hm_app) {
     if !app.is_null() {
@@ -122,9 +122,9 @@ pub unsafe extern "C" fn hm_app_table(
     HM_OK
 }
 
-/// Sets for how long a function is attempted again while its attempts fail. The pauses grow. After
-/// this time, the instance is parked with its error. This applies to functions that are added after
-/// this call. Zero: an hour.
+/// Sets for how long a function is attempted again while its attempts fail. The pause between two
+/// attempts grows with the number of failures. After `time_ms`, the instance is parked with its
+/// error. This applies to functions that are added after this call. Zero: an hour.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_retry_for(app: *mut hm_app, time_ms: u64) -> i32 {
     // SAFETY: as in `hm_app_table`.
@@ -195,10 +195,10 @@ pub unsafe extern "C" fn hm_app_function(
     HM_OK
 }
 
-/// Serves the program's functions to the engine that started it, until the engine ends it. Frees
-/// the program. Returns the exit status for the process. Names of functions and tables have 1 to 64
-/// letters, digits, '_' and '-', and begin with a letter or '_'. A program with other names is
-/// refused here, with an error that says why.
+/// Serves the functions of `app` to the engine that started this process, until the engine ends
+/// the process. Frees `app`. Returns the exit status for the process. Names of functions and
+/// tables have 1 to 64 letters, digits, '_' and '-', and begin with a letter or '_'. An app with
+/// other names is refused here, with an error that says why.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_serve(app: *mut hm_app) -> i32 {
     if app.is_null() {

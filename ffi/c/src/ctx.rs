@@ -565,8 +565,9 @@ pub unsafe extern "C" fn hm_side_effect(
 }
 
 /// Like hm_side_effect, for an effect that may have to be tried again later. If `effect` does not
-/// return HM_OK, nothing is recorded, this attempt is over, and the function is attempted again
-/// later. This function then returns HM_RETRY: return it at once.
+/// return HM_OK, nothing is recorded, this attempt is over, and your function is attempted again
+/// later. In that case, hm_try_side_effect returns HM_RETRY. Your function has to return HM_RETRY
+/// at once.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_try_side_effect(
     ctx: *mut hm_ctx<'_>,
