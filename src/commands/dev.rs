@@ -96,8 +96,8 @@ async fn serve(
     }
     let engines = gateways.cluster().engines();
     let standbys = if options.in_process { 0 } else { options.cluster.standbys };
-    let opened = cluster::read(&*layout.open()?)?;
-    let members = opened.members.nodes().len();
+    let founded = cluster::read(&*layout.open()?)?;
+    let members = founded.members.nodes().len();
     let spares = match options.cluster.spares {
         0 => String::new(),
         spares => format!(" ({spares} spare)"),
@@ -118,8 +118,8 @@ async fn serve(
         print(&format!("  no RDMA here ({why}): nodes talk over sockets"));
     }
 
-    // The durability is that of the opened cluster, whatever the options say now.
-    let durability = match opened.durability {
+    // The durability is that of the founded cluster, whatever the options say now.
+    let durability = match founded.durability {
         halfmoon_meta::Durability::Flush => {
             "flushed on two of three disks before it is acknowledged"
         }

@@ -189,7 +189,8 @@ impl Choice {
             Prefer::Space => "the growth of the log",
         };
         let mut lines = vec![format!(
-            "With {} % reads, {cost} under auto is {} % of that under the better of the two protocols.",
+            "With {} % reads, {cost} under auto is {} % of that under the better of the two \
+             protocols.",
             shares.join(", "),
             percents.join(", ")
         )];

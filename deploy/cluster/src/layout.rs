@@ -13,7 +13,7 @@ use halfmoon_wire::{NodeId, Role};
 
 use crate::{paths, private};
 
-/// The storage nodes that a cluster on one machine is opened with.
+/// The storage nodes that a cluster on one machine is founded with.
 pub const STORAGE: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The first sequencer. The standbys have the next numbers.
 pub const SEQUENCER: NodeId = NodeId(10);

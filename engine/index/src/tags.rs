@@ -336,7 +336,8 @@ mod tests {
             }
 
             let applied = log.len() as u64;
-            prop_assert_eq!(index.place_count(), log.iter().map(|tags| tags.len() as u64).sum::<u64>());
+            let places = log.iter().map(|tags| tags.len() as u64).sum::<u64>();
+            prop_assert_eq!(index.place_count(), places);
             let records_of = |tag: u64| -> Vec<u64> {
                 (1..=applied).filter(|seq| log[*seq as usize - 1].contains(&tag)).collect()
             };

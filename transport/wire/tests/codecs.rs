@@ -28,7 +28,8 @@ proptest! {
         tags in prop::collection::vec((any::<u64>(), any::<u64>()), 0..8),
         payload in prop::collection::vec(any::<u8>(), 0..600),
     ) {
-        let tags: Vec<_> = tags.iter().map(|(tag, place)| TagPlace::new(Tag(*tag), *place)).collect();
+        let tags: Vec<_> =
+            tags.iter().map(|(tag, place)| TagPlace::new(Tag(*tag), *place)).collect();
         let bytes = record(7, &tags, &payload);
         prop_assert_eq!(bytes.len() % 8, 0);
 

@@ -31,7 +31,7 @@ impl Shared {
     fn id_of(&self, part: Part) -> anyhow::Result<NodeId> {
         match part {
             Part::Engine(index) => Ok(layout::engine(u32::try_from(index)?)),
-            Part::Storage(index) => cluster::read(&*self.founded.meta)?
+            Part::Storage(index) => cluster::read(&*self.opened.meta)?
                 .members
                 .nodes()
                 .get(index)
@@ -49,7 +49,7 @@ impl Cluster for Shared {
 
     fn gateway(&self, engine: usize) -> Option<Server> {
         let id = layout::engine(u32::try_from(engine).ok()?);
-        let entry = nodes::find(&*self.founded.meta, Role::Engine, id).ok()??;
+        let entry = nodes::find(&*self.opened.meta, Role::Engine, id).ok()??;
         Credentials::own().engine(&entry, entry.gateway?).ok()
     }
 
@@ -84,7 +84,7 @@ impl Cluster for Shared {
     }
 
     fn lose_storage(&self, index: usize) -> anyhow::Result<u32> {
-        let members = cluster::read(&*self.founded.meta)?.members.nodes();
+        let members = cluster::read(&*self.opened.meta)?.members.nodes();
         let node = *members.get(index).context("no such storage node")?;
         let directory = self.layout.node(Kind::Storage.name(), node);
         remove(&directory).with_context(|| format!("cannot remove {}", directory.display()))?;
@@ -99,7 +99,7 @@ impl Cluster for Shared {
     }
 
     fn replace_storage(&self, old: u32) -> anyhow::Result<u32> {
-        let meta = &*self.founded.meta;
+        let meta = &*self.opened.meta;
         let (info, have_served) = (cluster::read(meta)?, disks::list(meta)?);
         let is_spare = |entry: &NodeEntry| {
             let node = entry.node();
@@ -112,7 +112,7 @@ impl Cluster for Shared {
     }
 
     fn joining(&self, node: u32) -> anyhow::Result<Joining> {
-        Ok(Joining::of(&cluster::read(&*self.founded.meta)?, NodeId(node)))
+        Ok(Joining::of(&cluster::read(&*self.opened.meta)?, NodeId(node)))
     }
 
     fn lane_traffic(&self) -> Option<LaneTraffic> {
