@@ -212,7 +212,7 @@ struct Forger {
 impl Forger {
     fn new() -> Self {
         let mut forger = Self { test: TestEngine::new(), head: 0 };
-        let layout = halfmoon_channel::LAYOUT_VERSION;
+        let version = halfmoon_channel::LAYOUT_VERSION;
         assert!(forger.send(&Request::Hello { version, sdk: "forged" }).is_ok());
         forger
     }
