@@ -4,8 +4,8 @@ use std::task::{Context, Poll, Waker};
 
 use halfmoon_index::Outcome;
 
-/// The appends without an answer. The token of each is the index of its slot. Slots are used again, so in the
-/// long run nothing is allocated.
+/// The appends that have no answer yet. Each has a slot, and the index of the slot is its *token*. Slots are
+/// reused, so in the long run nothing is allocated.
 #[derive(Debug, Default)]
 pub(crate) struct Appends {
     slots: Vec<Slot>,
@@ -17,7 +17,7 @@ pub(crate) struct Appends {
 enum Slot {
     #[default]
     Free,
-    /// The append is under way. The waker is that of the task that waits, once it has asked for the answer.
+    /// The append is under way. Holds the waker of the waiting task, once that task has polled.
     Waiting(Option<Waker>),
     /// No task waits any more. The slot is kept until the answer comes.
     Detached,
@@ -27,7 +27,7 @@ enum Slot {
 }
 
 impl Appends {
-    /// A token for a new append.
+    /// Takes a slot for a new append, and returns its token.
     pub(crate) fn open(&mut self) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::Free);

@@ -24,16 +24,17 @@ use crate::value::NewValue;
 /// The most messages to one peer that wait for room in its ring.
 const OUTBOX_MAX: usize = 16 * 1024;
 
-/// The first pause after a failure, in ns. Each further one is twice as long.
+/// The first pause after a failure, in ns. Each further pause is twice as long as the one before.
 const PAUSE_FIRST_NS: u64 = 2_000_000;
 
 /// The longest of these pauses, in ns.
 const PAUSE_MAX_NS: u64 = 256_000_000;
 
-/// The longest pause before a peer is dialled again, in ns. A new sequencer waits for this long at most.
+/// The longest pause before a peer is dialled again, in ns. So a new sequencer waits at most about this long
+/// for the client to connect.
 const DIAL_PAUSE_MAX_NS: u64 = 32_000_000;
 
-/// Is shown every record when it is applied.
+/// A callback that is called with every record when the record is applied.
 pub(crate) type Observer = Box<dyn FnMut(RecordRef<'_>)>;
 
 /// The state of one client.
@@ -58,19 +59,19 @@ pub(crate) struct Core {
     pub(crate) least_horizon: Cell<Option<SeqNum>>,
     /// Why the client has ended, if it has.
     pub(crate) ended: Cell<Option<Ended>>,
-    /// The known sequencers, for reports of the client's state.
+    /// The known sequencers, as [`Log::sequencers`](crate::Log::sequencers) shows them.
     pub(crate) sequencers: RefCell<Vec<SequencerLane>>,
     pub(crate) counts: Counts,
-    /// The most places that the records of the log may have in tags. The sequencer says so.
+    /// The most places that the records of the log may have in tags, according to the sequencer's welcome.
     pub(crate) places_max: Cell<u64>,
     /// The lane version that all nodes of the cluster speak, as far as it is known here.
-    pub(crate) version: Cell<u16>,
+    pub(crate) lane_version: Cell<u16>,
     /// Whether the directory is to be asked again.
     pub(crate) needs_look_up: Cell<bool>,
     /// The number of tasks that wait for the sequencer to say where the log ends.
     pub(crate) tail_questions: Cell<usize>,
-    /// The number of tasks that delete tombstones.
-    pub(crate) forgetting: Cell<usize>,
+    /// The number of tasks that are deleting tombstones.
+    pub(crate) tombstone_deletions: Cell<usize>,
     /// The state of the generator of random numbers.
     random: Cell<u64>,
 }
@@ -111,7 +112,7 @@ pub(crate) struct Outboxes {
     /// Tasks that wait until a lane or the members have changed.
     changed: Vec<Waker>,
     /// The number of such changes so far.
-    version: u64,
+    change_count: u64,
 }
 
 /// A storage node that holds the log and the state.
@@ -152,7 +153,7 @@ pub(crate) struct UntilApplied {
     alarm: Option<AlarmId>,
 }
 
-/// While this lives, a task counts as one that waits for the sequencer to say where the log ends.
+/// A guard that counts its task in [`Core::tail_questions`] until it is dropped.
 pub(crate) struct TailQuestion(Rc<Core>);
 
 /// The pauses after failures in a row. Each is twice as long as the one before, and somewhat random.
@@ -194,10 +195,10 @@ impl Core {
             sequencers: RefCell::default(),
             counts: Counts::default(),
             places_max: Cell::new(u64::MAX),
-            version: Cell::new(0),
+            lane_version: Cell::new(0),
             needs_look_up: Cell::new(false),
             tail_questions: Cell::new(0),
-            forgetting: Cell::new(0),
+            tombstone_deletions: Cell::new(0),
             random: Cell::new(seed | 1),
         })
     }
@@ -238,9 +239,9 @@ impl Core {
         nodes
     }
 
-    /// Sends a request to a peer. `message` writes it, given the token that the answer will have. If there is
-    /// a `value`, it is written to the peer's staging region before the request. Returns `None` if the peer's
-    /// lane is not up, or if too much waits.
+    /// Sends a request to a peer. `message` encodes the request, given the token that the answer will have.
+    /// If there is a `value`, it is written to the peer's staging region before the request. Returns `None`
+    /// if the peer's lane is not up, or if too many messages or requests wait already.
     pub(crate) fn ask(
         self: &Rc<Self>,
         peer: Peer,
@@ -272,7 +273,8 @@ impl Core {
         true
     }
 
-    /// Takes an answer that came on a peer's lane.
+    /// Hands a peer's answer to the task that waits for it, and frees the request's room in the staging
+    /// region.
     pub(crate) fn take_answer(&self, peer: Peer, token: u64, reply: Reply) {
         let free_room = self.requests.borrow_mut().answer(peer, token, reply);
         if let (Some(room), Peer::Storage(node)) = (free_room, peer) {
@@ -314,11 +316,12 @@ impl Core {
         bump(&self.counts.lanes_lost);
     }
 
-    /// Waits until a lane or the members have changed since `version`.
-    pub(crate) async fn outboxes_changed(&self, version: u64) {
+    /// Waits until a lane or the members have changed. `changes_seen` is the [`Outboxes::change_count`] that
+    /// the caller has read before.
+    pub(crate) async fn outboxes_changed(&self, changes_seen: u64) {
         poll_fn(|context| {
             let mut outboxes = self.outboxes.borrow_mut();
-            if outboxes.version != version || self.ended.get().is_some() {
+            if outboxes.change_count != changes_seen || self.ended.get().is_some() {
                 return Poll::Ready(());
             }
             outboxes.wait(context.waker());
@@ -327,11 +330,11 @@ impl Core {
         .await;
     }
 
-    /// Like [`outboxes_changed`](Self::outboxes_changed), but waits for one pause of `backoff` at most. A
-    /// message may find room again without a change that is noted here.
-    pub(crate) async fn outboxes_changed_or(&self, version: u64, backoff: &mut Backoff) {
+    /// Like [`outboxes_changed`](Self::outboxes_changed), but waits for one pause of `backoff` at most. The
+    /// limit is needed because room for a message can become free without any change being noted.
+    pub(crate) async fn outboxes_changed_or(&self, changes_seen: u64, backoff: &mut Backoff) {
         let until_ns = self.executor.now_ns().saturating_add(backoff.next_ns(self));
-        self.executor.timeout_at(until_ns, self.outboxes_changed(version)).await.ok();
+        self.executor.timeout_at(until_ns, self.outboxes_changed(changes_seen)).await.ok();
     }
 
     /// Whether any task waits for the sequencer.
@@ -358,13 +361,13 @@ impl Core {
     ) -> Result<bool, Ended> {
         let mut applied = pin!(self.until_applied(seq));
         loop {
-            let version = self.outboxes.borrow().version();
+            let changes_seen = self.outboxes.borrow().change_count();
             if self.epoch() != epoch {
                 return Ok(false);
             }
 
-            // A new epoch changes the outboxes.
-            let mut changed = pin!(self.outboxes_changed(version));
+            // A new epoch counts as a change of the outboxes, so it ends this wait.
+            let mut changed = pin!(self.outboxes_changed(changes_seen));
             let applied_or_changed = poll_fn(|context| match applied.as_mut().poll(context) {
                 Poll::Ready(result) => Poll::Ready(Some(result)),
                 Poll::Pending => changed.as_mut().poll(context).map(|()| None),
@@ -403,13 +406,13 @@ impl Outboxes {
         }
     }
 
-    pub(crate) fn version(&self) -> u64 {
-        self.version
+    pub(crate) fn change_count(&self) -> u64 {
+        self.change_count
     }
 
     /// Notes a change that tasks may wait for.
     pub(crate) fn change(&mut self) {
-        self.version += 1;
+        self.change_count += 1;
         for waker in self.changed.drain(..) {
             waker.wake();
         }

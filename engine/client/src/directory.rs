@@ -1,5 +1,5 @@
-//! Directories: where a client looks up the addresses of sequencers and storage nodes. It does so in the
-//! background when a lane is missing. No append waits for it while all lanes are up.
+//! Directories: where a client looks up the addresses of sequencers and storage nodes. The client looks them
+//! up in the background when a lane is missing. While all lanes are up, no append waits for a look-up.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
@@ -47,13 +47,13 @@ pub struct FixedDirectory {
 }
 
 impl MetaDirectory {
-    /// Reads `store` on a thread that ends with this directory. `wake` ends the wait of the thread that
-    /// polls.
+    /// Reads `store` on a thread that ends with this directory. After each successful look-up, that thread
+    /// calls `wake` to wake the thread that polls.
     ///
     /// # Errors
     /// The thread cannot be started.
     pub fn new(store: Arc<dyn MetaStore>, wake: impl Wake) -> Result<Self, std::io::Error> {
-        // At most one look-up waits. Its result is as good as that of a second one.
+        // At most one look-up is queued, because a second one would have the same result.
         let (questions, asked) = sync_channel(1);
         let (found, answers) = sync_channel(1);
         thread::Builder::new().name("directory".to_owned()).spawn(move || {
@@ -76,7 +76,7 @@ impl Directory for MetaDirectory {
     fn ask(&mut self) {
         match self.questions.try_send(()) {
             Ok(()) | Err(TrySendError::Full(())) => {}
-            Err(TrySendError::Disconnected(())) => tracing::error!("the directory has ended"),
+            Err(TrySendError::Disconnected(())) => tracing::error!("the look-up thread has ended"),
         }
     }
 

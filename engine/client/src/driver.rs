@@ -33,13 +33,13 @@ pub struct Options {
     pub node: NodeId,
     /// The node's incarnation. No earlier one has the same number.
     pub incarnation: Incarnation,
-    /// The seed of random numbers, which spread pauses and reads.
+    /// The seed of the random numbers that add jitter to pauses, and spread reads over the storage nodes.
     pub seed: u64,
     /// How much memory the log and the appends may take.
     pub limits: Limits,
     /// The size of the ring into which each lane receives, in bytes.
     pub ring_bytes: usize,
-    /// The versions that this node speaks.
+    /// The lane versions that this node speaks.
     pub versions: Versions,
 }
 
@@ -66,7 +66,7 @@ pub struct Metrics {
     pub epoch: u64,
     /// The last position applied.
     pub applied: u64,
-    /// Appends taken.
+    /// Appends that were submitted.
     pub appends: u64,
     /// Appends without an answer.
     pub unanswered: u64,
@@ -74,7 +74,7 @@ pub struct Metrics {
     pub conflicts: u64,
     /// Records applied.
     pub records: u64,
-    /// Records that were fetched from storage nodes, because memory had dropped them.
+    /// Records that were fetched from storage nodes, because they were no longer in memory.
     pub remote_records: u64,
     /// Requests to the state store.
     pub state_calls: u64,
@@ -103,7 +103,7 @@ impl<T: Transport, D: Directory> Driver<T, D> {
     /// A client that has no lanes yet.
     ///
     /// # Panics
-    /// `ring_bytes` is not the size of a ring.
+    /// `ring_bytes` is not a valid size for a ring.
     #[must_use]
     pub fn new(transport: T, directory: D, options: &Options, now_ns: u64) -> Self {
         let Options { cluster, role, node, incarnation, seed, limits, ring_bytes, versions } =
@@ -146,7 +146,7 @@ impl<T: Transport, D: Directory> Driver<T, D> {
         self.endpoint.withdraw(region);
     }
 
-    /// The endpoint. A caller that waits for the network needs its transport.
+    /// The endpoint. A caller that waits for the network needs the endpoint's transport.
     pub fn endpoint_mut(&mut self) -> &mut Endpoint<T> {
         &mut self.endpoint
     }
@@ -218,8 +218,7 @@ impl<T: Transport, D: Directory> Driver<T, D> {
 
 impl<T: Transport, D> Drop for Driver<T, D> {
     fn drop(&mut self) {
-        // Tasks have handles to the client, and the client has the tasks. So neither would be freed by
-        // itself.
+        // Tasks hold handles to the client, and the client holds the tasks. This breaks the reference cycle.
         self.session.core().end(Ended::Closed);
         self.session.core().executor.clear();
         self.session.core().observers.borrow_mut().clear();

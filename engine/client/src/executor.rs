@@ -19,11 +19,12 @@ pub(crate) use alarms::{AlarmId, Alarms};
 /// The most tasks at once.
 pub const TASKS_MAX: usize = 64 * 1024;
 
-/// The number of slots that are kept for [`Executor::spawn_reserved`]. Its tasks need room even in a full
-/// executor, because all other tasks may be waiting for them.
+/// The number of slots that are kept for [`Executor::spawn_reserved`]. The tasks that it starts need room
+/// even in a full executor, because all other tasks may be waiting for them.
 const TASKS_RESERVED: usize = 256;
 
-/// The most polls in one run. After that, the driver looks at the network again.
+/// The most polls in one *run*, which is one call of [`Executor::run_ready`]. After that, the driver looks at
+/// the network again.
 const POLLS_PER_RUN: usize = 4096;
 
 /// Runs tasks on the thread that calls [`run_ready`](Self::run_ready). Clones are handles to the
@@ -41,7 +42,7 @@ pub struct TooManyTasks;
 #[error("the task was aborted")]
 pub struct Aborted;
 
-/// The time was up.
+/// The deadline passed before the future ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("the time was up")]
 pub struct Elapsed;
@@ -98,7 +99,7 @@ struct Slot {
     waker: Waker,
     /// The generation of the task in this slot; 0 when there is none.
     generation: u64,
-    /// What the wakers of the slot's tasks share. `waker` is one of them.
+    /// The state behind `waker` and all its clones.
     slot_waker: Arc<SlotWaker>,
 }
 
@@ -108,8 +109,8 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 /// full.
 struct Ready(ArrayQueue<u32>);
 
-/// Queues a slot when the task in it is woken. It outlives the task. So a late wake can reach the next task
-/// in the slot, which is then polled once for nothing.
+/// Queues a slot when the task in it is woken. The waker outlives the task. So a late wake can reach the next
+/// task in the slot, which is then polled once for nothing.
 struct SlotWaker {
     index: u32,
     /// Whether the slot is in the queue.
@@ -123,7 +124,8 @@ struct Join<T> {
     waker: RefCell<Option<Waker>>,
 }
 
-/// Part of a task. When it is dropped, the task has ended for whatever reason, and the waiting task is told.
+/// A guard that each task owns. It is dropped when the task ends for whatever reason, and then wakes the task
+/// that waits for the result.
 struct EndNotice<T>(Rc<Join<T>>);
 
 impl Wake for SlotWaker {
@@ -149,7 +151,7 @@ impl<T> Drop for EndNotice<T> {
 }
 
 impl Executor {
-    /// An executor without tasks, at this time.
+    /// An executor without tasks, whose clock begins at `now_ns`.
     #[must_use]
     pub fn new(now_ns: u64) -> Self {
         Self(Rc::new(Shared {
@@ -161,9 +163,8 @@ impl Executor {
         }))
     }
 
-    /// Limits how long one run may last, by the given clock. The limit is checked after every poll. So
-    /// however much tasks compute, the driver looks at the network again after `run_ns` and one more poll at
-    /// most.
+    /// Limits how long one run may last, by the given clock. The limit is checked after every poll. So even
+    /// if tasks compute a lot, the driver returns to the network after at most `run_ns` plus one poll.
     pub fn limit_runs(&self, run_ns: u64, clock_ns: impl Fn() -> u64 + 'static) {
         *self.0.run_limit.borrow_mut() = Some(RunLimit { clock_ns: Box::new(clock_ns), run_ns });
     }
@@ -356,7 +357,7 @@ impl Executor {
 }
 
 impl<T> JoinHandle<T> {
-    /// Ends the task where it stands. What it has sent is not taken back.
+    /// Drops the task at its current `await`. Messages that it has sent are not taken back.
     pub fn abort(&self) {
         self.executor.abort(self.index, self.generation);
     }

@@ -3,18 +3,18 @@
 //!
 //! One [`Driver`] per node owns the lanes. It gives out handles, which can be cloned and used on the same
 //! thread: [`Log`] appends and reads, [`State`] asks the state store, and [`Executor`] runs the tasks that
-//! use them. The driver's owner calls [`Driver::turn`] whenever something comes from the network, or a time
-//! is reached. Each turn does this:
+//! use them. The driver's owner calls [`Driver::turn`] whenever something comes from the network, or a timer
+//! is due. Each turn does this:
 //!
 //! ```text
 //! poll lanes → dial missing peers → read watermarks → apply what is committed
 //!            → run tasks → send what waits → flush once
 //! ```
 //!
-//! An operation goes on when lanes and nodes come and go. An append stays under way until a sequencer answers
-//! it, however many sequencers that takes. A write to the state store is repeated until a quorum has it, or
-//! until its deadline passes. In that case, the answer is that the outcome is *unknown*, not that the write
-//! has failed.
+//! Operations survive the loss of lanes and nodes. An append stays under way until a sequencer answers it,
+//! however many sequencers that takes. A write to the state store is repeated until a quorum has it, or until
+//! its deadline passes. In that case, the answer is that the outcome is *unknown*, not that the write has
+//! failed.
 
 #![forbid(unsafe_code)]
 

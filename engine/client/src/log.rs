@@ -50,7 +50,7 @@ pub enum Appended {
         /// The tag's length.
         length: u64,
     },
-    /// The root's initial cursor is below the safe point.
+    /// The append's horizon is below the safe point, so the log that its root needs may be trimmed.
     RootGone {
         /// The safe point.
         safe_point: SeqNum,
@@ -72,7 +72,7 @@ pub enum LogError {
     TooLarge {
         /// The name of the limit.
         what: &'static str,
-        /// The append's value.
+        /// The size or count that is over the limit.
         value: usize,
         /// The limit.
         limit: usize,
@@ -98,8 +98,8 @@ pub enum LogError {
     Unavailable,
 }
 
-/// A future of the answer to an append. The append is sent whether this is polled or not. Dropping it forgoes
-/// the answer.
+/// A future of the answer to an append. The append is sent whether the future is polled or not. Dropping the
+/// future only discards the answer.
 #[must_use = "the answer says whether the record is in the log"]
 pub struct PendingAppend {
     core: Rc<Core>,
@@ -117,11 +117,11 @@ enum AppendState {
 
 /// What a storage node answers if it is asked for the log from some position on.
 pub(crate) enum LogPart {
-    /// The node's epoch, and records. The first one is at that position.
+    /// The node's epoch, and records. The first record is at the requested position.
     Records(Epoch, Vec<u8>),
-    /// The node's log begins after this later position.
+    /// The requested record is trimmed. The node's log begins after this position.
     Trimmed(SeqNum),
-    /// The node has nothing from there on, or did not answer.
+    /// The node has no record at the requested position, or did not answer.
     Nothing,
 }
 
@@ -139,8 +139,8 @@ pub struct TagPlaces {
 }
 
 impl Log {
-    /// Appends a record. It is sent in this turn. The answer is right even if sequencers change meanwhile. If
-    /// the client ends before there is an answer, the result is [`LogError::Unknown`].
+    /// Appends a record, which is sent in this turn. The answer is right even if sequencers change meanwhile.
+    /// If the client ends before there is an answer, the result is [`LogError::Unknown`].
     pub fn append(&self, request: &AppendRequest<'_>) -> PendingAppend {
         self.append_by(request, 0)
     }
@@ -153,6 +153,7 @@ impl Log {
         self.append_by(request, by_ns)
     }
 
+    /// Appends a record, which is sent at `by_ns` at the latest.
     fn append_by(&self, request: &AppendRequest<'_>, by_ns: u64) -> PendingAppend {
         PendingAppend { core: self.0.clone(), state: self.submit(request, by_ns) }
     }
@@ -198,7 +199,7 @@ impl Log {
     /// not, the directory is asked again, so a later call may have another result.
     #[must_use]
     pub fn speaks(&self, version: u16) -> bool {
-        let is_known = self.0.version.get() >= version;
+        let is_known = self.0.lane_version.get() >= version;
         if !is_known {
             self.0.needs_look_up.set(true);
         }
@@ -230,7 +231,7 @@ impl Log {
         self.0.view.borrow().tags().index_start()
     }
 
-    /// The part of the log that is not trimmed.
+    /// Statistics of the part of the log that is not trimmed.
     #[must_use]
     pub fn stats(&self) -> LogStats {
         self.0.view.borrow().stats()
@@ -242,7 +243,8 @@ impl Log {
         self.0.submissions.borrow().is_evicted()
     }
 
-    /// Whether the log is another one than this client has seen before. The client has then stopped using it.
+    /// Whether the log contradicts what this client has seen of it before. The client has then stopped using
+    /// it.
     #[must_use]
     pub fn is_broken(&self) -> bool {
         self.0.ended.get() == Some(Ended::Broken)
@@ -263,9 +265,9 @@ impl Log {
     /// Sets the least horizon of the engine's unfinished roots, or `None` if it has none. The engine reports
     /// it to the sequencer as its safe point.
     ///
-    /// A report also names the applied position. This promises that the safe point covers all roots which the
-    /// engine has inherited up to there. So an observer that is shown an Evict record calls this before it
-    /// returns.
+    /// A report also names the applied position. With that, the engine promises that its safe point covers
+    /// all roots that it has inherited up to this position. So an observer that is shown an Evict record must
+    /// call this function before it returns.
     pub fn set_safe_point(&self, least_horizon: Option<SeqNum>) {
         self.0.least_horizon.set(least_horizon);
     }
@@ -297,7 +299,7 @@ impl Log {
                 return Err(ended.into());
             }
 
-            let version = self.0.outboxes.borrow().version();
+            let changes_seen = self.0.outboxes.borrow().change_count();
             let ask = self.0.ask(Peer::Sequencer, Hold::default(), None, |token, out| {
                 Message::AskTail { token }.encode(out);
             });
@@ -308,14 +310,14 @@ impl Log {
                         return Ok(seq);
                     }
                 }
-                None => self.0.outboxes_changed_or(version, &mut backoff).await,
+                None => self.0.outboxes_changed_or(changes_seen, &mut backoff).await,
             }
         }
     }
 
-    /// Waits until all records are applied that were ordered before the call. This leaves out records that
-    /// are lost with their sequencer. The end of the log holds for its epoch only. So if the epoch changes,
-    /// the new sequencer is asked, too.
+    /// Waits until every record that was ordered before the call is applied, except for records that are lost
+    /// with their sequencer. A sequencer's answer about the end of the log is valid only in its epoch. So if
+    /// the epoch changes, the new sequencer is asked, too.
     ///
     /// # Errors
     /// The client ends before that.
@@ -339,7 +341,7 @@ impl Log {
     ///
     /// # Errors
     /// [`LogError::Unavailable`] at `deadline_ns`; [`LogError::Trimmed`] if there is no such record any more.
-    /// Then the index begins after `seq`.
+    /// In the second case, the index begins after `seq` from now on.
     pub async fn record(&self, seq: SeqNum, deadline_ns: u64) -> Result<Record, LogError> {
         if let Some(record) = self.cached(seq) {
             return Ok(record);
@@ -358,8 +360,9 @@ impl Log {
     }
 
     /// The time at position `seq`, in ns since 1970, for an execution that began at `since`. This is the
-    /// timestamp of the record at `seq`. Another sequencer's clock may be behind, so timestamps can go back.
-    /// For an execution, time must not go back. So it gets the latest timestamp between the two positions.
+    /// timestamp of the record at `seq`. But a new sequencer's clock may be behind, so timestamps can go
+    /// back, and an execution must never see that. In that case, the result is the latest timestamp between
+    /// the two positions.
     ///
     /// # Errors
     /// [`LogError::Unavailable`] at `deadline_ns`; [`LogError::Trimmed`] if the record at `seq` is trimmed.
@@ -508,8 +511,8 @@ impl Log {
 }
 
 impl Core {
-    /// Reads records from `from` on from a storage node. This works only if the node is in the current epoch,
-    /// because a node in another epoch may have another log.
+    /// Asks a storage node for the records that begin at position `from`. This works only if the node is in
+    /// the current epoch, because a node in another epoch may have another log.
     pub(crate) async fn read_log(
         self: &Rc<Self>,
         node: NodeId,
@@ -599,7 +602,7 @@ fn appended(outcome: Outcome) -> Result<Appended, LogError> {
             Refusal::RootGone { safe_point } => Appended::RootGone { safe_point },
             Refusal::Evicted => Appended::Evicted,
             Refusal::Invalid => Appended::Invalid,
-            // The index sends such an append again, so this never comes.
+            // `Submissions` sends such an append again by itself, so this refusal never gets here.
             Refusal::Overloaded => return Err(LogError::Busy),
         },
     })

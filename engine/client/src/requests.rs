@@ -31,7 +31,7 @@ pub(crate) enum Reply {
     /// A write is done.
     Done,
     Cell(Option<ReadCell>),
-    /// The place of a cell in the order of writes.
+    /// The rank of a cell's last write; `None` if there is no cell.
     Rank(Option<WriteRank>),
     /// A stored value, a base, or what is kept of a root.
     Value(Option<ReadValue>),
@@ -43,8 +43,11 @@ pub(crate) enum Reply {
         bytes: Vec<u8>,
     },
     Keys(KeyPage),
+    /// The node does not have the binary.
     NoBinary,
+    /// The request is based on a position of the log that is too old for the node.
     TooOld,
+    /// The node could not serve the request.
     Failed,
 }
 
@@ -70,7 +73,7 @@ pub(crate) struct ReadValue {
 pub(crate) enum Bytes {
     /// The bytes came in the answer itself.
     Here(Vec<u8>),
-    /// The bytes are in the landing that the request has named. This is their number.
+    /// This many bytes are in the landing that the request has named.
     Landed(u32),
 }
 
@@ -81,7 +84,7 @@ pub(crate) struct LaneLost;
 /// What a request needs until the peer has answered.
 #[derive(Clone, Default)]
 pub(crate) struct Hold {
-    /// Keeps memory that the peer writes to, or from which the request is still being sent.
+    /// Keeps the memory alive that the peer writes to, or from which the request is still being sent.
     pub(crate) memory: Option<Rc<dyn Any>>,
     /// Room in the peer's staging region.
     pub(crate) room: Option<Room>,
@@ -117,14 +120,14 @@ struct Request {
     peer: Peer,
     hold: Hold,
     /// Whether no task waits for the answer any more. The request is then kept because the peer may still use
-    /// what it holds.
+    /// the memory or room in `hold`.
     is_abandoned: bool,
     waker: Option<Waker>,
     reply: Option<Result<Reply, LaneLost>>,
 }
 
 impl Requests {
-    /// Registers a request. `None`: there are too many.
+    /// Registers a request, and returns its token. Returns `None` if there are too many requests.
     pub(crate) fn open(&mut self, peer: Peer, hold: Hold) -> Option<u64> {
         if self.len >= REQUESTS_MAX {
             return None;
@@ -205,7 +208,8 @@ impl Requests {
         }
     }
 
-    /// Notes that no task waits for the answer any more. Until it comes, the request keeps what it holds.
+    /// Notes that no task waits for the answer any more. The request keeps its memory and its room until the
+    /// answer comes.
     pub(crate) fn abandon(&mut self, token: u64) {
         let Some(request) = self.request_mut(token) else { return };
         if request.reply.is_none() && (request.hold.memory.is_some() || request.hold.room.is_some())
@@ -241,7 +245,7 @@ impl Requests {
     }
 }
 
-/// Rejects an answer by which more bytes have landed than there was room for.
+/// Turns an answer into a failure if it claims that more bytes have landed than the landing has room for.
 fn checked(reply: Reply, landing_bytes: u32) -> Reply {
     let (Reply::Cell(Some(ReadCell { value: Some(bytes), .. }))
     | Reply::Value(Some(ReadValue { value: Some(bytes), .. }))) = &reply

@@ -1,5 +1,5 @@
 //! Staging: a storage node has a region for each client, into which the client writes large values. The
-//! client decides itself where in the region each value goes.
+//! client decides where in the region each value goes.
 
 use halfmoon_transport::RegionId;
 
@@ -30,7 +30,7 @@ impl Staging {
         Self { region, len, free: vec![(0, len)] }
     }
 
-    /// Whether a value of this many bytes ever fits.
+    /// Whether a value of this many bytes fits into the region when all of it is free.
     pub(crate) fn fits(&self, bytes: u32) -> bool {
         u64::from(bytes) <= self.len
     }

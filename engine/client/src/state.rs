@@ -1,14 +1,14 @@
 //! The handle to the state store. It reads from the *members*, the storage nodes that hold the log and the
 //! state, and writes to them. These are the rules:
 //!
-//! - A write is complete once a quorum has it. A node that has a newer value already counts as one that has
-//!   it.
+//! - A write is complete once a quorum has it. A node that already has a newer value counts towards this
+//!   quorum, too.
 //! - A cell is read from one node, and its place in the order of writes (its *rank*) from a second one. If
 //!   the two differ, the newer cell is written back to a quorum before it is returned. Otherwise, a later
 //!   reader could get the older one.
 //! - A stored value never changes, so it is read from any one node that has it. But it counts as absent only
 //!   if two nodes say that they lack it.
-//! - Only answers of one epoch's members make a quorum together.
+//! - All answers that make a quorum must come from the members of one epoch.
 //! - A base is read from any one node that has folded the log up to the start of the reader's index.
 
 mod quorum;
@@ -176,7 +176,7 @@ impl State {
         self.write_until(deadline_ns, self.put(&put)).await
     }
 
-    /// The base of an object: its value at `cursor`, if no record after `min_folded` has written it. Here,
+    /// The base of an object: its value at `cursor`, if no record after `min_folded` has written it.
     /// `min_folded` is the position where the reader's index begins ([`crate::Log::index_start`]). The answer
     /// comes from a node that has folded the log that far.
     ///
@@ -194,7 +194,7 @@ impl State {
         let object = object(table, key)?;
         let landing = lent.as_ref().map(LentMemory::landing);
         let request = StateRequest::GetBase { object, min_folded, cursor, landing };
-        #[expect(clippy::wildcard_enum_match_arm, reason = "all others are no answers to this")]
+        #[expect(clippy::wildcard_enum_match_arm, reason = "no other reply fits this request")]
         let read = self.one_answer(&request, lent.as_ref(), |reply| match reply {
             Reply::Value(None) => Some(BaseAnswer::Absent),
             Reply::Value(Some(ReadValue { seq, value })) => {
@@ -238,7 +238,7 @@ impl State {
         deadline_ns: u64,
     ) -> Result<Option<Vec<u8>>, StateError> {
         let request = StateRequest::GetResult { root, min_folded, landing: None };
-        #[expect(clippy::wildcard_enum_match_arm, reason = "all others are no answers to this")]
+        #[expect(clippy::wildcard_enum_match_arm, reason = "no other reply fits this request")]
         let read = self.one_answer(&request, None, |reply| match reply {
             Reply::Value(None | Some(ReadValue { value: None, .. })) => Some(None),
             Reply::Value(Some(ReadValue { value: Some(Bytes::Here(bytes)), .. })) => {
@@ -249,9 +249,9 @@ impl State {
         self.read_until(deadline_ns, read).await
     }
 
-    /// Puts a function's binary on a quorum of nodes, under its BLAKE3 hash. The nodes keep it at least until
-    /// the safe point has passed the position `at`. This is the horizon of the record that deploys the
-    /// binary.
+    /// Puts a function's binary on a quorum of nodes, under its BLAKE3 hash. `at` is the horizon of the
+    /// record that deploys the binary. The nodes keep the binary at least until the safe point has passed
+    /// `at`.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unavailable`.
@@ -328,7 +328,8 @@ impl State {
         }
     }
 
-    /// The newer one of the cells that two nodes have. A quorum has it before this returns it.
+    /// Reads a cell from two nodes, and returns the newer one. If they differ, the newer cell is first
+    /// written back to a quorum.
     async fn settled_cell(
         &self,
         object: ObjectKey<'_>,
@@ -342,6 +343,7 @@ impl State {
             };
 
             let rank = cell.as_ref().map(|cell| cell.rank);
+            // `None` means that the first node has the newer cell.
             let newer_on = match second {
                 Some(second) if second.rank > rank => Some(second.node),
                 Some(second) if second.rank < rank => None,
@@ -425,8 +427,9 @@ impl State {
         Ok(answer.map(|(node, rank)| RankOnNode { node, rank }))
     }
 
-    /// Writes a cell that was read to a quorum. `applied` is the position that was applied before the read.
-    /// Returns false if that is too long ago, so that the cell has to be read again.
+    /// Writes a cell that was just read back to a quorum. `applied` is the position that was applied before
+    /// the read. Returns false if a node refuses this position as too old. The cell then has to be read
+    /// again.
     async fn write_back(
         &self,
         object: ObjectKey<'_>,
@@ -537,7 +540,7 @@ impl State {
             let mut nodes = self.nodes_to_ask().await?;
             lacking.enter(self.0.epoch());
             nodes.retain(|node| !lacking.nodes.contains(node));
-            // The node that sent the last piece has the next one at hand.
+            // The node that sent the last piece is asked first, because it has already read the binary.
             nodes.sort_by_key(|node| last_sender != Some(*node));
 
             let mut has_answer = false;
@@ -578,7 +581,7 @@ impl State {
     ) -> Result<Piece, StateError> {
         let request = StateRequest::GetBinary { hash, offset: whole.len() as u64 };
         let reply = self.ask_node_within(node, &request, None, timeout_ns).await?;
-        #[expect(clippy::wildcard_enum_match_arm, reason = "all others are no answers to this")]
+        #[expect(clippy::wildcard_enum_match_arm, reason = "no other reply fits this request")]
         Ok(match reply {
             NodeReply::Reply(Reply::Binary { total, bytes }) if !bytes.is_empty() => {
                 whole.extend_from_slice(&bytes);
@@ -590,7 +593,7 @@ impl State {
     }
 }
 
-/// What a node has answered if it was asked for a piece of a binary.
+/// A node's answer to a request for a piece of a binary.
 enum Piece {
     /// The node has sent a piece, and more pieces follow.
     More,
@@ -615,7 +618,7 @@ struct RankOnNode {
     rank: Option<WriteRank>,
 }
 
-/// The nodes that lack what is looked for.
+/// The nodes that have answered that they lack a stored value or a binary.
 struct LackingNodes {
     /// The epoch in which these nodes are members.
     epoch: Epoch,
@@ -635,14 +638,14 @@ impl LackingNodes {
         }
     }
 
-    /// Whether these nodes are enough to say that it is absent.
+    /// Whether these nodes are enough to conclude that the value or binary does not exist.
     fn are_enough(&self, members: usize) -> bool {
         self.nodes.len() >= 2.min(members)
     }
 }
 
-/// Merges pages of several nodes. If a page is not its node's last one, the node has more keys after it. So
-/// the merged page ends where the first of these pages ends.
+/// Merges pages of several nodes. If a page is not its node's last one, the node's further keys are still
+/// unknown. So the merged page ends at the lowest key with which such a page ends.
 fn merged(pages: Vec<KeyPage>) -> KeyPage {
     let unfinished = pages.iter().filter(|page| !page.is_last);
     let end = unfinished.filter_map(|page| page.keys.last()).min().cloned();
@@ -659,7 +662,7 @@ fn get_cell<'a>(object: ObjectKey<'a>, lent: Option<&LentMemory>) -> StateReques
     StateRequest::GetCell { object, landing: lent.map(LentMemory::landing) }
 }
 
-/// The wire's form of an object's name, if that keeps to the limits.
+/// Checks the lengths of a table's name and a key, and returns them in the form that requests use.
 fn object<'a>(table: &'a str, key: &'a [u8]) -> Result<ObjectKey<'a>, StateError> {
     check_len("table name", table.len(), TABLE_NAME_MAX_BYTES)?;
     check_len("key", key.len(), KEY_MAX_BYTES)?;
@@ -670,7 +673,7 @@ fn check_len(what: &'static str, len: usize, limit: usize) -> Result<(), StateEr
     if len > limit { Err(StateError::TooLarge { what, len, limit }) } else { Ok(()) }
 }
 
-/// Refuses a value that is over the limit of all nodes.
+/// Refuses a value that is longer than [`VALUE_MAX_BYTES`].
 fn check_value(value: Option<&NewValue>) -> Result<(), StateError> {
     value.map_or(Ok(()), |value| check_len("value", value.len() as usize, VALUE_MAX_BYTES))
 }

@@ -35,7 +35,7 @@ pub enum NewValue {
 }
 
 /// Memory that is lent for a large value to land in. Nodes may write there until all clones of `hold` are
-/// dropped, even after the read that got it has ended.
+/// dropped, even after the read for which it was lent has ended.
 #[derive(Clone)]
 pub struct LentMemory {
     /// The region under which [`crate::Driver::expose`] made the memory known to peers.
@@ -65,7 +65,7 @@ pub enum Value {
 /// A cell of a table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cell {
-    /// The cell's place in the order of writes.
+    /// The place of the last write in the order of all writes to the cell.
     pub rank: WriteRank,
     /// The value; `None` if it was deleted.
     pub value: Option<Value>,
@@ -80,7 +80,7 @@ pub struct Base {
     pub value: Option<Value>,
 }
 
-/// The answer to a question for the base of an object.
+/// The answer to a request for the base of an object.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BaseAnswer {
     /// The object was never written.
@@ -93,8 +93,7 @@ pub enum BaseAnswer {
 }
 
 impl NewValue {
-    /// The length in bytes. A value of 4 GiB or more counts as the greatest number, which is over every
-    /// limit.
+    /// The length in bytes. A value of 4 GiB or more counts as `u32::MAX`, which is over every limit.
     #[must_use]
     pub fn len(&self) -> u32 {
         match self {

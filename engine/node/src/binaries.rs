@@ -15,15 +15,15 @@ use halfmoon_sandbox::{Process, Sandbox};
 
 /// How many times to try again to start a binary that another process still has open for writing.
 const BUSY_RETRIES_MAX: u32 = 20;
-/// The longest pause between two tries. The first pause has 2 ms, and each further one twice as much.
+/// The longest pause between two tries. The first pause is 2 ms, and each further one is twice as long.
 const BUSY_PAUSE_MAX: Duration = Duration::from_millis(64);
 
 /// Binaries that were fetched or deployed here.
 #[derive(Clone, Debug)]
 pub struct Binaries {
-    /// Has complete binaries only.
+    /// The directory of complete binaries.
     directory: PathBuf,
-    /// Has files that are not complete yet.
+    /// The directory of files that are not complete yet.
     scratch: PathBuf,
 }
 
@@ -38,7 +38,7 @@ pub enum StoreError {
         /// The hash of the bytes.
         found: Version,
     },
-    /// The disk refuses.
+    /// A file operation has failed.
     #[error("cannot write {}: {source}", path.display())]
     Io {
         /// The file or directory.
@@ -94,13 +94,14 @@ impl Binaries {
         write_executable(&temporary, binary).map_err(io_error(&path))?;
         fs::rename(&temporary, &path).map_err(io_error(&path))?;
 
-        // The name must survive a loss of power as well: roots in the log need it at once.
+        // The file's name must survive a loss of power, too. After a restart, roots in the log need the
+        // binary at once.
         let directory = fs::File::open(&self.directory).map_err(io_error(&path))?;
         directory.sync_all().map_err(io_error(&path))?;
         Ok(path)
     }
 
-    /// Deletes all binaries but these. A worker that runs a deleted one goes on. Blocks.
+    /// Deletes all binaries but these. A worker whose binary is deleted keeps running. Blocks.
     pub fn keep(&self, binaries: &BTreeSet<Version>) -> Result<(), StoreError> {
         for entry in fs::read_dir(&self.directory).map_err(io_error(&self.directory))? {
             let entry = entry.map_err(io_error(&self.directory))?;
@@ -130,8 +131,8 @@ pub(crate) fn write_executable(path: &Path, binary: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Starts a binary in a sandbox, with this environment and these descriptors. Also returns the pipes of its
-/// output and of its errors. Blocks.
+/// Starts a binary in a sandbox, with this environment and these descriptors. Returns the process, and the
+/// pipes of its standard output and standard error. Blocks.
 pub(crate) fn start(
     sandbox: &Sandbox,
     binary: &Path,

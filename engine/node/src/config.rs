@@ -28,7 +28,7 @@ pub struct Config {
     pub node: NodeId,
     /// The directory for the binaries of functions. If it is lost, the engine fetches them again.
     pub data_dir: PathBuf,
-    /// An address for lanes. Nothing listens there yet, because engines connect to the other nodes.
+    /// An address for lanes. It is not used at present, because an engine dials the other nodes itself.
     pub listen: String,
     /// The address for HTTP requests, which is published in the metadata store. Port 0 means any free port.
     pub http: SocketAddr,
@@ -38,7 +38,7 @@ pub struct Config {
     pub tokens: Option<Arc<Tokens>>,
     /// The certificates with which the engine serves HTTPS. `None` means that it serves HTTP.
     pub certificates: Option<Certificates>,
-    /// The HTTP address for others, if it differs from `http`.
+    /// The HTTP address that others use to reach this engine, if it differs from `http`.
     pub advertise: Option<SocketAddr>,
     /// How many workers there may be.
     pub pool: PoolConfig,

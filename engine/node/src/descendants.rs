@@ -18,35 +18,36 @@ use crate::pool::WorkerId;
 
 /// The environment variable that holds the mark.
 const MARK_ENV: &str = "HALFMOON_WORKER";
-/// The file that has the name of the engine's last run. It is in the engine's data directory.
-const RUN_FILE: &str = "workers";
+/// The file in the engine's data directory that holds the name of the last [`WorkerMarker`].
+const NAME_FILE: &str = "workers";
 /// How many times to look for processes that were started while others were killed. With each pass, the
 /// remaining ones have less time to start another.
 const PASSES_MAX: u32 = 16;
-/// How many times to look again at a process without an environment. It may be about to get one, as it begins
-/// another program. Some processes never have one.
+/// How many times to look again at a process without an environment. It may be in the middle of `exec`, and
+/// about to get one. Some processes never have one.
 const UNKNOWN_PASSES_MAX: u32 = 4;
 
-/// One run of an engine, with a unique name.
+/// Marks the workers of one incarnation of an engine. Each mark consists of the marker's unique name and the
+/// worker's number.
 #[derive(Clone, Debug)]
-pub(crate) struct EngineRun(String);
+pub(crate) struct WorkerMarker(String);
 
-impl EngineRun {
-    /// Begins a run with a new name. If the last run on this data directory was killed, its workers may have
-    /// left processes. These are killed now.
-    pub(crate) fn begin(data_dir: &Path, name: u128) -> io::Result<Self> {
-        let path = data_dir.join(RUN_FILE);
-        let run = Self(format!("{name:032x}"));
+impl WorkerMarker {
+    /// Makes a marker with a new name. If the last engine on this data directory was killed, its workers may
+    /// have left processes behind. These are killed now.
+    pub(crate) fn create(data_dir: &Path, name: u128) -> io::Result<Self> {
+        let path = data_dir.join(NAME_FILE);
+        let marker = Self(format!("{name:032x}"));
         match fs::read_to_string(&path) {
-            Ok(last) if last.len() == run.0.len() => Self(last).end(),
-            // There was no run yet, or its name was not written completely.
+            Ok(last) if last.len() == marker.0.len() => Self(last).kill_all(),
+            // No engine has run here yet, or the name was not written completely.
             Ok(_) | Err(_) => {}
         }
 
         let mut options = fs::OpenOptions::new();
         let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        file.write_all(run.0.as_bytes())?;
-        Ok(run)
+        file.write_all(marker.0.as_bytes())?;
+        Ok(marker)
     }
 
     /// The environment variable that marks a worker, and with it all processes that it will start.
@@ -55,12 +56,12 @@ impl EngineRun {
     }
 
     /// Kills the processes that a worker has left behind.
-    pub(crate) fn end_descendants_of(&self, worker: WorkerId) {
+    pub(crate) fn kill_descendants_of(&self, worker: WorkerId) {
         kill_marked(format!("{MARK_ENV}={}.{}\0", self.0, worker.0).as_bytes());
     }
 
     /// Kills the processes that all workers have left behind.
-    pub(crate) fn end(&self) {
+    pub(crate) fn kill_all(&self) {
         kill_marked(format!("{MARK_ENV}={}.", self.0).as_bytes());
     }
 }
@@ -97,7 +98,7 @@ fn kill_marked(mark: &[u8]) {
         }
 
         if killed > 0 {
-            tracing::info!(killed, "what a worker had started is ended with it");
+            tracing::info!(killed, "killed processes that a worker had left behind");
         } else if unknown == 0 || pass >= UNKNOWN_PASSES_MAX {
             return;
         } else {

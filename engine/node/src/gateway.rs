@@ -3,9 +3,9 @@
 //! `routes::ROUTES` lists all requests, and the right that each needs. `docs/operating/http.md` says what
 //! clients may rely on.
 //!
-//! The gateway parses requests, and sends [`Commands`] to the engine's main thread. It has no other way to
-//! that thread. Connections and bodies are limited in number and size, and every request has a deadline.
-//! Every request that has arrived is answered, or its connection is closed.
+//! The gateway parses requests, and sends [`Commands`] to the engine's main thread. It does not reach that
+//! thread in any other way. Connections and bodies are limited in number and size, and every request has a
+//! deadline. Every request that has arrived is answered, or its connection is closed.
 
 mod accept;
 mod access;
@@ -65,7 +65,7 @@ pub struct Context {
     pub commands: Arc<Commands>,
     /// The metrics of the engine.
     pub metrics: Arc<Metrics>,
-    /// Draws ids for invocations.
+    /// The source of random ids for invocations.
     pub draw: Arc<Draw>,
     /// The directory for binaries while their manifests are read.
     pub scratch: PathBuf,
@@ -84,7 +84,8 @@ pub struct Context {
 pub struct Addresses {
     /// The address for calls, and for all other requests if these have no address of their own.
     pub http: SocketAddr,
-    /// An address for all requests, so that the other one can be open to more people.
+    /// The address for administration, which takes all requests. If there is one, `http` takes only calls,
+    /// and can be opened to more clients.
     pub admin: Option<SocketAddr>,
 }
 
@@ -107,7 +108,7 @@ pub enum GatewayError {
         /// The address.
         address: SocketAddr,
     },
-    /// The system refuses.
+    /// The operating system has reported another error.
     #[error("cannot serve HTTP on {address}: {source}")]
     Io {
         /// The address.
@@ -171,7 +172,7 @@ impl Gateway {
     }
 
     /// Prepares clients for the end of the engine. Each connection closes after its current request. New
-    /// connections are still accepted, to tell their clients.
+    /// connections are still accepted, so that their clients learn that the engine stops.
     pub fn drain(&self) {
         self.engine_state.send_replace(EngineState::Stopping);
     }
@@ -188,7 +189,7 @@ impl Gateway {
             };
             if !runtime.block_on(all_have_ended) {
                 tracing::warn!(
-                    "connections of clients that have not read their answers, or are silent, are closed"
+                    "closing the connections of clients that are silent or have not read their answers"
                 );
             }
             runtime.shutdown_background();
@@ -196,8 +197,8 @@ impl Gateway {
     }
 }
 
-/// The number of threads that suits this machine. Each request and each answer may wake all of them. On two
-/// processors, the main thread needs one. So there, a second thread of the gateway would only add to the
+/// The number of threads that suits this machine. Each request and each answer may wake all of them. On a
+/// machine with two processors, the main thread needs one of them, so a second gateway thread would only add
 /// latency.
 fn thread_count() -> usize {
     let processors = std::thread::available_parallelism().map_or(1, NonZero::get);

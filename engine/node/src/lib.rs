@@ -7,13 +7,14 @@
 //! ```
 //! - [`run`] runs an engine: it starts all parts, and its main thread serves them.
 //! - [`pool`] decides which worker runs which invocation, and does no I/O.
-//! - [`halfmoon_roots`] has the life of roots: requests, attempts, retries.
+//! - [`halfmoon_roots`] manages the life of roots: requests, attempts, retries.
 //!
 //! # Invariants
 //! - The main thread never blocks on another thread. The gateway's threads and the thread that starts workers
-//!   reach it by queues.
+//!   reach it through queues.
 //! - The engine copies what a worker has sent before it parses or stores it, because the worker can change
-//!   the original. Only long values that are written to tables go to storage from where they lie.
+//!   the original. Only long values that are written to tables go to storage straight from the worker's
+//!   memory.
 //! - A worker that breaks a rule or a time limit, or dies, costs only the attempts that it ran.
 
 #![forbid(unsafe_code)]

@@ -20,7 +20,7 @@ use crate::gateway::{ManifestReader, ReadManifestError};
 const DESCRIBE_ENV: &str = "HALFMOON_DESCRIBE";
 /// How long a binary may take to print its manifest.
 const PRINT_WITHIN: Duration = Duration::from_secs(10);
-/// Bytes of the binary's error output that are passed on.
+/// The most bytes of the binary's error output that are passed on to the client.
 const ERRORS_MAX_BYTES: u64 = 1024;
 
 /// Runs each binary in a process of its own.
@@ -32,7 +32,8 @@ impl ManifestReader for SandboxedManifestReader {
         let environment = [(DESCRIBE_ENV.into(), "1".into())];
         let (process, [output, errors]) =
             binaries::start(&self.0, path, &environment, &[]).map_err(ReadManifestError::Start)?;
-        // A manifest that is too long is cut after its limit, so that it is refused later.
+        // A manifest that is too long is cut one byte past the limit. So it is still too long, and is refused
+        // later.
         let output = read_on_thread(output, DEPLOY_MAX_BYTES as u64 + 1);
         let errors = read_on_thread(errors, ERRORS_MAX_BYTES);
 
@@ -55,7 +56,7 @@ impl ManifestReader for SandboxedManifestReader {
     }
 }
 
-/// Waits until the process ends, or its time is over.
+/// Waits for the end of the process, for [`PRINT_WITHIN`] at most. Returns whether it has ended.
 fn ends_in_time(process: &Process) -> io::Result<bool> {
     let pidfd = rustix::process::pidfd_open(process.pid(), PidfdFlags::empty())?;
     let seconds = i64::try_from(PRINT_WITHIN.as_secs()).unwrap_or(i64::MAX);

@@ -24,33 +24,36 @@ use halfmoon_transport::{ExposeError, Memory, RegionId, Transport as _};
 use crate::config::Config;
 use crate::gateway::{Addresses, Gateway, LAST_ANSWERS_WITHIN};
 use crate::status::{self, Constants, Network};
-use crate::successor::Successor;
+use crate::successor::SuccessorWatch;
 use crate::workers::{Expose, Workers};
 
 use bell::WatchedBell;
 pub use error::RunError;
 
-/// The longest sleep. If nothing happens, a stop is noticed this late.
+/// The longest sleep. An idle engine notices a request to stop after this time at the latest.
 const SLEEP_MAX: Duration = Duration::from_millis(20);
 /// The longest sleep while a message waits for room on the way to a worker. The worker does not ring the
 /// doorbell when there is room again.
 const SLEEP_FOR_ROOM_MAX: Duration = Duration::from_micros(500);
-/// Commands of the gateway that are taken in one turn.
+/// The most commands of the gateway that are taken in one turn.
 const COMMANDS_PER_TURN_MAX: usize = 256;
-/// The longest time that one turn spends on commands, and again on tasks, before the network is served. With
-/// this limit, the engine reports to the sequencer in time even when it gets only a tenth of a processor.
-/// The fixed cost of a turn is still small compared with this time.
+/// The longest time that one turn spends on commands before the network is served. The same limit holds for
+/// tasks. With this limit, the engine reports to the sequencer in time even when it gets only a tenth of a
+/// processor. The fixed cost of a turn is still small compared with this time.
 const WORK_MAX: Duration = Duration::from_millis(5);
-/// How long a stopped engine goes on answering at least, unless its time to drain is shorter. So a client
-/// that checks the engine's health every second learns of the stop before connections are refused.
+/// The least time for which an engine keeps answering after it was told to stop, unless [`Config::drain`] is
+/// shorter. So a client that checks the engine's health every second learns of the stop before connections
+/// are refused.
 const STOP_NOTICE_MIN: Duration = Duration::from_secs(1);
 /// The longest time that a stopped engine waits until its last messages have left.
 const LAST_MESSAGES_WITHIN: Duration = Duration::from_millis(200);
 
+/// The engine's client of the log and the state store, which owns the lanes to the other nodes.
 type Lanes = Driver<Wire, MetaDirectory>;
 
-/// Runs an engine until `stop` is set. Then it begins nothing more, gives running roots time to end, answers
-/// all callers, and returns. An engine that was away for too long begins anew, as another incarnation.
+/// Runs an engine until `stop` is set. Then the engine starts no new roots, gives running roots time to end,
+/// answers all callers, and returns. An engine that was evicted, or has fallen behind the start of the log,
+/// restarts as a new incarnation.
 pub fn run(mut config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
     let sandbox = Arc::new(start::make_sandbox(&config)?);
     loop {
@@ -103,7 +106,7 @@ struct Node {
     /// Whether the gateway's address is in the metadata store.
     is_published: bool,
     /// Finds out whether another process has this engine's number.
-    successor: Successor,
+    successor: SuccessorWatch,
     /// The thread that removes this engine's address from the metadata store.
     withdrawal: Option<JoinHandle<()>>,
 }
@@ -164,16 +167,16 @@ impl Node {
         }
 
         let now_ns = self.engine.executor().now_ns();
-        if !self.engine.lease().is_fresh(now_ns) && self.successor.is_there() {
+        if !self.engine.lease().is_fresh(now_ns) && self.successor.has_found_one() {
             return Err(RunError::Replaced(own_number));
         }
         Ok(())
     }
 
-    /// Begins nothing more. The gateway goes on: it tells clients that the engine stops, and answers requests
-    /// that are under way.
+    /// Stops starting new roots. The gateway keeps running: it tells clients that the engine stops, and
+    /// answers requests that are under way.
     fn drain(&mut self) {
-        tracing::info!("stopping: nothing more is begun");
+        tracing::info!("stopping: no new calls are started");
         self.engine.drain();
         self.workers.drain();
         self.commands.set_ready(false);
@@ -183,7 +186,7 @@ impl Node {
         self.withdraw();
     }
 
-    /// Runs one turn: takes what workers and clients want, lets the tasks run, sends, and then waits.
+    /// Runs one turn: takes the requests of workers and clients, lets the tasks run, sends, and then waits.
     fn run_turn(&mut self) -> Result<(), RunError> {
         let (began, now) = (Instant::now(), self.began.elapsed());
         self.workers.handle_reports(now);
@@ -205,7 +208,7 @@ impl Node {
             self.commands.set_ready(self.engine.lease().is_recent(now_ns));
         }
 
-        // Workers are started and get their invocations. Binaries that are missing for this are fetched.
+        // Starts workers, gives them their invocations, and fetches the binaries that they lack.
         for version in self.workers.carry_out(&mut ExposeOverLanes(&mut self.driver)) {
             let fetch =
                 Rc::clone(&self.workers).fetch(self.engine.state().clone(), now_ns, version);
@@ -264,7 +267,8 @@ impl Node {
         metrics.lane_bytes_copied_total.store(copied, Ordering::Relaxed);
     }
 
-    /// Publishes the gateway's address, once. Blocks for a moment, before the first request.
+    /// Publishes the gateway's address, once. This blocks for a moment, but it happens before the engine
+    /// reports that it is ready.
     fn publish(&mut self) -> Result<(), RunError> {
         if !self.is_published {
             versions::publish(&*self.config.meta, &self.entry, self.config.versions)?;
@@ -289,8 +293,8 @@ impl Node {
         self.commands.set_ready(false);
         self.workers.stop();
 
-        // Tasks keep each other's shared data alive, so all of them are dropped together. After that, it is
-        // known what each root was still waiting for, and callers learn what may have happened.
+        // Tasks keep each other's shared data alive, so all of them are dropped together. Only then is it
+        // known how far each root has come, so that its callers can be told whether it may have had effects.
         self.engine.executor().clear();
         dismiss(&self.engine, why);
         self.commands.close(why);
@@ -302,14 +306,16 @@ impl Node {
             gateway.stop(LAST_ANSWERS_WITHIN);
         }
 
-        // This comes last, because the metadata store may be slow. No caller waits for this engine any more.
+        // The address is withdrawn last, because the metadata store may be slow. No caller waits for this
+        // engine any more.
         self.withdraw();
         if self.withdrawal.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread that takes this engine's address back has panicked");
+            tracing::error!("the thread that withdraws this engine's address has panicked");
         }
     }
 
-    /// Waits until the last messages have left. Other engines need them to take over what has not ended here.
+    /// Waits until the last messages have left. They let other engines take over the unfinished roots at
+    /// once.
     fn send_last_messages(&mut self) {
         let end = Instant::now() + LAST_MESSAGES_WITHIN;
         while self.driver.endpoint_mut().has_lanes() && Instant::now() < end {

@@ -1,7 +1,7 @@
-//! Decides which invocation runs in which worker process. The caller starts and stops the processes.
+//! Decides which invocation runs in which worker process. The pool's owner starts and stops the processes.
 //!
-//! [`Shares`] counts the workers and the places in the queue that each function has. Its rules S1 and S2
-//! say whether a function may have another one.
+//! [`Shares`] counts the workers and the places in the queue that each function has. Its rules S1 and S2 say
+//! whether a function may have another one. The pool adds these rules:
 //!
 //! - P1. A worker runs functions of one binary. An isolated function has its worker to itself, and other
 //!   functions share theirs. An invocation gets a worker of its own only if no shared one has room.
@@ -9,15 +9,15 @@
 //!   callees, so the deepest callee always finds one. Each of these workers runs one invocation at a time.
 //! - P3. The number of invocations that wait is bounded. Further ones are refused at once.
 //! - P4. If a worker dies before it is ready, the invocation that has waited longest for its binary fails. So
-//!   a binary that cannot start is not started for ever.
+//!   a binary that cannot start is not retried for ever.
 //! - P5. No function keeps the others out, however many invocations it has and however slow they are. By rule
 //!   S1, it gets neither all workers nor all places in the queue. A callee counts towards the function of its
-//!   root. A worker with many invocations counts for the root of one of them.
+//!   root. A worker with many invocations counts towards the root function of one of them.
 //! - P6. If several functions may have a worker, the one whose namespace has the fewest workers is served
 //!   first. Among these, it is the function that has the fewest itself, and then the one that was served
 //!   longest ago. Of the invocations of one function, the deepest is served first, then the oldest.
-//! - P7. An invocation may allow only few others in its worker. It gets a worker even if other invocations
-//!   keep coming. For that, one worker of its root gets no further invocations while this one waits, until
+//! - P7. An invocation may limit how many others share its worker. It gets a worker even if other invocations
+//!   keep coming. For that, while it waits, one worker of its root function gets no further invocations until
 //!   that worker is idle.
 
 mod assignments;
@@ -44,9 +44,9 @@ pub struct PoolConfig {
     /// used. This number also bounds how many isolated functions run at once. A caller that waits for its
     /// callee counts as running.
     pub workers_max: usize,
-    /// Idle workers that are kept, however long they have been idle.
+    /// The number of idle workers that are kept, however long they have been idle.
     pub workers_min: usize,
-    /// Invocations that may wait for a worker.
+    /// The most invocations that may wait for a worker.
     pub queue_max: usize,
     /// How long a worker beyond `workers_min` is kept idle.
     pub idle_for: Duration,
@@ -61,7 +61,7 @@ pub struct WorkerId(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
-/// An action for the caller of the pool.
+/// An action that the pool's owner has to carry out.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
     /// Start a process of this binary. Then call [`Pool::ready`] or [`Pool::exited`].
@@ -95,7 +95,7 @@ pub struct Pool {
     workers: BTreeMap<WorkerId, Worker>,
     /// Idle workers, the most recently used last.
     idle_workers: BTreeMap<Version, Vec<WorkerId>>,
-    /// Busy workers that may run more.
+    /// Busy workers that may take further invocations.
     open_workers: BTreeMap<Version, BTreeSet<WorkerId>>,
     /// Busy workers, by the function of the root.
     worker_shares: Shares,
@@ -159,7 +159,7 @@ impl Pool {
         }
     }
 
-    /// The idle workers, each with the time since when it is idle.
+    /// The idle workers, each with the time at which it became idle.
     fn idle_since(&self) -> Vec<(Duration, WorkerId)> {
         let since = |worker: &Worker| match worker.state {
             WorkerState::Idle { since } => Some(since),
@@ -207,8 +207,8 @@ impl Pool {
         self.schedule();
     }
 
-    /// Notes that an invocation has left its worker. Returns whether the caller has to end the worker,
-    /// because it is unfit and runs nothing any more.
+    /// Notes that an invocation has left its worker. Returns whether the pool's owner has to end the worker,
+    /// because it is unfit (see [`Pool::close`]) and runs nothing any more.
     #[must_use]
     pub fn left(&mut self, id: WorkerId, ticket: Ticket) -> bool {
         let Some(Worker { state: WorkerState::Busy(assigned), .. }) = self.workers.get_mut(&id)
@@ -227,11 +227,12 @@ impl Pool {
         is_empty && is_unfit
     }
 
-    /// Notes that a worker is unfit: it gets no further invocations.
+    /// Marks a worker as *unfit*: it gets no further invocations, and has to end after its last one.
     pub fn close(&mut self, id: WorkerId) {
         self.close_by(id, Capacity::close_for_good);
     }
 
+    /// Gives a busy worker no further invocations. `close` decides whether that is for now or for good.
     fn close_by(&mut self, id: WorkerId, close: fn(&mut Capacity)) {
         if let Some(Worker { state: WorkerState::Busy(assigned), version }) =
             self.workers.get_mut(&id)
@@ -303,10 +304,11 @@ impl Pool {
         if self.workers.len() >= self.config.workers_max {
             self.make_room();
         }
-        // A worker that is being stopped counts until it is gone. Its exit schedules again.
+        // A worker that is being stopped counts until it is gone. When it exits, `schedule` runs again.
         if self.workers.len() >= self.config.workers_max {
             return;
         }
+
         self.last_worker += 1;
         let id = WorkerId(self.last_worker);
         self.workers.insert(id, Worker { version, state: WorkerState::Starting });

@@ -26,24 +26,24 @@ use halfmoon_sandbox::Sandbox;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 
 use crate::binaries::{self, Binaries, StoreError};
-use crate::descendants::EngineRun;
+use crate::descendants::WorkerMarker;
 use crate::pool::WorkerId;
 
 use child::Child;
 
-/// Pause between two looks at the memory that workers take. A function that takes memory as fast as it can
-/// gets some 100 MiB further in that time.
+/// The pause between two checks of the memory that workers take. A function that allocates as fast as it can
+/// gains about 100 MiB in that time.
 const CHECK_MEMORY_EVERY: Duration = Duration::from_millis(100);
 /// Variables that workers get from the engine's own environment.
 const INHERITED_VARIABLES: [&str; 6] =
     ["PATH", "LANG", "TZ", "RUST_LOG", "RUST_BACKTRACE", "HALFMOON_SPIN"];
 
-/// What a worker runs now, for the lines that it prints.
+/// A text that says what a worker runs now. It is logged with each line that the worker prints.
 pub(crate) type Label = Arc<Mutex<String>>;
 
-/// Starts and ends the processes of workers. No call blocks. [`Spawner::poll`] reports what follows.
+/// Starts and ends the processes of workers. No call blocks. [`Spawner::poll`] reports the results.
 pub(crate) trait Spawner {
-    /// Starts a worker from the program at `path`. The worker takes up the channel.
+    /// Starts a worker from the program at `path`. The worker connects to `channel`.
     fn spawn(&self, id: WorkerId, path: PathBuf, channel: &EngineSide, label: Label);
 
     /// Ends a worker.
@@ -58,7 +58,7 @@ pub(crate) trait Spawner {
     /// The next event, if there is one.
     fn poll(&self) -> Option<Event>;
 
-    /// Whether workers see only files that are opened for them.
+    /// Whether the sandbox limits which files workers can use.
     fn closes_files(&self) -> bool;
 }
 
@@ -111,7 +111,7 @@ struct SpawnerThread {
     wake: Box<dyn Fn() + Send>,
     binaries: Binaries,
     sandbox: Arc<Sandbox>,
-    run: EngineRun,
+    marker: WorkerMarker,
     /// Memory that one worker may take, in MiB; 0 means no limit.
     memory_mib: u32,
     children: BTreeMap<WorkerId, Child>,
@@ -124,7 +124,7 @@ impl ThreadedSpawner {
     pub(crate) fn start(
         binaries: Binaries,
         sandbox: Arc<Sandbox>,
-        run: EngineRun,
+        marker: WorkerMarker,
         memory_mib: u32,
         wake: impl Fn() + Send + 'static,
     ) -> io::Result<Self> {
@@ -140,7 +140,7 @@ impl ThreadedSpawner {
             wake: Box::new(wake),
             binaries,
             sandbox,
-            run,
+            marker,
             memory_mib,
             children: BTreeMap::new(),
             check_memory_at: Instant::now(),
@@ -219,7 +219,7 @@ impl SpawnerThread {
 
         self.children.values().for_each(Child::kill);
         self.children.values().for_each(Child::wait);
-        self.run.end();
+        self.marker.kill_all();
     }
 
     /// Carries out all waiting orders. Returns false after [`Order::Stop`].
@@ -247,7 +247,7 @@ impl SpawnerThread {
                 }
                 Order::Keep(binaries) => {
                     if let Err(error) = self.binaries.keep(&binaries) {
-                        tracing::warn!(%error, "binaries that no function has any more stay here");
+                        tracing::warn!(%error, "cannot delete unused binaries");
                     }
                 }
                 Order::Stop => return false,
@@ -257,7 +257,7 @@ impl SpawnerThread {
     }
 
     fn report(&self, event: Event) {
-        // The other side only goes away when the engine ends.
+        // Sending fails only if the engine is ending.
         self.events.send(event).ok();
         (self.wake)();
     }
@@ -276,7 +276,7 @@ impl SpawnerThread {
                 environment.push((name.into(), value));
             }
         }
-        for (name, value) in channel.environment.into_iter().chain([self.run.mark(id)]) {
+        for (name, value) in channel.environment.into_iter().chain([self.marker.mark(id)]) {
             environment.push((name.into(), value.into()));
         }
 
@@ -285,7 +285,7 @@ impl SpawnerThread {
         Child::new(process, outputs, label)
     }
 
-    /// Waits for an order, for something that a worker prints, or for the end of one. If the memory of
+    /// Waits for an order, for something that a worker prints, or for the end of a worker. If the memory of
     /// workers is limited, the wait ends in time to check it.
     fn wait(&self) {
         let mut fds = vec![PollFd::new(&self.bell, PollFlags::IN)];
@@ -300,7 +300,7 @@ impl SpawnerThread {
             let pause = self.check_memory_at.saturating_duration_since(Instant::now());
             Timespec { tv_sec: 0, tv_nsec: pause.min(CHECK_MEMORY_EVERY).subsec_nanos().into() }
         });
-        // If the poll is interrupted, the thread looks around once more.
+        // If the poll is interrupted, the thread's loop simply runs once more.
         rustix::event::poll(&mut fds, timeout.as_ref()).ok();
 
         // Reading the bell's counter resets it.
@@ -320,8 +320,9 @@ impl SpawnerThread {
 
         for (id, how) in ended {
             let child = self.children.remove(&id);
-            self.run.end_descendants_of(id);
-            // This removes the directory for temporary files, which the descendants may have used until now.
+            self.marker.kill_descendants_of(id);
+            // Dropping the child removes its directory for temporary files, which the descendants may have
+            // used until now.
             drop(child);
             self.report(Event::Exited { id, how });
         }

@@ -10,8 +10,9 @@ use crate::workers::{WorkerStatus, Workers};
 /// Facts that do not change while an engine runs.
 pub(crate) struct Constants {
     pub(crate) durability: &'static str,
+    /// How the reactor does its I/O.
     pub(crate) backend: String,
-    /// What the sandbox keeps functions from.
+    /// The protections of the sandbox, each as a text.
     pub(crate) sandbox: Vec<String>,
 }
 
@@ -33,8 +34,8 @@ pub(crate) fn describe(
     if what == Document::Engine {
         answer["workers"] = workers.status().into_iter().filter_map(describe_worker).collect();
         answer["transport"] = json!({
-            "tcp": describe_share(network.traffic.tcp),
-            "rdma": describe_share(network.traffic.rdma),
+            "tcp": describe_traffic(network.traffic.tcp),
+            "rdma": describe_traffic(network.traffic.rdma),
             "lanes": network.lanes.iter().filter_map(describe_lane).collect::<Vec<_>>(),
         });
         answer["durability"] = constants.durability.into();
@@ -44,12 +45,13 @@ pub(crate) fn describe(
     answer
 }
 
-/// One transport's share of the traffic.
-fn describe_share(share: TransportTraffic) -> Value {
-    json!({ "lanes": share.lanes, "bytes": share.bytes })
+/// Describes the traffic of one transport.
+fn describe_traffic(traffic: TransportTraffic) -> Value {
+    json!({ "lanes": traffic.lanes, "bytes": traffic.bytes })
 }
 
-/// A lane that uses a network, with the transport that it uses, and the reason if that is not RDMA.
+/// Describes a lane: its peer, its transport, and the reason if that is not RDMA. Returns `None` if the lane
+/// uses no network.
 fn describe_lane(lane: &PeerLane) -> Option<Value> {
     let carrier = lane.carrier?;
     Some(json!({
@@ -60,7 +62,7 @@ fn describe_lane(lane: &PeerLane) -> Option<Value> {
     }))
 }
 
-/// A worker whose process has started, with one of its invocations.
+/// Describes a worker and one of its invocations. Returns `None` if its process has not started yet.
 fn describe_worker(worker: WorkerStatus) -> Option<Value> {
     let first = worker.first_invocation.as_ref();
     Some(json!({

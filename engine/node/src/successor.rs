@@ -14,16 +14,17 @@ use std::time::Duration;
 use halfmoon_meta::{MetaStore, nodes};
 use halfmoon_wire::{Incarnation, NodeId, Role};
 
-/// Pause between two looks.
+/// The pause between two reads of the metadata store.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// A thread that looks into the metadata store when it is asked to. It ends when this handle is dropped.
-pub(crate) struct Successor {
+/// A handle to a thread that checks the metadata store for a *successor*: a later incarnation with this
+/// engine's number. The thread checks only when it is asked to, and ends when the handle is dropped.
+pub(crate) struct SuccessorWatch {
     questions: SyncSender<()>,
-    is_there: Arc<AtomicBool>,
+    has_found_one: Arc<AtomicBool>,
 }
 
-impl Successor {
+impl SuccessorWatch {
     /// Starts the thread for this incarnation of an engine.
     pub(crate) fn new(
         meta: Arc<dyn MetaStore>,
@@ -32,13 +33,14 @@ impl Successor {
     ) -> io::Result<Self> {
         // At most one question waits. A second one would get the same answer.
         let (questions, received_questions) = sync_channel(1);
-        let is_there = Arc::new(AtomicBool::new(false));
-        let is_found = Arc::clone(&is_there);
+        let has_found_one = Arc::new(AtomicBool::new(false));
+        let shared_flag = Arc::clone(&has_found_one);
+
         let look = move || {
             while let Ok(()) = received_questions.recv() {
                 match nodes::find(&*meta, Role::Engine, node) {
                     Ok(Some(entry)) if entry.incarnation() > own => {
-                        return is_found.store(true, Ordering::Release);
+                        return shared_flag.store(true, Ordering::Release);
                     }
                     Ok(_) => {}
                     Err(error) => tracing::debug!(%error, "cannot look for another engine"),
@@ -46,14 +48,15 @@ impl Successor {
                 thread::sleep(LOOK_EVERY);
             }
         };
+
         thread::Builder::new().name("successor".to_owned()).spawn(look)?;
-        Ok(Self { questions, is_there })
+        Ok(Self { questions, has_found_one })
     }
 
     /// Whether the thread has found a later engine so far. Also asks it to look again. Never blocks.
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn has_found_one(&self) -> bool {
         self.questions.try_send(()).ok();
-        self.is_there.load(Ordering::Acquire)
+        self.has_found_one.load(Ordering::Acquire)
     }
 }
 
@@ -64,15 +67,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_incarnation_is_found_and_the_own_one_is_not() {
+    fn only_a_later_incarnation_counts_as_a_successor() {
         let directory = tempfile::tempdir().unwrap();
         let meta = Arc::new(FileStore::open(directory.path()).unwrap());
         let (node, address) = (NodeId(21), "127.0.0.1:1".parse().unwrap());
         let entry = |number| NodeEntry::new(Role::Engine, node, Incarnation(number), address);
         let successor_of =
-            |number| Successor::new(meta.clone(), node, Incarnation(number)).unwrap();
-        let wait_for = |successor: &Successor| {
-            while !successor.is_there() {
+            |number| SuccessorWatch::new(meta.clone(), node, Incarnation(number)).unwrap();
+        let wait_for = |successor: &SuccessorWatch| {
+            while !successor.has_found_one() {
                 thread::yield_now();
             }
         };
@@ -80,7 +83,7 @@ mod tests {
         nodes::publish(&*meta, &entry(3)).unwrap();
         let (after_2, after_3) = (successor_of(2), successor_of(3));
         wait_for(&after_2);
-        assert!(!after_3.is_there());
+        assert!(!after_3.has_found_one());
 
         nodes::publish(&*meta, &entry(4)).unwrap();
         wait_for(&after_3);

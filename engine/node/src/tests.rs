@@ -55,9 +55,9 @@ use crate::pool::{PoolConfig, WorkerId};
 use crate::spawner::{Event, Label, Spawner};
 use crate::workers::{Expose, Workers};
 
-/// If a test waits for more rounds, what it waits for never comes.
+/// The most rounds that a test waits for something. After that, the test fails.
 const ROUNDS_MAX: usize = 200_000;
-/// The binary of all workers. It only has a hash, because the workers are threads of the test.
+/// The binary of all workers. Only its hash matters, because the workers are threads of the test.
 const BINARY: &[u8] = b"what every worker of a test runs";
 
 /// An engine on the thread of its test, without a gateway and without processes.
@@ -169,7 +169,7 @@ impl Spawner for ThreadWorkers {
 /// The memory that each worker shares with the engine.
 type Arenas = RefCell<Vec<Arc<dyn Memory>>>;
 
-/// Exposes the memory of workers to the storage nodes of the test, and notes it.
+/// Exposes the memory of workers to the storage nodes of the test, and adds it to `arenas`.
 struct ExposeAndNote<'a> {
     world: &'a mut World,
     arenas: &'a Arenas,
@@ -308,7 +308,7 @@ impl TestEngine {
             }
             self.round();
         }
-        panic!("it never came: {what}");
+        panic!("timed out while waiting for {what}");
     }
 
     /// Waits until this many functions have come to the gate.
@@ -316,7 +316,7 @@ impl TestEngine {
         self.until("a function at the gate", |_| gate.arrived() == count);
     }
 
-    /// Lets the storage nodes answer nothing, until [`TestEngine::unmute_storage`].
+    /// Makes the storage nodes ignore all requests, until [`TestEngine::unmute_storage`].
     fn mute_storage(&mut self) {
         (0..3).for_each(|node| self.world.node(node).mute = true);
     }
@@ -372,7 +372,9 @@ impl TestEngine {
     fn cancel(&mut self, id: InstanceId) -> Option<oneshot::Receiver<Invoked>> {
         let (reply, cancelled) = oneshot::channel();
         self.carry_out(Command::Cancel(id, reply));
-        let Cancelled::Asked(end) = self.answer(cancelled) else { panic!("it has not ended") };
+        let Cancelled::Asked(end) = self.answer(cancelled) else {
+            panic!("the root is not cancellable")
+        };
         end
     }
 
@@ -410,6 +412,7 @@ impl TestEngine {
         self.answer(answer)
     }
 
+    /// The value of the metric that `count` selects.
     fn counted(&self, count: impl Fn(&Metrics) -> &AtomicU64) -> u64 {
         count(self.inner.metrics()).load(Ordering::Relaxed)
     }

@@ -111,7 +111,7 @@ pub(crate) struct Workers {
     abandoned: RefCell<VecDeque<AbandonedInvocation>>,
     /// Abandoned invocations that have ended since the last turn, each with its worker.
     ended_abandoned: RefCell<Vec<(WorkerId, Ticket)>>,
-    /// Workers that were lost, for sessions that have yet to notice.
+    /// Workers that have ended or were killed. They are remembered so that their sessions can learn why.
     lost_workers: RefCell<VecDeque<LostWorker>>,
     /// Processes that are gone, but have left messages. They are kept for one turn, so that sessions can take
     /// the messages.
@@ -159,7 +159,7 @@ impl Workers {
         })
     }
 
-    /// Begins no more attempts of roots. Those that run come to their end.
+    /// Gives no more workers to roots. Roots that already run can finish.
     pub(crate) fn drain(&self) {
         self.admission.set(Admission::CalleesOnly);
         // A root that waits for a worker notices that its request is dropped, and stops waiting.
@@ -205,7 +205,7 @@ impl Workers {
         }
     }
 
-    /// Takes the messages of all workers, and sends them delayed answers.
+    /// Takes the messages of all workers, and sends them the answers that had to wait for room.
     fn handle_messages(&self, now: Duration) {
         // The loop borrows the workers. So it only notes which ones need an action, and the actions come
         // after the loop.
@@ -271,7 +271,7 @@ impl Workers {
         self.missing_binaries.take()
     }
 
-    /// Gives a worker to the invocation that waits for it.
+    /// Gives a worker to the invocation that waits for it. If the request was dropped, frees the place again.
     fn assign(&self, ticket: Ticket, id: WorkerId) {
         match self.requests.borrow_mut().remove(&ticket) {
             Some(request) => {

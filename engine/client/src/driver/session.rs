@@ -1,4 +1,4 @@
-//! The lanes of a client. This dials peers, handles their messages, and sends what waits for them.
+//! The lanes of a client. A [`Session`] dials peers, handles their messages, and sends what waits for them.
 
 mod inbox;
 mod links;
@@ -26,8 +26,8 @@ const APPLY_PER_TURN: usize = 8 * 1024;
 /// another sequencer.
 const STALL_NS: u64 = 100_000_000;
 
-/// An engine reports before its time once it has applied this many bytes of records. Storage nodes wait for
-/// the report to fold them, and keep only so many in memory.
+/// An engine sends its next report early once it has applied this many bytes of records since the last one.
+/// Storage nodes cannot fold these records before the report, and have only limited memory for them.
 const REPORT_AFTER_BYTES: u64 = 8 << 20;
 
 /// All lanes of a client.
@@ -43,13 +43,13 @@ pub(super) struct Session<D> {
     to_close: Vec<LaneId>,
     /// `None` while there is no active sequencer.
     report_times: Option<ReportTimes>,
-    /// The number of times that the client has found or lost its sequencer. By this, a task that catches up
-    /// with the log notices that it was started for an earlier sequencer.
+    /// The number of times that the client has found or lost its sequencer. A task that catches up with the
+    /// log uses this number to notice that it was started for an earlier sequencer.
     sequencer_changes: Rc<Cell<u64>>,
     last_progress: Progress,
 }
 
-/// When the client last made progress. By this, it notices that the log stands still.
+/// When the client last made progress. The client uses this to notice that the log has stalled.
 struct Progress {
     applied: SeqNum,
     at_ns: u64,
@@ -61,7 +61,7 @@ struct ReportTimes {
     /// The time between two reports, in ns.
     every_ns: u64,
     next_ns: u64,
-    /// The next report is also due once the records that were applied have this many bytes in all.
+    /// The next report is also due once the total size of the applied records reaches this many bytes.
     next_bytes: u64,
 }
 
@@ -225,7 +225,7 @@ impl<D: Directory> Session<D> {
             core.executor.next_deadline_ns(),
             core.needs_sequencer().then_some(is_stalled_at_ns),
             self.sequencers.wake_at_ns(),
-            // These wait until there is an active sequencer.
+            // Reports and appends are only due while there is an active sequencer.
             self.report_times.map(|report| report.next_ns),
             self.report_times.map(|_| core.send_by_ns.get()),
             self.report_times.and_then(|_| core.submissions.borrow().next_retry_ns()),
@@ -246,7 +246,7 @@ impl<D: Directory> Session<D> {
             }
         }
 
-        // This also keeps observers that were added meanwhile.
+        // Puts the observers back, together with any that were added meanwhile.
         let mut kept = self.core.observers.borrow_mut();
         let added = std::mem::replace(&mut *kept, observers);
         kept.extend(added);
@@ -264,7 +264,7 @@ impl<D: Directory> Session<D> {
         }
     }
 
-    /// Sends the appends that wait, if the time has come for one of them.
+    /// Sends all appends that wait, if at least one of them is due.
     fn send_appends<T: Transport>(&mut self, endpoint: &mut Endpoint<T>, lane: LaneId) {
         let now_ns = self.core.executor.now_ns();
         let mut submissions = self.core.submissions.borrow_mut();
@@ -290,7 +290,8 @@ impl<D: Directory> Session<D> {
         }
     }
 
-    /// Sends the report that renews the engine's lease, and lets the safe point move.
+    /// Sends a report to the sequencer, if one is due. The report renews the engine's lease, and lets the
+    /// safe point move.
     fn report(&mut self) {
         let now_ns = self.core.executor.now_ns();
         let Some(times) = self.report_times.as_mut() else { return };
@@ -319,7 +320,8 @@ impl<D: Directory> Session<D> {
         }
     }
 
-    /// Asks for another sequencer if nothing was applied for long: perhaps this one is deposed.
+    /// Asks the directory for sequencers if a task waits and nothing was applied for [`STALL_NS`]. Another
+    /// sequencer may have taken over.
     fn watch_for_stall(&mut self) {
         let now_ns = self.core.executor.now_ns();
         let applied = self.core.applied();
@@ -348,7 +350,7 @@ fn send_outbox<T: Transport>(endpoint: &mut Endpoint<T>, lane: LaneId, outbox: &
             Ok(()) => drop(outbox.items.pop_front()),
             Err(SendError::Full | SendError::Dead) => return,
             Err(error @ SendError::TooLong { .. }) => {
-                // Without this, the task that sent the message would wait for an answer for ever.
+                // If the lane stayed open, the task that sent the message would wait for an answer for ever.
                 tracing::error!(%error, "a message does not fit the peer's ring");
                 endpoint.close(lane);
                 return;

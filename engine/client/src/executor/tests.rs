@@ -44,6 +44,7 @@ fn a_task_runs_when_it_is_woken_and_hands_over_its_result() {
     let second = executor.spawn(async move { first.await.unwrap() + 1 }).unwrap();
     executor.run_ready(0);
     assert!(!second.is_finished());
+
     gate.open();
     executor.run_ready(0);
     assert_eq!(*second.join.result.borrow(), Some(Ok(8)));
@@ -57,6 +58,7 @@ fn an_aborted_task_is_dropped_and_its_joiner_told() {
     let task = Rc::new(executor.spawn(async move { inner.wait().await }).unwrap());
     executor.run_ready(0);
     assert_eq!(Rc::strong_count(&gate.0), 2);
+
     task.abort();
     assert_eq!(Rc::strong_count(&gate.0), 1, "the task no longer has the gate");
     assert_eq!(*task.join.result.borrow(), Some(Err(Aborted)));
@@ -83,6 +85,7 @@ fn a_task_may_abort_itself_and_spawn_others() {
             std::future::pending::<()>().await;
         })
         .unwrap();
+
     *handle.borrow_mut() = Some(task);
     executor.run_ready(0);
     assert_eq!(runs.get(), 1, "the spawned task has run");
@@ -113,6 +116,7 @@ fn sleepers_wake_in_order_of_time_and_a_dropped_one_is_forgotten() {
     assert_eq!(executor.next_deadline_ns(), Some(150));
     dropped.unwrap().abort();
     assert_eq!(executor.next_deadline_ns(), Some(200));
+
     executor.run_ready(199);
     assert!(order.borrow().is_empty());
     executor.run_ready(350);
@@ -138,7 +142,7 @@ fn a_timeout_drops_what_it_waited_for() {
 }
 
 #[test]
-fn the_last_places_for_tasks_are_for_those_that_others_wait_for() {
+fn the_last_slots_are_only_for_reserved_tasks() {
     let executor = Executor::new(0);
     for _ in TASKS_RESERVED..TASKS_MAX {
         executor.spawn(std::future::pending::<()>()).unwrap();
@@ -177,7 +181,7 @@ fn a_run_ends_at_its_time_limit_and_the_next_one_goes_on() {
         executor.spawn(async move { now.set(now.get() + 5) }).unwrap();
     }
 
-    assert!(executor.run_ready(0), "the third waits");
+    assert!(executor.run_ready(0), "the third task has not run yet");
     assert_eq!(clock.get(), 10);
     assert!(!executor.run_ready(0));
     assert_eq!(clock.get(), 15);

@@ -30,14 +30,14 @@ pub(super) const READ_TIMEOUT_NS: u64 = 50_000_000;
 pub(super) const BINARY_TIMEOUT_MAX_NS: u64 = 10_000_000_000;
 
 /// How long a node may take to answer a read for which it was lent memory, in ns. After that, its lane is
-/// closed. Only then it is certain that the node does not write there any more.
+/// closed. Only then is it certain that the node no longer writes to the memory.
 const LANDING_TIMEOUT_NS: u64 = 1_000_000_000;
 
 /// How long a node may take to answer a write before it is sent again, in ns.
 const WRITE_TIMEOUT_NS: u64 = 1_000_000_000;
 
 /// The most tombstones that are being deleted at once. Beyond that, tombstones stay.
-const FORGETTING_MAX: usize = 1024;
+const TOMBSTONE_DELETIONS_MAX: usize = 1024;
 
 /// How long the deletion of a tombstone may take, in ns. If a member is away for longer, the tombstone stays.
 const FORGET_TIMEOUT_NS: u64 = 60_000_000_000;
@@ -68,7 +68,7 @@ pub(super) struct Put<'a> {
 pub(super) enum PutKind {
     /// A cell. `at` is the position that was applied before its value was made or read.
     Cell { rank: WriteRank, at: SeqNum },
-    /// No value. This tells a node that every member has this tombstone, so that it may delete the tombstone.
+    /// Nothing. The write tells a node that every member has this tombstone, so the node may delete it.
     Forget { rank: WriteRank },
     /// A stored value. `at` is the position that was applied when the put began.
     Value { id: ValueId, at: SeqNum },
@@ -76,7 +76,7 @@ pub(super) enum PutKind {
 
 /// Whether a write could be sent.
 enum Sent {
-    /// The write is sent. This is its answer.
+    /// The write is sent. The future yields its answer.
     Yes(PendingAnswer),
     /// There is no lane, or no room in the node's staging region now.
     NotNow,
@@ -111,8 +111,8 @@ impl State {
     }
 
     /// The first answer that `pick` accepts, and the node that gave it. The nodes are asked one after
-    /// another, again and again, as long as the epoch lasts. Returns `None` if another epoch has begun. It
-    /// may have other members, and answers from two epochs do not make a quorum.
+    /// another, again and again, as long as the epoch lasts. Returns `None` if another epoch has begun. That
+    /// epoch may have other members, and answers from two epochs do not make a quorum.
     pub(super) async fn first_answer<T>(
         &self,
         EpochNodes { epoch, nodes }: EpochNodes<'_>,
@@ -149,8 +149,8 @@ impl State {
         self.ask_node_within(node, request, lent, timeout_ns).await
     }
 
-    /// Sends a read to one node, and waits for the answer for at most `timeout_ns`. If the node was lent
-    /// memory, its lane is then closed.
+    /// Sends a read to one node, and waits for the answer for at most `timeout_ns`. If a node that was lent
+    /// memory does not answer in time, its lane is closed.
     pub(super) async fn ask_node_within(
         &self,
         node: NodeId,
@@ -196,7 +196,7 @@ impl State {
             check(memory.words(), *offset, *len as usize).map_err(|_| StateError::OutOfBounds)?;
         }
 
-        // Only a value that goes by the staging region needs a checksum.
+        // Only a value that is sent through the staging region needs a checksum.
         let staged = put.value.as_ref().filter(|value| value.len() > INLINE_PUT_BYTES);
         let crc = staged.map_or(0, NewValue::crc);
         self.on_quorum(|node| self.put_on(node, put, crc)).await
@@ -206,8 +206,8 @@ impl State {
     /// member is told that all have it, so that each may delete it. If a member is away for long, the
     /// tombstone stays.
     pub(super) fn forget_later(&self, object: ObjectKey<'_>, rank: WriteRank) {
-        let forgetting = self.0.forgetting.get();
-        if forgetting >= FORGETTING_MAX {
+        let deletions = self.0.tombstone_deletions.get();
+        if deletions >= TOMBSTONE_DELETIONS_MAX {
             return;
         }
 
@@ -226,15 +226,15 @@ impl State {
                     break;
                 }
             }
-            state.0.forgetting.set(state.0.forgetting.get() - 1);
+            state.0.tombstone_deletions.set(state.0.tombstone_deletions.get() - 1);
         };
 
         if self.0.executor.spawn(forget).is_ok() {
-            self.0.forgetting.set(forgetting + 1);
+            self.0.tombstone_deletions.set(deletions + 1);
         }
     }
 
-    /// Writes to every member by `write`, and ends when a quorum has the write. The other members still carry
+    /// Calls `write` for every member, and ends when a quorum has the write. The other members still carry
     /// out what they were sent by then. If the members change meanwhile, new ones get the write, too, and
     /// those that left do not count.
     pub(super) async fn on_quorum<F: Future<Output = Result<(), StateError>>>(
@@ -244,8 +244,8 @@ impl State {
         self.on_members(|members| members / 2 + 1, write).await
     }
 
-    /// Like [`on_quorum`](Self::on_quorum), but ends when `needed` members have the write, given the number
-    /// of all members.
+    /// Like [`on_quorum`](Self::on_quorum), but `needed` says how many members must have the write. It gets
+    /// the number of all members.
     async fn on_members<F: Future<Output = Result<(), StateError>>>(
         &self,
         needed: impl Fn(usize) -> usize,
@@ -290,7 +290,7 @@ impl State {
         .await
     }
 
-    /// Sends a write to a node until it is done there. The write has no staged value.
+    /// Sends a write to a node until it is done there. The write must not need the staging region.
     pub(super) async fn until_done(
         &self,
         node: NodeId,
@@ -302,8 +302,8 @@ impl State {
         .await
     }
 
-    /// Puts a value on one node. `crc` is the checksum of a value that goes by the staging region; otherwise,
-    /// it is 0.
+    /// Puts a value on one node. `crc` is the checksum of a value that is sent through the staging region;
+    /// otherwise, it is 0.
     async fn put_on(&self, node: NodeId, put: &Put<'_>, crc: u32) -> Result<(), StateError> {
         let was_sent = Cell::new(false);
         self.repeat(node, || {
@@ -336,7 +336,7 @@ impl State {
                 return Err(ended.into());
             }
 
-            let version = self.0.outboxes.borrow().version();
+            let changes_seen = self.0.outboxes.borrow().change_count();
             match send()? {
                 Sent::Yes(answer) => {
                     let until_ns = executor.now_ns().saturating_add(WRITE_TIMEOUT_NS);
@@ -351,7 +351,7 @@ impl State {
                         }
                     }
                 }
-                Sent::NotNow => self.0.outboxes_changed_or(version, &mut backoff).await,
+                Sent::NotNow => self.0.outboxes_changed_or(changes_seen, &mut backoff).await,
             }
         }
     }
@@ -434,13 +434,13 @@ impl State {
                 return Err(ended.into());
             }
 
-            let version = self.0.outboxes.borrow().version();
+            let changes_seen = self.0.outboxes.borrow().change_count();
             let nodes = self.0.storage_nodes();
             if !nodes.is_empty() {
                 return Ok(nodes);
             }
 
-            self.0.outboxes_changed(version).await;
+            self.0.outboxes_changed(changes_seen).await;
         }
     }
 }

@@ -9,7 +9,7 @@ use halfmoon_wire::*;
 
 use super::MEMBERS;
 
-/// A record.
+/// A record, both encoded and with the fields that tests look at.
 pub struct LogRecord {
     pub bytes: Vec<u8>,
     pub origin: Origin,
@@ -117,9 +117,9 @@ impl SharedLog {
         records.map(|record| RecordRef::parse(&record.bytes).unwrap())
     }
 
-    /// The folded entries of the protocols with this tag.
+    /// The folded records that have this tag, each with its position and its decoded payload.
     fn entries(&self, tag: Tag) -> impl Iterator<Item = (SeqNum, payload::Entry)> {
-        let tagged = self.folded().filter(move |record| record.tags().any(|pos| at.tag() == tag));
+        let tagged = self.folded().filter(move |record| record.tags().any(|at| at.tag() == tag));
         tagged.filter_map(|record| {
             Some((record.seq(), payload::Entry::decode(record.payload()).ok()?))
         })
@@ -131,7 +131,7 @@ impl SharedLog {
         if wanted == registry::Part::new(0).object() {
             let (mut all, mut last) = (Vec::new(), None);
             for record in self.folded() {
-                if record.tags().any(|pos| at.tag() == tag::registry()) {
+                if record.tags().any(|at| at.tag() == tag::registry()) {
                     registry::add(&mut all, record.seq(), record.payload());
                     last = Some(record.seq());
                 }
@@ -177,7 +177,7 @@ impl SharedLog {
         self.put(RecordKind::Evict, Origin::default(), &[], &payload);
     }
 
-    /// The refusal, if a condition does not hold.
+    /// Returns the refusal if a condition does not hold. `index` is the index of the condition in its append.
     pub(super) fn judge(&self, index: usize, condition: Condition) -> Option<Refusal> {
         let index = u16::try_from(index).unwrap();
         match condition {
@@ -230,5 +230,5 @@ fn key_of(origin: Origin) -> (u32, u64, u64) {
     (origin.engine.0, origin.incarnation.0, origin.local.0)
 }
 
-/// The shared log, as each node and the test have it.
+/// A handle to the shared log. Each node has one, and so has the test.
 pub type LogHandle = Rc<RefCell<SharedLog>>;

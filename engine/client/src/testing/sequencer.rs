@@ -19,6 +19,7 @@ pub struct Report {
     pub answered: u64,
 }
 
+/// A fake sequencer. Its public fields let a test inject faults, and see what it has received.
 pub struct Sequencer {
     endpoint: Endpoint<Tcp>,
     pub address: String,
@@ -34,9 +35,9 @@ pub struct Sequencer {
     pub reports: Vec<Report>,
     /// Whether an engine has said that it stops.
     pub has_heard_leave: bool,
-    /// Whether questions for the end of the log are kept in `tails`, and not answered.
+    /// Whether requests for the end of the log are held back in `tails`, instead of being answered.
     pub holds_tails: bool,
-    /// The lane and the token of each question that is kept.
+    /// The lane and the token of each request that is held back.
     pub tails: Vec<(LaneId, u64)>,
     /// Whether appends are dropped.
     pub loses_appends: bool,
@@ -45,7 +46,7 @@ pub struct Sequencer {
     pub recovering: bool,
     /// How many of the next appends are refused as overloaded.
     pub overloaded: usize,
-    /// The number of appends that have come, also of those that were dropped or refused.
+    /// The number of appends that have arrived, including those that were dropped or refused.
     pub appends_seen: usize,
 }
 
@@ -77,7 +78,7 @@ impl Sequencer {
         }
     }
 
-    /// Goes on with the epoch that was opened last, and welcomes the engines.
+    /// Ends the recovery: takes over the epoch that was opened last, and welcomes the engines.
     pub fn recover(&mut self) {
         self.recovering = false;
         self.epoch = self.log.borrow().epoch;
@@ -86,7 +87,7 @@ impl Sequencer {
         }
     }
 
-    /// Answers the questions for the end of the log that were kept.
+    /// Answers the requests for the end of the log that were held back.
     pub fn answer_tails(&mut self) {
         self.holds_tails = false;
         for (lane, token) in std::mem::take(&mut self.tails) {

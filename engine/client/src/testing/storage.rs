@@ -26,17 +26,19 @@ type Object = (String, Vec<u8>);
 /// The state store of one node.
 #[derive(Default)]
 pub struct Store {
+    /// The rank and the value of each cell. The value of a tombstone is `None`.
     pub cells: BTreeMap<Object, (WriteRank, Option<Vec<u8>>)>,
     pub values: BTreeMap<(Object, ValueId), Vec<u8>>,
     pub binaries: BTreeMap<[u8; 32], Vec<u8>>,
 }
 
+/// A fake storage node. Its public fields let a test inject faults, and see what it has received.
 pub struct Storage {
     endpoint: Endpoint<Tcp>,
     pub address: String,
     log: LogHandle,
     pub(super) lanes: Vec<LaneId>,
-    /// The region in which each client wants the watermarks of an epoch.
+    /// Where clients want their watermarks: the client's lane, the epoch, and the region.
     watermark_places: Vec<(LaneId, u64, RegionId)>,
     /// The last watermark that was written to each of these places.
     written: BTreeMap<(LaneId, u32), u64>,
@@ -182,7 +184,7 @@ impl Storage {
                     return self.answer(lane, token, StateReply::Failed("the epoch is over"));
                 }
                 if self.failing {
-                    return self.answer(lane, token, StateReply::Failed("by order of the test"));
+                    return self.answer(lane, token, StateReply::Failed("deliberate failure"));
                 }
                 self.handle_state_request(lane, token, request);
             }
@@ -213,7 +215,7 @@ impl Storage {
                 let value = value.map(|source| self.receive_bytes(lane, source));
                 // There is a value, but its bytes do not match their checksum.
                 if value == Some(None) {
-                    return self.answer(lane, token, StateReply::Failed("differs"));
+                    return self.answer(lane, token, StateReply::Failed("wrong checksum"));
                 }
                 self.put_cell(object(key), rank, value.flatten());
                 self.answer(lane, token, StateReply::Done);
@@ -221,7 +223,7 @@ impl Storage {
             StateRequest::PutValue { object: key, id, value, .. } => {
                 self.puts += 1;
                 let Some(value) = self.receive_bytes(lane, value) else {
-                    return self.answer(lane, token, StateReply::Failed("differs"));
+                    return self.answer(lane, token, StateReply::Failed("wrong checksum"));
                 };
                 self.store.values.insert((object(key), id), value);
                 self.answer(lane, token, StateReply::Done);
@@ -290,7 +292,7 @@ impl Storage {
             | StateRequest::GetResult { min_folded, .. }
                 if min_folded.0 >= self.log.borrow().safe_point.max(1) =>
             {
-                self.answer(lane, token, StateReply::Failed("it has not folded that much"));
+                self.answer(lane, token, StateReply::Failed("not folded that far"));
             }
             StateRequest::GetBase { object: key, cursor, landing, .. } => {
                 // A state store has only the last folded value. It cannot answer for a cursor before that.

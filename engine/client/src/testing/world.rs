@@ -20,7 +20,7 @@ use crate::{Addresses, Directory, Driver, FixedDirectory, Limits, Options};
 
 /// The virtual time that one round takes, in ns.
 const ROUND_NS: u64 = 1_000_000;
-/// The most rounds that a test waits for something. If it takes more, it never comes.
+/// The most rounds that a test waits for something. After that, the test fails.
 const ROUNDS_MAX: usize = 60_000;
 
 type SharedDirectory = Rc<RefCell<FixedDirectory>>;
@@ -84,7 +84,7 @@ pub struct World {
     reactor: SharedReactor,
     pub log: LogHandle,
     pub sequencer: Option<Sequencer>,
-    /// A standby, until it recovers.
+    /// A second sequencer. It is a standby until [`World::promote_standby`].
     pub standby: Option<Sequencer>,
     pub storage: Vec<Option<Storage>>,
     pub driver: Driver<Tcp, TestDirectory>,
@@ -159,7 +159,7 @@ impl World {
         directory.addresses = Addresses { sequencers, storage, version: 0 };
     }
 
-    /// Ends the engine, which can send no last message. Another engine, or a later incarnation, takes its
+    /// Ends the engine abruptly, without a last message. Another engine, or a later incarnation, takes its
     /// place.
     pub fn replace_engine(&mut self, engine: (NodeId, Incarnation)) {
         let limits = Limits::default();
@@ -236,6 +236,7 @@ impl World {
         told
     }
 
+    /// The storage node with this index, which must be running.
     pub fn node(&mut self, index: usize) -> &mut Storage {
         self.storage[index].as_mut().unwrap()
     }
@@ -272,7 +273,7 @@ impl World {
             }
             self.round();
         }
-        panic!("it never came: {what}");
+        panic!("timed out while waiting for {what}");
     }
 
     /// Runs a task to its end.
@@ -282,7 +283,7 @@ impl World {
         result.take().unwrap()
     }
 
-    /// Starts a task. Its result comes into the cell that this returns.
+    /// Starts a task. Returns a cell in which its result will be stored.
     pub fn start<T: 'static>(
         &mut self,
         task: impl Future<Output = T> + 'static,
@@ -303,7 +304,7 @@ impl World {
         self.rounds(5);
     }
 
-    /// The time after this many ms, in ns.
+    /// The time `ms` milliseconds from now, in ns.
     pub fn deadline(&self, ms: u64) -> u64 {
         self.now_ns + ms * 1_000_000
     }

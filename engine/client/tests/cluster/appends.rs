@@ -32,7 +32,7 @@ fn an_append_is_answered_once_two_nodes_have_flushed_it() {
 }
 
 #[test]
-fn an_append_that_meets_a_conflict_can_read_the_record_in_its_way() {
+fn an_append_that_meets_a_conflict_can_read_the_winning_record() {
     let mut world = World::new();
     world.ready();
     let log = world.driver.log();
@@ -116,7 +116,7 @@ fn an_append_that_was_lost_with_its_lane_is_sent_again_in_the_same_epoch() {
 }
 
 #[test]
-fn an_append_that_can_wait_leaves_with_the_next_one_or_soon_by_itself() {
+fn a_deferred_append_is_sent_with_the_next_one_or_alone_after_a_short_wait() {
     let mut world = World::new();
     world.ready();
     let (log, now_ns) = (world.driver.log(), world.now_ns);
@@ -130,7 +130,7 @@ fn an_append_that_can_wait_leaves_with_the_next_one_or_soon_by_itself() {
     assert_eq!(world.sequencer().appends_seen, 0);
 
     world.run(async move { log.append(&request(&[], &[])).await.unwrap() });
-    assert_eq!(*first.borrow(), Some(Ok(Appended::At(SeqNum(2)))), "it was sent before the other");
+    assert_eq!(*first.borrow(), Some(Ok(Appended::At(SeqNum(2)))), "the deferred one is first");
 
     let log = world.driver.log();
     let alone = world.run(async move { log.append_later(&request(&[], &[])).await });
@@ -138,7 +138,7 @@ fn an_append_that_can_wait_leaves_with_the_next_one_or_soon_by_itself() {
 }
 
 #[test]
-fn a_sequencer_without_room_is_asked_again() {
+fn an_append_is_sent_again_if_the_sequencer_is_overloaded() {
     let mut world = World::new();
     world.ready();
     world.sequencer().overloaded = 3;
@@ -187,5 +187,5 @@ fn an_append_under_way_when_the_client_ends_is_unknown() {
     let mut append = Box::pin(log.append(&request(&[], &[])));
     let polled = append.as_mut().poll(&mut context);
     assert_eq!(polled, std::task::Poll::Ready(Err(LogError::Closed)));
-    world.until("the engine's leave", |world| world.sequencer().has_heard_leave);
+    world.until("the Leave message", |world| world.sequencer().has_heard_leave);
 }

@@ -127,7 +127,7 @@ fn a_cell_is_written_back_as_it_was_read_even_if_the_memory_changes() {
 }
 
 #[test]
-fn a_node_that_does_not_take_a_cell_written_back_does_not_keep_the_lent_memory() {
+fn lent_memory_is_released_even_if_a_node_ignores_the_write_back() {
     for newest in 0..3 {
         let mut world = World::new();
         world.ready();

@@ -65,7 +65,7 @@ fn a_read_of_a_tag_waits_until_its_bound_is_applied() {
 }
 
 #[test]
-fn a_question_for_the_tail_that_is_lost_with_its_sequencer_goes_to_the_next_one() {
+fn catching_up_does_not_wait_for_records_that_are_lost_with_their_sequencer() {
     let mut world = World::new();
     world.ready();
     for node in 0..3 {
@@ -145,7 +145,7 @@ fn a_client_begins_at_the_start_of_the_log_and_ends_if_its_next_record_is_trimme
 }
 
 #[test]
-fn a_record_that_memory_has_dropped_comes_from_a_node_that_answers() {
+fn a_record_that_is_no_longer_in_memory_comes_from_a_node_that_answers() {
     let limits = Limits { cache_bytes: 1 << 20, ..Limits::default() };
     let mut world = World::with(
         |log| {
@@ -191,7 +191,7 @@ fn reports_name_the_applied_position_and_the_least_horizon() {
 }
 
 #[test]
-fn an_engine_reports_before_its_time_if_the_log_grows_fast() {
+fn an_engine_reports_early_if_the_log_grows_fast() {
     let mut world = World::new();
     world.ready();
 

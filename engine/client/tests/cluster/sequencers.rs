@@ -18,7 +18,7 @@ fn a_new_sequencer_is_asked_for_the_tail_once_it_has_opened_its_epoch() {
 
     world.start_sequencer();
     world.sequencer().recovering = true;
-    world.until("its lane", |world| !world.sequencer().lanes.is_empty());
+    world.until("a lane to the new sequencer", |world| !world.sequencer().lanes.is_empty());
     world.rounds(20);
 
     world.sequencer().recover();
@@ -32,13 +32,13 @@ fn the_client_leaves_a_deposed_sequencer_that_still_runs() {
     world.ready();
     world.sequencer().loses_appends = true;
     let log = world.driver.log();
-    let end = world.start(async move { log.append(&request(&[], &[])).await });
+    let answer = world.start(async move { log.append(&request(&[], &[])).await });
     world.rounds(10);
 
     let deposed = world.sequencer.take();
     world.start_sequencer();
-    world.until("the answer", |_| end.borrow().is_some());
-    assert_eq!(*end.borrow(), Some(Ok(Appended::At(SeqNum(3)))));
+    world.until("the answer", |_| answer.borrow().is_some());
+    assert_eq!(*answer.borrow(), Some(Ok(Appended::At(SeqNum(3)))));
     drop(deposed);
 }
 
@@ -56,7 +56,7 @@ fn the_client_follows_a_standby_that_takes_over_without_a_look_up() {
         world.until("a lane to the standby", up);
         world.sequencer().loses_appends = true;
         let log = world.driver.log();
-        let end = world.start(async move { log.append(&request(&[], &[])).await });
+        let answer = world.start(async move { log.append(&request(&[], &[])).await });
         world.rounds(10);
 
         // The first sequencer is dead, or only hangs. The client cannot look up addresses, and does not have
@@ -64,8 +64,8 @@ fn the_client_follows_a_standby_that_takes_over_without_a_look_up() {
         let deposed = world.sequencer.take().filter(|_| !dies);
         world.is_mute.set(true);
         world.promote_standby();
-        world.until("the answer", |_| end.borrow().is_some());
-        assert_eq!(*end.borrow(), Some(Ok(Appended::At(SeqNum(3)))));
+        world.until("the answer", |_| answer.borrow().is_some());
+        assert_eq!(*answer.borrow(), Some(Ok(Appended::At(SeqNum(3)))));
 
         let active: Vec<_> = world.driver.log().sequencers();
         let active: Vec<_> =
@@ -87,7 +87,7 @@ fn a_deposed_sequencer_is_not_followed_again() {
     let entered = |world: &mut World| world.driver.metrics().epoch == 2;
     world.until("the new epoch", entered);
 
-    // The first sequencer still runs, and says welcome to the client if it dials.
+    // The first sequencer still runs, and sends a welcome whenever the client dials it.
     world.rounds(3000);
     let answer = append(&mut world);
     assert_eq!(answer, Ok(Appended::At(SeqNum(3))));

@@ -101,7 +101,7 @@ fn a_node_that_left_and_its_successor_do_not_prove_that_a_stored_value_is_absent
     world.replace_third();
     world.until("the request to the new node", |world| world.node(3).requests >= 1);
     world.rounds(200);
-    assert_eq!(*got.borrow(), None, "two nodes lack the value, and one of them is no member");
+    assert_eq!(*got.borrow(), None, "two nodes lack the value, and one of them has left");
 
     world.node(1).store.values.insert((key(), ValueId(7)), b"v".to_vec());
     world.node(1).mute = false;
@@ -140,7 +140,7 @@ fn in_memory(memory: &Arc<HeapMemory>, (offset, len): (u64, u32), hold: Rc<()>) 
 }
 
 #[test]
-fn a_large_value_is_put_by_the_staging_region_and_read_into_lent_memory() {
+fn a_large_value_is_put_through_the_staging_region_and_read_into_lent_memory() {
     let mut world = World::new();
     world.ready();
     let arena = Arc::new(HeapMemory::new(1 << 20));
@@ -271,16 +271,17 @@ fn a_node_of_another_release_is_not_used_and_the_others_are_enough() {
     let greeted = world.start_other_release(1);
     let greeted = |_: &mut World| greeted.try_recv().is_ok();
     world.until("a greeting of the other release", greeted);
+
     let (state, deadline) = (world.driver.state(), world.deadline(60_000));
     let cell = world.run(async move {
         state.put_cell("t", b"k", rank(1), Some(bytes("v")), deadline).await.unwrap();
         state.get_cell("t", b"k", None, deadline).await
     });
-
     assert!(cell.unwrap().is_some());
+
     world.start_storage(1);
     let lanes = |world: &mut World| !world.node(1).lanes().is_empty();
-    world.until("a lane to the node that is mended", lanes);
+    world.until("a lane to the restarted node", lanes);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::connection::{self, Activity, Limits, Service};
 
-/// The most connections at the same time. Each takes some 10 KB while it is idle.
+/// The most connections at the same time. Each takes about 10 KB while it is idle.
 const CONNECTIONS_MAX: usize = 4096;
 /// The open files that the rest of the process may need while all connections are in use. Most of them are
 /// for workers.
@@ -32,7 +32,7 @@ pub(super) async fn accept_connections(
     let mut open = OpenConnections::new(limits.connections);
     loop {
         let accepted = tokio::select! {
-            // Connections that are already there are served at the end, too.
+            // Connections that already wait are accepted even if the gateway is told to stop.
             biased;
             accepted = listener.accept() => accepted,
             () = until_stopped(&mut stopped) => break,
@@ -54,6 +54,7 @@ pub(super) async fn accept_connections(
         }
     }
 
+    // The gateway stops. It still serves the connections that wait in the backlog.
     match take_backlog(listener) {
         Ok(streams) => {
             for stream in streams {
@@ -66,7 +67,7 @@ pub(super) async fn accept_connections(
     }
 }
 
-/// A place among the open connections. It is free again when this is dropped.
+/// A place among the open connections. Dropping this value frees the place.
 struct Place {
     _permit: OwnedSemaphorePermit,
     activity: Arc<Activity>,
@@ -134,6 +135,7 @@ pub(super) fn connections_max() -> usize {
     usize::try_from(files / 2).unwrap_or(CONNECTIONS_MAX).clamp(1, CONNECTIONS_MAX)
 }
 
+/// Counts the open connections, and knows which of them could be closed.
 struct OpenConnections {
     max: usize,
     free_places: Arc<Semaphore>,
@@ -146,8 +148,7 @@ impl OpenConnections {
         Self { max, free_places: Arc::new(Semaphore::new(max)), activities: Vec::new() }
     }
 
-    /// Waits for a place for one more connection. If none is free, connections that are not needed are
-    /// closed.
+    /// Waits for a place for one more connection. If none is free, idle connections are asked to close.
     async fn wait_for_place(&mut self) -> Place {
         let permit = loop {
             if let Ok(permit) = Arc::clone(&self.free_places).try_acquire_owned() {
@@ -181,7 +182,7 @@ impl OpenConnections {
     }
 
     fn forget_ended(&mut self) {
-        // An open connection has the activity, too.
+        // While a connection is open, it holds a second reference to its activity.
         self.activities.retain(|activity| Arc::strong_count(activity) > 1);
     }
 }

@@ -1,7 +1,7 @@
 //! Decides which caller may send which request.
 //!
 //! An engine without a file of tokens accepts all requests. With such a file, a request needs a token:
-//! `Authorization: Bearer TOKEN`. Only the requests of load balancers need none.
+//! `Authorization: Bearer TOKEN`. Only the health checks of load balancers need none.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::answer::Problem;
 use super::headers;
 use super::tokens::{Grant, Right, Tokens};
 
-/// The most bytes of a request's path in the log.
+/// The most bytes of a request's path in the audit log.
 const LOGGED_PATH_MAX_BYTES: usize = 200;
 
 /// The right that a request needs.
@@ -184,7 +184,7 @@ impl Caller {
         self.grant.as_ref()?.namespaces.as_deref()
     }
 
-    /// The name of the caller in the log.
+    /// The name of the caller in the audit log.
     fn name(&self) -> &str {
         self.grant.as_ref().map_or("anybody", |grant| &grant.name)
     }
@@ -197,12 +197,12 @@ const BEARER: &[u8] = b"Bearer ";
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Origin(pub(super) SocketAddr);
 
-/// Guards a route.
+/// What the middleware [`guard`] needs to check the requests to one route.
 #[derive(Clone)]
 pub(super) struct Guard {
     pub(super) tokens: Option<Arc<Tokens>>,
     pub(super) required_right: RequiredRight,
-    /// Whether the log names the callers of this route, and the results of their requests.
+    /// Whether requests to this route are written to the audit log, with their callers and results.
     pub(super) is_logged: bool,
 }
 
@@ -241,7 +241,7 @@ pub(super) async fn guard(
         Err(denied) => (denied.token_name().cloned(), Problem::from(denied).into_response()),
     };
 
-    // Requests without a valid token are not logged, because anyone could fill the log with them.
+    // Requests without a valid token are not logged, because anyone could fill the audit log with them.
     if let (Some(audited), Some(caller_name)) = (audited, caller_name) {
         audited.log(&caller_name, response.status());
     }
@@ -249,7 +249,7 @@ pub(super) async fn guard(
     response
 }
 
-/// What the log says of a request that changes the cluster.
+/// What the audit log says of a request that changes the cluster.
 struct AuditedRequest {
     path: String,
     origin: String,

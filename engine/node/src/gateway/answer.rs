@@ -12,15 +12,16 @@ use serde_json::{Value, json};
 
 /// The root's id.
 pub(super) const INSTANCE: HeaderName = HeaderName::from_static("halfmoon-instance");
-/// A position in the log. In an answer, it is the end of the root. In a request, it is a lower bound: the
-/// function sees at least this much of the log.
+/// A position in the log. In an answer, it is the position at which the root has ended. In a request, it is a
+/// lower bound: the function sees at least this much of the log.
 pub(super) const CURSOR: HeaderName = HeaderName::from_static("halfmoon-cursor");
 /// The number of appends by the root and the functions that it called.
 pub(super) const APPENDS: HeaderName = HeaderName::from_static("halfmoon-appends");
 /// The number of these appends, by kind.
 const APPENDS_BY_KIND: HeaderName = HeaderName::from_static("halfmoon-appends-by-kind");
 
-/// The longest result that is declared as JSON if it is JSON. To check a longer one would take too long.
+/// A result of up to this many bytes gets the content type JSON if it parses as JSON. Checking a longer one
+/// would take too long.
 const JSON_CHECK_MAX_BYTES: usize = 64 * 1024;
 /// How long a client should wait before it repeats a request that had no effect, in seconds.
 const RETRY_AFTER_S: &str = "1";
@@ -137,7 +138,7 @@ pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
         Invoked::BeyondTail { cursor, tail } => Problem::bad_request(format!(
             "{CURSOR}: {cursor} lies beyond the end of the log, {tail}"
         ))
-        .hint("pass on what a reply of this cluster said, or nothing")
+        .hint("send a cursor from an answer of this cluster, or none")
         .into_response(),
         Invoked::Unknown(similar) => unknown_function(&similar).into_response(),
         Invoked::Overloaded(why) => Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", why)

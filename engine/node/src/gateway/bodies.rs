@@ -17,7 +17,7 @@ pub(super) const BODIES_MAX_BYTES: usize = 512 * 1024 * 1024;
 /// The memory of one engine for bodies.
 #[derive(Clone, Debug)]
 pub(super) struct BodyMemory {
-    /// Has one permit for each free byte.
+    /// A semaphore with one permit for each free byte.
     free_bytes: Arc<Semaphore>,
 }
 
@@ -25,7 +25,8 @@ pub(super) struct BodyMemory {
 #[derive(Debug)]
 pub(super) struct ReceivedBody {
     pub(super) bytes: Vec<u8>,
-    /// Keep this until the request is answered. The bytes take memory until then.
+    /// The reservation of memory for `bytes`. Keep it until the request is answered, because the bytes take
+    /// memory until then.
     pub(super) reserved: OwnedSemaphorePermit,
 }
 

@@ -14,8 +14,8 @@
 //! A client may close its sending side after its request, and still wait for the answer. A client that has
 //! gone looks the same until something is sent to it. So the gateway sends the first byte of the answer
 //! early. A client that still waits takes it as the beginning of its answer. If the client has gone, its
-//! system reports that. With TLS, a single byte cannot be sent early. There, a client that has closed its
-//! sending side counts as gone.
+//! machine resets the connection. With TLS, a single byte cannot be sent early. There, a client that has
+//! closed its sending side counts as gone.
 
 mod activity;
 mod socket;
@@ -63,16 +63,16 @@ const IDLE_WITHIN: Duration = Duration::from_secs(11 * 60);
 const HEAD_WITHIN: Duration = Duration::from_secs(10);
 /// How often the gateway checks whether a waiting client is still there.
 const CHECK_CLIENT_EVERY: Duration = Duration::from_secs(5);
-/// How long a client may accept no byte of its answer.
+/// How long a client may go without reading a byte of its answer.
 const STALL_WITHIN: Duration = Duration::from_secs(60);
 
 /// How long a refused client may keep sending. Many clients read no answer before they have sent everything.
 const UNREAD_WITHIN: Duration = Duration::from_secs(30);
 /// How long a refused client may pause. A client that sends nothing has read its answer, or will do so.
 const UNREAD_PAUSE: Duration = Duration::from_secs(5);
-/// Replaces [`UNREAD_PAUSE`] when the gateway ends, because its end waits for all connections.
+/// Replaces [`UNREAD_PAUSE`] when the gateway ends, because the gateway waits for all connections to close.
 const UNREAD_PAUSE_AT_END: Duration = Duration::from_millis(250);
-/// How many bytes a refused client may still send: as many as the longest body that is allowed anywhere.
+/// How many bytes a refused client may still send: as many as the longest body that any request may have.
 const UNREAD_MAX_BYTES: usize = super::deploy::BINARY_MAX_BYTES;
 /// Bytes that are read and thrown away at a time.
 const UNREAD_PIECE_BYTES: usize = 64 * 1024;
@@ -194,9 +194,9 @@ enum Client {
     Plain(Socket),
 }
 
-/// Begins TLS if the service has it. Returns the client, and the router for its requests. If a client without
-/// TLS has to use it, that router says so. Returns `None` if the client has not begun TLS in time, or not
-/// correctly.
+/// Begins TLS if the service has it. Returns the client, and the router for its requests. If the service
+/// requires TLS and the client does not use it, that router answers every request with an error. Returns
+/// `None` if the client has not begun TLS in time, or not correctly.
 async fn begin(socket: Socket, service: Service, limits: &Limits) -> Option<(Client, Router)> {
     let Some(certificates) = service.certificates else {
         return Some((Client::Plain(socket), service.router));
@@ -265,7 +265,7 @@ impl HttpConnection<'_> {
         let mut is_stopping = false;
 
         loop {
-            // This is polled after the requests, because they may have begun a phase with an earlier check.
+            // `check` is polled after `requests`, which may have begun a phase that has to be checked sooner.
             let check = std::future::poll_fn(|cx| {
                 let next_check = activity.next_check(&limits);
                 if next_check < timer.deadline() {

@@ -23,7 +23,7 @@ use serde_json::json;
 
 /// The largest function binary, in bytes.
 pub(super) const BINARY_MAX_BYTES: usize = 256 * 1024 * 1024;
-/// The hint to a client that has sent no function binary. Most often, it has sent the wrong file.
+/// The hint for a client whose upload is not a function binary. Most often, it has sent the wrong file.
 const HINT: &str = "a function binary is an executable whose main ends with halfmoon::serve(app), \
     or in C with hm_serve(app)";
 /// How long the whole deployment may take.
@@ -50,7 +50,7 @@ pub enum ReadManifestError {
     Failed {
         /// The exit status.
         status: std::process::ExitStatus,
-        /// The end of its error output.
+        /// The beginning of its error output.
         stderr: String,
     },
 }
@@ -180,9 +180,9 @@ async fn read_manifest(context: &Context, binary: Arc<[u8]>) -> Result<Manifest,
     Manifest::parse(&printed).map_err(|error| {
         let why = format!("the binary's description of its functions cannot be used: {error}");
         let problem = Problem::bad_request(why);
-        // If the output is not even JSON, the file is probably no function binary.
-        let is_other_text = matches!(error, ManifestError::Json(_));
-        if is_other_text { problem.hint(HINT) } else { problem }
+        // If the output is not even JSON, the file is probably not a function binary.
+        let is_not_json = matches!(error, ManifestError::Json(_));
+        if is_not_json { problem.hint(HINT) } else { problem }
     })
 }
 
@@ -196,11 +196,12 @@ impl TemporaryBinary {
 impl Drop for TemporaryBinary {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.0) {
-            tracing::warn!(%error, path = %self.0.display(), "cannot remove");
+            tracing::warn!(%error, path = %self.0.display(), "cannot remove a temporary binary");
         }
     }
 }
 
+/// The error output with a colon in front, or nothing if it is empty.
 fn after_colon(stderr: &str) -> String {
     if stderr.is_empty() { String::new() } else { format!(": {stderr}") }
 }

@@ -9,7 +9,7 @@ use super::answer::Problem;
 /// The longest idempotency key, in bytes.
 const KEY_MAX_BYTES: usize = 256;
 
-/// The client's name for a call.
+/// The key by which a client names a call, so that it can repeat the request safely.
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// The client's place in a distributed trace.
@@ -90,8 +90,8 @@ pub(super) fn number(headers: &HeaderMap, name: &HeaderName) -> Result<Option<u6
     Ok(Some(digits.parse().unwrap_or(u64::MAX)))
 }
 
-/// Whether the request declares its body as one JSON text. Other types that are based on JSON do not count:
-/// the function reads those.
+/// Whether the request declares its body as one JSON text. Other content types that are based on JSON do not
+/// count. Such bodies go to the function unchecked.
 pub(super) fn declares_json(headers: &HeaderMap) -> bool {
     let types = headers.get_all(CONTENT_TYPE);
     let mut types = types.iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));

@@ -20,7 +20,7 @@ const BODY_WITHIN: Duration = Duration::from_secs(60);
 /// The byte order mark that some editors and Windows put in front of text in UTF-8.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Reads the input that a request has.
+/// Reads the body of a request as a function's input.
 pub(super) async fn read(
     request: Request,
     body_memory: &BodyMemory,
@@ -31,6 +31,7 @@ pub(super) async fn read(
     if !declares_json {
         return Ok(body);
     }
+
     if body.bytes.starts_with(BYTE_ORDER_MARK) {
         body.bytes.drain(..BYTE_ORDER_MARK.len());
     }
@@ -68,7 +69,7 @@ fn json_problem(text: &[u8]) -> Option<Problem> {
         Err(error) => {
             let bad_byte = error.valid_up_to() + 1;
             Problem::bad_request(format!(
-                "the body is not JSON in UTF-8: byte {bad_byte} is of another encoding"
+                "the body is not JSON in UTF-8: byte {bad_byte} is not valid UTF-8"
             ))
         }
     };

@@ -1,7 +1,7 @@
 //! Handles requests about existing invocations: to show, list, resume, cancel or retry them.
 //!
-//! Every engine gives the same answers. If another engine has an invocation, this one asks it
-//! ([`Peers`](super::Peers)). If the other engine does not answer, the client learns which one it is.
+//! Every engine gives the same answers. If another engine has an invocation, this engine asks that one
+//! ([`Peers`](super::Peers)). If the other engine does not answer, the client is told its number.
 
 mod list;
 mod locate;
@@ -102,6 +102,7 @@ async fn try_show(context: &Context, id: &str, requester: &Requester) -> Result<
         Location::Unreachable { engine, function, why } => (engine, function, why),
     };
 
+    // The engine that has the invocation cannot be asked. It is shown as running, with the reason.
     let trouble = Some(no_answer(engine, &why));
     let status = RootStatus::Running { function, attempts: 0, here: false, trouble };
     Ok(answer_status(context, id, status))
@@ -203,8 +204,8 @@ async fn try_cancel(
         check_access(context, requester, id).await?;
     }
 
-    // This also works if the invocation's engine does not answer. This engine logs the request, and the
-    // invocation's engine finds it in the log, or the one that takes over from it.
+    // Cancelling works even if the invocation's engine does not answer. This engine appends the request to
+    // the log. The invocation's engine finds it there, or else its heir does.
     let end = match ask(context, |reply| Command::Cancel(id, reply)).await? {
         Cancelled::Ended(status) => return Ok(answer_status(context, id, status)),
         Cancelled::Unknown => return Err(unknown(id)),
@@ -287,7 +288,7 @@ fn unknown(id: InstanceId) -> Problem {
         .hint("it left no trace, or ended long ago. Under an idempotency key it can be sent again")
 }
 
-/// The answer to a question about a root. The question succeeds even if the root has failed.
+/// The answer to a request for a root's status. The HTTP status is 200 even if the root has failed.
 fn answer_status(context: &Context, id: InstanceId, status: RootStatus) -> Response {
     let mut document = match status {
         RootStatus::Unknown => return unknown(id).into_response(),

@@ -55,7 +55,7 @@ pub(super) async fn start(
 
 /// A request to run a function.
 struct CallRequest<'a> {
-    /// The name of the function, as it stands in the path.
+    /// The name of the function, as the path has it.
     name: Result<Path<String>, PathRejection>,
     request: Request,
     caller: &'a Caller,
@@ -143,7 +143,7 @@ async fn parse(
     };
     let trace = headers::trace_of(headers);
 
-    // The id of a call with a key is made of the key, so that all engines give it the same id.
+    // The id of a call with a key is derived from the key, so that all engines give it the same id.
     let key = Key::of(headers)?;
     let full_name = format!("{}.{}", function.namespace(), function.name());
     let id_of = |key: &[u8]| halfmoon_protocol::ids::root(&full_name, key);

@@ -24,8 +24,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
-/// Marks a request from an engine, and names its cluster, because the address may by now belong to another
-/// cluster.
+/// Marks a request as coming from an engine. The header names the sender's cluster, because the receiver's
+/// address may by now belong to another cluster.
 const CLUSTER: HeaderName = HeaderName::from_static("halfmoon-cluster");
 /// How long an engine may take to answer another one. A client waits longer than this for its own answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
@@ -47,7 +47,7 @@ struct PeerClient {
     meta: Arc<dyn MetaStore>,
     cluster: HeaderValue,
     own_number: NodeId,
-    /// Has a permit for each further request that may begin now.
+    /// A semaphore with one permit for each further request that may begin now.
     free_requests: Arc<Semaphore>,
     certificates: Option<Certificates>,
 }
@@ -94,8 +94,8 @@ impl Peers {
         Self { client: Some(Arc::new(client)) }
     }
 
-    /// Uses these certificates for engines that serve HTTPS. The same authority must have signed the
-    /// certificate that such an engine shows.
+    /// Uses these certificates for engines that serve HTTPS. Such an engine's certificate must be signed by
+    /// the same authority as these.
     #[must_use]
     pub fn with_certificates(self, certificates: Option<Certificates>) -> Self {
         let client = self
@@ -160,7 +160,7 @@ impl Peers {
     ) -> Result<Reply, PeerError> {
         let Some(client) = &self.client else { return Err(PeerError::NotRunning) };
         let _permit = client.free_requests.try_acquire().map_err(|_| {
-            PeerError::NoAnswer("too many questions to it are under way".to_owned())
+            PeerError::NoAnswer("too many requests to other engines are under way".to_owned())
         })?;
 
         let mut request = Request::builder()

@@ -1,4 +1,4 @@
-//! Finds out whether a client begins with TLS. Gateways need this, and the status ports of other roles.
+//! Finds out whether a client begins with TLS. Gateways need this, and so do the status ports of other roles.
 
 use std::io;
 

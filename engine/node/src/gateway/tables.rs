@@ -23,7 +23,7 @@ use super::ask::ask;
 #[derive(Default, Deserialize)]
 pub(super) struct SetQuery {
     protocol: Option<String>,
-    /// What the system saves when it chooses the protocol: `time` or `space`.
+    /// What to save if the protocol is `auto`: `time` or `space`.
     prefer: Option<String>,
 }
 
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_table_whose_protocol_the_system_chooses_can_prefer_something() {
+    fn a_preference_is_only_accepted_with_the_protocol_auto() {
         assert_eq!(parse_wish("auto", "space").ok(), Some(Wish::Space));
         assert_eq!(parse_wish("auto", "time").ok(), Some(Wish::Auto));
         assert_eq!(parse_wish("auto", "").ok(), Some(Wish::Auto));

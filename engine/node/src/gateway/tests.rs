@@ -30,7 +30,7 @@ const INVOKE: &str = "/v1/functions/travel.search/invoke";
 const ANY_PORT: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
-/// Gives the same manifest for all binaries. Those that end in "mute" print none.
+/// Gives the same manifest for all binaries. A binary that ends in "mute" times out instead.
 struct FakeManifestReader;
 
 impl ManifestReader for FakeManifestReader {
@@ -56,14 +56,14 @@ struct Setup {
 struct Fixture {
     gateway: Option<Gateway>,
     is_secure: bool,
-    /// Wakes the main thread. Without a command to take, it ends.
+    /// Wakes the main thread. The thread ends if it is woken and finds no command.
     wake: mpsc::SyncSender<()>,
     main_thread: Option<JoinHandle<()>>,
     _directory: tempfile::TempDir,
 }
 
 impl Fixture {
-    /// A gateway whose commands `answer` gets, one by one.
+    /// A gateway that passes its commands to `answer`, one by one.
     fn new(answer: impl FnMut(Command) + Send + 'static) -> Self {
         Self::start(Setup::default(), answer)
     }
@@ -211,7 +211,7 @@ fn exchange(mut stream: TcpStream, bytes: &[u8]) -> String {
 
 struct Answer {
     status: u16,
-    /// The status line and the headers, in small letters.
+    /// The status line and the headers, in lower case.
     head: String,
     body: String,
 }

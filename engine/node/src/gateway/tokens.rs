@@ -21,7 +21,7 @@ use halfmoon_tls::WatchedFiles;
 
 /// The most tokens in a file. Each request is compared with all of them.
 const TOKENS_MAX: usize = 1024;
-/// The beginning of each token. Programs that search files for secrets find it.
+/// The beginning of each token. Secret scanners can recognize tokens by it.
 const PREFIX: &str = "hm_";
 /// The number of random bytes in a token. They cannot be guessed, so a fast hash is enough to hide them.
 const SECRET_BYTES: usize = 32;
@@ -67,7 +67,7 @@ impl FromStr for Right {
         let right = Self::ALL.into_iter().find(|right| right.name().eq_ignore_ascii_case(name));
         right.ok_or_else(|| {
             let known = Self::ALL.map(Self::name).join(", ");
-            format!("{name:?} is no right; there are {known}")
+            format!("{name:?} is not a right; there are {known}")
         })
     }
 }
@@ -75,7 +75,7 @@ impl FromStr for Right {
 /// A line of the file: the name of a token, and what it allows.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Grant {
-    /// The name of the token. Logs have it, and never the token.
+    /// The name of the token. Logs show this name, and never the token itself.
     pub name: String,
     /// What the holder of the token may do.
     pub rights: Vec<Right>,
@@ -145,7 +145,7 @@ impl FromStr for Grant {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [name, rights, namespaces, hash] = fields[..] else {
             return Err(format!(
-                "a token has a name, rights, namespaces and a hash, and here are {} parts",
+                "a token has a name, rights, namespaces and a hash, but this line has {} parts",
                 fields.len()
             ));
         };
@@ -165,7 +165,7 @@ impl FromStr for Grant {
     }
 }
 
-/// Splits a list with commas. The last item may have a comma, too.
+/// Splits a list with commas. A trailing comma is allowed.
 fn split_list(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').filter(|item| !item.is_empty())
 }
@@ -185,7 +185,7 @@ impl fmt::Display for Grant {
 /// Why tokens cannot be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum TokensError {
-    /// The system refuses.
+    /// A file operation has failed.
     #[error("cannot {what} {}: {source}", path.display())]
     Io {
         /// The action that failed.
@@ -213,7 +213,7 @@ pub enum TokensError {
     Random(io::Error),
 }
 
-/// The tokens in a file, as they are now. A changed file counts from the next request on.
+/// The current tokens of a file. A change to the file takes effect with the next request.
 pub struct Tokens(WatchedFiles<Vec<Arc<Grant>>>);
 
 impl Tokens {
@@ -323,7 +323,7 @@ fn change(
     let new_file = new_file.map_err(|error| {
         if error.kind() == io::ErrorKind::AlreadyExists {
             let why = format!(
-                "another command changes {} now; if there is none, remove {}",
+                "another command is changing {}; if there is none, remove {}",
                 file.display(),
                 new_path.display()
             );
@@ -404,7 +404,7 @@ mod tests {
         assert_eq!(tokens.find(root_token.as_bytes()).as_deref(), Some(&root));
         assert!(add(&file, &ci).unwrap_err().to_string().contains("already"));
         let text = fs::read_to_string(&file).unwrap();
-        assert!(!text.contains(PREFIX), "the file has a token: {text}");
+        assert!(!text.contains(PREFIX), "the file must not contain a token: {text}");
 
         remove(&file, "ci").unwrap();
         assert_eq!(tokens.find(ci_token.as_bytes()), None);

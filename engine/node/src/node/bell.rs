@@ -1,5 +1,6 @@
-//! How the engine's main thread learns of messages from workers. While it polls, it looks into their
-//! channels. While it sleeps, they ring its doorbell.
+//! How the engine's main thread learns of messages from workers. While the thread polls, it checks their
+//! channels. While it sleeps, the workers wake it by ringing its *doorbell*, a file descriptor that the
+//! reactor watches.
 
 use std::cell::RefCell;
 use std::os::fd::{AsFd as _, OwnedFd};

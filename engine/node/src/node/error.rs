@@ -12,22 +12,22 @@ use crate::gateway::GatewayError;
 /// Why an engine did not start, or does not go on.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The metadata store refuses.
+    /// A request to the metadata store has failed.
     #[error("the engine cannot use the metadata store: {0}")]
     Meta(#[from] ClusterError),
-    /// The system gives no reactor, or it failed.
+    /// The reactor cannot be set up, or has failed.
     #[error(transparent)]
     Reactor(#[from] ReactorError),
     /// The data directory is not usable.
     #[error("the engine's data directory is not usable: {0}; choose another with --data-dir")]
     Data(#[from] StoreError),
-    /// Functions cannot be kept from the engine's files.
+    /// The sandbox, which keeps functions away from the engine's files, cannot be set up.
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
     /// The gateway did not start.
     #[error(transparent)]
     Gateway(#[from] GatewayError),
-    /// The system gives no thread, event or memory.
+    /// The operating system has refused a resource, such as a thread or a file.
     #[error("cannot {what}: {source}")]
     System {
         /// The action that failed.

@@ -27,17 +27,17 @@ use super::error::{RunError, system};
 use super::{Lanes, Node, WORK_MAX, nanos};
 use crate::binaries::Binaries;
 use crate::config::Config;
-use crate::descendants::EngineRun;
+use crate::descendants::WorkerMarker;
 use crate::gateway::{Addresses, Context, Gateway, Peers};
 use crate::manifest_reader::SandboxedManifestReader;
 use crate::spawner::ThreadedSpawner;
 use crate::status::Constants;
-use crate::successor::Successor;
+use crate::successor::SuccessorWatch;
 use crate::workers::Workers;
 
 /// Makes the sandbox of functions, and logs what it protects.
 pub(super) fn make_sandbox(config: &Config) -> Result<Sandbox, RunError> {
-    // Only a directory that exists can be hidden.
+    // This makes the data directory, because the sandbox can only hide a directory that exists.
     Binaries::open(&config.data_dir)?;
     let mut options = config.sandbox.clone();
     options.hidden.push(config.data_dir.clone());
@@ -112,7 +112,7 @@ impl Node {
         let entry = node_entry(&config, incarnation, gateway.addresses());
         let constants = constants(cluster.durability, &reactor.borrow(), &sandbox);
         let bell = WatchedBell::new(doorbell, &workers, &reactor)?;
-        let successor = Successor::new(Arc::clone(&config.meta), config.node, incarnation)
+        let successor = SuccessorWatch::new(Arc::clone(&config.meta), config.node, incarnation)
             .map_err(system("start a thread"))?;
 
         Ok(Self {
@@ -150,20 +150,20 @@ fn make_lanes(
     Ok(Driver::new(transport, directory, &options, 0))
 }
 
-/// Starts the thread that looks after worker processes. `run_name` names this run of the engine, and must be
-/// new.
+/// Starts the thread that looks after worker processes. `marker_name` becomes part of each worker's mark, and
+/// must not have been used before.
 fn start_spawner(
     config: &Config,
     sandbox: &Arc<Sandbox>,
     binaries: &Binaries,
-    run_name: u128,
+    marker_name: u128,
     waker: impl Wake,
 ) -> Result<ThreadedSpawner, RunError> {
-    let run = EngineRun::begin(&config.data_dir, run_name)
+    let marker = WorkerMarker::create(&config.data_dir, marker_name)
         .map_err(system("write to the engine's data directory"))?;
     let (binaries, sandbox) = (binaries.clone(), Arc::clone(sandbox));
     let wake = move || waker.wake();
-    ThreadedSpawner::start(binaries, sandbox, run, config.worker_memory_mib, wake)
+    ThreadedSpawner::start(binaries, sandbox, marker, config.worker_memory_mib, wake)
         .map_err(system("start the thread that starts workers"))
 }
 

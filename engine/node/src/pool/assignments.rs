@@ -16,8 +16,8 @@ pub(super) struct Capacity {
     threads: usize,
     /// Async invocations.
     tasks: usize,
-    /// The most invocations that may run here at once. A new invocation with a lower limit lowers this to
-    /// that limit.
+    /// The most invocations that may run here at once. It is the lowest limit of any invocation that the
+    /// worker has got since it was last idle.
     invocations_max: usize,
     /// Whether the worker gets no further invocations.
     is_closed: bool,
@@ -90,12 +90,12 @@ impl Capacity {
         self.invocations_max > 1
     }
 
-    /// The worker gets no further invocations until it is idle.
+    /// Gives the worker no further invocations until it is idle.
     pub(super) const fn close(&mut self) {
         self.is_closed = true;
     }
 
-    /// The worker gets no further invocations, and ends when it is idle.
+    /// Gives the worker no further invocations, and marks it to be ended when it is idle.
     pub(super) const fn close_for_good(&mut self) {
         (self.is_closed, self.is_unfit) = (true, true);
     }

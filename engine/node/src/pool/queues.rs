@@ -18,7 +18,7 @@ pub(super) struct QueueKey {
     /// The depth in the tree of calls; a root is at 0.
     pub(super) depth: usize,
     pub(super) function: FunctionName,
-    /// Whether a caller above runs the same function.
+    /// Whether a direct or indirect caller runs the same function.
     pub(super) recursive: bool,
     pub(super) runs_as: RunsAs,
     /// The most invocations in the worker, this one included.
@@ -46,7 +46,7 @@ pub(super) struct Queues {
     key_of: BTreeMap<Ticket, QueueKey>,
     /// The places in the queues, by the function of the root.
     shares: Shares,
-    /// For each function of a root: how many invocations had got a worker when it was last served.
+    /// For each root function, the value of `served_count` when the function was last served.
     last_served: BTreeMap<FunctionName, u64>,
     /// How many invocations have got a worker so far.
     served_count: u64,

@@ -11,7 +11,7 @@ use super::assignments::{Assignments, Capacity};
 use super::queues::{Queue, QueueKey};
 use super::{Action, Pool, Ticket, Worker, WorkerId, WorkerState, remove_open};
 
-/// The workers that have yet to start for invocations that may have one now.
+/// The workers that have yet to start, for invocations that are entitled to a worker now.
 #[derive(Default)]
 struct Plan {
     workers: Vec<PlannedWorker>,
@@ -22,7 +22,7 @@ struct Plan {
 struct PlannedWorker {
     version: Version,
     capacity: Capacity,
-    /// The function of the root that takes the place.
+    /// The root function whose share the worker counts towards.
     root: FunctionName,
     place: Place,
 }
@@ -96,6 +96,8 @@ impl Pool {
         }
 
         self.close_shared_workers(&plan);
+
+        // The promises end here. They are made again at the next call.
         for PlannedWorker { root, place, .. } in plan.workers {
             self.worker_shares.give_back(&root, place);
         }
@@ -109,7 +111,7 @@ impl Pool {
         }
     }
 
-    /// The number of workers that start already, for each binary.
+    /// The number of workers that are already starting, for each binary.
     fn count_starting(&self) -> BTreeMap<Version, usize> {
         let mut starting = BTreeMap::new();
         for worker in self.workers.values() {
@@ -145,8 +147,9 @@ impl Pool {
             return None;
         }
 
-        // The oldest invocation stands for its queue. But if each gets a worker of its own, that worker must
-        // have the right binary. So those that were promised a worker are skipped.
+        // Usually, the oldest invocation represents its whole queue. But if each invocation needs a worker of
+        // its own, each worker must have the binary of its invocation. So in that case, the invocations that
+        // were promised a worker are skipped.
         let skipped = if key.invocations_max == 1 { promised } else { 0 };
         let (ticket, waiting) = queue.iter().nth(skipped)?;
 
@@ -216,8 +219,8 @@ impl Pool {
         self.actions.push_back(Action::Assign(ticket, id));
     }
 
-    /// By P7, closes one worker for each root with an invocation that waits because it may share its worker
-    /// with few others.
+    /// Applies P7. If a waiting invocation limits how many others share its worker, closes one worker of its
+    /// root function.
     fn close_shared_workers(&mut self, plan: &Plan) {
         if self.open_workers.is_empty() {
             return;
@@ -237,8 +240,8 @@ impl Pool {
         }
     }
 
-    /// The shared worker of a root that runs the fewest invocations. If one is closed already, returns
-    /// `None`.
+    /// Finds the worker that runs the fewest invocations, among the shared workers of a root function.
+    /// Returns `None` if one of these workers is closed already.
     fn shared_worker_to_close(&self, root: &FunctionName) -> Option<WorkerId> {
         let mut fewest: Option<(usize, WorkerId)> = None;
         for (id, worker) in &self.workers {

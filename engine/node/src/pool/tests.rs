@@ -67,7 +67,7 @@ fn settle(pool: &mut Pool) -> Vec<Assignment> {
     assigned
 }
 
-/// Ends an invocation. Its worker serves on.
+/// Ends an invocation. Its worker must stay usable.
 fn leave(pool: &mut Pool, (ticket, id): Assignment) {
     assert!(!pool.left(id, ticket), "{id:?} is unfit");
 }
@@ -227,7 +227,7 @@ fn surplus_workers_are_stopped_when_they_have_been_idle_for_long() {
 }
 
 #[test]
-fn a_function_finds_a_worker_beside_several_that_want_all() {
+fn a_function_gets_a_worker_even_if_several_others_want_all_workers() {
     let mut pool = Pool::new(LARGER);
     let mut busy = Vec::new();
     let mut next_ticket = 0;
@@ -265,7 +265,7 @@ fn callees_of_a_greedy_function_take_no_workers_from_others() {
 }
 
 #[test]
-fn a_namespace_finds_a_worker_beside_one_with_many_functions() {
+fn a_namespace_gets_a_worker_even_if_another_has_many_busy_functions() {
     let mut pool = Pool::new(LARGER);
     for ticket in 0..400 {
         pool.request(Ticket(ticket), root(&format!("many.f{}", ticket % 40))).unwrap();
@@ -345,7 +345,7 @@ fn a_closed_worker_gets_nothing_more_and_is_ended_with_its_last_invocation() {
 
     pool.close(closed);
     pool.request(Ticket(2), sharing_root("a", RunsAs::Thread)).unwrap();
-    let [(_, other)] = settle(&mut pool)[..] else { panic!("it gets a worker") };
+    let [(_, other)] = settle(&mut pool)[..] else { panic!("no worker was assigned") };
     assert_ne!(other, closed);
 
     assert!(!pool.left(closed, Ticket(0)));
@@ -355,7 +355,7 @@ fn a_closed_worker_gets_nothing_more_and_is_ended_with_its_last_invocation() {
 }
 
 #[test]
-fn an_invocation_shares_its_worker_with_no_more_than_it_may() {
+fn an_invocation_shares_its_worker_with_no_more_others_than_it_allows() {
     let mut pool = Pool::new(LARGER);
     let with_one_other =
         WorkerRequest { invocations_max: Some(2), ..sharing_root("a", RunsAs::Thread) };
@@ -402,5 +402,5 @@ fn an_invocation_that_must_be_alone_finds_a_worker_while_others_keep_coming() {
         busy.extend(assigned);
         keep_coming(&mut pool, &mut busy, &mut next_ticket);
     }
-    panic!("it waits for ever");
+    panic!("the invocation never got a worker");
 }

@@ -10,14 +10,15 @@ use super::Label;
 use super::output::{Output, OutputKind};
 use crate::descendants;
 
-/// How much more readily the system ends a worker than a node when memory is short, out of 1000.
+/// The `oom_score_adj` of workers; the maximum is 1000. When memory is short, the kernel should kill a worker
+/// rather than a node.
 const OOM_SCORE: &str = "500";
 
 pub(super) struct Child {
     process: Process,
     /// Becomes readable when the process ends.
     pub(super) pidfd: OwnedFd,
-    /// Why this thread has killed the process.
+    /// Why the spawner thread has killed the process, if the process has broken a limit.
     fault: Option<String>,
     pub(super) outputs: [Output; 2],
     label: Label,
@@ -39,7 +40,7 @@ impl Child {
             }
         };
 
-        prefer_to_end(process.pid());
+        raise_oom_score(process.pid());
         let outputs = [
             Output::new(OutputKind::Standard, standard_output)?,
             Output::new(OutputKind::Error, standard_error)?,
@@ -85,12 +86,13 @@ impl Child {
 
     /// If the process has ended, says how, and kills the rest of its process group.
     pub(super) fn reap(&mut self) -> Option<String> {
-        // This does not reap the process. Until that is done, no other group gets the group's number.
+        // `NOWAIT` leaves the process a zombie. So the number of its group cannot be reused before the group
+        // is killed below.
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         match rustix::process::waitid(WaitId::Pid(self.pid()), options) {
             Ok(None) | Err(rustix::io::Errno::INTR) => return None,
             Ok(Some(_)) => {}
-            Err(error) => tracing::error!(%error, "cannot look at a worker"),
+            Err(error) => tracing::error!(%error, "cannot check whether a worker has ended"),
         }
 
         descendants::kill_group(self.pid());
@@ -118,10 +120,10 @@ fn memory_mib(pid: Pid) -> u64 {
     own_kib / 1024
 }
 
-/// Lets the system end a worker rather than a node when memory is short.
-fn prefer_to_end(pid: Pid) {
+/// Makes the kernel kill a worker rather than a node when memory is short.
+fn raise_oom_score(pid: Pid) {
     let file = format!("/proc/{}/oom_score_adj", pid.as_raw_nonzero());
     if let Err(error) = fs::write(file, OOM_SCORE) {
-        tracing::debug!(%error, "a worker is no likelier to be ended than a node when memory is short");
+        tracing::debug!(%error, "cannot set the oom_score_adj of a worker");
     }
 }

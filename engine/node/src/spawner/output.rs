@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use super::Label;
 
-/// Bytes of one line. Longer ones are cut.
+/// The most bytes of one line. Longer ones are cut.
 const LINE_MAX_BYTES: usize = 2048;
 /// Bytes read from one worker's pipe at a time.
 const READ_BYTES: usize = 16 * 1024;
@@ -20,7 +20,7 @@ pub(super) struct Output {
     pipe: Option<fs::File>,
     /// The beginning of a line that is not complete.
     line: Vec<u8>,
-    /// Bytes that were printed under `last_label`.
+    /// The bytes that the worker has printed since its label became `last_label`.
     printed_bytes: usize,
     last_label: String,
 }
@@ -87,7 +87,7 @@ impl Output {
 
             self.printed_bytes += self.line.len();
             if self.printed_bytes >= PRINTED_MAX_BYTES {
-                tracing::warn!(target: "worker", running, "it prints too much; the rest is dropped");
+                tracing::warn!(target: "worker", running, "too much output; the rest is dropped");
             }
         }
         self.line.clear();

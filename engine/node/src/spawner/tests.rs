@@ -25,7 +25,8 @@ impl Fixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let binaries = Binaries::open(directory.path()).unwrap();
-        let run = EngineRun::begin(directory.path(), u128::from(std::process::id())).unwrap();
+        let marker =
+            WorkerMarker::create(directory.path(), u128::from(std::process::id())).unwrap();
         // The scripts and this test share pipes in the test's directory.
         let options = Options { mode: Mode::Off, ..Options::default() };
         let sandbox = Arc::new(Sandbox::new(&options).unwrap());
@@ -33,7 +34,7 @@ impl Fixture {
         let wake = move || {
             wake.send(()).ok();
         };
-        let spawner = ThreadedSpawner::start(binaries, sandbox, run, MEMORY_MIB, wake).unwrap();
+        let spawner = ThreadedSpawner::start(binaries, sandbox, marker, MEMORY_MIB, wake).unwrap();
         Self { spawner, wakes, directory }
     }
 
@@ -57,7 +58,9 @@ impl Fixture {
 
     /// Waits until a worker has started.
     fn started(&self) -> Pid {
-        let Event::Started { pid, .. } = self.next_event() else { panic!("it did not start") };
+        let Event::Started { pid, .. } = self.next_event() else {
+            panic!("the worker did not start")
+        };
         Pid::from_raw(i32::try_from(pid).unwrap()).unwrap()
     }
 
@@ -124,7 +127,7 @@ fn a_killed_worker_is_reaped_and_the_others_live_as_long_as_their_engine() {
     assert!(is_alive(other));
 
     drop(fixture);
-    assert!(!is_alive(other), "a worker outlives its engine");
+    assert!(!is_alive(other), "a worker must not outlive its engine");
 }
 
 #[test]
@@ -172,10 +175,10 @@ fn the_descendants_of_workers_end_with_the_engine() {
 #[test]
 fn the_workers_of_a_killed_engine_end_when_it_is_started_again() {
     let directory = tempfile::tempdir().unwrap();
-    let killed_run = EngineRun::begin(directory.path(), 1).unwrap();
+    let old_marker = WorkerMarker::create(directory.path(), 1).unwrap();
     let mut command = Command::new("cat");
     let mut worker = command
-        .envs([killed_run.mark(WorkerId(1))])
+        .envs([old_marker.mark(WorkerId(1))])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -183,7 +186,7 @@ fn the_workers_of_a_killed_engine_end_when_it_is_started_again() {
     worker.stdin.as_ref().unwrap().write_all(b"up").unwrap();
     worker.stdout.as_mut().unwrap().read_exact(&mut [0; 2]).unwrap();
 
-    EngineRun::begin(directory.path(), 2).unwrap();
+    WorkerMarker::create(directory.path(), 2).unwrap();
     // A success would mean that the process has ended with its input, and was not killed.
     assert!(!worker.wait_with_output().unwrap().status.success());
 }

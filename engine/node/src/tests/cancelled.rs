@@ -5,7 +5,7 @@ use halfmoon::{App, Protocol, Table};
 use super::{Gate, TestEngine, assert_cancelled, keyed, returned};
 
 #[test]
-fn a_cancelled_root_ends_at_its_next_step_and_its_worker_serves_on() {
+fn a_cancelled_root_ends_at_its_next_step_and_its_worker_is_used_again() {
     let gate = Gate::default();
     let at_gate = gate.clone();
     let app = App::new().table("t").function("f", move |ctx, input| {
@@ -14,11 +14,13 @@ fn a_cancelled_root_ends_at_its_next_step_and_its_worker_serves_on() {
         ctx.write("t", "b", input)?;
         Ok(input.to_vec())
     });
+
     let mut engine = TestEngine::new(app);
     let request = keyed("f", "key", b"v");
     let id = request.id;
     let answer = engine.invoke(request);
     engine.until_at_gate(&gate, 1);
+
     drop(engine.cancel(id));
     assert_eq!(engine.trouble(id), None);
     gate.open();
@@ -27,7 +29,7 @@ fn a_cancelled_root_ends_at_its_next_step_and_its_worker_serves_on() {
     engine.until("its Finish", |engine| engine.inner.unfinished_of_cluster() == 0);
     engine.until("an idle worker", |engine| engine.counted(|m| &m.workers_busy) == 0);
     assert_eq!(returned(&engine.call(keyed("f", "other", b"v"))), Some(&b"v"[..]));
-    assert_eq!(engine.counted(|m| &m.workers_started_total), 1, "the same worker");
+    assert_eq!(engine.counted(|m| &m.workers_started_total), 1, "no other worker was started");
 }
 
 #[test]
@@ -45,6 +47,7 @@ fn a_cancelled_root_ends_only_when_the_writes_of_its_callees_are_stored() {
         ctx.write("t", "k", input)?;
         Ok(vec![])
     });
+
     let mut engine = TestEngine::new(app);
     let requests_before = engine.world.node(0).requests;
     engine.mute_storage();
@@ -53,6 +56,7 @@ fn a_cancelled_root_ends_only_when_the_writes_of_its_callees_are_stored() {
     let mut answer = engine.invoke(request);
     engine.until_at_gate(&gate, 1);
     engine.until("the write", |engine| engine.world.node(0).requests > requests_before);
+
     drop(engine.cancel(id));
     gate.open();
     engine.rounds(500);

@@ -15,7 +15,7 @@ use crate::pool::PoolConfig;
 fn crashing() -> App {
     let crash = Function::new("f", |ctx, _| {
         ctx.call("g", b"")?;
-        panic!("as the test wants it");
+        panic!("deliberate failure");
     });
     App::new().function_with(crash.max_attempts(1)).function("g", |_, _| Ok(vec![]))
 }
@@ -37,8 +37,8 @@ fn a_root_is_not_given_up_while_its_init_is_under_way() {
 
     accept_appends(&mut engine);
     engine.until("the root parked", |engine| engine.counted(|m| &m.roots_parked_total) == 1);
-    let RootStatus::Parked { error, .. } = engine.status(id) else { panic!("it is parked") };
-    assert!(error.contains("as the test wants it"), "{error}");
+    let RootStatus::Parked { error, .. } = engine.status(id) else { panic!("not parked") };
+    assert!(error.contains("deliberate failure"), "{error}");
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_root_whose_init_gets_into_the_log_before_it_is_given_up_is_parked() {
 fn an_unlogged_root_that_has_written_is_parked_and_not_given_up() {
     let function = Function::new("f", |ctx, _| {
         ctx.write("t", "k", b"v")?;
-        panic!("as the test wants it");
+        panic!("deliberate failure");
     });
     let app = App::new().table("t").function_with(function.max_attempts(1));
     let mut engine = TestEngine::new(Setup { protocol: Some(Protocol::Unlogged), ..app.into() });
@@ -69,7 +69,7 @@ fn an_unlogged_root_that_has_written_is_parked_and_not_given_up() {
 
 #[test]
 fn an_unlogged_root_that_did_nothing_is_given_up() {
-    let function = Function::new("f", |_, _| panic!("as the test wants it"));
+    let function = Function::new("f", |_, _| panic!("deliberate failure"));
     let app = App::new().function_with(function.max_attempts(1));
     let mut engine = TestEngine::new(Setup { protocol: Some(Protocol::Unlogged), ..app.into() });
     let outcome = engine.call(unkeyed("f", b""));
@@ -83,7 +83,7 @@ fn an_unlogged_root_that_no_caller_waits_for_is_attempted_again() {
     let app = App::new().function("f", |ctx, _| ctx.spawn("g", b"").map(|_| vec![]));
     let app = app.function("g", move |_, _| {
         at_gate.pass();
-        assert!(at_gate.arrived() > 1, "the first attempt crashes, as the test wants it");
+        assert!(at_gate.arrived() > 1, "deliberate crash of the first attempt");
         Ok(vec![])
     });
     let mut engine = TestEngine::new(Setup { protocol: Some(Protocol::Unlogged), ..app.into() });
@@ -121,7 +121,8 @@ fn a_root_that_finds_no_worker_is_not_refused_while_its_init_is_under_way() {
     engine.until_at_gate(&callee_gate, 1);
     caller_gate.open();
 
-    // Whenever there is room to wait, another root takes it. So the next attempt finds none.
+    // Whenever the queue has a free place, another root takes it. So the first root's next attempt finds
+    // none.
     let (mut others, mut answer) = (0, None);
     engine.until("an answer", |engine| {
         if engine.inner.metrics().snapshot().queue_waiting == 0 {
@@ -140,7 +141,7 @@ fn a_root_that_finds_no_worker_is_not_refused_while_its_init_is_under_way() {
 }
 
 /// The function `f` waits at the gate and calls `g`. Because `g` writes, the Init of `f` has to be in the log
-/// before that.
+/// before that write.
 fn calling(gate: &Gate) -> App {
     let gate = gate.clone();
     let app = App::new().table("t").function("f", move |ctx, input| {
@@ -164,7 +165,7 @@ fn a_root_that_is_cancelled_before_its_init_does_not_wait_for_its_callee() {
     engine.cancel(id);
     gate.open();
     assert_cancelled(&engine.answer(answer));
-    assert_eq!(engine.counted(|m| &m.attempts_total), 1, "its time was not up yet");
+    assert_eq!(engine.counted(|m| &m.attempts_total), 1, "the first attempt has not timed out");
 }
 
 #[test]
@@ -182,7 +183,7 @@ fn a_root_whose_init_is_refused_below_the_safe_point_starts_over() {
 }
 
 #[test]
-fn a_start_of_a_root_that_was_cancelled_before_is_answered_with_that() {
+fn starting_a_root_that_was_cancelled_before_is_answered_as_cancelled() {
     let mut engine = TestEngine::new(App::new().function("f", |_, _| Ok(vec![])));
     let request = Invoke { wait: Wait::Accepted, ..keyed("f", "key", b"in") };
     engine.cancel_unseen(request.id);

@@ -53,7 +53,7 @@ impl ControlledFunction {
         *self.behaviour.lock().unwrap() = behaviour;
     }
 
-    /// `limit` sets the limits of the function.
+    /// An app with this function. `limit` sets the limits of the function.
     fn app(&self, limit: impl Fn(Function) -> Function) -> App {
         let Self { behaviour, gate } = self.clone();
         let function = Function::new("f", move |ctx, input| {
@@ -64,7 +64,7 @@ impl ControlledFunction {
             ctx.write("t", "k", input)?;
             match behaviour {
                 Behaviour::AskForRetry => return Err(Error::retry("the provider is away")),
-                Behaviour::Crash => panic!("as the test wants it"),
+                Behaviour::Crash => panic!("deliberate failure"),
                 Behaviour::Return | Behaviour::ReturnWithOtherSteps => gate.pass(),
             }
             Ok(b"out".to_vec())
@@ -100,7 +100,7 @@ fn a_root_that_asks_for_retries_for_a_long_time_is_not_parked() {
     let mut engine = TestEngine::new(function.app(|function| function));
     let request = keyed("f", "key", b"in");
     let id = request.id;
-    let Invoked::Retrying(retry) = engine.call(request) else { panic!("it is tried again") };
+    let Invoked::Retrying(retry) = engine.call(request) else { panic!("not retrying") };
     assert_eq!(retry.error, "the provider is away");
     assert!(retry.ends_in_ms.unwrap() > 3_000_000, "{retry:?}");
 
@@ -113,7 +113,7 @@ fn a_root_that_asks_for_retries_for_a_long_time_is_not_parked() {
     assert_eq!(root.error.as_deref(), Some("the provider is away"));
 
     engine.until("a long pause", |engine| {
-        let RootStatus::Retrying(retry) = engine.status(id) else { panic!("it is tried again") };
+        let RootStatus::Retrying(retry) = engine.status(id) else { panic!("not retrying") };
         retry.next_in_ms.is_some_and(|ms| ms > 6_000)
     });
     let outcome = engine.call(keyed("f", "key", b"in"));
@@ -139,7 +139,7 @@ fn a_failing_call_without_effects_is_given_up() {
 }
 
 #[test]
-fn a_parked_root_is_resumed_with_the_new_version_and_an_heir_goes_on_with_it() {
+fn a_parked_root_is_resumed_with_the_new_version_and_an_heir_keeps_that_version() {
     let function = ControlledFunction::new(Behaviour::Crash);
     let mut engine = TestEngine::new(function.app(|function| function.max_attempts(2)));
     let id = call_and_park(&mut engine);
@@ -167,7 +167,7 @@ fn a_root_that_the_new_version_cannot_replay_is_parked_and_goes_on_with_the_old_
     function.set(Behaviour::ReturnWithOtherSteps);
     engine.resume(id);
     engine.until("the root parked", |engine| engine.counted(|m| &m.roots_parked_total) == 2);
-    let RootStatus::Parked { error, .. } = engine.status(id) else { panic!("it is parked") };
+    let RootStatus::Parked { error, .. } = engine.status(id) else { panic!("not parked") };
     assert!(error.contains("step 0 was a write") && error.contains("version=recorded"), "{error}");
 
     function.set(Behaviour::Return);
@@ -175,7 +175,8 @@ fn a_root_that_the_new_version_cannot_replay_is_parked_and_goes_on_with_the_old_
     engine.until("its end", |engine| matches!(engine.status(id), RootStatus::Ended { .. }));
 }
 
-/// The first function is parked after one attempt, and the second one waits for its next attempt.
+/// With the first limit, the root is parked after one attempt. With the second, it waits for its next
+/// attempt.
 #[test]
 fn a_root_without_a_running_attempt_is_cancelled_at_once_and_not_attempted_again() {
     for limit in [|function: Function| function.max_attempts(1), |function| function] {
@@ -192,7 +193,7 @@ fn a_root_without_a_running_attempt_is_cancelled_at_once_and_not_attempted_again
         assert_cancelled(&engine.answer(end));
         engine.until("its Finish", |engine| engine.inner.unfinished_of_cluster() == 0);
         engine.until("its end", |engine| engine.inner.unfinished() == 0);
-        assert_eq!(engine.inner.least_horizon(), None, "the root still holds the safe point");
+        assert_eq!(engine.inner.least_horizon(), None, "the safe point is released");
         assert_eq!(engine.counted(|m| &m.attempts_total), attempts);
 
         let listed = engine.list(with_states(vec![State::Cancelled])).listed;
@@ -202,7 +203,7 @@ fn a_root_without_a_running_attempt_is_cancelled_at_once_and_not_attempted_again
 }
 
 #[test]
-fn the_worker_of_a_cancelled_root_is_killed_if_its_function_does_nothing() {
+fn the_worker_of_a_cancelled_root_is_killed_if_its_function_hangs() {
     let function = ControlledFunction::new(Behaviour::Return);
     let app = function.app(|function| function.timeout(Duration::from_secs(500)));
     let mut engine = TestEngine::new(app);
@@ -268,11 +269,11 @@ fn a_failed_call_can_be_started_again_under_the_same_key() {
 
     // Another request to start the call again finds the result, and starts nothing.
     let finished = engine.counted(|m| &m.roots_finished_total);
-    let Restarted::Started(outcome) = restart(&mut engine) else { panic!("it was started again") };
+    let Restarted::Started(outcome) = restart(&mut engine) else { panic!("not started again") };
     assert_eq!(returned(&outcome), Some(&b"in"[..]));
     assert_eq!(engine.counted(|m| &m.roots_finished_total), finished);
 
-    let RootStatus::Ended { ended, .. } = engine.status(id) else { panic!("it has ended") };
+    let RootStatus::Ended { ended, .. } = engine.status(id) else { panic!("not ended") };
     assert!(matches!(ended, Ended::Returned(_)), "{ended:?}");
     assert_eq!(engine.call(keyed("f", "key", b"other")), Invoked::KeyReused);
 }
@@ -283,7 +284,7 @@ fn a_function_that_returns_inside_a_transaction_fails_at_its_first_attempt() {
     let app = App::new().table(table).function("f", |ctx, _| {
         let body = |txn: &mut halfmoon::Txn<'_>| -> halfmoon::Result<()> {
             txn.write("t", "k", "v")?;
-            panic!("as the test wants it")
+            panic!("deliberate failure")
         };
         let transaction = AssertUnwindSafe(|| ctx.transaction(body));
         assert!(catch_unwind(transaction).is_err());

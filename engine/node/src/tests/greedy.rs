@@ -1,5 +1,4 @@
-//! Functions and clients that use up what there is of something: workers, tasks, memory, or places in the
-//! log.
+//! Functions and clients that exhaust a resource: workers, tasks, memory, or places in the log.
 
 use std::future::Future as _;
 use std::rc::Rc;
@@ -84,7 +83,7 @@ fn a_worker_is_idle_again_if_the_task_that_waited_for_it_has_gone() {
 }
 
 #[test]
-fn a_function_that_begins_more_calls_than_can_wait_gets_all_results() {
+fn a_function_that_begins_more_calls_than_the_queue_holds_gets_all_results() {
     let caller = Function::new("f", |ctx, _| {
         let calls: Result<Vec<_>, _> = (0..100).map(|_| ctx.begin_call("g", b"")).collect();
         ctx.join_all(calls?)?;
@@ -101,7 +100,7 @@ fn a_function_that_begins_more_calls_than_can_wait_gets_all_results() {
 }
 
 #[test]
-fn the_wait_of_a_callee_for_a_worker_is_not_its_callers_failure() {
+fn a_timeout_while_a_callee_waits_for_a_worker_does_not_use_up_the_callers_attempts() {
     let gate = Gate::default();
     let at_gate = gate.clone();
     let slow = Function::new("g", move |_, input| {
@@ -125,12 +124,12 @@ fn the_wait_of_a_callee_for_a_worker_is_not_its_callers_failure() {
 }
 
 #[test]
-fn a_lack_of_tasks_is_not_the_functions_failure() {
+fn a_lack_of_tasks_does_not_use_up_the_functions_attempts() {
     let app = App::new().function("g", |_, _| Ok(vec![]));
     let caller = Function::new("f", |ctx, _| Ok(ctx.call("g", b"")?.to_vec()));
     let mut engine = TestEngine::new(app.function_with(caller.max_attempts(1)));
 
-    // There is one task for the root, and none for its callee.
+    // Fills the executor, except for one slot. So the root gets a task, and its callee does not.
     let mut tasks = Vec::new();
     while let Ok(task) = engine.inner.executor().spawn(std::future::pending::<()>()) {
         tasks.push(task);
@@ -172,7 +171,7 @@ fn a_read_that_is_repeated_after_values_were_freed_is_replayed() {
             };
             let len = read?.map_or(0, |value| value.len());
             ctx.write("r", "len", len.to_le_bytes())?;
-            assert!(ctx.attempt() > 1, "a crash, as the test wants it");
+            assert!(ctx.attempt() > 1, "deliberate crash of the first attempt");
             Ok(b"out".to_vec())
         });
 
@@ -226,7 +225,7 @@ fn a_root_whose_result_cannot_be_stored_yet_is_not_attempted_again() {
     let first = engine.call(keyed("f", "key", b""));
     assert!(returned(&first).is_some(), "{first:?}");
 
-    // This takes longer than an operation of the state store may.
+    // These rounds take longer than the time limit of an operation of the state store.
     engine.rounds(20_000);
     engine.unmute_storage();
     engine.until("its end", |engine| engine.inner.own_horizon(id).is_none());
@@ -236,7 +235,7 @@ fn a_root_whose_result_cannot_be_stored_yet_is_not_attempted_again() {
 }
 
 #[test]
-fn an_engine_follows_a_new_sequencer_even_if_roots_have_all_tasks() {
+fn an_engine_follows_a_new_sequencer_even_if_no_task_can_be_spawned() {
     let mut engine = TestEngine::new(App::new().function("f", |_, _| Ok(vec![])));
     while engine.inner.executor().spawn(std::future::pending::<()>()).is_ok() {}
     let epoch = engine.inner.log().epoch();

@@ -33,15 +33,15 @@ pub(super) fn heir(gate: &Gate) -> TestEngine {
     engine.replaced_by(HEIR)
 }
 
-/// Sends a request with the key of that root, but with another input. It waits for the end of the log until
-/// the test calls `answer_tails`.
+/// Sends a request with the key of the root that [`heir`] has left at the gate, but with another input. The
+/// request waits for the end of the log until the test calls `answer_tails`.
 pub(super) fn invoke_with_wrong_input(
     heir: &mut TestEngine,
 ) -> tokio::sync::oneshot::Receiver<Invoked> {
     let request = Invoke { consistency: Consistency::Linearizable, ..keyed("f", "key", b"wrong") };
     heir.world.sequencer().holds_tails = true;
     let answer = heir.invoke(request);
-    heir.until("the question for the tail", |heir| !heir.world.sequencer().tails.is_empty());
+    heir.until("the request for the tail", |heir| !heir.world.sequencer().tails.is_empty());
     answer
 }
 
@@ -60,7 +60,7 @@ fn a_root_is_taken_over_even_while_a_request_with_its_key_is_refused() {
     gate.open();
     heir.until("the end of the root", |heir| heir.inner.unfinished_of_cluster() == 0);
     heir.rounds(20);
-    assert_eq!(heir.inner.least_horizon(), None, "the root still holds the safe point");
+    assert_eq!(heir.inner.least_horizon(), None, "the safe point is released");
     assert_eq!(heir.counted(|m| &m.roots_taken_over_unfinished), 0);
     let takeover = document(&heir.inner, Document::Engine)["takeovers"][0].clone();
     assert_eq!(takeover["roots"], 1);
@@ -80,12 +80,13 @@ fn a_root_whose_end_is_refused_below_the_safe_point_is_parked() {
     let id = request.id;
     let answer = engine.invoke(request);
     engine.until_at_gate(&gate, 1);
+
     let end = engine.end_of_log();
     engine.world.log.borrow_mut().move_safe_point(end);
     gate.open();
-    assert_eq!(returned(&engine.answer(answer)), Some(&b"in"[..]), "its Init is in the log");
+    assert_eq!(returned(&engine.answer(answer)), Some(&b"in"[..]), "the root's Init is in the log");
     engine.until("the root parked", |engine| engine.counted(|m| &m.roots_parked_total) == 1);
-    let RootStatus::Parked { error, .. } = engine.status(id) else { panic!("it is parked") };
+    let RootStatus::Parked { error, .. } = engine.status(id) else { panic!("not parked") };
     assert!(error.contains("its snapshot is gone"), "{error}");
 }
 
@@ -191,7 +192,7 @@ fn crash_after_foreign_end(crash: impl Fn(&mut Ctx, &Gate) + Send + Sync + 'stat
     let at_gate = gate.clone();
     let function = Function::new("f", move |ctx, _| {
         crash(ctx, &at_gate);
-        panic!("it has not crashed yet")
+        panic!("`crash` should have panicked")
     });
     let mut engine = TestEngine::new(App::new().function_with(function.max_attempts(1)));
     let answer = engine.invoke(keyed("f", "key", b"in"));
@@ -209,7 +210,7 @@ fn crash_after_foreign_end(crash: impl Fn(&mut Ctx, &Gate) + Send + Sync + 'stat
 fn a_root_that_another_engine_has_ended_is_not_given_up_when_its_function_crashes() {
     crash_after_foreign_end(|_, gate| {
         gate.pass();
-        panic!("as the test wants it");
+        panic!("deliberate failure");
     });
 }
 
@@ -219,7 +220,7 @@ fn a_root_that_another_engine_has_ended_is_not_parked_when_its_side_effect_crash
     crash_after_foreign_end(|ctx, gate| {
         let crash = ctx.side_effect(|| {
             gate.pass();
-            panic!("as the test wants it")
+            panic!("deliberate failure")
         });
         crash.unwrap();
     });

@@ -8,7 +8,7 @@ use super::inherited::{heir, invoke_with_wrong_input};
 use super::{Gate, TestEngine, keyed, returned};
 
 #[test]
-fn a_request_is_not_refused_because_another_input_came_first_if_the_log_has_the_right_one() {
+fn a_request_with_the_logged_input_succeeds_even_if_one_with_another_input_came_first() {
     let gate = Gate::default();
     let mut heir = heir(&gate);
     let wrong = invoke_with_wrong_input(&mut heir);
@@ -41,7 +41,7 @@ fn a_call_that_the_log_has_under_the_quoted_key_is_found() {
 
     let plain = keyed("f", "k1", b"in");
     let again = Invoke { known_ids: vec![plain.id, recorded.id], ..plain };
-    let Invoked::KnownAs(known) = engine.call(again) else { panic!("the log has it") };
+    let Invoked::KnownAs(known) = engine.call(again) else { panic!("not found in the log") };
     assert_eq!((known.id, known.known_ids.len()), (recorded.id, 0));
 
     let other = keyed("f", "k2", b"in");
@@ -60,12 +60,12 @@ fn a_key_is_free_again_after_its_request_was_refused() {
     let beyond_the_end = SeqNum(1 << 40);
     let first = Invoke { cursor: beyond_the_end, ..keyed("f", "key", b"first") };
     let first = engine.invoke(first);
-    engine.until("the question for the tail", |e| !e.world.sequencer().tails.is_empty());
+    engine.until("the request for the tail", |e| !e.world.sequencer().tails.is_empty());
     let second = engine.invoke(keyed("f", "key", b"second"));
     engine.rounds(20);
 
     engine.world.sequencer().answer_tails();
-    let Invoked::BeyondTail { cursor, .. } = engine.answer(first) else { panic!("it is refused") };
+    let Invoked::BeyondTail { cursor, .. } = engine.answer(first) else { panic!("not refused") };
     assert_eq!(cursor, beyond_the_end);
     assert_eq!(returned(&engine.answer(second)), Some(&b"second"[..]));
 }

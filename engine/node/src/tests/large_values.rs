@@ -38,7 +38,7 @@ fn a_worker_gets_its_buffer_back_once_the_third_node_has_the_value() {
     engine.world.node(2).slow = 2_000;
     assert_eq!(returned(&engine.call(unkeyed("f", b"in"))), Some(&b"in"[..]));
     assert_eq!(engine.counted(|m| &m.value_buffers_lent), 1, "the third node has not answered");
-    engine.until("its return", |engine| engine.counted(|m| &m.value_buffers_lent) == 0);
+    engine.until("the buffer's return", |engine| engine.counted(|m| &m.value_buffers_lent) == 0);
     assert_eq!(count_copies(&mut engine), 3);
     assert_eq!(engine.counted(|m| &m.value_bytes_copied_out_total), 0);
 }
@@ -50,7 +50,8 @@ fn a_worker_that_changes_a_value_after_its_write_is_killed() {
     let answer = engine.invoke(keyed("f", "key", b"in"));
     engine.until("the write", |engine| engine.counted(|m| &m.value_buffers_lent) == 1);
 
-    // The worker could do this, too. Its first value lies after the first third, which is the engine's part.
+    // The test changes the value, as the worker could. The first third of an arena is the engine's part, and
+    // the worker's first value lies right after it.
     let arenas = engine.arenas.borrow().clone();
     for arena in arenas {
         let first_value = (arena.len_bytes() / 3) as u64;
@@ -58,7 +59,7 @@ fn a_worker_that_changes_a_value_after_its_write_is_killed() {
     }
 
     engine.unmute_storage();
-    assert_eq!(returned(&engine.answer(answer)), Some(&b"in"[..]), "by another worker");
+    assert_eq!(returned(&engine.answer(answer)), Some(&b"in"[..]), "another worker succeeds");
     assert!(count_copies(&mut engine) >= 2);
     assert_eq!(engine.counted(|m| &m.workers_killed_total), 1);
     assert_eq!(engine.counted(|m| &m.attempts_total), 2);

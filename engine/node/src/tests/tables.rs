@@ -1,4 +1,4 @@
-//! Tables that are not declared, or only while a root runs.
+//! Tables that are never declared, or are declared while a root is already running.
 
 use halfmoon::App;
 use halfmoon_roots::command::{Ended, Invoked};

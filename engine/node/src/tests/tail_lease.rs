@@ -15,7 +15,7 @@ fn engine() -> TestEngine {
     TestEngine::new(App::new().table("t").function_with(function.read_only()))
 }
 
-/// Lets the time pass in which a tail lease ends for certain.
+/// Lets enough time pass that the tail lease has certainly ended.
 fn outlast_lease(engine: &mut TestEngine) {
     let end_ns = engine.world.now_ns + 2 * TAIL_LEASE_NS;
     engine.until("the time", |engine| engine.world.now_ns >= end_ns);

@@ -101,18 +101,22 @@ fn the_status_names_the_root_that_keeps_the_log_from_being_trimmed() {
         at_gate.pass();
         Ok(Vec::new())
     });
+
     let mut engine = TestEngine::new(app);
     let long = keyed("long", "key", b"");
     let (id, answer) = (long.id, engine.invoke(long));
     engine.until_at_gate(&gate, 1);
+
     let horizon = engine.inner.least_horizon().unwrap();
     engine.world.log.borrow_mut().trim(horizon.0);
     engine.until("the safe point", |engine| engine.inner.log().safe_point() == horizon);
+
     let log = document(&engine.inner, Document::Engine)["log"].clone();
     assert_eq!(log["held_by"]["id"], id.to_string());
     assert_eq!(log["held_by"]["function"], "long");
     assert_eq!(log["held_by"]["engine"], ENGINE.0);
     assert_eq!(log["records"], engine.inner.log().applied().0 - engine.inner.log().start().0);
+
     gate.open();
     engine.answer(answer);
 }

@@ -32,8 +32,8 @@ impl ControlledFunction {
         let function = Function::new("f", move |ctx, input| {
             ctx.write("t", "k", input)?;
             match *behaviour.lock().unwrap() {
-                Behaviour::Fail => Err(Error::app("as the test wants it")),
-                Behaviour::AskForRetry => Err(Error::retry("as the test wants it")),
+                Behaviour::Fail => Err(Error::app("deliberate failure")),
+                Behaviour::AskForRetry => Err(Error::retry("deliberate failure")),
                 Behaviour::Return => Ok(input.to_vec()),
             }
         });
@@ -61,7 +61,7 @@ impl TestEngine {
         self.replaced_by((ENGINE, Incarnation(incarnation)))
     }
 
-    /// Starts a root that has failed once more.
+    /// Starts a failed root again.
     fn retry(&mut self, id: InstanceId) {
         let (reply, started) = oneshot::channel();
         self.carry_out(Command::Restart(id, reply));
@@ -78,7 +78,7 @@ impl TestEngine {
 }
 
 #[test]
-fn a_key_is_new_once_its_result_is_kept_no_longer() {
+fn a_key_counts_as_new_once_its_result_is_no_longer_kept() {
     let function = ControlledFunction::default();
     function.set(Behaviour::Return);
     let mut engine = TestEngine::new(function.app());
@@ -227,8 +227,8 @@ fn a_root_starts_again_if_the_log_is_trimmed_before_its_first_operation() {
     }
 }
 
-/// Functions that wait at the gate before their first operation. Each has the name of the operation that it
-/// is there for. `set` and `get` do not wait.
+/// Functions that wait at the gate before their first operation. Each is named after the operation that it
+/// tests. `set` and `get` do not wait.
 fn functions_at_gate(gate: &Gate) -> App {
     let [read, update, transaction, now, effect, call, write] =
         std::array::from_fn(|_| gate.clone());

@@ -143,6 +143,7 @@ impl AcquiredWorker {
         let Invocation { function, instance, attempt, time_limit_ms, .. } = *invocation;
         let is_free = |slot: Slot| !process.invocations.contains_key(&slot);
         let slot = process.channel.vacant_among(self.runs_as, is_free).ok_or(SendError::Busy)?;
+
         let input = process.channel.place(input)?;
         let invoke = Invoke {
             function: function.name(),
@@ -171,7 +172,7 @@ impl AcquiredWorker {
         };
 
         let slot = self.slot.get()?;
-        // The message of a worker that answers at once is taken before the next turn.
+        // If the worker has answered already, its message is taken now, without waiting for the next turn.
         if process.invocations.get(&slot).is_some_and(|invocation| invocation.messages.is_empty())
             && let Err(error) = self.workers.take_messages(self.id, process)
         {
@@ -207,7 +208,7 @@ impl AcquiredWorker {
         })
     }
 
-    /// Does something with the worker's process. If the worker breaks a rule, it is killed.
+    /// Calls `act` with the worker's process. If the worker breaks a rule, it is killed.
     fn with_process(
         &self,
         act: impl FnOnce(&mut WorkerProcess) -> Result<(), SendError>,
@@ -225,7 +226,8 @@ impl AcquiredWorker {
             let is_full =
                 matches!(error, SendError::Alloc(AllocError::Full { .. } | AllocError::TooMany));
             if is_full && session_count > 0 {
-                // Other invocations have taken the room. This one has no session yet.
+                // Other invocations have taken the room. `session_count` does not include this invocation
+                // yet.
                 let invocations = session_count + 1;
                 return WorkerLost::Shared { why: error.to_string(), invocations };
             }
@@ -249,8 +251,8 @@ impl Worker for AcquiredWorker {
         let input = invocation.input.bytes();
         let started = self.with_process(|process| self.start(process, invocation, &input));
         started.map_err(|lost| match lost {
-            // The worker ended before it had this invocation, which is not to blame. So the next worker may
-            // run any number of others.
+            // The worker died before it got this invocation, so the invocation is not to blame. `usize::MAX`
+            // lets it share its next worker with any number of others.
             WorkerLost::Died(why) => WorkerLost::Shared { why, invocations: usize::MAX },
             lost @ (WorkerLost::Shared { .. } | WorkerLost::Broke(_)) => lost,
         })

@@ -10,6 +10,7 @@ use halfmoon_roots::host::{Arena, LentBuffer};
 use super::Workers;
 use crate::pool::WorkerId;
 
+/// A handle to one worker's arena. It may outlive the worker.
 pub(super) struct WorkerArena {
     workers: Rc<Workers>,
     worker: WorkerId,

@@ -70,7 +70,7 @@ impl WorkerBuffers<'_> {
 }
 
 impl Workers {
-    /// Counts a copy of what a worker has sent, if it is long.
+    /// Adds a copied buffer to the metric of copied bytes. Short buffers are not counted.
     pub(super) fn count_copy(&self, buffer: Buffer) {
         if buffer.len > INLINE_PUT_BYTES {
             let copied = &self.metrics.value_bytes_copied_out_total;

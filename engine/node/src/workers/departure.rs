@@ -1,9 +1,9 @@
 //! How invocations leave their worker.
 //!
-//! Usually, a function ends first, and its session after it. If the session goes first, the invocation is
+//! Usually, a function ends first, and its session after it. If the session ends first, the invocation is
 //! abandoned: the worker tells the function that its attempt is over, and the function gets some time to end.
-//! If it does not end, or may not learn of this for long, its worker gets no further invocations, or is
-//! killed.
+//! If the function does not end in time, or may not notice for a long time, its worker gets no further
+//! invocations or is killed.
 
 use std::time::Duration;
 
@@ -13,12 +13,13 @@ use super::Workers;
 use super::process::{AbandonedFunction, WorkerProcess};
 use crate::pool::{Ticket, WorkerId};
 
-/// How long an abandoned invocation may take to end. Until then, its worker serves on.
+/// How long an abandoned invocation may take to end. Until then, its worker is used as usual.
 const END_WITHIN: Duration = Duration::from_secs(2);
 
-/// How long a process serves at least before a panic closes it. A panic may leave its memory in a bad state,
-/// such as a lock that is poisoned for good. But a function that panics often must not use up all processes.
-const SERVES_MIN: Duration = Duration::from_secs(10);
+/// After a panic, a worker that has other sessions is only replaced if it is at least this old. A panic may
+/// leave its memory in a bad state, such as a lock that is poisoned for good. But a function that panics
+/// often must not use up all processes.
+const REPLACE_AGE_MIN: Duration = Duration::from_secs(10);
 
 /// The place of an invocation in its worker.
 #[derive(Clone, Copy)]
@@ -40,7 +41,7 @@ pub(super) struct AbandonedInvocation {
 enum Departure {
     /// The invocation has left, and the worker can run others.
     Fit,
-    /// The invocation has left, or does not count any more. The worker gets no others.
+    /// The invocation has left, or is treated as gone. The worker gets no others.
     Unfit,
     /// The invocation is abandoned, and keeps its slot until it ends.
     Later,
@@ -49,7 +50,8 @@ enum Departure {
 impl Workers {
     /// Notes that an invocation has left its worker.
     pub(super) fn note_left(&self, id: WorkerId, ticket: Ticket) {
-        // Functions may hold on to memory after their end. While others run, it cannot be told how much.
+        // Functions may hold on to memory after their end. How much they hold can only be measured when no
+        // invocation runs.
         let stays_open = match self.processes.borrow().get(&id) {
             // The worker's end frees all of its places.
             Some(process) if process.is_killed || process.has_exited => return,
@@ -68,8 +70,8 @@ impl Workers {
         }
     }
 
-    /// Notes that an invocation has left its worker, which gets no further ones. Those that it runs come to
-    /// their end.
+    /// Notes that an invocation has left its worker, which gets no further ones. The invocations that still
+    /// run there can finish.
     fn note_left_unfit(&self, id: WorkerId, ticket: Ticket) {
         self.pool.borrow_mut().close(id);
         self.note_left(id, ticket);
@@ -118,8 +120,8 @@ impl Workers {
     ) -> Result<Departure, SendError> {
         process.remove(slot)?;
         let is_alone = process.session_count == 0;
-        let has_served_long = self.now.get().saturating_sub(process.started) >= SERVES_MIN;
-        let is_unfit = has_panicked && (is_alone || has_served_long);
+        let is_old_enough = self.now.get().saturating_sub(process.started) >= REPLACE_AGE_MIN;
+        let is_unfit = has_panicked && (is_alone || is_old_enough);
         Ok(if is_unfit { Departure::Unfit } else { Departure::Fit })
     }
 
@@ -132,7 +134,7 @@ impl Workers {
         let invocation = process.invocations.get(&place.slot);
         let lacks_room = invocation.is_some_and(|invocation| invocation.lacks_room);
         match process.abandon(place.slot)? {
-            // The function does not count any more. Its worker is killed once all others have left.
+            // The pool treats the invocation as gone. Its worker is killed once all others have left.
             AbandonedFunction::MayGoOn => return Ok(Departure::Unfit),
             AbandonedFunction::LearnsSoon => {}
         }

@@ -109,6 +109,7 @@ impl Workers {
         self.kill_because(id, WorkerLost::Broke(error.to_string()));
     }
 
+    /// Ends a worker that has not broken a rule, but cannot be used any more.
     pub(super) fn kill(&self, id: WorkerId) {
         self.kill_because(id, was_killed());
     }

@@ -22,7 +22,7 @@ pub(super) const PIECE_BYTES: usize = 256 * 1024;
 pub(super) struct LongMessage {
     pub(super) message: Message,
     pub(super) buffer: Buffer,
-    /// The shared memory. It stays if the worker goes.
+    /// The shared memory. It stays valid even if the worker ends.
     pub(super) arena: Arc<dyn Memory>,
 }
 

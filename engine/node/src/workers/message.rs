@@ -1,4 +1,5 @@
-//! The messages of a worker, copied out of shared memory. Long values follow later, see `buffers`.
+//! The messages of a worker, copied out of shared memory. Long values are not copied here. The modules
+//! `buffers` and `long_value` add them later.
 
 use halfmoon_channel::{Buffer, Data, Finish, Level, Request};
 use halfmoon_roots::operation::{Finished, Message};
@@ -63,7 +64,7 @@ pub(super) fn set_value(message: &mut Message, value: Value) {
     }
 }
 
-/// The system's errors for a file that is closed to workers, or does not exist.
+/// The system's errors for a file that the sandbox denies to workers, or does not exist.
 const MISSED_FILE_ERRORS: [&str; 3] =
     ["Permission denied", "No such file or directory", "Read-only file system"];
 

@@ -23,14 +23,15 @@ use super::message::{FunctionMessage, WorkerMessage};
 use crate::pool::Ticket;
 use crate::spawner::Label;
 
-/// Buffers that a function may hold on to after its end. If there are more, its worker is replaced.
+/// The most buffers that a worker's functions may hold on to after their end. If they hold more, the worker
+/// is replaced.
 const HELD_BUFFERS_MAX: usize = 64;
-/// Bytes of those buffers. The engine has a third of the shared memory for the values that it sends.
+/// The most bytes in those buffers. The engine has a third of the shared memory for the values that it sends.
 /// Functions may hold on to a quarter of that, so that the next function has room.
 const HELD_BYTES_MAX: usize = halfmoon_channel::limits::ARENA_BYTES_DEFAULT / 12;
 
-/// Messages of one worker that are taken in a turn. Further ones wait for the next turn, so that a worker
-/// that sends a lot does not hold up the others.
+/// The most messages of one worker that are taken in a turn. Further ones wait for the next turn, so that a
+/// worker that sends a lot does not hold up the others.
 const MESSAGES_PER_TURN: usize = 1024;
 
 /// A worker process, as its engine sees it.
@@ -40,13 +41,13 @@ pub(super) struct WorkerProcess {
     /// The name by which storage nodes write to the channel's memory.
     pub(super) region: Option<RegionId>,
     pub(super) pid: Option<u32>,
-    /// When the worker must have said hello, once its process runs.
+    /// The deadline for the worker's first message, its *hello*. `None` until its process runs.
     pub(super) hello_by: Option<Duration>,
     /// When the process was started.
     pub(super) started: Duration,
     /// The version of the binary that the process runs.
     pub(super) version: Version,
-    /// What the process runs now, for the lines that it prints.
+    /// What the process runs now. This is logged with each line that it prints.
     pub(super) label: Label,
     messages_taken_this_turn: usize,
     /// The invocations in the process. Abandoned ones are here until they end.
@@ -92,7 +93,8 @@ pub(super) struct DelayedAnswer {
 pub(super) enum AbandonedFunction {
     /// The function learns soon that its attempt is over, because it is async or waits for an answer.
     LearnsSoon,
-    /// The function asks for nothing, so it may go on for long without learning of this.
+    /// The function asks for nothing, so it may run for a long time without learning that its attempt is
+    /// over.
     MayGoOn,
 }
 

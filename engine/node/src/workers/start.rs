@@ -1,7 +1,7 @@
 //! The start of worker processes.
 //!
 //! A worker gets its shared memory first, then its binary, then its process. The process is ready when it has
-//! said hello.
+//! sent its first message, the *hello*.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ use crate::pool::WorkerId;
 /// How long fetching a binary may take, in ns.
 const FETCH_WITHIN_NS: u64 = 60_000_000_000;
 
-/// How long a process may take from its start to its hello. Any sound process needs far less, even on a busy
+/// How long a process may take from its start to its hello. A healthy process needs far less, even on a busy
 /// machine. An invocation that waits for the worker may wait this long.
 const HELLO_WITHIN: Duration = Duration::from_secs(10);
 
@@ -73,8 +73,8 @@ impl Workers {
         waiting.push(id);
     }
 
-    /// Fetches a binary from the storage nodes. Once the spawner has stored it, it reports that, and the
-    /// workers that wait for the binary start.
+    /// Fetches a binary from the storage nodes. The workers that wait for the binary start when the spawner
+    /// reports that it is stored.
     pub(crate) async fn fetch(self: Rc<Self>, state: State, now_ns: u64, version: Version) {
         let error = match state.get_binary(version.0, now_ns + FETCH_WITHIN_NS).await {
             Ok(Some(binary)) => return self.spawner.store(version, binary),

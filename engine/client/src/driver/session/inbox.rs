@@ -22,13 +22,14 @@ use crate::state::KeyPage;
 /// How many bytes of the log are read at once while the client catches up.
 const CATCH_UP_BYTES: u32 = 256 * 1024;
 
-/// If this many bytes wait to be committed, the client pauses before it reads more.
+/// If this many bytes of records wait to be committed, a client that catches up pauses before it reads more.
 const CATCH_UP_HELD_BYTES: usize = 32 << 20;
 
 /// The length of this pause, in ns.
 const CATCH_UP_PAUSE_NS: u64 = 1_000_000;
 
-/// The number of reports in the time of one lease. So a late report does not end the lease.
+/// How many reports an engine sends during one lease. There are several, so that one late report does not end
+/// the lease.
 const REPORTS_PER_LEASE: u64 = 3;
 
 /// Why a peer's lane is closed.
@@ -76,7 +77,7 @@ impl<D: Directory> Session<D> {
         }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "all others are never sent by this role")]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "this role sends no other messages")]
     fn sequencer_says(&mut self, lane: LaneId, message: Message<'_>) -> Result<(), Fault> {
         match message {
             Message::Stream { epoch, first, records } => {
@@ -123,6 +124,7 @@ impl<D: Directory> Session<D> {
         let epoch_start = welcome.history.last().filter(|start| start.epoch == epoch);
         let epoch_start = *epoch_start.ok_or(Fault::History)?;
         let opening = epoch_start.first;
+
         let core = self.core.clone();
         let entered = core.view.borrow_mut().enter(epoch_start, welcome.start, welcome.members);
         match entered {
@@ -148,10 +150,13 @@ impl<D: Directory> Session<D> {
         // In a client that has just started, the view begins where the log begins. That position counts as
         // applied.
         core.applied_alarms.borrow_mut().fire(core.applied().0);
-        // This comes before anything that can fail, because requests of this epoch have to go to its members.
+
+        // The members are set before anything that can fail, because an epoch's requests have to go to its
+        // members.
         self.set_members(welcome.members);
         self.set_active(lane);
         core.places_max.set(welcome.places_max);
+
         // Appends may have to be sent again.
         core.send_by_ns.set(0);
         core.lane_up(Peer::Sequencer);
@@ -172,7 +177,7 @@ impl<D: Directory> Session<D> {
         Ok(())
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "all others are never sent by this role")]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "this role sends no other messages")]
     fn storage_says(&mut self, node: NodeId, message: Message<'_>) -> Result<(), Fault> {
         let peer = Peer::Storage(node);
         match message {
@@ -233,7 +238,7 @@ impl CatchUp {
             match self.read_some(next).await {
                 Some(Ok(())) => backoff = Backoff::new(),
                 Some(Err(error)) => {
-                    tracing::warn!(%error, "a storage node gave records that do not fit");
+                    tracing::warn!(%error, "records from a storage node do not fit the log");
                     core.executor.sleep(backoff.next_ns(core)).await;
                 }
                 None => core.executor.sleep(backoff.next_ns(core)).await,
@@ -247,8 +252,8 @@ impl CatchUp {
     }
 
     /// Reads records from `next` on, from the first node that has some. Returns `None` if no node has any, or
-    /// if this task is no longer needed. If most nodes have trimmed what comes next, this client can never go
-    /// on.
+    /// if this task is no longer needed. If more than half of the nodes have trimmed the record at `next`,
+    /// the client can never catch up, so it ends.
     async fn read_some(&self, next: SeqNum) -> Option<Result<(), StreamError>> {
         let core = &self.core;
         let nodes = core.storage_nodes_from_random();

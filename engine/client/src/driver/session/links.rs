@@ -1,5 +1,5 @@
 //! Links: the peers that a client dials, and the state of the lane to each. This file handles the links to
-//! storage nodes. The module `sequencers` handles the others.
+//! storage nodes. The module `sequencers` handles the links to sequencers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,7 +28,7 @@ enum LinkState {
     Up(LaneId),
 }
 
-/// A storage node.
+/// The link to a storage node.
 pub(super) struct StorageLink {
     pub(super) node: NodeId,
     pub(super) link: Link,
@@ -170,9 +170,9 @@ impl<D: Directory> Session<D> {
         Some(Peer::Storage(storage.node))
     }
 
-    /// Takes the addresses that the directory has found.
+    /// Stores the addresses that the directory has found, and updates the links.
     pub(super) fn learn<T: Transport>(&mut self, addresses: Addresses, endpoint: &mut Endpoint<T>) {
-        self.core.version.set(self.core.version.get().max(addresses.version));
+        self.core.lane_version.set(self.core.lane_version.get().max(addresses.version));
         self.learn_sequencers(&addresses.sequencers, endpoint);
 
         for (node, address) in &addresses.storage {
@@ -182,7 +182,7 @@ impl<D: Directory> Session<D> {
             }
         }
 
-        // Once there is a sequencer, it names the members.
+        // The directory's list of members counts only until a sequencer has named the members in its welcome.
         if self.core.epoch() == Epoch(0) {
             let members: Vec<_> = addresses.storage.iter().map(|(node, _)| *node).collect();
             self.set_members(&members);
@@ -281,7 +281,7 @@ impl<D: Directory> Session<D> {
         }
     }
 
-    /// Handles a new lane. Its hello shows whether the right node answers there.
+    /// Handles a new lane. The peer's hello shows whether it is the node that was dialled.
     pub(super) fn up(&mut self, lane: LaneId, hello: &[u8], dialled: bool) {
         let expected = self.dialled_node(lane).filter(|_| dialled);
         let Some((role, node)) = expected.filter(|peer| self.is_hello_of(hello, *peer)) else {
@@ -336,7 +336,7 @@ impl<D: Directory> Session<D> {
         Some((Role::Storage, storage.node))
     }
 
-    /// Whether a hello is that of this node, in this cluster.
+    /// Whether a hello comes from the given node of this cluster.
     fn is_hello_of(&self, hello: &[u8], (role, node): (Role, NodeId)) -> bool {
         match Hello::parse(hello) {
             Ok(hello) => {
@@ -348,7 +348,7 @@ impl<D: Directory> Session<D> {
                 is_right
             }
             Err(error) => {
-                tracing::warn!(%error, ?role, %node, "a node introduces itself wrongly");
+                tracing::warn!(%error, ?role, %node, "a node's hello does not parse");
                 false
             }
         }

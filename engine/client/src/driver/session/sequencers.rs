@@ -3,7 +3,7 @@
 //! There is a lane to each sequencer that has published its address. Standbys are silent. When a sequencer
 //! becomes active, it sends a *welcome*: a message that names its epoch, and says where the log begins. A
 //! client follows the sequencer whose welcome has the highest epoch. So a takeover needs neither a look-up
-//! nor a dial. It works even if the old sequencer has not died, and only hangs.
+//! nor a dial. The takeover works even if the old sequencer has not died, and only hangs.
 
 use halfmoon_transport::{Endpoint, LaneId, Transport};
 use halfmoon_wire::NodeId;
@@ -71,7 +71,7 @@ impl Sequencers {
         self.links.iter_mut().find(|sequencer| sequencer.link.lane() == Some(lane))
     }
 
-    /// Publishes the state of the lanes, for reports of the client's state.
+    /// Publishes the state of the lanes, for [`Log::sequencers`](crate::Log::sequencers).
     fn publish(&self, core: &Core) {
         let lane = |sequencer: &SequencerLink| SequencerLane {
             node: sequencer.node,
@@ -83,7 +83,7 @@ impl Sequencers {
 }
 
 impl<D: Directory> Session<D> {
-    /// Takes the present addresses of the sequencers.
+    /// Updates the links with the current addresses of the sequencers.
     pub(super) fn learn_sequencers<T: Transport>(
         &mut self,
         addresses: &[(NodeId, String)],
@@ -99,7 +99,7 @@ impl<D: Directory> Session<D> {
             if let Some(lane) = known.link.lane()
                 && !known.link.is_at(address)
             {
-                tracing::info!(%node, %address, "a sequencer is elsewhere now");
+                tracing::info!(%node, %address, "a sequencer has a new address");
                 endpoint.close(lane);
             }
         }

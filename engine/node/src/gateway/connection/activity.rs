@@ -32,12 +32,13 @@ pub(super) struct State {
     pub(super) since: Instant,
     /// Whether part of the request's body is still unread.
     pub(super) has_unread_body: bool,
-    /// Whether everything was passed to the system.
+    /// Whether all bytes written so far were passed to the operating system.
     pub(super) is_flushed: bool,
-    /// Whether the first byte of the next answer was sent early.
+    /// Whether the first byte of the next answer was sent early, to find out whether the client has gone.
     pub(super) has_sent_first_byte: bool,
 }
 
+/// The state of one connection, shared with the task that accepts connections.
 #[derive(Debug)]
 pub(in crate::gateway) struct Activity {
     state: Mutex<State>,
@@ -66,7 +67,7 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// Since when the connection could be closed without harm. `None` while it is needed.
+    /// The time since which the connection could be closed without harm. `None` while it serves a request.
     pub(in crate::gateway) fn closable_since(&self) -> Option<Instant> {
         let state = self.state();
         matches!(state.phase, Phase::Idle | Phase::Discarding).then_some(state.since)

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::FIRST_BYTE;
 use super::activity::{Activity, Phase};
 
+/// A TCP stream that notes its reads and writes in the [`Activity`] of its connection.
 pub(super) struct Socket {
     pub(super) stream: Arc<TcpStream>,
     pub(super) activity: Arc<Activity>,
@@ -60,11 +61,13 @@ impl AsyncWrite for Socket {
         {
             let mut state = self.activity.state();
             state.is_flushed = false;
-            // The first byte counts as written now. The HTTP library goes on after it.
+            // The answer's first byte was sent early. It is reported as written, so the HTTP library goes on
+            // with the second.
             if std::mem::take(&mut state.has_sent_first_byte) {
                 return Poll::Ready(Ok(FIRST_BYTE.len()));
             }
         }
+
         loop {
             ready!(self.stream.poll_write_ready(cx))?;
             match self.stream.try_write_vectored(pieces) {

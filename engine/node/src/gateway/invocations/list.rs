@@ -19,9 +19,9 @@ use crate::gateway::answer::{self, Problem};
 use crate::gateway::ask::ask;
 use crate::gateway::peers::{PeerAnswer, PeerError, Reply};
 
-/// Invocations in a list, unless the request says how many.
+/// The most invocations in a list, unless the request has a limit of its own.
 const LISTED_DEFAULT: usize = 100;
-/// The most invocations in a list.
+/// The highest limit that a request may have.
 const LISTED_MAX: usize = 1000;
 
 /// The states that a request can name.
@@ -126,12 +126,14 @@ fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
         // All invocations that have not ended.
         None => vec![RootState::Running, RootState::Retrying, RootState::Parked],
     };
+
     let limit = query.limit.unwrap_or(LISTED_DEFAULT);
     if !(1..=LISTED_MAX).contains(&limit) {
         return Err(Problem::bad_request(format!(
             "limit: {limit} is not allowed, only 1 to {LISTED_MAX}"
         )));
     }
+
     let function = match query.function.as_deref() {
         Some(name) => {
             let name = FunctionName::parse(name, DEFAULT_NAMESPACE);

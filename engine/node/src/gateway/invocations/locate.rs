@@ -22,8 +22,8 @@ pub(super) enum Location {
     },
 }
 
-/// Finds the engine that has an invocation. If this engine has to answer, this checks that the caller may see
-/// the invocation.
+/// Finds the engine that has an invocation. If this engine has to answer the request itself, also checks that
+/// the caller may see the invocation.
 pub(super) async fn find(
     context: &Context,
     requester: &Requester,
@@ -54,7 +54,7 @@ pub(super) async fn check_access(
     match ask(context, |reply| Command::Function(id, reply)).await? {
         Some(function) if requester.caller.may_see(&function) => Ok(()),
         Some(_) => Err(unknown(id)),
-        None => Err(Problem::unavailable("the log does not say now which function this is")),
+        None => Err(Problem::unavailable("the function of this invocation is not known now")),
     }
 }
 
@@ -85,7 +85,8 @@ async fn locate(
     }
 }
 
-/// Asks all engines for an invocation. If it has logged nothing yet, only the engine that runs it knows it.
+/// Asks all engines for an invocation. An invocation that has logged nothing yet is known only to the engine
+/// that runs it.
 async fn search(
     context: &Context,
     requester: &Requester,

@@ -56,7 +56,7 @@ const fn right(route: &Route) -> Option<Right> {
 }
 
 #[test]
-fn only_load_balancers_need_no_valid_token() {
+fn only_health_checks_need_no_valid_token() {
     let token_file = TokenFile::new();
     let removed = token_file.add("removed", Right::Admin, None);
     let fixture = Fixture::start(token_file.setup(), |command| panic!("{command:?}"));
@@ -169,7 +169,7 @@ fn a_token_to_invoke_calls_the_functions_of_its_namespace_and_reads_their_result
 }
 
 #[test]
-fn the_address_for_calls_serves_only_these_if_there_is_one_for_administration() {
+fn the_main_address_serves_only_calls_if_there_is_an_address_for_administration() {
     let setup = Setup { has_admin_address: true, ..Setup::default() };
     let fixture = Fixture::start(setup, drop);
     let admin = fixture.addresses().admin.unwrap();

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_result_comes_back_with_the_end_of_its_root_in_the_log() {
+fn a_result_comes_back_with_its_id_cursor_and_counts_of_appends() {
     let (fixture, invocations) =
         answer_invocations(|_| ended(Ended::Returned(br#"{"rooms":3}"#.to_vec().into())));
     let headers = "halfmoon-consistency: linearizable\r\nhalfmoon-cursor: 17\r\n";
@@ -77,8 +77,8 @@ fn a_key_is_the_same_with_and_without_quotes() {
 
 #[test]
 fn a_call_that_the_log_has_under_the_quoted_key_is_answered() {
-    // The log has the call under the id that is made of the key with its quotes. `invoke.known_ids` lists the
-    // ids of all forms of a key, so the engine finds that call.
+    // The log has the call under the id that is derived from the key with its quotes. `invoke.known_ids`
+    // lists the ids of all forms of a key, so the engine finds that call.
     let quoted = halfmoon_protocol::ids::root("travel.search", b"\"k1\"");
     let (fixture, _invocations) = answer_invocations(move |invoke| {
         if invoke.known_ids.contains(&quoted) {
@@ -120,7 +120,7 @@ fn every_outcome_without_a_result_has_its_status_and_code() {
 
 #[test]
 fn a_client_whose_deadline_passes_gets_the_id_of_its_call() {
-    // The command is never answered, because its sender is kept.
+    // The command is never answered, and keeping it keeps its reply channel open.
     let mut kept = Vec::new();
     let (sender, ids) = mpsc::channel();
     let fixture = Fixture::new(move |command| {
@@ -145,7 +145,7 @@ fn a_start_is_accepted_with_an_id() {
 }
 
 #[test]
-fn a_start_is_unknown_and_not_running_while_the_log_lacks_it() {
+fn a_start_that_is_not_in_the_log_yet_is_answered_as_unknown() {
     let (fixture, _invocations) = answer_invocations(|_| Invoked::Running);
     let answer = fixture.send("POST", "/v1/functions/f/start", "idempotency-key: k\r\n", "");
     assert_eq!((answer.status, answer.code().as_str()), (503, "unknown"));

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_client_with_a_slow_head_is_dropped_and_an_idle_one_is_not() {
+fn a_client_that_is_slow_to_send_its_headers_is_dropped_and_an_idle_one_is_not() {
     let fixture = echo(Limits { head: Duration::from_millis(1), ..Limits::default() });
     let mut idle = fixture.connect();
     let mut slow = fixture.connect();
@@ -114,7 +114,7 @@ fn the_gateway_stops_waiting_for_an_answer_when_its_client_has_gone() {
 }
 
 #[test]
-fn a_client_that_is_refused_while_it_sends_reads_the_answer() {
+fn a_client_that_is_refused_while_it_is_still_sending_gets_the_answer() {
     let fixture = echo(Limits::default());
     // This is more than an input may have.
     let body = vec![b'x'; 9 * 1024 * 1024];
@@ -136,7 +136,7 @@ fn a_client_that_is_refused_while_it_sends_reads_the_answer() {
 }
 
 #[test]
-fn a_request_that_is_still_arriving_at_the_end_is_answered() {
+fn a_request_that_is_still_arriving_when_the_gateway_stops_is_answered() {
     let mut fixture = echo(Limits::default());
     let mut stream = fixture.connect();
     let head = request_head("POST", INVOKE, "expect: 100-continue\r\n", 9);
@@ -171,7 +171,7 @@ fn a_stopped_engine_answers_that_it_is_stopping() {
 }
 
 #[test]
-fn the_end_closes_connections_without_a_request() {
+fn a_gateway_that_stops_closes_idle_connections() {
     let mut fixture = echo(Limits::default());
     let mut stream = fixture.connect();
     stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();

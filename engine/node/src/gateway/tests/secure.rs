@@ -33,7 +33,7 @@ impl Identity {
         Some(Certificates::open(self.0.path()).unwrap())
     }
 
-    /// Connects to a server that must prove to have this identity.
+    /// Connects to a server that must prove that it has this identity.
     fn connect(&self, address: SocketAddr) -> StreamOwned<ClientConnection, TcpStream> {
         let config = halfmoon_tls::https_client(Some(&self.0.path().join("ca.pem"))).unwrap();
         let client = ClientConnection::new(config, ServerName::from(address.ip())).unwrap();
@@ -111,7 +111,7 @@ fn a_new_certificate_counts_from_the_next_connection_on() {
 }
 
 #[test]
-fn an_engine_asks_another_one_over_tls_only_if_that_proves_its_identity() {
+fn an_engine_asks_another_one_over_tls_only_if_the_other_proves_its_identity() {
     let (own, foreign) = (Identity::new(), Identity::new());
     let directory = tempfile::tempdir().unwrap();
     let meta: Arc<dyn MetaStore> = Arc::new(FileStore::open(directory.path()).unwrap());

@@ -176,13 +176,13 @@ impl World {
         {
             let WorkerRequest { root, depth, .. } = &invocation.request;
             let place = self.pool.worker_shares.find(root, *depth);
-            assert!(place.is_none(), "{root} waits, and may have a worker");
+            assert!(place.is_none(), "{root} waits although it may have a worker");
         }
     }
 }
 
 #[test]
-fn all_invocations_come_to_their_end_whatever_calls_what() {
+fn all_invocations_end_in_random_trees_of_calls() {
     for seed in 1..=30 {
         let mut world = World::new(seed);
         while world.roots_left > 0 || !world.invocations.is_empty() {
