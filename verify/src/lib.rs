@@ -8,8 +8,8 @@
 //! | roots, runs, steps and ends are what the protocols write | `halfmoon_protocol::audit::StepAudit` |
 //! | the state stores have each value that a record names, and all nodes have the same values | `state.rs` |
 //!
-//! A *flaw* is an error that neither a crash nor a loss of power explains. What they do explain is a *note*,
-//! such as a node that lags behind.
+//! A *flaw* is an error that neither a crash nor a loss of power explains. A finding that they do explain,
+//! such as a node that lags behind, is a *note*.
 
 #![forbid(unsafe_code)]
 
@@ -62,7 +62,7 @@ pub struct Report {
     pub replicas: Vec<Replica>,
     /// The last position of the log.
     pub end: u64,
-    /// The last position that a quorum has.
+    /// The last position up to which a quorum of the nodes has the log.
     pub on_quorum: u64,
     /// The log begins after this position. Nodes may still have some of the records before.
     pub start: u64,
@@ -103,10 +103,10 @@ impl Report {
 }
 
 /// Checks storage nodes of one cluster, given their directories. `info` is the cluster's record from the
-/// metadata store, if it is at hand. `progress` is called with a description of each part of the check.
+/// metadata store, if it is available. `progress` is called with a description of each part of the check.
 ///
 /// # Errors
-/// The check cannot be made. Flaws are no errors: they are in the report.
+/// The check cannot be made. A flaw is not an error of the check: flaws are in the report.
 pub fn verify(
     directories: &[PathBuf],
     info: Option<&ClusterInfo>,
@@ -156,7 +156,10 @@ fn check(
 
         // The data of a replaced node does not count. The node may have stopped long ago.
         if info.is_some_and(|info| !info.is_needed(node.node())) {
-            report.note(format!("node {} is no member any more: not looked at", node.node()));
+            report.note(format!(
+                "node {} is not a member any more, so it was not checked",
+                node.node()
+            ));
             continue;
         }
         nodes.push(node);
@@ -167,7 +170,7 @@ fn check(
         return Err(VerifyError::NoNodes { path });
     }
 
-    // Without the cluster's record, the directories count as those of all members.
+    // Without the cluster's record, the check assumes that it was given the directories of all members.
     let mut quorum = directories.len() / 2 + 1;
     if let Some(info) = info {
         quorum = info.members.quorum();
@@ -210,7 +213,7 @@ fn open(directory: &Path, report: &mut Report) -> Option<Inspection> {
 fn note_missing_members(info: &ClusterInfo, nodes: &[Inspection], report: &mut Report) {
     for member in info.members.nodes() {
         if !nodes.iter().any(|node| node.node() == member) {
-            report.note(format!("node {member} is a member, and was not looked at"));
+            report.note(format!("node {member} is a member, but was not checked"));
         }
     }
 }

@@ -4,9 +4,9 @@
 //! last record has the highest epoch, and of several such logs the longest.
 //!
 //! Another log may end earlier. It may also end with *stale* records: records of an older epoch which the
-//! reference lacks. Such a node was down when a new epoch began, and will cut its stale records when it
-//! learns of that epoch. But a stale record must never have been acknowledged, and two different records of
-//! one epoch must never have the same position.
+//! reference lacks. The node with such a log was down when a new epoch began, and will cut off its stale
+//! records when it learns of that epoch. But a stale record must never have been acknowledged, and two
+//! different records of one epoch must never have the same position.
 
 use halfmoon_meta::ClusterInfo;
 use halfmoon_storage::Inspection;
@@ -34,7 +34,7 @@ pub struct Replica {
     pub stale_records: u64,
 }
 
-/// What is kept of a record, to compare it with those of other nodes.
+/// What the check keeps of a record, to compare it with those of other nodes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct RecordSummary {
     epoch: u64,
@@ -43,7 +43,7 @@ struct RecordSummary {
     is_opening: bool,
 }
 
-/// What is kept of a node's log.
+/// What the check keeps of a node's log.
 struct LogSummary {
     /// The highest epoch that the node has promised.
     promised: u64,
@@ -108,8 +108,9 @@ impl LogSummary {
         self.records.get(index).map(|record| record.epoch)
     }
 
-    /// The epoch of the last record, and its position. The log for which they are highest is the reference.
-    fn rank(&self) -> (u64, u64) {
+    /// The epoch of the last record, and then its position. The log with the highest such pair is the
+    /// reference.
+    fn recency(&self) -> (u64, u64) {
         (self.records.last().map_or(0, |record| record.epoch), self.end())
     }
 }
@@ -122,7 +123,7 @@ pub(crate) fn compare<'a>(
     report: &mut Report,
 ) -> Option<&'a Inspection> {
     let logs: Vec<LogSummary> = nodes.iter().map(|node| LogSummary::read(node, report)).collect();
-    let best = (0..logs.len()).max_by_key(|index| logs[*index].rank())?;
+    let best = (0..logs.len()).max_by_key(|index| logs[*index].recency())?;
     let reference = &logs[best];
     if reference.records.is_empty() {
         return None;
@@ -254,7 +255,7 @@ fn check_opening_record(reference: &LogSummary, info: &ClusterInfo, report: &mut
         index.is_some_and(|index| reference.first + index as u64 <= report.on_quorum);
     if !is_on_quorum {
         report.flaw(|| {
-            format!("the opening record of epoch {committed} was committed, and is on no quorum")
+            format!("the opening record of epoch {committed} was committed, but is not on a quorum")
         });
     }
 }
@@ -305,7 +306,7 @@ mod tests {
     /// the reference, and the report.
     fn check(logs: &[LogSummary]) -> (Vec<u64>, Report) {
         let mut report = Report::default();
-        let reference = logs.iter().max_by_key(|log| log.rank()).unwrap();
+        let reference = logs.iter().max_by_key(|log| log.recency()).unwrap();
         let mut ends = Vec::new();
         for log in logs {
             ends.push(agreeing_end(1, log, reference, &mut report));
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_may_be_replaced_if_only_a_failed_takeover_has_brought_it_onto_a_quorum() {
+    fn a_record_may_be_replaced_if_it_reached_a_quorum_only_through_a_failed_takeover() {
         let old = |promised| LogSummary { promised, ..log(&[1, 1, 1], 0) };
         let new = || log(&[1, 1, 2], 0);
 

@@ -14,8 +14,8 @@ use serde::Serialize;
 
 use crate::Report;
 
-/// The cursor of a cell is a position of the log. In `unlogged` namespaces it is a time instead, in ns since
-/// 1970. Every time is above this value, and every position is below it.
+/// The cursor in the rank of a cell is a position in the log. In `unlogged` namespaces it is a time instead,
+/// in ns since 1970. Every time is above this value, and every position is below it.
 const TIMES_BEGIN: u64 = 1 << 56;
 
 /// The number of items in the state stores. In JSON, stored values have their older name, `versions`.
@@ -79,8 +79,8 @@ struct NewestBase {
     named_value: Option<StoredValue>,
 }
 
-/// Compares the state stores of all nodes that do not run. They must have all `named_values`, which are the
-/// values that records name.
+/// Compares the state stores of all nodes that are not running. They must have all `named_values`, which are
+/// the values that records name.
 pub(crate) fn compare(
     nodes: &[Inspection],
     quorum: usize,
@@ -147,8 +147,8 @@ fn report_damaged_files(node: &Inspection, report: &mut Report) -> bool {
 /// Returns how many of the checked nodes must have a value that a quorum has acknowledged.
 ///
 /// `nodes` is the number of nodes. `complete` is the number of those that were checked and have all of the
-/// state. In the worst case, all other members belong to the quorum. The rest of the quorum must be among the
-/// complete nodes.
+/// state. In the worst case, all members that are not complete belong to the quorum. Only the rest of the
+/// quorum must be among the complete nodes.
 fn holders_needed(quorum: usize, nodes: usize, complete: usize) -> usize {
     // The directories of some members may be missing. So this assumes at least three members if the quorum is
     // two, and at least five if it is three.
@@ -173,11 +173,13 @@ impl Stores {
             StateItem::Binary { hash, damaged, .. } => {
                 self.binaries.insert(hash);
                 if damaged {
-                    report.flaw(|| format!("node {node}: a binary is not what its hash says"));
+                    report.flaw(|| format!("node {node}: a binary does not match its hash"));
                 }
             }
             StateItem::Unknown { key } => {
-                report.flaw(|| format!("node {node}: a key that no node writes: {key:02x?}"));
+                report.flaw(|| {
+                    format!("node {node}: the state store has a key of an unknown kind: {key:02x?}")
+                });
             }
         }
     }
@@ -238,7 +240,7 @@ impl Stores {
         if known.hash != hash {
             report.flaw(|| {
                 format!(
-                    "node {node}: stored value {:032x} of {} has another value than elsewhere",
+                    "node {node}: stored value {:032x} of {} differs from that on another node",
                     id.0,
                     name(object)
                 )
@@ -256,7 +258,7 @@ impl Stores {
             if newest.position == position && newest.hash != hash {
                 report.flaw(|| {
                     let name = name(object);
-                    format!("node {node}: the base of {name} at {position} differs from elsewhere")
+                    format!("node {node}: the base of {name} at {position} differs on another node")
                 });
             }
             return;

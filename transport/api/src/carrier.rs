@@ -1,4 +1,4 @@
-//! Which transport carries a lane, for people and monitoring.
+//! Says which transport carries a lane, and why that is not RDMA. Operators see this in logs and metrics.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,8 @@ use thiserror::Error;
 
 use crate::metrics::describe;
 
-/// The transport of a lane that is up. A lane keeps its transport, but the reason for it may change.
+/// The transport of a lane that is up. A lane never changes its transport. Only the reason why it does not
+/// use RDMA may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carrier {
     /// RDMA.
@@ -67,7 +68,7 @@ pub fn print(lanes: &[PeerLane], text: &mut String) {
     }
 }
 
-/// Why a lane uses TCP instead of RDMA.
+/// Why a lane uses TCP instead of RDMA. A *trial* is a later check whether RDMA works by now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum NoRdma {
     /// This program was built without RDMA.
@@ -79,13 +80,13 @@ pub enum NoRdma {
     /// libibverbs does not load.
     #[error("libibverbs does not load on this node")]
     NoLibrary,
-    /// There is no adapter, or none opens.
+    /// There is no adapter, or none can be opened.
     #[error("this node has no RDMA device")]
     NoDevice,
-    /// All adapters of this node are made of software.
+    /// All adapters of this node are emulated in software.
     #[error("this node's RDMA devices are made of software, which `auto` does not use")]
     SoftwareOnly,
-    /// No adapter has the address that the connection has on this side.
+    /// No adapter has the local address of the lane's TCP connection.
     #[error("no RDMA device of this node has the address of this connection")]
     NoAddress,
     /// The port of the adapter is not active.
@@ -103,13 +104,13 @@ pub enum NoRdma {
     /// The peer offers RDMA, but has no working adapter for this connection.
     #[error("the peer has no RDMA device for this connection; its own log says why")]
     PeerCannot,
-    /// The peer's adapter has another address than the peer.
+    /// The address of the peer's adapter differs from the peer's address on the TCP connection.
     #[error("the peer's RDMA device has another address than the peer")]
     PeerElsewhere,
     /// The first write over RDMA did not arrive in one of the two directions.
     #[error("the first write over RDMA did not arrive in time")]
     Late,
-    /// A lane to the same address has failed, and no trial has succeeded since.
+    /// A lane to the same address has failed over RDMA, and no trial has succeeded since.
     #[error("a lane to this peer failed over RDMA, and no trial has succeeded since")]
     FailedBefore,
     /// This node's adapter was added while the lane was up.

@@ -1,10 +1,10 @@
 //! The tests that every transport passes. Each rule of the [`contract`](crate::contract) has at least one.
 //! Other tests send messages over lanes, or have a peer that breaks the rules.
 //!
-//! The tests of a transport call [`conformance_tests!`](crate::conformance_tests) with a *world*. That is a
-//! closure which creates transports that can reach each other, one in each call.
+//! The tests of a transport call [`conformance_tests!`](crate::conformance_tests) with a *world*. A world is
+//! a closure that creates one transport in each call. All of its transports can reach each other.
 //!
-//! Nothing here looks at a clock. If something has not happened after [`TURNS`], the test fails.
+//! The tests read no clock. A test fails if what it waits for has not happened after [`TURNS`] turns.
 
 pub mod lanes;
 pub mod messages;
@@ -34,11 +34,11 @@ pub struct Site<T> {
     pub rest: Box<dyn FnMut()>,
     /// The address where the transport listens, and where its peers reach it.
     pub address: &'static str,
-    /// Which transport the lanes have to report.
+    /// The value that [`Transport::carrier`] has to return for a lane that is up.
     pub carrier: Option<Carrier>,
 }
 
-/// Makes all tests. The value of the expression is a world: `FnMut() -> Site<_>`.
+/// Defines all tests. The argument is an expression that makes a world: `FnMut() -> Site<_>`.
 #[macro_export]
 macro_rules! conformance_tests {
     ($world:expr) => {
@@ -46,32 +46,32 @@ macro_rules! conformance_tests {
             writes_are_applied_and_complete_in_the_order_they_were_posted,
             a_completion_means_that_the_bytes_are_in_place,
             a_large_write_lands_exactly_where_it_was_sent,
-            posting_neither_blocks_nor_completes_and_a_full_lane_says_so,
+            posting_neither_blocks_nor_completes_and_a_full_lane_refuses_writes,
             the_first_failure_kills_the_lane_and_what_had_not_completed_stays_unknown,
             what_was_posted_before_a_close_still_arrives,
             a_write_out_of_bounds_is_not_applied_in_any_part_and_kills_only_its_lane,
-            a_region_of_another_lane_or_of_none_is_forbidden,
+            a_write_to_an_unknown_region_or_to_that_of_another_lane_kills_the_lane,
             a_write_to_a_withdrawn_region_is_dropped_and_the_lane_lives,
-            a_withdrawal_among_writes_costs_no_lane_and_in_the_end_nothing_more_lands,
-            an_address_where_no_node_listens_takes_the_lane_down,
+            a_withdrawal_during_writes_keeps_the_lane_up_and_later_writes_are_dropped,
+            a_lane_to_an_address_where_no_node_listens_goes_down,
         );
         $crate::conformance_tests!(@each $world, messages:
             messages_of_all_sizes_arrive_whole_and_in_order,
             a_message_that_arrives_in_pieces_is_not_taken_for_corrupt,
             hellos_are_exchanged,
             a_write_is_in_place_before_the_message_after_it,
-            a_full_lane_tells_when_there_is_room,
+            a_full_lane_reports_when_it_has_room_again,
             two_nodes_talk_in_the_newest_version_that_both_speak,
             a_message_that_was_sent_before_a_close_still_arrives,
-            the_end_of_a_lane_is_told_although_another_takes_its_place_at_once,
+            the_end_of_a_lane_is_reported_even_if_its_slot_is_reused_at_once,
         );
         $crate::conformance_tests!(@each $world, strangers:
-            a_peer_of_another_version_is_told_apart_on_both_sides,
-            a_stranger_is_turned_away,
+            a_version_mismatch_is_reported_whichever_side_has_dialled,
+            a_peer_without_a_valid_greeting_is_turned_away,
             a_peer_that_scribbles_over_its_ring_loses_its_lane_and_no_other_does,
             an_impossible_credit_kills_the_lane,
             an_impossible_extent_kills_the_lane,
-            a_message_counts_only_once_its_sender_says_that_it_is_there,
+            a_message_is_delivered_only_once_the_extent_covers_it,
             a_peer_that_dies_in_the_middle_of_a_message_delivers_nothing_of_it,
         );
     };
@@ -113,7 +113,7 @@ impl<T: Transport> BareEnd<T> {
         (self.site.rest)();
     }
 
-    /// Takes the first occurrence that is wanted.
+    /// Removes and returns the first occurrence that `wanted` accepts.
     fn take(&mut self, wanted: impl Fn(&Occurrence) -> bool) -> Option<Occurrence> {
         let index = self.seen.iter().position(wanted)?;
         Some(self.seen.remove(index))
@@ -263,7 +263,7 @@ impl<T: Transport> Node<T> {
     }
 }
 
-/// Joins two endpoints by a lane. `seen` of both is empty.
+/// Joins two endpoints by a lane, and clears the events that they have seen so far.
 fn pair<T: Transport>(world: &mut impl FnMut() -> Site<T>) -> Joined<Node<T>> {
     let (mut sender, mut receiver) =
         (Node::new(world(), b"sender"), Node::new(world(), b"receiver"));
@@ -285,12 +285,15 @@ fn join<T: Transport>(
         receiver.turn();
         sender.up().is_some() && receiver.up().is_some()
     });
-    let lanes = (sender.up().expect("seen"), receiver.up().expect("seen"));
-    assert_eq!(sender.endpoint.transport().carrier(lanes.0), sender.carrier);
-    assert_eq!(receiver.endpoint.transport().carrier(lanes.1), receiver.carrier);
+
+    let to_receiver = sender.up().expect("the lane is up");
+    let to_sender = receiver.up().expect("the lane is up");
+    assert_eq!(sender.endpoint.transport().carrier(to_receiver), sender.carrier);
+    assert_eq!(receiver.endpoint.transport().carrier(to_sender), receiver.carrier);
+
     sender.seen.clear();
     receiver.seen.clear();
-    lanes
+    (to_receiver, to_sender)
 }
 
 /// An endpoint, and a stranger that has dialled it. The stranger has no endpoint, so it can break the rules.
@@ -301,12 +304,12 @@ struct Visit<T> {
     stranger: BareEnd<T>,
     /// The stranger's lane to the node.
     lane: LaneId,
-    /// The greeting of the node. It says where the node's ring is.
+    /// The greeting of the node, which says where the node's ring is.
     greeting: Vec<u8>,
 }
 
 impl<T: Transport> Visit<T> {
-    /// The stranger dials, and sends `greeting`. The node has greeted, too.
+    /// Lets a stranger dial a new node, and send `greeting`. Returns once the node's greeting has arrived.
     fn new(world: &mut impl FnMut() -> Site<T>, greeting: &[u8]) -> Self {
         let (mut node, mut stranger) = (Node::new(world(), b"node"), BareEnd::new(world()));
         let address = node.endpoint.listen(node.address).expect("it listens");
@@ -323,7 +326,7 @@ impl<T: Transport> Visit<T> {
             }
             heard.is_some()
         });
-        Self { node, address, stranger, lane, greeting: heard.expect("seen") }
+        Self { node, address, stranger, lane, greeting: heard.expect("the node has greeted") }
     }
 
     /// Runs turns of both until `is_done`.
@@ -347,7 +350,7 @@ impl<T: Transport> Visit<T> {
         greeting::parse(&self.greeting, Versions::OURS).expect("it is a greeting")
     }
 
-    /// The stranger writes into the region with the node's ring.
+    /// Posts a write of the stranger to the region that holds the node's ring.
     fn write(&mut self, offset: u64, bytes: &[u8], token: Option<Token>) {
         let to = RemoteSpan { region: self.ring().region, offset };
         let posted =

@@ -7,13 +7,14 @@
 //! - **T2 Tearing.** The words of one write become visible in any order. Only an aligned word of eight bytes
 //!   is whole.
 //! - **T3 Completion.** A write that has completed is in the peer's volatile memory. It is not durable, and
-//!   the peer may not have noticed it. Durability is a message of the storage role.
+//!   the peer may not have noticed it. A storage node reports separately what is durable.
 //! - **T4 Failure.** The first failure ends the lane for good. Whether a write that had not completed was
 //!   applied is *unknown*.
 //! - **T5 Posting.** `post_write` does not block, does not complete a write within the call, and does not
-//!   fail because of the network. The work is done in `poll` and `flush`. A full queue is a return value.
+//!   fail because of the network. The work is done in `poll` and `flush`. If the queue is full, the call
+//!   returns an error.
 //!
-//! The weakest transport defines the contract. A peer is not trusted:
+//! The contract promises only what the weakest transport can keep. It does not trust the peer:
 //!
 //! - A write that is out of the bounds of its region, or goes to a region that was never exposed to that
 //!   lane, is not applied in any part, and ends the lane.
@@ -45,7 +46,7 @@ impl LaneId {
         Self { slot, generation }
     }
 
-    /// The slot, dense from 0.
+    /// The slot. Slots are numbered from 0, without gaps.
     pub fn slot(self) -> usize {
         self.slot as usize
     }
@@ -55,7 +56,8 @@ impl LaneId {
         self.generation
     }
 
-    /// Slot and generation as one number, for completions that carry one number. `from_raw` is the inverse.
+    /// Slot and generation in one number, such as the token of a reactor's operation. `from_raw` is the
+    /// inverse.
     pub fn raw(self) -> u64 {
         u64::from(self.generation) << 32 | u64::from(self.slot)
     }
@@ -151,7 +153,7 @@ pub enum Occurrence {
         /// The new lane.
         lane: LaneId,
     },
-    /// The peer's greeting has arrived. Once `greet` was called, the lane carries writes.
+    /// The peer's greeting has arrived. The lane carries writes once this side has called `greet`, too.
     Greeted {
         /// The lane.
         lane: LaneId,
@@ -162,11 +164,11 @@ pub enum Occurrence {
     Completed {
         /// The lane.
         lane: LaneId,
-        /// As given to `post_write`.
+        /// The token that was given to `post_write`.
         token: Token,
     },
-    /// The lane is down. Nothing more is reported of it. Whether writes that had not completed were applied
-    /// is unknown (T4).
+    /// The lane is down. Nothing more is reported about it. Whether writes that had not completed were
+    /// applied is unknown (T4).
     Down {
         /// The lane.
         lane: LaneId,
@@ -181,8 +183,8 @@ pub enum DownReason {
     /// This side closed the lane.
     #[error("closed by this side")]
     Closed,
-    /// The lane used TCP, and a trial has shown that RDMA works now. The side that dialled the lane dials it
-    /// again.
+    /// The lane used TCP, and a *trial*, a later check over RDMA, has shown that RDMA works now. The side
+    /// that dialled the lane dials it again.
     #[error("ended by this side, to be dialled again over RDMA")]
     Renewed,
     /// The peer closed the lane, or its process ended.
@@ -211,8 +213,8 @@ pub enum DownReason {
         /// The peer's versions.
         theirs: Versions,
     },
-    /// One of the two sides has no certificate that the other one accepts, or is another node than its
-    /// certificate says.
+    /// One of the two sides has no certificate that the other one accepts, or is not the node that its
+    /// certificate names.
     #[error("the peer is not trusted: {why}")]
     Untrusted {
         /// The reason, as a text that follows "the peer is not trusted".
@@ -240,32 +242,33 @@ pub enum ListenError {
     /// The address does not parse.
     #[error("{address:?} is not an address to listen on; give one like 127.0.0.1:0")]
     BadAddress {
-        /// As given.
+        /// The address, as it was given.
         address: String,
     },
     /// The address is taken.
     #[error("{address} is already in use; stop what listens there or choose another port")]
     InUse {
-        /// As given.
+        /// The address, as it was given.
         address: String,
     },
     /// The system refused.
     #[error("cannot listen on {address}: {source}")]
     Io {
-        /// As given.
+        /// The address, as it was given.
         address: String,
         /// The system's error.
         source: std::io::Error,
     },
 }
 
-/// Why dialling did not begin. If the peer cannot be reached, a [`DownReason`] says so later.
+/// Why a lane could not be dialled. An unreachable peer is not such an error: a [`DownReason`] reports that
+/// later.
 #[derive(Debug, Error)]
 pub enum DialError {
     /// The address does not parse.
     #[error("{address:?} is not an address to dial")]
     BadAddress {
-        /// As given.
+        /// The address, as it was given.
         address: String,
     },
     /// The limit of lanes is reached.
@@ -277,7 +280,7 @@ pub enum DialError {
     /// The system refused.
     #[error("cannot dial {address}: {source}")]
     Io {
-        /// As given.
+        /// The address, as it was given.
         address: String,
         /// The system's error.
         source: std::io::Error,
@@ -317,7 +320,7 @@ pub enum PostError {
 pub struct TransportTraffic {
     /// The number of lanes that are up.
     pub lanes: u64,
-    /// The bytes of writes that were posted on such lanes, since the node began.
+    /// The bytes of writes that were posted on such lanes, since the node started.
     pub bytes: u64,
     /// How many of these bytes came from [`Source::Memory`], and were copied by a processor before they left.
     pub copied: u64,
@@ -373,8 +376,8 @@ pub trait Transport {
         token: Option<Token>,
     ) -> Result<(), PostError>;
 
-    /// Whether the lane is up and takes another write now. A lane takes a write of any length until more than
-    /// a limit is queued. So even the longest write gets its turn.
+    /// Whether the lane is up and takes another write now. A lane takes writes of any length as long as its
+    /// queued bytes do not exceed a limit. So even the longest write can be posted.
     fn has_room(&self, lane: LaneId) -> bool;
 
     /// Starts to carry out the posted writes, with few system calls. This does not block.
@@ -383,8 +386,8 @@ pub trait Transport {
     /// Does the work that can be done now, and appends to `occurrences` what has happened.
     fn poll(&mut self, occurrences: &mut Vec<Occurrence>);
 
-    /// Checks whether a peer is the node that its hello names. A transport without certificates cannot know,
-    /// and accepts every hello.
+    /// Checks whether a peer is the node that it claims to be in `hello`, the part of its greeting in which
+    /// its role introduces itself. A transport without certificates cannot know, and accepts every hello.
     ///
     /// # Errors
     /// The reason for which the lane has to end.

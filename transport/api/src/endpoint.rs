@@ -1,6 +1,6 @@
-//! What roles use: lanes that carry messages and one-sided writes.
+//! The interface that roles use: lanes that carry messages and one-sided writes.
 //!
-//! Each side of a lane exposes one *inbound region* to the other. It has:
+//! Each side of a lane exposes one *inbound region* to the other. The region holds:
 //!
 //! - the *credit*: how far the peer has read the ring that this side sends into,
 //! - the *extent*: how far the peer has filled the ring from which this side receives,
@@ -87,7 +87,7 @@ pub enum Event<'a> {
     Written {
         /// The lane.
         lane: LaneId,
-        /// As given to [`Endpoint::write`].
+        /// The token that was given to [`Endpoint::write`].
         token: Token,
     },
     /// A message or a write that was refused as [`SendError::Full`] now fits.
@@ -123,10 +123,10 @@ pub enum SendError {
     /// The lane is down, or not up yet.
     #[error("the lane is not up")]
     Dead,
-    /// The message is longer than this peer's lanes carry, or the source is out of bounds.
+    /// The message is longer than this lane carries, or the source is out of bounds.
     #[error("{len} bytes are too long for this lane, which takes {limit}")]
     TooLong {
-        /// Bytes asked for.
+        /// The length of the message or the write.
         len: usize,
         /// The most bytes that this peer takes.
         limit: usize,
@@ -198,7 +198,8 @@ impl<T: Transport> Endpoint<T> {
         &self.transport
     }
 
-    /// The transport below, to change it. Its lanes must be left to the endpoint.
+    /// The transport below, to change it. The caller must not use its lanes, because the endpoint manages
+    /// them.
     pub fn transport_mut(&mut self) -> &mut T {
         &mut self.transport
     }
@@ -226,7 +227,7 @@ impl<T: Transport> Endpoint<T> {
     }
 
     /// Takes a lane down. Messages that were sent before still arrive, if the peer takes them. After this,
-    /// only [`Event::Down`] is reported of the lane.
+    /// only [`Event::Down`] is reported for the lane.
     pub fn close(&mut self, lane: LaneId) {
         self.close_with(lane, DownReason::Closed);
     }
@@ -300,7 +301,8 @@ impl<T: Transport> Endpoint<T> {
 
         let tail = &[0; 8][..placement.fill];
         let entry = Source::Bytes { head: &placement.header, parts, tail };
-        // If a pad was posted without its message, the same pad is posted again with the next message.
+        // A *pad* is an entry that fills the rest of the ring. If it was posted but the message is refused,
+        // the same pad is posted again with the next message.
         self.transport
             .post_write(lane, to(placement.offset), entry, None)
             .map_err(|error| send_error(&mut state.longest_refused, error, 0))?;
@@ -342,29 +344,30 @@ impl<T: Transport> Endpoint<T> {
         self.transport.flush();
     }
 
-    /// Does what can be done now, reports it, and flushes. This never waits.
+    /// Takes what has arrived, calls `handle` for each event, and flushes. The call never waits.
     ///
-    /// `handle` cannot send. It notes what to answer, and the answers are sent after this call.
+    /// `handle` cannot send, because the endpoint is borrowed. The caller collects its answers, and sends
+    /// them after this call.
     pub fn poll(&mut self, handle: &mut impl FnMut(Event<'_>)) -> Turn {
         let mut turn = Turn::default();
         let mut occurrences = mem::take(&mut self.occurrences);
         self.transport.poll(&mut occurrences);
 
-        let mut count = |event: Event<'_>| {
+        let mut count_and_handle = |event: Event<'_>| {
             turn.events += 1;
             handle(event);
         };
 
         for occurrence in occurrences.drain(..) {
-            self.handle_occurrence(occurrence, &mut count);
+            self.handle_occurrence(occurrence, &mut count_and_handle);
         }
         self.occurrences = occurrences;
 
         let mut more = false;
         for slot in 0..self.lanes.slots() {
             if let Some(lane) = self.lanes.lane_at(slot) {
-                more |= self.read_messages(lane, TURN_MESSAGES, &mut count);
-                self.exchange_credit(lane, &mut count);
+                more |= self.read_messages(lane, TURN_MESSAGES, &mut count_and_handle);
+                self.exchange_credit(lane, &mut count_and_handle);
             }
         }
 
@@ -391,7 +394,8 @@ impl<T: Transport> Endpoint<T> {
                 // Messages that arrived before the end still count.
                 state.read(lane, usize::MAX, handle);
 
-                // A stranger that dials and goes is not reported, but a node of another release is.
+                // A peer that has dialled and never sent a valid greeting is not reported, unless it is a
+                // node of another release.
                 let is_other_release = matches!(reason, DownReason::WrongVersion { .. });
                 if is_other_release || state.dialled || state.peer.is_some() {
                     handle(Event::Down { lane, reason });
@@ -432,6 +436,7 @@ impl<T: Transport> Endpoint<T> {
         if let Err(reason) = self.transport.vouch(lane, greeting.hello) {
             return self.close_with(lane, reason);
         }
+
         let Greeting { version, region: inbound, ring_id, ring_bytes, hello } = greeting;
         let writer = RingWriter::new(ring_bytes, ring_id);
         state.peer = Some(Peer { version, inbound, ring_bytes, writer });

@@ -19,7 +19,7 @@ pub struct TrafficGauge {
     start: Instant,
     /// When the next update is due, in ns since `start`.
     due_ns: AtomicU64,
-    /// The time of the last update, in ns since `start`. 0 if the node's thread rests.
+    /// The time of the last update, in ns since `start`. 0 before the first update, and after [`Self::rest`].
     updated_ns: AtomicU64,
     tcp: TransportGauge,
     rdma: TransportGauge,
@@ -48,8 +48,8 @@ impl Default for TrafficGauge {
 }
 
 impl TrafficGauge {
-    /// Updates the figures if that is due. `lanes` are those that are up. Returns whether it did so.
-    /// Only the node's own thread calls this, and does so in every turn.
+    /// Updates the figures if an update is due, and returns whether it has updated them. `lanes` are the
+    /// lanes that are up. Only the node's own thread calls this, and does so in every turn.
     ///
     /// The call does not wait. It allocates only if there are more lanes than ever before.
     pub fn update_if_due(
@@ -79,8 +79,8 @@ impl TrafficGauge {
         true
     }
 
-    /// Notes that the node's thread rests: it will not update the figures for a while, because it starts anew
-    /// or waits for its disk.
+    /// Notes that the node's thread rests: it will not update the figures for a while, because it restarts or
+    /// waits for its disk.
     pub fn rest(&self) {
         self.updated_ns.store(0, Ordering::Relaxed);
     }

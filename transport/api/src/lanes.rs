@@ -6,7 +6,7 @@ use crate::contract::LaneId;
 pub const MAX_LANES: usize = 1024;
 
 /// Values by lane, in slots. A slot is used again for a later lane, but the id of a lane that is gone never
-/// finds the value of that one.
+/// finds the value of the later lane.
 #[derive(Debug)]
 pub struct LaneMap<T> {
     slots: Vec<Slot<T>>,
@@ -44,8 +44,8 @@ impl<T> LaneMap<T> {
         Some(LaneId::new(u32::try_from(index).ok()?, slot.generation))
     }
 
-    /// Keeps a value under a lane that another table has named. An earlier lane may still be in this slot,
-    /// although the other table has removed it. Then this returns that lane and its value.
+    /// Stores a value under a lane id that another table has given out. An earlier lane may still be in this
+    /// slot, although the other table has removed it. Then the earlier lane and its value are returned.
     pub fn insert(&mut self, lane: LaneId, value: T) -> Option<(LaneId, T)> {
         while self.slots.len() <= lane.slot() && self.slots.len() < MAX_LANES {
             self.slots.push(Slot { generation: 0, value: None });

@@ -1,5 +1,5 @@
 //! How nodes talk: by writing into each other's memory. This package has the contract that every transport
-//! keeps, the messages over it, and a transport within one process.
+//! keeps, messages on top of that contract, and a transport within one process.
 //!
 //! Layers, from the bottom:
 //!
@@ -8,9 +8,9 @@
 //! - [`mailbox`]: messages over one-sided writes. A lane has a ring of bytes for each direction.
 //! - [`endpoint`]: the interface for roles: dial, listen, send, write, poll.
 //!
-//! Besides these, [`local`] is the transport between endpoints of one process. `conformance` (a feature of
-//! that name) has the tests that every transport passes. [`polling`] decides when a thread that waits for
-//! messages looks for them instead of sleeping.
+//! Besides these, [`local`] is the transport between endpoints of one process. The module `conformance`,
+//! behind the feature of that name, has the tests that every transport passes. [`polling`] decides when a
+//! waiting thread polls for messages instead of sleeping.
 //!
 //! A role's loop looks like this:
 //!
@@ -20,7 +20,7 @@
 //! let turn = endpoint.poll(&mut |event| match event {
 //!     Event::Up { lane, hello, dialled, version } => { /* a peer is there */ }
 //!     Event::Message { lane, bytes } => { /* parse it, and hand it to the role */ }
-//!     Event::Written { lane, token } => { /* a signalled write is in the peer's memory */ }
+//!     Event::Written { lane, token } => { /* a write with a token is in the peer's memory */ }
 //!     Event::Room { lane } => { /* what was refused as `Full` now fits */ }
 //!     Event::Down { lane, reason } => { /* whether the last writes arrived is unknown */ }
 //! });

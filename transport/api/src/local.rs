@@ -23,7 +23,7 @@ use crate::regions::{Regions, Target};
 pub const QUEUE_BYTES: usize = 8 << 20;
 
 /// Each write counts as this many bytes more than it has, so that the number of writes is limited, too.
-const WRITE_BYTES: usize = 64;
+const WRITE_OVERHEAD_BYTES: usize = 64;
 
 /// The network within one process.
 #[derive(Clone, Default)]
@@ -62,7 +62,7 @@ enum Parcel {
     Dial {
         from: Arc<Inbox>,
         sender_lane: LaneId,
-        load: Load,
+        in_flight: InFlight,
     },
     /// The answer to `Dial`.
     Accepted {
@@ -74,14 +74,14 @@ enum Parcel {
         lane: LaneId,
         bytes: Vec<u8>,
     },
-    /// `has_token`: the sender wants to know when the write is applied.
+    /// A write. With `has_token`, the sender wants to know when the write is applied.
     Write {
         lane: LaneId,
         to: RemoteSpan,
         bytes: Vec<u8>,
         has_token: bool,
     },
-    /// The next write with a token is applied.
+    /// The sender has applied the receiver's next write with a token.
     Applied {
         lane: LaneId,
     },
@@ -93,7 +93,7 @@ enum Parcel {
 
 /// The bytes that are under way on a lane, in both directions. Both ends share these counters.
 #[derive(Clone, Default)]
-struct Load {
+struct InFlight {
     sent: Arc<AtomicUsize>,
     received: Arc<AtomicUsize>,
 }
@@ -103,7 +103,7 @@ struct Lane {
     inbox: Arc<Inbox>,
     /// The peer's id of the lane. `None` until the peer has answered.
     peer_lane: Option<LaneId>,
-    /// A greeting that was given before the peer has answered.
+    /// This side's greeting, while it waits for the peer to accept the lane.
     greeting: Option<Vec<u8>>,
     /// Whether the peer has greeted.
     up: bool,
@@ -111,7 +111,7 @@ struct Lane {
     posted: Vec<Parcel>,
     /// The tokens of writes that have not completed, in order.
     tokens: VecDeque<Token>,
-    load: Load,
+    in_flight: InFlight,
 }
 
 impl LocalNet {
@@ -154,7 +154,7 @@ impl Inbox {
     }
 }
 
-impl Load {
+impl InFlight {
     /// Returns these counters from the peer's view.
     fn for_peer(&self) -> Self {
         Self { sent: Arc::clone(&self.received), received: Arc::clone(&self.sent) }
@@ -162,9 +162,9 @@ impl Load {
 }
 
 impl Lane {
-    fn new(inbox: Arc<Inbox>, peer_lane: Option<LaneId>, load: Load) -> Self {
+    fn new(inbox: Arc<Inbox>, peer_lane: Option<LaneId>, in_flight: InFlight) -> Self {
         let (greeting, posted, tokens) = (None, Vec::new(), VecDeque::new());
-        Self { inbox, peer_lane, greeting, up: false, posted, tokens, load }
+        Self { inbox, peer_lane, greeting, up: false, posted, tokens, in_flight }
     }
 
     /// The peer's id of the lane, if the lane carries writes.
@@ -176,8 +176,8 @@ impl Lane {
 impl LocalTransport {
     fn handle_parcel(&mut self, parcel: Parcel) {
         match parcel {
-            Parcel::Dial { from, sender_lane, load } => {
-                match self.lanes.add(Lane::new(Arc::clone(&from), Some(sender_lane), load)) {
+            Parcel::Dial { from, sender_lane, in_flight } => {
+                match self.lanes.add(Lane::new(Arc::clone(&from), Some(sender_lane), in_flight)) {
                     Some(lane) => {
                         let own_inbox = Arc::clone(&self.inbox);
                         from.put([Parcel::Accepted {
@@ -226,7 +226,7 @@ impl LocalTransport {
     /// Applies a write of the peer. If the write has a token, the peer is told.
     fn apply(&mut self, lane: LaneId, to: RemoteSpan, bytes: &[u8], has_token: bool) {
         let Some(state) = self.lanes.get_mut(lane) else { return };
-        state.load.received.fetch_sub(bytes.len() + WRITE_BYTES, Ordering::AcqRel);
+        state.in_flight.received.fetch_sub(bytes.len() + WRITE_OVERHEAD_BYTES, Ordering::AcqRel);
         match self.regions.target(lane, to, bytes.len()) {
             Target::Memory(memory) => {
                 if memory::copy_in(memory.words(), to.offset, bytes).is_err() {
@@ -242,6 +242,7 @@ impl LocalTransport {
         }
     }
 
+    /// Ends a lane. The peer still gets what was posted, and then a `Gone`.
     fn down(&mut self, lane: LaneId, reason: DownReason) {
         let Some(gone) = self.lanes.remove(lane) else { return };
         let last = gone.peer_lane.map(|lane| Parcel::Gone { lane });
@@ -253,7 +254,7 @@ impl LocalTransport {
 }
 
 impl Transport for LocalTransport {
-    /// Any name is allowed. A name that ends with `:0` is replaced by a new one.
+    /// Any name is allowed. A name that ends with `:0` is replaced by a generated name.
     fn listen(&mut self, address: &str) -> Result<String, ListenError> {
         let mut addresses = self.net.addresses();
         let mut name = address.to_owned();
@@ -261,6 +262,7 @@ impl Transport for LocalTransport {
             addresses.generated += 1;
             name = format!("local:{}", addresses.generated);
         }
+
         if addresses.listening.contains_key(&name) {
             return Err(ListenError::InUse { address: name });
         }
@@ -272,14 +274,15 @@ impl Transport for LocalTransport {
     fn dial(&mut self, address: &str) -> Result<LaneId, DialError> {
         let peer = self.net.addresses().listening.get(address).cloned();
 
-        let load = Load::default();
-        // If no endpoint listens there, the lane needs an inbox only for a moment, and its own will do.
+        let in_flight = InFlight::default();
+        // If no endpoint listens there, the lane goes down at once. Until then, this endpoint's own inbox
+        // stands in for the peer's.
         let inbox = peer.clone().unwrap_or_else(|| Arc::clone(&self.inbox));
-        let lane = self.lanes.add(Lane::new(inbox, None, load.clone()));
+        let lane = self.lanes.add(Lane::new(inbox, None, in_flight.clone()));
         let lane = lane.ok_or(DialError::TooManyLanes { limit: MAX_LANES })?;
 
         let from = Arc::clone(&self.inbox);
-        let dial = Parcel::Dial { from, sender_lane: lane, load: load.for_peer() };
+        let dial = Parcel::Dial { from, sender_lane: lane, in_flight: in_flight.for_peer() };
         let is_delivered = peer.is_some_and(|peer| peer.put([dial]));
         if !is_delivered {
             self.down(lane, DownReason::Unreachable(io::ErrorKind::ConnectionRefused));
@@ -322,7 +325,7 @@ impl Transport for LocalTransport {
     ) -> Result<(), PostError> {
         let state = self.lanes.get_mut(lane).ok_or(PostError::Dead)?;
         let peer_lane = state.peer_lane_if_up().ok_or(PostError::Dead)?;
-        if state.load.sent.load(Ordering::Acquire) > QUEUE_BYTES {
+        if state.in_flight.sent.load(Ordering::Acquire) > QUEUE_BYTES {
             return Err(PostError::Full);
         }
 
@@ -344,7 +347,7 @@ impl Transport for LocalTransport {
             }
         }
 
-        state.load.sent.fetch_add(len + WRITE_BYTES, Ordering::AcqRel);
+        state.in_flight.sent.fetch_add(len + WRITE_OVERHEAD_BYTES, Ordering::AcqRel);
         let has_token = token.is_some();
         state.tokens.extend(token);
         state.posted.push(Parcel::Write { lane: peer_lane, to, bytes, has_token });
@@ -353,7 +356,7 @@ impl Transport for LocalTransport {
 
     fn has_room(&self, lane: LaneId) -> bool {
         self.lanes.get(lane).is_some_and(|state| {
-            let sent = state.load.sent.load(Ordering::Acquire);
+            let sent = state.in_flight.sent.load(Ordering::Acquire);
             state.peer_lane_if_up().is_some() && sent <= QUEUE_BYTES
         })
     }
@@ -362,8 +365,8 @@ impl Transport for LocalTransport {
         for slot in 0..self.lanes.slots() {
             let Some(lane) = self.lanes.lane_at(slot) else { continue };
             let Some(state) = self.lanes.get_mut(lane) else { continue };
-            // An inbox refuses parcels if its endpoint is gone. A `Gone` that the peer has sent as well finds
-            // no lane any more, and has no effect.
+            // An inbox refuses parcels if its endpoint is gone. If the peer's `Gone` arrives later, it finds
+            // no lane, and has no effect.
             if !state.posted.is_empty() && !state.inbox.put(state.posted.drain(..)) {
                 self.down(lane, DownReason::PeerClosed);
             }
@@ -380,7 +383,7 @@ impl Transport for LocalTransport {
 }
 
 impl Drop for LocalTransport {
-    /// Peers learn of the end at once.
+    /// Takes all lanes down, so that the peers learn of the end at once.
     fn drop(&mut self) {
         let mut addresses = self.net.addresses();
         for address in &self.addresses {

@@ -10,17 +10,17 @@
 //! then     payload, and zeros up to a multiple of eight
 //! ```
 //!
-//! The *id* of a ring is a number that its entries repeat, so that no entry of an earlier ring is accepted.
+//! Every entry repeats the *id* of its ring, so that no entry of an earlier ring is accepted.
 //!
 //! Two more words go with each ring:
 //!
-//! - The *extent* is the position up to which the sender has placed entries. The receiver owns this word. The
-//!   sender writes it after the entries, in a write of its own. Writes of a lane are applied in order (T1).
-//!   So everything up to the extent is whole, and the receiver reads nothing beyond it.
-//! - The *credit* is the position up to which the receiver has read the ring. The sender owns this word, and
-//!   the receiver writes it.
+//! - The *extent* is the position up to which the sender has placed entries. This word is in the receiver's
+//!   memory. The sender writes it after the entries, in a write of its own. Writes of a lane are applied in
+//!   order (T1). So everything up to the extent is whole, and the receiver reads nothing beyond it.
+//! - The *credit* is the position up to which the receiver has read the ring. This word is in the sender's
+//!   memory, and the receiver writes it.
 //!
-//! A *lap* is one way through the ring, from its first byte to its last. The rules:
+//! A *lap* is one pass through the ring, from its first byte to its last. The rules:
 //!
 //! - **M1.** An entry is delivered only if three things hold: the extent covers it, its position is the
 //!   expected one, and the CRC of a *copy* of it is right. So an entry of which only a part is visible is not
@@ -29,7 +29,8 @@
 //! - **M3.** An entry does not wrap. A pad entry covers the rest of a lap. If not even a header fits there,
 //!   both sides skip the rest.
 //! - **M4.** If an entry that the extent covers fails its check, it is corrupt, and the lane ends. The same
-//!   holds for an extent that falls, or that is more than one lap ahead of what the receiver has read.
+//!   holds for an extent that goes backwards, or that is more than one lap ahead of what the receiver has
+//!   read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -129,7 +130,9 @@ pub enum PlaceError {
 
 /// A credit that contradicts what was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("the peer gave back {credit} in a ring that it has consumed up to {consumed} of {sent}")]
+#[error(
+    "the credit {credit} is not between the last one, {consumed}, and the end of the entries, {sent}"
+)]
 pub struct BadCredit {
     credit: u64,
     consumed: u64,
@@ -138,7 +141,7 @@ pub struct BadCredit {
 
 /// An extent that contradicts what was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("the peer placed entries up to {extent} in a ring that was read up to {read} of {known}")]
+#[error("the extent {extent} is below the last one, {known}, or more than a lap ahead of {read}")]
 pub struct BadExtent {
     extent: u64,
     read: u64,
@@ -156,6 +159,7 @@ pub struct Placement {
     pub header: [u8; HEADER_BYTES],
     /// The number of zero bytes after the payload.
     pub fill: usize,
+    /// The position after the entry.
     next: u64,
 }
 
@@ -167,7 +171,7 @@ impl Placement {
     }
 }
 
-/// The sender's side of a ring. It only computes what to write, and its owner writes that.
+/// The sender's side of a ring. The writer only computes what to write, and its owner posts the writes.
 #[derive(Debug)]
 pub struct RingWriter {
     size: u64,
@@ -209,8 +213,8 @@ impl RingWriter {
         self.start(len) + entry_bytes(len) as u64 <= self.credit + self.size
     }
 
-    /// Finds the place of the next message, and makes its header. The place is taken only by
-    /// [`commit`](Self::commit).
+    /// Finds the place of the next message, and makes its header. The place stays free until
+    /// [`commit`](Self::commit) is called.
     pub fn place(&self, parts: &[&[u8]]) -> Result<Placement, PlaceError> {
         let len = parts.iter().map(|part| part.len()).sum::<usize>();
         let limit = self.max_message;
@@ -237,13 +241,13 @@ impl RingWriter {
         })
     }
 
-    /// Takes the place, once the entry was posted.
+    /// Marks the place of an entry as used. Call this once the entry is posted.
     pub fn commit(&mut self, placement: &Placement) {
         self.position = placement.next;
     }
 
-    /// Returns the extent, if it has to be written now, after the entries. The receiver does not read them
-    /// before that.
+    /// Returns the new extent, if entries were committed since the last one was written. The receiver reads
+    /// these entries only once it has the new extent.
     pub fn extent_due(&self) -> Option<u64> {
         (self.position != self.extent).then_some(self.position)
     }

@@ -22,7 +22,7 @@ pub trait Memory: Send + Sync + 'static {
     }
 }
 
-/// A checksum is computed in pieces of this size, which stay in the nearest cache.
+/// A checksum is computed in pieces of this size, which fit into the L1 cache.
 const CRC_PIECE_BYTES: usize = 4096;
 
 /// Bytes in a word.
@@ -159,7 +159,7 @@ pub fn crc32c(words: &[AtomicU64], offset: u64, len: usize) -> Result<u32, OutOf
     Ok(crc)
 }
 
-/// Replaces some bytes of one word, from the byte `first` on.
+/// Replaces some bytes of one word, beginning with the byte at index `first`.
 fn replace_bytes(word: &AtomicU64, first: usize, bytes: &[u8]) {
     let replace = |old: u64| {
         let mut new = old.to_ne_bytes();
@@ -177,7 +177,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_copied_in_is_copied_out_as_from_a_byte_vector(
+        fn copies_in_and_out_behave_like_those_of_a_byte_vector(
             size in 1usize..12,
             writes in prop::collection::vec((0usize..100, prop::collection::vec(any::<u8>(), 0..40)), 0..12),
             reads in prop::collection::vec((0usize..100, 0usize..40), 0..6),

@@ -15,8 +15,9 @@ pub fn print(text: &mut String, name: &str, kind: &str, help: &str, value: impl 
     writeln!(text, "{name} {value}").ok();
 }
 
-/// Defines `Metrics`, which one thread writes and any thread reads, and `Snapshot`, which has their values at
-/// one moment. Prometheus gets each name after the prefix. The name of a counter ends with `_total`.
+/// Defines two types. One thread writes `Metrics`, and any thread reads them. A `Snapshot` has their values
+/// at one moment. For Prometheus, each name gets the prefix in front, and the name of a counter gets `_total`
+/// at its end.
 #[macro_export]
 macro_rules! define_metrics {
     ($prefix:literal; $($name:ident: $kind:ident $help:literal;)*) => {
@@ -24,7 +25,7 @@ macro_rules! define_metrics {
         #[derive(Default, Debug)]
         pub struct Metrics { $(#[doc = $help] pub $name: ::std::sync::atomic::AtomicU64,)* }
 
-        /// The metrics at one moment. Each is read on its own.
+        /// The metrics at one moment. The values are read one after the other, and not atomically.
         #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
         pub struct Snapshot { $(#[doc = $help] pub $name: u64,)* }
 

@@ -1,19 +1,19 @@
-//! Adaptive polling: a thread without work looks for more for a while, and does not sleep at once.
+//! Adaptive polling: a thread without work polls for a while before it sleeps.
 //!
-//! To wake a sleeping processor takes longer than everything else about a message, above all in a virtual
-//! machine. Polling saves that time, but keeps the processor busy. Three rules limit what it costs:
+//! Waking a sleeping processor is the slowest part of delivering a message, especially in a virtual machine.
+//! Polling saves that time, but keeps the processor busy. Three rules limit what it costs:
 //!
-//! - **A thread polls only if its recent waits were short.** Short waits earn it *credit*, and long ones use
-//!   that up. So an idle thread sleeps, and no thread polls without success for longer than its short waits
-//!   took.
-//! - **It yields its processor after each look.** So nodes can share a processor, and all of them poll.
+//! - **A thread polls only if its recent waits were short.** Short waits earn it *credit*, which is time that
+//!   it may poll. Long waits use the credit up. So an idle thread sleeps, and no thread polls in vain for
+//!   longer than its short waits took.
+//! - **It yields its processor after each check.** So nodes can share a processor, and all of them poll.
 //! - **It stops for a while if a yield takes long.** Then another thread has real work for the processor. A
 //!   thread that sleeps gets the processor back sooner, and finds more work at once when it wakes.
 
 use std::time::{Duration, Instant};
 
-/// The longest time for which a thread polls. It covers an append on a disk with a fast flush. After a longer
-/// wait, the time to wake up hardly counts.
+/// The longest time for which a thread polls. This is enough for an append to a disk with a fast flush.
+/// Beside a longer wait, the time to wake up hardly matters.
 pub const POLL_MAX: Duration = Duration::from_millis(1);
 
 /// The most credit that a thread can have. When a load ends, this is the total time for which the thread
@@ -23,11 +23,12 @@ const CREDIT_MAX: Duration = Duration::from_millis(4);
 /// A yield that takes longer than this shows that the processor is needed for other work.
 const YIELD_MAX: Duration = Duration::from_micros(500);
 
-/// After such a yield, a thread does not poll for this many times as long as the yield took. So it loses only
-/// a small part of its time to such yields.
-const PAUSE_TIMES: u32 = 20;
+/// After such a yield, a thread pauses its polling. The pause is this many times as long as the yield. So the
+/// thread loses only a small part of its time to such yields.
+const PAUSE_FACTOR: u32 = 20;
 
-/// The longest of these pauses. A yield also takes long if the whole process is stopped.
+/// The longest of these pauses. The limit is needed because a yield also takes long if the whole process is
+/// stopped.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Decides when one thread polls.
@@ -80,7 +81,7 @@ impl Poller {
     fn note_yield(&mut self, before: Instant, after: Instant) {
         let took = after.saturating_duration_since(before);
         if took > YIELD_MAX {
-            self.paused_until = Some(after + (took * PAUSE_TIMES).min(PAUSE_MAX));
+            self.paused_until = Some(after + (took * PAUSE_FACTOR).min(PAUSE_MAX));
         }
     }
 }
@@ -92,7 +93,7 @@ mod tests {
     const SHORT: Duration = Duration::from_micros(200);
     const LONG: Duration = Duration::from_millis(10);
 
-    /// A poller that has had so many short waits that it has all credit.
+    /// A poller that has had so many short waits that it has the most credit possible.
     fn under_load() -> Poller {
         let mut poller = Poller::default();
         for _ in 0..1000 {
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_polls_under_load_and_stops_soon_after_its_end() {
+    fn a_thread_polls_under_load_and_stops_soon_after_the_load_ends() {
         let mut poller = under_load();
         for _ in 0..CREDIT_MAX.as_micros() / POLL_MAX.as_micros() {
             assert!(poller.poll(Instant::now(), LONG, || true));
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_tries_something_again_and_again_sleeps_in_between() {
+    fn short_waits_that_time_out_do_not_keep_a_thread_polling() {
         let mut poller = under_load();
         for _ in 0..100 {
             poller.note_wait(SHORT, SHORT);
@@ -133,20 +134,20 @@ mod tests {
     fn a_thread_stops_polling_when_its_time_is_over() {
         let now = Instant::now();
         for (began, at_most) in [(now, Duration::ZERO), (now - POLL_MAX, LONG)] {
-            let mut looks = 0;
+            let mut checks = 0;
             let has_work = || {
-                looks += 1;
+                checks += 1;
                 false
             };
             assert!(!under_load().poll(began, at_most, has_work));
-            assert_eq!(looks, 1);
+            assert_eq!(checks, 1);
         }
     }
 
     #[test]
     fn a_long_yield_makes_a_thread_pause_in_proportion() {
         let day = Duration::from_secs(24 * 3600);
-        for (took, pause) in [(LONG, LONG * PAUSE_TIMES), (day, PAUSE_MAX)] {
+        for (took, pause) in [(LONG, LONG * PAUSE_FACTOR), (day, PAUSE_MAX)] {
             let (mut poller, before) = (under_load(), Instant::now());
             poller.note_yield(before, before + YIELD_MAX);
             assert!(poller.may_poll(before + YIELD_MAX));

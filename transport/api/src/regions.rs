@@ -27,9 +27,9 @@ struct Exposed {
 
 /// What to do with a write of a peer.
 pub enum Target<'a> {
-    /// Apply it to this memory. It is within the bounds.
+    /// Apply the write to this memory. The write is within its bounds.
     Memory(&'a Arc<dyn Memory>),
-    /// Drop it, because the region was withdrawn.
+    /// Drop the write, because the region was withdrawn.
     Withdrawn,
     /// End the lane, because the peer may not write there.
     Forbidden,
@@ -66,7 +66,7 @@ impl Regions {
         self.exposed.retain(|_, exposed| exposed.access != Access::Lane(lane));
     }
 
-    /// Decides on a write of `len` bytes that came on `lane`.
+    /// Decides what to do with a write of `len` bytes that came on `lane`.
     pub fn target(&self, lane: LaneId, to: RemoteSpan, len: usize) -> Target<'_> {
         let Some(exposed) = self.exposed.get(&to.region.0) else {
             let was_exposed = to.region.0 != 0 && to.region.0 <= self.last;

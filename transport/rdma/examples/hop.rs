@@ -10,8 +10,8 @@
 //! | `rest` | one wait of the reactor |
 //!
 //! Run `target/release/examples/hop` on a machine with an adapter. With the argument `wait`, it sets up its
-//! lane and then waits for a line of input. This is for tools that make the program too slow to set up a lane
-//! in time.
+//! lane and then waits for a line of input. Then a tool can attach to it. Some tools slow the program down so
+//! much that it could not set up a lane in time.
 #![allow(clippy::print_stdout, clippy::unwrap_used, reason = "an example")]
 
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! What the kernel says about adapters in its files: which ones there are, and their addresses.
+//! Reads from sysfs which adapters there are, and which addresses they have.
 //!
-//! An adapter has one or more *ports*, and each port has a table of addresses. Verbs call such an address a
-//! *GID*.
+//! An adapter has one or more *ports*, and each port has a table of addresses. In libibverbs, such an address
+//! is called a *GID*.
 
 use std::cell::Cell;
 use std::fs;
@@ -27,9 +27,9 @@ const ADDRESS_KIND: &str = "RoCE v2";
 /// The most addresses of a port that are checked.
 const ADDRESSES_MAX: u8 = 255;
 
-/// The table of addresses is long and mostly empty. After more than this many empty places in a row, the
+/// The table of addresses is long and mostly empty. After more than this many empty entries in a row, the
 /// search ends.
-const EMPTY_PLACES_MAX: u8 = 16;
+const EMPTY_ENTRIES_MAX: u8 = 16;
 
 /// An address of an adapter, with what is needed to connect from there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,7 +41,7 @@ pub(crate) struct PortAddress {
     pub(crate) mtu: u8,
 }
 
-/// A place in the table of a port, and the address there.
+/// An entry in the table of a port: its index, and the address there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Gid {
     pub(crate) port: u8,
@@ -63,20 +63,20 @@ impl DeviceFile {
         Ok(Self { path, inode, is_shut: Cell::new(false) })
     }
 
-    /// Whether both belong to the same adapter.
-    pub(crate) fn is_of(&self, other: &Self) -> bool {
+    /// Whether this file and `other` belong to the same adapter.
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         (&self.path, self.inode) == (&other.path, other.inode)
     }
 
     /// Whether the adapter can still be used: its file exists, and does not belong to another adapter by now.
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn is_present(&self) -> bool {
         let is_same = |metadata: fs::Metadata| metadata.ino() == self.inode;
         !self.is_shut.get() && fs::metadata(&self.path).is_ok_and(is_same)
     }
 }
 
-/// The inode numbers of everything that the kernel lists. If an adapter is replaced by another one with the
-/// same name, the numbers differ.
+/// The inode numbers of all adapters and device files that the kernel lists. If an adapter is replaced by
+/// another one with the same name, the numbers differ.
 pub(crate) fn listed() -> Vec<u64> {
     let mut inodes = Vec::new();
     for list in [DEVICES, DEVICE_FILES] {
@@ -145,20 +145,20 @@ fn find_in(ports: &Path, is_wanted: impl Fn(&[u8; 16]) -> bool) -> Option<Gid> {
 
 fn find_at_port(ports: &Path, port: u8, is_wanted: impl Fn(&[u8; 16]) -> bool) -> Option<Gid> {
     let folder = ports.join(port.to_string());
-    let mut empty_places = 0;
+    let mut empty_entries = 0;
     for index in 0..ADDRESSES_MAX {
         let read = |table: &str| fs::read_to_string(folder.join(table).join(index.to_string()));
         let address = read("gids").ok().and_then(|text| text.trim().parse::<Ipv6Addr>().ok());
         let octets = address.map_or([0; 16], |address| address.octets());
         if octets == [0; 16] {
-            empty_places += 1;
-            if empty_places > EMPTY_PLACES_MAX {
+            empty_entries += 1;
+            if empty_entries > EMPTY_ENTRIES_MAX {
                 return None;
             }
             continue;
         }
 
-        empty_places = 0;
+        empty_entries = 0;
         if is_wanted(&octets)
             && read("gid_attrs/types").is_ok_and(|kind| kind.trim() == ADDRESS_KIND)
         {
@@ -173,22 +173,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removed_adapter_is_not_there_even_if_another_one_gets_its_name() {
+    fn a_removed_adapter_is_not_present_even_if_another_one_gets_its_name() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("uverbs0");
         fs::create_dir(&path).unwrap();
         let file = DeviceFile::at(path.clone()).unwrap();
-        assert!(file.is_there());
+        assert!(file.is_present());
 
         // The file is kept under another name, so that the new one cannot get its inode.
         fs::rename(&path, folder.path().join("removed")).unwrap();
-        assert!(!file.is_there());
+        assert!(!file.is_present());
         fs::create_dir(&path).unwrap();
-        assert!(!file.is_there());
+        assert!(!file.is_present());
     }
 
     #[test]
-    fn the_search_skips_other_addresses_empty_places_and_addresses_of_another_kind() {
+    fn the_search_skips_other_addresses_empty_entries_and_addresses_of_another_kind() {
         let ports = tempfile::tempdir().unwrap();
         let add = |port: &str, index: usize, address: &str, kind: &str| {
             for (list, text) in [("gids", address), ("gid_attrs/types", kind)] {

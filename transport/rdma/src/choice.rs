@@ -17,7 +17,7 @@ pub enum Choice {
     Rdma,
 }
 
-/// The class of the packets that RDMA lanes send, for networks that treat some packets better than others.
+/// The quality-of-service class of the packets that RDMA lanes send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Class {
     /// The priority in Ethernet, from 0 to 7. Where priority flow control (PFC) is on, switches pause senders

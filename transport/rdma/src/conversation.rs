@@ -1,8 +1,9 @@
 //! The conversation of two peers that both offer RDMA. They hold it over the TCP connection of a lane, to
-//! decide whether the lane uses RDMA. If it uses TCP, they go on with the conversation in each later trial.
+//! decide whether the lane uses RDMA. If it uses TCP, they go on with the conversation in each later *trial*,
+//! which checks whether RDMA works by now.
 //!
-//! Each side exposes a region with a ring, and the other one writes its messages to that ring. The head of
-//! `message.rs` says which messages there are.
+//! Each side exposes a region with a ring, and the other one writes its messages to that ring. `message.rs`
+//! describes these messages, and the *first word* that each side writes over RDMA to test the connection.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -39,8 +40,8 @@ pub(crate) struct Conversation {
     peer_region: Option<RegionId>,
     /// The peer's greeting. It is reported once the decision is made.
     pub(crate) greeting: Vec<u8>,
-    /// When the time for the decision is over. The side that dialled then decides for TCP, and the other one
-    /// gives up.
+    /// The deadline for the decision. After it, the side that dialled gives up on RDMA, and the other side
+    /// stops waiting.
     pub(crate) deadline: Option<Instant>,
     /// Whether the peer's first word has arrived over RDMA.
     pub(crate) word_received: bool,
@@ -73,7 +74,7 @@ impl Conversation {
         self.deadline = Some(deadline);
     }
 
-    /// Begins a trial, in which all is as at the beginning: nothing has arrived over RDMA yet.
+    /// Begins a trial. As on a new lane, no first word has arrived over RDMA yet.
     pub(crate) const fn begin_trial(&mut self, deadline: Instant) {
         self.word_received = false;
         self.word_delivered = false;

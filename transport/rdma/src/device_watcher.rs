@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use crate::addresses;
 
-/// The pause between two questions to the kernel.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two readings of the kernel's list.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Says whether the list has changed.
+/// Says whether the kernel's list of adapters has changed.
 pub(crate) struct DeviceWatcher {
     /// How often the thread has seen a change.
     changes: Arc<AtomicU64>,
@@ -28,18 +28,18 @@ impl DeviceWatcher {
         // The thread ends soon after the watcher is dropped, because it holds only a weak reference while it
         // sleeps.
         let counter = Arc::downgrade(&changes);
-        let ask = move || {
+        let watch = move || {
             while let Some(changes) = counter.upgrade() {
                 let before = std::mem::replace(&mut listed, addresses::listed());
                 if before != listed {
                     changes.fetch_add(1, Ordering::Relaxed);
                 }
                 drop(changes);
-                thread::sleep(ASK_INTERVAL);
+                thread::sleep(POLL_INTERVAL);
             }
         };
 
-        thread::Builder::new().name("rdma-devices".into()).spawn(ask)?;
+        thread::Builder::new().name("rdma-devices".into()).spawn(watch)?;
         Ok(Self { changes, known_changes: 0 })
     }
 

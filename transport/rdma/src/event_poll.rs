@@ -12,13 +12,14 @@ use rustix::io;
 
 use crate::verbs::Device;
 
-/// The adapters whose events are waited for. When an adapter is closed, the kernel removes it from here.
+/// An epoll instance for the events of all adapters. When an adapter is closed, the kernel removes it from
+/// the instance.
 pub(crate) struct EventPoll {
     epoll: Arc<OwnedFd>,
 }
 
 impl EventPoll {
-    /// Waits for the events of these adapters.
+    /// Creates an instance that watches these adapters.
     pub(crate) fn of(devices: &[Rc<Device>]) -> io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let events = Self { epoll: Arc::new(epoll) };
@@ -26,7 +27,7 @@ impl EventPoll {
         Ok(events)
     }
 
-    /// Waits for the events of one more adapter.
+    /// Watches one more adapter.
     pub(crate) fn add(&self, device: &Device) -> io::Result<()> {
         let data = epoll::EventData::new_u64(0);
         epoll::add(&self.epoll, device.events(), data, epoll::EventFlags::IN)

@@ -19,7 +19,7 @@ use crate::verbs::{Device, Reach, Registration};
 /// still writes to it loses its lane, and none of its bytes arrive.
 const LEAVE_TIME: Duration = Duration::from_secs(1);
 
-/// Regions, by the numbers of their ids.
+/// The exposed and the withdrawn regions, by their ids.
 #[derive(Default)]
 pub(crate) struct Exposures {
     exposed: BTreeMap<u32, Exposure>,
@@ -189,7 +189,7 @@ impl Exposures {
                 tracing::warn!(
                     region,
                     ?lanes,
-                    "peers did not leave a region in time: it is revoked"
+                    "peers did not stop writing to a withdrawn region in time, so it is revoked"
                 );
             }
             !is_late

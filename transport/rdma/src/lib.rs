@@ -10,10 +10,11 @@
 //! | word | meaning |
 //! |---|---|
 //! | verbs | the functions of libibverbs, with which programs use adapters |
-//! | adapter, device | a network card with RDMA, or software that does the same. Verbs call it a device |
+//! | adapter, device | a network card with RDMA, or software that does the same. libibverbs calls it a device |
 //! | queue pair | one end of an RDMA connection. It takes *work requests*, and does them in order |
 //! | registration | the permission for an adapter to reach a range of memory |
 //! | link | the RDMA connection of a lane: a queue pair, and what waits to leave |
+//! | first word | the word that each side writes into the other's memory, to show that a new link works |
 //! | note | a short message over a link. When it arrives, all writes before it are in place |
 //!
 //! Without the feature `verbs`, this package has only [`Wire`], which is TCP. With it, the program still
@@ -87,7 +88,7 @@ pub fn wire(reactor: SharedReactor, choice: Choice) -> Wire {
     };
 }
 
-/// The names of the adapters that open.
+/// The names of the adapters that can be opened.
 ///
 /// # Errors
 /// This build has no RDMA, or the library does not load. The text is for people.
@@ -100,7 +101,7 @@ pub fn devices() -> Result<Vec<String>, String> {
     return Err("this build has no RDMA".to_owned());
 }
 
-/// The adapter that has an address.
+/// The name of the adapter that has this address, if there is one.
 #[must_use]
 pub fn device_of(address: IpAddr) -> Option<String> {
     #[cfg(feature = "verbs")]
@@ -116,7 +117,7 @@ pub fn device_of(address: IpAddr) -> Option<String> {
 }
 
 /// Why no lane of this machine's nodes can use RDMA, as a text for people. Returns `None` if some lanes may
-/// use it. There is no reason to give either if the operator has chosen TCP, or if this build has no RDMA.
+/// use it. Also returns `None` if the operator has chosen TCP, or if this build has no RDMA.
 #[must_use]
 pub fn why_unavailable(choice: Choice) -> Option<String> {
     #[cfg(feature = "verbs")]

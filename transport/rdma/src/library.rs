@@ -20,7 +20,7 @@ const NAME: &CStr = c"libibverbs.so.1";
 /// Defines [`Library`], with a field for each function in the list.
 macro_rules! functions {
     ($($(#[$doc:meta])* $name:ident: fn($($argument:ty),*) $(-> $result:ty)?,)*) => {
-        /// The functions that are used.
+        /// The functions of libibverbs that this package uses.
         pub(crate) struct Library {
             $($(#[$doc])* pub(crate) $name: unsafe extern "C" fn($($argument),*) $(-> $result)?,)*
         }
@@ -85,7 +85,7 @@ pub(crate) enum Missing {
     Function(&'static str),
 }
 
-/// The library of this process.
+/// The library's functions. The first call loads the library.
 pub(crate) fn library() -> Result<&'static Library, Missing> {
     static FOUND: OnceLock<Result<Library, Missing>> = OnceLock::new();
     FOUND.get_or_init(load).as_ref().map_err(Clone::clone)

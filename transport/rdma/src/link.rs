@@ -53,8 +53,8 @@ const PIECE_BYTES: usize = 256 << 10;
 /// is busy is not taken for one that has stalled, even at 1 MB/s.
 const REPORT_BYTES: usize = 4 << 20;
 
-/// The most answers that may wait until the peer has room for notes. A peer that asks questions has to make
-/// room for the answers. If more of them wait, the lane ends.
+/// The most notes that answer the peer, and may wait until it has free slots for them. A peer that asks
+/// questions has to free slots for the answers. If more answers wait, the lane ends.
 const ANSWERS_MAX: usize = 1024;
 
 /// How long the adapter may take for its work. Adapters give up by themselves long before, except for some
@@ -64,8 +64,8 @@ const STALL_TIME: Duration = Duration::from_secs(5);
 /// The word that each side first writes into the other's memory, to show that writes arrive.
 const FIRST_WORD: u64 = u64::from_le_bytes(*b"halfmoon");
 
-/// Until the lane is up, this number stands for the place of the first word in the peer's memory. No region
-/// has it.
+/// A region id that stands for the place of the first word in the peer's memory, until the lane is up. No
+/// real region has this id.
 const FIRST_WORD_REGION: u32 = 0;
 
 /// The buffers of a link begin with slots for notes that arrive. This is the size of a slot.
@@ -84,6 +84,7 @@ pub(crate) struct Link {
     completions: Rc<CompletionQueue>,
     device: Rc<Device>,
     address: PortAddress,
+    /// The sequence number of the first packet that this end sends.
     first_packet: u32,
     is_connected: bool,
     /// Slots for notes that arrive, and room for bytes that leave.
@@ -100,6 +101,7 @@ pub(crate) struct Link {
     urgent: VecDeque<NoteKind>,
     /// How many notes in `queue` answer the peer.
     answers: usize,
+    /// Which part of the room for bytes that leave is in use.
     staging: Staging,
     /// How many writes in `queue` have no room in `staging` yet, and need it. Later writes get their room
     /// after these.
@@ -119,24 +121,24 @@ pub(crate) struct Link {
     counts: Counts,
     /// The region that the peer was asked about. Nothing in `queue` leaves until the peer answers.
     asked_region: Option<u32>,
-    /// The region that the peer was last asked about and has called withdrawn. Writes to it are dropped.
+    /// The last region about which the peer has answered that it is withdrawn. Writes to it are dropped.
     dropped_region: Option<u32>,
 }
 
-/// Counters of both directions. Those of notes count modulo 2^32.
+/// Counters for both directions of a link. The counters of notes wrap around at 2^32.
 #[derive(Default)]
 struct Counts {
     /// Notes that were sent.
     notes_sent: u32,
-    /// Notes of `notes_sent` that the peer has taken, as it has said.
+    /// How many of `notes_sent` the peer has reported as taken. Their slots are free again.
     notes_returned: u32,
     /// Notes of the peer that were taken.
     notes_taken: u32,
     /// The value of `notes_taken` that the peer knows.
     reported_taken: u32,
-    /// Writes with a token that were handed to the adapter, or dropped.
+    /// *Signalled* writes, those with a token, that were handed to the adapter or dropped.
     signalled: u64,
-    /// Writes of `signalled` that are in the peer's memory, as the peer has said.
+    /// How many of `signalled` the peer has reported as in place.
     placed: u64,
     /// Signalled writes of the peer that are in place here.
     peer_placed: u64,
@@ -195,7 +197,7 @@ struct Batch {
 }
 
 impl Link {
-    /// Makes one end of a connection. `key` comes with the events of its completion queue.
+    /// Makes one end of a connection. Each event of its completion queue carries `key`.
     pub(crate) fn new(
         device: &Rc<Device>,
         address: PortAddress,
@@ -210,7 +212,7 @@ impl Link {
         let completions = CompletionQueue::new(device, key)?;
         let pair = QueuePair::new(&completions, address.port)?;
         for slot in 0..NOTES_DEPTH as usize {
-            pair.receive(RECEIVE_BIT | slot as u64, &buffers, slot * NOTE_SLOT_BYTES)?;
+            pair.post_receive(RECEIVE_BIT | slot as u64, &buffers, slot * NOTE_SLOT_BYTES)?;
         }
 
         Ok(Self {
@@ -279,7 +281,7 @@ impl Link {
 
     /// Queues the first word, and a [`NoteKind::Hello`] after it. The notes that say where regions are were
     /// queued earlier, so they arrive before both.
-    pub(crate) fn greet(&mut self) {
+    pub(crate) fn send_first_word(&mut self) {
         let to = RemoteSpan { region: halfmoon_transport::RegionId(FIRST_WORD_REGION), offset: 0 };
         let word = FIRST_WORD.to_le_bytes();
         let data = Data::Bytes(word.to_vec());
@@ -290,7 +292,7 @@ impl Link {
 
     /// Whether the peer's first word is in place. If it is missing when the peer's [`NoteKind::Hello`] has
     /// arrived, the peer or an adapter is broken.
-    pub(crate) fn is_greeted(&self) -> bool {
+    pub(crate) fn has_first_word(&self) -> bool {
         self.first_word.as_ref().is_some_and(|registration| {
             let word = registration.memory().words()[0].load(Ordering::Acquire);
             u64::from_le(word) == FIRST_WORD

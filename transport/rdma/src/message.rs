@@ -1,10 +1,12 @@
 //! The messages by which two peers decide whether a lane uses RDMA. They send them over the lane's TCP
-//! connection, before the lane carries writes. Later trials have the same messages.
+//! connection, before the lane carries writes. A later *trial*, which checks whether RDMA works by now, uses
+//! the same messages.
 //!
 //! 1. Each side tells the other where its end of the RDMA connection is. Both connect.
-//! 2. Each side writes a word into the other's memory over RDMA, and sends a note after it.
+//! 2. Each side writes its *first word* into the other's memory over RDMA, and sends a note after it.
 //! 3. The side that was dialled reports when the word and the note of the other side have arrived.
-//! 4. The side that dialled decides, once it has that report, and a word and a note have arrived there, too.
+//! 4. The side that dialled decides, once it has that report, and has itself received the other side's word
+//!    and note.
 //!
 //! So the two ends always agree.
 
@@ -33,7 +35,7 @@ pub(crate) enum Message {
     End(End),
     /// The sender cannot use RDMA for this lane.
     Refused,
-    /// The sender takes part in another trial, or rests after one.
+    /// The sender takes part in another trial, or pauses after a successful one.
     Busy,
     /// The receiver's word and note have arrived at the sender.
     Arrived,

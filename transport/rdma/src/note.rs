@@ -1,9 +1,9 @@
 //! Notes: short messages between the two ends of an RDMA lane.
 //!
 //! A note is sent and received by the adapters, in order with the writes. When a note arrives, the bytes of
-//! all writes before it are in place. The specification promises this to the receiver of a message, but not
-//! to a processor that only looks at memory. So each batch of writes ends with a note. The note also wakes
-//! the receiver.
+//! all writes before it are in place. The RDMA specification promises this to the receiver of a message, but
+//! not to a processor that only looks at memory. So each batch of writes ends with a note. The note also
+//! wakes the receiver.
 //!
 //! Every note has three counters, whatever its kind. A write is *signalled* if its sender wants to know when
 //! it is in place.
@@ -20,21 +20,21 @@
 //! 40    8      length
 //! ```
 
-/// Bytes of a note. They are so few that every adapter takes them inline.
+/// Bytes of a note. A note is so short that every adapter can send it inline, within the work request.
 pub(crate) const NOTE_BYTES: usize = 48;
 
 /// What a note says in addition to its counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NoteKind {
-    /// Nothing.
+    /// Nothing: the note only carries its counters.
     Counters,
     /// The sender has written its first word before this note. So the lane works in this direction.
     Hello,
-    /// Where a region is, and the key to it.
+    /// Where a region of the sender is, and the key that is needed to write there.
     Exposed { region: u32, rkey: u32, address: u64, len: u64 },
     /// Asks the peer to stop writing to a region.
     Withdrawn { region: u32 },
-    /// All writes of this side to a withdrawn region came before this note.
+    /// The answer to `Withdrawn`: all writes of the sender to the region came before this note.
     Left { region: u32 },
     /// Asks where a region is.
     AskRegion { region: u32 },

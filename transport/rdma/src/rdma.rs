@@ -57,7 +57,7 @@ pub struct Rdma {
     no_adapter: Option<NoRdma>,
     /// Why a lane does not use RDMA, if the reason concerns only this lane.
     why_tcp: BTreeMap<LaneId, NoRdma>,
-    /// `None`: this node never uses RDMA, and does not look for adapters.
+    /// The events of all adapters. `None`: this node never uses RDMA, and does not look for adapters.
     events: Option<EventPoll>,
     /// When to check next whether adapters have come or gone, and whether a trial is due.
     next_check: Instant,
@@ -76,13 +76,14 @@ pub struct Rdma {
     dialled_addresses: BTreeMap<LaneId, String>,
     exposures: Exposures,
     queues: Rc<RefCell<CompletionQueues>>,
-    /// Grows by a large step with each link. Its low bits are the number of the link's first packet. So the
-    /// numbers of two links begin far apart, and no packet is taken for one of an earlier link.
+    /// A counter that grows by a large step with each link. Its low bits are the sequence number of the
+    /// link's first packet. So the numbers of two links begin far apart, and no packet is taken for one of an
+    /// earlier link.
     packet_counter: u32,
     occurrences: Vec<Occurrence>,
-    /// Empty between calls. Its memory is kept, so that a turn does not allocate.
+    /// A buffer that is empty between calls. Its memory is kept, so that a turn does not allocate.
     tcp_occurrences: Vec<Occurrence>,
-    /// As `tcp_occurrences`.
+    /// A buffer that is reused like `tcp_occurrences`.
     link_events: Vec<LinkEvent>,
     /// Bytes of writes that were posted on links.
     posted_bytes: u64,
@@ -106,10 +107,10 @@ struct LaneState {
     up_since: Option<Instant>,
 }
 
-/// A lane that was closed goes down once everything has left.
+/// The state of a lane that was closed. The lane goes down once all of its writes have left.
 struct Closing {
     reason: DownReason,
-    /// The lane goes down at this time, whatever is left.
+    /// The lane goes down at this time, even if writes are still queued.
     deadline: Instant,
 }
 
@@ -170,7 +171,7 @@ impl Rdma {
         let queues = Rc::new(RefCell::new(CompletionQueues::default()));
         reactor.borrow_mut().watch(queues.clone());
 
-        // If there are no adapters, the node waits for new ones, unless it could not use them.
+        // A node without adapters watches for new ones, unless it was told to use TCP, or has no libibverbs.
         let events = match (no_adapter, EventPoll::of(&devices)) {
             (Some(NoRdma::NotWanted | NoRdma::NoLibrary), _) => None,
             (_, Ok(events)) => Some(events),
@@ -306,7 +307,7 @@ impl Rdma {
         self.occurrences.push(Occurrence::Down { lane, reason });
     }
 
-    /// The lanes of `lanes` that `is_wanted` accepts.
+    /// The lanes in `self.lanes` that `is_wanted` accepts.
     fn lanes_where(&self, is_wanted: impl Fn(&LaneState) -> bool) -> Vec<LaneId> {
         let wanted = self.lanes.iter().filter(|(_, state)| is_wanted(state));
         wanted.map(|(lane, _)| *lane).collect()
@@ -325,7 +326,7 @@ impl Rdma {
         }
     }
 
-    /// Ends the lanes that were closed, and from which everything has left.
+    /// Ends the lanes that were closed, once their writes have left or their time is over.
     fn end_closed_lanes(&mut self) {
         let closed = self.lanes_where(|state| {
             state.closing.is_some()

@@ -2,10 +2,10 @@
 //! copied to this room.
 //!
 //! The room is a ring. Pieces are taken in order, and given back in the same order. A piece lies at
-//! consecutive offsets: it never goes over the end of the ring.
+//! consecutive offsets: it never wraps around the end of the ring.
 
 /// Says which part of the ring is in use. A *position* counts all bytes that were ever taken, with those that
-/// were skipped at the end of the ring. Its offset in the ring is the remainder.
+/// were skipped at the end of the ring. Its offset in the ring is the position modulo the ring's size.
 #[derive(Debug)]
 pub(crate) struct Staging {
     size: u64,

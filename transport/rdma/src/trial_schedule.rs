@@ -16,12 +16,11 @@ const PAUSE_MIN: Duration = Duration::from_secs(30);
 /// The longest pause. After a network was repaired, RDMA is used again after this time at the latest.
 const PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// A lane that has used RDMA for this long has *lasted*. If it fails after that, this is the first failure in
-/// a row, whatever was before it.
+/// A lane that has used RDMA for this long has *lasted*. The failures before such a lane are forgotten.
 const LASTING: Duration = Duration::from_secs(5 * 60);
 
-/// How long a node rests. In this time, the lane that has ended comes back: to dial takes less, including the
-/// three seconds that the first words may take.
+/// How long a node rests. In this time, the lane that has ended comes back: dialling takes less time, even
+/// with the three seconds that the negotiation of RDMA may take.
 const REST: Duration = Duration::from_secs(5);
 
 /// The pause before the next trial if the peer was busy with another one.
@@ -45,7 +44,8 @@ struct Peer {
     failures: u32,
     /// The next trial does not begin before this time.
     due: Instant,
-    /// When a lane to the peer last came up over RDMA. `None` if that lane was judged already.
+    /// When a lane to the peer last came up over RDMA. `None` once [`Self::judge_last_lane`] has looked at
+    /// that lane.
     up_since: Option<Instant>,
     rdma: RdmaState,
 }
@@ -53,7 +53,7 @@ struct Peer {
 /// What is known about RDMA with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RdmaState {
-    /// Nothing. The next lane shows whether RDMA works.
+    /// Nothing is known. The next lane shows whether RDMA works.
     Unknown,
     /// A lane to the peer has failed over RDMA, and no trial has succeeded since.
     Broken,
@@ -116,7 +116,7 @@ impl TrialSchedule {
         }
         let is_due = self.peers.get(address).is_some_and(|peer| peer.due <= now);
         // After a successful trial, the lane may take longer than a rest to come back, because its peer may
-        // not answer at once. No other trial begins before that, but at some time this node stops waiting.
+        // not answer at once. No other trial begins until the lane is back, or until `PAUSE_MAX` has passed.
         let is_awaited = |peer: &Peer| peer.rdma == RdmaState::Proven && peer.due > now;
         is_due && !self.peers.values().any(is_awaited) && self.try_join(now)
     }
@@ -208,7 +208,7 @@ impl Peer {
 mod tests {
     use super::*;
 
-    /// Seconds until the next trial of a peer may begin.
+    /// Seconds until the next trial with the peer "a" may begin.
     fn pause(trials: &TrialSchedule, now: Instant) -> u64 {
         trials.peers["a"].due.duration_since(now).as_secs()
     }

@@ -3,8 +3,8 @@
 //!
 //! The rest of the package is safe for three reasons:
 //!
-//! - The adapter reaches memory only through a [`Registration`]. It holds the memory, and its `drop` ends the
-//!   adapter's access before it releases the memory.
+//! - The adapter reaches memory only through a [`Registration`]. The registration holds the memory, and its
+//!   `drop` ends the adapter's access before it releases the memory.
 //! - Every object holds the device that it belongs to.
 //! - All objects stay on one thread, because they hold each other with `Rc`.
 
@@ -48,14 +48,14 @@ const INLINE_BYTES: [u32; 3] = [256, 128, NOTE_BYTES as u32];
 
 /// A packet without an answer is sent again after 4.096 µs · 2^`RETRY_EXPONENT`, which is 67 ms.
 ///
-/// The TCP connection shows when a peer is gone, so these retries can be patient: half a second of trouble in
-/// the network costs no lane.
+/// The TCP connection shows when a peer is gone, so these retries may take long: a lane survives half a
+/// second of trouble in the network.
 const RETRY_EXPONENT: u8 = 14;
 /// How often a packet is sent again.
 const RETRIES: u8 = 7;
 
-/// If the peer has no room for a note, the note is sent again after a pause. This is the number of a pause of
-/// 1.28 ms in the table of the specification.
+/// If the peer has no room for a note, the note is sent again after a pause. This value is the code for 1.28
+/// ms in the specification's table of receiver-not-ready (RNR) timers.
 ///
 /// Nodes count each other's notes, so this happens only if one of them breaks the rules.
 const NOTE_PAUSE: u8 = 14;
@@ -109,7 +109,7 @@ pub(crate) struct QueuePair {
     requests: Vec<(ibv_send_wr, ibv_sge)>,
 }
 
-/// All adapters that open.
+/// Opens all adapters. Those that cannot be opened are logged, and left out.
 pub(crate) fn devices() -> Result<Vec<Rc<Device>>, Missing> {
     let library = library()?;
     let mut count = 0;
@@ -135,7 +135,7 @@ pub(crate) fn devices() -> Result<Vec<Rc<Device>>, Missing> {
 
 impl Device {
     fn open(library: &'static Library, device: *mut ibv_device) -> io::Result<Self> {
-        // SAFETY: `device` is of a list that was not freed yet; name and path are strings.
+        // SAFETY: `device` is from a list that was not freed yet; name and path are strings.
         let (name, path, context) = unsafe {
             let path = owned((*device).dev_path.as_ptr());
             (owned((library.ibv_get_device_name)(device)), path, (library.ibv_open_device)(device))
@@ -143,18 +143,19 @@ impl Device {
 
         let (context, file) = (check_pointer(context)?, DeviceFile::at(path.into())?);
         let raw = context.as_ptr();
-        // SAFETY: the context is open. Each of the two is given back in `drop`.
+        // SAFETY: the context is open. The domain and the channel are freed in `drop`.
         let (domain, channel) =
             unsafe { ((library.ibv_alloc_pd)(raw), (library.ibv_create_comp_channel)(raw)) };
 
-        // A device that does not give both is broken. What it has given is leaked, because code to give it
-        // back would not be worth it.
+        // If either call fails, the device is broken. What was allocated so far is leaked, because code to
+        // free it would not be worth it.
         let (domain, channel) = (check_pointer(domain)?, check_pointer(channel)?);
 
         // SAFETY: the channel was just made, and its descriptor is open while it is.
         let events = unsafe { BorrowedFd::borrow_raw((*channel.as_ptr()).fd) };
         let events = Arc::new(events.try_clone_to_owned()?);
-        // This holds for both copies: the flag belongs to the open file, and not to the descriptor.
+        // Both copies of the descriptor become non-blocking: the flag belongs to the open file, and not to
+        // the descriptor.
         rustix::io::ioctl_fionbio(&events, true)?;
         Ok(Self { library, context, domain, channel, events, name, file })
     }
@@ -264,13 +265,13 @@ impl Registration {
 
     /// The key that the peer needs to write to this memory.
     pub(crate) fn rkey(&self) -> u32 {
-        // SAFETY: the region lives as long as this, and the library does not change it.
+        // SAFETY: the region lives as long as `self`, and the library does not change it.
         unsafe { (*self.region.as_ptr()).rkey }
     }
 
     /// The key that this machine's adapter needs to reach this memory.
     fn lkey(&self) -> u32 {
-        // SAFETY: the region lives as long as this, and the library does not change it.
+        // SAFETY: the region lives as long as `self`, and the library does not change it.
         unsafe { (*self.region.as_ptr()).lkey }
     }
 
@@ -300,7 +301,7 @@ impl Drop for Registration {
         // SAFETY: the region is ours and is not used after this.
         let code = unsafe { (self.device.library.ibv_dereg_mr)(self.region.as_ptr()) };
         if code == 0 {
-            // SAFETY: it is dropped here only, and not used after this.
+            // SAFETY: the memory is dropped here only, and not used after this.
             unsafe { ManuallyDrop::drop(&mut self.memory) };
         } else {
             // The adapter might still write to the memory, so it must never be used for anything else.
@@ -310,10 +311,10 @@ impl Drop for Registration {
 }
 
 impl CompletionQueue {
-    /// A queue with room for everything that a queue pair may report. `key` comes with its events.
+    /// A queue with room for everything that a queue pair may report. Each of its events carries `key`.
     pub(crate) fn new(device: &Rc<Device>, key: u64) -> io::Result<Rc<Self>> {
         let room = c_int::try_from(SEND_DEPTH + NOTES_DEPTH as usize).unwrap_or(c_int::MAX);
-        // SAFETY: context and channel are open; the key is a number that is never followed.
+        // SAFETY: context and channel are open; the key is a number that is never dereferenced.
         let queue = unsafe {
             (device.library.ibv_create_cq)(
                 device.context.as_ptr(),
@@ -405,7 +406,7 @@ impl QueuePair {
 
     /// The number of the queue pair.
     pub(crate) fn number(&self) -> u32 {
-        // SAFETY: the pair lives as long as this, and its number does not change.
+        // SAFETY: the pair lives as long as `self`, and its number does not change.
         unsafe { (*self.pair.as_ptr()).qp_num }
     }
 
@@ -432,8 +433,8 @@ impl QueuePair {
         self.modify(&mut attributes, mask | Mask::IBV_QP_ACCESS_FLAGS)
     }
 
-    /// Connects to the other end. `address` is the one of this end, which sends its first packet with the
-    /// number `first_packet`.
+    /// Connects to the other end. `address` is the address of this end, and `first_packet` the sequence
+    /// number of the first packet that this end sends.
     pub(crate) fn connect(
         &self,
         address: &PortAddress,
@@ -481,7 +482,12 @@ impl QueuePair {
 
     /// Gives the adapter room for one note, at `offset` in registered memory. The adapter reports the note
     /// under this id.
-    pub(crate) fn receive(&self, id: u64, into: &Registration, offset: usize) -> io::Result<()> {
+    pub(crate) fn post_receive(
+        &self,
+        id: u64,
+        into: &Registration,
+        offset: usize,
+    ) -> io::Result<()> {
         assert!(offset + NOTE_BYTES <= into.len);
         let mut place = ibv_sge {
             addr: into.address() + offset as u64,
@@ -539,8 +545,8 @@ impl Drop for QueuePair {
     }
 }
 
-/// Describes a work request as verbs do: the request itself, and the memory that the adapter reads for it.
-/// The request does not refer to that memory yet.
+/// Encodes a work request for libibverbs. The result has two parts: the request itself, and the memory that
+/// the adapter reads for it. The request does not refer to that memory yet.
 fn encode(work: &WorkRequest<'_>, inline_bytes: usize) -> (ibv_send_wr, ibv_sge) {
     // SAFETY: all zero is a valid value of these plain structures and unions of integers.
     let mut request: ibv_send_wr = unsafe { mem::zeroed() };

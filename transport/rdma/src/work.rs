@@ -39,7 +39,7 @@ pub(crate) enum Failure {
     Refused,
     /// The peer does not answer.
     Silent,
-    /// A request before it has failed.
+    /// The adapter has discarded the request, because an earlier one has failed.
     Flushed,
     /// The queue in which the adapter reports ended requests cannot be read.
     UnreadableQueue,

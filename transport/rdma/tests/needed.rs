@@ -8,7 +8,7 @@ use halfmoon_rdma::Rdma;
 
 #[test]
 fn the_program_does_not_need_the_libraries_to_start() {
-    // This call makes the transport a part of this program.
+    // This reference makes the linker keep the transport in the test's binary.
     std::hint::black_box(Rdma::new as fn(_, _) -> _);
     let program = std::env::current_exe().unwrap();
     let output = Command::new("readelf").arg("-d").arg(program).output().expect("binutils");

@@ -3,8 +3,8 @@
 /// The alignment and the unit of direct I/O, in bytes.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// Bytes on the heap, aligned to [`BLOCK_BYTES`]. Their number is a multiple of it. They keep their address
-/// when the buffer is moved.
+/// Bytes on the heap. Their address and their length are multiples of [`BLOCK_BYTES`]. The bytes keep their
+/// address when the buffer is moved.
 #[derive(Default)]
 pub struct AlignedBuffer {
     /// The blocks, with room before and after them for the alignment. The memory is requested as zeros, so

@@ -11,8 +11,8 @@ use crate::{AlignedBuffer, BLOCK_BYTES, Op, Options, Reactor, UserId, open_direc
 const FILE_BYTES: u64 = 4 << 20;
 
 /// Measures durable writes of 4 KiB. In each round, all writers write at once, into files that were written
-/// before. Returns the writers' times for each round, ascending. Two of three writers are a quorum, so the
-/// second shortest time of a round says how long the quorum takes.
+/// before. Returns one list for each round, with the writers' times in ascending order. Two of three writers
+/// are a quorum, so the second shortest time of a round says how long the quorum takes.
 ///
 /// `interval` is the time from the start of one round to the start of the next. If it is zero, each round
 /// begins right after the one before. A device may fall asleep between two writes, and take longer then.

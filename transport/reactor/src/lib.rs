@@ -1,12 +1,12 @@
-//! One ring for sockets, disk and wake-ups, with one place to wait.
+//! One place where a thread waits for sockets, disks and wake-ups from other threads.
 //!
 //! A thread has one [`Reactor`]. Operations take their buffers with them ([`Op`]), and give them back with
-//! the result ([`Done`]). So the kernel never writes to memory that other code owns. Several users share a
-//! reactor, each with a queue of completions of its own ([`UserId`]).
+//! the result ([`Done`]). So the kernel never writes to memory that other code owns. Several parts of a
+//! program may share a reactor. Each of these *users* ([`UserId`]) has its own queue of completions.
 //!
 //! There are two backends. io_uring ([`Backend::Uring`]) is used where the kernel allows it. Elsewhere, as in
-//! many containers, it is `poll` with plain system calls ([`Backend::Poll`]). [`Reactor::backend`] says which
-//! one is in use.
+//! many containers, the reactor uses `poll` and plain system calls ([`Backend::Poll`]). [`Reactor::backend`]
+//! says which one is in use.
 //!
 //! Besides this, [`floor`] measures how fast a disk makes a write durable. No durable append can be faster.
 //!

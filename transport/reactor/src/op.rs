@@ -18,8 +18,8 @@ pub enum Op {
     Readable(Arc<OwnedFd>),
     /// Completes when the descriptor can be written (or has failed).
     Writable(Arc<OwnedFd>),
-    /// Receives into the buffer's bytes from `from` on. This waits for at least one byte. A result of 0 means
-    /// that the peer is gone.
+    /// Receives into `buffer[from..]`. The operation waits for at least one byte. A result of 0 means that
+    /// the peer is gone.
     Recv {
         /// The socket.
         socket: Arc<OwnedFd>,
@@ -39,7 +39,7 @@ pub enum Op {
         /// The most bytes to receive.
         len: usize,
     },
-    /// Sends the buffer's bytes from `from` on. The result may be less than all of them.
+    /// Sends `buffer[from..]`. The result may be less than its length.
     Send {
         /// The socket.
         socket: Arc<OwnedFd>,

@@ -19,10 +19,10 @@ const COPY_BYTES: usize = 256 * 1024;
 /// Operations that wait for a descriptor, and operations that have ended.
 #[derive(Default)]
 pub(crate) struct Poll {
-    /// The waiting operations, by a number that grows with each.
+    /// The waiting operations, numbered in the order in which they were started.
     waiting: BTreeMap<u64, Waiting>,
-    /// The number of the last operation.
-    last: u64,
+    /// The number that was given to the last waiting operation.
+    last_number: u64,
     /// The operations that have ended, each with its user.
     ended: Vec<(u32, Done)>,
 }
@@ -34,7 +34,7 @@ struct Waiting {
 }
 
 impl Poll {
-    /// The number of operations that were not taken yet.
+    /// How many operations were started and not reaped yet.
     pub(crate) fn in_flight(&self) -> usize {
         self.waiting.len() + self.ended.len()
     }
@@ -53,14 +53,14 @@ impl Poll {
             | Op::RecvMemory { .. }
             | Op::Send { .. }
             | Op::SendMemory { .. } => {
-                self.last += 1;
-                self.waiting.insert(self.last, Waiting { user, token, op });
+                self.last_number += 1;
+                self.waiting.insert(self.last_number, Waiting { user, token, op });
             }
         }
     }
 
-    /// Carries out what can be carried out now. With `wait`, this first sleeps until an operation can go on,
-    /// for at most this long.
+    /// Carries out the operations whose descriptors are ready. With `wait`, this first sleeps until an
+    /// operation can go on, for at most this long.
     pub(crate) fn enter(&mut self, wait: Option<Duration>) -> io::Result<()> {
         let wait = if self.ended.is_empty() { wait.unwrap_or_default() } else { Duration::ZERO };
         for number in self.wait_for_descriptors(wait)? {

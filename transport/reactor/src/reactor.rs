@@ -38,7 +38,7 @@ pub enum Polling {
 }
 
 impl Polling {
-    /// All three.
+    /// All ways to wait.
     pub const ALL: [Self; 3] = [Self::Busy, Self::Adaptive, Self::Sleeping];
 
     /// The name in flags and reports.
@@ -69,7 +69,7 @@ pub enum ReactorError {
     Event(io::Error),
     /// io_uring was demanded, and the kernel refuses it.
     #[error(
-        "io_uring is refused ({0}); see `sysctl kernel.io_uring_disabled`, or leave the choice open"
+        "io_uring is refused ({0}); see `sysctl kernel.io_uring_disabled`, or allow the use of `poll`"
     )]
     Uring(io::Error),
     /// Waiting failed.
@@ -77,7 +77,7 @@ pub enum ReactorError {
     Wait(io::Error),
 }
 
-/// One user of a shared reactor.
+/// One user of a shared reactor: a part of the program with its own queue of completions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UserId(u32);
 
@@ -189,8 +189,8 @@ impl Reactor {
         UserId(u32::try_from(self.queues.len() - 1).expect("a handful of users"))
     }
 
-    /// Checks `watch` whenever the reactor would sleep otherwise. The object must not use the reactor while
-    /// it is checked.
+    /// Adds a source of events, which the reactor checks before each sleep. The source must not use the
+    /// reactor while it is checked.
     pub fn watch(&mut self, watch: Rc<RefCell<dyn Watch>>) {
         self.watched.push(watch);
     }
@@ -213,7 +213,7 @@ impl Reactor {
         self.enter(None)
     }
 
-    /// Does a [`turn`](Self::turn). If there is nothing to take, this sleeps first. The sleep ends when there
+    /// Does a [`turn`](Self::turn), but sleeps first if there is nothing to take. The sleep ends when there
     /// is something to take, when a [`Waker`] is called, or after `at_most`. With io_uring and without
     /// polling, a wait usually makes one system call, or none.
     pub fn wait(&mut self, at_most: Duration) -> Result<(), ReactorError> {
@@ -242,15 +242,15 @@ impl Reactor {
     fn poll_or_sleep(&mut self, at_most: Duration) -> Result<(), ReactorError> {
         let began = Instant::now();
         let mut poller = std::mem::take(&mut self.poller);
-        let mut looked = Ok(false);
-        let is_over = poller.poll(began, at_most, || {
-            looked = self.has_work();
-            !matches!(looked, Ok(false))
+        let mut found_work = Ok(false);
+        let is_wait_over = poller.poll(began, at_most, || {
+            found_work = self.has_work();
+            !matches!(found_work, Ok(false))
         });
         self.poller = poller;
-        looked?;
+        found_work?;
 
-        if !is_over {
+        if !is_wait_over {
             self.sleep(at_most.saturating_sub(began.elapsed()))?;
         }
         self.poller.note_wait(began.elapsed(), at_most);
@@ -351,8 +351,8 @@ impl Reactor {
     }
 }
 
-/// Opens a file for direct I/O, or for buffered I/O if the file system refuses direct I/O. The returned flag
-/// says whether the I/O is direct. `create`: whether the file is created if it does not exist.
+/// Opens a file for direct I/O, or for buffered I/O if the file system refuses direct I/O. Returns the file,
+/// and whether its I/O is direct. With `create`, a missing file is created.
 pub fn open_direct(path: &Path, create: bool) -> io::Result<(File, bool)> {
     let open = |flags| {
         OpenOptions::new().read(true).write(true).create(create).custom_flags(flags).open(path)

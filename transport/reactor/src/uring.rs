@@ -46,7 +46,7 @@ struct Running {
 
 impl Uring {
     /// Creates a ring with the best set of features that the kernel has. This fails if the ring lacks
-    /// anything that [`lacking`] checks.
+    /// anything that [`missing_feature`] checks.
     pub(crate) fn new() -> io::Result<Self> {
         let best = IoUring::builder()
             .setup_single_issuer()
@@ -63,8 +63,8 @@ impl Uring {
                 .or_else(|_| IoUring::new(ENTRIES))?,
         };
 
-        if let Some(lacks) = lacking(&ring) {
-            let why = format!("the kernel's io_uring has no {lacks}; Linux has it from 5.11 on");
+        if let Some(feature) = missing_feature(&ring) {
+            let why = format!("the kernel's io_uring has no {feature}; Linux has it from 5.11 on");
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
         Ok(Self { ring, running: Vec::new(), free: Vec::new(), ended: Vec::new() })
@@ -93,7 +93,7 @@ impl Uring {
                 return;
             }
             // The queue is full. The kernel takes all of it, unless it lacks memory or has completions that
-            // do not fit. Taking the completions helps against both.
+            // do not fit. Taking the completions helps in both cases.
             if self.ring.submit().is_err() {
                 self.ended.extend(self.ring.completion());
             }
@@ -113,7 +113,8 @@ impl Uring {
             }
             Some(_) | None => {
                 let queue = self.ring.submission();
-                // With deferred work, completions appear only when the program asks the kernel for them.
+                // If the ring defers its task work (`DEFER_TASKRUN`), completions appear only when the
+                // program asks the kernel for them.
                 let needs_kernel = !queue.is_empty() || queue.taskrun() || queue.cq_overflow();
                 drop(queue);
                 if needs_kernel { self.ring.submitter().submit_with_args(0, &args) } else { Ok(0) }
@@ -130,7 +131,7 @@ impl Uring {
         }
     }
 
-    /// Takes completions.
+    /// Takes all completions, and passes each to `take`, with its user.
     pub(crate) fn reap(&mut self, mut take: impl FnMut(u32, Done)) {
         let mut ended = mem::take(&mut self.ended);
         ended.extend(self.ring.completion());
@@ -145,11 +146,12 @@ impl Uring {
     /// Asks the kernel to cancel all operations that are under way. Operations that cannot be cancelled, such
     /// as writes to a disk, end by themselves.
     fn cancel(&mut self) {
-        // These calls may fail because nothing is left to do. Only the completions count.
+        // These calls may fail because nothing is left to do. Their errors are ignored, because the
+        // completions show what has ended.
         drop(self.ring.submit());
-        let all =
+        let cancelled_all =
             self.ring.submitter().register_sync_cancel(Some(CANCEL_MAX), CancelBuilder::any());
-        if all.is_err() {
+        if cancelled_all.is_err() {
             // Kernels before 6.0 can only cancel one operation at a time.
             self.cancel_each();
         }
@@ -202,8 +204,8 @@ impl Drop for Uring {
 }
 
 /// Names a feature that the reactor needs and this ring does not have. A kernel may have any of these
-/// features without the others, because distributions carry single features over to older kernels.
-fn lacking(ring: &IoUring) -> Option<&'static str> {
+/// features without the others, because distributions backport single features to older kernels.
+fn missing_feature(ring: &IoUring) -> Option<&'static str> {
     let parameters = ring.params();
     // The reactor sleeps with a time limit.
     if !parameters.is_feature_ext_arg() {
@@ -301,6 +303,7 @@ mod tests {
         for token in 0..3 {
             ring.start(0, token, Op::Readable(Arc::clone(&socket)));
         }
+
         ring.cancel_each();
         let mut ended = Vec::new();
         while ended.len() < 3 {

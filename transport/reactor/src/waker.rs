@@ -61,7 +61,8 @@ impl Waker {
         self.shared.signalled.load(Ordering::SeqCst)
     }
 
-    /// Announces that the reactor is about to sleep. Returns whether it may: not if the waker was called.
+    /// Announces that the reactor is about to sleep. Returns `false` if it must not sleep, because the waker
+    /// was called.
     pub(crate) fn prepare_sleep(&self) -> bool {
         self.shared.asleep.store(true, Ordering::SeqCst);
         !self.is_signalled()

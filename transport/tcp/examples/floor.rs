@@ -1,5 +1,5 @@
-//! Prints how long a small message (D) and a durable write (F) take on this machine:
-//! `cargo run --release -p halfmoon-tcp --example floor`.
+//! Prints two times of this machine: D, of a small message in one direction, and F, of a durable write. Run
+//! it with `cargo run --release -p halfmoon-tcp --example floor`.
 #![allow(clippy::print_stdout, clippy::unwrap_used, reason = "an example")]
 
 use std::time::Duration;

@@ -18,7 +18,7 @@ const MESSAGES: usize = 1000;
 /// Bytes of each message, like an append with a small payload.
 const BYTES: usize = 256;
 
-/// Wakes no thread, because the only one never sleeps.
+/// A waker that does nothing, because the example has one thread, which never sleeps.
 struct NoWake;
 
 impl Wake for NoWake {

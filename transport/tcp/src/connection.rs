@@ -67,13 +67,13 @@ pub(crate) struct Connection {
     pub(crate) began: Instant,
     /// A large body that is being received directly into a region.
     pub(crate) body: Option<Body>,
-    /// Signalled writes of the peer that are in place and were not acknowledged yet.
+    /// How many *signalled* writes of the peer, those with a token, are in place and not acknowledged yet.
     pub(crate) owed_acks: u64,
     /// If set, the lane goes down for this reason as soon as everything that was posted has left.
     pub(crate) closing: Option<DownReason>,
     /// Whether the reactor has a receive under way.
     pub(crate) receiving: bool,
-    /// The region that the peer's greeting offers; 0 if none.
+    /// The region that the peer's greeting offers (see `offer.rs`); 0 if none.
     pub(crate) offered: u32,
 }
 
@@ -115,21 +115,23 @@ struct LastFrame {
 
 /// Consecutive bytes that leave in one system call.
 pub(crate) enum Segment {
-    /// Frames. The bytes before `from` were sent already.
+    /// A buffer with frames. The bytes before `from` were sent already.
     Bytes { buffer: Vec<u8>, from: usize },
     /// The body of a large frame, in the memory that it is read from.
     Memory { memory: Arc<dyn Memory>, offset: usize, len: usize },
 }
 
 impl Connection {
-    /// What carries the lane. A lane over TCP also says why it does not use RDMA. Here, the reason is always
-    /// that the program was built without RDMA. Otherwise, `halfmoon-rdma` replaces it by the real reason.
+    /// What carries the lane. A lane over TCP also says why it does not use RDMA. This package always gives
+    /// the reason that the program was built without RDMA. In a build with RDMA, `halfmoon-rdma` replaces
+    /// that by the real reason.
     pub(crate) fn carrier(&self) -> Option<Carrier> {
         let carrier = if self.is_unix { Carrier::Unix } else { Carrier::Tcp(NoRdma::NotBuilt) };
         (self.stage == Stage::Up).then_some(carrier)
     }
 
-    /// A connection at its beginning. With `tls`, it begins with a handshake, and gets its inbox afterwards.
+    /// Creates the state of a new connection. With `tls`, it begins with a handshake, and gets its inbox
+    /// afterwards.
     pub(crate) fn new(socket: Arc<OwnedFd>, origin: Origin, tls: Option<Box<Tls>>) -> Self {
         let stage = match origin {
             Origin::Dialled => Stage::Connecting,
@@ -158,7 +160,7 @@ impl Connection {
     }
 
     /// Received bytes that were not handled yet.
-    pub(crate) fn rest(&self) -> &[u8] {
+    pub(crate) fn unhandled(&self) -> &[u8] {
         &self.inbox[self.taken..self.filled]
     }
 
@@ -184,7 +186,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Notes that `count` more bytes of the body are in place, and perhaps all.
+    /// Notes that `count` more bytes of the body are in place. If these are the last ones, the write is
+    /// complete.
     pub(crate) fn note_body_received(&mut self, count: usize) {
         let Some(body) = &mut self.body else { return };
         body.done += count;
@@ -206,11 +209,11 @@ impl Connection {
         }
     }
 
-    /// Why a peer sends what is not a frame. The lane goes down for this reason.
+    /// The reason for which the lane goes down if the peer has sent bytes that are not a valid frame.
     pub(crate) fn why_not_a_frame(&self) -> DownReason {
         match self.stage {
             Stage::Up => DownReason::Corrupt,
-            Stage::Connecting | Stage::Securing | Stage::Greeting if self.hears_tls() => {
+            Stage::Connecting | Stage::Securing | Stage::Greeting if self.has_received_tls() => {
                 let why = "it uses TLS, and this node was started without `tls_dir`".to_owned();
                 DownReason::Untrusted { why }
             }
@@ -218,7 +221,7 @@ impl Connection {
         }
     }
 
-    /// Why a peer has closed the connection. The lane goes down for this reason.
+    /// The reason for which the lane goes down if the peer has closed the connection.
     pub(crate) fn why_peer_closed(&self) -> DownReason {
         match self.stage {
             Stage::Securing if self.origin == Origin::Dialled => {
@@ -226,7 +229,7 @@ impl Connection {
                            started without `tls_dir`";
                 DownReason::Untrusted { why: why.to_owned() }
             }
-            Stage::Greeting if self.hears_tls() => self.why_not_a_frame(),
+            Stage::Greeting if self.has_received_tls() => self.why_not_a_frame(),
             Stage::Connecting | Stage::Securing | Stage::Greeting | Stage::Up => {
                 DownReason::PeerClosed
             }
@@ -234,8 +237,8 @@ impl Connection {
     }
 
     /// Whether a lane without TLS has received the beginning of a TLS record: a handshake or an alert.
-    fn hears_tls(&self) -> bool {
-        self.tls.is_none() && matches!(self.rest(), [0x15 | 0x16, 3, ..])
+    fn has_received_tls(&self) -> bool {
+        self.tls.is_none() && matches!(self.unhandled(), [0x15 | 0x16, 3, ..])
     }
 
     /// The address of the peer's end.
@@ -317,8 +320,9 @@ impl Outbound {
         Some(segment)
     }
 
-    /// Passes up to `max_bytes` of the next segment to `encrypt`. Returns how many bytes that were, or `None`
-    /// if nothing has to leave. `copy_buffer` is for bytes of a [`Memory`], which have to be copied first.
+    /// Passes up to `max_bytes` of the next segment to `encrypt`. Returns how many bytes it has passed, or
+    /// `None` if nothing has to leave. `copy_buffer` is for bytes of a [`Memory`], which have to be copied
+    /// first.
     pub(crate) fn encrypt_next<E>(
         &mut self,
         max_bytes: usize,

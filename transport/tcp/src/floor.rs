@@ -13,10 +13,10 @@ use crate::{Tcp, UnixSockets};
 /// Why D could not be measured.
 #[derive(Debug, thiserror::Error)]
 pub enum FloorError {
-    /// There is no reactor.
+    /// The reactor cannot be created, or has failed.
     #[error(transparent)]
     Reactor(#[from] ReactorError),
-    /// There is no address to listen on.
+    /// The end that echoes cannot listen.
     #[error(transparent)]
     Listen(#[from] ListenError),
     /// The two ends did not connect, or lost their connection.
@@ -25,7 +25,7 @@ pub enum FloorError {
 }
 
 /// The longest wait for the other end.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Measures D `rounds` times. The time from the beginning of one round to the next is `interval`; if it is
 /// zero, rounds follow each other without a pause. With pauses, D is longer on a machine whose processors
@@ -60,7 +60,7 @@ impl End {
 
     /// Waits until `wanted` returns something for an event, and returns that.
     fn next<R>(&mut self, mut wanted: impl FnMut(Event<'_>) -> Option<R>) -> Result<R, FloorError> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             let mut found = None;
             self.endpoint.poll(&mut |event| found = found.take().or_else(|| wanted(event)));
@@ -70,7 +70,7 @@ impl End {
             if Instant::now() > end {
                 return Err(FloorError::Lost);
             }
-            self.reactor.borrow_mut().wait(PATIENCE)?;
+            self.reactor.borrow_mut().wait(TIMEOUT)?;
         }
     }
 }

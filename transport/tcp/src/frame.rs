@@ -29,7 +29,7 @@ pub(crate) enum Kind {
     Ack,
 }
 
-/// A frame's header. The head of this file says what the fields mean in each kind of frame.
+/// A frame's header. The module's documentation says what the fields mean in each kind of frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Header {
     pub(crate) kind: Kind,

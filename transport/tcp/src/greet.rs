@@ -1,7 +1,7 @@
 //! Finds out which nodes answer. A [`Greeter`] opens a lane to each address, sends a greeting, and perhaps
 //! asks a question.
 //!
-//! To connect is not enough, because the system accepts connections even for a process that hangs. Only a
+//! Connecting is not enough, because the system accepts connections even for a process that hangs. Only a
 //! process that runs answers a greeting.
 
 use std::collections::BTreeMap;
@@ -60,7 +60,7 @@ pub struct Greeter {
 struct PendingPeer {
     lane: LaneId,
     /// Whether the lane is from an earlier round. If it turns out to be dead, the address is dialled again.
-    is_old: bool,
+    is_reused: bool,
 }
 
 impl Greeter {
@@ -87,7 +87,7 @@ impl Greeter {
     /// hello does not show that the peer answers now. To find that out, ask the peer a question.
     ///
     /// The call blocks. It ends when nothing more is needed from any peer, or after `within`. A peer that has
-    /// sent nothing by then does not answer.
+    /// sent nothing by then counts as not answering.
     ///
     /// # Errors
     /// The reactor fails.
@@ -100,14 +100,14 @@ impl Greeter {
         self.close_others(addresses);
         self.refused.clear();
 
-        // For each address, its peer, as long as that has to send something.
+        // One entry for each address. It is `None` once nothing more is expected from there.
         let mut pending: Vec<Option<PendingPeer>> = Vec::new();
         for (index, address) in addresses.iter().enumerate() {
             pending.push(match self.known.get(address) {
                 Some((lane, hello)) => {
                     let next = on_reply(index, Reply::Hello(hello));
                     let lane = *lane;
-                    self.carry_out(lane, next).then_some(PendingPeer { lane, is_old: true })
+                    self.carry_out(lane, next).then_some(PendingPeer { lane, is_reused: true })
                 }
                 None => self.dial(address),
             });
@@ -117,7 +117,7 @@ impl Greeter {
         while pending.iter().any(Option::is_some) {
             let has_more = self.turn(addresses, &mut pending, &mut on_reply);
             let left = end.saturating_duration_since(Instant::now());
-            // Once all have answered, a wait would take until the end, because nothing else has to arrive.
+            // Once all peers have answered, nothing more arrives, so another wait would last until `end`.
             if left.is_zero() || pending.iter().all(Option::is_none) {
                 break;
             }
@@ -141,8 +141,9 @@ impl Greeter {
         pending: &mut [Option<PendingPeer>],
         on_reply: &mut impl FnMut(usize, Reply<'_>) -> Next,
     ) -> bool {
-        // The endpoint can neither send nor dial while it is polled. So these are collected for later: each
-        // reply's index, lane and next step, and the indexes of the lanes that went down.
+        // The endpoint can neither send nor dial while it is polled. So two lists are collected for later.
+        // `next_steps` has the address's index, the lane and the next step of each reply. `lost` has the
+        // indexes of the addresses whose lanes went down.
         let mut next_steps = Vec::new();
         let mut lost = Vec::new();
 
@@ -179,8 +180,8 @@ impl Greeter {
         }
 
         for index in lost {
-            let was_old = pending[index].take().is_some_and(|peer| peer.is_old);
-            pending[index] = if was_old { self.dial(&addresses[index]) } else { None };
+            let was_reused = pending[index].take().is_some_and(|peer| peer.is_reused);
+            pending[index] = if was_reused { self.dial(&addresses[index]) } else { None };
         }
 
         self.endpoint.flush();
@@ -189,7 +190,7 @@ impl Greeter {
 
     /// Dials an address. Returns `None` if that is impossible: then no reply can come from there.
     fn dial(&mut self, address: &str) -> Option<PendingPeer> {
-        Some(PendingPeer { lane: self.endpoint.dial(address).ok()?, is_old: false })
+        Some(PendingPeer { lane: self.endpoint.dial(address).ok()?, is_reused: false })
     }
 
     /// Sends the next question to a peer, if there is one. Returns whether the peer has to send more.

@@ -1,5 +1,5 @@
-//! A thread that carries out the TLS handshakes of lanes. The signatures of a handshake take a good part of a
-//! millisecond, and the node's main thread must not wait that long.
+//! A thread that carries out the TLS handshakes of lanes. The signatures of a handshake take a large part of
+//! a millisecond, and the node's main thread must not wait that long.
 //!
 //! At most one step of each lane's handshake waits here, so the number of lanes bounds the queue.
 
@@ -27,7 +27,7 @@ pub(crate) struct Step {
 
 /// How far a handshake is.
 pub(crate) enum Handshake {
-    /// The handshake begins now, on a lane of this origin.
+    /// The handshake begins now. The origin says which side has dialled.
     New(Origin),
     /// The handshake has begun.
     UnderWay(Box<Session>),
@@ -45,9 +45,9 @@ pub(crate) struct StepResult {
 pub(crate) enum Progress {
     /// The peer has to send more.
     WaitsForPeer(Box<Session>),
-    /// The handshake has succeeded. `rest` was received with its last bytes, and comes after it.
+    /// The handshake has succeeded. `rest` has the bytes that were received right after its last message.
     Finished { session: Box<Session>, rest: Vec<u8> },
-    /// For this reason, the peer is refused, or refuses this node.
+    /// The handshake has failed. The text says why this node refuses the peer, or the peer this node.
     Failed(String),
 }
 
@@ -74,8 +74,8 @@ impl Handshakes {
         Self { steps, results }
     }
 
-    /// Hands a step over. Returns `false` if the thread is gone.
-    pub(crate) fn carry_out(&self, step: Step) -> bool {
+    /// Hands a step over to the thread. Returns `false` if the thread is gone.
+    pub(crate) fn submit(&self, step: Step) -> bool {
         self.steps.send(step).is_ok()
     }
 

@@ -17,14 +17,14 @@ const MAX_UNACKNOWLEDGED_TIME: Duration = Duration::from_secs(10);
 
 /// Opens a listening socket that does not block. Returns it with its address, which has the actual port.
 pub(crate) fn listen(address: &str) -> Result<(Arc<OwnedFd>, String), ListenError> {
-    let named = || address.to_owned();
-    let io_error = |source| ListenError::Io { address: named(), source };
+    let owned_address = || address.to_owned();
+    let io_error = |source| ListenError::Io { address: owned_address(), source };
 
     let parsed: SocketAddr =
-        address.parse().map_err(|_| ListenError::BadAddress { address: named() })?;
+        address.parse().map_err(|_| ListenError::BadAddress { address: owned_address() })?;
     let listener = TcpListener::bind(parsed).map_err(|source| {
         if source.kind() == io::ErrorKind::AddrInUse {
-            ListenError::InUse { address: named() }
+            ListenError::InUse { address: owned_address() }
         } else {
             io_error(source)
         }
@@ -34,17 +34,17 @@ pub(crate) fn listen(address: &str) -> Result<(Arc<OwnedFd>, String), ListenErro
     Ok((Arc::new(OwnedFd::from(listener)), bound.to_string()))
 }
 
-/// Opens a socket that connects. If the connection is refused at once, the reason is returned as well, so
-/// that it can be reported like a later refusal.
+/// Opens a socket, and begins to connect it. Returns the socket, and the reason if the connection was refused
+/// at once. The caller reports that like a later refusal.
 pub(crate) fn dial(address: &str) -> Result<(OwnedFd, Option<io::ErrorKind>), DialError> {
-    let named = || address.to_owned();
+    let owned_address = || address.to_owned();
     let parsed: SocketAddr =
-        address.parse().map_err(|_| DialError::BadAddress { address: named() })?;
+        address.parse().map_err(|_| DialError::BadAddress { address: owned_address() })?;
 
     let family = if parsed.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)
-        .map_err(|error| DialError::Io { address: named(), source: error.into() })?;
+        .map_err(|error| DialError::Io { address: owned_address(), source: error.into() })?;
 
     let refusal = match rustix::net::connect(&socket, &parsed) {
         Ok(()) | Err(Errno::INPROGRESS) => None,
@@ -82,8 +82,8 @@ pub(crate) fn set_up(socket: &OwnedFd) {
     // Without this option, a small write waits for the ack of the write before.
     sockopt::set_tcp_nodelay(socket, true).ok();
     // These options find out that a machine is gone, also when nothing is being sent to it.
-    let patience = u32::try_from(MAX_UNACKNOWLEDGED_TIME.as_millis()).unwrap_or(u32::MAX);
-    sockopt::set_tcp_user_timeout(socket, patience).ok();
+    let timeout_ms = u32::try_from(MAX_UNACKNOWLEDGED_TIME.as_millis()).unwrap_or(u32::MAX);
+    sockopt::set_tcp_user_timeout(socket, timeout_ms).ok();
     sockopt::set_socket_keepalive(socket, true).ok();
     sockopt::set_tcp_keepidle(socket, MAX_UNACKNOWLEDGED_TIME).ok();
     sockopt::set_tcp_keepintvl(socket, MAX_UNACKNOWLEDGED_TIME / 4).ok();

@@ -33,7 +33,7 @@ use crate::unix::{self, UnixSockets};
 /// How long a peer has to connect and greet.
 const GREETING_TIME: Duration = Duration::from_secs(5);
 
-/// The token of the listener's operations. Those of a lane have the lane's number.
+/// The token of the listener's operations. The operations of a lane have the lane's id as their token.
 const LISTENER_TOKEN: u64 = u64::MAX;
 
 /// One-sided writes over TCP, and over Unix sockets within a machine. The reactor may be shared.
@@ -43,7 +43,7 @@ pub struct Tcp {
     /// Listening sockets. When the transport is dropped, they are shut down, because the reactor may still
     /// hold them.
     listeners: Vec<Arc<OwnedFd>>,
-    /// A descriptor for the case that no others are left: see [`socket::accept`].
+    /// A spare descriptor, which is used when the process has no others left: see [`socket::accept`].
     reserve: Option<OwnedFd>,
     unix_sockets: UnixSockets,
     /// When to check again for peers that have not greeted.
@@ -110,7 +110,8 @@ impl Tcp {
         self
     }
 
-    /// Listens on the Unix socket beside an address. If this fails, peers of this machine use TCP.
+    /// Listens on the Unix socket that belongs to a TCP address (see `unix.rs`). If this fails, peers of this
+    /// machine use TCP.
     fn listen_beside(&mut self, address: &str) {
         if !self.unix_sockets.is_beside(address) {
             return;
@@ -157,7 +158,7 @@ impl Tcp {
     /// Accepts all connections that wait at a listener.
     fn accept(&mut self, listener: Arc<OwnedFd>) {
         while let Some(socket) = socket::accept(&listener, &mut self.reserve) {
-            self.make_place();
+            self.free_a_lane();
             match self.add(socket, Origin::Accepted) {
                 Some(lane) => {
                     self.occurrences.push(Occurrence::Incoming { lane });
@@ -171,7 +172,7 @@ impl Tcp {
 
     /// Frees a lane if all are in use: takes down the oldest accepted lane whose peer has not greeted.
     /// Otherwise, strangers could occupy all lanes and keep nodes out.
-    fn make_place(&mut self) {
+    fn free_a_lane(&mut self) {
         if self.lanes.lanes().count() < MAX_LANES {
             return;
         }
@@ -292,7 +293,7 @@ impl Tcp {
                 return Some(()); // The rest of this body is still to come.
             }
 
-            let Some(head) = connection.rest().first_chunk::<HEADER_BYTES>() else {
+            let Some(head) = connection.unhandled().first_chunk::<HEADER_BYTES>() else {
                 return Some(());
             };
             let Some(header) = Header::parse(head) else {
@@ -386,15 +387,15 @@ impl Tcp {
         Ok(Applied::Yes)
     }
 
-    /// Goes on after a send of a segment, of which a part may be left.
+    /// Goes on after a send has ended. A part of the segment may still have to be sent.
     fn handle_sent(&mut self, lane: LaneId, segment: Segment, result: io::Result<usize>) {
         let Some(connection) = self.lanes.get_mut(lane) else { return };
         match result {
             Ok(sent) => connection.note_sent(segment, sent),
             Err(error) if is_transient(&error) => connection.note_sent(segment, 0),
             Err(error) => {
-                // The peer may have sent the reason before it closed the connection. So a receive that is
-                // under way goes on: it ends with that reason, or with the error.
+                // Before the peer closed the connection, it may have sent the reason for that. So a receive
+                // that is under way goes on. It ends the lane, with the peer's reason or with its own error.
                 connection.note_sent(segment, 0);
                 connection.out.broken = true;
                 if !connection.receiving {
@@ -479,7 +480,7 @@ impl Tcp {
             self.refusals.log(&connection, why);
         }
 
-        // The operations that the reactor still has on the socket keep it open. This ends them.
+        // Operations that the reactor still has on the socket keep the socket open. The shutdown ends them.
         rustix::net::shutdown(&connection.socket, rustix::net::Shutdown::Both).ok();
         self.regions.withdraw_lane(lane);
         self.occurrences.push(Occurrence::Down { lane, reason });
@@ -509,9 +510,11 @@ impl Transport for Tcp {
             Some(socket) => (socket, None),
             None => socket::dial(address)?,
         };
+
         let lane = self
             .add(socket, Origin::Dialled)
             .ok_or(DialError::TooManyLanes { limit: MAX_LANES })?;
+
         match refusal {
             Some(kind) => self.take_down(lane, DownReason::Unreachable(kind)),
             None => {
@@ -647,7 +650,8 @@ impl Transport for Tcp {
 }
 
 impl Drop for Tcp {
-    /// Peers learn of the end at once, although the reactor may still hold the sockets.
+    /// Shuts all sockets down, so that peers learn of the end at once. The reactor may still hold the
+    /// sockets.
     fn drop(&mut self) {
         let sockets = self.lanes.iter().map(|(_, connection)| &connection.socket);
         for socket in sockets.chain(&self.listeners) {

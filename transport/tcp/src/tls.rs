@@ -16,14 +16,14 @@ use crate::tcp::Tcp;
 /// The most bytes that are encrypted at once. Meanwhile, nothing else happens on the node's thread.
 const ENCRYPT_BYTES: usize = 128 * 1024;
 
-/// The most bytes that one receive takes during a handshake. They are few, because the peer may be a
-/// stranger.
+/// The most bytes that one receive takes during a handshake. The limit is low, because the peer is not
+/// authenticated yet.
 const HANDSHAKE_BYTES: usize = 16 * 1024;
 
 /// The shortest time between two log lines about peers that were turned away.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The TLS of a lane.
+/// The TLS state of a lane.
 pub(crate) struct Tls {
     /// `None` before the handshake, and while the thread for handshakes has the session.
     session: Option<Box<Session>>,
@@ -61,7 +61,7 @@ impl Tls {
         }
     }
 
-    /// Fills the outbox with what has to leave next, unless it still has something.
+    /// Fills the outbox with what has to leave next, unless the outbox still has bytes to send.
     fn fill_outbox(&mut self, out: &mut Outbound, copy: &mut Vec<u8>) -> Result<(), Error> {
         let Some(session) = &mut self.session else { return Ok(()) };
         if !self.outbox.is_empty() {
@@ -114,16 +114,16 @@ impl Tcp {
             Some(session) => Handshake::UnderWay(session),
             None => Handshake::New(connection.origin),
         };
-        if !handshakes.carry_out(Step { lane, handshake, received }) {
+        if !handshakes.submit(Step { lane, handshake, received }) {
             let why = "this node has no thread for TLS handshakes".to_owned();
             self.take_down(lane, DownReason::Untrusted { why });
         }
     }
 
-    /// Takes the steps of handshakes that were carried out.
+    /// Takes the results of the steps that the thread for handshakes has carried out.
     pub(crate) fn take_handshakes(&mut self) {
-        while let Some(stepped) = self.handshakes.as_ref().and_then(Handshakes::next_result) {
-            self.apply_step(stepped);
+        while let Some(result) = self.handshakes.as_ref().and_then(Handshakes::next_result) {
+            self.apply_step(result);
         }
     }
 
@@ -157,7 +157,7 @@ impl Tcp {
         self.send_next(lane);
     }
 
-    /// Handles encrypted bytes that have arrived: the first `count` of the inbox.
+    /// Handles encrypted bytes that have arrived: the first `count` bytes of the inbox.
     pub(crate) fn handle_encrypted(&mut self, lane: LaneId, count: usize) {
         let Some(connection) = self.lanes.get_mut(lane) else { return };
         let Some(tls) = &mut connection.tls else { return };
@@ -231,14 +231,15 @@ impl Tcp {
     /// Checks what a peer says of itself against its certificate.
     pub(crate) fn check_hello(&self, lane: LaneId, hello: &[u8]) -> Result<(), DownReason> {
         let tls = self.lanes.get(lane).and_then(|connection| connection.tls.as_ref());
-        // If the hello cannot be parsed, the node's role refuses it, and knows the reason.
+        // If the hello cannot be parsed, it is not refused here. The node's role refuses it, and can say what
+        // is wrong.
         let (Some(tls), Ok(hello)) = (tls, Hello::parse(hello)) else { return Ok(()) };
         check_claim(&tls.names, &hello).map_err(|why| DownReason::Untrusted { why })
     }
 }
 
 /// Checks that a peer is the node that it claims to be: its certificate, which is for `names`, has to name
-/// that node. Any peer may be an observer.
+/// that node. Any peer may claim to be an observer, the role that only reads.
 fn check_claim(names: &[Name], hello: &Hello) -> Result<(), String> {
     let claimed = format!("{}-{}", hello.role.name(), hello.node);
     let is_named = names.iter().any(|name| name.holder() == claimed);

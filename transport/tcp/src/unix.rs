@@ -17,14 +17,15 @@ const BACKLOG: i32 = 128;
 pub enum UnixSockets {
     /// Beside all addresses.
     Everywhere,
-    /// Beside loopback addresses. Lanes between other addresses may come to use RDMA, which needs TCP.
+    /// Beside loopback addresses. Lanes between other addresses may change to RDMA, and have to begin over
+    /// TCP for that.
     OnLoopback,
     /// Beside none, so all lanes use TCP.
     Nowhere,
 }
 
 impl UnixSockets {
-    /// Whether there is one beside this address.
+    /// Whether there is a Unix socket beside this address.
     pub(crate) fn is_beside(self, address: &str) -> bool {
         let is_loopback = || {
             let address = address.parse::<SocketAddr>();
@@ -38,8 +39,8 @@ impl UnixSockets {
     }
 }
 
-/// The name of the Unix socket beside this address. It is no file, and only processes in the network
-/// namespace of the node can connect to it.
+/// The name of the Unix socket beside this address. The name is abstract, so there is no file, and only
+/// processes in the network namespace of the node can connect to it.
 fn beside(address: &str) -> rustix::io::Result<SocketAddrUnix> {
     SocketAddrUnix::new_abstract_name(format!("halfmoon/{address}").as_bytes())
 }

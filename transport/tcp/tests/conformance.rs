@@ -12,8 +12,8 @@ use halfmoon_transport::conformance::{ADDRESS, Site};
 use halfmoon_transport::{Carrier, NoRdma};
 use support::Pki;
 
-/// Returns a function that makes the endpoints of a test. With an authority, all of them have the same
-/// certificate.
+/// Returns a function that makes the endpoints of a test. With `pki`, they use TLS, and all of them have the
+/// same certificate.
 fn sites(backend: Backend, pki: Option<Pki>, carrier: Carrier) -> impl FnMut() -> Site<Tcp> {
     move || {
         let options = Options { backend: Some(backend), ..Options::default() };

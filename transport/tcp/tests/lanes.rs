@@ -61,19 +61,20 @@ impl Node {
 fn run_until(nodes: &mut [&mut Node], mut done: impl FnMut(&[&mut Node]) -> bool) {
     let end = Instant::now() + Duration::from_secs(20);
     while !done(nodes) {
-        assert!(Instant::now() < end, "too late; the first node has seen {:?}", nodes[0].log);
+        assert!(Instant::now() < end, "timed out; the first node has seen {:?}", nodes[0].log);
         for node in nodes.iter_mut() {
             node.turn();
         }
     }
 }
 
-/// Two nodes `a` and `b` with a lane between them: `a`, its lane to `b`, `b`, and its lane to `a`.
+/// Joins two new nodes by a lane. Returns `(a, to_b, b, to_a)`: each node, and then its id of the lane.
 fn pair(backend: Backend) -> (Node, LaneId, Node, LaneId) {
     let (mut a, mut b) = (Node::new(backend, b"a"), Node::new(backend, b"b"));
     let address = b.endpoint.listen("127.0.0.1:0").unwrap();
     let to_b = a.endpoint.dial(&address).unwrap();
     run_until(&mut [&mut a, &mut b], |nodes| nodes.iter().all(|node| !node.log.is_empty()));
+
     assert_eq!(a.log.remove(0), Seen::Up(to_b, b"b".to_vec()));
     let Seen::Up(to_a, hello) = b.log.remove(0) else { panic!("{:?}", b.log) };
     assert_eq!(hello, b"a");
@@ -136,7 +137,7 @@ fn a_write_out_of_bounds_ends_its_lane_and_harms_no_other() {
 
         let mut c = Node::new(backend, b"c");
         let address = b.endpoint.listen("127.0.0.1:0").unwrap();
-        let from_c = c.endpoint.dial(&address).unwrap();
+        let c_to_b = c.endpoint.dial(&address).unwrap();
         run_until(&mut [&mut c, &mut b], |nodes| nodes.iter().all(|node| !node.log.is_empty()));
         b.log.clear();
 
@@ -146,7 +147,7 @@ fn a_write_out_of_bounds_ends_its_lane_and_harms_no_other() {
         assert_eq!(b.log, [Seen::Down(to_a, DownReason::OutOfBounds)]);
         assert!(memory.words().iter().all(|w| w.load(std::sync::atomic::Ordering::Acquire) == 0));
 
-        c.endpoint.send(from_c, &[b"still here"]).unwrap();
+        c.endpoint.send(c_to_b, &[b"still here"]).unwrap();
         run_until(&mut [&mut c, &mut b], |nodes| nodes[1].log.len() == 2);
     }
 }
@@ -166,7 +167,7 @@ fn a_write_to_a_withdrawn_region_is_dropped_and_the_lane_lives() {
 }
 
 #[test]
-fn a_peer_that_is_no_node_is_turned_away_and_harms_no_other_lane() {
+fn a_peer_that_is_not_a_node_is_turned_away_and_harms_no_other_lane() {
     for noise in [&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..], &[0; 64]] {
         let (mut a, to_b, mut b, to_a) = pair(Backend::Uring);
         let address = b.endpoint.listen("127.0.0.1:0").unwrap();

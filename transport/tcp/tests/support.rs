@@ -41,7 +41,8 @@ impl Pki {
         directory
     }
 
-    /// Certificates that have expired. The authority issues none, so a valid one is replaced.
+    /// Certificates that have expired. The authority cannot issue these, so this function issues a valid
+    /// certificate, and replaces it by an expired one.
     pub fn expired(&self, holder: &str) -> Certificates {
         let directory = self.issue(holder, self.authority.cluster(), "expired");
         let read = |file: PathBuf| std::fs::read_to_string(file).unwrap();

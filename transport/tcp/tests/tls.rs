@@ -53,7 +53,7 @@ impl Node {
 fn run_until(nodes: &mut [&mut Node], mut done: impl FnMut(&[&mut Node]) -> bool) {
     let end = Instant::now() + Duration::from_secs(20);
     while !done(nodes) {
-        assert!(Instant::now() < end, "too late; the first node has seen {:?}", nodes[0].log);
+        assert!(Instant::now() < end, "timed out; the first node has seen {:?}", nodes[0].log);
         for node in nodes.iter_mut() {
             node.turn();
         }
@@ -86,7 +86,8 @@ fn refusal(dialler: &mut Node, storage: &mut Node) -> Option<String> {
 #[test]
 fn a_node_has_lanes_only_with_nodes_and_users_of_its_cluster() {
     let (pki, other) = (Pki::new("prod"), Pki::new("prod"));
-    // Each row: the certificate of a node, the role and number that it claims, and a part of the refusal.
+    // Each row: the certificate of a node, the role and number that it claims, and a part of the expected
+    // refusal, or `None` if the node gets a lane.
     for (certificates, role, node, expected) in [
         (Some(pki.certificates("engine-21")), Role::Engine, 21, None),
         (Some(pki.certificates("alice")), Role::Observer, 99, None),
@@ -141,7 +142,7 @@ fn a_node_does_not_talk_to_a_peer_that_pretends_to_be_another() {
 }
 
 #[test]
-fn lanes_that_begin_later_use_changed_certificates_and_others_go_on() {
+fn changed_certificates_apply_to_new_lanes_and_existing_lanes_go_on() {
     let (pki, other) = (Pki::new("prod"), Pki::new("prod"));
     let directory = pki.issue("engine-21", "prod", "changing");
     let mut engine = Node::new(Some(Certificates::open(&directory).unwrap()), Role::Engine, 21);

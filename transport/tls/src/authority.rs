@@ -1,4 +1,4 @@
-//! Makes the authority of a cluster, and certificates for the cluster's nodes and users.
+//! Makes the certificate authority (CA) of a cluster, and certificates for the cluster's nodes and users.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ const ISSUED: &str = "issued.pem";
 const AUTHORITY_HOLDER: &str = "authority";
 
 /// A new certificate is valid from this long before now, because the clocks of other machines may be behind.
-const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
+const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 /// An authority that signs the certificates of a cluster.
 pub struct Authority {
@@ -37,7 +37,7 @@ pub struct Authority {
     content: Content,
 }
 
-/// Says what a new certificate has to be for.
+/// Says whom a new certificate is for, and how long it is valid.
 pub struct CertificateRequest {
     /// The nodes and users that the certificate is for.
     pub names: Vec<Name>,
@@ -142,7 +142,8 @@ impl Authority {
         let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
 
-        // The certificate is noted before anybody gets it, because it could not be revoked otherwise.
+        // The certificate is added to the list of issued ones before anybody gets it, because it could not be
+        // revoked otherwise.
         append(&self.directory.join(ISSUED), certificate.pem().as_bytes())?;
         make_directory(directory)?;
         self.copy_public_files(directory)?;
@@ -153,7 +154,8 @@ impl Authority {
         content.map(|content| (content, true)).ok_or_else(|| failed("it does not read back"))
     }
 
-    /// Copies the authorities and the list of revoked certificates to a directory, if they have changed.
+    /// Copies the certificates of the trusted authorities and the list of revoked certificates to a
+    /// directory, if they have changed.
     fn copy_public_files(&self, directory: &Path) -> Result<(), TlsError> {
         for name in [AUTHORITY, REVOKED] {
             let (original, copy) = (self.directory.join(name), directory.join(name));
@@ -281,7 +283,7 @@ fn new_key() -> Result<KeyPair, TlsError> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)
 }
 
-/// What the certificates of authorities, nodes and users have in common.
+/// Makes the parameters that the certificates of authorities, nodes and users have in common.
 fn params(names: &[Name], hosts: &[String], time: Duration) -> Result<CertificateParams, TlsError> {
     let mut all_names: Vec<String> = names.iter().map(Name::to_string).collect();
     all_names.extend(hosts.iter().cloned());
@@ -297,7 +299,7 @@ fn params(names: &[Name], hosts: &[String], time: Duration) -> Result<Certificat
 
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let year_1970 = rcgen::date_time_ymd(1970, 1, 1);
-    params.not_before = year_1970 + now.saturating_sub(CLOCK_DIFFERENCE);
+    params.not_before = year_1970 + now.saturating_sub(CLOCK_SKEW);
     params.not_after = year_1970 + now.saturating_add(time);
     params.distinguished_name = rcgen::DistinguishedName::new();
     Ok(params)
@@ -332,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_that_exists_stays() {
+    fn an_existing_authority_is_not_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let create = |cluster| Authority::create(directory.path(), cluster, YEAR);
         let (authority, is_new) = create("Prod").unwrap();
@@ -376,11 +378,11 @@ mod tests {
         issue("10.0.0.1");
         let other = create("other");
         let (_, is_new) = other.issue(&request(&other, "storage-1", "10.0.0.1"), &node).unwrap();
-        assert!(is_new, "the certificate in the directory was of another authority");
+        assert!(is_new, "the certificate in the directory was from another authority");
     }
 
     #[test]
-    fn private_keys_are_for_their_owner_only() {
+    fn only_their_owner_can_read_private_keys() {
         let temporary = tempfile::tempdir().unwrap();
         let directory = temporary.path().join("pki");
         let (authority, _) = Authority::create(&directory, "prod", YEAR).unwrap();
@@ -392,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_not_issued_for_what_cannot_be_a_host() {
+    fn no_certificate_is_issued_for_an_invalid_host_name() {
         let directory = tempfile::tempdir().unwrap();
         let (authority, _) = Authority::create(directory.path(), "prod", YEAR).unwrap();
         for host in ["10.0.0.1:7100", "a b", "https://a", ""] {

@@ -73,7 +73,7 @@ impl fmt::Debug for Certificates {
 
 /// The content of the files, and the settings that were made from it.
 pub struct LoadedCertificates {
-    /// The certificate, and then those between it and its authority.
+    /// The certificate, and then the intermediate certificates that lead to its authority.
     pub chain: Vec<CertificateDer<'static>>,
     /// The private key of the certificate.
     pub key: PrivateKeyDer<'static>,
@@ -178,7 +178,7 @@ impl fmt::Debug for LoadedCertificates {
     }
 }
 
-/// The cryptography of all connections.
+/// The cryptographic algorithms that all connections use.
 #[must_use]
 #[expect(deprecated, reason = "the successor takes minutes to build")]
 pub fn provider() -> Arc<CryptoProvider> {
@@ -190,8 +190,8 @@ pub fn provider() -> Arc<CryptoProvider> {
     }))
 }
 
-/// Creates the settings for a client without a certificate of its own. It trusts the authorities in a file,
-/// or else the public ones that this machine knows.
+/// Creates the settings for a client without a certificate of its own. The client trusts the authorities in
+/// `ca_file`. Without a file, it trusts the public ones that this machine knows.
 pub fn https_client(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsError> {
     let trusted = match ca_file {
         Some(file) => trusted_in(file, &read_certificates(file)?)?,
@@ -254,7 +254,7 @@ mod tests {
         let params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         let certificate = params.self_signed(&key).unwrap().pem();
         std::fs::write(directory.join(AUTHORITY), &certificate).unwrap();
-        // Some editors write a byte order mark, and other ends of lines.
+        // Some editors write a byte order mark, and CRLF line endings.
         let as_edited = format!("\u{feff}{}", certificate.replace('\n', "\r\n"));
         std::fs::write(directory.join(CERTIFICATE), as_edited).unwrap();
         std::fs::write(directory.join(KEY), key.serialize_pem()).unwrap();

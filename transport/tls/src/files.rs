@@ -14,7 +14,7 @@ use crate::TlsError;
 /// The certificates of the authorities that are trusted. In the directory of an authority, its own
 /// certificate comes first.
 pub(crate) const AUTHORITY: &str = "ca.pem";
-/// The certificate, and those between it and its authority.
+/// The certificate, and the intermediate certificates that lead to its authority.
 pub(crate) const CERTIFICATE: &str = "cert.pem";
 /// The private key of the certificate.
 pub(crate) const KEY: &str = "key.pem";
@@ -24,7 +24,7 @@ pub(crate) const REVOKED: &str = "crl.pem";
 /// The byte order mark that some editors put in front of a text.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// The certificates in a file. It must have at least one.
+/// The certificates in a file. The file must have at least one.
 pub(crate) fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let text = read(file)?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
@@ -34,7 +34,7 @@ pub(crate) fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'stati
     }
 }
 
-/// The lists of revoked certificates in a file, which need not be there.
+/// The lists of revoked certificates in a file. If the file does not exist, there are none.
 pub(crate) fn read_revoked(
     file: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
@@ -70,7 +70,7 @@ pub(crate) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
     Ok(text)
 }
 
-/// The error for a file that holds what it should, but cannot be used.
+/// The error for a file whose content is of the right kind, but cannot be used.
 pub(crate) fn unusable(path: PathBuf, error: &Error) -> TlsError {
     let why = if let Error::InconsistentKeys(_) = error {
         format!("its key is not the one in {KEY}")

@@ -84,7 +84,7 @@ impl Lanes {
     }
 }
 
-/// Accepts peers whose certificate is of a trusted authority, and for this node's cluster.
+/// Accepts peers whose certificate is from a trusted authority, and for this node's cluster.
 #[derive(Debug)]
 struct PeerVerifier {
     /// This node's cluster.
@@ -129,8 +129,8 @@ impl ServerCertVerifier for PeerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // The certificate of a node is for both sides of a connection, so it is checked like that of a
-        // client.
+        // A node uses one certificate as a server and as a client. So a server's certificate is checked like
+        // that of a client.
         self.verify_client_cert(end_entity, intermediates, now)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -336,11 +336,10 @@ fn explain_bad_certificate(error: &CertificateError) -> String {
         return "its certificate has expired".to_owned();
     }
     if matches!(error, NotValidYet | NotValidYetContext { .. }) {
-        return "the time of its certificate has not begun; compare the clocks of both machines"
-            .to_owned();
+        return "its certificate is not valid yet; compare the clocks of both machines".to_owned();
     }
     if matches!(error, UnknownIssuer | BadSignature) {
-        return "its certificate is of an authority that is not in `ca.pem`".to_owned();
+        return "its certificate is from an authority that is not in `ca.pem`".to_owned();
     }
     if matches!(error, Revoked) {
         return "its certificate was revoked".to_owned();
@@ -360,9 +359,9 @@ fn explain_alert(alert: AlertDescription) -> String {
     let why = if alert == CloseNotify {
         return "it has closed the connection".to_owned();
     } else if alert == CertificateExpired {
-        "has expired, or its time has not begun"
+        "has expired, or is not valid yet"
     } else if matches!(alert, UnknownCA | DecryptError) {
-        "is of an authority that it does not know"
+        "is from an authority that it does not know"
     } else if alert == CertificateRequired {
         "is missing"
     } else if alert == CertificateRevoked {
@@ -384,8 +383,8 @@ mod tests {
         certificates.now().lanes().unwrap().clone()
     }
 
-    /// Lets a node with the first certificates dial one with the second. Returns the two ends of the
-    /// connection, if the nodes accept each other.
+    /// Lets a node with the certificates `first` dial a node with the certificates `second`. Returns the two
+    /// ends of the connection, if the nodes accept each other.
     fn connect(first: &Certificates, second: &Certificates) -> Result<(Session, Session), Error> {
         let mut client = lanes_of(first).dial()?;
         let mut server = lanes_of(second).accept()?;
@@ -450,8 +449,8 @@ mod tests {
         assert!(unknown.contains("engine-22"), "{unknown}");
         assert!(connect(&stolen, &node).is_ok(), "the node does not have the new list yet");
 
-        // This copies the new list to the node, but its certificate stays. The node uses the list from its
-        // next connection on.
+        // Issuing again copies the new list to the node, and leaves the node's certificate as it is. The node
+        // uses the list from its next connection on.
         let (_, is_new) = issue("storage-1");
         assert!(!is_new);
         let refusal = |outcome: Result<_, Error>| explain(&outcome.map(drop).unwrap_err());
@@ -472,8 +471,8 @@ mod tests {
         broken::set(None);
     }
 
-    /// Checks that `bytes` arrive as they were sent. They arrive in pieces, whose ends are not those of TLS
-    /// records.
+    /// Checks that `bytes` arrive as they were sent. The encrypted bytes arrive in pieces that do not end
+    /// where TLS records do.
     fn check_transfer(from: &mut Session, to: &mut Session, bytes: &[u8]) {
         let (mut encrypted, mut decrypted) = (Vec::new(), Vec::new());
         from.encrypt(bytes, &mut encrypted).unwrap();

@@ -3,9 +3,9 @@
 //! | file | holds |
 //! |---|---|
 //! | `ca.pem` | the authority that signs the certificates of a cluster |
-//! | `cert.pem` | the certificate, and those between it and the authority |
-//! | `key.pem` | its private key |
-//! | `crl.pem` | if it is there: lists of revoked certificates |
+//! | `cert.pem` | the certificate, and the intermediate certificates that lead to the authority |
+//! | `key.pem` | the certificate's private key |
+//! | `crl.pem` | lists of revoked certificates; this file is optional |
 //!
 //! The files may change while a node runs. A connection uses them as they are when it begins.
 //! With [`WatchedFiles`], other files can be read again in the same way.
@@ -41,7 +41,7 @@ pub enum TlsError {
         /// The error of the system.
         source: io::Error,
     },
-    /// A file holds something else.
+    /// A file does not hold what it should.
     #[error("{} holds no {what} in PEM format", path.display())]
     Lacks {
         /// The file.
@@ -49,7 +49,7 @@ pub enum TlsError {
         /// What it should hold.
         what: &'static str,
     },
-    /// A file holds what it should, but that cannot be used.
+    /// A file's content is of the right kind, but cannot be used.
     #[error("{} cannot be used: {why}", path.display())]
     Wrong {
         /// The file.
@@ -65,7 +65,7 @@ pub enum TlsError {
         /// The error of the system.
         source: io::Error,
     },
-    /// The request was refused.
+    /// What was asked for cannot be done. The text says why.
     #[error("{0}")]
     Refused(String),
     /// This machine has no list of public authorities.

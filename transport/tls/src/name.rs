@@ -1,8 +1,7 @@
 //! What a certificate says: the nodes and users that it is for, and how long it is valid.
 //!
 //! The name of a node or user is a DNS name: `storage-1.prod.halfmoon` is storage node 1 of the cluster
-//! `prod`, and `alice.prod.halfmoon` is a user. So all usual programs that make or check certificates can
-//! handle it.
+//! `prod`, and `alice.prod.halfmoon` is a user. So all common tools for certificates can handle such names.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -30,8 +29,8 @@ pub struct Name {
 /// A text that cannot be part of a name.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{0:?} is no name for certificates: a name has letters, digits and hyphens, 63 at most, and begins and \
-     ends with a letter or digit"
+    "{0:?} is not a valid name for certificates: a name has letters, digits and hyphens, 63 at most, and \
+     begins and ends with a letter or digit"
 )]
 pub struct BadName(String);
 
@@ -52,7 +51,7 @@ impl Name {
         }
     }
 
-    /// `storage-1`, or the name of a user.
+    /// The holder of the certificate: a node, such as `storage-1`, or a user.
     #[must_use]
     pub fn holder(&self) -> &str {
         &self.holder
@@ -96,13 +95,13 @@ fn normalize_part(text: &str) -> Result<String, BadName> {
 /// What a certificate says.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Content {
-    /// The nodes and users that it is for.
+    /// The nodes and users that the certificate is for.
     pub names: Vec<Name>,
-    /// The names and addresses of hosts that it is for.
+    /// The names and addresses of hosts that the certificate is for.
     pub hosts: Vec<String>,
-    /// When it begins to be valid.
+    /// When the certificate becomes valid.
     pub begins: SystemTime,
-    /// When it expires.
+    /// When the certificate expires.
     pub ends: SystemTime,
 }
 
@@ -222,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_needs_renewal_some_time_before_it_ends_soon() {
+    fn a_certificate_needs_renewal_in_its_last_third_and_ends_soon_in_its_last_sixth() {
         let at = |day: u64| UNIX_EPOCH + Duration::from_secs(day * 86_400);
         let (names, hosts) = (Vec::new(), Vec::new());
         let content = Content { names, hosts, begins: at(0), ends: at(360) };

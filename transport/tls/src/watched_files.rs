@@ -59,8 +59,8 @@ impl<T> WatchedFiles<T> {
         Ok(Self { files, read, current })
     }
 
-    /// The value of the files as they are now. This looks up when each file has changed, and reads the files
-    /// only if one has.
+    /// The value of the files as they are now. The call checks the metadata of each file, and reads the files
+    /// only if one has changed.
     pub fn now(&self) -> Arc<T> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let stamps = stamps(&self.files);

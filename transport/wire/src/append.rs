@@ -79,7 +79,7 @@ pub struct Append<'a> {
     pub payload: &'a [u8],
 }
 
-/// An [`Append`] with borrowed lists. An engine encodes its appends from this.
+/// An [`Append`] with borrowed lists. An engine encodes its appends from this form.
 #[derive(Clone, Copy, Debug)]
 pub struct AppendParts<'a> {
     /// The engine's number for this append.
@@ -170,14 +170,14 @@ impl<'a> AppendView<'a> {
         let local = LocalId(reader.u64()?);
         let kind = RecordKind::try_from(reader.u16()?)?;
         let horizon = reader.seq()?;
-        let conditions = list(reader, CONDITIONS_MAX, CONDITION_BYTES)?;
+        let conditions = take_list(reader, CONDITIONS_MAX, CONDITION_BYTES)?;
         if let Some(bad) =
             conditions.iter().step_by(CONDITION_BYTES).find(|kind| **kind > NOTHING_AFTER)
         {
             return Err(reader.bad(u64::from(*bad)));
         }
 
-        let tags = list(reader, TAGS_MAX, TAG_BYTES)?;
+        let tags = take_list(reader, TAGS_MAX, TAG_BYTES)?;
         let payload = reader.bytes(RECORD_MAX_BYTES)?;
         let view = Self { local, kind, horizon, conditions, tags, payload };
 
@@ -255,8 +255,8 @@ impl Refusal {
     }
 }
 
-/// Takes a count (u16, at most `limit`), and the bytes of so many entries.
-fn list<'a>(
+/// Takes a count (u16, at most `limit`), and the bytes of that many entries.
+fn take_list<'a>(
     reader: &mut Reader<'a>,
     limit: usize,
     entry_bytes: usize,
@@ -268,8 +268,8 @@ fn list<'a>(
     reader.raw(count * entry_bytes)
 }
 
-/// The little-endian word at the offset `at`. A list that was checked has one there, so the 0 is never
-/// returned.
+/// The little-endian word at the offset `at`. The result is 0 if the bytes are too short, which never happens
+/// in a list that was checked.
 fn word(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |word| u64::from_le_bytes(*word))
 }

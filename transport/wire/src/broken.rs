@@ -9,7 +9,7 @@ use std::cell::Cell;
 
 macro_rules! rules {
     ($($(#[doc = $doc:literal])* $name:ident,)*) => {
-        /// A rule that can be broken. The comments say what happens then.
+        /// A rule that a test can break. The comment of each variant describes the bug that this plants.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Broken {
             $($(#[doc = $doc])* $name,)*
@@ -25,19 +25,20 @@ macro_rules! rules {
 rules! {
     /// A storage node writes the watermark of an epoch into the word that is meant for another epoch.
     OldEpochWatermark,
-    /// A storage node that has promised a new epoch takes its own log for that of the epoch, without
-    /// comparing the two.
+    /// A storage node that has promised a new epoch assumes that its own log equals the log of that epoch,
+    /// without comparing the two.
     OwnLengthAfterSeal,
     /// A storage node promises a new epoch while writes of the old one are under way. It goes on sending
     /// watermarks of the old epoch until the new sequencer welcomes it.
     FlushAfterSeal,
-    /// A storage node that has promised an epoch still takes records from the sequencer of the one before.
+    /// A storage node that has promised an epoch still accepts records from the sequencer of the epoch
+    /// before.
     OldEpochAccepted,
     /// A promise is kept in memory only.
     SealNotPersisted,
     /// A recovery takes the longest log, whatever the epoch of its last record.
     LongestLog,
-    /// A recovery is content with one storage node.
+    /// A recovery goes on with the answer of one storage node, and does not wait for a quorum.
     RecoveryWithoutQuorum,
     /// A recovery asks the newest members only, although the change to them is not committed.
     MembersSwappedAtOnce,
@@ -51,17 +52,18 @@ rules! {
     WriteNotDurable,
     /// A flush that failed counts as done.
     FailedFlushCounts,
-    /// A batch is taken although its checksum does not match.
+    /// A batch is accepted although its checksum does not match.
     TornBatchAccepted,
     /// An engine that enters an epoch keeps the records that it held back.
     HeldBackKept,
-    /// The sequencer recognises an engine's appends by the highest id alone, and not one by one.
+    /// The sequencer takes every append for a duplicate whose id is not above the highest one that it has
+    /// from that engine.
     DedupByHighest,
     /// The sequencer forgets which appends are in its window.
     DedupForgets,
-    /// An engine resubmits only what is above the highest of its appends that the log has.
+    /// An engine sends again only those appends whose ids are above the highest of its ids in the log.
     ResubmitsAboveHighest,
-    /// An engine takes the refusal of an append for final, although the epoch of that sequencer is over.
+    /// An engine treats the refusal of an append as final, although the epoch of that sequencer is over.
     VerdictOutlivesEpoch,
     /// An append that has lost a conflict is answered before the winner's record is committed.
     LoserBeforeWinner,
@@ -77,15 +79,15 @@ rules! {
     BelowSafePoint,
     /// An engine tells the sequencer that it needs nothing of the log, although it has unfinished roots.
     RootsNotReported,
-    /// The report of an evicted engine is dropped before its heir has taken over what it had.
+    /// The report of an evicted engine is dropped before its heir has taken over its roots.
     HeirNotAwaited,
     /// The roots of an evicted engine get several heirs although not all nodes understand that.
     SeveralHeirsTooEarly,
-    /// A lower version than the active one of the cluster becomes active.
+    /// The active version of the cluster changes to a lower one.
     VersionFalls,
     /// The length of a tag is the number of its records that are not trimmed.
     LengthIsACount,
-    /// A tag begins anew while some of its records are still in the log.
+    /// The places of a tag begin again at 0 while some of its records are still in the log.
     TagBeginsAnewEarly,
     /// The start of the log moves once a single member has folded the log up to there.
     FoldedByOne,
@@ -116,11 +118,12 @@ rules! {
     FoldedPastSafePoint,
     /// A storage node reports that it has folded the log before that is durable.
     FoldedBeforeDurable,
-    /// A storage node answers for an object's base without having folded as far as the reader's index begins.
+    /// A storage node returns an object's base before it has folded the log up to where the reader's index
+    /// begins.
     BaseNotFolded,
-    /// A base is taken although it is newer than the reader's cursor.
+    /// A base is used although it is newer than the reader's cursor.
     BaseNewerThanCursor,
-    /// An object whose value at the reader's cursor is gone counts as absent.
+    /// An object counts as absent if the value that it had at the reader's cursor is not kept any more.
     TooOldIsAbsent,
     /// A storage node keeps a base in memory that a fold has replaced.
     OldBaseCached,
@@ -130,7 +133,7 @@ rules! {
     DeletionForgotten,
     /// The tombstone of a cell is deleted although an older value may still come.
     TombstoneDeletedEarly,
-    /// A storage node takes the write of a cell although the root behind the write has ended.
+    /// A storage node accepts a write to a cell although the root that made the write has ended.
     LateCellTaken,
     /// The tombstone of a cell is deleted once a quorum has it, and not every member.
     TombstoneOnQuorum,
@@ -139,10 +142,10 @@ rules! {
     /// A member that has copied the state skips records when it goes on folding. It takes the position that
     /// its source had folded to at the end of a read, and not at the beginning.
     CopyFoldedTooFar,
-    /// A function's binary is deleted although a function has it.
+    /// A function's binary is deleted although a deployed function uses it.
     UsedBinaryDeleted,
-    /// A binary that no function has any more is deleted, although a root that goes on from a checkpoint may
-    /// still run it.
+    /// A binary that no deployed function uses any more is deleted, although a root that goes on from a
+    /// checkpoint may still run it.
     BinaryOfCheckpointDeleted,
     /// A binary is deleted although it was stored again meanwhile, to be deployed again.
     BinaryPutForgotten,
@@ -150,17 +153,18 @@ rules! {
     DeploymentTooLate,
     /// A root that begins anew runs the binary that was deployed when its request came.
     OldBinaryAsked,
-    /// A function makes a side effect without first asking whether a result is recorded, and the engine does
-    /// not ask in its place. Another attempt does ask, and so finds other answers in a checkpoint.
+    /// A function makes a side effect without first asking whether its result is recorded, and the engine
+    /// does not make up for that. Another attempt does ask, so the answers in a checkpoint do not match its
+    /// operations.
     UnaskedEffect,
     /// A lane comes up with a node of another cluster whose certificate the same authority has signed.
     OtherClusterTrusted,
-    /// A peer may say that it is another node than its certificate names.
+    /// A peer may claim to be a node that its certificate does not name.
     OtherNodeTrusted,
     /// A storage node takes a *view* of its state, a snapshot for a backup, before its embedded database has
     /// every write that the node has accepted.
     ViewMissesWrites,
-    /// A view of the state also has writes that a storage node has accepted after it was asked for.
+    /// A view of the state also has writes that a storage node has accepted after the view was asked for.
     ViewHasLaterWrites,
     /// A backup has more of the log than a storage node had when it took its view.
     CutBeyondViews,

@@ -39,7 +39,7 @@ pub enum DecodeError {
         /// The value of the field.
         value: u64,
     },
-    /// The peer speaks another version of the messages between nodes.
+    /// The peer's hello has a layout of another version.
     #[error(
         "the peer speaks wire version {theirs}, this node speaks {ours}: \
          the two releases are too far apart, upgrade the older node"
@@ -81,7 +81,7 @@ pub struct Reader<'a> {
     what: &'static str,
 }
 
-/// Makes a method of [`Writer`] and one of [`Reader`] for each type of integers.
+/// Makes a method of [`Writer`] and one of [`Reader`] for each integer type.
 macro_rules! integers {
     ($($name:ident: $type:ty;)*) => {
         impl Writer<'_> {
@@ -130,7 +130,7 @@ impl Writer<'_> {
         self.bytes(text.as_bytes())
     }
 
-    /// Appends a flag, and the value if there is one.
+    /// Appends a flag that says whether there is a value, and then the value, if there is one.
     pub fn option<T>(&mut self, value: Option<T>, put: impl FnOnce(&mut Self, T)) -> &mut Self {
         match value {
             None => self.u8(0),

@@ -1,4 +1,4 @@
-//! The hello: the first message on a new lane, from each side.
+//! The hello, with which a node introduces itself on a new lane. Each side sends it within its greeting.
 
 use crate::{DecodeError, Incarnation, NodeId, Reader, Writer};
 
@@ -12,7 +12,7 @@ pub enum Role {
     Storage = 2,
     /// Runs functions.
     Engine = 3,
-    /// Only reads. This is the role of benchmarks and checks.
+    /// Only reads. Benchmarks and checks have this role.
     Observer = 4,
 }
 
@@ -42,8 +42,8 @@ pub struct Hello {
     pub incarnation: Incarnation,
 }
 
-/// The version of the hello's own layout. The versions of all other messages are agreed on before the hello
-/// ([`version`](crate::version)).
+/// The version of the hello's own layout. The two nodes agree on the version of all other messages by their
+/// greetings ([`version`](crate::version)).
 pub const HELLO_VERSION: u32 = 2;
 
 /// The first bytes of every hello.

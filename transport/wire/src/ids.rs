@@ -53,11 +53,12 @@ number! {
     Epoch(u64)
 }
 number! {
-    /// The name of a sub-stream of the log: a 64-bit hash (see [`crate::tag`]).
+    /// A name that records of one kind share, such as all writes of one object: a 64-bit hash (see
+    /// [`crate::tag`]).
     Tag(u64)
 }
 number! {
-    /// A node of the cluster, unique over all roles.
+    /// The number of a node. No two nodes of a cluster have the same one, even if their roles differ.
     NodeId(u32)
 }
 number! {
@@ -71,15 +72,16 @@ number! {
 }
 
 id128! {
-    /// One logical execution of a function, however often attempted.
+    /// The id of an instance: one call of a function, however often it is attempted.
     InstanceId
 }
 id128! {
-    /// All attempts of a root that have the same cursor, function, function version and input.
+    /// The id of a run: all attempts of a root that have the same cursor, function, function version and
+    /// input.
     RunId
 }
 id128! {
-    /// A large value of an object, in the state store. It never changes.
+    /// The id of a stored value: a large value in the state store, which never changes.
     ValueId
 }
 
@@ -95,7 +97,7 @@ impl SeqNum {
         Self(self.0.saturating_add(1))
     }
 
-    /// The position before this one; of 0 it is 0.
+    /// The position before this one. For 0, the result is 0.
     #[must_use]
     pub const fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
@@ -111,7 +113,8 @@ impl Epoch {
 }
 
 /// Where a record comes from: the engine that has appended it, and the engine's number for the append. If the
-/// engine sends the append again, the origin is the same. By that, the sequencer recognises the append.
+/// engine sends the append again, the origin is the same. So the sequencer recognises duplicates by their
+/// origin.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Origin {
     /// The engine; 0 for records that the sequencer itself makes.

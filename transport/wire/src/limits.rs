@@ -25,7 +25,8 @@ pub const HEIRS_MAX: usize = 256;
 pub const BINARY_PIECE_BYTES: usize = 256 * 1024;
 /// The longest key in the embedded database of a storage node, in bytes.
 ///
-/// The longest keys are the notes for garbage collection that a cell was deleted. They have three parts:
+/// The longest keys are those of the notes that tell garbage collection of a deleted cell. Such a key has
+/// three parts:
 ///
 /// - the note's kind, and the round of garbage collection
 /// - the cell's key: its kind, the table's name with its length, and the object's key
@@ -33,13 +34,13 @@ pub const BINARY_PIECE_BYTES: usize = 256 * 1024;
 pub const STORED_KEY_MAX_BYTES: usize = 1 + 8 + 1 + 2 + TABLE_NAME_MAX_BYTES + KEY_MAX_BYTES + 29;
 /// The longest value in the embedded database of a storage node, in bytes: a cell's rank and its value.
 pub const STORED_VALUE_MAX_BYTES: usize = VALUE_MAX_BYTES + 8 + 4 + 16 + 1;
-/// The most bytes of keys and values in one page of a scan. This is so little that other users of the lane
+/// The most bytes of keys and values in one page of a scan. A page is so small that other users of the lane
 /// and the disk hardly notice a scan.
 pub const SCAN_PAGE_BYTES: usize = 256 * 1024;
 /// The most keys in one page of a scan.
 pub const SCAN_ITEMS_MAX: usize = 1024;
 
-/// If a timestamp is further ahead of the clock than this, in ns, it is from a wrong clock.
+/// If a timestamp is further ahead of the clock than this, in ns, a wrong clock has made it.
 ///
 /// A smaller difference is usual, because the clocks of two sequencers differ a little, and clocks are
 /// adjusted. In that case, the time in the log stands still until the clock has caught up.

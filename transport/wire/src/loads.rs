@@ -1,7 +1,7 @@
-//! The load of tables: how often functions read and write them. Each engine writes its own part into the log,
-//! so that all engines know the whole load when they choose how a table is logged.
+//! The load of tables: how often functions read and write them. Each engine appends its own figures to the
+//! log, so that all engines know the whole load when they choose how a table is logged.
 //!
-//! These records have a tag of their own. Nothing is lost if one of them is missing.
+//! These records have a tag of their own. It does no harm if one of them is missing.
 
 use crate::limits::TABLE_NAME_MAX_BYTES;
 use crate::{DecodeError, Reader, Writer};
@@ -16,7 +16,7 @@ pub struct Load {
     pub reads: u32,
     /// Writes.
     pub writes: u32,
-    /// The writes that come after the write of another object. They may need a fence.
+    /// How many of the writes follow a write to another object. Such a write may need a fence.
     pub after_others: u32,
     /// Bytes of a value, on average.
     pub value_bytes: u32,
@@ -29,7 +29,7 @@ impl Load {
         self.reads.saturating_add(self.writes)
     }
 
-    /// The sum of the loads of two engines.
+    /// The sum of the loads of two engines. `value_bytes` is their average, weighted by their operations.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         let [own, others] = [self, other].map(|load| u64::from(load.operations()));
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loads_come_back_as_they_were_and_no_part_of_them_parses() {
+    fn loads_are_parsed_as_they_were_encoded_and_truncated_ones_are_refused() {
         let load = |reads| Load { reads, writes: 2, after_others: 1, value_bytes: 300 };
         let mut loads =
             vec![("shop/hotels".to_owned(), load(7)), ("shop/rooms".to_owned(), load(9))];

@@ -20,7 +20,7 @@
 //! | [`Message::Staging`] | storage → engine | a lane is new |
 //! | [`Message::State`], [`Message::StateAnswer`] | engine ⇄ storage | a function reads or writes state |
 //! | the same | storage ⇄ storage | a member copies the state |
-//! | [`Message::AskStatus`] / [`Message::Status`] | any ⇄ storage | the status of the node |
+//! | [`Message::AskStatus`], [`Message::Status`] | any ⇄ storage | somebody asks for the node's status |
 
 use crate::limits::{HISTORY_MAX, MESSAGE_MAX_BYTES};
 use crate::{
@@ -87,13 +87,13 @@ pub enum Message<'a> {
     },
     /// Renews the engine's lease.
     Report {
-        /// The engine has applied the log up to here. So the roots that it inherits by Evict records up to
-        /// here count for `safe_point`.
+        /// The engine has applied the log up to here. So `safe_point` covers the roots that the engine has
+        /// inherited by Evict records up to here.
         applied: SeqNum,
         /// The least initial cursor of the engine's unfinished roots. If it has none, this is `applied`.
         safe_point: SeqNum,
-        /// The engine will never send its appends up to this one again, because they are answered. So the
-        /// sequencer can forget them. 0: there are none.
+        /// All appends of the engine up to this id are answered, so it never sends them again. The sequencer
+        /// can forget them. 0: there are none.
         answered: LocalId,
     },
     /// The engine stops, and appends nothing more. Its lease ends now, so that others take over its
@@ -106,13 +106,13 @@ pub enum Message<'a> {
     },
     /// Asks for the end of the log.
     AskTail {
-        /// Comes back in the answer.
+        /// A number that the answer repeats.
         token: u64,
     },
     /// The answer to `AskTail`. After the question has come, a quorum of storage nodes has confirmed that the
     /// sequencer's epoch is not over.
     Tail {
-        /// From the question.
+        /// The token of the question.
         token: u64,
         /// The last position that was ordered when the question came.
         seq: SeqNum,
@@ -145,8 +145,8 @@ pub enum Message<'a> {
         members: Vec<NodeId>,
         /// How long an engine's lease lasts after a `Report`, in ms.
         lease_ms: u32,
-        /// The most places that the records of the log may have in their tags, all together. If there are
-        /// more, no append is ordered until the log is trimmed.
+        /// A record has one place in each of its tags. All records of the log together may have at most this
+        /// many places. If there are more, no append is ordered until the log is trimmed.
         places_max: u64,
     },
     /// Records of the log, without gaps.
@@ -158,15 +158,16 @@ pub enum Message<'a> {
         /// The records, one after another ([`crate::Records`]).
         records: &'a [u8],
     },
-    /// The sequencer works. The loop that orders appends sends this itself. So heartbeats end when the loop
-    /// hangs.
+    /// Tells a standby that the sequencer works. The loop that orders appends sends this message itself, so
+    /// heartbeats stop when the loop hangs.
     Heartbeat {
         /// The epoch.
         epoch: Epoch,
         /// The last position that the sequencer knows to be committed. 0: there is none yet.
         committed: SeqNum,
     },
-    /// Asks a storage node to promise an epoch: that it accepts nothing of earlier epochs any more.
+    /// Asks a storage node to promise an epoch. After that promise, the node accepts nothing of earlier
+    /// epochs.
     Seal {
         /// The epoch.
         epoch: Epoch,
@@ -210,14 +211,14 @@ pub enum Message<'a> {
     Confirm {
         /// The sequencer's epoch.
         epoch: Epoch,
-        /// Comes back in the answer.
+        /// A number that the answer repeats.
         token: u64,
     },
     /// The answer to `Confirm`: the node has promised no higher epoch. If it has, it does not answer.
     Confirmed {
-        /// From the question.
+        /// The epoch of the question.
         epoch: Epoch,
-        /// From the question.
+        /// The token of the question.
         token: u64,
     },
     /// Tells a storage node where to write its watermarks of an epoch.
@@ -229,7 +230,7 @@ pub enum Message<'a> {
     },
     /// Asks a storage node for records of the log.
     ReadLog {
-        /// Comes back in the answer.
+        /// A number that the answer repeats.
         token: u64,
         /// The epoch that the node must be in.
         epoch: Epoch,
@@ -238,13 +239,13 @@ pub enum Message<'a> {
         raw: bool,
         /// The position of the first record. If it is 0 or trimmed, the answer begins where the log does.
         from: SeqNum,
-        /// About this many bytes at most.
+        /// The answer has about this many bytes of records at most.
         max_bytes: u32,
     },
     /// The answer to `ReadLog`. It has no records if `from` is beyond the end, or if the node is in another
     /// epoch.
     LogChunk {
-        /// From the question.
+        /// The token of the question.
         token: u64,
         /// The epoch that the node is in.
         epoch: Epoch,
@@ -264,7 +265,7 @@ pub enum Message<'a> {
     },
     /// A request to the state store.
     State {
-        /// Comes back in the answer.
+        /// A number that the answer repeats.
         token: u64,
         /// The epoch of the node that asks. A node that has promised a later one refuses the request, because
         /// the cluster may have other members by then.
@@ -274,7 +275,7 @@ pub enum Message<'a> {
     },
     /// An answer of the state store.
     StateAnswer {
-        /// From the request.
+        /// The token of the request.
         token: u64,
         /// The answer.
         reply: StateReply<'a>,
@@ -285,11 +286,12 @@ pub enum Message<'a> {
     Status(NodeStatus),
 }
 
-/// The last position up to which two logs are equal. Each is given by its epochs and its last position.
+/// The last position up to which two logs are equal. Each log is given as a pair: where its epochs begin, and
+/// its last position.
 ///
-/// An epoch has one sequencer. It goes on from the log that it finds, and does not change it. So if two logs
-/// have the same epoch at a position, they are equal up to there. A trimmed log lacks its first epochs. If
-/// one log ends before the other begins, nothing is known, and the answer is 0.
+/// An epoch has one sequencer. That sequencer goes on from the log that it finds, and changes none of its
+/// records. So if two logs have the same epoch at a position, they are equal up to there. A trimmed log lacks
+/// its first epochs. If one log ends before the other begins, nothing is known, and the answer is 0.
 #[must_use]
 pub fn agreement(a: (&[EpochStart], SeqNum), b: (&[EpochStart], SeqNum)) -> SeqNum {
     let ((a_epochs, a_end), (b_epochs, b_end)) = (a, b);
@@ -375,7 +377,8 @@ fn parse_append(bytes: &[u8]) -> Result<(Epoch, AppendView<'_>), DecodeError> {
     Ok(parsed)
 }
 
-// The first byte of a message says which one it is. These have names, because several functions need them.
+// The first byte of a message says which kind it is. The kinds below have names, because several functions
+// need them.
 const APPEND: u8 = 0;
 const WELCOME: u8 = 6;
 const STREAM: u8 = 7;

@@ -6,12 +6,13 @@
 use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, TAGS_MAX, VALUE_MAX_BYTES};
 use crate::{DecodeError, InstanceId, ObjectKey, Reader, RunId, SeqNum, Tag, ValueId, Writer, tag};
 
+/// What errors call a payload.
 const WHAT: &str = "protocol entry";
 
 /// The table that holds the large values of instances: inputs, results of calls and results of side effects.
 const INSTANCE_TABLE: &str = "halfmoon.instance";
 
-/// Bytes of a function's name.
+/// The longest name of a function, in bytes.
 pub const FUNCTION_NAME_MAX_BYTES: usize = 256;
 
 /// What a record with the tag *intent* says about roots.
@@ -31,7 +32,7 @@ pub enum Intent {
     Finish(InstanceId),
 }
 
-/// Parses a record with the tag *intent*. By these records, engines find the roots that have an Init and no
+/// Parses a record with the tag *intent*. From these records, engines find the roots that have an Init and no
 /// Finish.
 pub fn intent(payload: &[u8]) -> Result<Intent, DecodeError> {
     let entry = Entry::decode(payload)?;
@@ -48,9 +49,9 @@ pub fn intent(payload: &[u8]) -> Result<Intent, DecodeError> {
 /// A flag of an Init: the function is declared `read_only`.
 const READ_ONLY: u8 = 1;
 /// A flag of an Init: the result is not kept once the root's records are trimmed. Release 0.1.0 never sets
-/// it, so all of its results are kept.
+/// this flag, so all of its results are kept.
 const RESULT_FORGOTTEN: u8 = 2;
-/// A flag of an Init: the root's place in a trace follows.
+/// A flag of an Init: the flags are followed by the root's place in a trace.
 const TRACED: u8 = 4;
 
 /// The kind of a record, for counts of appends.
@@ -60,7 +61,7 @@ pub enum Kind {
     Init,
     /// A step other than a fence.
     Step,
-    /// An empty step, or a marker.
+    /// A fence, or a marker ([`Body::Marker`]). Both are empty steps.
     Fence,
     /// The Finish of an instance.
     Finish,
@@ -100,7 +101,7 @@ pub fn kind(payload: &[u8]) -> Option<Kind> {
 pub struct Object {
     /// Full name of the table.
     pub table: String,
-    /// Key within it.
+    /// The key within the table.
     pub key: Vec<u8>,
 }
 
@@ -111,7 +112,7 @@ pub enum Mode {
     /// Calls append nothing, and the Init is merged into the first step.
     #[default]
     Halfmoon = 0,
-    /// As the system Boki does it: a root waits until its start and its end are in the log, and a call
+    /// As in Boki, an earlier system: a root waits until its start and its end are in the log, and a call
     /// appends four records.
     Boki = 1,
     /// Nothing is logged; operations on logged tables are refused.
@@ -214,7 +215,7 @@ pub struct Entry {
 /// What is kept of a root once its Init is trimmed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeptRoot {
-    /// The root's Init. A request under the same key must have the same function and input.
+    /// The root's Init. A request with the same idempotency key must have the same function and input.
     pub init: Init,
     /// How the root has ended. `None`: its Finish is not folded yet, so the log still has it.
     pub end: Option<End>,
@@ -223,11 +224,11 @@ pub struct KeptRoot {
 /// The end of a root. It is known once the root's Finish is folded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct End {
-    /// Whether it returned, failed or was cancelled.
+    /// Whether the root returned, failed or was cancelled.
     pub status: Status,
     /// The root's result.
     pub result: Stored,
-    /// The root's point at the end.
+    /// The root's cursor and counter at its end.
     pub point: Point,
     /// Until this time, in ns since 1970, the result can be asked for, and a request with the same
     /// idempotency key starts no new root.
@@ -249,8 +250,8 @@ pub enum Body {
     WriteIntent { object: Object },
     /// Under the protocol `boki`, the end of a write.
     WriteDone { object: Object },
-    /// The commit of the transaction with this number. Its body has read at `cursor`. An object without a
-    /// value is deleted.
+    /// The commit of the transaction with this number. The transaction has read its objects as they were at
+    /// `cursor`. An object without a value is deleted.
     Commit { transaction: u32, cursor: SeqNum, writes: Vec<(Object, Option<Stored>)> },
     /// The transaction with this number was given up after many conflicts. Only earlier releases write this:
     /// now, a transaction runs until it commits.
@@ -259,7 +260,7 @@ pub enum Body {
     SideEffect { result: Stored },
     /// An empty step.
     Fence,
-    /// Of several calls, this one has ended first.
+    /// The function has waited for the first of several calls to end, and `call` has ended first.
     Select { call: u32 },
     /// The Init of a detached root: one that a function has started, and does not wait for.
     Detached(Init),
@@ -277,10 +278,11 @@ pub enum Body {
     /// that was deployed when this was appended. Otherwise, it is the one in the root's Init.
     Resume { current: bool },
     /// The root goes on from here in another run, whose Init is in this record. The root began at `began`. If
-    /// a resume has chosen a version, it is the one that was deployed at `chosen`. `history` has what an
-    /// attempt needs of the time before.
+    /// a `Resume` has chosen a function version, that is the version that was deployed at position `chosen`.
+    /// `history` has what an attempt needs to know of the time before the checkpoint.
     Checkpoint { began: SeqNum, chosen: Option<SeqNum>, history: Stored },
-    /// An empty step before a call, so that there is a place for a checkpoint.
+    /// An empty step before a call, so that a root that runs for long has a point at which it can make a
+    /// checkpoint.
     Marker { call: u32 },
     /// The value of an object whose table changes from `halfmoon-write` to `halfmoon-read`. The value was in
     /// the object's cell, and readers of the log now find it here. The engine that switches the table appends
@@ -295,7 +297,7 @@ impl Object {
         Self { table: INSTANCE_TABLE.to_owned(), key: instance.0.to_le_bytes().to_vec() }
     }
 
-    /// The instance whose large values are kept under `object`, if any are.
+    /// The instance whose large values are kept under `object`; `None` if this is an ordinary object.
     #[must_use]
     pub fn instance_of(object: ObjectKey<'_>) -> Option<InstanceId> {
         let id = object.key.try_into().ok()?;

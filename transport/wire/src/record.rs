@@ -6,6 +6,7 @@
 //!  64       66         68       72
 //!  | kind   | tag count| pad    | (tag, place) × count | payload | zeros up to 8 |
 //! ```
+//!
 //! `crc` is CRC32C over the whole record with the field itself left out.
 
 use bytemuck::{Pod, Zeroable};
@@ -143,7 +144,7 @@ fn checksum(bytes: &[u8]) -> u32 {
 }
 
 impl TagPlace {
-    /// The record is number `place` of `tag`.
+    /// Says that a record has this place in `tag`.
     #[must_use]
     pub const fn new(tag: Tag, place: u64) -> Self {
         Self { tag: tag.0, place }
@@ -363,10 +364,11 @@ impl Open {
 }
 
 impl Evict {
-    /// The engine that owns `root` from here on, if the evicted one had it. All nodes agree on this.
+    /// The heir that owns `root` from here on, if the evicted engine had this root. All nodes compute the
+    /// same heir.
     #[must_use]
     pub fn heir_of(&self, root: InstanceId) -> Option<(NodeId, Incarnation)> {
-        // The ids of roots are hashes or random numbers, so each heir gets about as many.
+        // The ids of roots are hashes or random numbers, so all heirs get about the same number of roots.
         let index = root.0.checked_rem(self.heirs.len() as u128)?;
         self.heirs.get(usize::try_from(index).ok()?).copied()
     }

@@ -27,7 +27,7 @@ const HASH_DIGITS: usize = 64;
 /// only such payloads.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Deployment<'a> {
-    /// The hashes of the binaries that no function has any more after this deployment. Each is named only
+    /// The hashes of the binaries that no function uses any more after this deployment. Each is named only
     /// once, unless the binary was deployed again meanwhile.
     pub unused: Vec<[u8; 32]>,
     /// The functions and tables, as JSON for engines.
@@ -92,7 +92,7 @@ impl Part {
         Self(number.to_be_bytes())
     }
 
-    /// The object. No function can name its table.
+    /// The object with this key. It is in a table that functions cannot use.
     #[must_use]
     pub fn object(&self) -> ObjectKey<'_> {
         // The first object has the empty key, and each of the others has its number.
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn deployments_come_back_as_they_were() {
+    fn folded_deployments_are_parsed_as_they_were_added() {
         let (mut value, all) = (Vec::new(), [(SeqNum(3), &b"one"[..]), (SeqNum(9), b"")]);
         assert_eq!(deployments(&value), Ok(Vec::new()));
         all.iter().for_each(|(seq, payload)| add(&mut value, *seq, payload));
@@ -157,18 +157,20 @@ mod tests {
     }
 
     #[test]
-    fn the_last_change_of_a_table_stays() {
+    fn only_the_last_change_of_each_table_is_kept() {
         let change = |table: &str, takeovers| {
             let table = table.to_owned();
             let (wish, begins) = (Wish::Auto, Some(Phase::Read));
             Transition { table, wish, begins, takeovers, ..Transition::default() }.encode()
         };
+
         let mut value = Vec::new();
         let (a, b) = (change("a", 1), change("b", 2));
         add(&mut value, SeqNum(1), b"{}");
         add(&mut value, SeqNum(2), &a);
         add(&mut value, SeqNum(3), &b);
         add(&mut value, SeqNum(4), &change("a", 3));
+
         let found = deployments(&value).unwrap();
         let last = change("a", 3);
         assert_eq!(found, [(SeqNum(1), &b"{}"[..]), (SeqNum(3), &b), (SeqNum(4), &last)]);

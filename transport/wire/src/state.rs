@@ -23,9 +23,9 @@ pub struct ObjectKey<'a> {
 pub enum ValueSource<'a> {
     /// The value is in the message.
     Inline(&'a [u8]),
-    /// The value is large, so it was written directly into the memory of the node that gets the message,
-    /// before the message. In a request, this is the region of [`Message::Staging`](crate::Message::Staging).
-    /// In an answer, it is the [`Landing`].
+    /// The value is large, so the sender has written it directly into the receiver's memory, before the
+    /// message. In a request, that memory is the region of [`Message::Staging`](crate::Message::Staging). In
+    /// an answer, it is the [`Landing`].
     Staged {
         /// The offset of the first byte.
         offset: u64,
@@ -59,8 +59,8 @@ pub enum StateRequest<'a> {
         /// Where a large value goes.
         landing: Option<Landing>,
     },
-    /// Reads the rank of a cell without its value. An engine that reads a cell from one node asks another
-    /// node for this. The answer is [`StateReply::Rank`].
+    /// Reads the rank of a cell without its value. An engine reads the whole cell from one node, and only the
+    /// rank from another one. The answer is [`StateReply::Rank`].
     GetRank {
         /// The object.
         object: ObjectKey<'a>,
@@ -138,8 +138,8 @@ pub enum StateRequest<'a> {
         total: u64,
         /// The offset of the piece.
         offset: u64,
-        /// The writer may deploy the binary by a record with this horizon. So the node keeps the binary at
-        /// least until the safe point has passed this position.
+        /// The writer may later append a deployment of the binary, whose horizon is this position. So the
+        /// node keeps the binary at least until the safe point has passed this position.
         at: SeqNum,
         /// The piece.
         bytes: &'a [u8],
@@ -174,7 +174,7 @@ pub enum StateRequest<'a> {
     /// log has reached `from`, or a little later if the log does not grow. After that, a [`Self::Scan`] on
     /// this lane reads the view. Only backups ask for this. The answer is [`StateReply::View`].
     View {
-        /// The position.
+        /// The position that the node's log should have reached when the view is taken.
         from: SeqNum,
     },
 }
@@ -191,7 +191,8 @@ pub struct StateView {
     pub latest: SeqNum,
     /// The node's log began after this position.
     pub start: SeqNum,
-    /// The epoch of the record at `start`.
+    /// The first epoch of the node's log, with the position where it begins. This is the epoch of the record
+    /// at `start`.
     pub begins: EpochStart,
     /// The log was folded into the view up to here.
     pub folded: SeqNum,
@@ -231,7 +232,7 @@ pub enum StateReply<'a> {
     /// For a base, the position is that of the object's last write before the log begins. A base without a
     /// value says that the object was deleted. For a stored value, the position is 0.
     Value(Option<(SeqNum, Option<ValueSource<'a>>)>),
-    /// The value is longer than the landing. The node that asks has to ask again, with a landing for so many
+    /// The value is longer than the landing. The node that asks has to ask again, with a landing of `len`
     /// bytes.
     NeedRoom {
         /// Bytes of the value.

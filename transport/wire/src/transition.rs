@@ -62,15 +62,16 @@ pub struct Transition {
     pub phases: Vec<(SeqNum, Phase)>,
     /// The phase that begins with this record, if any.
     pub begins: Option<Phase>,
-    /// The engine that made this change. During a switch, that engine carries out the switch.
+    /// The engine that made this change, with its incarnation. During a switch, that engine carries out the
+    /// switch.
     pub switcher: (NodeId, Incarnation),
-    /// How often another engine went on with this switch.
+    /// How often another engine has taken this switch over.
     pub takeovers: u32,
     /// The latest switches, the oldest first.
     pub switches: Vec<Switch>,
 }
 
-/// A switch of a table to another protocol, for operators.
+/// A switch of a table to another protocol, as it is shown to operators.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Switch {
     /// Whether the table goes to `halfmoon-write`. Otherwise it goes to `halfmoon-read`.
@@ -191,7 +192,7 @@ mod tests {
     use crate::registry::Deployment;
 
     #[test]
-    fn a_change_comes_back_as_it_was_and_no_part_of_it_parses() {
+    fn a_change_is_parsed_as_it_was_encoded_and_a_truncated_one_is_refused() {
         let switch = |ended_ns| Switch {
             to_write: true,
             began_ns: 7,
@@ -208,6 +209,7 @@ mod tests {
             takeovers: 1,
             switches: vec![switch(Some(8)), switch(None)],
         };
+
         let payload = change.encode();
         assert_eq!(Transition::parse(&payload), Ok(change));
         assert!((0..payload.len()).all(|len| Transition::parse(&payload[..len]).is_err()));

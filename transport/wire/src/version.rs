@@ -4,7 +4,7 @@
 //! A release speaks its own version, and at least the one before. Two nodes use the newest version that both
 //! speak. But every node reads the log, so records are written in the *active version* of the cluster. When
 //! all nodes speak a newer version, the active sequencer makes that the active one. The active version never
-//! falls.
+//! decreases.
 //!
 //! | version | new in it |
 //! |---|---|
@@ -16,7 +16,7 @@
 
 use std::fmt;
 
-/// From this version on, engines that stop say so.
+/// From this version on, an engine that stops tells the sequencer.
 pub const LEAVING: u16 = 4;
 
 /// From this version on, several engines inherit from an evicted one.
@@ -45,7 +45,7 @@ impl Versions {
         Self { oldest, newest: oldest.saturating_add(newer as u16) }
     }
 
-    /// The versions of this release up to `newest`, and at least the oldest one.
+    /// The versions of this release up to `newest`. The result always includes the oldest version.
     #[must_use]
     pub fn up_to(newest: u16) -> Self {
         let Self { oldest, newest: last } = Self::OURS;

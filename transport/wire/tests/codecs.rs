@@ -148,8 +148,8 @@ fn samples() -> Vec<Message<'static>> {
     samples
 }
 
-/// A message with each request to the state store, and with each answer. Also those that `samples` has no
-/// room for.
+/// A message with each request to the state store, and with each answer. Three other messages are here, too,
+/// because `samples` would be too long with them.
 fn state_samples() -> Vec<Message<'static>> {
     let state = |request| Message::State { token: 3, epoch: Epoch(9), request };
     let answer = |reply| Message::StateAnswer { token: 3, reply };
@@ -262,7 +262,7 @@ fn the_epoch_of_an_encoded_append_can_be_changed() {
 }
 
 #[test]
-fn an_append_that_is_parsed_in_place_is_as_it_was_sent() {
+fn an_append_that_is_parsed_in_place_equals_the_one_that_was_sent() {
     for message in samples() {
         let bytes = message.to_bytes();
         let Message::Append { epoch, append } = message else {
@@ -283,7 +283,7 @@ fn an_append_that_is_parsed_in_place_is_as_it_was_sent() {
 }
 
 #[test]
-fn an_eviction_with_one_heir_is_written_as_all_versions_read_it() {
+fn an_eviction_with_one_heir_has_the_layout_that_all_versions_can_read() {
     let heir = |engine| (NodeId(engine), Incarnation(3));
     let mut evict = Evict { engine: NodeId(1), incarnation: Incarnation(2), heirs: vec![heir(8)] };
     let bytes = evict.to_bytes();
@@ -296,6 +296,7 @@ fn an_eviction_with_one_heir_is_written_as_all_versions_read_it() {
     assert_eq!(Evict::parse(&evict.to_bytes()), Ok(evict.clone()));
     let heirs = [3, 4, 5, 6].map(|root| evict.heir_of(InstanceId(root)).unwrap());
     assert_eq!(heirs, [heir(8), heir(9), heir(10), heir(8)]);
+
     evict.heirs = vec![heir(8); limits::HEIRS_MAX + 1];
     assert!(Evict::parse(&evict.to_bytes()).is_err());
 }

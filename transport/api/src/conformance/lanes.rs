@@ -43,7 +43,7 @@ fn at(region: RegionId, offset: u64) -> RemoteSpan {
     RemoteSpan { region, offset }
 }
 
-/// Posts a write, for which there is room.
+/// Posts a write. The lane must have room for it.
 fn post<T: Transport>(
     end: &mut BareEnd<T>,
     lane: LaneId,
@@ -111,7 +111,7 @@ pub fn a_completion_means_that_the_bytes_are_in_place<T: Transport>(
 ) {
     let Joined { mut sender, mut receiver, to_receiver, to_sender } = bare_pair(&mut world);
     let (landing, region) = expose(&mut receiver, to_sender, (4 << 20) + 8);
-    // The last one is more than any transport takes in one turn.
+    // The last length is more than any transport takes in one turn.
     for (round, len) in [1, 8, 300, 16 << 10, 200 << 10, 4 << 20].into_iter().enumerate() {
         let bytes = pattern(round, len);
         post(&mut sender, to_receiver, at(region, 3), source(&bytes), Some(9));
@@ -129,7 +129,7 @@ pub fn a_completion_means_that_the_bytes_are_in_place<T: Transport>(
     }
 }
 
-/// Sizes around every limit that a transport may have, at odd addresses.
+/// The writes have lengths around the limits that transports have, and most go to unaligned offsets.
 pub fn a_large_write_lands_exactly_where_it_was_sent<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
@@ -157,7 +157,7 @@ pub fn a_large_write_lands_exactly_where_it_was_sent<T: Transport>(
 }
 
 /// Rule T5 of the contract.
-pub fn posting_neither_blocks_nor_completes_and_a_full_lane_says_so<T: Transport>(
+pub fn posting_neither_blocks_nor_completes_and_a_full_lane_refuses_writes<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
     let Joined { mut sender, mut receiver, to_receiver, to_sender } = bare_pair(&mut world);
@@ -201,6 +201,7 @@ pub fn the_first_failure_kills_the_lane_and_what_had_not_completed_stays_unknown
 ) {
     let Joined { mut sender, mut receiver, to_receiver, to_sender } = bare_pair(&mut world);
     let (_landing, region) = expose(&mut receiver, to_sender, 64);
+
     post(&mut sender, to_receiver, at(region, 0), Source::bytes(&[1; 8]), Some(1));
     sender.site.transport.flush();
     drop(receiver);
@@ -231,6 +232,7 @@ pub fn what_was_posted_before_a_close_still_arrives<T: Transport>(
     let Joined { mut sender, mut receiver, to_receiver, to_sender } = bare_pair(&mut world);
     let (landing, region) = expose(&mut receiver, to_sender, 200 << 10);
     let bytes = pattern(3, 200 << 10);
+
     post(&mut sender, to_receiver, at(region, 0), source(&bytes), None);
     sender.site.transport.close(to_receiver, DownReason::Closed);
     wait_until("the end of the lane on both sides", || {
@@ -247,7 +249,8 @@ pub fn what_was_posted_before_a_close_still_arrives<T: Transport>(
     assert!(read(&landing, 0, bytes.len()) == bytes);
 }
 
-/// Small and large writes, each on a lane of its own. Another lane stays up.
+/// Small and large writes go out of bounds, each on a lane of its own. One more lane keeps to the rules, and
+/// has to stay up.
 pub fn a_write_out_of_bounds_is_not_applied_in_any_part_and_kills_only_its_lane<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
@@ -286,17 +289,17 @@ pub fn a_write_out_of_bounds_is_not_applied_in_any_part_and_kills_only_its_lane<
     assert_eq!(read(&unharmed, 0, 8), [7; 8]);
 }
 
-/// Regions belong to lanes.
-pub fn a_region_of_another_lane_or_of_none_is_forbidden<T: Transport>(
+/// A peer may write only to regions that were exposed to its own lane, or to all lanes.
+pub fn a_write_to_an_unknown_region_or_to_that_of_another_lane_kills_the_lane<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
     let mut receiver = BareEnd::new(world());
     let address = receiver.site.transport.listen(receiver.site.address).expect("it listens");
     let mut good = BareEnd::new(world());
     let (_, receiver_to_good) = bare_join(&mut good, &mut receiver, &address);
-    let (landing, others) = expose(&mut receiver, receiver_to_good, 64);
+    let (landing, foreign_region) = expose(&mut receiver, receiver_to_good, 64);
 
-    for region in [others, RegionId(0), RegionId(99_999)] {
+    for region in [foreign_region, RegionId(0), RegionId(99_999)] {
         let mut bad = BareEnd::new(world());
         let (to_receiver, to_sender) = bare_join(&mut bad, &mut receiver, &address);
         post(&mut bad, to_receiver, at(region, 0), Source::bytes(&[1; 8]), None);
@@ -310,7 +313,7 @@ pub fn a_region_of_another_lane_or_of_none_is_forbidden<T: Transport>(
     assert_eq!(read(&landing, 0, 64), [0; 64]);
 }
 
-/// Small and large writes.
+/// The test posts small and large writes after the region was withdrawn. All of them complete.
 pub fn a_write_to_a_withdrawn_region_is_dropped_and_the_lane_lives<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
@@ -332,7 +335,7 @@ pub fn a_write_to_a_withdrawn_region_is_dropped_and_the_lane_lives<T: Transport>
 }
 
 /// The region is withdrawn while writes to it are under way.
-pub fn a_withdrawal_among_writes_costs_no_lane_and_in_the_end_nothing_more_lands<T: Transport>(
+pub fn a_withdrawal_during_writes_keeps_the_lane_up_and_later_writes_are_dropped<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
     let Joined { mut sender, mut receiver, to_receiver, to_sender } = bare_pair(&mut world);
@@ -350,7 +353,7 @@ pub fn a_withdrawal_among_writes_costs_no_lane_and_in_the_end_nothing_more_lands
     });
 
     receiver.site.transport.withdraw(region);
-    wait_until("all completions, and the end of what holds the memory", || {
+    wait_until("all completions, and the release of the memory", || {
         sender.turn();
         receiver.turn();
         sender.seen.len() as u64 == count && Arc::strong_count(&landing) == 1
@@ -358,7 +361,7 @@ pub fn a_withdrawal_among_writes_costs_no_lane_and_in_the_end_nothing_more_lands
 
     let before = read(&landing, 0, 256 << 10);
     post(&mut sender, to_receiver, at(region, 0), Source::bytes(&[99; 64]), Some(count + 1));
-    wait_until("the completion of the last", || {
+    wait_until("the completion of the last write", || {
         sender.turn();
         receiver.turn();
         sender.seen.len() as u64 == count + 1
@@ -368,19 +371,21 @@ pub fn a_withdrawal_among_writes_costs_no_lane_and_in_the_end_nothing_more_lands
     assert!(receiver.seen.is_empty() && receiver.site.transport.has_room(to_sender));
 }
 
-/// The test dials an address where a node has listened before, and is gone now.
-pub fn an_address_where_no_node_listens_takes_the_lane_down<T: Transport>(
+/// The test dials the address of a node that has listened there, and is gone now.
+pub fn a_lane_to_an_address_where_no_node_listens_goes_down<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
     let mut receiver = world();
     let address = receiver.transport.listen(receiver.address).expect("it listens");
     drop(receiver);
+
     let mut sender = BareEnd::new(world());
     let lane = sender.site.transport.dial(&address).expect("it dials");
     wait_until("the refusal", || {
         sender.turn();
         sender.is_down(lane)
     });
+
     let reason = DownReason::Unreachable(io::ErrorKind::ConnectionRefused);
     assert_eq!(sender.seen, [Occurrence::Down { lane, reason }]);
 }

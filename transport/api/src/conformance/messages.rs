@@ -17,11 +17,12 @@ fn message(number: usize) -> Vec<u8> {
     (0..len).map(|index| ((index + number * 13) % 253).to_le_bytes()[0]).collect()
 }
 
-/// The ring wraps many times, and a transport may tear each write (T2).
+/// The ring wraps many times, and a transport may tear each write (rule T2 of the contract).
 pub fn messages_of_all_sizes_arrive_whole_and_in_order<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
     let Joined { mut sender, mut receiver, to_receiver, to_sender } = pair(&mut world);
+
     let count = 1500;
     let mut next = 0;
     wait_until("all messages", || {
@@ -93,13 +94,14 @@ pub fn hellos_are_exchanged<T: Transport>(mut world: impl FnMut() -> Site<T>) {
     );
 }
 
-/// Writes and messages of one lane keep their order (T1).
+/// Writes and messages of one lane keep their order (rule T1 of the contract).
 pub fn a_write_is_in_place_before_the_message_after_it<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
     let Joined { mut sender, mut receiver, to_receiver, to_sender } = pair(&mut world);
     let landing = Arc::new(HeapMemory::new(300 << 10));
     let region = receiver.endpoint.expose(landing.clone(), Access::Any).expect("it is exposed");
+
     for round in 0..20u8 {
         let bytes = vec![round + 1; 300 << 10];
         let to = RemoteSpan { region, offset: 0 };
@@ -132,7 +134,9 @@ pub fn a_write_is_in_place_before_the_message_after_it<T: Transport>(
 }
 
 /// No accepted message is lost, and a refused one fits when the lane reports room.
-pub fn a_full_lane_tells_when_there_is_room<T: Transport>(mut world: impl FnMut() -> Site<T>) {
+pub fn a_full_lane_reports_when_it_has_room_again<T: Transport>(
+    mut world: impl FnMut() -> Site<T>,
+) {
     let Joined { mut sender, mut receiver, to_receiver, to_sender } = pair(&mut world);
     let bytes = vec![5; 3000];
     let mut sent = 0;
@@ -166,12 +170,12 @@ pub fn a_full_lane_tells_when_there_is_room<T: Transport>(mut world: impl FnMut(
     assert!(receiver.seen.iter().all(|seen| *seen == SeenEvent::Message(to_sender, bytes.clone())));
 }
 
-/// Tries each pair of versions that a release and the one before it can have.
+/// Each of the two nodes speaks either only the oldest version, or all versions of this release.
 pub fn two_nodes_talk_in_the_newest_version_that_both_speak<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
-    let both = [Versions::up_to(0), Versions::OURS];
-    for (first, second) in both.iter().flat_map(|first| both.map(|second| (*first, second))) {
+    let ranges = [Versions::up_to(0), Versions::OURS];
+    for (first, second) in ranges.iter().flat_map(|first| ranges.map(|second| (*first, second))) {
         let mut node = |versions| {
             let hello = b"node".to_vec();
             Node::with(world(), EndpointOptions { versions, ..EndpointOptions::new(hello) })
@@ -179,6 +183,7 @@ pub fn two_nodes_talk_in_the_newest_version_that_both_speak<T: Transport>(
         let (mut sender, mut receiver) = (node(first), node(second));
         let address = receiver.endpoint.listen(receiver.address).expect("it listens");
         let (to_receiver, to_sender) = join(&mut sender, &mut receiver, &address);
+
         let newest = first.newest().min(second.newest());
         assert_eq!(
             (sender.endpoint.version(to_receiver), receiver.endpoint.version(to_sender)),
@@ -211,7 +216,7 @@ pub fn a_message_that_was_sent_before_a_close_still_arrives<T: Transport>(
 
 /// A lane is closed, and the next one may get its slot at once. The endpoint learns of the end of the first
 /// lane only later, when it polls.
-pub fn the_end_of_a_lane_is_told_although_another_takes_its_place_at_once<T: Transport>(
+pub fn the_end_of_a_lane_is_reported_even_if_its_slot_is_reused_at_once<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
     let (mut sender, mut receiver) =

@@ -45,21 +45,26 @@ impl<T: Transport> Visit<T> {
     }
 }
 
-/// The node first accepts a lane from such a peer, and then dials one.
-pub fn a_peer_of_another_version_is_told_apart_on_both_sides<T: Transport>(
+/// The peer speaks no version that the node speaks. The node first accepts a lane from such a peer, and then
+/// dials one.
+pub fn a_version_mismatch_is_reported_whichever_side_has_dialled<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
     let ours = Versions::OURS;
     let theirs = Versions::from(ours.newest() + 1, ours.newer());
     let mut greeting = stranger_greeting();
     greeting[4..6].copy_from_slice(&theirs.oldest().to_le_bytes());
-    let wrong = DownReason::WrongVersion { ours, theirs };
+    let mismatch = DownReason::WrongVersion { ours, theirs };
 
     let mut visit = Visit::new(&mut world, &greeting);
-    let told = &visit.greeting[4..6];
-    assert_eq!(told, ours.oldest().to_le_bytes(), "the other side learns ours as well");
+    let announced = &visit.greeting[4..6];
+    assert_eq!(
+        announced,
+        ours.oldest().to_le_bytes(),
+        "the stranger learns the node's version, too"
+    );
     visit.wait_until_down();
-    assert!(matches!(&visit.node.seen[..], [SeenEvent::Down(_, reason)] if *reason == wrong));
+    assert!(matches!(&visit.node.seen[..], [SeenEvent::Down(_, reason)] if *reason == mismatch));
 
     let mut stranger = BareEnd::new(world());
     let address = stranger.site.transport.listen(stranger.site.address).expect("it listens");
@@ -75,12 +80,13 @@ pub fn a_peer_of_another_version_is_told_apart_on_both_sides<T: Transport>(
         }
         !node.seen.is_empty()
     });
-    assert_eq!(node.seen, [SeenEvent::Down(lane, wrong)]);
+    assert_eq!(node.seen, [SeenEvent::Down(lane, mismatch)]);
 }
 
-/// One stranger sends something else than a greeting. The others send nothing, too much, or a damaged
-/// greeting.
-pub fn a_stranger_is_turned_away<T: Transport>(mut world: impl FnMut() -> Site<T>) {
+/// In place of a greeting, the strangers send a text, nothing, 8 KiB of zeros, and a damaged greeting.
+pub fn a_peer_without_a_valid_greeting_is_turned_away<T: Transport>(
+    mut world: impl FnMut() -> Site<T>,
+) {
     let mut damaged = stranger_greeting();
     *damaged.last_mut().expect("it is not empty") ^= 1;
     for greeting in [&b"hello there"[..], b"", &[0; 8 << 10], &damaged] {
@@ -118,7 +124,7 @@ pub fn a_peer_that_scribbles_over_its_ring_loses_its_lane_and_no_other_does<T: T
 
         visit.node.seen.clear();
         friend.endpoint.send(to_node, &[b"unharmed"]).expect("it is sent");
-        visit.wait_until("the message of the other", |visit| {
+        visit.wait_until("the message of the friend", |visit| {
             friend.turn();
             !visit.node.seen.is_empty()
         });
@@ -148,7 +154,7 @@ pub fn an_impossible_extent_kills_the_lane<T: Transport>(mut world: impl FnMut()
 }
 
 /// The peer writes an entry, and moves the extent over it later.
-pub fn a_message_counts_only_once_its_sender_says_that_it_is_there<T: Transport>(
+pub fn a_message_is_delivered_only_once_the_extent_covers_it<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {
     let mut visit = Visit::new(&mut world, &stranger_greeting());

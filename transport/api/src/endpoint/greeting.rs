@@ -36,7 +36,7 @@ const MAGIC: [u8; 4] = *b"HMLN";
 const FIXED_BYTES: usize = 24;
 const CRC_BYTES: usize = 4;
 
-/// The place of the number of newer versions.
+/// The offset of the byte that counts the newer versions.
 const NEWER_AT: usize = 15;
 
 /// How many bits the number of a ring has.
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_greeting_of_another_version_is_not_taken_for_garbage() {
+    fn a_greeting_of_another_version_and_garbage_are_refused_for_different_reasons() {
         let mut bytes = greeting(NEW);
         bytes[4] = 9;
         let wrong = DownReason::WrongVersion { ours: NEW, theirs: Versions::from(9, 1) };

@@ -105,7 +105,7 @@ proptest! {
                     }
                     Err(error) => {
                         prop_assert_eq!(error, PlaceError::Full);
-                        prop_assert!(!queue.is_empty(), "an empty ring has no room");
+                        prop_assert!(!queue.is_empty(), "the ring is empty, but refuses a message");
                     }
                 }
             }
@@ -151,7 +151,7 @@ proptest! {
         }
     }
 
-    /// M4.
+    /// M4: one byte of the header or the payload is changed.
     #[test]
     fn an_entry_with_a_changed_byte_is_corrupt(
         len in 1usize..300, index in 0usize..324, flipped_bits in 1u8..=255,
@@ -209,13 +209,13 @@ fn an_entry_of_an_earlier_lap_is_not_read_again() {
     }
     assert_eq!(reader.next(memory.words()), ReadResult::Nothing);
 
-    // The old entry is not accepted either if the sender claims that there is a new one.
+    // Even if the extent claims that there is a new entry, the old one is not accepted.
     reader.note_extent(2 * SIZE as u64 + 64).unwrap();
     assert_eq!(reader.next(memory.words()), ReadResult::Corrupt);
 }
 
 #[test]
-fn an_extent_that_falls_or_runs_ahead_of_the_credit_is_refused() {
+fn an_extent_that_goes_backwards_or_is_more_than_a_lap_ahead_is_refused() {
     let mut reader = RingReader::new(SIZE, RING_ID);
     let (read, known) = (SIZE as u64, SIZE as u64 + 64);
     reader.note_extent(known).unwrap();
@@ -241,7 +241,7 @@ fn no_message_is_placed_over_one_that_was_not_read() {
 }
 
 #[test]
-fn a_credit_that_falls_or_runs_ahead_of_the_writer_is_refused() {
+fn a_credit_that_goes_backwards_or_runs_ahead_of_the_writer_is_refused() {
     let mut writer = RingWriter::new(SIZE, RING_ID);
     let message = payload(SIZE / 8 - HEADER_BYTES, 1);
     for _ in 0..8 {

@@ -31,7 +31,7 @@ impl Link {
         if let Some(failure) = finished.failure {
             return events.push(LinkEvent::Failed(down_reason(failure)));
         }
-        // Requests without this bit have written or sent something.
+        // A request without `RECEIVE_BIT` is a write, or a note that was sent.
         if finished.id & RECEIVE_BIT == 0 {
             return self.finish_requests(finished.id);
         }
@@ -44,13 +44,13 @@ impl Link {
         };
 
         // The slot is free again for another note.
-        let receive = self.pair.receive(finished.id, &self.buffers, slot * NOTE_SLOT_BYTES);
+        let receive = self.pair.post_receive(finished.id, &self.buffers, slot * NOTE_SLOT_BYTES);
         if let Err(error) = receive {
             return events.push(LinkEvent::Failed(DownReason::Lost(error.kind())));
         }
 
         self.counts.notes_taken = self.counts.notes_taken.wrapping_add(1);
-        if self.update_counts(note, events).is_none() || self.is_overburdened() {
+        if self.update_counts(note, events).is_none() || self.exceeds_limits() {
             return events.push(LinkEvent::Failed(DownReason::Corrupt));
         }
         self.handle_note(note.kind, events);
@@ -68,20 +68,20 @@ impl Link {
         self.last_progress = Instant::now();
     }
 
-    /// How many notes this side has taken without telling the peer that there is room for others.
+    /// How many notes this side has taken without telling the peer that their slots are free again.
     pub(crate) fn unreturned_notes(&self) -> u32 {
         self.counts.notes_taken.wrapping_sub(self.counts.reported_taken)
     }
 
     /// Whether the peer makes this node hold more than the rules allow. `docs/design/transport.md` lists all
     /// such limits.
-    fn is_overburdened(&self) -> bool {
+    fn exceeds_limits(&self) -> bool {
         self.unreturned_notes() > NOTES_DEPTH
             || self.urgent.len() + self.answers > ANSWERS_MAX
             || self.remotes.len() > MAX_REGIONS
     }
 
-    /// Takes over the counters of a note. Returns `None` if they contradict what is known.
+    /// Updates the link's counters from those in a note. Returns `None` if the note contradicts them.
     fn update_counts(&mut self, note: Note, events: &mut Vec<LinkEvent>) -> Option<()> {
         let counts = &mut self.counts;
         let newly_returned = note.taken.wrapping_sub(counts.notes_returned);
@@ -90,7 +90,8 @@ impl Link {
         }
         counts.notes_returned = note.taken;
 
-        // A note arrives after all writes before it, so these are in place.
+        // A note arrives after all writes before it, so the peer's signalled writes that it counts are in
+        // place.
         if note.signalled < counts.peer_placed || note.placed > counts.signalled {
             return None;
         }

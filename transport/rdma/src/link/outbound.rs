@@ -18,12 +18,12 @@ use crate::note::{NOTE_BYTES, Note, NoteKind};
 use crate::verbs::{NOTES_DEPTH, Reach, Registration, SEND_DEPTH};
 use crate::work::{Operation, WorkRequest};
 
-/// The peer has a limited number of places for notes. The last one is reserved for a note which says that
-/// this side has free places again. Otherwise, if all places were taken on both sides, each would wait for
-/// the other.
+/// The peer has a limited number of slots for notes. The last one is reserved for a note which says that this
+/// side has free slots again. Otherwise, if all slots were taken on both sides, each would wait for the
+/// other.
 const RESERVED_NOTES: u32 = 1;
 
-/// When this many notes were taken, the peer is told that their places are free again.
+/// When this many notes were taken, the peer is told that their slots are free again.
 const RETURN_AFTER: u32 = NOTES_DEPTH / 2;
 
 /// Work requests that are handed over together.
@@ -50,7 +50,8 @@ enum ChainItem {
 }
 
 impl Link {
-    /// Queues a write. `registered` is given if the source can be sent directly from its memory.
+    /// Queues a write. `registered` is the registration of the source, if the write can leave directly from
+    /// the source's memory.
     pub(crate) fn push_write(
         &mut self,
         to: RemoteSpan,
@@ -232,11 +233,11 @@ impl Link {
             return false;
         }
 
-        // The peer may wait for places for its notes. So this note may take the reserved place.
-        let owes_places = self.unreturned_notes() >= RETURN_AFTER;
+        // The peer may be waiting for free slots for its notes. So this note may take the reserved slot.
+        let owes_slots = self.unreturned_notes() >= RETURN_AFTER;
         // The peer does not know yet that some of its signalled writes are in place.
         let owes_completions = self.counts.peer_placed > self.counts.reported_placed;
-        owes_places && self.peer_has_room(0)
+        owes_slots && self.peer_has_room(0)
             || owes_completions && self.peer_has_room(RESERVED_NOTES)
     }
 
@@ -245,7 +246,7 @@ impl Link {
         self.peer_has_room(RESERVED_NOTES) && self.adapter_has_room(chain)
     }
 
-    /// Whether the peer has a place for another note, and then still `reserved` places.
+    /// Whether the peer has a free slot for another note, and `reserved` more free slots besides.
     fn peer_has_room(&self, reserved: u32) -> bool {
         let under_way = self.counts.notes_sent.wrapping_sub(self.counts.notes_returned);
         under_way + reserved < NOTES_DEPTH
@@ -293,8 +294,8 @@ impl Link {
         let Some(remote) = self.remotes.get(&region).copied() else {
             if self.dropped_region == Some(region) {
                 self.pop();
-                // If the write has a token, its completion is reported like that of any other write. This
-                // takes a note after it.
+                // If the write has a token, its completion is reported like that of any other write. For
+                // that, a note has to follow.
                 chain.ends_with_write = true;
                 return true;
             }
@@ -305,7 +306,8 @@ impl Link {
 
         let end = first.to.offset.checked_add(first.len as u64);
         if end.is_none_or(|end| end > remote.len) {
-            // Nothing more leaves. The peer takes the lane down, as if it had received the write.
+            // The write is out of bounds, so nothing more leaves. The peer takes the lane down, as if it had
+            // received the write.
             self.asked_region = Some(region);
             self.urgent.push_back(NoteKind::OutOfBounds { region });
             return false;
@@ -432,8 +434,9 @@ impl ChainItem {
     }
 }
 
-/// Which items of a chain the adapter reports, given how many bytes each writes. It reports the last one. In
-/// a long chain, it also reports an item whenever about [`REPORT_BYTES`] were written since the last report.
+/// Says for each item of a chain whether the adapter reports its end. `lens` has the number of bytes that
+/// each item writes. The adapter always reports the last item. In a long chain, it also reports an item
+/// whenever about [`REPORT_BYTES`] were written since the last report.
 fn reported_items(lens: impl ExactSizeIterator<Item = usize>) -> impl Iterator<Item = bool> {
     let count = lens.len();
     let mut unreported_bytes = 0;

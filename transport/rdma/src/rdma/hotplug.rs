@@ -11,9 +11,9 @@ use crate::addresses;
 use crate::device_watcher::DeviceWatcher;
 use crate::verbs::{self, Device};
 
-/// The time between two checks for adapters that have come or gone. The checks are necessary, because the end
-/// of an adapter is not always reported. In particular, the removal of an adapter made of software waits
-/// until all programs have closed it, and lanes work until then.
+/// The time between two checks for adapters that have come or gone. The checks are necessary, because the
+/// kernel does not always report that an adapter is removed. In particular, the removal of an adapter made of
+/// software waits until all programs have closed it, and lanes work until then.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of attempts to open a new adapter. The kernel lists it a moment before programs may open it.
@@ -51,7 +51,7 @@ impl Rdma {
         self.open_attempts -= 1;
         let Ok(all) = verbs::devices() else { return };
         let mut new = addresses::usable(all, self.choice);
-        new.retain(|device| !self.devices.iter().any(|known| known.file.is_of(&device.file)));
+        new.retain(|device| !self.devices.iter().any(|known| known.file.is_same_as(&device.file)));
         new.retain(|device| self.watch_events(device));
         if new.is_empty() {
             return;
@@ -86,7 +86,7 @@ impl Rdma {
     pub(super) fn close_removed_devices(&mut self) {
         let all = std::mem::take(&mut self.devices);
         let (present, removed): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|device| device.file.is_there());
+            all.into_iter().partition(|device| device.file.is_present());
         self.devices = present;
         if removed.is_empty() {
             return;
@@ -95,8 +95,8 @@ impl Rdma {
         if self.devices.is_empty() {
             self.no_adapter = Some(NoRdma::NoDevice);
         }
-        // An adapter that has reported its own end may still be listed for a while. It must not be opened
-        // again.
+        // An adapter that has reported that it sends no more events may still be listed for a while. It must
+        // not be opened again.
         self.open_attempts = 0;
 
         for device in removed {
@@ -108,12 +108,12 @@ impl Rdma {
 
     /// Ends the links that use an adapter.
     fn end_lanes_of(&mut self, device: &Rc<Device>) {
-        let uses_it = |state: &LaneState| {
+        let uses_device = |state: &LaneState| {
             state.link.as_ref().is_some_and(|link| Rc::ptr_eq(link.device(), device))
         };
         let all = self.lanes.iter().chain(&self.tcp_lanes);
         let lanes: Vec<LaneId> =
-            all.filter(|(_, state)| uses_it(state)).map(|(lane, _)| *lane).collect();
+            all.filter(|(_, state)| uses_device(state)).map(|(lane, _)| *lane).collect();
         for lane in lanes {
             self.link_failed(lane, DownReason::Lost(io::ErrorKind::NetworkDown));
         }

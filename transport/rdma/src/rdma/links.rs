@@ -53,7 +53,7 @@ impl Rdma {
         let is_undecided = self.lanes.get(&lane).is_some_and(|state| state.conversation.is_some());
         if is_undecided && reason != DownReason::Corrupt {
             tracing::info!(%lane, %reason, "this lane cannot use RDMA");
-            self.note_unreached(lane);
+            self.note_failed_negotiation(lane);
             return self.refuse(lane, NoRdma::NoConnection);
         }
         self.fail_lane(lane, reason);
@@ -81,8 +81,9 @@ impl Rdma {
 
     /// Tells the peer of a newly connected lane where the regions are that only this peer may write to.
     ///
-    /// A region for all peers is registered only when the first peer asks for it. Registered memory cannot be
-    /// swapped out, such regions are large, like the memory of workers, and hardly any peer writes to them.
+    /// A region for all peers is registered only when the first peer asks for it. Such regions are large,
+    /// like the memory of workers, and hardly any peer writes to them. Registering them at once would keep
+    /// all of that memory from being swapped out.
     pub(super) fn announce_regions(&mut self, lane: LaneId) -> io::Result<()> {
         for region in self.exposures.of_lane(lane) {
             self.announce_region(region, lane)?;

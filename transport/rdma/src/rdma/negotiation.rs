@@ -1,4 +1,5 @@
-//! Negotiates with the peer whether a new lane uses RDMA. The head of `message.rs` says how.
+//! Negotiates with the peer whether a new lane uses RDMA. `message.rs` describes the steps, and the *first
+//! word* that each side writes over RDMA to test the connection.
 
 use std::io;
 use std::rc::Rc;
@@ -14,15 +15,16 @@ use crate::link::Link;
 use crate::message::{Decision, End, Message, gid_of};
 use crate::verbs::Device;
 
-/// How long the first words of both sides may take. After that, the side that dialled decides for TCP.
+/// How long the first words of both sides may take. After that, the side that dialled decides for TCP. With
+/// `Choice::Rdma`, it ends the lane instead.
 pub(super) const DECIDE_TIME: Duration = Duration::from_secs(3);
 
 /// How long the side that was dialled waits for the other side's decision.
 pub(super) const WAIT_TIME: Duration = Duration::from_secs(5);
 
-/// Where RDMA works, the first words take less than this. If a lane ends later than that, and still without a
-/// decision, RDMA counts as failed there. The side that dialled then uses TCP for the next lane to that
-/// address.
+/// Where RDMA works, the first words take less than this. If a lane ends after a longer negotiation without a
+/// decision, RDMA counts as failed with that peer. The side that dialled then uses TCP for the next lane to
+/// that address.
 const USUAL_TIME: Duration = Duration::from_millis(200);
 
 /// Whether the negotiation of a dialled lane has taken longer than [`USUAL_TIME`] so far.
@@ -120,8 +122,8 @@ impl Rdma {
 
     /// Makes one end of a link, on the adapter that has the address of the lane's connection.
     pub(super) fn new_link(&mut self, lane: LaneId) -> io::Result<Link> {
-        let (this, _) = self.tcp.addresses(lane).ok_or(io::ErrorKind::NotConnected)?;
-        let (device, address) = self.port_address_of(gid_of(this.ip()))?;
+        let (local, _) = self.tcp.addresses(lane).ok_or(io::ErrorKind::NotConnected)?;
+        let (device, address) = self.port_address_of(gid_of(local.ip()))?;
 
         // Packet numbers have 24 bits.
         self.packet_counter = self.packet_counter.wrapping_add(0x01_00_01);
@@ -262,7 +264,7 @@ impl Rdma {
             Message::End(end) => {
                 // Without a link, this side has refused already.
                 if state.link.is_some() {
-                    self.connect_and_greet(lane, &end);
+                    self.connect_and_send_first_word(lane, &end);
                 }
             }
             Message::Refused if is_dialler => {
@@ -279,7 +281,10 @@ impl Rdma {
                 // The peer may decide this only after this side has sent `Arrived`. This side sends that when
                 // it has received the peer's first word.
                 let has_reported = state.link.is_some()
-                    && state.conversation.as_ref().is_some_and(|of_lane| of_lane.word_received);
+                    && state
+                        .conversation
+                        .as_ref()
+                        .is_some_and(|conversation| conversation.word_received);
                 if !has_reported {
                     return self.fail_lane(lane, DownReason::Corrupt);
                 }
@@ -295,8 +300,9 @@ impl Rdma {
         }
     }
 
-    /// Connects to the peer's end. Then tells the peer where its regions are, and sends the first word.
-    fn connect_and_greet(&mut self, lane: LaneId, end: &End) {
+    /// Connects to the peer's end. Then tells the peer where the regions are that it may write to, and sends
+    /// the first word.
+    fn connect_and_send_first_word(&mut self, lane: LaneId, end: &End) {
         if let Err(why) = self.connect(lane, end) {
             return self.refuse(lane, why);
         }
@@ -305,13 +311,14 @@ impl Rdma {
             return self.refuse(lane, cause(&error));
         }
         if let Some(link) = self.link_of(lane) {
-            link.greet();
+            link.send_first_word();
         }
     }
 
     /// Connects this side's end of a link with the peer's.
     pub(super) fn connect(&mut self, lane: LaneId, end: &End) -> Result<(), NoRdma> {
-        // If the end had another address than the peer, this side would write to a third machine.
+        // The address in `end` has to be that of the TCP peer. Otherwise, this side would write to a third
+        // machine.
         let peer = self.tcp.addresses(lane).map(|(_, peer)| gid_of(peer.ip()));
         if peer != Some(end.gid) {
             tracing::warn!(%lane, "the peer's adapter has another address than the peer");
@@ -328,8 +335,8 @@ impl Rdma {
     pub(super) fn handle_hello(&mut self, lane: LaneId) {
         let Some(state) = self.lanes.get_mut(&lane) else { return self.handle_trial_hello(lane) };
         let is_dialler = state.is_dialler();
-        let is_greeted = state.link.as_ref().is_some_and(Link::is_greeted);
-        let Some(conversation) = state.conversation.as_mut().filter(|_| is_greeted) else {
+        let has_first_word = state.link.as_ref().is_some_and(Link::has_first_word);
+        let Some(conversation) = state.conversation.as_mut().filter(|_| has_first_word) else {
             return self.fail_lane(lane, DownReason::Corrupt);
         };
 
@@ -351,7 +358,7 @@ impl Rdma {
 
     /// Notes that the first words of a lane did not arrive. If this side has dialled the lane, the next lane
     /// to that address uses TCP at once.
-    pub(super) fn note_unreached(&mut self, lane: LaneId) {
+    pub(super) fn note_failed_negotiation(&mut self, lane: LaneId) {
         if let Some(address) =
             self.lanes.get(&lane).and_then(|state| state.dialled_address.as_ref())
         {
@@ -372,10 +379,11 @@ impl Rdma {
             tracing::info!(%lane, "the first write over RDMA did not arrive in time");
             self.why_tcp.insert(lane, NoRdma::Late);
             match self.choice {
-                // Both sides have RDMA, so they try again.
+                // The operator has asked for RDMA, and both sides have it. So the lane ends, and is dialled
+                // again.
                 Choice::Rdma => self.fail_lane(lane, DownReason::Lost(io::ErrorKind::TimedOut)),
                 Choice::Auto | Choice::Tcp => {
-                    self.note_unreached(lane);
+                    self.note_failed_negotiation(lane);
                     self.decide(lane, Decision::Tcp);
                 }
             }

@@ -65,11 +65,11 @@ impl Node {
     }
 }
 
-/// Calls `has_come` until it returns `true`. `what` names what is waited for.
-pub(super) fn wait_for(what: &str, mut has_come: impl FnMut() -> bool) {
+/// Calls `is_done` until it returns `true`. `what` names what is waited for.
+pub(super) fn wait_for(what: &str, mut is_done: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(60);
-    while !has_come() {
-        assert!(Instant::now() < end, "{what} did not come within a minute");
+    while !is_done() {
+        assert!(Instant::now() < end, "timed out waiting for {what}");
     }
 }
 
@@ -97,6 +97,7 @@ fn connect(
     node.occurrences.clear();
     let to_node = peer.transport.dial(address).unwrap();
     peer.transport.greet(to_node, b"peer");
+
     let mut to_peer = None;
     wait_for("both greetings", || {
         node.turn();
@@ -115,7 +116,8 @@ fn are_greeted(peer: &Node, node: &Node, _: LaneId) -> bool {
     !peer.occurrences.is_empty() && !node.occurrences.is_empty()
 }
 
-/// A new peer of `node`, its lane to the node, and the node's lane to it. They use RDMA.
+/// Connects a new peer to `node` over RDMA. Returns the peer, its lane to the node, and the node's lane to
+/// it.
 fn new_peer(node: &mut Node, address: &str) -> (Node, LaneId, LaneId) {
     let mut peer = Node::new();
     let (to_node, to_peer) = connect(&mut peer, node, address, are_greeted);
@@ -166,7 +168,7 @@ fn assert_lane_works(peer: &mut Node, to_node: LaneId, node: &mut Node, to_peer:
 }
 
 #[test]
-fn the_adapter_refuses_a_peer_that_does_not_leave_a_withdrawn_region() {
+fn the_adapter_refuses_a_peer_that_goes_on_writing_to_a_withdrawn_region() {
     let (mut node, address) = listening();
     let (mut friend, friend_to_node, to_friend) = new_peer(&mut node, &address);
     let (mut rogue, to_node, to_rogue) = new_peer(&mut node, &address);
@@ -177,10 +179,9 @@ fn the_adapter_refuses_a_peer_that_does_not_leave_a_withdrawn_region() {
         bytes_of(&memory)[..64] == [1; 64]
     });
 
-    // From here on, the rogue does not poll. So it does not learn that it has to leave the region, which
-    // means to stop writing to it.
+    // From here on, the rogue does not poll. So it never learns that it has to stop writing to the region.
     node.transport.withdraw(region);
-    wait_for("the end of the time to leave", || {
+    wait_for("the revocation of the region", || {
         node.turn();
         !node.transport.exposures.is_registered(region)
     });
@@ -228,7 +229,7 @@ fn a_withdrawn_region_is_revoked_although_a_write_from_its_memory_still_waits() 
     node.transport.post_write(to_friend, to, source, Some(Token(5))).unwrap();
     node.turn();
     node.transport.withdraw(region);
-    wait_for("the end of the time to leave", || {
+    wait_for("the revocation of the region", || {
         node.turn();
         !node.transport.exposures.is_registered(region)
     });
@@ -265,7 +266,7 @@ fn if_a_completion_queue_cannot_be_read_its_lane_goes_down() {
     });
 
     assert_eq!(node.down_reason(to_peer), Some(&DownReason::Lost(std::io::ErrorKind::Other)));
-    wait_for("the end of its other side", || {
+    wait_for("the end of the lane at the peer", || {
         peer.turn();
         node.turn();
         peer.down_reason(to_node).is_some()
@@ -360,11 +361,11 @@ fn when_a_device_is_removed_its_lanes_go_down_and_the_next_ones_use_tcp() {
     let (mut node, address) = listening_at(OwnDevice::ADDRESS);
     let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
     assert_lane_works(&mut peer, to_node, &mut node, to_peer);
-    // This memory belongs to no lane, so its registration does not end with one.
+    // This region belongs to no lane, so its registration is not dropped when a lane ends.
     let shared = node.transport.expose(Arc::new(HeapMemory::new(4096)), Access::Any).unwrap();
     let to = RemoteSpan { region: shared, offset: 0 };
     peer.transport.post_write(to_node, to, Source::bytes(&[7; 8]), Some(Token(2))).unwrap();
-    wait_for("a write to the memory for all", || {
+    wait_for("a write to the region for all peers", || {
         peer.turn();
         node.turn();
         peer.occurrences.contains(&Occurrence::Completed { lane: to_node, token: Token(2) })
@@ -386,8 +387,10 @@ fn when_a_device_is_removed_its_lanes_go_down_and_the_next_ones_use_tcp() {
     let reasons = [peer.down_reason(to_node).cloned(), node.down_reason(to_peer).cloned()];
     assert!(reasons.contains(&Some(reason)), "{reasons:?}");
     assert!(reasons.iter().all(Option::is_some), "{reasons:?}");
+
     let before = node.transport.traffic();
     assert_eq!((before.tcp.bytes, before.rdma.lanes), (0, 0));
+
     let (to_node, to_peer) = connect(&mut peer, &mut node, &address, are_greeted);
     assert!(!peer.transport.is_rdma(to_node) && !node.transport.is_rdma(to_peer));
     assert_eq!(node.transport.traffic().tcp.lanes, 1);
@@ -417,10 +420,11 @@ fn a_device_that_reports_the_end_of_its_events_is_closed_at_once() {
 fn if_the_first_words_take_long_the_next_lane_to_that_address_uses_tcp() {
     /// A lane whose peer does not answer.
     struct Case {
-        /// The time that is left for the decision, of three seconds.
+        /// How much of the three seconds for the decision is left.
         left_ms: u64,
         /// Whether the side that dialled closes the lane instead of waiting.
         hangs_up: bool,
+        /// Whether the next lane to the same address has to use TCP at once.
         avoids_rdma: bool,
     }
 
@@ -461,9 +465,11 @@ fn a_lane_whose_writes_do_not_complete_goes_down_although_its_tcp_connection_liv
     let (mut node, address) = listening();
     let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
     let (_, region, _) = expose_to(&mut node, to_peer, &mut peer, to_node);
+
     // The node's end of the link is gone from its adapter. Its TCP connection stays.
     node.transport.queues.borrow_mut().remove(to_peer);
     node.transport.lanes.get_mut(&to_peer).unwrap().link = None;
+
     let to = RemoteSpan { region, offset: 0 };
     peer.transport.post_write(to_node, to, Source::bytes(&[1; 8]), Some(Token(1))).unwrap();
     wait_for("the end of the lane", || {

@@ -2,8 +2,8 @@
 //!
 //! As at the beginning of a lane, the two sides connect a link, and each writes a word into the other's
 //! memory. They send their messages over the lane's own TCP connection. Meanwhile the lane carries writes as
-//! usual. When both words have arrived, the side that dialled ends the lane. Then it is dialled again, like
-//! every lane that ends.
+//! usual. When both words have arrived, the side that dialled ends the lane. The lane is then dialled again,
+//! like every lane that ends.
 //!
 //! | the side that dialled | the other side |
 //! |---|---|
@@ -101,7 +101,7 @@ impl Rdma {
 
         match message {
             Message::End(end) => match self.connect(lane, &end) {
-                Ok(()) => self.greet_in_trial(lane),
+                Ok(()) => self.send_first_word(lane),
                 Err(why) => self.fail_trial(lane, why),
             },
             Message::Arrived => {
@@ -139,8 +139,8 @@ impl Rdma {
         }
     }
 
-    /// Joins a trial that the peer has begun. The peer writes its word first, because this side is connected
-    /// by the time at which the peer learns where to write.
+    /// Joins a trial that the peer has begun. The peer writes its word first, because this side is already
+    /// connected when the peer learns where to write.
     fn join_trial(&mut self, lane: LaneId, end: &End) {
         let now = Instant::now();
         if self.devices.is_empty() {
@@ -157,9 +157,9 @@ impl Rdma {
     }
 
     /// Writes this side's word over the link of a trial.
-    fn greet_in_trial(&mut self, lane: LaneId) {
+    fn send_first_word(&mut self, lane: LaneId) {
         if let Some(link) = self.link_of(lane) {
-            link.greet();
+            link.send_first_word();
         }
     }
 
@@ -168,8 +168,8 @@ impl Rdma {
         let Some(state) = self.tcp_lanes.get_mut(&lane) else { return };
 
         let is_dialler = state.is_dialler();
-        let is_greeted = state.link.as_ref().is_some_and(Link::is_greeted);
-        let Some(conversation) = state.conversation.as_mut().filter(|_| is_greeted) else {
+        let has_first_word = state.link.as_ref().is_some_and(Link::has_first_word);
+        let Some(conversation) = state.conversation.as_mut().filter(|_| has_first_word) else {
             return self.fail_trial(lane, NoRdma::NoConnection);
         };
 
@@ -177,7 +177,7 @@ impl Rdma {
         if is_dialler {
             self.succeed_if_ready(lane);
         } else {
-            self.greet_in_trial(lane);
+            self.send_first_word(lane);
             self.send(lane, Message::Arrived);
         }
     }

@@ -16,7 +16,7 @@ use crate::{AlignedBuffer, BLOCK_BYTES};
 
 const BACKENDS: [Backend; 2] = [Backend::Uring, Backend::Poll];
 
-/// None of these tests takes that long, unless something is lost.
+/// A timeout that no test reaches, unless a completion or a wake-up is lost.
 const LONG: Duration = Duration::from_secs(60);
 
 fn new_reactor(backend: Backend) -> (Reactor, UserId) {
@@ -60,7 +60,9 @@ fn a_read_returns_the_written_bytes_and_fewer_at_the_end_of_the_file() {
             reactor.start(user, offset, Op::Write { file, buffer, len, offset, durable });
             let done = next_done(&mut reactor, user);
             assert_eq!((done.token, done.result.unwrap()), (offset, BLOCK_BYTES));
-            let Op::Write { buffer: back, .. } = done.op else { panic!("another operation") };
+            let Op::Write { buffer: back, .. } = done.op else {
+                panic!("a different operation came back")
+            };
             buffer = back;
         }
 
@@ -69,7 +71,7 @@ fn a_read_returns_the_written_bytes_and_fewer_at_the_end_of_the_file() {
         reactor.start(user, 9, Op::Read { file, buffer, len, offset });
         let done = next_done(&mut reactor, user);
         assert_eq!(done.result.unwrap(), BLOCK_BYTES);
-        let Op::Read { buffer, .. } = done.op else { panic!("another operation") };
+        let Op::Read { buffer, .. } = done.op else { panic!("a different operation came back") };
         assert!(buffer.bytes()[..BLOCK_BYTES].iter().all(|byte| *byte == 7));
         assert!(buffer.bytes()[BLOCK_BYTES..].iter().all(|byte| *byte == 0));
     }
@@ -114,10 +116,12 @@ fn bytes_are_received_into_memory_at_the_offset() {
         let (socket, mut peer) = sockets();
         let landing = Arc::new(HeapMemory::new(64));
         let memory: Arc<dyn Memory> = landing.clone();
+
         reactor.start(user, 1, Op::RecvMemory { socket, memory, offset: 3, len: 5 });
         reactor.turn().unwrap();
         peer.write_all(b"halfmoon").unwrap();
         assert_eq!(next_done(&mut reactor, user).result.unwrap(), 5);
+
         let mut received = [0; 10];
         memory::copy_out(landing.words(), 0, &mut received).unwrap();
         assert_eq!(&received, b"\0\0\0halfm\0\0");
@@ -130,14 +134,14 @@ fn a_wake_up_from_another_thread_is_never_lost() {
         let (mut reactor, _) = new_reactor(backend);
         let waker = reactor.waker();
         let (flag, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-        let (its_flag, its_done) = (Arc::clone(&flag), Arc::clone(&done));
+        let (thread_flag, thread_done) = (Arc::clone(&flag), Arc::clone(&done));
         let other = thread::spawn(move || {
             for _ in 0..2000 {
                 // The flag is raised again only once the reactor's thread has lowered it.
-                while its_flag.load(Ordering::SeqCst) && !its_done.load(Ordering::SeqCst) {
+                while thread_flag.load(Ordering::SeqCst) && !thread_done.load(Ordering::SeqCst) {
                     thread::yield_now();
                 }
-                its_flag.store(true, Ordering::SeqCst);
+                thread_flag.store(true, Ordering::SeqCst);
                 waker.wake();
             }
         });
@@ -177,6 +181,7 @@ fn more_operations_than_the_queue_holds_all_complete() {
         for token in 0..count {
             reactor.start(user, token, Op::Writable(Arc::clone(&socket)));
         }
+
         let mut seen = vec![false; usize::try_from(count).unwrap()];
         for _ in 0..count {
             let done = next_done(&mut reactor, user);
@@ -191,7 +196,7 @@ fn an_operation_beyond_the_limit_ends_at_once_with_an_error() {
     for backend in BACKENDS {
         let (mut reactor, user) = new_reactor(backend);
         let (socket, _peer) = sockets();
-        // The waker takes one place.
+        // The waker's own operation counts towards the limit.
         for token in 1..MAX_IN_FLIGHT as u64 {
             reactor.start(user, token, Op::Readable(Arc::clone(&socket)));
         }
@@ -212,6 +217,7 @@ fn a_dropped_reactor_frees_the_memory_of_operations_under_way() {
         reactor.start(user, 1, op);
         reactor.turn().unwrap();
         assert_eq!(Arc::strong_count(&landing), 2);
+
         drop(reactor);
         assert_eq!((Arc::strong_count(&landing), Arc::strong_count(&socket)), (1, 1));
     }
@@ -253,7 +259,7 @@ impl Watch for CountingSource {
     }
 }
 
-/// In each of these cases, the reactor would wait for longer than the test may take if it missed the event.
+/// If the reactor missed the event in one of these cases, it would wait for longer than the test may take.
 #[test]
 fn an_event_of_a_watched_source_ends_a_wait() {
     let new_reactor = |polling| Reactor::new(Options { backend: None, polling }).unwrap();
@@ -275,7 +281,7 @@ fn an_event_of_a_watched_source_ends_a_wait() {
 }
 
 #[test]
-fn only_a_busy_reactor_does_not_sleep_when_nothing_comes() {
+fn an_idle_reactor_sleeps_unless_its_polling_is_busy() {
     let wait = Duration::from_millis(1);
     let cases = [(Polling::Busy, 0), (Polling::Adaptive, 1), (Polling::Sleeping, 1)];
     for (polling, expected_sleeps) in cases {

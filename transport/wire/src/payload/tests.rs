@@ -10,7 +10,7 @@ fn object() -> Object {
     Object { table: "shop/hotels".to_owned(), key: vec![0, 1, 2] }
 }
 
-/// An Init. Roots 1 and others differ in all optional fields.
+/// An Init of this root. Root 1 has all optional fields, and other roots have none of them.
 fn init(root: u128) -> Init {
     Init {
         root: InstanceId(root),
@@ -65,32 +65,33 @@ fn entries() -> impl Iterator<Item = Entry> {
 }
 
 #[test]
-fn what_is_written_is_read_back() {
+fn an_entry_is_decoded_as_it_was_encoded() {
     for entry in entries() {
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry.clone()), "{entry:?}");
     }
 }
 
 #[test]
-fn what_is_kept_of_a_root_is_read_back() {
+fn a_kept_root_is_decoded_as_it_was_encoded_and_names_its_stored_values() {
     let point = Point { cursor: SeqNum(4), counter: 2 };
     let result = Stored::Large(ValueId(9));
     let end = End { status: Status::Failed, result, point, kept_until_ns: 77 };
-    for past in [KeptRoot { init: init(1), end: None }, KeptRoot { init: init(2), end: Some(end) }]
+    for kept in [KeptRoot { init: init(1), end: None }, KeptRoot { init: init(2), end: Some(end) }]
     {
-        let whole = past.encode();
-        assert_eq!(KeptRoot::decode(&whole), Ok(past.clone()));
+        let whole = kept.encode();
+        assert_eq!(KeptRoot::decode(&whole), Ok(kept.clone()));
         for len in 0..whole.len() {
-            assert!(KeptRoot::decode(&whole[..len]).is_err(), "{past:?} cut to {len}");
+            assert!(KeptRoot::decode(&whole[..len]).is_err(), "{kept:?} cut to {len}");
         }
+
         let mut named = Vec::new();
-        past.stored_values(|value| named.push(value.id));
-        assert_eq!(named, past.end.map_or(vec![], |_| vec![ValueId(9)]));
+        kept.stored_values(|value| named.push(value.id));
+        assert_eq!(named, kept.end.map_or(vec![], |_| vec![ValueId(9)]));
     }
 }
 
 #[test]
-fn cut_or_lengthened_records_are_refused() {
+fn a_record_that_is_truncated_or_has_an_extra_byte_is_refused() {
     for entry in entries() {
         let whole = entry.encode();
         for len in 0..whole.len() {
@@ -119,7 +120,7 @@ fn a_flipped_byte_is_an_error_or_another_record_but_never_a_panic() {
 }
 
 #[test]
-fn the_intent_stream_says_which_roots_begin_and_end() {
+fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
     let entry = |init, body| Entry { instance: InstanceId(1), run: RunId(2), init, body };
     let inits = |roots: &[u128]| Intent::Inits(roots.iter().copied().map(InstanceId).collect());
     let read = |entry: Entry| intent(&entry.encode()).unwrap();
@@ -140,11 +141,11 @@ fn the_intent_stream_says_which_roots_begin_and_end() {
 }
 
 #[test]
-fn records_count_as_what_they_are_for() {
-    let counted =
+fn the_kind_of_a_record_follows_from_its_body() {
+    let kind_of =
         |body| kind(&Entry { instance: InstanceId(1), run: RunId(2), init: None, body }.encode());
-    assert_eq!(counted(Body::Fence), Some(Kind::Fence));
-    assert_eq!(counted(Body::Init), Some(Kind::Init));
-    assert_eq!(counted(Body::Begin), Some(Kind::Step));
+    assert_eq!(kind_of(Body::Fence), Some(Kind::Fence));
+    assert_eq!(kind_of(Body::Init), Some(Kind::Init));
+    assert_eq!(kind_of(Body::Begin), Some(Kind::Step));
     assert_eq!(kind(b"nonsense"), None);
 }

@@ -9,11 +9,11 @@ use super::super::tests::{OwnDevice, wait_for};
 use super::*;
 use crate::choice::Choice;
 
-/// The most numbers that a sender sends without an answer.
+/// The tests send consecutive numbers as messages. At most this many of them are without an answer at once.
 const UNANSWERED_MAX: u64 = 64;
 
-/// One end of a lane.
-struct End {
+/// The node at one end of a lane.
+struct Node {
     endpoint: Endpoint<Rdma>,
     reactor: SharedReactor,
     /// The lane, if it is up.
@@ -24,7 +24,7 @@ struct End {
     arrived: u64,
 }
 
-impl End {
+impl Node {
     fn new() -> Self {
         let reactor = Reactor::shared(Options::default()).unwrap();
         let transport = Rdma::new(reactor.clone(), Choice::Rdma);
@@ -69,8 +69,8 @@ impl End {
 /// Two ends with traffic between them. The sender sends consecutive numbers, and dials again whenever its
 /// lane is down. The receiver answers how many have arrived.
 struct Load {
-    sender: End,
-    receiver: End,
+    sender: Node,
+    receiver: Node,
     address: String,
     last_dialled: Option<LaneId>,
     /// The next number to send.
@@ -79,7 +79,7 @@ struct Load {
 
 impl Load {
     fn new() -> Self {
-        let (sender, mut receiver) = (End::new(), End::new());
+        let (sender, mut receiver) = (Node::new(), Node::new());
         let address = receiver.endpoint.listen(&format!("{}:0", OwnDevice::ADDRESS)).unwrap();
         Self { sender, receiver, address, last_dialled: None, next: 0 }
     }
@@ -177,20 +177,21 @@ fn a_lane_goes_back_to_rdma_when_its_device_is_back_and_no_message_is_lost() {
     OwnDevice::add();
     wait_for("the device at both ends", || {
         load.turn();
-        let has_own = |end: &mut End| {
+        let has_own = |end: &mut Node| {
             end.transport().devices.iter().any(|device| device.name() == OwnDevice::NAME)
         };
         has_own(&mut load.sender) && has_own(&mut load.receiver)
     });
 
-    // When the lane over TCP began, the side that closed its adapter first had none. So its reason is the new
-    // adapter. The other side may still have had its own, and then it has another reason.
+    // When the lane over TCP began, at least one side had closed its adapter already. That side now gives
+    // `NewDevice` as its reason for TCP. The other side may still have had its adapter open, and then gives
+    // another reason.
     let reasons = [load.sender.carrier(), load.receiver.carrier()];
     assert!(reasons.contains(&Some(Carrier::Tcp(NoRdma::NewDevice))), "{reasons:?}");
 
     load.sender.transport().trials.make_all_due(Instant::now());
     load.run_over("a lane over RDMA again", |carrier| carrier == Carrier::Rdma);
-    // The lane has ended once, and in good order.
+    // The lane has ended only once: to be dialled again over RDMA.
     assert_eq!(load.sender.down_reasons, [DownReason::Renewed]);
 }
 
@@ -203,7 +204,7 @@ fn a_trial_that_fails_does_not_end_the_lane() {
     let peer = load.receiver.transport();
     peer.devices.clear();
     peer.open_attempts = 0;
-    // These are more trials than the ring of the conversation has room for at once.
+    // The messages of this many trials do not fit into the conversation's ring at once, so the ring wraps.
     for _ in 0..100 {
         load.run_failing_trial();
         assert_eq!(load.sender.carrier(), Some(Carrier::Tcp(NoRdma::PeerCannot)));
