@@ -14,5 +14,5 @@
       register: backup_made
       changed_when: true
 
-    - name: Show what the backup has
+    - name: Show the description of the backup
       ansible.builtin.debug: {msg: "{{ backup_made.stdout | from_json }}"}

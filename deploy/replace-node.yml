@@ -60,7 +60,7 @@
       changed_when: true
       # The cluster may have replaced the node by itself meanwhile.
       failed_when: replaced.rc != 0 and 'is a member already' not in replaced.stderr
-      # Pairs each member that has no host any more with a host that is no member yet.
+      # Pairs each member that has no host any more with a host that is not a member yet.
       loop: "{{ replace_members | difference(replace_hosts) | zip(replace_hosts | difference(replace_members)) }}"
       vars:
         replace_members: "{{ (replace_listed.stdout | from_json).members }}"

@@ -1,6 +1,6 @@
-# Makes a new cluster from a backup, on hosts without a cluster. Name the backup with `-e backup_source=`, as
-# `backup.yml` has shown it. If the backup is in a directory, all storage hosts need that directory. If it is
-# in a bucket, set `backup_environment` as for backup.yml.
+# Makes a new cluster from a backup, on hosts without a cluster. Name the backup with `-e backup_source=`,
+# using the location that backup.yml has printed. If the backup is in a directory, all storage hosts need that
+# directory. If it is in a bucket, set `backup_environment` as for backup.yml.
 - name: Check everything before anything changes
   hosts: halfmoon
   become: true

@@ -1,5 +1,5 @@
 # Replaces the certificates of all nodes, of the metadata store and of the administrator by new ones. No node
-# restarts. site.yml also replaces certificates, but only in the last third of their time.
+# restarts. site.yml also replaces certificates, but only in the last third of their lifetime.
 - name: Replace the certificates of nodes
   hosts: halfmoon
   become: true
@@ -22,7 +22,8 @@
     - name: Make new certificates, and copy them
       ansible.builtin.include_role: {name: credentials}
 
-    # The first line is the serial number of the file, and the second one that of the node's connections.
+    # The command prints two serial numbers: that of the certificate file, and that of the certificate that
+    # the node presents.
     - name: Wait until the nodes use the new certificates
       ansible.builtin.shell:
         executable: /bin/bash

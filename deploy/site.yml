@@ -85,6 +85,7 @@
           - --json
           - "--meta={{ halfmoon_meta }}"
           - "--members={{ groups.storage[:3] | map('extract', hostvars, 'host_id') | join(',') }}"
+          # An argument must not be empty. So with authentication, this one only repeats a default.
           - "{{ '--durability=flush' if halfmoon_authentication else '--without-authentication' }}"
       register: founded
       changed_when: (founded.stdout | from_json).founded

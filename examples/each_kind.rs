@@ -6,7 +6,8 @@ use halfmoon::{App, Ctx, Protocol, Result, Table};
 /// Values of this length are kept outside the log.
 const LARGE: usize = 100_000;
 
-/// The value of this name, at its full length.
+/// The value that belongs to a name: the name itself, repeated up to [`LARGE`] bytes if it begins with
+/// `large`.
 fn value(name: &str) -> Vec<u8> {
     let len = if name.starts_with("large") { LARGE } else { name.len() };
     name.bytes().cycle().take(len).collect()

@@ -1,5 +1,5 @@
-//! Large values. A function reads them in memory that it shares with its engine, where the network has
-//! written them.
+//! Large values. The network writes them straight into memory that a function shares with its engine, and the
+//! function reads them there.
 //!
 //! Run `halfmoon deploy target/debug/examples/large_values`, then `halfmoon invoke store 1048576` and
 //! `halfmoon invoke look`.

@@ -1,8 +1,8 @@
-//! Functions that wait for a service outside. Thousands of them wait at once, in a few processes.
+//! Functions that wait for an external service. Thousands of them wait at once, in a few processes.
 //!
-//! Start a service that answers `POST` over HTTP, for example at port 8080. Then run
+//! Start a service that answers `POST` over HTTP, for example at port 9000. Then run
 //! `halfmoon deploy target/debug/examples/payments` and
-//! `halfmoon invoke charge '{"order":"o-17","provider":"127.0.0.1:8080"}'`.
+//! `halfmoon invoke charge '{"order":"o-17","provider":"127.0.0.1:9000"}'`.
 
 use std::io::{Read as _, Write as _};
 use std::time::Duration;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use halfmoon::{App, Ctx, Error, Result};
 use rustix::process::Pid;
 
-/// Finds files that this function can read: this one, or all those below this directory. Empty files do not
-/// count, because the sandbox may show a closed file as an empty one.
+/// Adds the files at or below `path` that the function can read to `found`. Empty files do not count, because
+/// the sandbox may show a hidden file as an empty one.
 fn readable(path: &Path, found: &mut Vec<PathBuf>) {
     if path.is_dir() {
         for entry in fs::read_dir(path).into_iter().flatten().flatten() {
@@ -20,7 +20,7 @@ fn readable(path: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// The numbers of all processes that can be seen.
+/// The ids of all processes that the function can see.
 fn processes() -> impl Iterator<Item = i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
@@ -37,8 +37,8 @@ fn pry(_: &mut Ctx, places: Vec<String>) -> Result<Vec<String>> {
     let files = files.into_iter().filter(|path| *path != own);
     let mut found: Vec<String> = files.map(|path| path.display().to_string()).collect();
 
-    let this = i32::try_from(std::process::id()).map_err(Error::app)?;
-    for process in processes().filter(|process| *process != this) {
+    let own_pid = i32::try_from(std::process::id()).map_err(Error::app)?;
+    for process in processes().filter(|process| *process != own_pid) {
         if fs::read(format!("/proc/{process}/environ")).is_ok_and(|text| !text.is_empty()) {
             found.push(format!("environment of process {process}"));
         }

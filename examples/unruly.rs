@@ -60,16 +60,19 @@ fn wait(_: &mut Ctx, input: &[u8]) -> Result<Vec<u8>> {
     Ok(b"waited".to_vec())
 }
 
-/// Counts three times, and waits twice in between, as `wait` does. The first attempt ends early, after one
-/// count. Returns the counter `others` at the beginning, and the three counts.
+/// Counts three times. Between the counts, the function waits as [`wait`] does, for the files `INPUT.1` and
+/// `INPUT.2`. The first attempt fails after one count. Returns the value that the counter `others` had at the
+/// beginning, and the three counts.
 fn linger(ctx: &mut Ctx, input: &[u8]) -> Result<Vec<u8>> {
     let name = String::from_utf8_lossy(input);
     let others = ctx.read("counters", "others")?;
     let mut numbers = vec![others.map_or_else(Vec::new, |others| others.to_vec())];
     numbers.push(count(ctx, input)?);
+
     if OpenOptions::new().create_new(true).write(true).open(&*name).is_ok() {
         return Err(Error::retry("its first attempt ends early"));
     }
+
     for gate in 1..=2 {
         wait(ctx, format!("{name}.{gate}").as_bytes())?;
         numbers.push(count(ctx, input)?);
@@ -89,6 +92,7 @@ fn scribble(ctx: &mut Ctx, _: &[u8]) -> Result<Vec<u8>> {
 /// The bytes that are overwritten: the header, both rings, and a part of the arena.
 const NOISE_BYTES: u64 = 1 << 20;
 
+/// The start and end addresses of the memory that this process shares with its engine.
 fn shared_memory() -> Result<(u64, u64)> {
     let maps = std::fs::read_to_string("/proc/self/maps").map_err(Error::app)?;
     let line = maps.lines().find(|line| line.contains("halfmoon-channel"));

@@ -1,4 +1,4 @@
-//! The command line: each comment here is also the text that `--help` shows.
+//! The command line. The doc comments of commands and options are also the text that `--help` shows.
 
 mod backup;
 pub(crate) mod bench;
@@ -64,11 +64,11 @@ pub(crate) enum Command {
     /// The command writes the cluster into the metadata store, and starts nothing. After that, run `halfmoon
     /// run` on each machine. If the same cluster exists already, nothing changes, and the exit code is 0.
     Found(Found),
-    /// Require certificates and tokens from now on, in a cluster that was founded without.
+    /// Require certificates and tokens from now on, in a cluster that was founded without them.
     ///
-    /// Stop all nodes first, because nodes with certificates do not talk to nodes without. Afterwards, nodes
-    /// that other machines reach only start with --tls-dir, and engines also need --tokens. Nodes of release
-    /// 0.1.0 do not start any more.
+    /// Stop all nodes first, because nodes with certificates do not talk to nodes that have none. Afterwards,
+    /// a node that other machines can reach needs --tls-dir to start, and an engine also needs --tokens.
+    /// Nodes of release 0.1.0 do not start any more.
     Protect(Protect),
     /// Make certificates for nodes and users.
     #[command(subcommand)]
@@ -94,22 +94,22 @@ pub(crate) enum Command {
     Token(Tokens),
     /// Show the settings, and where each comes from: flag, environment, file or default.
     Config(Config),
-    /// Copy all data of a running cluster, for the case that its disks are lost.
+    /// Copy all data of a running cluster, in case its disks are lost.
     ///
-    /// Calls go on meanwhile. The backup has the cluster as it was at one moment, with everything that was
-    /// acknowledged before the command began. Exit code 0: the backup is whole. An interrupted backup
-    /// is never used.
+    /// Calls go on meanwhile. The backup holds the cluster as it was at one moment, with everything that was
+    /// acknowledged before the command began. Exit code 0: the backup is complete. An interrupted backup is
+    /// never used.
     Backup(Backup),
     /// Found a new cluster from a backup.
     ///
     /// On one machine, this fills the data directory of `halfmoon dev`. On several machines, run it once for
-    /// each storage node, with --node, --data-dir and --meta, and start the nodes then. If it is interrupted,
-    /// run it again.
+    /// each storage node, with --node, --data-dir and --meta, and then start the nodes. If the command is
+    /// interrupted, run it again.
     Restore(Restore),
     /// Check what a cluster has on its disks: logs, replicas, steps, state.
     ///
     /// Exit code 0: everything is sound. 1: there is a flaw that no crash explains, or something could not be
-    /// checked. While a node runs, its log is checked, and its state is not.
+    /// checked. If a node is running, only its log is checked, not its state.
     Verify(Verify),
     /// Check whether this host is set up for RDMA, io_uring and durable writes, and say what to change.
     ///
@@ -132,7 +132,8 @@ impl Command {
         matches!(self, Self::Run(_) | Self::Dev(_))
     }
 
-    /// Whether the command may connect to nodes or to the metadata store, and so needs its certificates.
+    /// Whether the command may connect to nodes or to the metadata store, and so needs the certificates in
+    /// `--tls-dir`.
     pub(crate) const fn connects(&self) -> bool {
         !matches!(
             self,
@@ -152,7 +153,7 @@ impl Command {
         is_demo || is_child || matches!(self, Self::Dev(_) | Self::Bench(_))
     }
 
-    /// The cluster of a command that uses the metadata store, and sends no requests to engines.
+    /// The options that name the cluster, for the commands that work on its metadata store directly.
     pub(crate) fn meta_target_mut(&mut self) -> Option<&mut MetaTarget> {
         if let Self::Node(node) = self {
             return Some(node.meta_target_mut());
@@ -202,8 +203,8 @@ pub(crate) struct LocalCluster {
     pub(crate) spares: u32,
 
     /// When effects are acknowledged: once they are flushed on two of three disks, or once they are in the
-    /// memory of two of three nodes (faster, but lost with the power). It cannot be changed after the first
-    /// start.
+    /// memory of two of three nodes (faster, but lost if the power fails). This cannot be changed after the
+    /// first start.
     #[arg(long, value_enum, ignore_case = true, default_value_t = Durability::Flush,
         env = "HALFMOON_DURABILITY")]
     pub(crate) durability: Durability,
@@ -280,13 +281,13 @@ pub(crate) struct Found {
     pub(crate) members: Vec<u32>,
 
     /// When effects are acknowledged: once they are flushed on a quorum of disks, or once they are in the
-    /// memory of a quorum of nodes (faster, but lost with the power). It cannot be changed later.
+    /// memory of a quorum of nodes (faster, but lost if the power fails). This cannot be changed later.
     #[arg(long, value_enum, ignore_case = true, default_value_t = Durability::Flush,
         env = "HALFMOON_DURABILITY")]
     pub(crate) durability: Durability,
 
-    /// Let nodes and clients take part without certificates and tokens. Whoever reaches the ports of nodes
-    /// can then read and change everything, and run programs on the machines of engines.
+    /// Let nodes and clients take part without certificates and tokens. Anyone who can reach the nodes' ports
+    /// can then read and change everything, and run programs on the engines' machines.
     #[arg(long)]
     pub(crate) without_authentication: bool,
 
@@ -312,11 +313,12 @@ pub(crate) struct Demo {
         value_parser = ["travel", "movie", "retwis", "bank"])]
     pub(crate) app: String,
 
-    /// Clients that change something while parts of the cluster are killed.
+    /// The number of clients that send changes while parts of the cluster are killed.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=80))]
     pub(crate) clients: u32,
 
-    /// The directory for the report. The cluster's state lies beside it and is deleted at the end.
+    /// The directory for the report. The cluster's state is kept in its subdirectory `state`, and is deleted
+    /// at the end.
     #[arg(long, default_value = "halfmoon-demo", value_parser = paths::path())]
     pub(crate) output: PathBuf,
 
@@ -324,32 +326,33 @@ pub(crate) struct Demo {
     #[arg(long)]
     pub(crate) json: bool,
 
-    /// Requests of the mix per second.
+    /// Requests per second while latency is measured. The requests are the application's usual mix.
     #[arg(long, default_value_t = 50.0)]
     pub(crate) rate: f64,
 
-    /// Seconds per slice of the mix.
+    /// Seconds per slice. Latency is measured in slices of time, in which the protocols take turns.
     #[arg(long, default_value_t = 5)]
     pub(crate) seconds: u64,
 
-    /// Slices of the mix per protocol.
+    /// The number of slices for each protocol.
     #[arg(long, default_value_t = 3)]
     pub(crate) slices: u32,
 
-    /// Audited changes per protocol, such as reservations.
+    /// The number of changes, such as reservations, that are made and audited under each protocol.
     #[arg(long, default_value_t = 1000)]
     pub(crate) reservations: u32,
 
-    /// Do a tenth of everything, to see that it works.
+    /// Make a short run, to see that the demo works: a tenth of the changes, slices of one second, and fewer
+    /// faults.
     #[arg(long)]
     pub(crate) quick: bool,
 
     /// Add more faults under each protocol. More sequencers are killed. An engine, a storage node and
-    /// sequencers are stopped until the others have given them up, and then go on. Others are cut off from
-    /// the rest for as long, in one direction or both. A storage node loses its disk, and a spare replaces
-    /// it. At the end, the disks of all storage nodes are checked as `halfmoon verify` does. Nodes dial each
-    /// other through relays for this, which takes some time. With `--transport rdma` there are no relays, and
-    /// no node is cut off.
+    /// sequencers are paused until the rest take them for dead, and are then resumed. Other nodes are cut off
+    /// from the network for just as long, in one direction or both. A storage node loses its disk, and a
+    /// spare replaces it. At the end, the disks of all storage nodes are checked as `halfmoon verify` does.
+    /// So that they can be cut off, nodes connect to each other through relays, which add some delay. With
+    /// `--transport rdma` there are no relays, and no node is cut off.
     #[arg(long)]
     pub(crate) chaos: bool,
 
@@ -395,7 +398,7 @@ pub(crate) struct Config {
 /// The token that a command sends, and the authorities that it trusts.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Trust {
-    /// The token for requests, or `@` and the file that has it.
+    /// The token for requests, or `@FILE` to read it from a file.
     #[arg(long, env = "HALFMOON_TOKEN", hide_env_values = true, hide_default_value = true)]
     pub(crate) token: Option<Token>,
 
@@ -454,8 +457,8 @@ pub(crate) struct Deploy {
     #[arg(long)]
     pub(crate) protocol: Option<String>,
 
-    /// Deploy tables that are declared transactional as plain ones: for boki and unlogged, which have no
-    /// transactions. A function that begins one is refused there.
+    /// Deploy tables that are declared transactional as plain ones. This is for boki and unlogged, which have
+    /// no transactions. A function that begins a transaction on such a table is refused.
     #[arg(long)]
     pub(crate) without_transactions: bool,
 }
@@ -466,9 +469,9 @@ pub(crate) struct Invoke {
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) function: String,
 
-    /// The input, as text. With `-`, it is read from standard input: `- < order.json`. A single line from
-    /// there loses its line end, so `echo visits | halfmoon invoke count -` counts `visits`. Anything else is
-    /// passed on unchanged.
+    /// The input, as text. With `-`, it is read from standard input: `- < order.json`. If that input is a
+    /// single line, its line ending is removed, so `echo visits | halfmoon invoke count -` counts `visits`.
+    /// Anything else is passed on unchanged.
     #[arg(default_value = "{}")]
     pub(crate) input: String,
 
@@ -499,8 +502,9 @@ mod tests {
         let line = "halfmoon -v dev --transport tcp --log warn";
         let cli = Cli::try_parse_from(line.split(' ')).unwrap();
         let Command::Dev(dev) = cli.command else { panic!("{:?}", cli.command) };
-        let of_node = ["halfmoon", "run", "--role", "storage", "--node", "1", "--data-dir", "d"];
-        let arguments = of_node.into_iter().chain(["--meta", "m"]).map(OsString::from);
+        let node_command =
+            ["halfmoon", "run", "--role", "storage", "--node", "1", "--data-dir", "d"];
+        let arguments = node_command.into_iter().chain(["--meta", "m"]).map(OsString::from);
         let passed_on = cli.common.arguments().into_iter().chain(dev.cluster.settings.arguments());
         let node = Cli::try_parse_from(arguments.chain(passed_on)).unwrap();
         assert_eq!((node.common.verbose, node.common.log.as_deref()), (1, Some("warn")));

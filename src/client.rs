@@ -21,8 +21,8 @@ pub(crate) fn get(path: &str) -> Call<'_> {
     Call { method: Method::GET, path, headers: &[], body: Bytes::new(), timeout: STATUS_TIMEOUT }
 }
 
-/// Whether a request invokes a function, or asks about an invocation. An engine takes these at its address
-/// for callers. It may take all others at a second address, which is for administration.
+/// Whether a request invokes a function, or asks about an invocation. An engine takes these requests at its
+/// gateway address. It may take all other requests at a second address, which is for administration.
 fn is_for_callers(request: &Call<'_>) -> bool {
     request.path.starts_with("/v1/functions/")
         || request.method == Method::GET && request.path.starts_with("/v1/invocations/")
@@ -42,11 +42,12 @@ pub(crate) fn percent_encode(text: &str) -> String {
     encoded
 }
 
-/// Sends a request to the servers that the target names, or else to the engines of the target's cluster: to
-/// one after the other, until one accepts it.
+/// Sends a request to the servers that the target names, or else to the engines of the target's cluster. The
+/// servers are tried one after the other, until one accepts the connection.
 pub(crate) fn send(target: &Target, request: &Call<'_>) -> anyhow::Result<Reply> {
     let servers = servers(target, request)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+
     let mut last_error = None;
     for server in servers {
         match runtime.block_on(Client::new(server).send(request.clone())) {
@@ -73,6 +74,7 @@ fn servers(target: &Target, request: &Call<'_>) -> anyhow::Result<Vec<Server>> {
         None => Layout::new(target.data_dir.clone())?.open()?,
     };
     let is_for_callers = is_for_callers(request);
+
     let mut engines = Vec::new();
     for node in nodes::list(&*store)? {
         let address = if is_for_callers { node.gateway } else { node.admin.or(node.gateway) };
@@ -84,8 +86,8 @@ fn servers(target: &Target, request: &Call<'_>) -> anyhow::Result<Vec<Server>> {
     Ok(engines)
 }
 
-/// Parses a list of servers, separated by commas. A name that cannot be resolved is skipped. It is an error
-/// only if no other name can be resolved.
+/// Parses a list of servers, separated by commas. A name that cannot be resolved is skipped. The function
+/// fails only if no name can be resolved.
 fn parse_servers(list: &str, credentials: &Credentials) -> anyhow::Result<Vec<Server>> {
     let mut servers = Vec::new();
     let mut last_error = None;

@@ -35,10 +35,10 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
     let common = cli.common;
     if let Some(directory) = common.tls_dir.as_deref().filter(|_| cli.command.connects()) {
         let certificates = Certificates::open(directory)?;
-        // The settings of a user may name that user's certificate, which may be for another cluster. So a
-        // cluster on this machine uses only the certificate of a node.
-        let is_of_node = certificates.now().content().is_some_and(names_node);
-        if is_of_node || !cli.command.is_on_one_machine() {
+        // A user's settings may name a personal certificate, perhaps for another cluster. So a command that
+        // runs a cluster on this machine ignores the certificate, unless it is a node's.
+        let is_node_certificate = certificates.now().content().is_some_and(names_node);
+        if is_node_certificate || !cli.command.is_on_one_machine() {
             certificates.choose();
         }
     }

@@ -79,7 +79,8 @@ pub(crate) fn parse() -> anyhow::Result<(Cli, Origins)> {
     Ok((cli, origins))
 }
 
-/// Some settings exclude each other. Of these, removes the ones with the weaker source.
+/// Resolves conflicts between settings that exclude each other, such as `server` and `data_dir`: the setting
+/// with the weaker source is removed.
 fn drop_overruled(cli: &mut Cli, origins: &Origins) {
     if let Some(target) = cli.command.target_mut() {
         let [server, meta, data_dir] = ["server", "meta", "data_dir"].map(|name| origins.of(name));
@@ -119,13 +120,9 @@ fn read(path: &Path, must_exist: bool) -> anyhow::Result<Option<Values>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && !must_exist => {
             return Ok(None);
         }
-
         // A service often may not read its user's home directory.
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied && !must_exist => {
-            halfmoon_cluster::output::complain(&anyhow!(
-                "{} is passed over: {error}",
-                path.display()
-            ));
+            halfmoon_cluster::output::complain(&anyhow!("{} is ignored: {error}", path.display()));
             return Ok(None);
         }
         Err(error) => {
@@ -153,7 +150,7 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
         [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
         [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
         text => {
-            let text = std::str::from_utf8(text).context("it is not UTF-8; save it as that")?;
+            let text = std::str::from_utf8(text).context("it is not UTF-8; save it as UTF-8")?;
             Ok(text.to_owned())
         }
     }
@@ -247,7 +244,7 @@ fn with_defaults(command: clap::Command, values: &Values) -> clap::Command {
         let mut default = values.get(arg.get_id().as_str()).map(OsString::from);
 
         // `clap` reads the variable itself, but takes quotes and white space literally. If the variable has
-        // some, its clean value becomes the default instead.
+        // either, its cleaned value becomes the default instead.
         let raw = std::env::var_os(&variable);
         let clean = raw.as_deref().and_then(unquoted);
         if clean != raw {
@@ -264,7 +261,7 @@ fn with_defaults(command: clap::Command, values: &Values) -> clap::Command {
 }
 
 /// Returns the value of an environment variable. An empty variable has none. Quotes around the value are
-/// removed, because some programs pass on the quotes of a file of variables.
+/// removed, because some programs keep the quotes when they read variables from a file.
 fn unquoted(raw: &OsStr) -> Option<OsString> {
     let Some(text) = raw.to_str() else { return Some(raw.to_owned()) };
     let text = text.trim();
@@ -290,7 +287,7 @@ fn origins(matches: &ArgMatches, values: &Values) -> BTreeMap<String, Origin> {
     let mut origins = BTreeMap::new();
     for setting in settings().get_arguments() {
         let name = setting.get_id().as_str();
-        // This is an error if the command does not take the setting.
+        // `try_contains_id` fails if the command does not take the setting.
         if innermost.try_contains_id(name).is_err() {
             continue;
         }
@@ -401,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_line_and_what_is_allowed() {
+    fn an_error_in_a_file_names_the_line_and_the_allowed_values() {
         for (wrong, parts) in [
             ("prot = 1", &["line 2", "prot", "`port`"][..]),
             ("engines = 17", &["line 2", "17", "--engines", "1..=16"]),

@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Whether an engine has started this process for its functions, or asks what they are.
+/// Whether an engine has started this process to run its functions, or to list them.
 fn is_function_binary() -> bool {
     [halfmoon::DESCRIBE_ENV, "HALFMOON_CHANNEL_FD"]
         .iter()

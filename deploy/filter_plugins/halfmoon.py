@@ -18,8 +18,8 @@ def is_back(cluster, role, number):
     if role != "storage":
         return True
     storage = [other for other in nodes if (other["role"], other["state"]) == ("storage", "up")]
-    most = max(other.get("watermark", 0) for other in storage)
-    return node.get("watermark", 0) + BEHIND_MAX >= most
+    highest = max(other.get("watermark", 0) for other in storage)
+    return node.get("watermark", 0) + BEHIND_MAX >= highest
 
 
 def not_up(cluster):

@@ -75,7 +75,7 @@ def program_at(module, port):
 
 
 def keep_open(seconds):
-    """Keeps this process's sockets open in another one, which ends by itself. Returns the number of the latter."""
+    """Keeps this process's sockets open in a background process, which ends by itself. Returns its pid."""
     reader, writer = os.pipe()
     child = os.fork()
     if child:
@@ -119,6 +119,7 @@ def main():
         program = program_at(module, port)
         if program not in module.params["programs"]:
             busy.append("%d is in use by %s: stop it, or choose another port" % (port, program))
+
     pid = keep_open(module.params["seconds"])
     module.exit_json(changed=False, pid=pid, address=address, ports=ports, busy=busy)
 

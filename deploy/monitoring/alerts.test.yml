@@ -1,4 +1,4 @@
-# promtool test rules alerts.test.yml
+# Tests of the alerts. Run them with `promtool test rules alerts.test.yml`.
 #
 # Each test has a time at which alerts fire. Most tests also have an earlier time, before the fault, at which
 # none does.

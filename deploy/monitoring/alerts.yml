@@ -111,13 +111,13 @@ groups:
           summary: The tables of the log are {{ $value | humanizePercentage }} full.
           help: docs/operating/alerts.md#halfmoonlogfillsup
 
-      # New calls are refused once the tables are seven eighths full.
+      # New calls are refused once the log's tables in memory (`log_table_mib`) are seven eighths full.
       - alert: HalfmoonLogFillsUp
         expr: max by (cluster) (halfmoon_log_places / halfmoon_log_places_max) > 0.8
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The tables of the log are {{ $value | humanizePercentage }} full, and soon no call is taken.
+          summary: The tables of the log are {{ $value | humanizePercentage }} full, and new calls will soon be refused.
           help: docs/operating/alerts.md#halfmoonlogfillsup
 
       - alert: HalfmoonLogHeld
@@ -139,8 +139,8 @@ groups:
           help: docs/operating/alerts.md#halfmoonmanytakeovers
 
       - alert: HalfmoonMetadataStoreAway
-        # Only sequencers ask the metadata store every second. The last request of another node may be long
-        # ago.
+        # Only sequencers ask the metadata store every second. Other nodes may not have asked it for a long
+        # time.
         expr: halfmoon_metadata_answers == 0 and on (job, instance) halfmoon_sequencer_epoch
         for: 1m
         labels: { severity: critical }

@@ -15,8 +15,8 @@ rule_files:
 scrape_configs:
   # The alerts and the dashboard ask for a job of this name.
   - job_name: halfmoon
-    # Copy these two files to the directory of this one. The token needs the right `metrics`. For a cluster
-    # that was founded without authentication, remove the three lines.
+    # Copy ca.pem and prometheus.token to the directory of this file. The token needs the right `metrics`. For
+    # a cluster that was founded without authentication, remove the next three lines.
     scheme: https
     tls_config: { ca_file: ca.pem }
     authorization: { credentials_file: prometheus.token }
@@ -36,6 +36,5 @@ scrape_configs:
         # Tells clusters apart, if this Prometheus watches several.
         labels: { cluster: main }
 
-  # There is no job for etcd. Its metrics need a certificate, and with that, Prometheus could change the
-  # metadata.
-  # `halfmoon_metadata_answers` shows whether etcd answers.
+  # There is no job for etcd. Its metrics need a certificate, with which Prometheus could also change the
+  # metadata. `halfmoon_metadata_answers` shows whether etcd answers.

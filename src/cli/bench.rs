@@ -10,8 +10,8 @@ use super::{Durability, NodeSettings, PollingName, STANDBYS, Trust};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Bench {
-    /// The benchmarks log, functions, ops, overhead, switching, travel, recovery, failover, peers and scale,
-    /// with one report for all.
+    /// Run the benchmarks log, functions, ops, overhead, switching, travel, recovery, failover, peers and
+    /// scale, and write one report for all of them.
     All(BenchAll),
     /// Compare the reports of two runs.
     Compare(BenchCompare),
@@ -31,7 +31,7 @@ pub(crate) enum Bench {
     /// Whether disks, memory and latency stay level under a mixed load while nodes are killed.
     ///
     /// The command also checks that each call happens once, and measures how soon the cluster answers after a
-    /// new start.
+    /// restart.
     Endless(BenchEndless),
     /// One-way delay, small messages per second and bandwidth between two processes, over each transport.
     ///
@@ -49,15 +49,16 @@ pub(crate) enum Bench {
     /// First the share of reads flips between 80 % and 20 %. Then the system's choice is compared with both
     /// protocols at several shares.
     Switching(FunctionBenchmark<switching::Options>),
-    /// Latency of the demo's travel application at rising loads, up to the most that the cluster answers.
+    /// Latency of the demo's travel application at rising loads, up to the highest that the cluster can
+    /// serve.
     Travel(FunctionBenchmark<sweep::Options>),
-    /// How long a call takes if its function crashes on the way, under each protocol.
+    /// How long a call takes if its function crashes partway through, under each protocol.
     Recovery(FunctionBenchmark<recovery::Options>),
-    /// Durable appends beside those of Redis, PostgreSQL, etcd and NATS, and calls of functions beside those
-    /// of Restate.
+    /// Compare durable appends with Redis, PostgreSQL, etcd and NATS, and function calls with Restate.
     ///
-    /// The command starts those that this machine has, and says how to install the others. Each system runs
-    /// with settings that flush data before it is acknowledged. All of them are measured in turn.
+    /// The command starts the systems that are installed on this machine, and says how to install the others.
+    /// Each system runs with settings that flush data before it is acknowledged. All of them are measured in
+    /// turn.
     Peers(BenchPeers),
     /// How many appends clusters of other sizes could make, and what limits them first.
     ///
@@ -120,7 +121,7 @@ pub(crate) struct Report {
     pub(crate) json: bool,
 
     /// Write a report into this directory: a page with plots, the figures as CSV and JSON, and all latencies
-    /// as a log of HdrHistogram.
+    /// as an HdrHistogram log.
     #[arg(long, value_name = "DIRECTORY", value_parser = paths::path())]
     pub(crate) output: Option<PathBuf>,
 }
@@ -150,7 +151,7 @@ pub(crate) struct FunctionBenchmark<Options: Args> {
     #[command(flatten)]
     pub(crate) report: Report,
 
-    /// Use a cluster that runs already, whose metadata lies here: a directory, or
+    /// Use a cluster that runs already, whose metadata is here: a directory, or
     /// `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]` [default: start one on this machine].
     #[arg(long, value_name = "META", value_parser = paths::meta(), conflicts_with = "data_dir")]
     pub(crate) cluster: Option<String>,
@@ -177,7 +178,7 @@ pub(crate) struct BenchContention {
         value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub(crate) clients: Vec<u32>,
 
-    /// Seconds that each load lasts. There are two for each number of clients.
+    /// Seconds that each load lasts. There are two loads for each number of clients.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) seconds: u64,
 
@@ -193,7 +194,8 @@ pub(crate) struct BenchContention {
     pub(crate) settings: NodeSettings,
 }
 
-// The amount of data must become level soon. So results are only kept for a minute by default.
+// Kept results take disk space, and this benchmark waits for disk usage to stop growing. So results are only
+// kept for a minute by default.
 #[derive(Debug, Args)]
 #[command(mut_arg("keep_results_s", |arg| arg.default_value("60")))]
 pub(crate) struct BenchEndless {
@@ -232,7 +234,7 @@ pub(crate) struct BenchTransport {
     #[arg(long)]
     pub(crate) json: bool,
 
-    /// Rounds. Each measures everything once.
+    /// The number of rounds. Each measures everything once.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) rounds: u32,
 
@@ -341,8 +343,8 @@ pub(crate) struct BenchFailover {
     #[arg(long, visible_alias = "death", value_enum, default_value_t = DeathName::Kill)]
     pub(crate) how: DeathName,
 
-    /// With `--role storage`: instead of killing nodes, remove the disk of one, and replace it by a spare.
-    /// This option measures the latency of appends before, during and after each step.
+    /// With `--role storage`: instead of killing nodes, remove the disk of one, and replace that node with a
+    /// spare. This option measures the latency of appends before, during and after each step.
     #[arg(long, requires = "role")]
     pub(crate) replace: bool,
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use halfmoon_cluster::paths;
 
-/// Allowed days for which a certificate is good: up to thirty years.
+/// The allowed lifetimes of a certificate, in days: up to thirty years.
 const DAYS: std::ops::RangeInclusive<i64> = 1..=10_950;
 
 #[derive(Debug, Subcommand)]
@@ -22,17 +22,17 @@ pub(crate) enum Cert {
     ///
     /// NAME is the role and the number of a node, or the name of a user. The result is the directory
     /// AUTHORITY/NAME with ca.pem, cert.pem and key.pem. Copy it to the node's machine, and name it there
-    /// with --tls-dir. With several names, one certificate is for all of them. The same command again
-    /// renews a certificate in the last third of its time, and changes nothing before that.
+    /// with --tls-dir. With several names, one certificate is for all of them. Running the command again
+    /// renews a certificate in the last third of its lifetime, and changes nothing before that.
     #[command(verbatim_doc_comment)]
     Issue(CertIssue),
     /// Revoke the certificates of a node or a user, for example after a theft.
     ///
-    /// This writes AUTHORITY/crl.pem. Copy it into the --tls-dir of all nodes, and name it to etcd with
-    /// --client-crl-file. `halfmoon cert issue` also puts it beside the certificates that it finds or
-    /// makes. A new certificate for the same name is good again.
+    /// This writes AUTHORITY/crl.pem. Copy it into the --tls-dir of all nodes, and pass it to etcd with
+    /// --client-crl-file. `halfmoon cert issue` also puts it beside the certificates that it finds or makes.
+    /// A new certificate for the same name is valid.
     Revoke(CertRevoke),
-    /// Show the holder of the certificate in a directory, and when it ends.
+    /// Show the holder of the certificate in a directory, and when it expires.
     Show(CertShow),
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct CertNew {
     #[arg(long, value_name = "NAME")]
     pub(crate) cluster: String,
 
-    /// Days for which the authority is good.
+    /// Days for which the authority is valid.
     #[arg(long, default_value_t = 3650, value_parser = clap::value_parser!(u32).range(DAYS))]
     pub(crate) days: u32,
 
@@ -73,7 +73,7 @@ pub(crate) struct CertIssue {
     #[arg(long, value_name = "DIR", value_parser = paths::path())]
     pub(crate) out: Option<PathBuf>,
 
-    /// Days for which the certificate is good.
+    /// Days for which the certificate is valid.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(DAYS))]
     pub(crate) days: u32,
 

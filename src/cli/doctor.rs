@@ -12,8 +12,8 @@ pub(crate) struct Doctor {
     #[arg(long)]
     pub(crate) json: bool,
 
-    /// The nodes' data directory, whose disk is tried. If it does not exist yet, the command uses the nearest
-    /// directory above it. A file of 4 MiB is written there and removed [default:
+    /// The nodes' data directory, whose disk is tested. If it does not exist yet, the command uses the
+    /// nearest directory above it. A file of 4 MiB is written there and removed [default:
     /// $XDG_DATA_HOME/halfmoon/dev].
     #[arg(long, env = "HALFMOON_DATA_DIR", value_parser = paths::path())]
     pub(crate) data_dir: Option<PathBuf>,

@@ -20,18 +20,17 @@ pub(crate) enum InvocationsCommand {
     List(InvocationsList),
     /// Show the state of an invocation, or its result.
     Show(InvocationsShow),
-    /// End invocations. What they have done stays done.
+    /// Cancel invocations. Their effects so far are not undone.
     ///
     /// An invocation that is parked, or waits for its next attempt, ends at once. A running one ends at its
     /// next step.
     Cancel(InvocationsNamed),
-    /// Make the next attempt now, for invocations that are parked or wait.
+    /// Make the next attempt now, for invocations that are parked or waiting.
     ///
     /// If a new version was deployed since they failed, they go on with it. Steps that were done are not
     /// repeated.
     Resume(InvocationsResume),
-    /// Run invocations again that were cancelled or ended with an error, with the same input and what is
-    /// deployed now.
+    /// Run cancelled or failed invocations again, with the same input and the version that is deployed now.
     ///
     /// The effects of the old invocation stay, and the new one repeats them. From then on, requests with the
     /// idempotency key of the old invocation get the answer of the new one.

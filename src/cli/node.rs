@@ -11,11 +11,11 @@ use super::Trust;
 pub(crate) enum Node {
     /// List every node: storage nodes, sequencers, engines.
     ///
-    /// STATE is `up`; `down` (it does not answer within 2 s); `copying` (a new member that has not
-    /// copied all of the state yet, and how much it has); `spare` (no member, and ready to be one);
-    /// `leaving` (replaced, and still asked by recoveries or for the state: leave it running); `left`
-    /// (replaced; what it holds is of no use). LOG END and WATERMARK are positions of the log: what the
-    /// node has, and what it has flushed of the epoch's log.
+    /// STATE is `up`; `down` (it does not answer within 2 s); `copying` (a new member that is still copying
+    /// the state); `spare` (ready to become a member); `leaving` (replaced, but recoveries or the new member
+    /// may still need it: leave it running); `left` (replaced, and its data is no longer needed). LOG END is
+    /// the last position of the log that the node has. WATERMARK is the position up to which it has flushed
+    /// the epoch's log.
     List(NodeList),
     /// Put a new storage node in the place of another.
     ///
@@ -30,24 +30,24 @@ pub(crate) enum Node {
     ///
     /// NEW is a spare until it becomes a member. Then it copies the state from the others. Appends go on
     /// meanwhile, and only wait for a moment when the epoch changes. OLD may be down already. If it runs,
-    /// stop it once NEW has everything. OLD never becomes a member again. The next node can be replaced
-    /// after that. In a cluster with tokens, name one with the right `admin` (--token), so that engines
-    /// tell whether they reach NEW.
+    /// stop it once NEW has everything. OLD never becomes a member again. The next node can be replaced once
+    /// NEW has everything. In a cluster with tokens, pass one with the right `admin` (--token), so that the
+    /// command can ask the engines whether they reach NEW.
     ///
-    /// The command waits until NEW has everything. Ctrl-C ends the command and not the change. The same
-    /// command again goes on waiting. Exit code 0: done (with --no-wait: proposed). 1: refused, and nothing
+    /// The command waits until NEW has everything. Ctrl-C ends the command, but not the change. Run the
+    /// command again to go on waiting. Exit code 0: done (with --no-wait: proposed). 1: refused, and nothing
     /// was changed, or another change came in between. 75: interrupted, and the change goes on.
     #[command(verbatim_doc_comment)]
     Replace(NodeReplace),
     /// Forget a node that does not come back, so that others stop looking for it.
     ///
-    /// The command refuses a node that answers, and a storage node that still has a part in the log. If a
+    /// The command refuses a node that answers, and a storage node that the cluster still needs. If a
     /// forgotten node starts again, it is listed again.
     Forget(NodeForget),
 }
 
 impl Node {
-    /// The cluster of the command.
+    /// The options that name the cluster.
     pub(crate) fn meta_target_mut(&mut self) -> &mut MetaTarget {
         match self {
             Self::List(list) => &mut list.cluster,
@@ -85,7 +85,7 @@ pub(crate) struct NodeReplace {
     #[arg(long)]
     pub(crate) no_wait: bool,
 
-    /// Print one JSON object at the end, in place of progress.
+    /// Print one JSON object at the end, instead of progress messages.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -110,8 +110,8 @@ pub(crate) struct MetaTarget {
     #[arg(long, env = "HALFMOON_DATA_DIR", value_parser = paths::path())]
     pub(crate) data_dir: Option<PathBuf>,
 
-    /// Where the cluster's metadata lies: a directory, or `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`
-    /// [default: found in the data directory].
+    /// Where the cluster's metadata is: a directory, or `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]` [default:
+    /// found in the data directory].
     #[arg(long, env = "HALFMOON_META", value_parser = paths::meta())]
     pub(crate) meta: Option<String>,
 }

@@ -8,7 +8,7 @@ use super::Target;
 pub(crate) enum Table {
     /// List the tables, and how each is logged.
     List(Target),
-    /// Show how a table is logged, what has decided that, and its last switches.
+    /// Show how a table is logged, who chose that protocol, and the table's latest switches.
     Show(TableShow),
     /// Decide how a table is logged. The table is switched while functions use it.
     ///

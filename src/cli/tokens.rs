@@ -33,11 +33,12 @@ pub(crate) struct TokenAdd {
     /// A name for the token. Logs show the name, and never the token.
     pub(crate) name: String,
 
-    /// What its holder may do: invoke (call functions), deploy, metrics (read them), admin (everything).
+    /// What the token's holder may do: invoke (call functions), deploy, metrics (read metrics), admin
+    /// (everything).
     #[arg(long, value_delimiter = ',', required = true)]
     pub(crate) rights: Vec<Right>,
 
-    /// The namespaces in which it is valid [default: all].
+    /// The namespaces in which the token is valid [default: all].
     #[arg(long, value_delimiter = ',')]
     pub(crate) namespaces: Vec<String>,
 

@@ -44,7 +44,7 @@ pub(crate) fn run(options: &cli::Backup) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Describes a backup for programs.
+/// Describes a backup as JSON. `place` says where the backup is.
 pub(crate) fn as_json(manifest: &Manifest, place: &str) -> serde_json::Value {
     json!({
         "backup": place,
@@ -68,18 +68,18 @@ pub(crate) fn describe(manifest: &Manifest) -> String {
 
 /// Prints the progress of a command, unless it prints JSON.
 pub(crate) struct ProgressLines {
-    is_wanted: bool,
+    is_enabled: bool,
     /// When the last line of [`Self::progress`] was printed.
     printed_at: Option<Instant>,
 }
 
 impl ProgressLines {
-    pub(crate) const fn new(is_wanted: bool) -> Self {
-        Self { is_wanted, printed_at: None }
+    pub(crate) const fn new(is_enabled: bool) -> Self {
+        Self { is_enabled, printed_at: None }
     }
 
     pub(crate) fn print(&self, line: &str) {
-        if self.is_wanted {
+        if self.is_enabled {
             print(line);
         }
     }

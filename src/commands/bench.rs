@@ -1,4 +1,4 @@
-//! `halfmoon bench`: measurements on a cluster that the command starts itself.
+//! `halfmoon bench`: the benchmarks, and what they share. Most of them start a cluster of their own.
 
 mod all;
 mod compare;
@@ -23,7 +23,7 @@ use halfmoon_wire::NodeId;
 
 use crate::cli::{Bench, Common, NodeSettings};
 
-/// The benchmark's own id among the engines.
+/// The node id of the benchmark's log client, which joins the cluster like an engine.
 const BENCH_NODE: NodeId = NodeId(99);
 /// The id of the client that reads the log at the end.
 const READER_NODE: NodeId = NodeId(98);
@@ -77,12 +77,12 @@ fn function_binary() -> anyhow::Result<PathBuf> {
     std::env::current_exe().context("cannot tell where this program lies")
 }
 
-/// Says where the nodes of a cluster log, to explain an error.
-fn place_of_logs(layout: &Layout) -> String {
+/// A hint for error messages that says where the nodes' log files are.
+fn log_files_hint(layout: &Layout) -> String {
     format!("the nodes' logs are in {}/*.log", layout.root().display())
 }
 
-/// Runs a measurement until it ends. It fails if the user interrupts it.
+/// Runs a measurement until it ends. Returns an error if the user interrupts the measurement.
 fn run_until_interrupted<R>(
     measurement: impl Future<Output = anyhow::Result<R>>,
 ) -> anyhow::Result<R> {
@@ -106,6 +106,7 @@ fn with_directory<R>(
         None => std::env::current_dir()?.join(format!("halfmoon-bench-{}", std::process::id())),
     };
     std::fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display()))?;
+
     let result = act(&path);
     if directory.is_none() && result.is_ok() {
         std::fs::remove_dir_all(&path).ok();

@@ -43,7 +43,7 @@ fn new(options: &CertNew) -> anyhow::Result<()> {
         print(&format!("{place} has the authority of the cluster {cluster} already"));
     }
 
-    warn_of_end(authority.content(), "the authority");
+    warn_of_expiry(authority.content(), "the authority");
     Ok(())
 }
 
@@ -66,7 +66,7 @@ fn issue(options: &CertIssue) -> anyhow::Result<()> {
     let (place, names, days) = (directory.display(), holders(&content), days_left(content.ends));
     let already = if is_new { "" } else { " already" };
     print(&format!("{place} has a certificate for {names}{already}, good for {days} days"));
-    warn_of_end(authority.content(), "the authority");
+    warn_of_expiry(authority.content(), "the authority");
     Ok(())
 }
 
@@ -100,7 +100,7 @@ fn show(options: &CertShow) -> anyhow::Result<()> {
     print(&format!("for      {}", holders(content)));
     print(&format!("hosts    {}", content.hosts.join(", ")));
     print(&format!("days     {}", days_left(content.ends)));
-    warn_of_end(content, "the certificate");
+    warn_of_expiry(content, "the certificate");
     Ok(())
 }
 
@@ -116,7 +116,7 @@ fn days_left(ends: SystemTime) -> u64 {
 }
 
 /// Warns if a certificate has expired or soon will.
-fn warn_of_end(content: &Content, what: &str) {
+fn warn_of_expiry(content: &Content, what: &str) {
     if content.ends <= SystemTime::now() {
         print(&format!("{what} has expired"));
     } else if content.ends_soon(SystemTime::now()) {
@@ -124,7 +124,7 @@ fn warn_of_end(content: &Content, what: &str) {
     }
 }
 
-/// Describes a certificate for programs. `is_new`: this command has made it.
+/// Describes a certificate as JSON. `is_new` says whether this command has made it.
 fn as_json(content: &Content, directory: &Path, is_new: bool) -> Value {
     let names: Vec<&str> = content.names.iter().map(Name::holder).collect();
     json!({

@@ -17,6 +17,7 @@ pub(crate) fn run(
     let Config { server, cluster, port, trust, .. } = options;
     let layout = Layout::new(cluster.data_dir.clone())?;
     let meta = cluster.meta.clone().map_or_else(|| layout.meta(), Ok)?;
+
     let mut settings = vec![
         ("server", json!(server)),
         ("data_dir", json!(layout.root())),

@@ -29,7 +29,7 @@ const BASELINES: &str = "under boki and unlogged, which have no transactions, ob
 
 pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
     if let Some(meta) = &arguments.cluster {
-        return run_on(meta, &arguments);
+        return run_on_existing_cluster(meta, &arguments);
     }
 
     let options = options(&arguments)?;
@@ -62,6 +62,7 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
 
     let supervisor = Supervisor::start(layout.clone(), opened, nodes)?;
     let gateways = Arc::new(Gateways::new(supervisor.cluster()));
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let binary = std::env::current_exe().context("cannot tell where this program lies")?;
     let outcomes = runtime.block_on(async {
@@ -78,9 +79,9 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
     drop(runtime);
     let cluster = supervisor.cluster();
     supervisor.stop();
-
-    // This is read now, after the nodes have noted everything.
+    // The traffic is read after the stop, because nodes write their last figures when they end.
     let traffic = cluster.lane_traffic();
+
     let Some(outcomes) = outcomes else {
         remove(&state)?;
         anyhow::bail!("interrupted");
@@ -90,6 +91,7 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
         .with_context(|| format!("the logs of all nodes are in {}/*.log", state.display()))?;
     let provenance = provenance(&options, &arguments, traffic);
     let page = report::write(&arguments.output, options.app.title(), &outcomes, &provenance)?;
+
     let disks = match arguments.chaos {
         true => Some(verify::cluster(&layout, |line| say(line.into()))?),
         false => None,
@@ -108,22 +110,24 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
         object["flaws_on_disks"] = json!(disks.map(|report| report.flaws));
         print(&object.to_string());
     } else {
-        conclude(&outcomes, disks.as_ref(), traffic, &page.display().to_string(), begin);
+        print_conclusion(&outcomes, disks.as_ref(), traffic, &page.display().to_string(), begin);
     }
 
     Ok(if passes { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Runs the demo on an existing cluster.
-fn run_on(meta: &str, arguments: &Demo) -> anyhow::Result<ExitCode> {
+fn run_on_existing_cluster(meta: &str, arguments: &Demo) -> anyhow::Result<ExitCode> {
     let mut options = options(arguments)?;
     options.faults = Plan::default();
     let (begin, json) = (Instant::now(), arguments.json);
     let say = move |line: String| print_progress(begin, json, &line);
+
     let cluster = Remote::open(meta, arguments.trust.credentials()?)?;
     say(format!("the cluster at {meta} has the engines {}", cluster.names()));
     let durability = cluster.durability()?.to_owned();
     say(BASELINES.into());
+
     let gateways = Arc::new(Gateways::new(Arc::new(cluster)));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let binary = std::env::current_exe()?;
@@ -150,7 +154,7 @@ fn run_on(meta: &str, arguments: &Demo) -> anyhow::Result<ExitCode> {
     if json {
         print(&report::json(&outcomes, &provenance).to_string());
     } else {
-        conclude(&outcomes, None, None, &page.display().to_string(), begin);
+        print_conclusion(&outcomes, None, None, &page.display().to_string(), begin);
     }
 
     let passes = report::verdict(&outcomes).passes();
@@ -158,7 +162,7 @@ fn run_on(meta: &str, arguments: &Demo) -> anyhow::Result<ExitCode> {
 }
 
 /// Prints the last lines: the table, the damage without logging, the place of the report, and the verdict.
-fn conclude(
+fn print_conclusion(
     outcomes: &[Outcome],
     disks: Option<&Report>,
     traffic: Option<LaneTraffic>,
@@ -192,7 +196,7 @@ fn conclude(
             "unlogged: NO damage was found, so these kills prove nothing; the run counts as failed",
         ),
         Some(0) => print(&format!(
-            "unlogged: no damage was found; with {} kills that is chance, `halfmoon demo` makes more",
+            "unlogged: no damage was found; with {} kills that is chance; the full demo makes more",
             verdict.unlogged_kills
         )),
         Some(damage) => print(&format!(
@@ -243,6 +247,7 @@ fn options(arguments: &Demo) -> anyhow::Result<Options> {
         true => arguments.reservations.div_ceil(10),
         false => arguments.reservations,
     };
+
     let app = apps::ALL.into_iter().find(|app| app.name().eq_ignore_ascii_case(&arguments.app));
     Ok(Options {
         app: app.context("there is no such application")?,
@@ -269,8 +274,8 @@ fn uses_relays(arguments: &Demo) -> bool {
 /// Plans the faults of the cluster under each protocol.
 fn plan(arguments: &Demo) -> Plan {
     let (quick, chaos) = (arguments.quick, arguments.chaos);
-    // These nodes are stopped for a while. Later, as many are cut off.
-    let away = match (chaos, quick) {
+    // This many nodes are paused for a while. Later, the same number are cut off.
+    let interrupted = match (chaos, quick) {
         (false, _) => Nodes::default(),
         (true, true) => Nodes { engines: 1, storage: 1, sequencers: 1 },
         (true, false) => Nodes { engines: 1, storage: 1, sequencers: 2 },
@@ -283,8 +288,8 @@ fn plan(arguments: &Demo) -> Plan {
             storage: 1,
             sequencers: if chaos && !quick { 3 } else { 1 },
         },
-        stops: away,
-        cuts: if uses_relays(arguments) { away } else { Nodes::default() },
+        stops: interrupted,
+        cuts: if uses_relays(arguments) { interrupted } else { Nodes::default() },
         replacements: u32::from(chaos),
         pause: Duration::from_millis(900),
     }

@@ -23,6 +23,7 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
             options.binary.display()
         )
     })?;
+
     let mut path = String::from("/v1/deploy?");
     for (name, value) in [("namespace", &options.namespace), ("protocol", &options.protocol)] {
         if let Some(value) = value {

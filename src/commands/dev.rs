@@ -94,6 +94,7 @@ async fn serve(
         is_up = wait_for_cluster(&gateways, layout, options) => is_up?,
         () = stop::wait_for_signal() => return Ok(()),
     }
+
     let engines = gateways.cluster().engines();
     let standbys = if options.in_process { 0 } else { options.cluster.standbys };
     let founded = cluster::read(&*layout.open()?)?;

@@ -29,7 +29,7 @@ enum Grade {
     Ok,
     /// Everything works, but something could be better, or is worth knowing.
     Note,
-    /// Something does not work, or costs much.
+    /// Something does not work, or is much slower than it could be.
     Problem,
 }
 
@@ -50,7 +50,7 @@ impl Finding {
         Self { check, grade: Grade::Ok, found: found.into(), change: None }
     }
 
-    /// An empty `change` means that there is nothing to change.
+    /// Makes a note. An empty `change` means that there is nothing to change.
     fn note(check: &'static str, found: impl Into<String>, change: impl Into<String>) -> Self {
         let change = Some(change.into()).filter(|change: &String| !change.is_empty());
         Self { check, grade: Grade::Note, found: found.into(), change }

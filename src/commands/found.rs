@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::cli::Found;
 use crate::commands::print;
 
-/// The settings that a cluster keeps from its founding on.
+/// The settings that are chosen when a cluster is founded.
 #[derive(Clone, Copy)]
 struct Terms {
     durability: Durability,
@@ -20,7 +20,7 @@ struct Terms {
 #[derive(PartialEq, Eq, Debug)]
 struct Founded {
     info: ClusterInfo,
-    /// Whether this call has founded it, not an earlier one.
+    /// Whether this run of the command has founded the cluster, not an earlier run.
     is_new: bool,
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn run(options: &Found) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Founds the cluster, or reads the one that an earlier call has founded on the same terms.
+/// Founds the cluster, or reads the one that an earlier run has founded on the same terms.
 fn found_or_read(
     store: &dyn MetaStore,
     terms: Terms,
@@ -82,7 +82,7 @@ fn found_or_read(
             let Terms { durability, authentication } = terms;
             let id = cluster::random_id()?;
             match cluster::create_with(store, id, durability, authentication, members) {
-                // Another call was faster.
+                // Another run of the command was faster.
                 Err(ClusterError::Exists { .. }) => cluster::read(store)?,
                 created => return Ok(Founded { info: created?, is_new: true }),
             }
@@ -131,7 +131,7 @@ mod tests {
         Terms { durability: Durability::Flush, authentication: Authentication::Required };
 
     #[test]
-    fn founding_again_changes_nothing_and_another_kind_is_refused() {
+    fn founding_again_changes_nothing_and_other_terms_are_refused() {
         let directory = tempfile::tempdir().unwrap();
         let store = FileStore::open(directory.path()).unwrap();
         let three = [3, 1, 2].map(NodeId);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_an_earlier_release_stays_open() {
+    fn a_cluster_of_an_earlier_release_stays_without_authentication() {
         let directory = tempfile::tempdir().unwrap();
         let store = FileStore::open(directory.path()).unwrap();
         let three = [1, 2, 3].map(NodeId);

@@ -97,7 +97,7 @@ fn describe_list(answer: &Value) -> Vec<String> {
     }
 
     if answer["more"] == true {
-        lines.push("there are more: --limit, --state and --function choose".to_owned());
+        lines.push("there are more; see --limit, --state and --function".to_owned());
     }
 
     for engine in answer["unanswered"].as_array().into_iter().flatten() {
@@ -161,7 +161,7 @@ fn describe(answer: &Value) -> Vec<String> {
         lines.push(format!("next attempt: in {}", duration_text(ms)));
     }
     if let Some(ms) = answer["ends_in_ms"].as_u64() {
-        lines.push(format!("parked if it goes on like this: in {}", duration_text(ms)));
+        lines.push(format!("parked if it keeps failing: in {}", duration_text(ms)));
     }
 
     for name in ["result", "result_text", "result_bytes"] {
@@ -242,7 +242,7 @@ mod tests {
             "function: pay, attempts: 9",
             "error: away",
             "next attempt: in 0 s",
-            "parked if it goes on like this: in 50 min",
+            "parked if it keeps failing: in 50 min",
         ];
         assert_eq!(describe(&answer), expected);
 

@@ -18,7 +18,7 @@ use crate::commands::{print, status::error_text};
 
 /// The longest input, in bytes. The engine has the same limit, so a longer input is not sent.
 const INPUT_MAX_BYTES: usize = 8 * 1024 * 1024;
-/// The exit code if the function has not ended. It goes on, and its result can be asked for later.
+/// The exit code if the function has not ended. The function goes on, and its result can be asked for later.
 const STILL_RUNNING: u8 = 75;
 
 pub(crate) fn run(options: &Invoke) -> anyhow::Result<ExitCode> {
@@ -57,7 +57,8 @@ pub(crate) fn run(options: &Invoke) -> anyhow::Result<ExitCode> {
             } else {
                 print(&format!("running as {id}"));
             }
-            // With `trouble` in the reply, attempts of the call fail, but the call goes on.
+
+            // The reply has a field `trouble` if attempts of the call have failed. The call still goes on.
             let body: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
             if let Some(trouble) = body["trouble"].as_str() {
                 let more = format!("`halfmoon invocations show {id}` tells how it goes on");
@@ -76,11 +77,13 @@ fn call(options: &Invoke, input: &[u8]) -> anyhow::Result<Reply> {
          to a table and pass its key",
         input.len()
     );
+
     let action = if options.asynchronous { "start" } else { "invoke" };
     let path = format!("/v1/functions/{}/{action}", percent_encode(&options.function));
     let deadline = options.timeout.saturating_mul(1000).to_string();
     let mut headers = vec![("halfmoon-deadline-ms", deadline.as_str())];
     headers.extend(options.key.as_deref().map(|key| ("idempotency-key", key)));
+
     let request = Call {
         method: Method::POST,
         path: &path,
@@ -100,7 +103,7 @@ fn without_line_end(input: &[u8]) -> &[u8] {
     if is_single && std::str::from_utf8(line).is_ok() { line } else { input }
 }
 
-/// Whether the key was used before with another input.
+/// Whether the reply says that the idempotency key was used before with another input.
 fn is_key_reused(reply: &Reply) -> bool {
     let body: Value = serde_json::from_slice(&reply.body).unwrap_or(Value::Null);
     reply.status.as_u16() == 422 && body["error"]["code"] == "key_reused"

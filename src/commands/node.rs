@@ -44,7 +44,7 @@ fn list(options: &NodeList) -> anyhow::Result<ExitCode> {
 
 fn as_json(cluster: &ClusterNodes) -> Value {
     let info = &cluster.info;
-    let nodes: Vec<Value> = cluster.seen.iter().map(|seen| node_as_json(info, seen)).collect();
+    let nodes: Vec<Value> = cluster.seen.iter().map(|known| node_as_json(info, known)).collect();
     json!({
         "cluster": format!("{:032x}", info.id()),
         "epoch": info.epoch().0,
@@ -57,30 +57,30 @@ fn as_json(cluster: &ClusterNodes) -> Value {
     })
 }
 
-fn node_as_json(info: &ClusterInfo, seen: &KnownNode) -> Value {
-    let entry = seen.entry.as_ref();
+fn node_as_json(info: &ClusterInfo, known: &KnownNode) -> Value {
+    let entry = known.entry.as_ref();
     let mut node = json!({
-        "node": seen.node.0,
-        "role": seen.role.name(),
-        "state": seen.state,
-        "answers": seen.answers,
-        "trouble": seen.trouble,
+        "node": known.node.0,
+        "role": known.role.name(),
+        "state": known.state,
+        "answers": known.answers,
+        "trouble": known.trouble,
         "address": entry.map(|entry| entry.address.to_string()),
         "gateway": entry.and_then(|entry| entry.gateway).map(|gateway| gateway.to_string()),
         "incarnation": entry.map(|entry| entry.incarnation().0),
         "pid": entry.map(|entry| entry.pid),
-        "release": seen.program.as_ref().and_then(|program| program.release.as_ref()),
-        "lane_versions": seen.program.as_ref().map(|Program { versions, .. }| {
+        "release": known.program.as_ref().and_then(|program| program.release.as_ref()),
+        "lane_versions": known.program.as_ref().map(|Program { versions, .. }| {
             json!({ "oldest": versions.oldest(), "newest": versions.newest() })
         }),
     });
 
-    match seen.role {
+    match known.role {
         Role::Storage => {
-            let is_member = info.members.nodes().contains(&seen.node);
+            let is_member = info.members.nodes().contains(&known.node);
             node["member"] = json!(is_member);
-            node["has_state"] = json!(is_member && info.has_state(seen.node));
-            if let Some(status) = seen.status {
+            node["has_state"] = json!(is_member && info.has_state(known.node));
+            if let Some(status) = known.status {
                 node["epoch_promised"] = json!(status.promised.0);
                 node["log_end"] = json!(status.end.0);
                 node["watermark"] = json!(status.durable.0);
@@ -88,7 +88,7 @@ fn node_as_json(info: &ClusterInfo, seen: &KnownNode) -> Value {
                 node["copied_bytes"] = json!(status.copied_bytes);
             }
         }
-        Role::Sequencer => node["in_charge"] = json!(is_active(info, seen.node)),
+        Role::Sequencer => node["in_charge"] = json!(is_active(info, known.node)),
         Role::Engine | Role::Observer => {}
     }
 
@@ -124,9 +124,9 @@ fn describe(cluster: &ClusterNodes) -> Vec<String> {
         ),
     ];
 
-    lines.extend(cluster.seen.iter().map(|seen| table_row(info, seen)));
-    lines.extend(cluster.seen.iter().filter_map(|seen| {
-        Some(format!("{} {}: {}", seen.role.name(), seen.node, seen.trouble.as_ref()?))
+    lines.extend(cluster.seen.iter().map(|known| table_row(info, known)));
+    lines.extend(cluster.seen.iter().filter_map(|known| {
+        Some(format!("{} {}: {}", known.role.name(), known.node, known.trouble.as_ref()?))
     }));
 
     lines.extend(version_note(cluster));
@@ -137,7 +137,7 @@ fn describe(cluster: &ClusterNodes) -> Vec<String> {
 /// newer version than the cluster uses.
 fn version_note(cluster: &ClusterNodes) -> Option<String> {
     let in_use = cluster.info.lane_version;
-    let newest_of = |seen: &KnownNode| Some(seen.program.as_ref()?.versions.newest());
+    let newest_of = |known: &KnownNode| Some(known.program.as_ref()?.versions.newest());
     let newest = cluster.seen.iter().filter_map(newest_of).max()?;
     if newest <= in_use {
         return None;
@@ -146,8 +146,8 @@ fn version_note(cluster: &ClusterNodes) -> Option<String> {
     let behind: Vec<String> = cluster
         .seen
         .iter()
-        .filter(|seen| newest_of(seen).is_some_and(|version| version < newest))
-        .map(|seen| format!("{} {}", seen.role.name(), seen.node))
+        .filter(|known| newest_of(known).is_some_and(|version| version < newest))
+        .map(|known| format!("{} {}", known.role.name(), known.node))
         .collect();
     let waits_for = if behind.is_empty() { "a few seconds".to_owned() } else { behind.join(", ") };
     Some(format!(
@@ -156,18 +156,18 @@ fn version_note(cluster: &ClusterNodes) -> Option<String> {
 }
 
 /// Formats a node as a row of the table.
-fn table_row(info: &ClusterInfo, seen: &KnownNode) -> String {
-    let status = seen.status;
-    let entry = seen.entry.as_ref();
+fn table_row(info: &ClusterInfo, known: &KnownNode) -> String {
+    let status = known.status;
+    let entry = known.entry.as_ref();
     let text = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
     let address = entry.map(|entry| entry.gateway.unwrap_or(entry.address).to_string());
     format!(
         "{:>5} {:<10} {:<26} {:<22} {:<8} {:>8} {:>11} {:>6} {:>11} {:>11}",
-        seen.node.0,
-        seen.role.name(),
-        state_text(info, seen),
+        known.node.0,
+        known.role.name(),
+        state_text(info, known),
         text(address),
-        text(seen.program.as_ref().and_then(|program| program.release.clone())),
+        text(known.program.as_ref().and_then(|program| program.release.clone())),
         text(entry.map(|entry| entry.pid.to_string())),
         text(entry.map(|entry| entry.incarnation().0.to_string())),
         text(status.map(|status| status.promised.0.to_string())),
@@ -178,20 +178,20 @@ fn table_row(info: &ClusterInfo, seen: &KnownNode) -> String {
     .to_owned()
 }
 
-/// The state of a node, with what a person wants to know beside it.
-fn state_text(info: &ClusterInfo, seen: &KnownNode) -> String {
-    match (seen.state, seen.role) {
+/// The state of a node, with details such as how much it has copied.
+fn state_text(info: &ClusterInfo, known: &KnownNode) -> String {
+    match (known.state, known.role) {
         (State::Copying, _) => {
-            let copied_bytes = seen.status.map_or(0, |status| status.copied_bytes);
+            let copied_bytes = known.status.map_or(0, |status| status.copied_bytes);
             format!("copying, {} so far", bytes(copied_bytes))
         }
-        (State::Down, Role::Storage) if !info.has_state(seen.node) => {
+        (State::Down, Role::Storage) if !info.has_state(known.node) => {
             "down, has not copied all".to_owned()
         }
-        (State::Up, Role::Sequencer) if is_active(info, seen.node) => "up, active".to_owned(),
+        (State::Up, Role::Sequencer) if is_active(info, known.node) => "up, active".to_owned(),
         (State::Up, Role::Sequencer) => "up, standby".to_owned(),
-        (State::Leaving | State::Left, _) if seen.answers => {
-            format!("{}, still runs", state_name(seen.state))
+        (State::Leaving | State::Left, _) if known.answers => {
+            format!("{}, still runs", state_name(known.state))
         }
         (state, _) => state_name(state).to_owned(),
     }

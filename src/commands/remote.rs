@@ -25,15 +25,17 @@ impl Remote {
         let meta = halfmoon_meta::open_existing(meta)?;
         let mut engines = cluster_nodes::list(&meta)?.seen;
         engines.retain(|node| node.role == Role::Engine && node.entry.is_some());
+
         // If some engines are down, the others do their work. If no engine answers, all of them may be
         // starting.
         if engines.iter().any(|engine| engine.answers) {
             engines.retain(|engine| engine.answers);
         }
+
         let engines: Vec<NodeId> = engines.iter().map(|engine| engine.node).collect();
         anyhow::ensure!(
             !engines.is_empty(),
-            "no engine runs in this cluster; `halfmoon node list --meta META` shows what does"
+            "no engine runs in this cluster; `halfmoon node list --meta META` lists its nodes"
         );
         Ok(Self { meta, engines, credentials })
     }
@@ -51,7 +53,7 @@ impl Remote {
         })
     }
 
-    /// Returns one of the addresses of an engine.
+    /// Returns the HTTP server of the engine with this index. `address` picks one of the engine's addresses.
     fn server(
         &self,
         engine: usize,
@@ -62,7 +64,7 @@ impl Remote {
     }
 }
 
-/// Refuses to stop or replace a node.
+/// The error for any attempt to stop or replace a node of such a cluster.
 fn not_ours<R>() -> anyhow::Result<R> {
     anyhow::bail!("this command did not start the nodes of this cluster")
 }

@@ -13,7 +13,7 @@ use crate::cli::Restore;
 use crate::commands::backup::{ProgressLines, as_json, describe};
 use crate::commands::print;
 
-/// What a call of the command does.
+/// What one run of the command does.
 struct Plan {
     /// The address of the new cluster's metadata store.
     meta: String,

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::cli::Target;
 use crate::client::{get, send};
 
-/// An invocation that has kept the log from being trimmed for this long, in seconds, is shown.
+/// The status names an invocation once it has kept the log from being trimmed for this many seconds.
 const HOLDS_LOG_S: u64 = 10;
 
 /// Formats an error reply with its hint.
@@ -33,6 +33,7 @@ fn fetch(target: &Target, path: &str) -> anyhow::Result<Value> {
 
 pub(crate) fn functions(target: &Target) -> anyhow::Result<ExitCode> {
     let answer = fetch(target, "/v1/functions")?;
+
     if target.json {
         print(&answer.to_string());
         return Ok(ExitCode::SUCCESS);
@@ -59,7 +60,8 @@ pub(crate) fn functions(target: &Target) -> anyhow::Result<ExitCode> {
 }
 
 /// Prints the status of an engine. For a cluster on this machine, also prints the lanes of all nodes, and the
-/// nodes that are down. These are in the data directory, so they are printed even if no engine runs.
+/// nodes that are down. Both are read from files in the data directory, so they are printed even if no engine
+/// runs.
 pub(crate) fn status(target: &Target) -> anyhow::Result<ExitCode> {
     let (down, mut node_lines) = match target.server {
         Some(_) => (Vec::new(), Vec::new()),
@@ -71,6 +73,7 @@ pub(crate) fn status(target: &Target) -> anyhow::Result<ExitCode> {
 
     let line = |down: &DownNode| format!("{} {} is down: {}", down.role, down.node, down.why);
     node_lines.extend(down.iter().map(line));
+
     let mut answer = match fetch(target, "/v1/status") {
         Err(error) if target.json || node_lines.is_empty() => return Err(error),
         answer => answer.ok(),
@@ -111,7 +114,8 @@ fn describe_lane(lane: &Value) -> String {
     }
 }
 
-/// Describes how much of the log is not trimmed, and the invocation that holds it for long.
+/// Describes how much of the log is not trimmed, and names the invocation that has long kept it from being
+/// trimmed, if there is one.
 fn describe_log_size(log: &Value) -> String {
     let number = |value: &Value| value.as_u64().unwrap_or(0);
     let age_s = number(&log["safe_point_age_ms"]) / 1000;
@@ -147,7 +151,6 @@ fn describe(answer: &Value) -> Vec<String> {
         "log: committed to {}, applied to {}, safe point {}; {} appends unanswered",
         answer["committed"], answer["applied"], answer["safe_point"], answer["unanswered_appends"]
     ));
-
     lines.push(describe_log_size(&answer["log"]));
     lines.push(format!(
         "durability {}; {}; {}",
@@ -155,8 +158,8 @@ fn describe(answer: &Value) -> Vec<String> {
         describe_transports(&answer["transport"]),
         text(&answer["backend"])
     ));
-
     lines.extend(list(&answer["transport"]["lanes"]).iter().map(describe_lane));
+
     let sequencers: Vec<String> = list(&answer["sequencers"])
         .iter()
         .map(|sequencer| {
@@ -164,8 +167,8 @@ fn describe(answer: &Value) -> Vec<String> {
             format!("{} ({}{note})", sequencer["node"], text(&sequencer["role"]))
         })
         .collect();
-
     lines.push(format!("sequencers: {}", sequencers.join(", ")));
+
     let workers = list(&answer["workers"]);
     let busy = workers.iter().filter(|worker| !worker["function"].is_null()).count();
     lines.push(format!("workers: {}, {busy} of them at work", workers.len()));

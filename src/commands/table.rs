@@ -1,4 +1,4 @@
-//! `halfmoon table`: shows how tables are logged, and changes it.
+//! `halfmoon table`: shows and changes the protocols with which tables are logged.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -56,7 +56,7 @@ fn list(target: &Target) -> anyhow::Result<()> {
 }
 
 fn show(options: &TableShow) -> anyhow::Result<()> {
-    // The gateway reads a name in the same way.
+    // The gateway splits a table's name in the same way.
     let (namespace, name) =
         options.table.split_once(['/', '.']).unwrap_or(("default", &options.table));
     let full = format!("{namespace}/{name}");
@@ -64,7 +64,7 @@ fn show(options: &TableShow) -> anyhow::Result<()> {
     let all = tables(&options.target)?;
     let table = all.iter().find(|table| table["name"] == full.as_str());
     let table = table.with_context(|| {
-        format!("there is no table {full}; `halfmoon table list` shows those that there are")
+        format!("there is no table {full}; `halfmoon table list` shows all tables")
     })?;
 
     if options.target.json {
@@ -86,7 +86,7 @@ fn set(options: &TableSet) -> anyhow::Result<()> {
         print(&answer.to_string());
     } else {
         let name = text(&answer["name"]);
-        print(&format!("{name}: {protocol}; `halfmoon table show {name}` tells how far it is"));
+        print(&format!("{name}: {protocol}; `halfmoon table show {name}` shows the progress"));
     }
     Ok(())
 }
@@ -138,7 +138,7 @@ fn describe(table: &Value) -> Vec<String> {
     lines
 }
 
-/// What functions do with a table, and what the system expects of each protocol.
+/// Describes the load on a table, and the estimated cost of an operation under each protocol.
 fn describe_load(table: &Value) -> Vec<String> {
     let load = &table["load"];
     let (Some(reads), Some(writes)) = (load["reads_per_s"].as_u64(), load["writes_per_s"].as_u64())
@@ -152,7 +152,7 @@ fn describe_load(table: &Value) -> Vec<String> {
     )];
     for (protocol, cost) in table["estimates"].as_object().into_iter().flatten() {
         lines.push(format!(
-            "by {protocol}, an operation takes about {} µs, and leaves {} bytes in the log",
+            "with {protocol}, an operation takes about {} µs, and leaves {} bytes in the log",
             cost["us"], cost["bytes"]
         ));
     }
@@ -201,7 +201,7 @@ mod tests {
             "shop/carts: halfmoon-read",
             "the system chooses how it is logged, to save time",
             "load: 70 reads and 5 writes a second, 90 bytes a value",
-            "by halfmoon-read, an operation takes about 130 µs, and leaves 16 bytes in the log",
+            "with halfmoon-read, an operation takes about 130 µs, and leaves 16 bytes in the log",
         ];
         assert_eq!(describe(&table), expected);
     }

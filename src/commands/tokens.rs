@@ -61,7 +61,7 @@ fn list(options: &TokenList) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Describes a token for programs.
+/// Describes a token as JSON.
 fn as_json(grant: &Grant) -> Value {
     json!({ "name": grant.name, "rights": rights(grant), "namespaces": grant.namespaces })
 }

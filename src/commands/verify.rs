@@ -63,13 +63,14 @@ fn chosen_directories(options: &Verify) -> anyhow::Result<(Vec<PathBuf>, Option<
 /// Returns the directories of the members that have stored something, and the cluster's record.
 pub(crate) fn directories(layout: &Layout) -> anyhow::Result<(Vec<PathBuf>, ClusterInfo)> {
     let meta = layout.open()?;
-    let (info, used) = (halfmoon_meta::cluster::read(&*meta)?, disks::list(&*meta)?);
-    // Replaced nodes are not in these sets, unless a recovery still needs them.
+    let (info, with_disk) = (halfmoon_meta::cluster::read(&*meta)?, disks::list(&*meta)?);
+
+    // The recovery sets have the members, and those replaced nodes that a recovery still needs.
     let mut nodes: Vec<NodeId> = info.recovery_sets().flat_map(MemberSet::nodes).collect();
     nodes.sort_unstable();
     nodes.dedup();
     nodes.retain(|node| {
-        used.contains(node) || layout.node("storage", *node).join("identity").exists()
+        with_disk.contains(node) || layout.node("storage", *node).join("identity").exists()
     });
     Ok((nodes.into_iter().map(|node| layout.node("storage", node)).collect(), info))
 }

@@ -14,7 +14,7 @@ use crate::support::{Dev, HALFMOON, Scratch, Shared, block_on, example, halfmoon
 use crate::waiting::{until, until_exists};
 
 /// Small segments, so that the log soon has several.
-const SMALL: [&str; 2] = ["--segment-mib", "1"];
+const SMALL_SEGMENTS: [&str; 2] = ["--segment-mib", "1"];
 
 /// Checks that a command has succeeded, and returns what it has printed.
 fn expect_success(output: &Output) -> String {
@@ -48,15 +48,15 @@ async fn look(dev: &Dev, name: &str) -> String {
     text(&reply.body)
 }
 
-/// Counts something under a key, and returns the count.
+/// Adds one to the counter `name`, in a call with the idempotency key `key`. Returns the count.
 async fn count(dev: &Dev, name: &str, key: &str) -> String {
     let headers = [("idempotency-key", key)];
     let reply = post(dev.engines[0], "/v1/functions/count/invoke", &headers, name).await.unwrap();
     text(&reply.body)
 }
 
-/// Stores values and counts them, one after the other. Ends when `is_enough` returns true for their number.
-/// Returns their names.
+/// Stores one value after the other, and adds one to the counter of each. Ends when `is_enough` returns true
+/// for the number of values. Returns their names.
 async fn store(dev: &Dev, stage: &str, is_enough: impl Fn(usize) -> bool) -> Vec<String> {
     let mut names = Vec::new();
     while !is_enough(names.len()) {
@@ -72,17 +72,18 @@ async fn store(dev: &Dev, stage: &str, is_enough: impl Fn(usize) -> bool) -> Vec
 }
 
 #[test]
-fn a_backup_under_load_brings_back_all_that_was_acknowledged_before_it_and_nothing_half() {
+fn a_backup_under_load_restores_all_acknowledged_calls_and_no_partial_ones() {
     let scratch = Scratch::new();
     let (data, target) = (scratch.path("data"), scratch.path("backups"));
-    let dev = Dev::start_with(&data, &SMALL);
+    let dev = Dev::start_with(&data, &SMALL_SEGMENTS);
     dev.deploy(&example("each_kind"));
     dev.deploy(&example("unruly"));
     let gate = scratch.path("gate");
 
     let (before, during) = block_on(async {
         let before = store(&dev, "before", |count| count == 20).await;
-        // This call waits until its gate is opened. That happens in the new cluster.
+        // This call creates the file `gate`, and waits until it is removed. The call ends only in the
+        // restored cluster.
         let path = "/v1/functions/wait/start";
         let reply = post(dev.engines[0], path, &[("idempotency-key", "w")], gate.to_str().unwrap());
         assert_eq!(reply.await.unwrap().status, 202);
@@ -109,20 +110,21 @@ fn a_backup_under_load_brings_back_all_that_was_acknowledged_before_it_and_nothi
         let message = expect_success(&restore(&target, &data, &["--members", members]));
         assert!(message.contains("halfmoon dev --data-dir"), "{message}");
 
-        let dev = Dev::start_with(&data, &SMALL);
+        let dev = Dev::start_with(&data, &SMALL_SEGMENTS);
         block_on(async {
             for name in &before {
                 assert_eq!(look(&dev, name).await, "whole whole", "{name}");
                 assert_eq!(count(&dev, name, &format!("{name}-again")).await, "2", "{name}");
             }
 
-            // The backup may or may not have these. A request that is sent again has an effect once.
+            // The backup may or may not have the calls that were made during it. Either way, a request that
+            // is sent again has its effect once.
             for name in &during {
                 let is_whole = async || {
                     let found = look(&dev, name).await;
                     found == "whole whole" || found == "none none"
                 };
-                until("no half effects", is_whole).await;
+                until("both writes or neither", is_whole).await;
                 assert_eq!(count(&dev, name, name).await, "1", "{name}");
                 assert_eq!(count(&dev, name, &format!("{name}-again")).await, "2", "{name}");
             }
@@ -141,10 +143,10 @@ fn a_backup_under_load_brings_back_all_that_was_acknowledged_before_it_and_nothi
 }
 
 #[test]
-fn a_backup_that_is_not_whole_is_never_restored_and_no_cluster_is_overwritten() {
+fn an_incomplete_or_damaged_backup_is_never_restored_and_no_cluster_is_overwritten() {
     let scratch = Scratch::new();
     let (data, target) = (scratch.path("data"), scratch.path("backups"));
-    let dev = Dev::start_with(&data, &SMALL);
+    let dev = Dev::start_with(&data, &SMALL_SEGMENTS);
     dev.deploy(&example("each_kind"));
     block_on(store(&dev, "first", |count| count == 5));
     let first = PathBuf::from(backup(&target, &data)["backup"].as_str().unwrap());
@@ -184,12 +186,12 @@ fn a_backup_that_is_not_whole_is_never_restored_and_no_cluster_is_overwritten() 
     expect_success(&restore(&target, &new, &[]));
     expect_success(&restore(&target, &new, &[]));
 
-    let dev = Dev::start_with(&new, &SMALL);
+    let dev = Dev::start_with(&new, &SMALL_SEGMENTS);
     assert_eq!(block_on(look(&dev, "small-first-1")), "whole whole");
     assert_eq!(block_on(look(&dev, "small-second-1")), "none none");
     dev.kill_everything();
 
-    // A node that has run has data that the backup lacks.
+    // A node that has already run is not restored again, because it had data that the backup lacks.
     std::fs::remove_dir_all(new.join("storage-1")).unwrap();
     let message = expect_error(&restore(&target, &new, &[]));
     assert!(message.contains("storage node 1") && message.contains("before"), "{message}");
@@ -198,7 +200,7 @@ fn a_backup_that_is_not_whole_is_never_restored_and_no_cluster_is_overwritten() 
 /// The objects in a bucket, by path.
 type Objects = Shared<BTreeMap<String, Vec<u8>>>;
 
-/// Answers the requests on a connection like a store with the protocol of S3, as far as backups need it.
+/// Answers the requests on a connection like an S3 server, as far as backups need it.
 fn serve(mut stream: TcpStream, objects: &Objects) -> std::io::Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
@@ -286,7 +288,7 @@ fn a_backup_can_be_in_a_bucket() {
 
     let scratch = Scratch::new();
     let (data, new) = (scratch.path("data"), scratch.path("new"));
-    let dev = Dev::start_with(&data, &SMALL);
+    let dev = Dev::start_with(&data, &SMALL_SEGMENTS);
     dev.deploy(&example("each_kind"));
     block_on(store(&dev, "first", |count| count == 5));
     let (target, data) = ("s3://bucket/halfmoon/prod", data.to_str().unwrap());
@@ -302,7 +304,7 @@ fn a_backup_can_be_in_a_bucket() {
     expect_success(&with_bucket(&["backup", target, "--check"]));
     expect_success(&with_bucket(&["restore", target, "--data-dir", new.to_str().unwrap()]));
 
-    let dev = Dev::start_with(&new, &SMALL);
+    let dev = Dev::start_with(&new, &SMALL_SEGMENTS);
     assert_eq!(block_on(look(&dev, "large-first-0")), "whole whole");
     assert!(dev.stop());
 

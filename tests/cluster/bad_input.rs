@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::support::{Dev, HALFMOON, PATIENCE, Scratch, block_on, halfmoon, text};
 
 #[test]
-fn an_unknown_function_is_named_together_with_ones_that_exist() {
+fn the_error_for_an_unknown_function_names_existing_ones() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));
     dev.deploy(HALFMOON);
@@ -43,7 +43,7 @@ fn malformed_http_is_refused_and_others_are_served() {
 }
 
 #[test]
-fn something_that_is_no_function_binary_is_not_deployed() {
+fn a_file_that_is_not_a_function_binary_is_not_deployed() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));
     let file = scratch.path("nonsense");
@@ -60,7 +60,7 @@ fn something_that_is_no_function_binary_is_not_deployed() {
 }
 
 #[test]
-fn a_data_directory_that_cannot_be_made_is_named() {
+fn the_error_names_a_data_directory_that_cannot_be_made() {
     let scratch = Scratch::new();
     let file = scratch.path("file");
     std::fs::write(&file, "").unwrap();

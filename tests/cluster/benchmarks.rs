@@ -37,7 +37,7 @@ fn a_benchmark_leaves_a_report_that_can_be_compared() {
 #[test]
 fn appends_are_not_lost_when_a_sequencer_dies_and_the_log_is_long() {
     let scratch = Scratch::new();
-    // So many records would let the log be trimmed, if garbage were collected.
+    // With this many records, the log would be trimmed if the benchmark left garbage collection on.
     let output = bench(&scratch, &["failover", "--runs", "1", "--rate", "3000"]);
     assert!(output.contains("lost 0, doubled 0"), "{output}");
 }

@@ -28,7 +28,7 @@ fn invocation(dev: &Dev) -> Value {
 }
 
 #[test]
-fn a_replaced_binary_goes_once_no_call_runs_it() {
+fn a_replaced_binary_is_deleted_once_no_call_runs_it() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     // These are two versions of one program. They differ only in some bytes at the end, which the system
@@ -54,7 +54,7 @@ fn a_replaced_binary_goes_once_no_call_runs_it() {
     until_deleted(&dev, 2);
     assert_eq!(count(&dev), 3, "the first binary is there again");
 
-    // This call is parked. It keeps the first binary, although the second one replaces that again.
+    // This call is parked. It keeps the first binary, although the second one is deployed again.
     let marker = scratch.path("marker");
     std::fs::write(&marker, "").unwrap();
     let stumble = ["invoke", "stumble", marker.to_str().unwrap(), "--server", &dev.server()];

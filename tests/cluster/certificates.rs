@@ -7,7 +7,7 @@ use crate::support::text;
 fn nodes_only_talk_to_nodes_and_commands_with_a_certificate() {
     let cluster = ManualCluster::new(&[]);
     cluster.certificate("alice");
-    let _nodes = NODES.map(|node| cluster.secure(node, &[]));
+    let _nodes = NODES.map(|node| cluster.node_with_certificate(node, &[]));
     cluster.until_up(Some("alice"), NODES.len());
 
     // The same command without a certificate says why it gets no answer.
@@ -22,8 +22,14 @@ fn nodes_only_talk_to_nodes_and_commands_with_a_certificate() {
         assert!(!output.status.success());
         text(&output.stderr)
     };
-    let other = refused(&["--tls-dir", &cluster.path("pki/storage-1")]);
-    assert!(other.contains("this node is storage-4") && other.contains("for storage-1"), "{other}");
-    let open = refused(&["--listen", "0.0.0.0:0"]);
-    assert!(open.contains("requires authentication") && open.contains("--tls-dir"), "{open}");
+    let wrong_holder = refused(&["--tls-dir", &cluster.path("pki/storage-1")]);
+    assert!(
+        wrong_holder.contains("this node is storage-4") && wrong_holder.contains("for storage-1"),
+        "{wrong_holder}"
+    );
+    let unprotected = refused(&["--listen", "0.0.0.0:0"]);
+    assert!(
+        unprotected.contains("requires authentication") && unprotected.contains("--tls-dir"),
+        "{unprotected}"
+    );
 }

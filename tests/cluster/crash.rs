@@ -1,4 +1,4 @@
-//! SIGKILL to everything, at any moment.
+//! All processes of a cluster are killed with SIGKILL, at different moments.
 
 use crate::orders::{Acknowledged, check, send_some};
 use crate::support::{Dev, HALFMOON, Scratch, block_on, halfmoon, text};
@@ -19,7 +19,7 @@ fn nothing_acknowledged_is_missing_after_everything_is_killed_ten_times() {
         }
         block_on(async {
             check(&dev, &acknowledged).await;
-            // Each round kills everything after another number of requests.
+            // Each round kills everything after a different number of requests.
             send_some(&dev, &round.to_string(), &acknowledged, 10 + round * 37 % 100).await;
         });
         dev.kill_everything();

@@ -1,4 +1,4 @@
-//! Disks that are full, may not be written, or do not give back what was written.
+//! Disks that are full, read-only or damaged.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -13,10 +13,11 @@ use rustix::process::{Signal, kill_process};
 use crate::support::{Dev, HALFMOON, Scratch, block_on, example, halfmoon, process_of, skip, text};
 use crate::waiting::until;
 
-/// Makes a command that runs `halfmoon` in a mount namespace of its own, after a line of shell. The mounts
-/// end with the process. `None` if the system does not allow that.
+/// Makes a command that runs `halfmoon` in a mount namespace of its own, after the shell commands in
+/// `prepare`. The mounts end with the process. `None` if the system does not allow that.
 fn in_own_mounts(prepare: &str) -> Option<Command> {
-    // The first options work for root. The others make the user root of a user namespace.
+    // The first options work for root. The second ones work for other users, by making them root in a user
+    // namespace.
     for options in [&["--mount"][..], &["--mount", "--map-root-user"]] {
         let mut trial = Command::new("unshare");
         trial.args(options).args(["sh", "-ec", "mount -t tmpfs none /mnt"]);
@@ -52,27 +53,25 @@ fn fill(file: &Path) {
 }
 
 #[test]
-fn a_full_disk_stops_its_node_with_what_to_do_and_the_cluster_goes_on() {
+fn a_full_disk_stops_its_node_with_advice_and_the_cluster_goes_on() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let disk = data.join("storage-1");
     let prepare = format!("mkdir -p {0}; mount -t tmpfs -o size=256m none {0}", disk.display());
     let Some(command) = in_own_mounts(&prepare) else {
-        return skip(
-            "a_full_disk_stops_its_node_with_what_to_do_and_the_cluster_goes_on",
-            NO_MOUNTS,
-        );
+        return skip("a_full_disk_stops_its_node_with_advice_and_the_cluster_goes_on", NO_MOUNTS);
     };
 
     let dev = Dev::start_by(command, &data, &["--segment-mib", "1"]);
     dev.deploy(&example("unruly"));
     count(&dev, 1);
 
-    // The disk is only mounted for that process.
+    // The disk is mounted only in the namespace of `halfmoon dev`, so the test reaches it through `/proc`.
     let disk = PathBuf::from(format!("/proc/{}/root", dev.pid().as_raw_nonzero()))
         .join(disk.strip_prefix("/").unwrap());
     let ballast = disk.join("ballast");
     fill(&ballast);
+
     let server = dev.server();
     for _ in 0..60 {
         let output = halfmoon(&["invoke", "grow", "200000", "--server", &server]);
@@ -83,6 +82,7 @@ fn a_full_disk_stops_its_node_with_what_to_do_and_the_cluster_goes_on() {
     assert!(message.contains("the node goes on by itself"), "{message}");
     assert!(message.contains("storage-1"), "{message}");
     count(&dev, 2);
+
     let status = || text(&halfmoon(&["status", "--data-dir", data.to_str().unwrap()]).stdout);
     // Under load, the node may be starting again at this moment.
     let is_shown = async || status().contains("storage 1 is down: the disk is full");
@@ -99,12 +99,12 @@ fn a_full_disk_stops_its_node_with_what_to_do_and_the_cluster_goes_on() {
 }
 
 #[test]
-fn a_data_directory_that_may_not_be_written_is_named() {
+fn the_error_names_a_read_only_data_directory() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let prepare = format!("mkdir {0}; mount -t tmpfs -o ro none {0}", data.display());
     let Some(mut command) = in_own_mounts(&prepare) else {
-        return skip("a_data_directory_that_may_not_be_written_is_named", NO_MOUNTS);
+        return skip("the_error_names_a_read_only_data_directory", NO_MOUNTS);
     };
     let output = command.args(["dev", "--port", "0", "--data-dir"]).arg(&data).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
@@ -114,7 +114,7 @@ fn a_data_directory_that_may_not_be_written_is_named() {
 }
 
 #[test]
-fn a_damaged_segment_stops_its_node_with_what_to_do_and_the_cluster_goes_on() {
+fn a_damaged_segment_stops_its_node_with_advice_and_the_cluster_goes_on() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
 

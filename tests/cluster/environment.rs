@@ -23,10 +23,10 @@ fn old_kernel(scratch: &Scratch) -> Option<PathBuf> {
 }
 
 #[test]
-fn on_a_kernel_whose_io_uring_lacks_something_nodes_poll_and_doctor_says_so() {
+fn on_a_kernel_with_an_old_io_uring_nodes_use_poll_and_doctor_says_so() {
     let scratch = Scratch::new();
     let Some(library) = old_kernel(&scratch) else {
-        let name = "on_a_kernel_whose_io_uring_lacks_something_nodes_poll_and_doctor_says_so";
+        let name = "on_a_kernel_with_an_old_io_uring_nodes_use_poll_and_doctor_says_so";
         return skip(name, "there is no C compiler");
     };
 
@@ -45,11 +45,11 @@ fn on_a_kernel_whose_io_uring_lacks_something_nodes_poll_and_doctor_says_so() {
     let findings = report["findings"].as_array().unwrap();
     let ring = findings.iter().find(|finding| finding["check"] == "io_uring").unwrap();
     assert_eq!(ring["grade"], "problem");
-    assert!(ring["found"].as_str().unwrap().contains("nodes go on with poll"), "{ring}");
+    assert!(ring["found"].as_str().unwrap().contains("nodes fall back to poll"), "{ring}");
 }
 
 #[test]
-fn nodes_are_out_of_reach_of_ctrl_c_and_end_with_the_command_that_was_killed() {
+fn nodes_do_not_get_ctrl_c_and_end_when_their_supervisor_is_killed() {
     let scratch = Scratch::new();
     let dev = Dev::start_with(&scratch.path("data"), &["--segment-mib", "1"]);
     let group_of_command = getpgid(Some(dev.pid())).unwrap();
@@ -71,7 +71,7 @@ fn nodes_are_out_of_reach_of_ctrl_c_and_end_with_the_command_that_was_killed() {
 }
 
 #[test]
-fn a_hangup_does_not_end_a_node_and_ends_the_command_in_its_terminal() {
+fn sighup_ends_the_dev_command_but_not_a_node() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let dev = Dev::start_with(&data, &["--segment-mib", "1"]);
@@ -82,8 +82,9 @@ fn a_hangup_does_not_end_a_node_and_ends_the_command_in_its_terminal() {
     dev.until_log("a line of each node", |log| log.matches("SIGHUP").count() >= nodes.len());
     assert!(nodes.iter().all(|node| test_kill_process(*node).is_ok()));
     assert_eq!(children(dev.pid()), nodes, "none was started again");
+
     kill_process(dev.pid(), Signal::HUP).unwrap();
-    assert!(dev.ended_well());
+    assert!(dev.wait_for_success());
 }
 
 /// The files at and below `path` that other users may read, write or enter.
@@ -153,7 +154,7 @@ fn a_node_waits_while_its_directory_is_in_use_and_status_says_so() {
     assert!(why.contains("is in use by another storage node"), "{why}");
 
     drop(lock);
-    block_on(until("the node is up again", async || down() == json!([])));
+    block_on(until("the return of the node", async || down() == json!([])));
 
     let lines = dev.log().matches("is in use by another storage node").count();
     assert_eq!(lines, 1, "one line, however often it was tried:\n{}", dev.log());
@@ -163,7 +164,7 @@ fn a_node_waits_while_its_directory_is_in_use_and_status_says_so() {
 }
 
 #[test]
-fn a_metadata_store_that_is_not_there_is_not_made_by_looking_for_it() {
+fn listing_nodes_does_not_create_a_missing_metadata_store() {
     let scratch = Scratch::new();
     let nowhere = scratch.path("nowhere");
     let output = halfmoon(&["node", "list", "--meta", nowhere.to_str().unwrap()]);

@@ -47,7 +47,7 @@ fn state_and_functions_are_there_after_an_orderly_restart() {
 }
 
 #[test]
-fn a_key_makes_many_requests_one_call() {
+fn requests_with_the_same_idempotency_key_are_one_call() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));
     dev.deploy(HALFMOON);
@@ -91,7 +91,7 @@ fn all_roles_run_in_one_process_too() {
 }
 
 #[test]
-fn a_log_that_cannot_be_written_stops_neither_nodes_nor_commands() {
+fn a_log_file_that_cannot_be_written_stops_neither_nodes_nor_commands() {
     let scratch = Scratch::new();
     // Every write to this file fails.
     let full = std::path::Path::new("/dev/full");

@@ -1,4 +1,4 @@
-//! The sequencer dies, or is stopped and goes on, while requests flow.
+//! The active sequencer is killed, or paused and resumed, while clients send requests.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +16,7 @@ fn store(data: &Path) -> FileStore {
     FileStore::open(data.join("meta")).unwrap()
 }
 
-/// The active sequencer, and the last epoch.
+/// Returns the active sequencer, and the number of its epoch.
 pub fn active_sequencer(store: &dyn MetaStore) -> (NodeId, u64) {
     let holder = cluster::read(store).unwrap().holder.unwrap();
     (holder.node(), holder.epoch().0)
@@ -44,7 +44,7 @@ fn known_sequencers(dev: &Dev) -> BTreeSet<KnownSequencer> {
 }
 
 #[test]
-fn a_sequencer_that_is_killed_is_succeeded_and_comes_back_as_a_standby() {
+fn a_standby_takes_over_from_a_killed_sequencer_which_returns_as_a_standby() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let dev = Dev::start(&data);
@@ -62,15 +62,15 @@ fn a_sequencer_that_is_killed_is_succeeded_and_comes_back_as_a_standby() {
             until("a standby sequencer", are_both_up).await;
 
             let kill = async {
-                // Each round kills after another number of orders.
+                // Each round kills after a different number of orders.
                 acknowledged.until_more(5 + round * 12).await;
                 kill_process(process_of(&store, Role::Sequencer, first), Signal::KILL).unwrap();
             };
             let stage = round.to_string();
             tokio::join!(send(&dev, &stage, &acknowledged), kill);
 
-            let is_succeeded = || active_sequencer(&store).1 > epoch;
-            until_changed(&data.join("meta"), "another active sequencer", is_succeeded);
+            let has_new_epoch = || active_sequencer(&store).1 > epoch;
+            until_changed(&data.join("meta"), "another active sequencer", has_new_epoch);
             assert_ne!(active_sequencer(&store).0, first, "the standby has taken over");
         }
         check(&dev, &acknowledged).await;
@@ -79,7 +79,7 @@ fn a_sequencer_that_is_killed_is_succeeded_and_comes_back_as_a_standby() {
 }
 
 #[test]
-fn a_sequencer_that_goes_on_after_it_was_succeeded_does_no_harm() {
+fn a_sequencer_that_resumes_after_a_takeover_does_no_harm() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let dev = Dev::start(&data);

@@ -1,5 +1,5 @@
-//! Clusters of older releases open without a loss. There is one for each version of the format, in the state
-//! after a crash. `formats/write.sh` makes them.
+//! Clusters of older releases open without losing data. There is an archived cluster for each version of the
+//! format, as a crash has left it. `formats/write.sh` makes them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,7 +7,7 @@ use std::process::Command;
 use halfmoon_cluster::http::Reply;
 
 use crate::support::{Dev, Scratch, block_on, halfmoon, post, skip, text};
-use crate::tables::{set_protocol, until_logged_by};
+use crate::tables::{set_protocol, until_protocol_is};
 
 /// Unpacks the cluster of a format version. `None` if this machine cannot run its functions, or has no `xz`.
 fn unpack(version: u32, scratch: &Scratch) -> Option<PathBuf> {
@@ -16,6 +16,7 @@ fn unpack(version: u32, scratch: &Scratch) -> Option<PathBuf> {
         skip("formats", "it needs xz, and a processor that runs x86-64 functions");
         return None;
     }
+
     let archive = format!("{}/tests/cluster/formats/{version}.tar.xz", env!("CARGO_MANIFEST_DIR"));
     let root = scratch.path("old");
     std::fs::create_dir(&root).unwrap();
@@ -63,24 +64,26 @@ fn check_format(version: u32) {
             // The old tables can be switched like any others.
             set_protocol(&dev, "reads_free", "halfmoon-write").await;
             set_protocol(&dev, "writes_free", "halfmoon-read").await;
-            until_logged_by(&dev, "reads_free", "halfmoon-write").await;
-            until_logged_by(&dev, "writes_free", "halfmoon-read").await;
+            until_protocol_is(&dev, "reads_free", "halfmoon-write").await;
+            until_protocol_is(&dev, "writes_free", "halfmoon-read").await;
             for (name, state) in STORED {
                 assert_eq!(answer(&dev, "look", name, None).await, format!("{state} {state}"));
             }
         });
         assert!(dev.stop());
     }
+
     let verified = halfmoon(&["verify", "--data-dir", data.to_str().unwrap()]);
     assert!(verified.status.success(), "{}", text(&verified.stdout));
 }
 
-/// Starts a cluster that keeps the results of calls for ten years, because those in the directories are old.
+/// Starts a cluster that keeps the results of calls for ten years, because the results in the archives are
+/// old.
 fn start(data: &Path) -> Dev {
     Dev::start_with(data, &["--segment-mib", "1", "--keep-results-s", "315360000"])
 }
 
 #[test]
-fn a_cluster_of_the_first_release_opens_whole() {
+fn a_cluster_of_the_first_release_opens_with_all_its_data() {
     check_format(1);
 }

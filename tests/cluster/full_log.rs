@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::support::{Dev, HALFMOON, PATIENCE, Scratch, block_on, text};
 
-/// More orders than the smallest tables have room for.
+/// More orders than fit into the log with `--log-table-mib 1`.
 const ORDERS_MAX: u64 = 20_000;
 
 #[test]
@@ -32,7 +32,7 @@ fn a_full_log_refuses_new_calls_with_429_and_loses_nothing() {
         assert!(format!("{refusal:?}").contains("the log is full"), "{refusal:?}");
         dev.kill_everything();
 
-        // Garbage collection makes room, although the tables are as small as before.
+        // Garbage collection makes room, although the memory limit is as low as before.
         let dev = Dev::start_with(&data, &["--log-table-mib", "1"]);
         let end = Instant::now() + PATIENCE;
         let reply = loop {

@@ -1,4 +1,4 @@
-//! Connections to nodes from other releases, and from other programs.
+//! Nodes refuse connections from incompatible releases, and from other programs.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -40,7 +40,7 @@ fn greet_with(address: SocketAddr, change: impl FnOnce(&mut Vec<u8>)) {
 }
 
 #[test]
-fn a_node_of_another_release_is_turned_away_with_what_to_do_and_others_are_served() {
+fn a_node_of_an_incompatible_release_is_refused_with_advice_and_others_are_served() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));
     dev.deploy(crate::support::HALFMOON);
@@ -48,6 +48,7 @@ fn a_node_of_another_release_is_turned_away_with_what_to_do_and_others_are_serve
     let mut listening = nodes::list(&meta).unwrap();
     listening.retain(|node| node.role() != Role::Engine);
     assert!(listening.len() >= 4, "a sequencer and three storage nodes at least: {listening:?}");
+
     for (node, version) in listening.iter().zip(1000u16..) {
         greet_with(node.address, |greeting| {
             greeting[VERSION_AT..VERSION_AT + 2].copy_from_slice(&version.to_le_bytes());

@@ -21,6 +21,7 @@ fn a_value_of_one_mib_is_neither_copied_when_it_is_written_nor_when_it_is_read()
         assert_eq!(dev.result("store", &json!(len), None).await, json!(len));
         assert_eq!(metric(&dev, "halfmoon_value_bytes_copied_out_total").await, 0);
         assert_eq!(metric(&dev, "halfmoon_lane_bytes_copied_total").await, 0);
+
         let before = metric(&dev, "halfmoon_values_landed_total").await;
         let seen = dev.result("look", &json!(null), None).await;
         assert_eq!(seen["len"], json!(len));

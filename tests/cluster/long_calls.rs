@@ -1,5 +1,6 @@
-//! A call that takes longer than the log is kept. Its function is `linger` in `examples/unruly.rs`. It waits
-//! at two *gates*: files that the function creates, and that the test removes to let it go on.
+//! A call that runs so long that its first records are trimmed from the log. Its function is `linger` in
+//! `examples/unruly.rs`, which waits at two *gates*: files that the function creates, and that the test
+//! removes to let it go on.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -88,7 +89,7 @@ pub async fn kill_engine(engine: SocketAddr, data: &Path) {
 }
 
 #[test]
-fn a_call_that_takes_longer_than_the_log_is_kept_ends_right() {
+fn a_call_whose_first_records_are_trimmed_ends_with_the_right_result() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     block_on(async {

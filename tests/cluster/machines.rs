@@ -70,6 +70,7 @@ fn a_cluster_is_founded_once_and_a_node_that_is_gone_is_forgotten() {
         let output = halfmoon(&["found", "--meta", &meta, "--json"]);
         serde_json::from_slice::<Value>(&output.stdout).unwrap()
     };
+
     let (first, second) = (found(), found());
     assert_eq!((&first["founded"], &second["founded"]), (&Value::Bool(true), &Value::Bool(false)));
     assert_eq!(first["cluster"], second["cluster"]);

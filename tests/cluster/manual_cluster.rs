@@ -9,11 +9,12 @@ use serde_json::Value;
 
 use crate::support::{HALFMOON, PATIENCE, Scratch, halfmoon, process, text};
 
-/// The address that goes with each setting for a port, so that a test can tell the ports apart.
+/// Each setting that opens a port, with a loopback address of its own. So a test can tell from an address
+/// which setting has opened the port.
 pub const ADDRESSES: [(&str, &str); 3] =
     [("listen", "127.0.0.1"), ("http", "127.0.0.2"), ("admin", "127.0.0.3")];
 
-/// The nodes of a small cluster.
+/// The role and the number of each node of a small cluster.
 pub const NODES: [(&str, &str); 5] =
     [("storage", "1"), ("storage", "2"), ("storage", "3"), ("sequencer", "11"), ("engine", "21")];
 
@@ -34,7 +35,7 @@ impl Node {
         std::fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Sends SIGTERM. Returns whether the node succeeded.
+    /// Sends SIGTERM. Returns whether the node exited with code 0.
     pub fn stop(mut self) -> bool {
         kill_process(process(self.pid()), Signal::TERM).unwrap();
         self.process.wait().unwrap().success()
@@ -51,7 +52,8 @@ impl Drop for Node {
 pub struct ManualCluster(Scratch);
 
 impl ManualCluster {
-    /// Founds the cluster `prod`, and makes the authority of its certificates.
+    /// Founds the cluster `prod`, and makes the authority of its certificates. `terms` are more arguments for
+    /// `halfmoon found`.
     pub fn new(terms: &[&str]) -> Self {
         let cluster = Self(Scratch::new());
         cluster.succeed(&[&["found", "--meta", &cluster.path("meta")], terms].concat());
@@ -95,7 +97,11 @@ impl ManualCluster {
     }
 
     /// Starts a node with a certificate of its own.
-    pub fn secure(&self, (role, number): (&'static str, &str), more: &[&str]) -> Node {
+    pub fn node_with_certificate(
+        &self,
+        (role, number): (&'static str, &str),
+        more: &[&str],
+    ) -> Node {
         let own = self.certificate(&format!("{role}-{number}"));
         self.node((role, number), &[&["--tls-dir", &own], more].concat())
     }

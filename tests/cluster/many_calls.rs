@@ -55,7 +55,7 @@ impl Provider {
         }
     }
 
-    /// Answers all requests, from now on at once.
+    /// Answers the waiting requests. Later requests are answered at once.
     fn open(&self) {
         self.is_open.set(true);
         for client in self.waiting.take() {
@@ -65,7 +65,7 @@ impl Provider {
 }
 
 async fn answer(mut client: TcpStream) {
-    // The request fits into one packet. A client whose process was killed is gone.
+    // The request fits into one packet. If the client's process was killed, nothing is read.
     if client.read(&mut [0; 1024]).await.unwrap_or(0) > 0 {
         let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\nconnection: close\r\n\r\npaid";
         client.write_all(answer).await.ok();
@@ -101,15 +101,15 @@ impl Orders {
         expected: StatusCode,
     ) -> Vec<String> {
         let Self { function, count } = self;
-        let places = Rc::new(Semaphore::new(AT_ONCE));
+        let permits = Rc::new(Semaphore::new(AT_ONCE));
         let mut requests = Vec::new();
         for number in 0..count {
-            let (dev, places) = (Rc::clone(dev), Rc::clone(&places));
+            let (dev, permits) = (Rc::clone(dev), Rc::clone(&permits));
             let path = format!("/v1/functions/{function}/{action}");
             let order = format!("{function}-{number}");
             let input = json!({ "order": order, "provider": provider }).to_string();
             requests.push(spawn_local(async move {
-                let _place = places.acquire().await.unwrap();
+                let _permit = permits.acquire().await.unwrap();
                 until_answered(&dev, &path, &order, &input, expected).await
             }));
         }

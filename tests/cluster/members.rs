@@ -88,9 +88,11 @@ fn a_storage_node_that_lost_its_disk_is_replaced_under_load() {
         assert!(message.contains("proposed: members 1, 3, 4"), "{message}");
         send(&dev, "replaced", &acknowledged).await;
 
-        until_members(&data, "in effect", |members| members.committed_in().is_some());
+        until_members(&data, "the change to take effect", |members| {
+            members.committed_in().is_some()
+        });
 
-        // The same command again waits for the same change.
+        // Running the command again waits for the same change.
         let (code, message) = node(&data, &["replace", "2", "4"]);
         assert_eq!(code, Some(0), "{message}");
         assert!(message.contains("4 is whole, in the place of 2"), "{message}");
@@ -118,11 +120,12 @@ fn a_storage_node_that_lost_its_disk_is_replaced_under_load() {
 }
 
 #[test]
-fn a_replacement_that_is_not_possible_is_refused_with_what_to_do() {
+fn an_impossible_replacement_is_refused_with_advice() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let dev = Dev::start_with(&data, &["--engines", "1", "--spares", "2", "--segment-mib", "1"]);
     block_on(until("spares", async || are_all(&data, &[4, 5], "spare")));
+
     for (arguments, parts) in [
         (["7", "4"], &["storage node 7 is no member", "the members are 1, 2, 3"][..]),
         (["2", "3"], &["storage node 3 is a member already"]),
@@ -142,7 +145,7 @@ fn a_replacement_that_is_not_possible_is_refused_with_what_to_do() {
     let store = FileStore::open(data.join("meta")).unwrap();
     kill_process(process_of(&store, Role::Storage, NodeId(4)), Signal::STOP).unwrap();
     let (code, message) = node(&data, &["replace", "2", "4"]);
-    assert_eq!(code, Some(1), "a node that hangs does not run: {message}");
+    assert_eq!(code, Some(1), "a node that hangs counts as down: {message}");
     cluster::replace_member(&store, NodeId(2), NodeId(4)).unwrap();
     let (code, message) = node(&data, &["replace", "3", "5", "--json"]);
     assert_eq!(code, Some(1), "{message}");
@@ -189,7 +192,9 @@ fn a_storage_node_that_is_gone_for_long_is_replaced_automatically() {
         send(&dev, "before", &acknowledged).await;
         lose_disk(&data, 3);
         until_members(&data, "a change", |members| members.nodes() == [1, 2, 4].map(NodeId));
-        until_members(&data, "in effect", |members| members.committed_in().is_some());
+        until_members(&data, "the change to take effect", |members| {
+            members.committed_in().is_some()
+        });
         send(&dev, "after", &acknowledged).await;
         check(&dev, &acknowledged).await;
     });
@@ -205,6 +210,7 @@ fn every_node_is_listed_with_its_state() {
     let dev = Dev::start_with(&data, &["--engines", "1", "--segment-mib", "1"]);
     let has_standby = async || node(&data, &["list"]).1.contains("up, standby");
     block_on(until("a standby sequencer", has_standby));
+
     let (code, listed) = node(&data, &["list"]);
     assert_eq!(code, Some(0), "{listed}");
     assert!(listed.contains("members 1, 2, 3 (version 1)"), "{listed}");

@@ -1,4 +1,4 @@
-//! A cluster whose metadata lies in etcd, and etcd that goes away.
+//! A cluster whose metadata is in etcd, during and after an outage of etcd.
 
 #[path = "../../storage/meta/tests/support/etcd.rs"]
 mod etcd;

@@ -1,4 +1,4 @@
-//! Orders that clients send. A cluster has to process each one once, whatever happens to it.
+//! Orders that clients send. Each order has to be processed once, whatever happens to the cluster.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -49,14 +49,15 @@ async fn run_clients(client: impl AsyncFn(u32)) {
     tokio::join!(client(0), client(1), client(2), client(3));
 }
 
-/// Sends one order, with its id as idempotency key. Returns whether it was acknowledged. An error says that
+/// Sends one order, with its id as idempotency key. Returns whether it was acknowledged. An error means that
 /// the engine is gone.
 async fn order(dev: &Dev, id: &str) -> Result<bool, ()> {
     let reply = dev.invoke("order", &json!({ "id": id }), Some(id)).await;
     reply.map(|reply| reply.status == 200).map_err(drop)
 }
 
-/// Sends orders, each one until it is acknowledged. `stage` makes their ids differ from those of other calls.
+/// Sends orders, each one until it is acknowledged. `stage` makes their ids differ from those in other stages
+/// of the test.
 pub async fn send(dev: &Dev, stage: &str, acknowledged: &Acknowledged) {
     run_clients(async |client| {
         for number in 0..ORDERS_PER_CLIENT {

@@ -24,7 +24,7 @@ const SECURITY_PAGE: &str = include_str!("../../docs/operating/security.md");
 /// The page with the table of requests. The test sends all of them.
 const HTTP_PAGE: &str = include_str!("../../docs/operating/http.md");
 
-/// The rows of the table that begins with this line.
+/// The rows of the Markdown table that begins with the line `head`.
 fn table_rows<'a>(page: &'a str, head: &str) -> Vec<Vec<&'a str>> {
     let (_, table) = page.split_once(head).unwrap();
     let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));
@@ -40,7 +40,7 @@ fn quoted(cell: &str) -> impl Iterator<Item = &str> {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Port {
     role: String,
-    /// The setting that opens it.
+    /// The setting that opens the port.
     setting: String,
     address: SocketAddr,
 }
@@ -156,10 +156,11 @@ impl Protected {
             }
         }
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        self.cluster.secure((role, number), &arguments)
+        self.cluster.node_with_certificate((role, number), &arguments)
     }
 
-    /// A server that needs a certificate of this cluster. Requests to it have this token.
+    /// The HTTPS server at `address`, whose certificate has to be signed by this cluster's authority.
+    /// Requests to it carry `token`.
     fn server(&self, address: SocketAddr, token: Option<&str>) -> Server {
         let token = token.map(|token| token.parse::<Token>().unwrap());
         let authority = self.cluster.path("pki/ca.pem");
@@ -168,7 +169,8 @@ impl Protected {
     }
 }
 
-/// Checks that a node without the right certificate gets no lane, and that an error or a log says why.
+/// Checks that a node without the right certificate gets no lane, and that an error or a log says why. `id`
+/// is the cluster's id.
 fn check_lanes(protected: &Protected, node: &Node, port: &Port, id: u128) {
     let cluster = &protected.cluster;
     let hello =
@@ -185,8 +187,8 @@ fn check_lanes(protected: &Protected, node: &Node, port: &Port, id: u128) {
         assert!(refusal.contains(expected), "{port:?}, {certificate:?}: {refusal}");
     }
 
-    // A certificate of the cluster is for one node. The log names at most one refused peer in a second, so
-    // the test dials until the log names this one.
+    // A valid certificate does not let a node pose as another one. The log names at most one refused peer in
+    // a second, so the test dials until the log names this one.
     let engine = cluster.path("pki/engine-21");
     let end = Instant::now() + PATIENCE;
     let why = "it says that it is storage-2, and its certificate is for engine-21";
@@ -263,7 +265,7 @@ fn every_port_refuses_other_nodes_and_clients_and_says_why() {
     let before = cluster.until_up(Some("alice"), NODES.len());
     let id = u128::from_str_radix(before["cluster"].as_str().unwrap(), 16).unwrap();
 
-    // The ports by role and setting.
+    // The documented ports, each as a role and the setting that opens it.
     let mut documented = BTreeSet::new();
     for row in table_rows(SECURITY_PAGE, "| port | of | open to |") {
         let setting = quoted(row[0]).next().unwrap();
@@ -336,7 +338,7 @@ fn a_replacement_asks_engines_with_the_token_of_its_user() {
 }
 
 #[test]
-fn an_open_cluster_is_protected_after_a_stop() {
+fn a_cluster_without_authentication_can_be_protected_once_its_nodes_are_stopped() {
     let cluster = ManualCluster::new(&["--without-authentication"]);
     let count = ["invoke", "count", "visits", "--key", "k"];
     {
@@ -365,11 +367,11 @@ fn an_open_cluster_is_protected_after_a_stop() {
     assert!(!open.status.success() && refused.contains("requires authentication"), "{refused}");
 
     cluster.certificate("alice");
-    let _nodes = NODES.map(|node| cluster.secure(node, &[]));
+    let _nodes = NODES.map(|node| cluster.node_with_certificate(node, &[]));
     cluster.until_up(Some("alice"), NODES.len());
     assert_eq!(
         text(&cluster.command(Some("alice"), &count).stdout),
         "1\n",
-        "the call has ended before"
+        "the result of the earlier call is kept"
     );
 }

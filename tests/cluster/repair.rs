@@ -27,8 +27,8 @@ fn a_parked_call_is_listed_resumed_and_cancelled_at_every_engine() {
     let engines = engines(data.to_str().unwrap());
     assert_eq!(engines.len(), 2);
 
-    for (server, ends) in [(&engines[0], "finished"), (&engines[1], "cancelled")] {
-        let marker = scratch.path(ends);
+    for (server, outcome) in [(&engines[0], "finished"), (&engines[1], "cancelled")] {
+        let marker = scratch.path(outcome);
         std::fs::write(&marker, "").unwrap();
         let marker_name = marker.to_str().unwrap();
         let output = halfmoon(&["invoke", "stumble", marker_name, "--server", &dev.server()]);
@@ -37,7 +37,7 @@ fn a_parked_call_is_listed_resumed_and_cancelled_at_every_engine() {
         let listed = json(&["invocations", "--state", "parked", "--server", server]);
         assert_eq!(listed["invocations"].as_array().unwrap().len(), 1, "{listed}");
         let id = listed["invocations"][0]["id"].as_str().unwrap();
-        if ends == "cancelled" {
+        if outcome == "cancelled" {
             let output = halfmoon(&["invocations", "cancel", id, "--server", server]);
             assert_eq!(
                 text(&output.stdout),

@@ -12,7 +12,7 @@ fn show(dev: &Dev, id: &str) -> Option<Value> {
     output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap())
 }
 
-/// Calls a function under a key. Returns the result, or the code of the error.
+/// Calls `count` with an idempotency key. Returns the result, or the code of the error.
 async fn call(dev: &Dev, key: &str, input: &str) -> String {
     let headers = [("idempotency-key", key)];
     let reply = post(dev.engines[0], "/v1/functions/count/invoke", &headers, input).await.unwrap();
@@ -20,7 +20,7 @@ async fn call(dev: &Dev, key: &str, input: &str) -> String {
     answer["error"]["code"].as_str().map_or_else(|| answer.to_string(), str::to_owned)
 }
 
-/// Begins a call without a key. Returns its id, because the result comes later.
+/// Begins a call without an idempotency key, and expects the answer "still running". Returns the call's id.
 async fn begin(dev: &Dev, path: &str, headers: &[(&str, &str)], input: &str) -> String {
     let reply = post(dev.engines[0], path, headers, input).await.unwrap();
     assert_eq!(reply.status, 202, "{}", text(&reply.body));
@@ -96,9 +96,9 @@ fn a_key_can_be_used_anew_once_its_result_is_deleted() {
         .await;
         assert!(dev.stop());
 
-        // An engine remembers its latest results for longer.
+        // The cluster is restarted, because a running engine remembers its latest results for longer.
         let dev = Dev::start_with(&data, &settings);
-        until("the end of the result", async || {
+        until("the deletion of the result", async || {
             count(&dev, "others").await;
             show(&dev, &started).is_none()
         })

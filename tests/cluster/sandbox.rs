@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 use crate::support::{Dev, HALFMOON, Scratch, example, halfmoon, skip, text};
 
-/// The certificates of all nodes that `dev` runs here.
+/// The names of all nodes that `dev` runs here, for their shared certificate.
 const HOLDERS: [&str; 6] =
     ["storage-1", "storage-2", "storage-3", "sequencer-10", "sequencer-11", "engine-21"];
 
-/// The number of a user who has no name and owns no files.
+/// The id of a user who has no name and owns no files.
 const OTHER_USER: u32 = 54_321;
 
 /// A cluster with certificates and tokens, which some user runs on this machine.
@@ -33,6 +33,7 @@ impl GuardedCluster {
         cluster.succeed(&["cert", "issue", &pki, "alice"]);
         let add = ["token", "add", "root", "--rights", "admin", "--tokens", &tokens];
         cluster.token = cluster.succeed(&add).trim().to_owned();
+
         for place in ["keys", "keys/ca.pem", "keys/cert.pem", "keys/key.pem", "tokens"] {
             std::os::unix::fs::chown(cluster.path(place), user, user).unwrap();
         }
@@ -67,6 +68,7 @@ impl GuardedCluster {
         let secrets = ["--tls-dir", &keys, "--tokens", &tokens];
         let data = self.scratch.path("data");
         let dev = Dev::start_by(command, &data, &[&arguments[..], &secrets].concat());
+
         for program in ["unruly", "prying"] {
             self.succeed(&["deploy", &example(program)]);
         }
@@ -95,7 +97,7 @@ fn a_function_that_looks_for_files_keys_functions_and_processes_finds_nothing() 
     let name = "a_function_that_looks_for_files_keys_functions_and_processes_finds_nothing";
     let mut users = vec![None];
     if !rustix::process::geteuid().is_root() {
-        skip(name, "an engine that root runs needs root");
+        skip(name, "only root can test an engine that runs as root");
     } else if can_run(OTHER_USER) {
         users.push(Some(OTHER_USER));
     } else {
@@ -135,7 +137,7 @@ fn a_function_that_looks_for_files_keys_functions_and_processes_finds_nothing() 
 }
 
 #[test]
-fn a_function_that_misses_a_file_is_told_how_to_open_it() {
+fn the_log_names_the_setting_that_opens_a_file_to_functions() {
     let scratch = Scratch::new();
     let dev = Dev::start_with(&scratch.path("data"), &["--segment-mib", "1", "--engines", "1"]);
     dev.deploy(&example("unruly"));

@@ -52,7 +52,7 @@ fn a_setting_comes_from_flag_environment_file_or_default_in_that_order() {
 }
 
 #[test]
-fn a_wrong_file_is_named_with_the_line_and_what_is_allowed() {
+fn an_error_in_the_file_names_the_file_the_line_and_the_allowed_settings() {
     let scratch = Scratch::new();
     let file = scratch.path("config.toml");
     std::fs::write(&file, "engines = 2\nprot = 1\n").unwrap();
@@ -79,6 +79,7 @@ fn the_file_in_the_home_directory_is_read_if_it_exists() {
         let output = command.env_clear().env("HOME", home).args(["config", "--json"]).output();
         serde_json::from_slice::<Value>(&output.unwrap().stdout).unwrap()
     };
+
     assert_eq!(config_of(&home)["file"]["found"], json!(false));
     let directory = home.join(".config/halfmoon");
     std::fs::create_dir_all(&directory).unwrap();
@@ -98,6 +99,7 @@ fn a_cluster_runs_as_its_file_says_and_commands_find_it_there() {
     dev.until_logged("DEBUG");
     let output = halfmoon(&["--config", file.to_str().unwrap(), "status", "--json"]);
     assert!(output.status.success(), "{}", text(&output.stderr));
+
     // A directory that is named on the command line wins over a server in a file.
     std::fs::write(&file, "server = \"127.0.0.1:1\"\n").unwrap();
     let data = scratch.path("data");
@@ -120,6 +122,7 @@ fn a_port_in_use_is_named_before_anything_is_started() {
         "{message}"
     );
     assert!(!data.join("storage-1").exists(), "no node was started");
+
     let output = halfmoon(&["dev", "--port", "65535", "--data-dir", data.to_str().unwrap()]);
     assert!(text(&output.stderr).contains("lower --port"), "{}", text(&output.stderr));
 }
@@ -148,8 +151,9 @@ fn everything_acknowledged_is_there_after_an_orderly_stop_under_load() {
     let data = scratch.path("data");
     let acknowledged = Acknowledged::default();
 
-    // A service manager sends the signal to the command alone, and a terminal to all its processes at once.
-    for (round, signal, to_all) in
+    // A service manager sends the signal to the command alone. A terminal sends it to the whole process
+    // group.
+    for (round, signal, to_group) in
         [(0, Signal::TERM, false), (1, Signal::TERM, true), (2, Signal::INT, true)]
     {
         let dev = Dev::start(&data);
@@ -159,12 +163,12 @@ fn everything_acknowledged_is_there_after_an_orderly_stop_under_load() {
         block_on(async {
             check(&dev, &acknowledged).await;
             send_some(&dev, &format!("round-{round}"), &acknowledged, 10).await;
-            let kill = if to_all { kill_process_group } else { kill_process };
+            let kill = if to_group { kill_process_group } else { kill_process };
             kill(dev.pid(), signal).unwrap();
             // Requests go on while the cluster stops.
             send_until_gone(&dev, &format!("stop-{round}"), &acknowledged).await;
         });
-        assert!(dev.ended_well(), "round {round}");
+        assert!(dev.wait_for_success(), "round {round}");
     }
 
     let dev = Dev::start(&data);

@@ -24,7 +24,7 @@ fn ask(dev: &Dev, request: &str) -> String {
 }
 
 #[test]
-fn an_engine_that_is_stopped_ends_what_runs_and_refuses_the_rest() {
+fn a_stopping_engine_finishes_running_calls_and_refuses_new_ones() {
     let scratch = Scratch::new();
     let dev = Dev::start_with(&scratch.path("data"), &["--drain-s", "600"]);
     dev.deploy(&example("unruly"));
@@ -47,10 +47,11 @@ fn an_engine_that_is_stopped_ends_what_runs_and_refuses_the_rest() {
     assert!(health.starts_with("HTTP/1.1 503"), "{health}");
     let refused = ask(&dev, "POST /v1/functions/count/invoke");
     assert!(refused.starts_with("HTTP/1.1 503") && refused.contains("stopping"), "{refused}");
+
     std::fs::remove_file(marker).unwrap();
     let output = call.wait_with_output().unwrap();
     assert_eq!(text(&output.stdout), "waited\n");
-    assert!(dev.ended_well());
+    assert!(dev.wait_for_success());
 }
 
 #[test]

@@ -59,7 +59,7 @@ pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// The process with this number.
+/// Converts a process id to the type that `rustix` uses.
 pub fn process(number: u32) -> Pid {
     Pid::from_raw(i32::try_from(number).unwrap()).unwrap()
 }
@@ -99,11 +99,12 @@ impl Dev {
         Self::start_by(Command::new(HALFMOON), data, arguments)
     }
 
-    /// Starts a cluster by a command that takes the arguments of `halfmoon`.
+    /// Starts a cluster with a prepared command: `halfmoon` itself, or a wrapper that takes the same
+    /// arguments.
     pub fn start_by(mut halfmoon: Command, data: &Path, arguments: &[&str]) -> Self {
         let log = data.with_extension("log");
         let file = std::fs::File::options().create(true).append(true).open(&log).unwrap();
-        // Functions and tests share files beside the data.
+        // Functions may write to the directory above `data`, so that they can share files with the test.
         let mut process = halfmoon
             .env("HALFMOON_SANDBOX_WRITE", data.parent().unwrap())
             .args(["dev", "--port", "0", "--data-dir"])
@@ -115,7 +116,7 @@ impl Dev {
             .spawn()
             .unwrap();
 
-        // The command prints the address of each engine. The line with the next step is its last one.
+        // The command prints the address of each engine. Its last line begins with `next:`.
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let mut engines = Vec::new();
         for line in lines {
@@ -135,18 +136,18 @@ impl Dev {
 
     /// Sends SIGKILL to every process of the cluster at once, workers included.
     pub fn kill_everything(mut self) {
-        kill_family(self.pid());
+        kill_process_tree(self.pid());
         self.process.wait().unwrap();
     }
 
     /// Sends SIGTERM. Returns whether the command succeeded.
     pub fn stop(self) -> bool {
         kill_process(self.pid(), Signal::TERM).unwrap();
-        self.ended_well()
+        self.wait_for_success()
     }
 
     /// Waits for the end of the command. Returns whether it succeeded.
-    pub fn ended_well(mut self) -> bool {
+    pub fn wait_for_success(mut self) -> bool {
         self.process.wait().unwrap().success()
     }
 
@@ -159,7 +160,7 @@ impl Dev {
         std::fs::read_to_string(&self.log).unwrap()
     }
 
-    /// Waits for a text in the cluster's log. Returns its line.
+    /// Waits for a text in the cluster's log. Returns the first line that has it.
     pub fn until_logged(&self, text: &str) -> String {
         self.until_log(text, |log| log.contains(text));
         let log = self.log();
@@ -207,7 +208,7 @@ impl Dev {
 impl Drop for Dev {
     fn drop(&mut self) {
         if matches!(self.process.try_wait(), Ok(None)) {
-            kill_family(self.pid());
+            kill_process_tree(self.pid());
         }
         self.process.wait().ok();
     }
@@ -215,14 +216,14 @@ impl Drop for Dev {
 
 /// Kills a process and all its descendants with SIGKILL. The process itself comes first, because it would
 /// restart the others.
-fn kill_family(pid: Pid) {
-    let mut family = vec![pid];
+fn kill_process_tree(pid: Pid) {
+    let mut tree = vec![pid];
     let mut index = 0;
-    while let Some(parent) = family.get(index) {
-        family.extend(children(*parent));
+    while let Some(parent) = tree.get(index) {
+        tree.extend(children(*parent));
         index += 1;
     }
-    for process in family {
+    for process in tree {
         // The process may have ended by itself.
         kill_process(process, Signal::KILL).ok();
     }
@@ -247,7 +248,7 @@ impl Scratch {
     pub fn new() -> Self {
         // The directory is on the disk of the build. On many machines, /tmp is in memory.
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        // If root runs the test, functions run as another user.
+        // If root runs the test, functions run as another user, who also has to write here.
         std::fs::set_permissions(directory.path(), Permissions::from_mode(0o777)).unwrap();
         Self(directory)
     }
@@ -262,5 +263,5 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// A value shared between tasks of one thread.
+/// A value that threads share.
 pub type Shared<T> = Arc<std::sync::Mutex<T>>;

@@ -8,11 +8,11 @@ use crate::long_calls::kill_engine;
 use crate::support::{Dev, Scratch, block_on, example, halfmoon, post, text};
 use crate::waiting::until;
 
-/// Names that are stored before the first switch. Every third is deleted again, and every fourth has a value
-/// that is kept outside the log.
+/// The number of names that are stored before the first switch. Every third is deleted again, and every
+/// fourth has a value that is kept outside the log.
 const NAMES: usize = 40;
 
-/// Both tables of the example.
+/// The two tables to which `store` in `examples/each_kind.rs` writes.
 const TABLES: [&str; 2] = ["reads_free", "writes_free"];
 
 /// Calls a function with a text. The length of the text chooses the engine, so that all engines get calls.
@@ -53,11 +53,11 @@ async fn check(dev: &Dev) {
 pub async fn set_protocol(dev: &Dev, table: &str, protocol: &str) {
     let server = dev.server();
     let arguments = ["table", "set", table, "--protocol", protocol, "--server", &server];
-    until("a decision", async || halfmoon(&arguments).status.success()).await;
+    until("the new protocol to be accepted", async || halfmoon(&arguments).status.success()).await;
 }
 
 /// Waits until a table has this protocol, and no switch is under way.
-pub async fn until_logged_by(dev: &Dev, table: &str, protocol: &str) {
+pub async fn until_protocol_is(dev: &Dev, table: &str, protocol: &str) {
     until(protocol, async || {
         let output = halfmoon(&["table", "show", table, "--json", "--server", &dev.server()]);
         let table: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -100,7 +100,7 @@ fn nothing_is_lost_while_tables_are_switched_and_every_node_is_killed() {
                     set_protocol(&dev, table, protocol).await;
                 }
                 for (table, protocol) in TABLES.into_iter().zip(protocols) {
-                    until_logged_by(&dev, table, protocol).await;
+                    until_protocol_is(&dev, table, protocol).await;
                 }
                 stop.store(true, Ordering::Relaxed);
             };
@@ -117,8 +117,8 @@ fn nothing_is_lost_while_tables_are_switched_and_every_node_is_killed() {
     let dev = Dev::start(&data);
     block_on(async {
         check(&dev).await;
-        until_logged_by(&dev, "reads_free", "halfmoon-write").await;
-        until_logged_by(&dev, "writes_free", "halfmoon-read").await;
+        until_protocol_is(&dev, "reads_free", "halfmoon-write").await;
+        until_protocol_is(&dev, "writes_free", "halfmoon-read").await;
         check(&dev).await;
     });
     assert!(dev.stop());
@@ -140,7 +140,7 @@ fn another_engine_goes_on_if_the_one_that_converts_a_table_is_killed() {
         set_protocol(&dev, "reads_free", "halfmoon-write").await;
         dev.until_logged("the objects of a table are converted");
         kill_engine(dev.engines.remove(0), &data).await;
-        until_logged_by(&dev, "reads_free", "halfmoon-write").await;
+        until_protocol_is(&dev, "reads_free", "halfmoon-write").await;
         check(&dev).await;
     });
     assert!(dev.stop());
@@ -153,13 +153,13 @@ fn a_table_that_the_system_has_switched_is_ready_for_transactions() {
     dev.deploy(&example("large_values"));
     block_on(async {
         set_protocol(&dev, "large", "halfmoon-write").await;
-        until_logged_by(&dev, "large", "halfmoon-write").await;
+        until_protocol_is(&dev, "large", "halfmoon-write").await;
         // If no function uses a table, the system leaves it as it is.
         set_protocol(&dev, "large", "auto").await;
-        until_logged_by(&dev, "large", "halfmoon-write").await;
+        until_protocol_is(&dev, "large", "halfmoon-write").await;
         // This program uses the table in transactions.
         dev.deploy(&example("unruly"));
-        until_logged_by(&dev, "large", "halfmoon-read").await;
+        until_protocol_is(&dev, "large", "halfmoon-read").await;
     });
     assert!(dev.stop());
 }

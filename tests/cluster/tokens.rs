@@ -5,7 +5,6 @@ use std::process::{Command, Output, Stdio};
 
 use halfmoon_meta::{FileStore, nodes};
 use halfmoon_wire::{NodeId, Role};
-
 use serde_json::Value;
 
 use crate::support::{Dev, HALFMOON, Scratch, block_on, get, halfmoon, text};
@@ -34,6 +33,7 @@ fn commands_send_their_token_and_the_log_says_who_has_deployed() {
         command.env("HALFMOON_TOKEN", token).args(arguments).args(["--server", &server]);
         command.output().unwrap()
     };
+
     let deploy = ["deploy", HALFMOON, "--namespace", "shop"];
     let refused = text(&run_with("", &deploy).stderr);
     assert!(refused.contains("needs a token") && refused.contains("--token"), "{refused}");
@@ -70,7 +70,7 @@ fn a_token_is_never_shown_among_the_settings() {
     }
     assert!(output_of(&["config"]).contains("not shown"));
 
-    // The same holds for a token in a file.
+    // The same holds for a token in the configuration file.
     let scratch = Scratch::new();
     let file = scratch.path("config.toml");
     std::fs::write(&file, format!("token = \"{secret}\"\n")).unwrap();
@@ -158,6 +158,7 @@ fn an_engine_takes_calls_and_administration_at_two_addresses() {
         assert_eq!(status(entry.gateway, path), 404, "{path} at the address for calls");
         assert_eq!(status(entry.admin, path), 200, "{path} at the address for administration");
     }
+
     let listed = halfmoon(&["functions", "--json", "--meta", meta.to_str().unwrap()]);
     assert!(serde_json::from_slice::<Value>(&listed.stdout).is_ok(), "{}", text(&listed.stderr));
     engine.kill().unwrap();

@@ -40,7 +40,7 @@ fn calls_happen_once_though_the_log_is_trimmed_and_every_node_is_killed() {
     });
     dev.kill_everything();
 
-    // The engines find nothing of the past in the log.
+    // After the restart, the earlier calls are no longer in the log.
     let dev = start(&data);
     block_on(async {
         assert_eq!(count(&dev, 2).await, json!(2));

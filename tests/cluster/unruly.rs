@@ -64,7 +64,7 @@ fn a_worker_that_always_crashes_is_given_up_and_its_caller_is_told() {
 }
 
 #[test]
-fn a_worker_that_never_answers_is_killed_at_its_time_and_its_caller_is_told() {
+fn a_worker_that_never_answers_is_killed_at_its_timeout_and_its_caller_is_told() {
     let scratch = Scratch::new();
     let mut unruly = Unruly::start(&scratch);
     block_on(async {
@@ -91,7 +91,7 @@ fn a_worker_that_scribbles_over_its_rings_is_killed_and_its_caller_is_told() {
     let scratch = Scratch::new();
     let mut unruly = Unruly::start(&scratch);
     let message = expect_error(&unruly.dev, &["scribble"]);
-    // Either the engine notices it first, or another thread of the worker, which then ends the process.
+    // Either the engine notices the damage first, or another thread of the worker does and ends the process.
     let is_noticed = message.contains("ring") || message.contains("the worker died");
     assert!(is_noticed && message.contains("no effect"), "{message}");
     unruly.check_others();
@@ -104,9 +104,11 @@ fn values_results_and_keys_that_are_too_large_are_refused_with_the_limit() {
     let message = expect_error(&unruly.dev, &["grow", &((16 << 20) + 1).to_string()]);
     assert!(message.contains("16777216"), "{message}");
     unruly.check_others();
+
     let message = expect_error(&unruly.dev, &["shout", &(64 << 20).to_string()]);
     assert!(message.contains("result"), "{message}");
     unruly.check_others();
+
     let long = "k".repeat(2000);
     let message = expect_error(&unruly.dev, &["count", &long]);
     assert!(message.contains("2000") && message.contains("1024"), "{message}");
@@ -114,7 +116,7 @@ fn values_results_and_keys_that_are_too_large_are_refused_with_the_limit() {
 }
 
 #[test]
-fn an_input_that_is_too_large_is_refused_with_what_to_do_instead() {
+fn an_input_that_is_too_large_is_refused_with_advice() {
     let scratch = Scratch::new();
     let mut unruly = Unruly::start(&scratch);
     let input = scratch.path("input");

@@ -76,8 +76,8 @@ impl Node {
 
 /// The progress of the restarts, for the clients.
 struct Restarts {
-    /// The first restart waits here until each client has had an answer, because engines first have to fetch
-    /// the functions.
+    /// The first restart waits here until each client has had an answer, because the first answer is slow:
+    /// engines have to fetch the functions for it.
     begin: Barrier,
     /// How often each node was stopped, in the order of [`NODES`]. Only engines are counted.
     stops: [AtomicU32; NODES.len()],
@@ -122,7 +122,8 @@ impl Connection {
         }
     }
 
-    /// Sends an order under its id, so that a second request for the same order has no further effect.
+    /// Sends an order with its id as idempotency key, so that a second request for the same order has no
+    /// further effect.
     async fn order(&self, id: &str) -> Result<Reply, RequestError> {
         let headers = [("idempotency-key", id)];
         let (path, body) =
@@ -218,7 +219,7 @@ fn until_all_are_up(meta: &str) -> Value {
 }
 
 #[test]
-fn nodes_change_to_the_next_version_one_by_one_and_no_other_engine_loses_a_request() {
+fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
     let scratch = Scratch::new();
     let meta = scratch.path("meta").to_str().unwrap().to_owned();
     assert!(halfmoon(&["found", "--meta", &meta]).status.success());

@@ -62,8 +62,8 @@ fn the_disks_of_a_killed_cluster_are_sound_and_damage_is_found() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     use_cluster(&data);
-    let (sound, report) = verify(&data);
-    assert!(sound, "{report:#}");
+    let (is_sound, report) = verify(&data);
+    assert!(is_sound, "{report:#}");
     assert_eq!(report["flaws"], 0);
     assert_eq!(report["unfinished_roots"], 0, "{report:#}");
     for counted in ["records", "roots", "steps", "on_quorum"] {
@@ -76,8 +76,8 @@ fn the_disks_of_a_killed_cluster_are_sound_and_damage_is_found() {
     // One bit in the middle of the flushed data is wrong.
     let segment = first_segment(&data, 2);
     flip_bit(&segment, 2);
-    let (sound, report) = verify(&data);
-    assert!(!sound, "{report:#}");
+    let (is_sound, report) = verify(&data);
+    assert!(!is_sound, "{report:#}");
     let flaws = report["told"].to_string();
     assert!(flaws.contains("damaged") && flaws.contains("storage-2"), "{flaws}");
     flip_bit(&segment, 2);
@@ -85,8 +85,8 @@ fn the_disks_of_a_killed_cluster_are_sound_and_damage_is_found() {
     // If one disk is gone, the others are still checked.
     let lost = scratch.path("lost");
     std::fs::rename(data.join("storage-3"), &lost).unwrap();
-    let (sound, report) = verify(&data);
-    assert!(!sound && report["replicas"].as_array().unwrap().len() == 2, "{report:#}");
+    let (is_sound, report) = verify(&data);
+    assert!(!is_sound && report["replicas"].as_array().unwrap().len() == 2, "{report:#}");
     assert!(report["told"].to_string().contains("storage-3 holds nothing"), "{report:#}");
     std::fs::rename(&lost, data.join("storage-3")).unwrap();
 
@@ -128,8 +128,8 @@ fn a_member_that_has_not_copied_the_state_may_lack_values() {
 
     block_on(until("the same log on all nodes", have_same_log));
     assert!(dev.stop());
-    let (sound, report) = verify(&data);
-    assert!(sound, "{report:#}");
+    let (is_sound, report) = verify(&data);
+    assert!(is_sound, "{report:#}");
     assert!(report["state"]["versions_named"].as_u64().unwrap() >= 3, "{report:#}");
 
     // Node 4 takes the place of node 2, and is stopped before it has copied the state.
@@ -149,18 +149,18 @@ fn a_member_that_has_not_copied_the_state_may_lack_values() {
     until_changed(&meta, "a member", || disks::find(&store, NodeId(4)).unwrap().is_some());
     drop(node_4.stdin.take());
     assert!(node_4.wait().unwrap().success());
-    let (sound, report) = verify(&data);
-    assert!(sound, "node 1 has the values, and node 4 cannot have them yet: {report:#}");
+    let (is_sound, report) = verify(&data);
+    assert!(is_sound, "node 1 has the values, and node 4 cannot have them yet: {report:#}");
     assert!(report["notes"].to_string().contains("node 4 has not copied all"), "{report:#}");
 
-    // If node 4 had copied everything, these values would be missing on it.
+    // If node 4 claims to have copied everything, the values that it lacks are a flaw.
     let identity = data.join("storage-4/identity");
     let content = std::fs::read_to_string(&identity).unwrap();
     assert!(content.contains("whole no\n"), "{content}");
     std::fs::write(&identity, content.replace("whole no\n", "whole yes\n")).unwrap();
-    let (sound, report) = verify(&data);
+    let (is_sound, report) = verify(&data);
     assert!(
-        !sound && report["told"].to_string().contains("and only 1 nodes have it"),
+        !is_sound && report["told"].to_string().contains("and only 1 nodes have it"),
         "{report:#}"
     );
 }
@@ -172,10 +172,10 @@ fn the_log_of_a_running_cluster_can_be_checked() {
     let dev = Dev::start(&data);
     dev.deploy(HALFMOON);
     block_on(dev.result("order", &json!({ "id": "one" }), Some("one")));
-    let (sound, report) = verify(&data);
-    assert!(sound, "{report:#}");
+    let (is_sound, report) = verify(&data);
+    assert!(is_sound, "{report:#}");
     assert!(report["records"].as_u64().unwrap() > 0);
-    assert_eq!(report["state"], Value::Null, "the nodes use the state");
+    assert_eq!(report["state"], Value::Null, "the state of running nodes is not checked");
     assert!(report["notes"].to_string().contains("runs"));
     assert!(dev.stop());
 }

@@ -13,7 +13,7 @@ use crate::support::PATIENCE;
 /// Waits until a condition on files holds. The condition is checked after each change of `path`, or of a file
 /// in it.
 pub fn until_changed(path: &Path, what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_in_time(path, condition), "it never came: {what}");
+    assert!(holds_in_time(path, condition), "timed out waiting for {what}");
 }
 
 /// Like [`until_changed`], but returns false if the condition does not hold in time.
@@ -46,7 +46,7 @@ pub fn until_ended(process: &OwnedFd) {
     assert!(is_readable_by(process, Instant::now() + PATIENCE), "a process does not end");
 }
 
-/// Waits until a file can be read. Returns false if that is not so before `end`.
+/// Waits until a file can be read. Returns false if `end` comes first.
 fn is_readable_by(file: &OwnedFd, end: Instant) -> bool {
     let left = Timespec::try_from(end.saturating_duration_since(Instant::now())).unwrap();
     let mut files = [PollFd::from_borrowed_fd(file.as_fd(), PollFlags::IN)];
@@ -57,7 +57,7 @@ fn is_readable_by(file: &OwnedFd, end: Instant) -> bool {
 pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let end = Instant::now() + PATIENCE;
     while !condition().await {
-        assert!(Instant::now() < end, "it never came: {what}");
+        assert!(Instant::now() < end, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,5 +1,5 @@
-//! Checks the certificate of this process's node: whether the node has the one that it needs, and whether
-//! that one ends soon.
+//! Checks the certificate of this process's node: whether the node has the right certificate, and whether it
+//! expires soon.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
@@ -11,10 +11,11 @@ use halfmoon_wire::Role;
 
 use crate::options::Run;
 
-/// How often this process looks for changed files. Each new connection looks for them, too.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// How often this process checks whether the certificate files have changed. Each new connection checks that,
+/// too.
+const CHECK_EVERY: Duration = Duration::from_secs(10);
 
-/// How often the log says that a certificate ends soon.
+/// How often the log says that a certificate expires soon.
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
 
 /// Checks how a node proves its identity. A certificate has to be for this node. A node without a certificate
@@ -29,7 +30,8 @@ pub(crate) fn check(options: &Run, listen: SocketAddr, info: &ClusterInfo) -> an
         return check_holder(content, &format!("{}-{}", role.name(), options.node));
     }
 
-    // Other nodes do not connect to an engine. Its clients do, and `exposure` checks how.
+    // Other nodes do not connect to an engine. Its HTTP clients do, and the module `exposure` checks how
+    // those connections are protected.
     if role == Role::Engine || listen.ip().is_loopback() {
         return Ok(());
     }
@@ -58,8 +60,8 @@ fn check_holder(content: &Content, node: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a thread that loads changed files of certificates, and warns every day if the certificate ends
-/// soon. It runs as long as the process.
+/// Starts a thread that reloads the certificate files when they change, and warns every day if the
+/// certificate expires soon. The thread runs as long as the process.
 pub(crate) fn watch() -> std::io::Result<()> {
     let Some(certificates) = Certificates::chosen() else { return Ok(()) };
 
@@ -67,22 +69,23 @@ pub(crate) fn watch() -> std::io::Result<()> {
         let mut last_warning: Option<Instant> = None;
         loop {
             let loaded = certificates.now();
-            let warning = loaded.content().and_then(|found| end_warning(found, SystemTime::now()));
+            let warning =
+                loaded.content().and_then(|found| expiry_warning(found, SystemTime::now()));
             if let Some(text) = warning
                 && last_warning.is_none_or(|at| at.elapsed() >= WARN_EVERY)
             {
                 last_warning = Some(Instant::now());
                 tracing::warn!("{text}");
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(CHECK_EVERY);
         }
     };
 
     std::thread::Builder::new().name("certificates".into()).spawn(watch).map(drop)
 }
 
-/// The warning about a certificate that has ended or ends soon.
-fn end_warning(content: &Content, now: SystemTime) -> Option<String> {
+/// The warning about a certificate that has expired or expires soon.
+fn expiry_warning(content: &Content, now: SystemTime) -> Option<String> {
     if !content.ends_soon(now) {
         return None;
     }
@@ -120,9 +123,9 @@ mod tests {
 
     #[test]
     fn a_warning_says_when_a_certificate_ends() {
-        assert_eq!(end_warning(&content(), day(200)), None);
-        assert!(end_warning(&content(), day(350)).unwrap().contains("in 10 days"));
-        assert!(end_warning(&content(), day(359)).unwrap().contains("in a day:"));
-        assert!(end_warning(&content(), day(360)).unwrap().contains("has expired"));
+        assert_eq!(expiry_warning(&content(), day(200)), None);
+        assert!(expiry_warning(&content(), day(350)).unwrap().contains("in 10 days"));
+        assert!(expiry_warning(&content(), day(359)).unwrap().contains("in a day:"));
+        assert!(expiry_warning(&content(), day(360)).unwrap().contains("has expired"));
     }
 }

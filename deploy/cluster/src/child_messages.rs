@@ -10,10 +10,11 @@ use halfmoon_storage::NodeError;
 const WAITS: &str = "waits:";
 /// The prefix of a line that says why the node ends.
 const ENDS: &str = "ends:";
-/// How many bytes are read at once, and kept of an unfinished line. An error has some hundred bytes.
+/// How many bytes are read at once, and the most that are kept of an unfinished line. An error message has a
+/// few hundred bytes.
 const READ_BYTES: usize = 4096;
 
-/// The message that a node waits for something. `None`: the node serves.
+/// The message that says what a node waits for. If `why` is `None`, the message says that the node serves.
 pub(crate) fn waiting_message(why: Option<&NodeError>) -> String {
     message(WAITS, &why.map(ToString::to_string).unwrap_or_default())
 }

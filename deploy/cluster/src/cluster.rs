@@ -50,12 +50,11 @@ impl Joining {
 /// The traffic on all lanes of a cluster.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
 pub struct LaneTraffic {
-    /// The ends of lanes over RDMA that are up. A lane between two nodes has two ends.
+    /// The number of lane ends that are up and use RDMA. A lane between two nodes has two ends.
     pub rdma_lanes: u64,
-    /// Bytes that nodes have written to each other over RDMA. Those of nodes that have ended since are
-    /// included.
+    /// Bytes that nodes have written to each other over RDMA. Nodes that have ended are included.
     pub rdma_bytes: u64,
-    /// The ends of lanes over TCP that are up.
+    /// The number of lane ends that are up and use TCP.
     pub tcp_lanes: u64,
     /// Bytes that nodes have written to each other over TCP.
     pub tcp_bytes: u64,

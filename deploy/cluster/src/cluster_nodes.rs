@@ -16,9 +16,9 @@ use serde_json::Value;
 use crate::credentials::Credentials;
 use crate::http::{Call, Client, Server};
 
-/// How long a node may take to answer. It needs two turns of its loop.
+/// How long a node may take to answer. An answer needs two turns of the node's event loop.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// The number in the greeting of this command. No node has it.
+/// The node number with which this command greets nodes. No real node has it.
 const GREETER: NodeId = NodeId(u32::MAX);
 
 /// What part a node plays in the cluster, and whether it answers.
@@ -39,7 +39,7 @@ pub enum State {
     Left,
 }
 
-/// A node.
+/// A node, as the metadata store and the node's own answer describe it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KnownNode {
     /// The node's role.
@@ -48,7 +48,7 @@ pub struct KnownNode {
     pub node: NodeId,
     /// The entry that the node has published, if there is one.
     pub entry: Option<NodeEntry>,
-    /// What the node runs, if it has published an entry.
+    /// The release and the lane versions of the node's program, if the node has published an entry.
     pub program: Option<Program>,
     /// What part the node plays in the cluster.
     pub state: State,
@@ -229,17 +229,19 @@ pub async fn storage_lanes(engine: &NodeEntry, credentials: &Credentials) -> Lan
     let Ok(reply) = Client::new(server).send(get("/v1/status")).await else {
         return Lanes::Unknown;
     };
+
     let status: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
     if let Some(why) = status["error"]["message"].as_str() {
         return Lanes::Refused(why.to_owned());
     }
+
     let Some(lanes) = status["transport"]["lanes"].as_array() else { return Lanes::Unknown };
     let to_storage = lanes.iter().filter(|lane| lane["role"] == "storage");
     let numbers = to_storage.filter_map(|lane| u32::try_from(lane["node"].as_u64()?).ok());
     Lanes::To(numbers.map(NodeId).collect())
 }
 
-/// Where an engine takes requests, and how. `None`: it takes none, or cannot be asked from here.
+/// The HTTP server of an engine. `None`: the node has none, or cannot be asked from here.
 fn server(engine: &NodeEntry) -> Option<Server> {
     Credentials::own().engine(engine, engine.gateway?).ok()
 }
@@ -248,7 +250,7 @@ fn get(path: &str) -> Call<'_> {
     Call { method: Method::GET, path, headers: &[], body: Bytes::new(), timeout: ANSWER_WITHIN }
 }
 
-/// Whether an engine answers at all. An engine that has no log at the moment counts, too.
+/// Whether an engine answers at all. An engine that cannot reach the log at the moment counts, too.
 async fn answers(server: Server) -> bool {
     Client::new(server).send(get("/healthz")).await.is_ok()
 }

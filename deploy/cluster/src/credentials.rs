@@ -59,7 +59,7 @@ impl Token {
         };
         let token = token.trim_start_matches('\u{feff}').lines().next().unwrap_or_default().trim();
         let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-            .context("the token has characters that no token has")?;
+            .context("the token has invalid characters")?;
         value.set_sensitive(true);
         Ok(value)
     }
@@ -99,7 +99,7 @@ impl Credentials {
         Server { authorization: self.authorization.clone(), ..Server::from(address) }
     }
 
-    /// A server that speaks HTTPS and has to prove this name.
+    /// A server that speaks HTTPS and whose certificate has to be valid for `name`.
     pub fn https(&self, address: SocketAddr, name: ServerName<'static>) -> anyhow::Result<Server> {
         let config = match &self.authorities {
             Some(config) => Arc::clone(config),
@@ -116,8 +116,8 @@ impl Credentials {
         }
         let name =
             self.own.as_ref().and_then(|own| own.name_of(&format!("engine-{}", entry.node())));
-        // Only this process's own certificate says how engines are named. Without it, an engine has to prove
-        // its address.
+        // The name in an engine's certificate is derived from this process's own certificate. If this process
+        // has none, the engine's certificate has to be valid for its IP address.
         self.https(address, name.unwrap_or_else(|| address.ip().into()))
     }
 }

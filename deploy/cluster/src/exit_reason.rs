@@ -28,7 +28,7 @@ impl ExitReason {
         }
     }
 
-    /// The reason that follows from the error of a node.
+    /// Classifies the error with which a node has ended.
     pub(crate) fn of(error: &anyhow::Error) -> Self {
         if error.chain().any(is_full) {
             Self::Full

@@ -14,8 +14,8 @@ use serde_json::Value;
 use crate::Cluster;
 use crate::http::{Call, Client, Reply, RequestError, Server};
 
-/// The client of an engine, once it was needed.
-type KnownClient = Mutex<Option<LookedUp>>;
+/// The cached client of an engine. The cache is empty until the first request, and while the engine is down.
+type CachedClient = Mutex<Option<LookedUp>>;
 
 /// A client, and when its engine's address was last looked up.
 struct LookedUp {
@@ -27,16 +27,16 @@ struct LookedUp {
 pub struct Gateways {
     cluster: Arc<dyn Cluster>,
     /// A client for calls to each engine.
-    clients: Vec<KnownClient>,
+    clients: Vec<CachedClient>,
     /// A client for deployments to each engine, and for other administration.
-    admins: Vec<KnownClient>,
+    admins: Vec<CachedClient>,
     /// The number of requests so far. It decides which engine is next.
     requests: AtomicUsize,
 }
 
 /// How long an engine's address is used before it is looked up again. A look-up takes longer than a short
 /// call.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const LOOK_UP_EVERY: Duration = Duration::from_millis(100);
 /// Pause before a request that may be repeated is sent to another engine.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a deployment may take, over all tries.
@@ -46,7 +46,7 @@ impl Gateways {
     /// Spreads requests over the cluster's engines.
     #[must_use]
     pub fn new(cluster: Arc<dyn Cluster>) -> Self {
-        let unknown = || (0..cluster.engines()).map(|_| KnownClient::default()).collect();
+        let unknown = || (0..cluster.engines()).map(|_| CachedClient::default()).collect();
         let (clients, admins) = (unknown(), unknown());
         Self { cluster, clients, admins, requests: AtomicUsize::new(0) }
     }
@@ -63,7 +63,7 @@ impl Gateways {
         current_client(&self.clients[engine], || self.cluster.gateway(engine))
     }
 
-    /// A client for requests to an engine that are no calls, such as deployments. `None`: the engine is down.
+    /// A client for requests to an engine other than calls, such as deployments. `None`: the engine is down.
     #[must_use]
     pub fn admin(&self, engine: usize) -> Option<Arc<Client>> {
         current_client(&self.admins[engine], || self.cluster.admin(engine))
@@ -87,7 +87,7 @@ impl Gateways {
         self.until_final(call, deadline, |engine| self.client(engine)).await
     }
 
-    /// Like [`Self::until_answered`]. `client` returns the client of an engine.
+    /// Like [`Self::until_answered`], but gets the client of each engine from `client`.
     async fn until_final(
         &self,
         call: Call<'_>,
@@ -158,14 +158,14 @@ impl Gateways {
     }
 }
 
-/// The client that is known, or a new one if `look_up` finds the engine at another address.
+/// Returns the cached client, or a new one if `look_up` finds the engine at another address.
 fn current_client(
-    known: &KnownClient,
+    known: &CachedClient,
     look_up: impl FnOnce() -> Option<Server>,
 ) -> Option<Arc<Client>> {
     let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(LookedUp { client, at }) = &*known
-        && at.elapsed() < LOOK_EVERY
+        && at.elapsed() < LOOK_UP_EVERY
     {
         return Some(Arc::clone(client));
     }
@@ -194,7 +194,7 @@ async fn send(client: Option<Arc<Client>>, call: Call<'_>) -> Result<Reply, Requ
 /// Whether a reply is a result or the caller's own mistake, so that another engine would answer the same.
 fn is_final(reply: &Reply) -> bool {
     match reply.status.as_u16() {
-        // The call still runs, took too long, or was one too many.
+        // The call still runs, took too long, or was refused by an overloaded engine.
         202 | 408 | 429 => false,
         status => status < 500,
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use halfmoon_transport::TrafficGauge;
 
 /// How long the node's thread may be silent before it counts as stuck. A metadata store that does not answer
-/// can keep it for some seconds.
+/// can block the thread for a few seconds.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
 /// Why a node does not serve.
@@ -16,10 +16,10 @@ const STUCK_AFTER: Duration = Duration::from_secs(30);
 pub(crate) enum Unready {
     /// The node has not published its address yet.
     #[error("the node is starting")]
-    Starts,
+    Starting,
     /// The node waits for something, such as room on its disk.
     #[error("{0}")]
-    Waits(String),
+    Waiting(String),
     /// The node's thread has made no progress for this long.
     #[error("the node's thread has not answered for {} s", .0.as_secs())]
     Stuck(Duration),
@@ -37,23 +37,23 @@ pub(crate) struct Health {
 impl Health {
     /// The health of a node that is starting. The node's thread updates `traffic` in each turn.
     pub(crate) fn new(traffic: Arc<TrafficGauge>) -> Arc<Self> {
-        let unready = Mutex::new(Some(Unready::Starts));
+        let unready = Mutex::new(Some(Unready::Starting));
         Arc::new(Self { traffic, unready, store_answers: AtomicBool::new(true) })
     }
 
-    /// The gauge that the node's thread uses.
+    /// The traffic gauge, which the node's thread updates in each turn.
     pub(crate) fn traffic(&self) -> Arc<TrafficGauge> {
         Arc::clone(&self.traffic)
     }
 
     /// Notes that the node has published its address.
     pub(crate) fn note_started(&self) {
-        self.unready().take_if(|unready| *unready == Unready::Starts);
+        self.unready().take_if(|unready| *unready == Unready::Starting);
     }
 
     /// Notes what the node waits for. `None` if it serves.
     pub(crate) fn note_waiting(&self, why: Option<String>) {
-        *self.unready() = why.map(Unready::Waits);
+        *self.unready() = why.map(Unready::Waiting);
     }
 
     /// Notes whether the metadata store has answered a request.
@@ -62,7 +62,7 @@ impl Health {
     }
 
     /// Whether the metadata store has answered the last request.
-    pub(crate) fn has_store(&self) -> bool {
+    pub(crate) fn store_answers(&self) -> bool {
         self.store_answers.load(Ordering::Relaxed)
     }
 
@@ -96,14 +96,14 @@ mod tests {
         let traffic = Arc::<TrafficGauge>::default();
         let health = Health::new(Arc::clone(&traffic));
         let now = Instant::now();
-        assert_eq!((health.check(now), health.check_ready(now)), (Ok(()), Err(Unready::Starts)));
+        assert_eq!((health.check(now), health.check_ready(now)), (Ok(()), Err(Unready::Starting)));
 
         traffic.update_if_due(now, Traffic::default, std::iter::empty());
         health.note_started();
         assert_eq!(health.check_ready(now), Ok(()));
         health.note_waiting(Some("the disk is full".to_owned()));
         health.note_started();
-        let full = Unready::Waits("the disk is full".to_owned());
+        let full = Unready::Waiting("the disk is full".to_owned());
         assert_eq!((health.check(now), health.check_ready(now)), (Ok(()), Err(full)));
 
         health.note_waiting(None);

@@ -1,4 +1,4 @@
-//! A small client of HTTP/1.1 and HTTPS, which keeps connections alive. Its errors say whether a request may
+//! A small client for HTTP/1.1 and HTTPS, which keeps connections alive. Its errors say whether a request may
 //! have had an effect.
 
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ const IDLE_MAX: usize = 512;
 pub struct Https {
     /// The authorities that the client trusts.
     pub config: Arc<ClientConfig>,
-    /// The name that the server has to prove.
+    /// The name for which the server's certificate has to be valid.
     pub name: ServerName<'static>,
 }
 
@@ -35,7 +35,7 @@ pub struct Https {
 pub struct Server {
     /// The address at which the server listens.
     pub address: SocketAddr,
-    /// The name by which requests call it, in the header `Host`.
+    /// The value of the header `Host` in all requests.
     pub host: String,
     /// Set if the server speaks HTTPS.
     pub https: Option<Https>,
@@ -217,7 +217,7 @@ async fn begin_http(
     Ok(sender)
 }
 
-/// Makes an error plainer if its reason is that the server does not speak TLS.
+/// Replaces the error by a clearer one if the server does not speak TLS.
 fn explained(error: io::Error) -> io::Error {
     let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     if let Some(rustls::Error::InvalidMessage(_)) = tls_error {

@@ -25,7 +25,7 @@ use crate::{Cluster, Joining, LaneTraffic, Part, lanes};
 pub struct InProcess {
     /// Whether the nodes were asked to end.
     stop: Arc<AtomicBool>,
-    /// The threads of all nodes. Engines come first, because they have to end first.
+    /// The threads of all nodes. Engines come first, so [`Self::stop`] waits for them first.
     threads: Vec<JoinHandle<anyhow::Result<()>>>,
     cluster: Arc<ThreadCluster>,
 }
@@ -53,6 +53,7 @@ impl InProcess {
                 .with_context(|| format!("cannot make {}", data_dir.display()))?;
             directories.push(data_dir.clone());
             let meta = layout.open()?;
+
             // Threads of one process die together, so a standby would be of no use.
             let (is_standby, suspect_ms) = (false, halfmoon_sequencer::SUSPECT_MS_DEFAULT);
             let options = RoleOptions {

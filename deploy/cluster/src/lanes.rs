@@ -24,10 +24,10 @@ use crate::{LaneTraffic, private};
 /// The name of the file in a node's directory.
 const FILE: &str = "lanes.prom";
 /// How often the writer looks for lanes that have come or gone. If there are any, it writes the file at once.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// How often the file is written if only counts of bytes have changed. On a busy node, they always have. Each
-/// new file keeps the disk from flushing the log for a moment.
-const COUNT_EVERY: Duration = Duration::from_secs(1);
+const CHECK_EVERY: Duration = Duration::from_millis(200);
+/// How often the file is written if only the byte counts have changed, as they always have on a busy node.
+/// Each write of the file briefly delays the flushes of the log.
+const WRITE_COUNTS_EVERY: Duration = Duration::from_secs(1);
 
 /// The node whose traffic is written, and where to.
 pub struct LanesOwner<'a> {
@@ -41,7 +41,7 @@ pub struct LanesOwner<'a> {
     pub monitoring: Option<&'a Path>,
 }
 
-/// Keeps the file up to date on a thread of its own, until this is dropped.
+/// Keeps the file up to date on a thread of its own, until this value is dropped.
 pub struct LanesFile {
     /// The thread ends when this is dropped.
     alive: Option<Sender<()>>,
@@ -56,7 +56,7 @@ struct Writer {
     copy: Option<PathBuf>,
     /// The labels that name the node.
     labels: String,
-    /// What the file says.
+    /// The measurement that is in the file.
     written: Option<Measured>,
 }
 
@@ -68,9 +68,9 @@ struct Measured {
 }
 
 impl Measured {
-    /// Whether a file that says this is to be written again, after `now` was measured.
+    /// Whether a file with this measurement has to be rewritten, given the new measurement `now`.
     fn is_outdated(&self, now: &Self) -> bool {
-        let is_due = now.at.saturating_duration_since(self.at) >= COUNT_EVERY;
+        let is_due = now.at.saturating_duration_since(self.at) >= WRITE_COUNTS_EVERY;
         self.lanes != now.lanes || (is_due && self.traffic != now.traffic)
     }
 }
@@ -94,9 +94,10 @@ impl LanesFile {
         let labels = format!("own_role=\"{role}\",own_node=\"{node}\"");
         let file = directory.join(FILE);
         let mut writer = Writer { gauge, file, copy, labels, written: None };
+
         let (alive, end) = channel::<()>();
         let thread = std::thread::Builder::new().name("lanes".into()).spawn(move || {
-            while end.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
+            while end.recv_timeout(CHECK_EVERY) == Err(RecvTimeoutError::Timeout) {
                 writer.update();
             }
             writer.finish();
@@ -111,7 +112,7 @@ impl Drop for LanesFile {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that notes what lanes carry ended by a panic");
+            tracing::error!("the thread that writes the traffic on lanes has panicked");
         }
     }
 }
@@ -146,7 +147,7 @@ impl Writer {
         });
         match result {
             Ok(()) => self.written = Some(now),
-            Err(error) => tracing::debug!(%error, "what lanes carry is not noted"),
+            Err(error) => tracing::debug!(%error, "the traffic on lanes cannot be written"),
         }
     }
 }
@@ -221,8 +222,8 @@ fn parse(text: &str, process: u32) -> Option<LaneTraffic> {
     })
 }
 
-/// Tells a person over which transports the lanes of nodes go, with a line for each node and transport. The
-/// nodes are those whose processes run on this machine and keep their files in `directory` or right below it.
+/// Describes which transports the lanes use, with a line for each node and transport. The lines cover the
+/// nodes that run on this machine and keep their files in `directory` or directly below it.
 pub fn described(directory: &Path) -> Vec<String> {
     let below = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut nodes: Vec<PathBuf> = below.collect();
@@ -336,10 +337,10 @@ mod tests {
         let lane = PeerLane { role: Role::Storage, node: NodeId(1), carrier: None };
 
         let written = measured(Duration::ZERO, 20, &[]);
-        assert!(written.is_outdated(&measured(LOOK_EVERY, 20, &[lane])));
-        assert!(!written.is_outdated(&measured(LOOK_EVERY, 30, &[])));
-        assert!(written.is_outdated(&measured(COUNT_EVERY, 30, &[])));
-        assert!(!written.is_outdated(&measured(COUNT_EVERY, 20, &[])));
+        assert!(written.is_outdated(&measured(CHECK_EVERY, 20, &[lane])));
+        assert!(!written.is_outdated(&measured(CHECK_EVERY, 30, &[])));
+        assert!(written.is_outdated(&measured(WRITE_COUNTS_EVERY, 30, &[])));
+        assert!(!written.is_outdated(&measured(WRITE_COUNTS_EVERY, 20, &[])));
     }
 
     #[test]

@@ -62,15 +62,17 @@ impl Layout {
             }
         }
         let directory = self.root.join(META_DIRECTORY).into_os_string().into_string();
-        directory.ok().context("the name of the data directory is no UTF-8; choose another")
+        directory.ok().context("the name of the data directory is not UTF-8; choose another")
     }
 
-    /// Notes the address of the metadata store of a new cluster. An existing cluster cannot change it.
+    /// Records the address of a new cluster's metadata store. Fails if an existing cluster has another
+    /// address.
     fn set_meta(&self, address: &str) -> anyhow::Result<()> {
         let known = self.meta()?;
         if known == address {
             return Ok(());
         }
+
         let path = self.root.join(META_ADDRESS);
         anyhow::ensure!(
             !path.exists() && !self.root.join(META_DIRECTORY).exists(),
@@ -78,6 +80,7 @@ impl Layout {
              directory with --data-dir",
             self.root.display()
         );
+
         let file = private::file().truncate(true).open(&path);
         file.and_then(|mut file| writeln!(file, "{address}"))
             .with_context(|| format!("cannot write {}", path.display()))
@@ -172,7 +175,7 @@ impl Layout {
 pub struct OpenCluster {
     /// The cluster's metadata.
     pub meta: Arc<dyn MetaStore>,
-    /// Set when this process was asked to end. It then no longer waits for the metadata store.
+    /// Set when this process was asked to end. The process then no longer waits for the metadata store.
     pub ends: Arc<AtomicBool>,
     _lock: File,
 }

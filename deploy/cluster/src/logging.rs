@@ -13,8 +13,8 @@ use tracing_subscriber::fmt::MakeWriter;
 const JOURNAL: &str = "JOURNAL_STREAM";
 
 /// Starts logging. `verbose` is the number of flags `--verbose`. Without this flag, the log has errors only,
-/// or also warnings and information if `info` is true. If there is a `filter`, `verbose` and `info` do not
-/// count. The filter has the form that `tracing` reads.
+/// or also warnings and information if `info` is true. A `filter` overrides both `verbose` and `info`. The
+/// filter has the form that `tracing` reads.
 ///
 /// If `node` names a node, each line begins with this name, because all nodes of a machine may write to one
 /// place. Lines for systemd's journal begin with their priority. They have no time, because the journal notes
@@ -45,14 +45,14 @@ pub(crate) fn is_journal() -> bool {
     std::env::var(JOURNAL).is_ok_and(|stream| is_stream(&stream, io::stderr()))
 }
 
-/// Whether a file is the one that systemd names, as `DEVICE:INODE`. That the variable is set is not enough,
-/// because a process whose outputs were redirected has it, too.
+/// Whether a file is the one that systemd names, as `DEVICE:INODE`. Checking that the variable is set is not
+/// enough, because a process whose output was redirected inherits the variable, too.
 fn is_stream(name: &str, file: impl AsFd) -> bool {
     let Ok(found) = rustix::fs::fstat(file) else { return false };
     name == format!("{}:{}", found.st_dev, found.st_ino)
 }
 
-/// The beginning of a line for the journal, with the number of the level in syslog.
+/// The prefix of a line for the journal: the syslog priority of the level.
 pub(crate) fn priority(level: Level) -> &'static str {
     match level {
         Level::ERROR => "<3>",
@@ -89,7 +89,7 @@ pub fn parse_filter(filter: &str) -> Result<String, String> {
     for part in &parts {
         let may_stand_alone = part.starts_with("halfmoon") || part.parse::<LevelFilter>().is_ok();
         if is_word(part) && !may_stand_alone {
-            return Err(wrong(&format_args!("{part:?} is no level")));
+            return Err(wrong(&format_args!("{part:?} is not a level")));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Serves the metrics and the health of a sequencer or storage node over HTTP. An engine has them at its
+//! Serves the metrics and the health of a sequencer or storage node over HTTP. An engine serves them at its
 //! gateway.
 
 use std::convert::Infallible;
@@ -31,7 +31,7 @@ use crate::health::{Health, Unready};
 const CONNECTIONS_MAX: usize = 64;
 /// How long a connection may last. Each is for one request.
 const CONNECTION_WITHIN: Duration = Duration::from_secs(10);
-/// The pause after the system refused to accept a connection, usually for want of file descriptors.
+/// The pause after the system refused to accept a connection, usually because file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The content type of Prometheus's text format.
 const PROMETHEUS: &str = "text/plain; version=0.0.4";
@@ -130,7 +130,7 @@ async fn answer(
 }
 
 fn needs_tls() -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::from(problem("needs_tls", secure::NEEDS_TLS)));
+    let mut response = Response::new(Full::from(error_body("needs_tls", secure::NEEDS_TLS)));
     *response.status_mut() = StatusCode::BAD_REQUEST;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
     response
@@ -142,13 +142,13 @@ fn respond(node: &Node, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         _ if method != Method::GET && method != Method::HEAD => (
             StatusCode::METHOD_NOT_ALLOWED,
             JSON,
-            problem("wrong_method", "this path takes another method"),
+            error_body("wrong_method", "this path takes another method"),
         ),
         "/metrics" => match may_read(node, request) {
             Ok(()) => (StatusCode::OK, PROMETHEUS, (node.metrics)()),
             Err(refused) => {
                 let (status, code) = refused.code();
-                (status, JSON, problem(code, &refused.to_string()))
+                (status, JSON, error_body(code, &refused.to_string()))
             }
         },
         "/healthz" => health("alive", node.health.check(now)),
@@ -156,7 +156,7 @@ fn respond(node: &Node, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         _ => (
             StatusCode::NOT_FOUND,
             JSON,
-            problem("no_such_path", "this node serves /metrics, /healthz and /readyz"),
+            error_body("no_such_path", "this node serves /metrics, /healthz and /readyz"),
         ),
     };
 
@@ -175,17 +175,18 @@ fn may_read(node: &Node, request: &Request<Incoming>) -> Result<(), AccessDenied
     caller.check_right_everywhere(Right::Metrics)
 }
 
-/// The answer to a check of the node's health: its status, content type and body.
+/// The answer to a check of the node's health: its status, content type and body. `healthy` is the word in
+/// the body if the check has passed.
 fn health(healthy: &str, checked: Result<(), Unready>) -> (StatusCode, &'static str, String) {
     match checked {
         Ok(()) => (StatusCode::OK, JSON, json!({ "status": healthy }).to_string()),
         Err(why) => {
-            (StatusCode::SERVICE_UNAVAILABLE, JSON, problem("unavailable", &why.to_string()))
+            (StatusCode::SERVICE_UNAVAILABLE, JSON, error_body("unavailable", &why.to_string()))
         }
     }
 }
 
-/// An error in the form that engines use.
-fn problem(code: &str, message: &str) -> String {
+/// The JSON body of an error, in the form that engines use.
+fn error_body(code: &str, message: &str) -> String {
     json!({ "error": { "code": code, "message": message } }).to_string()
 }

@@ -16,7 +16,7 @@ pub struct Common {
     #[arg(short, long, action = clap::ArgAction::Count, global = true)]
     pub verbose: u8,
 
-    /// Which log lines to show, in place of --verbose: a level, or levels by module, such as
+    /// Which log lines to show, instead of --verbose: a level, or levels by module, such as
     /// `warn,halfmoon_storage=debug`.
     #[arg(long, env = "HALFMOON_LOG", global = true, value_name = "FILTER",
         value_parser = logging::parse_filter)]
@@ -85,13 +85,14 @@ pub struct Run {
     pub listen: Option<std::net::SocketAddr>,
 
     /// The address that other nodes are told, if it is not the one that this node listens on. This is for
-    /// machines behind address translation, and for nodes that listen on all addresses (0.0.0.0). An engine
-    /// takes requests there, and other roles take connections from nodes.
+    /// machines behind address translation, and for nodes that listen on all addresses (0.0.0.0). For an
+    /// engine, it is the address for HTTP requests. For other roles, it is the address for connections from
+    /// nodes.
     #[arg(long, env = "HALFMOON_ADVERTISE", value_name = "ADDRESS:PORT")]
     pub advertise: Option<std::net::SocketAddr>,
 
-    /// All nodes of the cluster run on this machine, although its etcd may not. So they may publish addresses
-    /// that other machines cannot reach.
+    /// Declare that all nodes of the cluster run on this machine, even if etcd runs elsewhere. The node may
+    /// then publish addresses that other machines cannot reach.
     #[arg(long)]
     pub one_machine: bool,
 
@@ -106,12 +107,12 @@ pub struct Run {
     #[arg(long, env = "HALFMOON_ADMIN", value_name = "ADDRESS:PORT")]
     pub admin: Option<std::net::SocketAddr>,
 
-    /// Leave other sequencers the time to become active before this one takes over. If another one is active
+    /// Give other sequencers time to become active before this one takes over. If another one is active
     /// already, this one is a standby in any case.
     #[arg(long)]
     pub standby: bool,
 
-    /// The silence of the active sequencer after which this one takes over, in ms.
+    /// How long the active sequencer may be silent before this one takes over, in ms.
     #[arg(long, default_value_t = SUSPECT_MS_DEFAULT, env = "HALFMOON_SUSPECT_MS",
         value_parser = clap::value_parser!(u32).range(50..=60_000))]
     pub suspect_ms: u32,

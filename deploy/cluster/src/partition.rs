@@ -2,8 +2,8 @@
 //!
 //! Every node that others dial has a relay. The node listens on one loopback address. The other nodes know
 //! another address with the same port, at which the relay listens. While a node is cut off, the relays hold
-//! back what it sends, what is sent to it, or both. They also hold back that a connection is opened or
-//! closed. All of it arrives when the node is connected again, as if a network had failed for a while.
+//! back what it sends, what is sent to it, or both. They also delay the opening and closing of connections.
+//! All of it arrives when the node is connected again, as if a network had failed for a while.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +25,7 @@ const NODE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 const PIECE_BYTES: usize = 64 << 10;
 /// The pause after a connection that could not be accepted, for example because no descriptor was free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-/// How often the kernel's table of connections is read to find one connection.
+/// How many times the kernel's table of connections is read, at most, to find one connection.
 const TABLE_READS: usize = 10;
 
 /// The traffic that a cut holds back.
@@ -41,7 +41,7 @@ pub enum Way {
 }
 
 impl Way {
-    /// One of the three ways. Successive turns get different ones.
+    /// Cycles through the three ways as `turn` counts up.
     #[must_use]
     pub const fn by_turn(turn: u32) -> Self {
         match turn % 3 {
@@ -70,7 +70,7 @@ impl Cut {
     }
 }
 
-/// One direction of a connection. `None` stands for a process that is no node.
+/// One direction of a connection. `None` stands for a process that is not a node.
 #[derive(Clone, Copy)]
 struct Direction {
     from: Option<NodeId>,
@@ -121,7 +121,7 @@ impl Relays {
         Ok(Self { runtime: handle, cut, addresses, processes: Processes::default(), _alive: alive })
     }
 
-    /// Notes the process of a node. The relays then know whose connections this process dials.
+    /// Notes the process of a node, so that the relays can tell which connections come from that node.
     pub fn note_process(&self, node: NodeId, pid: u32) {
         lock(&self.processes).insert(node, pid);
     }
@@ -201,7 +201,7 @@ async fn pass_on(
     to_node: Direction,
     cut: watch::Receiver<Option<Cut>>,
 ) -> io::Result<()> {
-    // To open a connection takes a packet in each direction.
+    // Opening a connection takes a packet in each direction.
     wait_until_open(&mut cut.clone(), &[to_node, to_node.reversed()]).await?;
     let node = TcpStream::connect(listen).await?;
     dialled.set_nodelay(true)?;
@@ -245,7 +245,8 @@ async fn wait_until_open(
     cut.wait_for(is_open).await.map(drop).map_err(io::Error::other)
 }
 
-/// Finds the node whose process has the connection between these addresses. `None`: the process is no node.
+/// Finds the node whose process has the connection between these addresses. `None`: the process is not a
+/// node.
 fn find_dialler(from: SocketAddr, to: SocketAddr, processes: &Processes) -> Option<NodeId> {
     // The connection was just made, so the kernel's table should have its socket. But the kernel lists
     // connections in pieces, and those that come and go meanwhile may hide others. So the table is read
@@ -294,7 +295,7 @@ mod tests {
     const DIALLER: NodeId = NodeId(2);
 
     #[test]
-    fn a_cut_holds_back_only_its_own_way() {
+    fn a_cut_holds_back_only_the_directions_that_it_names() {
         let from_node = Direction { from: Some(NODE), to: Some(DIALLER) };
         let to_node = Direction { from: None, to: Some(NODE) };
         for (way, holds_sent, holds_received) in
@@ -325,8 +326,8 @@ mod tests {
         }
     }
 
-    /// Starts a node behind a relay, and connects to it. The node sends back what it gets. This process is
-    /// the one of `DIALLER`.
+    /// Starts a node behind a relay, and connects to it. The node sends back what it gets. The relays take
+    /// the test's process for the node `DIALLER`.
     fn echo() -> (Relays, std::net::TcpStream) {
         let relays = Relays::start().unwrap();
         relays.note_process(DIALLER, std::process::id());
@@ -345,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_cut_holds_back_arrives_after_its_end() {
+    fn bytes_that_a_cut_holds_back_arrive_when_it_ends() {
         for node in [NODE, DIALLER] {
             for way in [Way::Both, Way::In, Way::Out] {
                 let (relays, mut stream) = echo();

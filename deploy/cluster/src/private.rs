@@ -1,4 +1,5 @@
-//! Makes directories and files that only their owner can read, because the state has the inputs of functions.
+//! Makes directories and files that only their owner can read, because a cluster's data includes the inputs
+//! of functions.
 //!
 //! Files of an earlier release may be readable for other users. That is corrected when their directory is
 //! used again.
@@ -34,7 +35,7 @@ const NAMES: [&str; 14] = [
     "workers",
 ];
 /// The prefixes of the names of nodes' directories and log files.
-const NODES: [&str; 3] = ["engine-", "sequencer-", "storage-"];
+const NODE_PREFIXES: [&str; 3] = ["engine-", "sequencer-", "storage-"];
 
 /// Makes all files that this process creates from now on readable for their owner only.
 pub fn by_default() {
@@ -63,7 +64,7 @@ fn hide_directory(directory: &Path) -> io::Result<()> {
         let entry = entry?;
         let name = entry.file_name();
         let is_ours = name.to_str().is_some_and(|name| {
-            NAMES.contains(&name) || NODES.iter().any(|node| name.starts_with(node))
+            NAMES.contains(&name) || NODE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
         });
         if is_ours {
             hide_tree(&entry.path())?;
@@ -93,7 +94,7 @@ fn hide_tree(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes all permissions on one file or directory from other users, if this user may do that.
+/// Removes all permissions of other users from one file or directory, if it belongs to this user.
 fn hide(path: &Path, metadata: &Metadata) -> io::Result<()> {
     if metadata.is_symlink() || !is_own(metadata) || metadata.mode() & OTHERS == 0 {
         return Ok(());

@@ -29,7 +29,8 @@ pub(crate) struct ProcessMetrics {
 }
 
 impl ProcessMetrics {
-    /// The metrics in the text format of Prometheus. What the system does not tell is left out.
+    /// The metrics in the text format of Prometheus. Figures that the operating system does not provide are
+    /// left out.
     pub(crate) fn to_prometheus(&self) -> String {
         let mut text = String::new();
         let (name, role, node) = ("halfmoon_node_info", self.role.name(), self.node);
@@ -46,8 +47,9 @@ impl ProcessMetrics {
         }
 
         let help = "1 if the metadata store has answered the last request of this node.";
-        let answers = u64::from(self.health.has_store());
+        let answers = u64::from(self.health.store_answers());
         print(&mut text, "halfmoon_metadata_answers", "gauge", help, answers);
+
         if let Some(ends) = Certificates::chosen().and_then(|own| own.now().ends()) {
             let name = "halfmoon_certificate_end_timestamp_seconds";
             let help = "When the certificate of this node expires, in seconds since 1970.";

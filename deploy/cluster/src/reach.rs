@@ -12,11 +12,12 @@ use crate::options::{RoleName, Run};
 enum Reach {
     /// All nodes.
     Everywhere,
-    /// Nodes on this machine. According to the metadata store, no node on another machine needs the address.
-    WhereNeeded,
-    /// Nodes on this machine. Nodes on other machines need the address, too, and would take this node for
-    /// dead.
-    TooShort,
+    /// Only nodes on this machine. According to the metadata store, no node on another machine needs the
+    /// address.
+    LocalAndEnough,
+    /// Only nodes on this machine. Nodes on other machines need the address, too, and would take this node
+    /// for dead.
+    LocalButNeededElsewhere,
 }
 
 /// Refuses an address that the cluster's other machines cannot reach. For an engine, and while the cluster
@@ -45,10 +46,11 @@ pub(crate) fn check(
          {}; or with --one-machine, if all nodes of the cluster run on this machine",
         remedy(options.role, published, own)
     );
+
     match reach {
         Reach::Everywhere => {}
-        Reach::WhereNeeded => tracing::warn!("{danger}"),
-        Reach::TooShort => anyhow::bail!(danger),
+        Reach::LocalAndEnough => tracing::warn!("{danger}"),
+        Reach::LocalButNeededElsewhere => anyhow::bail!(danger),
     }
     Ok(())
 }
@@ -65,9 +67,9 @@ fn judge(role: Role, node: NodeId, published: SocketAddr, known: &[NodeEntry]) -
         entry.role() != Role::Engine && entry.node() != node && !is_local(entry.address.ip())
     };
     if role != Role::Engine && known.iter().any(is_elsewhere) {
-        Reach::TooShort
+        Reach::LocalButNeededElsewhere
     } else {
-        Reach::WhereNeeded
+        Reach::LocalAndEnough
     }
 }
 
@@ -92,21 +94,27 @@ mod tests {
     }
 
     #[test]
-    fn a_local_address_reaches_too_short_only_if_other_machines_have_nodes() {
+    fn a_local_address_is_refused_only_if_other_machines_have_nodes() {
         let loopback = "127.0.0.1:7101".parse().unwrap();
         let unspecified = "0.0.0.0:7101".parse().unwrap();
         let public = "192.0.2.4:7101".parse().unwrap();
         let node = NodeId(4);
 
         let elsewhere = [storage(1, "192.0.2.1:7101"), storage(2, "192.0.2.2:7101")];
-        assert_eq!(judge(Role::Storage, node, loopback, &elsewhere), Reach::TooShort);
-        assert_eq!(judge(Role::Sequencer, node, unspecified, &elsewhere), Reach::TooShort);
+        assert_eq!(
+            judge(Role::Storage, node, loopback, &elsewhere),
+            Reach::LocalButNeededElsewhere
+        );
+        assert_eq!(
+            judge(Role::Sequencer, node, unspecified, &elsewhere),
+            Reach::LocalButNeededElsewhere
+        );
         assert_eq!(judge(Role::Storage, node, public, &elsewhere), Reach::Everywhere);
-        assert_eq!(judge(Role::Engine, node, loopback, &elsewhere), Reach::WhereNeeded);
+        assert_eq!(judge(Role::Engine, node, loopback, &elsewhere), Reach::LocalAndEnough);
 
         let own_earlier_entry = [storage(4, "192.0.2.4:7101")];
-        assert_eq!(judge(Role::Storage, node, loopback, &own_earlier_entry), Reach::WhereNeeded);
+        assert_eq!(judge(Role::Storage, node, loopback, &own_earlier_entry), Reach::LocalAndEnough);
         let same_machine = [storage(1, "127.0.0.1:7102")];
-        assert_eq!(judge(Role::Storage, node, loopback, &same_machine), Reach::WhereNeeded);
+        assert_eq!(judge(Role::Storage, node, loopback, &same_machine), Reach::LocalAndEnough);
     }
 }

@@ -46,12 +46,13 @@ pub fn run(options: &Run) -> ExitCode {
 /// Runs one node until it is asked to stop, or fails.
 fn run_until_asked(options: &Run) -> anyhow::Result<()> {
     let stop = Arc::new(AtomicBool::new(false));
-    let is_asked = Arc::clone(&stop);
+    let stop_flag = Arc::clone(&stop);
     stop::on_request(options.until_stdin_ends, options.settings.drain(), move || {
-        is_asked.store(true, Ordering::Release);
+        stop_flag.store(true, Ordering::Release);
         notify::stopping();
     })?;
-    // The processes of an engine's functions would inherit this.
+
+    // An engine keeps its umask, because the processes of its functions would inherit the stricter one.
     if options.role != RoleName::Engine {
         private::by_default();
     }
@@ -128,7 +129,7 @@ fn wait_for_store(meta: &dyn MetaStore, stop: &AtomicBool) -> anyhow::Result<boo
         if !is_away {
             return Err(error.into());
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(CHECK_EVERY);
     }
     Ok(false)
 }
@@ -139,10 +140,10 @@ fn is_store_away(error: &anyhow::Error) -> bool {
     format!("{error:#}").contains(&MetaError::NotWaitedFor.to_string())
 }
 
-/// How often this process checks whether its role serves.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How often this process checks whether the metadata store answers, and then whether its node serves.
+const CHECK_EVERY: Duration = Duration::from_millis(20);
 /// The pause after a failed check. The metadata store may be away for a while.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Starts a thread that waits until the node serves. Then the thread tells the service manager and `health`,
 /// and turns the node's log on again. A node serves once it has published its address in the metadata store.
@@ -154,7 +155,8 @@ fn tell_when_ready(
 ) -> anyhow::Result<()> {
     let (role, node) = (Role::from(options.role), NodeId(options.node));
     let process = std::process::id();
-    // An earlier process of the node may have had the same number, as is usual in containers.
+    // An earlier process of the node may have had the same process id, as is usual in containers. So the
+    // entry also has to differ from the one that is there now.
     let earlier = nodes::find(&*meta, role, node)?;
     let is_of_this_process =
         move |entry: &NodeEntry| entry.pid == process && Some(entry) != earlier.as_ref();
@@ -167,10 +169,10 @@ fn tell_when_ready(
                     health.note_started();
                     return notify::ready();
                 }
-                Ok(_) => std::thread::sleep(LOOK_EVERY),
+                Ok(_) => std::thread::sleep(CHECK_EVERY),
                 Err(error) => {
-                    tracing::debug!(%error, "whether this node is ready is checked again");
-                    std::thread::sleep(LOOK_AGAIN);
+                    tracing::debug!(%error, "cannot check whether this node is ready; trying again");
+                    std::thread::sleep(RETRY_PAUSE);
                 }
             }
         }
@@ -194,11 +196,11 @@ pub(crate) fn choose_class(settings: &NodeSettings) {
     Class { service_level, traffic_class }.choose();
 }
 
-/// Any port of this machine.
+/// Any free port on the loopback address.
 pub(crate) const ANY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// The address to listen on: the one that was asked for, if any. Otherwise, any port of this machine only, or
-/// of its adapter if RDMA is asked for.
+/// The address to listen on: `asked`, if there is one. Otherwise, any free port on the loopback address, or
+/// on the adapter's address if the transport is RDMA.
 pub fn listen(asked: Option<SocketAddr>, transport: Transport) -> anyhow::Result<SocketAddr> {
     match (asked, transport) {
         (Some(asked), _) => Ok(asked),
@@ -225,8 +227,7 @@ pub(crate) struct RoleOptions {
     pub(crate) node: NodeId,
     pub(crate) data_dir: PathBuf,
     pub(crate) listen: SocketAddr,
-    /// The address that other nodes are told instead. There, this node takes lanes, or requests if it is an
-    /// engine.
+    /// The address to publish instead of `listen`, or instead of `http` for an engine.
     pub(crate) advertise: Option<SocketAddr>,
     /// Where an engine takes requests, or another role serves its metrics and health.
     pub(crate) http: Option<SocketAddr>,
@@ -254,7 +255,7 @@ pub(crate) fn run_role(
         health: Arc::clone(&options.health),
     });
     let tokens = options.settings.tokens.as_deref().map(Tokens::open).transpose()?.map(Arc::new);
-    let shown = Shown { process_metrics, tokens };
+    let resources = HttpResources { process_metrics, tokens };
 
     let owner = lanes::LanesOwner {
         role: role.into(),
@@ -265,20 +266,20 @@ pub(crate) fn run_role(
     let _lanes = LanesFile::start(&owner, options.health.traffic())?;
 
     match role {
-        RoleName::Sequencer => run_sequencer(&options, &shown, meta, stop),
-        RoleName::Storage => run_storage(options, &shown, meta, &stop),
-        RoleName::Engine => run_engine(options, shown, meta, stop),
+        RoleName::Sequencer => run_sequencer(&options, &resources, meta, stop),
+        RoleName::Storage => run_storage(options, &resources, meta, &stop),
+        RoleName::Engine => run_engine(options, resources, meta, stop),
     }
 }
 
 /// What a node of any role shows over HTTP, and to whom.
-struct Shown {
+struct HttpResources {
     process_metrics: Arc<ProcessMetrics>,
     /// The tokens that requests need. `None`: they need none.
     tokens: Option<Arc<Tokens>>,
 }
 
-impl Shown {
+impl HttpResources {
     /// Serves the health and the metrics of a sequencer or storage node, if the node has an HTTP address.
     /// `role_metrics` prints the metrics of the role.
     fn serve(
@@ -304,7 +305,7 @@ impl Shown {
 
 fn run_sequencer(
     options: &RoleOptions,
-    shown: &Shown,
+    resources: &HttpResources,
     meta: Arc<dyn MetaStore>,
     stop: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
@@ -318,13 +319,13 @@ fn run_sequencer(
 
     let (metrics, members) = (Arc::clone(&config.metrics), Arc::clone(&config.members));
     let _monitor =
-        shown.serve(options, move || metrics.to_prometheus() + &members.to_prometheus())?;
+        resources.serve(options, move || metrics.to_prometheus() + &members.to_prometheus())?;
     Ok(halfmoon_sequencer::run(config, stop)?)
 }
 
 fn run_storage(
     options: RoleOptions,
-    shown: &Shown,
+    resources: &HttpResources,
     meta: Arc<dyn MetaStore>,
     stop: &AtomicBool,
 ) -> anyhow::Result<()> {
@@ -335,7 +336,7 @@ fn run_storage(
     config.traffic = options.health.traffic();
 
     let metrics = Arc::clone(&config.metrics);
-    let _monitor = shown.serve(&options, move || metrics.to_prometheus())?;
+    let _monitor = resources.serve(&options, move || metrics.to_prometheus())?;
 
     // The node calls this when it begins to wait for something, and with `None` when it serves again.
     let RoleOptions { health, is_supervised, .. } = options;
@@ -350,11 +351,11 @@ fn run_storage(
 
 fn run_engine(
     options: RoleOptions,
-    shown: Shown,
+    resources: HttpResources,
     meta: Arc<dyn MetaStore>,
     stop: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
-    let Shown { process_metrics, tokens } = shown;
+    let HttpResources { process_metrics, tokens } = resources;
     let (listen, http) = (options.listen.to_string(), options.http.unwrap_or(ANY));
     let mut config =
         halfmoon_engine::Config::new(meta, options.node, options.data_dir, listen, http);

@@ -21,14 +21,14 @@ const REPLACE_AFTER_S: std::ops::RangeInclusive<i64> = 0..=604_800;
 const SEGMENT_MIBS: std::ops::RangeInclusive<i64> = 1..=1024;
 /// The default size of a segment in MiB.
 const SEGMENT_MIB: u32 = 64;
-/// Allowed sizes of the log's tables in MiB.
+/// Allowed sizes in MiB of the log's tables, in which the sequencer and engines look up records.
 const LOG_TABLE_MIBS: std::ops::RangeInclusive<i64> = 1..=1_048_576;
-/// The share of a machine's memory that the log's tables may take by default.
-const LOG_TABLE_SHARE: u32 = 16;
+/// By default, the log's tables may take the machine's memory divided by this number.
+const LOG_TABLE_DIVISOR: u32 = 16;
 /// Allowed seconds that a stopping engine gives its invocations to end.
 const DRAIN_S: std::ops::RangeInclusive<i64> = 0..=86_400;
-/// The share of a machine's memory that a worker may take by default.
-const WORKER_MEMORY_SHARE: u32 = 8;
+/// By default, a worker may take the machine's memory divided by this number.
+const WORKER_MEMORY_DIVISOR: u32 = 8;
 /// The lowest default limit for a worker's memory in MiB.
 const WORKER_MEMORY_MIB_LEAST: u32 = 512;
 /// Allowed seconds for which results are kept: up to ten years.
@@ -45,7 +45,7 @@ const MEMORY_KIB_ASSUMED: u64 = 4 << 20;
 #[command(next_help_heading = "Settings of nodes")]
 pub struct NodeSettings {
     /// The transport between nodes. `auto`: RDMA where both nodes have an adapter, Unix sockets within a
-    /// machine, and TCP elsewhere. `tcp`: only TCP. `rdma`: RDMA, also on adapters made of software, and TCP
+    /// machine, and TCP elsewhere. `tcp`: only TCP. `rdma`: RDMA, also on software adapters, and TCP
     /// elsewhere; nodes then listen on the address of this machine's adapter.
     #[arg(long, value_enum, ignore_case = true, default_value_t = Transport::Auto,
         env = "HALFMOON_TRANSPORT")]
@@ -64,21 +64,23 @@ pub struct NodeSettings {
     pub replace_after_s: u32,
 
     /// Size of a segment of a storage node's logs in MiB. Segments are prepared ahead of time, so each node
-    /// needs disk space for about twelve, and 0.4 GiB. With smaller ones, a new node starts sooner.
+    /// needs disk space for about twelve segments, plus 0.4 GiB. With smaller segments, a new node starts
+    /// sooner.
     #[arg(long, default_value_t = SEGMENT_MIB, env = "HALFMOON_SEGMENT_MIB",
         value_parser = clap::value_parser!(u32).range(SEGMENT_MIBS))]
     pub segment_mib: u32,
 
-    /// Memory for the tables of the log in MiB, in the sequencer and in each engine. When they are full, new
-    /// invocations are refused (429), and those that have begun go on [usually a sixteenth of the machine's
-    /// memory].
-    #[arg(long, default_value_t = log_table_mib_usual(), env = "HALFMOON_LOG_TABLE_MIB",
+    /// Memory in MiB for the tables in which the sequencer and each engine look up the log's records. When
+    /// these tables are full, new invocations are refused (429), and those that have begun go on [usually a
+    /// sixteenth of the machine's memory].
+    #[arg(long, default_value_t = default_log_table_mib(), env = "HALFMOON_LOG_TABLE_MIB",
         value_parser = clap::value_parser!(u32).range(LOG_TABLE_MIBS))]
     pub log_table_mib: u32,
 
-    /// Seconds for which the result of a call is kept after its end. Until then, it can be asked for, and a
-    /// request with the same idempotency key gets it. After that, the key is new.
-    #[arg(long, default_value_t = keep_results_s_usual(), env = "HALFMOON_KEEP_RESULTS_S",
+    /// Seconds for which the result of a call is kept after its end. During that time, clients can ask for
+    /// the result, and a request with the same idempotency key gets it. After that, the key starts a new
+    /// call.
+    #[arg(long, default_value_t = default_keep_results_s(), env = "HALFMOON_KEEP_RESULTS_S",
         value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(KEEP_RESULTS_S))]
     pub keep_results_s: u32,
 
@@ -91,13 +93,13 @@ pub struct NodeSettings {
 
     /// Seconds that a stopping engine gives running invocations to end. Another engine finishes those that
     /// take longer, or this one does after a restart.
-    #[arg(long, default_value_t = drain_s_usual(), env = "HALFMOON_DRAIN_S", value_name = "SECONDS",
+    #[arg(long, default_value_t = default_drain_s(), env = "HALFMOON_DRAIN_S", value_name = "SECONDS",
         value_parser = clap::value_parser!(u32).range(DRAIN_S))]
     pub drain_s: u32,
 
     /// Memory limit of a function's worker in MiB. A worker that needs more is killed, and its invocation is
     /// attempted again. 0: no limit [usually an eighth of the machine's memory].
-    #[arg(long, default_value_t = worker_memory_mib_usual(), env = "HALFMOON_WORKER_MEMORY_MIB",
+    #[arg(long, default_value_t = default_worker_memory_mib(), env = "HALFMOON_WORKER_MEMORY_MIB",
         value_name = "MIB")]
     pub worker_memory_mib: u32,
 
@@ -119,8 +121,8 @@ pub struct NodeSettings {
     )]
     pub sandbox_read: Paths,
 
-    /// Files and directories that functions may also change. The user that they run as needs the right to:
-    /// `nobody` if root runs the engine.
+    /// Files and directories that functions may also change. The user that functions run as needs write
+    /// permission there. That user is `nobody` if root runs the engine.
     #[arg(
         long,
         default_value_t,
@@ -147,7 +149,8 @@ pub struct NodeSettings {
         value_name = "VERSION", value_parser = clap::value_parser!(u16).range(LANE_VERSIONS))]
     pub lane_version: u16,
 
-    /// Priority of packets over RDMA in Ethernet: the one for which adapters and switches have flow control.
+    /// The Ethernet priority of RDMA packets. Choose the one for which adapters and switches have flow
+    /// control.
     #[arg(long, default_value_t = 0, env = "HALFMOON_RDMA_SERVICE_LEVEL",
         value_parser = clap::value_parser!(u8).range(0..=7))]
     pub rdma_service_level: u8,
@@ -208,7 +211,8 @@ impl NodeSettings {
         let mut arguments: Vec<OsString> = Vec::new();
         for (name, value) in self.named() {
             let flag = format!("--{}", name.replace('_', "-"));
-            // These two are names of files, which need not be text. So they are taken from their fields.
+            // These two settings are paths, which need not be UTF-8. So they are taken from their fields, not
+            // from JSON.
             let path = match name {
                 "metrics_dir" => &self.metrics_dir,
                 "tokens" => &self.tokens,
@@ -282,25 +286,25 @@ impl NodeSettings {
         Duration::from_secs(self.keep_results_s.into())
     }
 
-    /// The time that an engine which is stopped gives its invocations.
+    /// The time that a stopping engine gives its invocations to end.
     pub fn drain(&self) -> Duration {
         Duration::from_secs(self.drain_s.into())
     }
 }
 
-fn log_table_mib_usual() -> u32 {
-    (memory_mib() / LOG_TABLE_SHARE).clamp(1, 1_048_576)
+fn default_log_table_mib() -> u32 {
+    (memory_mib() / LOG_TABLE_DIVISOR).clamp(1, 1_048_576)
 }
 
-fn worker_memory_mib_usual() -> u32 {
-    (memory_mib() / WORKER_MEMORY_SHARE).max(WORKER_MEMORY_MIB_LEAST)
+fn default_worker_memory_mib() -> u32 {
+    (memory_mib() / WORKER_MEMORY_DIVISOR).max(WORKER_MEMORY_MIB_LEAST)
 }
 
-fn keep_results_s_usual() -> u32 {
+fn default_keep_results_s() -> u32 {
     u32::try_from(halfmoon_storage::limits::KEEP_RESULTS.as_secs()).unwrap_or(u32::MAX)
 }
 
-fn drain_s_usual() -> u32 {
+fn default_drain_s() -> u32 {
     u32::try_from(halfmoon_engine::DRAIN_DEFAULT.as_secs()).unwrap_or(0)
 }
 
@@ -321,12 +325,12 @@ pub enum SandboxName {
     Auto,
     /// An engine does not start if its functions could read its files.
     Required,
-    /// No.
+    /// Functions run without a sandbox.
     Off,
 }
 
 impl SandboxName {
-    /// As flags, files and reports name it.
+    /// The name in flags, files and reports.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Auto => "auto",
@@ -352,7 +356,7 @@ pub enum Transport {
     Auto,
     /// Only TCP.
     Tcp,
-    /// RDMA, also on adapters made of software. The log warns where a lane has to use TCP.
+    /// RDMA, also on software adapters. The log warns where a lane has to use TCP.
     Rdma,
 }
 

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// How long a node may take to end after its supervisor has died, in addition to the time for its functions.
-/// No other process is left to kill a node that hangs.
+/// How long a node may take to end after its supervisor has died, in addition to the time that it gives its
+/// functions to end. No other process is left to kill a node that hangs.
 const ORPHAN_MAX: Duration = Duration::from_secs(30);
 
 /// Calls `stop` when this node is asked to end. If `until_stdin_ends` is set, the end of standard input is
 /// such a request, too. That is for the nodes of a supervisor: their standard input is a pipe, which closes
-/// however the supervisor ends. The node's functions get the time `drain` to end.
+/// however the supervisor ends. `drain` is the time that the node's functions get to end.
 pub fn on_request(
     until_stdin_ends: bool,
     drain: Duration,
@@ -34,7 +34,7 @@ pub fn on_request(
         runtime.block_on(async {
             tokio::select! {
                 () = wait_for_end() => {}
-                () = ignore(hangups) => {}
+                () = log_hangups(hangups) => {}
             }
         });
         on_signal();
@@ -56,9 +56,9 @@ pub fn on_request(
 }
 
 /// Logs each SIGHUP, and never returns.
-async fn ignore(mut hangups: Signal) {
+async fn log_hangups(mut hangups: Signal) {
     while hangups.recv().await.is_some() {
-        tracing::info!("SIGHUP: there are no settings that a node reads again; it goes on");
+        tracing::info!("SIGHUP is ignored: a node does not reload its settings");
     }
     std::future::pending().await
 }

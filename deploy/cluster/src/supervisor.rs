@@ -19,7 +19,7 @@ use anyhow::Context;
 use halfmoon_meta::{ClusterError, cluster, nodes};
 use halfmoon_wire::{NodeId, Role};
 
-use self::down::Notice;
+use self::down::DownFile;
 pub use self::down::{DownNode, down_nodes};
 use self::node::Node;
 pub use self::usage::Usage;
@@ -31,7 +31,7 @@ use crate::settings::NodeSettings;
 use crate::{Cluster, LaneTraffic, lanes, notify, private, roles};
 
 /// How often the supervisor looks for children that have ended.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const CHECK_EVERY: Duration = Duration::from_millis(20);
 /// The pause before a sequencer is restarted while there are others. One of them takes over, and on a small
 /// machine it needs the processors for that.
 const SEQUENCER_PAUSE: Duration = Duration::from_secs(1);
@@ -70,11 +70,11 @@ struct Shared {
 struct Nodes {
     by_id: BTreeMap<NodeId, Node>,
     /// The traffic of processes that have ended.
-    traffic_before: LaneTraffic,
+    past_traffic: LaneTraffic,
     /// Whether the cluster is to stop, so that no node is started again.
     is_stopping: bool,
     /// The file that tells other processes which nodes are down.
-    notice: Notice,
+    down_file: DownFile,
 }
 
 /// A cluster of child processes. When it is dropped, it kills those that still run.
@@ -136,9 +136,9 @@ impl Supervisor {
             by_id.insert(id, Node::new(Kind::Engine, id, http));
         }
 
-        let traffic_before = LaneTraffic::default();
-        let notice = Notice::start(layout.root());
-        let nodes = Mutex::new(Nodes { by_id, traffic_before, is_stopping: false, notice });
+        let past_traffic = LaneTraffic::default();
+        let down_file = DownFile::start(layout.root());
+        let nodes = Mutex::new(Nodes { by_id, past_traffic, is_stopping: false, down_file });
         let relays = options.relays.then(Relays::start).transpose()?;
         let listen = roles::listen(None, options.settings.transport)?;
         let shared = Shared { binary, layout, opened, options, listen, nodes, relays };
@@ -152,7 +152,7 @@ impl Supervisor {
                     watched.follow_members();
                     follow_at = Instant::now() + FOLLOW_EVERY;
                 }
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(CHECK_EVERY);
             }
         })?;
         Ok(Self { shared, watcher: Some(watcher) })
@@ -178,7 +178,7 @@ impl Supervisor {
         if let Some(watcher) = self.watcher.take()
             && watcher.join().is_err()
         {
-            tracing::error!("the supervisor's thread ended by a panic");
+            tracing::error!("the supervisor's thread has panicked");
         }
 
         let deadline = Instant::now() + within;
@@ -239,37 +239,37 @@ impl Shared {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts the nodes that have ended, when their time has come. Returns `false` if the cluster is to stop.
+    /// Restarts each node that has ended, once its pause is over. Returns `false` if the cluster is to stop.
     fn keep_running(&self) -> bool {
         let mut nodes = self.lock();
         if nodes.is_stopping {
             return false;
         }
 
-        let Nodes { by_id, traffic_before, notice, .. } = &mut *nodes;
+        let Nodes { by_id, past_traffic, down_file, .. } = &mut *nodes;
         by_id.retain(|_, node| {
             let has_left = has_left(node);
             if has_left && let Some(traffic) = self.traffic_of(node) {
-                traffic_before.add(traffic.ended());
+                past_traffic.add(traffic.ended());
             }
             !has_left
         });
 
         let sequencers = by_id.values().filter(|node| node.kind == Kind::Sequencer).count();
         for node in by_id.values_mut() {
-            if self.note_end(node, traffic_before) && node.kind == Kind::Sequencer && sequencers > 1
-            {
+            if self.note_end(node, past_traffic) && node.kind == Kind::Sequencer && sequencers > 1 {
                 node.not_before = node.not_before.max(Instant::now() + SEQUENCER_PAUSE);
             }
             self.start_if_due(node);
         }
 
-        notice.write(by_id.values().filter_map(Node::down).collect());
+        down_file.write(by_id.values().filter_map(Node::down).collect());
         true
     }
 
-    /// Checks whether a node's process has ended since the last check, and notes that.
-    fn note_end(&self, node: &mut Node, traffic_before: &mut LaneTraffic) -> bool {
+    /// Returns whether a node's process has ended since the last check. If so, notes the reason, and adds the
+    /// node's traffic to `past_traffic`.
+    fn note_end(&self, node: &mut Node, past_traffic: &mut LaneTraffic) -> bool {
         let directory = self.layout.node(node.kind.name(), node.id);
         let Some(child) = &mut node.child else { return false };
         match child.try_wait() {
@@ -279,7 +279,7 @@ impl Shared {
             }
             Ok(Some(status)) => {
                 if let Some(traffic) = self.traffic_of(node) {
-                    traffic_before.add(traffic.ended());
+                    past_traffic.add(traffic.ended());
                 }
                 node.ended(status, &directory);
             }
@@ -315,11 +315,11 @@ impl Shared {
             Err(error) => return tracing::debug!(%error, "the members are not known"),
         };
 
-        self.follow_trouble();
+        self.check_recovery();
         let mut nodes = self.lock();
         for id in &wanted {
             nodes.by_id.entry(*id).or_insert_with(|| {
-                tracing::info!("storage {id} is to run here");
+                tracing::info!("storage {id} will run on this machine");
                 Node::new(Kind::Storage, *id, ANY)
             });
         }
@@ -341,13 +341,13 @@ impl Shared {
 
     /// Finds the nodes that serve again after trouble. A node serves once its present process has published
     /// its address.
-    fn follow_trouble(&self) {
+    fn check_recovery(&self) {
         let is_in_trouble = |node: &Node| node.trouble.is_some() && node.child.is_some();
         if !self.lock().by_id.values().any(is_in_trouble) {
             return;
         }
 
-        // The metadata store may take long to answer. Nobody waits for the lock meanwhile.
+        // The metadata store may take long to answer, so the lock is not held meanwhile.
         let Ok(published) = nodes::list(&*self.opened.meta) else { return };
         for node in self.lock().by_id.values_mut().filter(|node| is_in_trouble(node)) {
             let process = node.child.as_ref().map(Child::id);
@@ -356,7 +356,7 @@ impl Shared {
                     && entry.node() == node.id
                     && Some(entry.pid) == process
             });
-            node.follow_trouble(is_serving);
+            node.check_recovery(is_serving);
         }
     }
 
@@ -375,11 +375,12 @@ impl Shared {
     fn spawn(&self, node: &mut Node) -> anyhow::Result<Child> {
         let directory = self.layout.node(node.kind.name(), node.id);
         node.started = Instant::now();
-        // The node's directory may be on a disk of its own. If it cannot be made, that of all nodes counts.
-        node.free_at_start = trouble::free_bytes(self.layout.root());
+        // The node's directory may be on a disk of its own. So its free space is measured again once the
+        // directory exists. Until then, that of the cluster's directory is used.
+        node.free_bytes_at_start = trouble::free_bytes(self.layout.root());
         private::directory(&directory)
             .with_context(|| format!("cannot make {}", directory.display()))?;
-        node.free_at_start = trouble::free_bytes(&directory);
+        node.free_bytes_at_start = trouble::free_bytes(&directory);
 
         let mut command = Command::new(&self.binary);
         command
@@ -402,7 +403,7 @@ impl Shared {
 
         let mut listen = self.listen;
         if let (Some(relays), Kind::Sequencer | Kind::Storage) = (&self.relays, node.kind) {
-            let addresses = relays.addresses(node.id).context("no relay to be had")?;
+            let addresses = relays.addresses(node.id).context("cannot start a relay")?;
             listen = addresses.listen;
             command.args(["--advertise", &addresses.advertise.to_string()]);
         }
@@ -442,5 +443,5 @@ fn log_file(path: &Path) -> anyhow::Result<std::fs::File> {
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Any port of this machine.
+/// Any free port on the loopback address.
 const ANY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);

@@ -1,4 +1,4 @@
-//! Sends the spans of an engine to a collector of OpenTelemetry, as JSON over HTTP (OTLP).
+//! Sends the spans of an engine to an OpenTelemetry collector, as JSON over HTTP (OTLP).
 //!
 //! The standard's environment variables name the collector. If they name none, nothing is traced. While the
 //! collector is away, spans are lost, and the engine goes on. OpenTelemetry's own crates are not used,
@@ -19,10 +19,10 @@ use serde_json::{Value, json};
 /// How often spans are sent.
 const SEND_EVERY: Duration = Duration::from_secs(1);
 /// The most spans in one message.
-const SENT_MAX: usize = 512;
+const BATCH_MAX: usize = 512;
 /// How long the collector may take for a message. When an engine ends, it sends a last message, and waits for
 /// at most this long.
-const TAKEN_WITHIN: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// OTLP's number for a span of a server.
 const KIND_SERVER: u8 = 2;
 /// OTLP's number for a span within a server.
@@ -60,19 +60,22 @@ impl Exporter {
             );
             return Ok(None);
         }
-        let share = match variable("OTEL_TRACES_SAMPLER_ARG") {
-            Some(share) => share
+
+        let sample_ratio = match variable("OTEL_TRACES_SAMPLER_ARG") {
+            Some(sample_ratio) => sample_ratio
                 .parse()
                 .ok()
-                .filter(|share| (0.0..=1.0).contains(share))
-                .with_context(|| format!("OTEL_TRACES_SAMPLER_ARG is no share: {share:?}"))?,
+                .filter(|sample_ratio| (0.0..=1.0).contains(sample_ratio))
+                .with_context(|| {
+                    format!("OTEL_TRACES_SAMPLER_ARG is not from 0 to 1: {sample_ratio:?}")
+                })?,
             None => 1.0,
         };
 
         let service = variable("OTEL_SERVICE_NAME").unwrap_or_else(|| "halfmoon".to_owned());
-        tracing::info!(address, share, "spans are sent");
+        tracing::info!(address, share = sample_ratio, "spans are sent");
 
-        let config = ureq::Agent::config_builder().timeout_global(Some(TAKEN_WITHIN)).proxy(None);
+        let config = ureq::Agent::config_builder().timeout_global(Some(SEND_TIMEOUT)).proxy(None);
         let resource = json!({ "attributes": attributes([
             ("service.name", service),
             ("service.instance.id", format!("engine-{node}")),
@@ -81,7 +84,7 @@ impl Exporter {
 
         let agent = config.build().into();
         let mut collector = Collector { agent, address, resource, is_up: true };
-        let spans = Arc::new(Spans::new(share));
+        let spans = Arc::new(Spans::new(sample_ratio));
         let sent_spans = Arc::clone(&spans);
         let (alive, end) = channel::<()>();
         let thread = std::thread::Builder::new().name("traces".into()).spawn(move || {
@@ -103,16 +106,18 @@ impl Drop for Exporter {
     fn drop(&mut self) {
         drop(self.alive.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread that sends spans ended by a panic");
+            tracing::error!("the thread that sends spans has panicked");
         }
     }
 }
 
 impl Collector {
-    /// Sends some spans. Returns whether there may be more.
+    /// Sends one batch of spans. Returns whether the caller should send another at once.
     fn send(&mut self, spans: &Spans) -> bool {
-        let batch: Vec<Value> =
-            std::iter::from_fn(|| spans.next()).take(SENT_MAX).map(|span| to_otlp(&span)).collect();
+        let batch: Vec<Value> = std::iter::from_fn(|| spans.next())
+            .take(BATCH_MAX)
+            .map(|span| to_otlp(&span))
+            .collect();
         if batch.is_empty() {
             return false;
         }
@@ -140,7 +145,7 @@ impl Collector {
             Ok(_) | Err(_) => {}
         }
 
-        self.is_up && len == SENT_MAX
+        self.is_up && len == BATCH_MAX
     }
 }
 
@@ -208,12 +213,12 @@ mod tests {
             })
         };
 
-        let of_all_data = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4318/");
-        let of_traces = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://d:1/x");
+        let general_endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4318/");
+        let traces_endpoint = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://d:1/x");
         assert_eq!(address(&[]), None);
-        assert_eq!(address(&[of_all_data]).unwrap(), "http://c:4318/v1/traces");
-        assert_eq!(address(&[of_all_data, of_traces]).unwrap(), "http://d:1/x");
-        assert_eq!(address(&[of_all_data, ("OTEL_SDK_DISABLED", "true")]), None);
+        assert_eq!(address(&[general_endpoint]).unwrap(), "http://c:4318/v1/traces");
+        assert_eq!(address(&[general_endpoint, traces_endpoint]).unwrap(), "http://d:1/x");
+        assert_eq!(address(&[general_endpoint, ("OTEL_SDK_DISABLED", "true")]), None);
     }
 
     #[test]

@@ -6,10 +6,10 @@ use crate::settings::NodeSettings;
 
 /// Refuses a node whose settings allow only versions that its cluster does not use any more.
 pub(crate) fn check(info: &ClusterInfo, settings: &NodeSettings) -> anyhow::Result<()> {
-    let (active, held) = (info.lane_version, settings.lane_version);
+    let (active, allowed) = (info.lane_version, settings.lane_version);
     anyhow::ensure!(
-        active <= held,
-        "all nodes of the cluster use lane version {active} by now, so this one cannot stay at {held}: \
+        active <= allowed,
+        "all nodes of the cluster use lane version {active} by now, so this one cannot stay at {allowed}: \
          remove the setting lane_version"
     );
     Ok(())

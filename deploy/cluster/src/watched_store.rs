@@ -17,9 +17,9 @@ pub(crate) struct WatchedStore<S> {
 /// Whether the store answers, as far as requests have shown.
 #[derive(Default)]
 struct Availability {
-    /// When the store has answered last.
+    /// When the store last answered.
     answered_at: Option<Instant>,
-    /// Since when the store does not answer. `None`: it does.
+    /// When the present outage began. `None`: the store answers.
     away_since: Option<Instant>,
 }
 
@@ -40,7 +40,7 @@ impl Availability {
         Some(Change::Back(now.duration_since(away_since)))
     }
 
-    /// Notes that a request was not answered that was sent at `sent`.
+    /// Notes that the request sent at `sent` got no answer.
     fn note_silence(&mut self, sent: Instant, now: Instant) -> Option<Change> {
         // A request takes some seconds to fail. Perhaps the store has answered another one meanwhile.
         let has_answered_since = self.answered_at.is_some_and(|answered_at| answered_at > sent);
@@ -170,7 +170,7 @@ mod tests {
             for request in requests {
                 health.note_store(!is_answered);
                 request();
-                assert_eq!(health.has_store(), is_answered, "{key}");
+                assert_eq!(health.store_answers(), is_answered, "{key}");
             }
         }
     }

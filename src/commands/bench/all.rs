@@ -18,6 +18,7 @@ use crate::cli::{BenchFailover, BenchLog, Common};
 /// Runs a benchmark with its own options, and with the settings of `bench all`.
 type Run = fn(&[&str], &BenchAll, &Common) -> anyhow::Result<(Results, Provenance)>;
 
+/// One of the benchmarks that `bench all` runs.
 struct Part {
     /// The name of the benchmark.
     name: &'static str,
@@ -101,7 +102,7 @@ where
     engines::results(&FunctionBenchmark { settings: all.settings.clone(), ..options }, common)
 }
 
-/// Parses the options of a benchmark, as if they stood on the command line.
+/// Parses the options of a benchmark, as if they were given on the command line.
 fn parse_options<A: Args>(options: &[&str]) -> anyhow::Result<A> {
     let command = A::augment_args(clap::Command::new("bench").no_binary_name(true));
     Ok(A::from_arg_matches(&command.try_get_matches_from(options)?)?)
@@ -111,6 +112,7 @@ pub(super) fn run(arguments: &BenchAll, common: &Common) -> anyhow::Result<ExitC
     let say = |line: String| drop(writeln!(std::io::stderr(), "{line}"));
     let begin = Instant::now();
     let mut all = Vec::new();
+
     for (index, part) in PARTS.iter().enumerate() {
         say(format!("{} of {}: bench {}", index + 1, PARTS.len(), part.name));
         let own_options: Vec<&str> = match arguments.quick {
@@ -131,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_options_of_quick_runs_are_those_of_the_command_line() {
+    fn the_command_line_accepts_the_quick_options_of_each_benchmark() {
         use crate::cli::Cli;
         use clap::Parser as _;
         for Part { name, quick_options, .. } in PARTS {

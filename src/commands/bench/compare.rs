@@ -24,6 +24,7 @@ pub(super) fn run(arguments: &BenchCompare) -> anyhow::Result<ExitCode> {
     if !shown.is_empty() {
         print(table(shown.iter().copied()).text().trim_end());
     }
+
     let clear = changes.iter().filter(|change| change.is_clear).count();
     print(&format!(
         "{clear} of {} figures differ by more than the spread of the rounds",
@@ -37,5 +38,5 @@ fn read(place: &Path) -> anyhow::Result<Run> {
     let file = if place.is_dir() { place.join(JSON) } else { place.to_owned() };
     let text = std::fs::read_to_string(&file);
     let text = text.with_context(|| format!("cannot read {}", file.display()))?;
-    serde_json::from_str(&text).with_context(|| format!("{} is no report", file.display()))
+    serde_json::from_str(&text).with_context(|| format!("{} is not a report", file.display()))
 }

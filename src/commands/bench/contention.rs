@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::cli::{BenchContention, Common};
 use crate::commands::bench::{
-    cluster_options, function_binary, place_of_logs, run_until_interrupted, with_directory,
+    cluster_options, function_binary, log_files_hint, run_until_interrupted, with_directory,
 };
 use crate::commands::print;
 
@@ -32,6 +32,8 @@ pub(super) fn run(options: &BenchContention, common: &Common) -> anyhow::Result<
     Ok(if is_exact { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Runs the loads on a new cluster. Returns a round for each number of clients, and the pairs of measurements
+/// that compare one client with [`MANY_CLIENTS`].
 fn measure(
     options: &BenchContention,
     common: &Common,
@@ -41,6 +43,7 @@ fn measure(
     let opened = layout.open_or_create(Durability::Flush, None)?;
     let cluster_options = cluster_options(EnginePorts::new(0, 2)?, 0, &options.settings, common);
     let supervisor = Supervisor::start(layout.clone(), opened, cluster_options)?;
+
     let binary = function_binary()?;
     let seconds = if options.quick { 1 } else { options.seconds };
     let load = Options { clients: options.clients.clone(), lasting: Duration::from_secs(seconds) };
@@ -53,6 +56,7 @@ fn measure(
     if !options.json {
         print("clients  load        calls/s    p50 ms    p99 ms    calls   failed  happened");
     }
+
     let gateways = Arc::new(Gateways::new(supervisor.cluster()));
     let is_compared = [1, MANY_CLIENTS].iter().all(|clients| options.clients.contains(clients));
     let results = run_until_interrupted(async {
@@ -64,7 +68,7 @@ fn measure(
         Ok((rounds, pairs))
     });
 
-    let results = results.with_context(|| place_of_logs(&layout))?;
+    let results = results.with_context(|| log_files_hint(&layout))?;
     supervisor.stop();
     Ok(results)
 }
@@ -90,6 +94,7 @@ fn ratio(pairs: &[Pair]) -> Option<f64> {
     ratios.get(ratios.len() / 2).copied()
 }
 
+/// Prints the summary. `is_exact` says whether each call took effect exactly once.
 fn show(options: &BenchContention, ratio: Option<f64>, is_exact: bool) {
     if let Some(ratio) = ratio {
         print(&format!(
@@ -102,8 +107,8 @@ fn show(options: &BenchContention, ratio: Option<f64>, is_exact: bool) {
         options.settings.transport.on_loopback()
     ));
     print(match is_exact {
-        true => "every call happened, once",
-        false => "NOT every call happened, once",
+        true => "every call happened exactly once",
+        false => "NOT every call happened exactly once",
     });
 }
 

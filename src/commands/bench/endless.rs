@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::cli::{BenchEndless, Common, NodeSettings};
 use crate::commands::bench::{
-    cluster_options, function_binary, place_of_logs, run_until_interrupted, with_directory,
+    cluster_options, function_binary, log_files_hint, run_until_interrupted, with_directory,
 };
 use crate::commands::{print, verify};
 
@@ -31,7 +31,7 @@ struct RunResults {
     outcome: Outcome,
     figures: Vec<Figure>,
     space: Space,
-    /// The time from the second start of all nodes to the first answer.
+    /// The time from the restart of all nodes to the first answer.
     first_answer: Duration,
     /// The check of the disks afterwards.
     report: Report,
@@ -40,7 +40,7 @@ struct RunResults {
 impl RunResults {
     /// Whether each call happened once, the disks have no flaw, neither disk nor memory has grown, and no
     /// storage node takes too much space.
-    fn is_well(&self) -> bool {
+    fn has_passed(&self) -> bool {
         let is_level = self.figures.iter().all(|figure| figure.is_level != Some(false));
         self.outcome.is_exact()
             && self.report.flaws == 0
@@ -53,6 +53,7 @@ pub(super) fn run(options: &BenchEndless, common: &Common) -> anyhow::Result<Exi
     if let Some(pairs) = options.compare {
         return compare::run(options, pairs, common);
     }
+
     let results =
         with_directory(options.data_dir.as_ref(), |directory| measure(options, common, directory))?;
     if options.json {
@@ -60,7 +61,7 @@ pub(super) fn run(options: &BenchEndless, common: &Common) -> anyhow::Result<Exi
     } else {
         show(options, &results);
     }
-    Ok(if results.is_well() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if results.has_passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn measure(
@@ -70,7 +71,7 @@ fn measure(
 ) -> anyhow::Result<RunResults> {
     let layout = Layout::new(Some(directory.join("state")))?;
     let (outcome, first_answer) = run_until_interrupted(load_and_restart(options, common, &layout))
-        .with_context(|| place_of_logs(&layout))?;
+        .with_context(|| log_files_hint(&layout))?;
     let report = verify::cluster(&layout, |_| {})?;
     let figures = endless::figures(&outcome);
     let space = endless::space(&outcome);
@@ -177,7 +178,7 @@ fn as_json(options: &BenchEndless, results: &RunResults) -> serde_json::Value {
         "space": space,
         "first_answer_s": first_answer.as_secs_f64(),
         "flaws_on_disks": report.flaws,
-        "well": results.is_well(),
+        "well": results.has_passed(),
         "engines": 2,
         "durability": "flush",
         "transport": options.settings.transport.on_loopback(),

@@ -13,7 +13,7 @@ use halfmoon_cluster::{Cluster, EnginePorts, Gateways, Layout, Supervisor, wait_
 use halfmoon_meta::Durability;
 
 use super::figures::{local_provenance, options_text, publish};
-use super::{cluster_options, place_of_logs, run_until_interrupted, with_directory};
+use super::{cluster_options, log_files_hint, run_until_interrupted, with_directory};
 use crate::cli::Common;
 use crate::cli::bench::FunctionBenchmark;
 use crate::commands::demo::{machine, version};
@@ -21,10 +21,10 @@ use crate::commands::remote::Remote;
 
 /// How long the cluster may take to come up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The engines of a cluster that the command starts.
+/// The number of engines in a cluster that the command starts.
 const ENGINES: u32 = 2;
 
-/// Runs the benchmark, prints its figures, and writes the report if there is to be one.
+/// Runs the benchmark, prints its figures, and writes a report if the user has asked for one.
 pub(super) fn run<B>(arguments: &FunctionBenchmark<B>, common: &Common) -> anyhow::Result<ExitCode>
 where
     B: Benchmark + clap::Args + std::fmt::Debug,
@@ -51,7 +51,7 @@ where
     Ok((Results::new(B::NAME, load, &figures), provenance))
 }
 
-/// Runs the benchmark on a new cluster of this machine.
+/// Runs the benchmark on a new cluster on this machine.
 fn measure_new_cluster<B>(
     directory: &Path,
     arguments: &FunctionBenchmark<B>,
@@ -64,15 +64,16 @@ where
     let opened = layout.open_or_create(Durability::Flush, None)?;
     let options = cluster_options(EnginePorts::new(0, ENGINES)?, 0, &arguments.settings, common);
     let supervisor = Supervisor::start(layout.clone(), opened, options)?;
+
     let figures =
-        measure(supervisor.cluster(), arguments).with_context(|| place_of_logs(&layout))?;
+        measure(supervisor.cluster(), arguments).with_context(|| log_files_hint(&layout))?;
     let traffic = supervisor.cluster().lane_traffic();
     supervisor.stop();
 
     Ok((figures, Provenance { carried: traffic, ..local_provenance("in turn".to_owned()) }))
 }
 
-/// Runs the benchmark on a cluster that is there already.
+/// Runs the benchmark on a cluster that is already running.
 fn measure_running_cluster<B>(
     meta: &str,
     arguments: &FunctionBenchmark<B>,

@@ -18,12 +18,12 @@ use serde_json::json;
 
 use super::figures::local_provenance;
 use super::{
-    BENCH_NODE, READER_NODE, cluster_options, place_of_logs, with_directory, without_collection,
+    BENCH_NODE, READER_NODE, cluster_options, log_files_hint, with_directory, without_collection,
 };
 use crate::cli::{BenchFailover, Common, DeathName, Durability, VictimName};
 use crate::commands::print;
 
-/// Appends started per second unless said otherwise.
+/// The default number of appends that are started per second.
 const RATE_PER_S: u32 = 10_000;
 
 pub(super) fn run(options: &BenchFailover, common: &Common) -> anyhow::Result<ExitCode> {
@@ -34,6 +34,7 @@ pub(super) fn run(options: &BenchFailover, common: &Common) -> anyhow::Result<Ex
     if options.role == VictimName::Engine {
         return engine::run(options, common);
     }
+
     let (runs, findings) =
         with_directory(options.data_dir.as_ref(), |directory| measure(options, common, directory))?;
     if options.json {
@@ -41,17 +42,17 @@ pub(super) fn run(options: &BenchFailover, common: &Common) -> anyhow::Result<Ex
     } else {
         show(options, &runs, &findings);
     }
-    let is_well = findings.lost == 0 && findings.doubled == 0;
-    Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let has_passed = findings.lost == 0 && findings.doubled == 0;
+    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The results for a report of several benchmarks, in which only sequencers die.
+/// Runs the benchmark for the report of `bench all`, which kills only sequencers.
 pub(super) fn results(
     options: &BenchFailover,
     common: &Common,
 ) -> anyhow::Result<(Results, Provenance)> {
     let (runs, findings) = with_directory(options.data_dir.as_ref(), |directory| {
-        // With `json`, no lines of progress are printed. They would stand among the results.
+        // `json` turns off the progress lines, which would otherwise be mixed with the results.
         measure(&BenchFailover { json: true, ..options.clone() }, common, directory)
     })?;
     let load = format!("runs: {}, appends/s: {}", options.runs, rate(options));
@@ -75,6 +76,8 @@ fn supervise(
     Supervisor::start(layout.clone(), opened, cluster_options)
 }
 
+/// Kills nodes under load, and then compares the log with all answers. Returns the figures of each run, and
+/// what the comparison has found.
 fn measure(
     options: &BenchFailover,
     common: &Common,
@@ -88,9 +91,10 @@ fn measure(
 
     let layout = Layout::new(Some(directory.join("state")))?;
     let supervisor = supervise(&layout, options, EnginePorts::new(0, 0)?, common)?;
-    let logs = || place_of_logs(&layout);
+    let logs = || log_files_hint(&layout);
     let polling = options.settings.polling.polling();
     let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling).with_context(logs)?;
+
     let cluster = supervisor.cluster();
     let plan = plan(options);
     let mut runs = Vec::new();
@@ -115,7 +119,7 @@ pub(super) fn rate(options: &BenchFailover) -> u32 {
     options.rate.unwrap_or(RATE_PER_S)
 }
 
-/// The plan for killing sequencers or storage nodes. The module [`engine`] makes that for engines.
+/// The plan for killing sequencers or storage nodes. The plan for engines is made in the module [`engine`].
 fn plan(options: &BenchFailover) -> Options {
     Options {
         runs: options.runs,
@@ -158,6 +162,7 @@ fn show(options: &BenchFailover, runs: &[Run], findings: &Findings) {
     let (latency, latency_worst) = median_and_worst(runs.iter().map(|run| run.latency_max_ms));
     let (before, before_worst) = median_and_worst(runs.iter().map(|run| run.gap_before_ms));
     let (after, after_worst) = median_and_worst(runs.iter().map(|run| run.gap_after_ms));
+
     print(&format!(
         "{} {} times under {} appends/s: gap median {gap:.1} ms, worst {gap_worst:.1} ms",
         death_text(options),
@@ -207,6 +212,7 @@ fn as_json(options: &BenchFailover, runs: &[Run], findings: &Findings) -> serde_
     let (p99_after_median_ms, p99_after_worst_ms) =
         median_and_worst(runs.iter().map(|run| run.p99_after_ms));
     let (p99_before_median_ms, _) = median_and_worst(runs.iter().map(|run| run.p99_before_ms));
+
     let mut all = json!({
         "what": death_text(options),
         "rate_per_s": rate(options),

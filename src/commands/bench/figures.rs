@@ -18,7 +18,7 @@ use crate::commands::print;
 /// The name of the file that `bench compare` reads.
 pub(super) const JSON: &str = "report.json";
 
-/// The provenance of figures from a cluster on this machine.
+/// Says for a report how figures were measured on a cluster on this machine. `load` describes the load.
 pub(super) fn local_provenance(load: String) -> Provenance {
     Provenance {
         version: version(),
@@ -51,7 +51,7 @@ pub(super) fn options_text(options: &impl Debug) -> String {
 }
 
 /// Prints the results as tables or as one JSON object. Writes the report, too, if the user has named a
-/// directory for it. The exit code is that of a failure if a call failed.
+/// directory for it. Returns a failing exit code if any call of the benchmarks failed.
 pub(super) fn publish(
     title: &str,
     all: &[Results],

@@ -1,5 +1,5 @@
 //! `halfmoon bench log`: durable appends, beside their *floor*, the least time that this network and disk
-//! allow. It consists of three messages and one flush (3D + F).
+//! allow. The floor is 3D + F: the delay D of three messages, and the time F of one flush.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use halfmoon_bench::benchmark::Results;
 use halfmoon_bench::floors::{Floors, floors};
-
 use halfmoon_bench::log::{self, Measured, Measurement, Single};
 use halfmoon_bench::log_client::{IDLE_EVERY, LogClient};
 use halfmoon_bench::page::Provenance;
@@ -17,14 +16,14 @@ use halfmoon_cluster::{EnginePorts, Layout, Supervisor};
 use serde_json::json;
 
 use super::figures::local_provenance;
-use super::{BENCH_NODE, cluster_options, place_of_logs, with_directory};
+use super::{BENCH_NODE, cluster_options, log_files_hint, with_directory};
 use crate::cli::{BenchLog, Common, NodeSettings};
 use crate::commands::print;
 
 /// The size of records, in bytes, for appends one at a time.
 const SIZE_BYTES: usize = 256;
-/// With this many appends of [`SIZE_BYTES`] in flight, the rate has a key of its own in the JSON.
-const KEY_DEPTH: usize = 128;
+/// With this many appends of [`SIZE_BYTES`] in flight, the rate is also reported under a JSON key of its own.
+const HEADLINE_DEPTH: usize = 128;
 
 /// The floors for appends that are made on a slow schedule, and for appends without pauses.
 struct FloorPair {
@@ -52,13 +51,13 @@ pub(super) fn run(options: &BenchLog, common: &Common) -> anyhow::Result<ExitCod
     Ok(ExitCode::SUCCESS)
 }
 
-/// The results for a report of several benchmarks.
+/// Runs the benchmark for the report of `bench all`.
 pub(super) fn results(
     options: &BenchLog,
     common: &Common,
 ) -> anyhow::Result<(Results, Provenance)> {
     let figures = with_directory(options.data_dir.as_ref(), |directory| {
-        // With `json`, no lines of progress are printed. They would stand among the results.
+        // `json` turns off the progress lines, which would otherwise be mixed with the results.
         measure(&BenchLog { json: true, ..options.clone() }, common, directory)
     })?;
     let load = format!("seconds: {}, standbys: {}", options.seconds, options.standbys);
@@ -75,6 +74,7 @@ fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Res
 
     say("measuring the floors D and F …");
     let before = FloorPair::measure(directory, &options.settings)?;
+
     let layout = Layout::new(Some(directory.join("state")))?;
     let opened = layout.open_or_create(options.durability.into(), None)?;
     let cluster_options =
@@ -83,7 +83,8 @@ fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Res
     let lasting = Duration::from_secs(options.seconds);
     let polling = options.settings.polling.polling();
     let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling)
-        .with_context(|| place_of_logs(&layout))?;
+        .with_context(|| log_files_hint(&layout))?;
+
     say("measuring appends one at a time …");
     let mut latencies = Vec::new();
     let appends = client.idle(SIZE_BYTES, lasting)?;
@@ -107,6 +108,7 @@ fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Res
 
     drop(client);
     supervisor.stop();
+
     say("measuring the floors again …");
     let after = FloorPair::measure(directory, &options.settings)?;
     Ok(Measured {
@@ -122,8 +124,8 @@ fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Res
 
 fn as_json(options: &BenchLog, measured: &Measured) -> serde_json::Value {
     let Measured { idle, back_to_back, points, .. } = measured;
-    let with_key =
-        points.iter().find(|point| point.depth == KEY_DEPTH && point.size_bytes == SIZE_BYTES);
+    let headline =
+        points.iter().find(|point| point.depth == HEADLINE_DEPTH && point.size_bytes == SIZE_BYTES);
     json!({
         "d_us": idle.floors.d_us,
         "f_us": idle.floors.f_us,
@@ -139,7 +141,7 @@ fn as_json(options: &BenchLog, measured: &Measured) -> serde_json::Value {
             "p99_us": back_to_back.append.p99_us,
             "ratio": back_to_back.ratio(),
         },
-        "rate_256b_128_per_s": with_key.map(|point| point.rate_per_s),
+        "rate_256b_128_per_s": headline.map(|point| point.rate_per_s),
         "points": points,
         "standbys": options.standbys,
         "durability": options.durability.name(),

@@ -13,7 +13,7 @@ use halfmoon_cluster::{EnginePorts, Gateways, Layout, Supervisor};
 use halfmoon_meta::Durability;
 
 use super::figures::{local_provenance, options_text, publish};
-use super::{BENCH_NODE, cluster_options, place_of_logs, with_directory};
+use super::{BENCH_NODE, cluster_options, log_files_hint, with_directory};
 use crate::cli::Common;
 use crate::cli::bench::BenchPeers;
 
@@ -31,7 +31,7 @@ pub(super) fn results(
     let measured = with_directory(arguments.data_dir.as_ref(), |directory| {
         let mut measured = Measured::default();
         if options.wants(Subject::Records) {
-            // This cluster has no engines, because they would only take time of the processors.
+            // This cluster has no engines, because they would only use up processor time.
             let data = directory.join("log");
             let appends = with_cluster(arguments, 0, &data, common, |layout, _| {
                 let mut log =
@@ -40,6 +40,7 @@ pub(super) fn results(
             });
             measured = measured.and(appends?);
         }
+
         if options.wants(Subject::Functions) {
             let data = directory.join("functions");
             let calls = with_cluster(arguments, 1, &data, common, |_, supervisor| {
@@ -67,7 +68,7 @@ fn with_cluster(
     let opened = layout.open_or_create(Durability::Flush, None)?;
     let options = cluster_options(EnginePorts::new(0, engines)?, 0, &arguments.settings, common);
     let supervisor = Supervisor::start(layout.clone(), opened, options)?;
-    let measured = act(&layout, &supervisor).with_context(|| place_of_logs(&layout))?;
+    let measured = act(&layout, &supervisor).with_context(|| log_files_hint(&layout))?;
     supervisor.stop();
     Ok(measured)
 }

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::failover::rate;
 use super::{
-    BENCH_NODE, READER_NODE, cluster_options, place_of_logs, with_directory, without_collection,
+    BENCH_NODE, READER_NODE, cluster_options, log_files_hint, with_directory, without_collection,
 };
 use crate::cli::{BenchFailover, Common, Durability};
 use crate::commands::print;
@@ -34,7 +34,7 @@ struct RunResults {
 
 impl RunResults {
     /// Whether nothing is lost, doubled or damaged, and the new member has everything.
-    fn is_well(&self) -> bool {
+    fn has_passed(&self) -> bool {
         let Self { replaced, findings, report, values_on_new } = self;
         let damaged = findings.lost + findings.doubled + replaced.values_damaged + report.flaws;
         damaged == 0 && *values_on_new == replaced.values
@@ -49,7 +49,7 @@ pub(super) fn run(options: &BenchFailover, common: &Common) -> anyhow::Result<Ex
     } else {
         show(options, &results);
     }
-    Ok(if results.is_well() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if results.has_passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn measure(
@@ -70,7 +70,8 @@ fn measure(
         cluster_options(EnginePorts::new(0, 0)?, options.standbys, &settings, common);
     let cluster_options = supervisor::Options { spares: 1, ..without_spare };
     let supervisor = Supervisor::start(layout.clone(), opened, cluster_options)?;
-    let logs = || place_of_logs(&layout);
+
+    let logs = || log_files_hint(&layout);
     let polling = options.settings.polling.polling();
     let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling).with_context(logs)?;
     let load = ReplaceOptions {

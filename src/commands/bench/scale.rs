@@ -11,7 +11,7 @@ use halfmoon_cluster::{EnginePorts, Layout, Supervisor};
 use halfmoon_meta::Durability;
 
 use super::figures::{local_provenance, options_text, publish};
-use super::{cluster_options, place_of_logs, with_directory};
+use super::{cluster_options, log_files_hint, with_directory};
 use crate::cli::bench::BenchScale;
 use crate::cli::{Common, NodeSettings, PollingName};
 
@@ -37,7 +37,7 @@ pub(super) fn results(
         let usage = supervisor.usage();
         let cluster = Cluster { meta: &|| layout.open(), nodes: &*usage, settings, directory };
         let costs = scale::measure(&cluster, Duration::from_secs(options.seconds))
-            .with_context(|| place_of_logs(&layout))?;
+            .with_context(|| log_files_hint(&layout))?;
         supervisor.stop();
         Ok(costs)
     })?;

@@ -20,7 +20,7 @@ use crate::commands::print;
 /// Bytes of a MiB, for rates.
 const MIB: f64 = 1_048_576.0;
 
-/// A transport with a way to wait for messages. It is measured once in each round.
+/// A row of the report: one transport with one way to wait for messages. Each round measures it once.
 struct Row {
     /// The transport. `None` means plain sockets, whose ends spin if `polling` is busy, and sleep otherwise.
     transport: Option<TransportKind>,
@@ -31,8 +31,9 @@ struct Row {
 /// The results of all rounds.
 struct Report {
     rows: Vec<Row>,
-    /// Transports that were requested and do not exist here, with the reasons.
+    /// The name of each requested transport that this machine lacks, with the reason.
     skipped: Vec<(&'static str, String)>,
+    /// The figures of perftest, the usual benchmark for RDMA, or the reason why it did not run.
     perftest: Result<perftest::Perftest, String>,
     /// Whether each end had a processor of its own.
     pinned: bool,
@@ -46,6 +47,7 @@ pub(crate) fn run(options: &BenchTransport) -> anyhow::Result<ExitCode> {
         serve_as_peer(peer, options.polling.polling(), options.size.len())?;
         return Ok(ExitCode::SUCCESS);
     }
+
     let report = measure(options)?;
     if options.json {
         print(&report.json(options).to_string());
@@ -55,8 +57,8 @@ pub(crate) fn run(options: &BenchTransport) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Serves one measurement, of messages in this number of sizes. Ends at the latest when the process that
-/// started this one ends.
+/// Acts as the other end of one measurement. `sizes` is the number of message sizes. This process ends at the
+/// latest when its parent does.
 fn serve_as_peer(peer: PeerName, polling: Polling, sizes: usize) -> anyhow::Result<()> {
     // Standard input ends when the other process does.
     std::thread::spawn(|| {
@@ -64,6 +66,7 @@ fn serve_as_peer(peer: PeerName, polling: Polling, sizes: usize) -> anyhow::Resu
         std::io::stdin().read_to_end(&mut rest).ok();
         std::process::exit(1);
     });
+
     let host = IpAddr::V4(Ipv4Addr::LOCALHOST);
     match peer {
         PeerName::Raw => raw::serve(polling, sizes, print),
@@ -75,8 +78,8 @@ fn serve_as_peer(peer: PeerName, polling: Polling, sizes: usize) -> anyhow::Resu
     }
 }
 
-/// Two processors that this process may use, one for each end. If both ends spin on one processor, the result
-/// is the time for which the kernel lets one of them spin.
+/// Two processors that this process may use, one for each end. If both ends spun on one processor, the
+/// benchmark would only measure the kernel's time slice.
 fn two_processors() -> Option<(usize, usize)> {
     let allowed = rustix::thread::sched_getaffinity(None).ok()?;
     let mut processors =
@@ -93,10 +96,10 @@ fn pin(processor: usize) {
     }
 }
 
-/// The process of the other end. Dropping this ends the process.
+/// The process of the other end. The process is killed when this value is dropped.
 struct Peer {
     child: Child,
-    /// Where the process takes the connection.
+    /// The address at which the process listens.
     address: String,
 }
 
@@ -118,6 +121,7 @@ impl Peer {
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot start the other end")?;
+
         let mut address = String::new();
         let output = child.stdout.take().context("the other end has no output")?;
         BufReader::new(output).read_line(&mut address)?;
@@ -144,6 +148,7 @@ fn measure(options: &BenchTransport) -> anyhow::Result<Report> {
         options.transport.contains(&name) || options.transport.contains(&MeasuredTransport::All)
     };
     let adapter = halfmoon_rdma::address();
+
     // Plain sockets are always measured.
     let mut transports = vec![None];
     if wants(MeasuredTransport::Local) {
@@ -181,14 +186,14 @@ fn measure(options: &BenchTransport) -> anyhow::Result<Report> {
             if !options.json {
                 print(&format!("round {round}: {} …", row.name()));
             }
-            row.measure(&plan, processors.map(|(_, of_peer)| of_peer))
+            row.measure(&plan, processors.map(|(_, peer_processor)| peer_processor))
                 .with_context(|| format!("measuring {}", row.name()))?;
         }
     }
 
     let pinned = processors.is_some();
-    // Both programs of perftest spin, and would inherit the one processor of this thread. So it may use all
-    // of them again.
+    // Both programs of perftest spin, and would inherit the one processor of this thread. So the thread gets
+    // all of its processors back.
     if let Ok(allowed) = allowed {
         rustix::thread::sched_setaffinity(None, &allowed).ok();
     }
@@ -225,7 +230,7 @@ impl Row {
 }
 
 impl Report {
-    /// The median delay, in ns, of messages of this size over plain sockets whose ends wait like this.
+    /// The median delay, in ns, of messages of this size over plain sockets with this kind of polling.
     fn socket_delay_ns(&self, polling: Polling, bytes: usize) -> Option<f64> {
         let mut rows = self.rows.iter();
         let row = rows.find(|row| row.transport.is_none() && row.polling == polling)?;
@@ -233,7 +238,7 @@ impl Report {
         Some(delays.median_ns()).filter(|ns| *ns > 0.0)
     }
 
-    /// The median of these delays, divided by that of plain sockets whose ends wait like this.
+    /// The median of these delays, divided by that of plain sockets with this kind of polling.
     fn ratio_to_sockets(&self, delays: &Delays, polling: Polling) -> Option<f64> {
         Some(delays.median_ns() / self.socket_delay_ns(polling, delays.bytes)?)
     }
@@ -302,9 +307,8 @@ impl Report {
         }
 
         if !self.pinned {
-            lines.push(
-                "both ends share one processor: what spins is slower than what sleeps".to_owned(),
-            );
+            lines
+                .push("both ends share one processor: spinning is slower than sleeping".to_owned());
         }
 
         for (transport, why) in &self.skipped {
@@ -342,7 +346,7 @@ impl Report {
     }
 }
 
-/// The least and the greatest median of a round, in ns.
+/// The lowest and the highest of the rounds' medians, in ns.
 fn spread(delays: &Delays) -> (u64, u64) {
     let medians = || delays.medians_ns.iter().copied();
     (medians().min().unwrap_or(0), medians().max().unwrap_or(0))
@@ -390,7 +394,7 @@ mod tests {
         let delays = &report.rows[0].measured.delays[0];
         let ratios = [Polling::Sleeping, Polling::Busy]
             .map(|polling| report.ratio_to_sockets(delays, polling));
-        assert_eq!(ratios, [Some(1.0), None], "no sockets were measured that spin");
+        assert_eq!(ratios, [Some(1.0), None], "spinning sockets were not measured");
 
         let lines = report.lines();
         assert!(lines.contains(&"rdma: skipped: there is none".to_owned()), "{lines:?}");

@@ -15,14 +15,14 @@ const FLUSHES: usize = 15;
 /// If a flush takes longer than this, appends mostly wait for it.
 const FLUSH_SLOW: Duration = Duration::from_millis(2);
 
-/// A flush that takes less than this has not reached a disk.
+/// A flush that takes less than this cannot have reached a disk.
 const FLUSH_TOO_FAST: Duration = Duration::from_micros(5);
 
 /// Runs all checks of the disk that has this directory.
 pub(super) fn findings(files: &Files, directory: &Path) -> Vec<Finding> {
     let mounts = files.read("proc/self/mountinfo").unwrap_or_default();
     let device = std::fs::metadata(directory).map(|data| data.st_dev()).ok();
-    // The kernel's files name a device like this.
+    // The kernel's files name a device as `MAJOR:MINOR`.
     let device =
         device.map(|number| format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number)));
 
@@ -31,7 +31,7 @@ pub(super) fn findings(files: &Files, directory: &Path) -> Vec<Finding> {
     if let Some(device) = device {
         let queue = |folder: &str| files.read(&format!("{folder}/queue/write_cache"));
         let folder = format!("sys/dev/block/{device}");
-        // A partition has the queue of its disk.
+        // A partition has no queue of its own, so that of its disk is read, one folder up.
         let mode = queue(&folder).or_else(|| queue(&format!("{folder}/..")));
         findings.push(write_cache(mode));
     }
@@ -58,22 +58,22 @@ fn file_system(kind: Option<&str>, directory: &Path) -> Finding {
     match kind {
         Some("tmpfs" | "ramfs") => Finding::problem(
             "file system",
-            format!("{place} is memory: nothing there survives a loss of power"),
+            format!("{place} is in memory: nothing there survives a loss of power"),
             "--data-dir on a disk",
         ),
         Some(kind @ ("nfs" | "nfs4" | "cifs" | "9p" | "fuse.sshfs")) => Finding::problem(
             "file system",
-            format!("{place} is on {kind}: flushes are the server's promise"),
+            format!("{place} is on {kind}: durability depends on the file server"),
             "--data-dir on a local disk, with ext4 or xfs",
         ),
         Some(kind @ ("ext4" | "xfs")) => {
             Finding::ok("file system", format!("{place} is on {kind}"))
         }
         Some(kind) => {
-            let found = format!("{place} is on {kind}; ext4 and xfs are what is tested");
+            let found = format!("{place} is on {kind}; only ext4 and xfs are tested");
             Finding::note("file system", found, "")
         }
-        None => Finding::note("file system", format!("that of {place} is not known"), ""),
+        None => Finding::note("file system", format!("{place} is on an unknown file system"), ""),
     }
 }
 
@@ -86,8 +86,7 @@ fn write_cache(mode: Option<String>) -> Finding {
             Finding::ok("write cache", "write back: each durable write makes the device flush")
         }
         other => {
-            let found =
-                format!("{} (no mode of a disk's)", other.unwrap_or("not told by the kernel"));
+            let found = format!("{} (not a known cache mode)", other.unwrap_or("not reported"));
             Finding::note("write cache", found, "")
         }
     }
@@ -98,6 +97,7 @@ fn direct_writes(directory: &Path) -> Finding {
     let path = directory.join(format!(".halfmoon-doctor-{}", std::process::id()));
     let opened = halfmoon_reactor::open_direct(&path, true);
     std::fs::remove_file(&path).ok();
+    // The flag says whether the file was opened with `O_DIRECT`.
     match opened {
         Ok((_, true)) => Finding::ok("direct writes", "O_DIRECT works"),
         Ok((_, false)) => {
@@ -146,7 +146,7 @@ fn judge_flushes(mut times: Vec<Duration>) -> Finding {
     }
 
     if median < FLUSH_TOO_FAST {
-        let found = format!("{found}: no disk is so fast");
+        let found = format!("{found}: no real disk is that fast");
         return Finding::problem("flush", found, "a disk that flushes, under --data-dir");
     }
 
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_really_tried_and_nothing_is_left_on_it() {
+    fn the_checks_write_to_the_disk_and_leave_no_files() {
         let directory = tempfile::tempdir().unwrap();
         assert_ne!(direct_writes(directory.path()).grade, Grade::Problem);
         assert!(flush(directory.path()).found.contains("median of 15"));

@@ -53,7 +53,8 @@ impl Files {
 pub(super) mod tests {
     use super::*;
 
-    /// A machine that has these files.
+    /// Makes a fake machine from pairs of a path and its text. The files exist until the returned directory
+    /// is dropped.
     pub(in super::super) fn machine(texts: &[(&str, &str)]) -> (tempfile::TempDir, Files) {
         let root = tempfile::tempdir().unwrap();
         for (path, text) in texts {

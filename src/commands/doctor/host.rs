@@ -17,17 +17,17 @@ const KERNEL_BEST: (u32, u32) = (6, 1);
 /// The first kernel version whose io_uring a node can use.
 const KERNEL_MIN: (u32, u32) = (5, 11);
 
-/// The memory that a node with RDMA may have to lock, in bytes. It has thirty lanes, each with a ring of 4
-/// MiB and 1 MiB for outgoing data, and a few workers' memory for large values.
+/// The memory that a node with RDMA may have to lock, in bytes. This is enough for thirty lanes, each with a
+/// ring of 4 MiB and 1 MiB for outgoing data, and for the memory in which a few workers get large values.
 const LOCKED_BYTES: u64 = 512 << 20;
 
 /// The file descriptors that a node may need, for lanes, segments, workers, and clients over HTTP.
 const OPEN_FILES: u64 = 4096;
 
-/// How long the ring may take for an operation.
+/// How long io_uring may take for an operation.
 const RING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs all checks except [`io_uring`]. `has_rdma`: there is an RDMA adapter of hardware.
+/// Runs all checks except [`io_uring`]. `has_rdma` says whether the host has a hardware RDMA adapter.
 pub(super) fn findings(files: &Files, has_rdma: bool) -> Vec<Finding> {
     let text = |path: &str| files.read(path).unwrap_or_default();
     let limits = text("proc/self/limits");
@@ -66,7 +66,7 @@ fn kernel(release: &str) -> Finding {
     } else {
         format!("{release}: rings of io_uring cost more before {major}.{minor}")
     };
-    Finding::note("kernel", found, format!("a kernel from {major}.{minor} on"))
+    Finding::note("kernel", found, format!("use kernel {major}.{minor} or later"))
 }
 
 /// Reads a soft limit from the text of `/proc/self/limits`. `u64::MAX` means "unlimited".
@@ -96,7 +96,7 @@ fn locked_memory(limit: Option<u64>, has_rdma: bool) -> Finding {
     if has_rdma {
         return Finding::problem("memlock", found, change);
     }
-    Finding::note("memlock", format!("{found}, TCP none"), "")
+    Finding::note("memlock", format!("{found}, but TCP needs none"), "")
 }
 
 fn open_files(limit: Option<u64>) -> Finding {
@@ -135,7 +135,7 @@ fn clock(source: &str) -> Finding {
         }
         "" => Finding::note("clock", "the clock source cannot be read", ""),
         other => {
-            let found = format!("{other}: each look at the clock is a system call");
+            let found = format!("{other}: each reading of the clock is a system call");
             let change = "echo tsc > /sys/devices/system/clocksource/clocksource0/current_clocksource, \
                           if the kernel offers it";
             Finding::note("clock", found, change)
@@ -145,7 +145,7 @@ fn clock(source: &str) -> Finding {
 
 fn governor(name: Option<&str>) -> Finding {
     match name {
-        None => Finding::ok("cpu governor", "none: speed is the machine's or the hypervisor's"),
+        None => Finding::ok("cpu governor", "none: the machine or hypervisor sets the speed"),
         Some("performance") => Finding::ok("cpu governor", "performance"),
         Some(other) => {
             let found = format!("{other}: processors slow down between messages");
@@ -175,7 +175,7 @@ fn confinement(status: &str, in_container: bool) -> Finding {
         return Finding::note("confinement", found, change);
     }
     if in_container {
-        return Finding::ok("confinement", "a container without filter of system calls");
+        return Finding::ok("confinement", "a container, no filter of system calls");
     }
     Finding::ok("confinement", "no container, no filter of system calls")
 }
@@ -189,18 +189,19 @@ fn io_uring_setting(value: &str) -> Finding {
             Finding::note("io_uring setting", found, change)
         }
         other => {
-            let found = format!("kernel.io_uring_disabled = {other}: nodes go on with poll");
+            let found = format!("kernel.io_uring_disabled = {other}: nodes fall back to poll");
             Finding::problem("io_uring setting", found, change)
         }
     }
 }
 
-/// Creates a ring of io_uring, and tries the socket operations that nodes need.
+/// Creates an io_uring, and tries the socket operations that nodes need.
 pub(super) fn io_uring() -> Finding {
     match try_ring() {
         Ok(()) => Finding::ok("io_uring", "a ring is made, and sends, receives and polls"),
         Err(error) => {
-            let found = format!("no ring works ({error}): nodes go on with poll, and slower");
+            let found =
+                format!("no ring works ({error}): nodes fall back to poll, which is slower");
             let change = "see the lines on kernel, io_uring setting and confinement";
             Finding::problem("io_uring", found, change)
         }
@@ -213,12 +214,14 @@ fn try_ring() -> io::Result<()> {
     let user = reactor.register();
     let (sender, receiver) = UnixStream::pair()?;
     let (sender, receiver) = (Arc::new(OwnedFd::from(sender)), Arc::new(OwnedFd::from(receiver)));
+
     let mut complete = |op: Op| {
         reactor.start(user, 0, op);
         reactor.wait(RING_TIMEOUT).map_err(io::Error::other)?;
         let done = reactor.take(user).ok_or(io::ErrorKind::TimedOut)?;
         done.result
     };
+
     complete(Op::Send { socket: sender, buffer: vec![7; 64], from: 0 })?;
     complete(Op::Readable(Arc::clone(&receiver)))?;
     let received = complete(Op::Recv { socket: receiver, buffer: vec![0; 64], from: 0 })?;
@@ -252,6 +255,7 @@ mod tests {
         assert_eq!(limit(limits, "Max open files"), Some(1024));
         assert_eq!(limit("Max open files unlimited unlimited", "Max open files"), Some(u64::MAX));
         assert_eq!(limit("Max open files", "Max open files"), None);
+
         let memory = limit(limits, "Max locked memory");
         assert_eq!(locked_memory(memory, true).grade, Problem);
         assert_eq!(locked_memory(memory, false).grade, Note);
@@ -271,6 +275,7 @@ mod tests {
         );
         assert_eq!(huge_pages("always madvise [never]", "").grade, Note);
         assert_eq!(huge_pages("[", "").grade, Note);
+
         assert_eq!((clock("tsc").grade, clock("hpet").grade), (Fine, Note));
         assert_eq!((governor(None).grade, governor(Some("powersave")).grade), (Fine, Note));
         assert_eq!((isolated("", "0-3").grade, isolated("2-3", "0-3").grade), (Note, Fine));
@@ -279,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_that_is_switched_off_is_a_problem() {
+    fn io_uring_that_is_switched_off_is_a_problem() {
         let grades: Vec<_> = ["0", "1", "2"].map(|value| io_uring_setting(value).grade).into();
         assert_eq!(grades, [Fine, Note, Problem]);
     }

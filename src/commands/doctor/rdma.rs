@@ -59,7 +59,7 @@ pub(super) fn library() -> OpenedDevices {
     halfmoon_rdma::devices()
 }
 
-/// Whether there is an adapter of hardware. With `--transport auto`, lanes use no others.
+/// Whether there is a hardware adapter. With `--transport auto`, lanes do not use software adapters.
 pub(super) fn has_hardware(ports: &[Port]) -> bool {
     ports.iter().any(|port| port.is_hardware)
 }
@@ -91,7 +91,7 @@ fn port(files: &Files, device: String, number: String) -> Port {
     }
 
     let interface = interface.or_else(|| files.read(&format!("{folder}/parent"))).or_else(|| {
-        // An adapter with several ports has several interfaces here. The addresses above are more exact.
+        // This is the last resort, because an adapter with several ports lists all their interfaces here.
         files.list(&format!("{folder}/device/net")).into_iter().next()
     });
 
@@ -167,12 +167,12 @@ impl Port {
             return Finding::ok("rdma device", found);
         }
 
-        let change = "nothing; `--transport rdma` uses it, `auto` passes over software";
+        let change = "nothing; `--transport rdma` uses it, `auto` skips software";
         Finding::note("rdma device", found, change)
     }
 
-    /// Makes a finding about a fault. For an adapter of software it is only a note, because lanes use such an
-    /// adapter only on request.
+    /// Makes a finding about a fault. For a software adapter, the finding is only a note, because lanes use
+    /// such an adapter only on request.
     fn fault(&self, found: String, change: String) -> Finding {
         match self.is_hardware {
             true => Finding::problem("rdma device", found, change),
@@ -270,7 +270,7 @@ fn write_order(port: &Port) -> Option<Finding> {
     Some(Finding::note("write order", found, change))
 }
 
-/// Makes findings about flow and congestion control for all adapters of hardware.
+/// Makes findings about flow and congestion control for all hardware adapters.
 pub(super) fn congestion(files: &Files, ports: &[Port]) -> Vec<Finding> {
     let hardware = ports.iter().filter(|port| port.is_hardware);
     hardware.map(|port| congestion_of(files, port)).collect()

@@ -17,7 +17,7 @@ fn finding(Protection { what, how, applies }: &Protection) -> Finding {
     match (applies, *what) {
         (true, _) => Finding::ok("sandbox", found),
         (false, "files") => {
-            let change = "allow user namespaces, or a kernel from 5.13 on with Landlock";
+            let change = "allow user namespaces, or use kernel 5.13 or later with Landlock";
             Finding::problem("sandbox", found, change)
         }
         (false, _) => Finding::note("sandbox", found, ""),
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_open_files_are_a_problem() {
+    fn only_a_missing_protection_of_files_is_a_problem() {
         for (what, applies, grade) in [
             ("files", true, Grade::Ok),
             ("files", false, Grade::Problem),

@@ -1,4 +1,4 @@
-//! `halfmoon node forget`: removes the entry of a node that has gone.
+//! `halfmoon node forget`: removes a node from the metadata store, once the node is gone for good.
 
 use std::process::ExitCode;
 
@@ -25,6 +25,7 @@ pub(super) fn run(options: &NodeForget) -> anyhow::Result<ExitCode> {
     for entry in known.iter().filter_map(|seen| seen.entry.as_ref()) {
         nodes::withdraw(&*meta, entry)?;
     }
+
     if options.json {
         print(&json!({ "node": node.0, "forgotten": !known.is_empty() }).to_string());
     } else if known.is_empty() {
@@ -72,7 +73,8 @@ mod tests {
         cluster::take_epoch(&store, NodeId(10), Epoch(0)).unwrap();
         cluster::replace_member(&store, NodeId(2), NodeId(4)).unwrap();
         let info = cluster::read(&store).unwrap();
-        // The reason why a node is not forgotten; empty if it is forgotten.
+
+        // Returns why a node may not be forgotten, or an empty text if it may.
         let refusal = |role, node, answers| {
             let seen = KnownNode {
                 role,

@@ -29,6 +29,7 @@ pub(super) fn run(options: &NodeReplace) -> anyhow::Result<ExitCode> {
     let meta = open_metadata(&options.cluster)?;
     let (old, new) = (NodeId(options.old), NodeId(options.new));
     propose(&meta, old, new)?;
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (credentials, json) = (options.trust.credentials()?, options.json);
     let watch = Watch { meta, old, new, credentials, json, began: Instant::now() };
@@ -47,14 +48,14 @@ pub(super) fn run(options: &NodeReplace) -> anyhow::Result<ExitCode> {
     watch.conclude(end)
 }
 
-/// Proposes the new members, if the new one is running.
+/// Proposes that `new` replaces `old`. Fails if `new` is not running.
 fn propose(meta: &Arc<dyn MetaStore>, old: NodeId, new: NodeId) -> anyhow::Result<()> {
     let members = cluster::read(&**meta)?.members.nodes();
-    // The metadata store checks everything else.
+    // Only whether `new` runs is checked here. `replace_member` refuses all other mistakes.
     if members.contains(&old) && !members.contains(&new) {
-        let used = halfmoon_meta::disks::find(&**meta, new)?.is_some();
+        let has_used_disk = halfmoon_meta::disks::find(&**meta, new)?.is_some();
         anyhow::ensure!(
-            used || cluster_nodes::storage_status(&**meta, new)?.is_some(),
+            has_used_disk || cluster_nodes::storage_status(&**meta, new)?.is_some(),
             "storage node {new} does not run, and nothing was changed: start it first, with an empty \
              data directory (`halfmoon run --role storage --node {new} --data-dir DIR --meta META`, \
              or `halfmoon dev --spares 1`); `halfmoon node list` shows the nodes"
@@ -76,8 +77,8 @@ enum End {
     Interrupted,
 }
 
-/// Returns the place of a stage in their order. Each stage is printed only once.
-const fn rank(stage: Joining) -> u8 {
+/// Numbers the stages in the order in which they happen, so that each is printed only once.
+const fn stage_order(stage: Joining) -> u8 {
     match stage {
         Joining::Proposed => 0,
         Joining::Copying => 1,
@@ -99,9 +100,9 @@ struct Watch {
 /// Whether the other nodes can connect to the new member.
 #[derive(Default)]
 struct Reachability {
-    /// The nodes that cannot.
+    /// The nodes that cannot connect to the new member.
     unreachable_from: Vec<String>,
-    /// If engines do not say whether they can: what the first of them answers.
+    /// A message about the first engine that refuses to say whether it can connect.
     unknown: Option<String>,
 }
 
@@ -137,7 +138,7 @@ impl Watch {
     /// Waits until the new member has all of the state and is reached by all nodes, or is no longer a member.
     /// Prints each stage, and how much is copied.
     async fn follow(&self) -> anyhow::Result<Joining> {
-        let mut printed_rank = None;
+        let mut printed_order = None;
         let mut copied_bytes = 0;
         let mut copied_asked_at = Instant::now();
         let mut has_explained_slowness = false;
@@ -169,9 +170,9 @@ impl Watch {
             }
 
             // A later change of members goes through the same stages, which are not printed again.
-            if printed_rank.is_none_or(|printed| rank(stage) > printed) {
+            if printed_order.is_none_or(|printed| stage_order(stage) > printed) {
                 self.say(&self.describe(&info));
-                printed_rank = Some(rank(stage));
+                printed_order = Some(stage_order(stage));
             }
 
             match stage {
@@ -181,8 +182,8 @@ impl Watch {
                 {
                     has_explained_slowness = true;
                     self.say(
-                        "no epoch has begun with them yet: `halfmoon node list` shows whether a \
-                         sequencer is active, and whether a quorum of the members before and of \
+                        "no epoch has begun with the new members yet: `halfmoon node list` shows whether \
+                         a sequencer is active, and whether a quorum of the old members and of \
                          the new ones is up",
                     );
                 }
@@ -195,8 +196,8 @@ impl Watch {
         }
     }
 
-    /// Checks whether the other nodes can connect to the new member. It copies the state over lanes that it
-    /// dials itself, so it may have everything although no other node can connect to it.
+    /// Checks whether the other nodes can connect to the new member. The new member copies the state over
+    /// lanes that it dials itself, so it may have everything although no other node can connect to it.
     async fn reachability(&self, info: &ClusterInfo) -> anyhow::Result<Reachability> {
         let mut found = Reachability::default();
         // A sequencer that reaches the new member has made it promise the epoch.
@@ -235,8 +236,8 @@ impl Watch {
         )
     }
 
-    /// Prints how much the new member has copied, if that has grown since it was `before`. Returns the new
-    /// number of bytes.
+    /// Prints how much the new member has copied, if the number of bytes differs from `before`. Returns the
+    /// new number.
     fn say_copied(&self, before: u64) -> anyhow::Result<u64> {
         let status = cluster_nodes::storage_status(&*self.meta, self.new)?;
         let Some(now) = status.map(|status| status.copied_bytes) else {

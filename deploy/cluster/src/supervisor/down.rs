@@ -12,8 +12,8 @@ use crate::private;
 
 /// The name of the file in the data directory.
 const FILE: &str = "down.json";
-/// The size of the file. All of it is written at the start, and then overwritten. So it can also say that the
-/// disk is full.
+/// The size of the file. All of it is written at the start, and then overwritten. So an update needs no new
+/// space, and works even when the disk is full.
 const FILE_BYTES: usize = 16 << 10;
 /// The longest reason in the file, in characters. The reasons of all nodes have to fit.
 const WHY_MAX: usize = 400;
@@ -38,19 +38,19 @@ struct Content {
 }
 
 /// Writes the file that says which nodes are down.
-pub(super) struct Notice {
+pub(super) struct DownFile {
     file: Option<File>,
     /// What was written last.
     written: Option<Vec<DownNode>>,
 }
 
-impl Notice {
+impl DownFile {
     /// Creates the file, which says that no node is down.
     pub(super) fn start(directory: &Path) -> Self {
         let file = private::file().open(directory.join(FILE)).ok();
-        let mut notice = Self { file, written: None };
-        notice.write(Vec::new());
-        notice
+        let mut down_file = Self { file, written: None };
+        down_file.write(Vec::new());
+        down_file
     }
 
     /// Writes which nodes are down, if that has changed. If the file has no room for all, the last ones are
@@ -107,19 +107,19 @@ mod tests {
     fn the_file_says_which_nodes_are_down_and_leaves_out_those_that_do_not_fit() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(down_nodes(directory.path()), []);
-        let mut notice = Notice::start(directory.path());
+        let mut down_file = DownFile::start(directory.path());
         assert_eq!(down_nodes(directory.path()), []);
 
         let full = DownNode::new(Kind::Storage, NodeId(1), "the disk is full");
-        notice.write(vec![full.clone()]);
+        down_file.write(vec![full.clone()]);
         assert_eq!(down_nodes(directory.path()), [full]);
 
         let long = DownNode::new(Kind::Engine, NodeId(21), &"ä\"".repeat(WHY_MAX));
-        notice.write(vec![long.clone(); 100]);
+        down_file.write(vec![long.clone(); 100]);
         let found = down_nodes(directory.path());
         assert!(!found.is_empty() && found.iter().all(|one| *one == long));
 
-        notice.write(Vec::new());
+        down_file.write(Vec::new());
         assert_eq!(down_nodes(directory.path()), []);
     }
 }

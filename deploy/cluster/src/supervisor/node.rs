@@ -18,7 +18,7 @@ use crate::layout;
 /// If a process ends sooner than this after its start, the start counts as failed.
 const SHORT_LIFE: Duration = Duration::from_secs(2);
 /// How long a node has to serve before its trouble counts as over.
-const SERVED_WELL: Duration = Duration::from_secs(10);
+const RECOVERED_AFTER: Duration = Duration::from_secs(10);
 
 /// A node with its process, if it runs.
 pub(super) struct Node {
@@ -32,16 +32,16 @@ pub(super) struct Node {
     pub(super) started: Instant,
     /// The node is not started before this time.
     pub(super) not_before: Instant,
-    /// Until this time, the node stays down, on request.
+    /// A benchmark has killed the node, and wants it to stay down until this time.
     pub(super) held_until: Instant,
     /// The number of failed starts in a row.
     failed_starts: u32,
-    /// The reason for the last exit, until the node has served well again.
+    /// The reason for the last exit, until the node has served for [`RECOVERED_AFTER`] again.
     pub(super) trouble: Option<Trouble>,
     /// When the node began to serve. This is checked only while there is trouble.
     serves_since: Option<Instant>,
     /// The free bytes on the node's disk when the node was started.
-    pub(super) free_at_start: u64,
+    pub(super) free_bytes_at_start: u64,
     /// Set if the node was replaced. It is killed if it has not ended by this time, and is not started again.
     pub(super) leaves_by: Option<Instant>,
 }
@@ -61,7 +61,7 @@ impl Node {
             failed_starts: 0,
             trouble: None,
             serves_since: None,
-            free_at_start: 0,
+            free_bytes_at_start: 0,
             leaves_by: None,
         }
     }
@@ -87,14 +87,14 @@ impl Node {
     /// Whether the reason why the node is down has been logged already. If so, the node's next process logs
     /// nothing before it serves.
     pub(super) fn is_reason_logged(&self) -> bool {
-        let has_lasting_reason = |trouble: &Trouble| trouble.ending != ExitReason::Failed;
+        let has_lasting_reason = |trouble: &Trouble| trouble.exit_reason != ExitReason::Failed;
         self.failed_starts >= 2 || self.trouble.as_ref().is_some_and(has_lasting_reason)
     }
 
     /// Handles the end of the node's process.
     pub(super) fn ended(&mut self, status: ExitStatus, directory: &Path) {
         let why = self.messages.take_end_reason().unwrap_or_else(|| status.to_string());
-        // A kill after a while does not count as a failed start.
+        // If a signal kills a process that has run for a while, that does not count as a failed start.
         let was_killed = status.signal().is_some() && self.started.elapsed() >= SHORT_LIFE;
         if was_killed {
             self.trouble = None;
@@ -108,7 +108,7 @@ impl Node {
     }
 
     /// Notes that the node is down, decides when it is started again, and logs the reason if that is new.
-    fn note_down(&mut self, ending: ExitReason, why: String, directory: &Path) {
+    fn note_down(&mut self, exit_reason: ExitReason, why: String, directory: &Path) {
         self.child = None;
         self.serves_since = None;
         let was_short = self.started.elapsed() < SHORT_LIFE;
@@ -119,8 +119,8 @@ impl Node {
         let pause_ends = Instant::now() + trouble::pause(self.failed_starts);
         self.not_before = pause_ends.max(self.held_until);
 
-        let free = trouble::free_bytes(directory).min(self.free_at_start);
-        let trouble = Trouble::new(ending, why, free);
+        let free = trouble::free_bytes(directory).min(self.free_bytes_at_start);
+        let trouble = Trouble::new(exit_reason, why, free);
         let (kind, node, why) = (self.kind.name(), self.id, &trouble.why);
         if self.trouble.as_ref().is_some_and(|known| known.is_like(&trouble)) {
             tracing::debug!("{kind} {node} ended again ({why})");
@@ -131,12 +131,12 @@ impl Node {
     }
 
     /// Notes whether the node serves after trouble. The trouble is over once the node has served for a while.
-    pub(super) fn follow_trouble(&mut self, is_serving: bool) {
+    pub(super) fn check_recovery(&mut self, is_serving: bool) {
         if !is_serving {
             return;
         }
         let serves_since = *self.serves_since.get_or_insert_with(Instant::now);
-        if serves_since.elapsed() >= SERVED_WELL {
+        if serves_since.elapsed() >= RECOVERED_AFTER {
             if self.is_reason_logged() {
                 tracing::info!("{} {} serves again", self.kind.name(), self.id);
             }

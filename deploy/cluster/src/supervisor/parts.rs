@@ -117,7 +117,7 @@ impl Cluster for Shared {
 
     fn lane_traffic(&self) -> Option<LaneTraffic> {
         let nodes = self.lock();
-        let mut total = nodes.traffic_before;
+        let mut total = nodes.past_traffic;
         for node in nodes.by_id.values() {
             if let Some(traffic) = self.traffic_of(node) {
                 total.add(traffic);
@@ -131,7 +131,7 @@ impl Cluster for Shared {
     }
 }
 
-/// How often a directory is emptied while its node still writes to it.
+/// The most tries to remove a directory while its node still writes to it.
 const REMOVALS_MAX: usize = 100;
 
 /// Removes a directory, even if its node creates a new file there meanwhile.

@@ -25,7 +25,7 @@ const UNUSABLE_PAUSE: Duration = Duration::from_secs(300);
 
 /// The reason why a node does not run.
 pub(super) struct Trouble {
-    pub(super) ending: ExitReason,
+    pub(super) exit_reason: ExitReason,
     /// The last message of the node, or how its process ended.
     pub(super) why: String,
     /// The free bytes on the node's disk at its start or at its end, whichever is less.
@@ -35,34 +35,34 @@ pub(super) struct Trouble {
 }
 
 impl Trouble {
-    pub(super) fn new(ending: ExitReason, why: String, free: u64) -> Self {
-        let wait = match ending {
+    pub(super) fn new(exit_reason: ExitReason, why: String, free: u64) -> Self {
+        let wait = match exit_reason {
             ExitReason::Failed => Duration::ZERO,
             ExitReason::Full => FULL_PAUSE,
             ExitReason::Unusable => UNUSABLE_PAUSE,
         };
-        Self { ending, why, free, start_at: Instant::now() + wait }
+        Self { exit_reason, why, free, start_at: Instant::now() + wait }
     }
 
     /// Whether a start may help now.
     pub(super) fn may_be_over(&self, directory: &Path) -> bool {
         let has_room = || free_bytes(directory) >= self.free.saturating_add(ROOM_BYTES);
-        Instant::now() >= self.start_at || (self.ending == ExitReason::Full && has_room())
+        Instant::now() >= self.start_at || (self.exit_reason == ExitReason::Full && has_room())
     }
 
-    /// Whether this reason and `other` are the same to a person. Numbers may differ. If the disk is full, the
-    /// file that has found no room may differ, too.
+    /// Whether a person would call this trouble and `other` the same. Numbers in the messages may differ. If
+    /// the disk is full, the messages may also name different files.
     pub(super) fn is_like(&self, other: &Self) -> bool {
         let without_numbers =
             |why: &str| why.chars().filter(|c| !c.is_ascii_digit()).collect::<String>();
-        self.ending == other.ending
-            && (self.ending == ExitReason::Full
+        self.exit_reason == other.exit_reason
+            && (self.exit_reason == ExitReason::Full
                 || without_numbers(&self.why) == without_numbers(&other.why))
     }
 
     /// Tells a person what happens next.
     pub(super) const fn outlook(&self) -> &'static str {
-        match self.ending {
+        match self.exit_reason {
             ExitReason::Failed => "starting it again",
             ExitReason::Full => "the node is started again as soon as there is room",
             ExitReason::Unusable => {
@@ -80,7 +80,7 @@ pub(super) fn pause(failed_starts: u32) -> Duration {
     PAUSE * 2u32.pow(failed_starts.min(DOUBLINGS_MAX))
 }
 
-/// The free bytes in the file system of a directory, or 0 if the system does not tell.
+/// The free bytes in the file system of a directory, or 0 if they cannot be read.
 pub(super) fn free_bytes(directory: &Path) -> u64 {
     rustix::fs::statvfs(directory).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn the_same_trouble_is_recognised_with_other_numbers() {
-        let trouble = |ending, why: &str| Trouble::new(ending, why.into(), 0);
+        let trouble = |exit_reason, why: &str| Trouble::new(exit_reason, why.into(), 0);
         let busy = trouble(ExitReason::Failed, "127.0.0.1:4001 is in use");
         assert!(busy.is_like(&trouble(ExitReason::Failed, "127.0.0.1:4002 is in use")));
         assert!(!busy.is_like(&trouble(ExitReason::Failed, "127.0.0.1:4002 is refused")));

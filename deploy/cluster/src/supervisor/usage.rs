@@ -58,7 +58,7 @@ impl Shared {
     }
 }
 
-/// The resident memory of a process; 0: it has ended.
+/// The resident memory of a process, or 0 if the process has ended.
 fn resident_bytes(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

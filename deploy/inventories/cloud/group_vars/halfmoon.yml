@@ -4,6 +4,6 @@ ansible_user: debian
 halfmoon_settings:
   transport: tcp
 
-# Virtual machines sometimes stand still for a moment. Another sequencer should not take over because of that.
+# Virtual machines sometimes freeze for a moment. Another sequencer should not take over because of that.
 halfmoon_role_settings:
   sequencer: {suspect_ms: 1000}

@@ -1,6 +1,6 @@
 # Certificates and tokens are made where Ansible runs. A host gets its own certificates, and only hashes of
 # tokens.
-- name: Make an authority, and what clients need
+- name: Make the authority, and the certificate and tokens for clients
   delegate_to: localhost
   become: false
   run_once: true

@@ -8,7 +8,7 @@ etcd_environment:
   ETCDCTL_CERT: "{{ etcd_certificates ~ '/cert.pem' if halfmoon_authentication else '' }}"
   ETCDCTL_KEY: "{{ etcd_certificates ~ '/key.pem' if halfmoon_authentication else '' }}"
 
-# Whether this member joins a cluster of etcd that runs already.
+# Whether this member joins an etcd cluster that is already running.
 etcd_joins: false
 
 # All members, as etcd names them: name=URL.

@@ -3,7 +3,7 @@
 # The package to install: a file on the machine that runs Ansible. `cargo xtask deb` makes it.
 halfmoon_package: "{{ lookup('ansible.builtin.fileglob', playbook_dir ~ '/../target/deb/halfmoon_*.deb') }}"
 
-# Whether nodes need certificates, and clients tokens. Without them, any machine that reaches the ports of
+# Whether nodes need certificates and clients need tokens. Without them, any machine that reaches the ports of
 # nodes can read and change everything, and run programs on the engines' hosts. Playbooks cannot change this
 # later.
 halfmoon_authentication: true
@@ -11,11 +11,12 @@ halfmoon_authentication: true
 # The name of the cluster in certificates.
 halfmoon_cluster: halfmoon
 
-# Where this machine keeps the authority, all certificates and tokens. Whoever has this directory can do
-# everything with the cluster, and without it you cannot add hosts. So keep a copy in a safe place.
+# Where the machine that runs Ansible keeps the authority, all certificates and tokens. Whoever has this
+# directory can do everything with the cluster, and without it you cannot add hosts. So keep a copy in a safe
+# place.
 halfmoon_pki: "{{ inventory_dir }}.pki"
 
-# The program on this machine, which makes certificates and tokens.
+# The `halfmoon` program on the machine that runs Ansible. It makes certificates and tokens.
 halfmoon_command: halfmoon
 
 # The tokens that clients need, with their rights: invoke, deploy, metrics, admin.
@@ -59,7 +60,8 @@ halfmoon_roles: "{{ ['storage', 'sequencer', 'engine'] | intersect(group_names) 
 # The roles for which a host has certificates.
 halfmoon_holders: "{{ ['storage', 'sequencer', 'engine', 'etcd'] | intersect(group_names) }}"
 
-# The certificate with which commands on a host ask the cluster.
+# The environment of `halfmoon` commands on a host. It names the certificate with which they connect to the
+# cluster.
 halfmoon_environment: >-
   {{ {'HALFMOON_TLS_DIR': '/etc/halfmoon/tls/' ~ (halfmoon_roles | first | default('etcd'))}
   if halfmoon_authentication else {} }}
@@ -71,7 +73,7 @@ halfmoon_numbers:
   sequencer: "{{ 100 + host_id | int }}"
   engine: "{{ 200 + host_id | int }}"
 
-# The host's address as it is written before a port.
+# The host's address as it is written before a port: an IPv6 address gets brackets.
 halfmoon_host: "{{ address | regex_replace('^(.*:.*)$', '[\\1]') }}"
 
 # The version of the package, and the version that a host had before this run.

@@ -5,7 +5,7 @@
     mode: "0644"
     validate: /usr/bin/halfmoon config --config %s
 
-# The directory in /run is as old as the process of the node.
+# systemd creates the directory in /run when the node starts. So a newer file has changed since that start.
 - name: "Look for a program or settings newer than the {{ node_role }}"
   ansible.builtin.command:
     argv:
@@ -31,7 +31,7 @@
         state: "{{ 'restarted' if node_newer.changed else 'started' }}"
       timeout: "{{ halfmoon_start_s }}"
 
-    - name: "Wait until it is up again: {{ node_role }}"
+    - name: "Wait for the {{ node_role }} to be up again"
       ansible.builtin.command:
         argv: [/usr/bin/halfmoon, node, list, --json, "--meta={{ halfmoon_meta }}"]
       register: node_listed

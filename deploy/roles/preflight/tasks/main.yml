@@ -108,7 +108,7 @@
   failed_when: false
   check_mode: false
 
-- name: Refuse another value of halfmoon_authentication than the cluster was founded with
+- name: Refuse to change halfmoon_authentication in an existing cluster
   ansible.builtin.assert:
     quiet: true
     that: preflight_tls.stdout in ['', '1' if halfmoon_authentication else '0']

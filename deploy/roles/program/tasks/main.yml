@@ -45,7 +45,7 @@
     quiet: true
     that: program_problems | length == 0
     fail_msg: >-
-      {{ inventory_hostname }} has a problem: {{ program_problems | join('; ') }}. Nothing runs yet. Mend it, or add
+      {{ inventory_hostname }} has a problem: {{ program_problems | join('; ') }}. Nothing runs yet. Fix it, or add
       the name of the check (the text before its colon) to halfmoon_accepted_problems.
   when: program_doctor.stdout is defined
   vars:

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::start;
 use crate::cli::{BenchEndless, Common, NodeSettings};
 use crate::commands::bench::{
-    function_binary, place_of_logs, run_until_interrupted, with_directory,
+    function_binary, log_files_hint, run_until_interrupted, with_directory,
 };
 use crate::commands::print;
 
@@ -46,6 +46,7 @@ pub(super) fn run(options: &BenchEndless, pairs: u32, common: &Common) -> anyhow
     if !options.json {
         print("garbage    p50 ms    p99 ms");
     }
+
     let mut measured = Vec::new();
     for number in 0..pairs {
         measured.push(measure_pair(options, number, common)?);
@@ -70,8 +71,8 @@ pub(super) fn run(options: &BenchEndless, pairs: u32, common: &Common) -> anyhow
     Ok(ExitCode::SUCCESS)
 }
 
-/// Measures one cluster of each kind. The order differs from pair to pair, so that neither kind always has
-/// the fuller disk or the warmer machine.
+/// Measures one cluster with garbage collection and one without. The order alternates from pair to pair, so
+/// that neither always has the fuller disk or the warmer machine.
 fn measure_pair(options: &BenchEndless, number: u32, common: &Common) -> anyhow::Result<Pair> {
     if number.is_multiple_of(2) {
         let with_collection = measure(options, Garbage::Collected, common)?;
@@ -89,6 +90,7 @@ fn measure(options: &BenchEndless, garbage: Garbage, common: &Common) -> anyhow:
         run_load(options, garbage, common, directory)
     })?;
     anyhow::ensure!(outcome.is_exact(), "a call failed or did not happen once: {outcome:?}");
+
     let latency = endless::latency(&outcome);
     if !options.json {
         let name = garbage.name();
@@ -112,6 +114,7 @@ fn run_load(
     };
     let collect = garbage == Garbage::Collected;
     let settings = NodeSettings { collect, ..options.settings.clone() };
+
     let outcome = run_until_interrupted(async {
         let supervisor = start(&layout, &settings, common)?;
         let gateways = Arc::new(Gateways::new(supervisor.cluster()));
@@ -120,7 +123,7 @@ fn run_load(
         supervisor.stop();
         Ok(outcome)
     });
-    outcome.with_context(|| place_of_logs(&layout))
+    outcome.with_context(|| log_files_hint(&layout))
 }
 
 /// Divides a figure with garbage collection by the same figure without it. Returns the median of all pairs.

@@ -13,11 +13,11 @@ use serde_json::json;
 
 use crate::cli::{BenchFailover, Common, DeathName};
 use crate::commands::bench::{
-    function_binary, place_of_logs, run_until_interrupted, with_directory,
+    function_binary, log_files_hint, run_until_interrupted, with_directory,
 };
 use crate::commands::print;
 
-/// Reservations per second unless said otherwise.
+/// The default number of reservations per second.
 const RATE_PER_S: u32 = 150;
 
 pub(super) fn run(options: &BenchFailover, common: &Common) -> anyhow::Result<ExitCode> {
@@ -28,8 +28,8 @@ pub(super) fn run(options: &BenchFailover, common: &Common) -> anyhow::Result<Ex
     } else {
         show(options, &outcome);
     }
-    let is_well = outcome.findings.clean();
-    Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let has_passed = outcome.findings.clean();
+    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn rate(options: &BenchFailover) -> u32 {
@@ -67,7 +67,7 @@ fn measure(
     }
     let gateways = Arc::new(Gateways::new(supervisor.cluster()));
     let outcome = run_until_interrupted(failover::run_engines(gateways, &binary, &plan, &say))
-        .with_context(|| place_of_logs(&layout))?;
+        .with_context(|| log_files_hint(&layout))?;
     supervisor.stop();
     Ok(outcome)
 }
@@ -95,7 +95,7 @@ fn show(options: &BenchFailover, outcome: &EngineOutcome) {
         "until the last of its roots had ended: median {takeover:.1} ms, worst {takeover_worst:.1} ms"
     ));
     print(&format!(
-        "of that until the engine was out of the log: median {evicted:.1} ms, worst \
+        "of that, until the engine was evicted: median {evicted:.1} ms, worst \
          {evicted_worst:.1} ms"
     ));
 

@@ -30,7 +30,7 @@ pub(super) fn table_row(number: u32, run: &Run, phases: &Phases) -> String {
     )
 }
 
-/// Median and worst of a figure over all runs.
+/// Returns the median and the worst value of a figure over all runs.
 fn of_all_runs(runs: &[Run], figure: fn(&Phases) -> f64) -> (f64, f64) {
     median_and_worst(runs.iter().filter_map(|run| run.phases.as_ref()).map(figure))
 }
@@ -51,7 +51,7 @@ pub(super) fn show(runs: &[Run]) {
     let (down, down_worst) = of_all_runs(runs, |phases| phases.p50_down_ratio);
     let (back, back_worst) = of_all_runs(runs, |phases| phases.p50_back_ratio);
     print(&format!(
-        "p50 by p50 before: median {down:.2}, worst {down_worst:.2} while the node is down; median \
+        "p50 relative to before: median {down:.2}, worst {down_worst:.2} while the node is down; median \
          {back:.2}, worst {back_worst:.2} after it is back"
     ));
 

@@ -45,7 +45,7 @@ fn grades(findings: &[Finding], check: &str) -> Vec<Grade> {
 }
 
 #[test]
-fn an_adapter_of_hardware_is_described_with_its_usable_address_and_packets() {
+fn a_hardware_adapter_is_described_with_its_usable_address_and_packet_size() {
     let (_root, files) = machine(&MLX5);
     let ports = devices(&files);
     let found = findings(&ports, &opened(&["mlx5_0"]), Some([10, 9, 0, 1].into()));
@@ -61,7 +61,7 @@ fn an_adapter_of_hardware_is_described_with_its_usable_address_and_packets() {
 }
 
 #[test]
-fn an_address_of_no_adapter_and_a_library_that_opens_none_are_problems() {
+fn a_listen_address_without_adapter_and_a_library_without_devices_are_problems() {
     let (_root, files) = machine(&MLX5);
     let ports = devices(&files);
     let found = findings(&ports, &opened(&[]), Some([127, 0, 0, 1].into()));
@@ -72,7 +72,7 @@ fn an_address_of_no_adapter_and_a_library_that_opens_none_are_problems() {
 }
 
 #[test]
-fn an_adapter_of_software_is_no_reason_to_change_anything() {
+fn a_software_adapter_causes_no_problems() {
     let (_root, files) = machine(&RXE);
     let ports = devices(&files);
     assert!(!has_hardware(&ports));
@@ -84,7 +84,7 @@ fn an_adapter_of_software_is_no_reason_to_change_anything() {
 }
 
 #[test]
-fn a_port_that_is_down_or_of_infiniband_or_without_address_is_named_as_such() {
+fn the_finding_says_if_a_port_is_down_uses_infiniband_or_has_no_address() {
     let cases = [
         ("state", "1: DOWN", Grade::Problem, "is DOWN"),
         ("link_layer", "InfiniBand", Grade::Note, "not supported"),
@@ -101,7 +101,7 @@ fn a_port_that_is_down_or_of_infiniband_or_without_address_is_named_as_such() {
 }
 
 #[test]
-fn no_device_and_broken_files_are_described_and_nothing_else() {
+fn missing_devices_and_garbled_files_still_give_findings() {
     let (_root, files) = machine(&[]);
     let found = findings(&devices(&files), &opened(&[]), None);
     assert_eq!(grades(&found, "rdma device"), [Grade::Note]);
@@ -116,7 +116,7 @@ fn no_device_and_broken_files_are_described_and_nothing_else() {
 }
 
 #[test]
-fn packets_fit_with_their_headers() {
+fn the_packet_size_leaves_room_for_headers_within_the_mtu() {
     let cases = [
         (351, None),
         (1119, Some(512)),
