@@ -15,22 +15,22 @@ use crate::program::Program;
 
 /// The first descriptor after standard input, output and error.
 const FIRST_OTHER_FD: libc::c_uint = 3;
-/// Capabilities have numbers below this one.
+/// All capability numbers are below this one.
 const CAPABILITIES_END: libc::c_ulong = 64;
-/// Signals have numbers up to this one.
+/// The highest signal number.
 const SIGNAL_MAX: c_int = 64;
-/// Bytes of the stack on which a child runs until it runs its program.
+/// The size of the stack that a child uses until it execs its program.
 const STACK_BYTES: usize = 256 * 1024;
 
-/// Runs `act` in a new process. The process shares the memory of this one, which makes it cheap. This thread
-/// waits until the process runs another program, or ends because `act` has returned.
+/// Runs `act` in a new process. As with `vfork`, the child shares the memory of this process, so it is cheap
+/// to start. This thread waits until the child execs a program, or exits because `act` has returned.
 ///
 /// # Safety
 /// `act` must only make system calls, and must not panic. A lock that the new process waits for may never be
 /// released. What the new process changes in memory is changed in this process as well.
 unsafe fn start_child<F: FnMut()>(mut act: F) -> Result<Pid, Errno> {
     extern "C" fn run<F: FnMut()>(act: *mut c_void) -> c_int {
-        // SAFETY: the pointer is the one below, and the thread that owns `act` waits.
+        // SAFETY: `act` is the pointer that is passed to `clone` below. The thread that owns it waits.
         unsafe {
             use_default_handlers();
             (*act.cast::<F>())();
@@ -41,7 +41,7 @@ unsafe fn start_child<F: FnMut()>(mut act: F) -> Result<Pid, Errno> {
     let mut stack = vec![0_u128; STACK_BYTES / size_of::<u128>()];
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
     // SAFETY: the stack grows down from its end, which is aligned, and lives until the child has left it. No
-    // handler of a signal runs on the shared memory: all signals are blocked until the child has no handlers.
+    // signal handler runs on the shared memory: all signals are blocked until the child has no handlers.
     unsafe {
         let mut all = std::mem::zeroed();
         let mut before = std::mem::zeroed();
@@ -55,7 +55,7 @@ unsafe fn start_child<F: FnMut()>(mut act: F) -> Result<Pid, Errno> {
     }
 }
 
-/// Restores the default handlers of signals, and unblocks all signals.
+/// Restores the default signal handlers, and unblocks all signals.
 ///
 /// # Safety
 /// This process must have its own table of handlers, and no running program may use that table.
@@ -79,14 +79,14 @@ unsafe fn use_default_handlers() {
     }
 }
 
-/// Starts a process that restricts itself and then runs a program. Returns the process, and why it has
-/// failed, if it has. Without a program, the process ends once it is restricted.
+/// Starts a process that restricts itself and then runs a program. Returns the process id, and the failure if
+/// the process did not get as far as its program. Without a program, the process exits once it is restricted.
 pub(crate) fn start(
     restrictions: &Restrictions,
     program: Option<&Program>,
 ) -> Result<(Pid, Option<Failure>), Errno> {
     // When the child changes its user, the kernel makes its memory undumpable. The engine shares this memory,
-    // and can undo that only once the child has left it. So one child starts at a time.
+    // and can make it dumpable again only after the child's exec or exit. So only one child starts at a time.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
 
@@ -131,6 +131,7 @@ fn last_error() -> Errno {
     io::Error::last_os_error().raw_os_error().map_or(Errno::IO, Errno::from_raw_os_error)
 }
 
+/// Turns the return value of a system call into a result.
 fn checked(result: c_long) -> Result<(), Errno> {
     if result >= 0 { Ok(()) } else { Err(last_error()) }
 }
@@ -189,13 +190,13 @@ pub(crate) fn drop_capabilities() {
     }
 }
 
-/// Enters a Landlock domain for good.
+/// Enters a Landlock domain. This cannot be undone.
 pub(crate) fn enter_domain(domain: BorrowedFd<'_>) -> Result<(), Errno> {
     // SAFETY: the descriptor is open for the duration of the call.
     checked(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, domain.as_raw_fd(), 0) })
 }
 
-/// Installs a filter of system calls for good.
+/// Installs a seccomp filter. This cannot be undone.
 pub(crate) fn install_filter(program: &[sock_filter]) -> Result<(), Errno> {
     let len = program.len().try_into().map_err(|_| Errno::INVAL)?;
     let program = sock_fprog { len, filter: program.as_ptr().cast_mut() };

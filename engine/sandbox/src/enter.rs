@@ -19,7 +19,7 @@ use crate::view::{Access, OLD_ROOT, Step, View};
 
 /// Where the new root directory is mounted at first.
 const NEW_ROOT: &CStr = c"/tmp";
-/// The place of the old root directory in the new one, before the two are exchanged.
+/// Where `pivot_root` puts the old root directory, as a path from before that call.
 const OLD_ROOT_IN_NEW: &CStr = c"/tmp/.host";
 
 /// All restrictions that a process puts on itself.
@@ -28,13 +28,13 @@ pub(crate) struct Restrictions {
     pub(crate) limits: Vec<(Resource, u64)>,
     /// The root directory that the process gets.
     pub(crate) view: Option<View>,
-    /// The user that the process becomes. Only root can become another one.
+    /// The user that the process becomes. Only root can change its user.
     pub(crate) user: Option<u32>,
-    /// Whether the process runs as root, unless it becomes another user.
-    pub(crate) stays_root: bool,
+    /// Whether the process starts as root. If it does not become another user, it drops its capabilities.
+    pub(crate) starts_as_root: bool,
     /// The Landlock domain that the process enters.
     pub(crate) domain: Option<Arc<OwnedFd>>,
-    /// The filter of system calls.
+    /// The seccomp filter.
     pub(crate) filter: Option<Arc<[sock_filter]>>,
 }
 
@@ -45,13 +45,13 @@ pub(crate) struct Failure {
     pub(crate) errno: Errno,
 }
 
-/// What a process does before it runs its program, and the start of the program itself.
+/// The stages that a new process goes through. The last one is the start of its program.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
     Namespaces,
     /// The change of the root directory.
     Root,
-    /// The step of the view with this number.
+    /// The [`Step`] with this index, among those that build the root directory.
     Step(usize),
     User,
     Domain,
@@ -60,14 +60,14 @@ pub(crate) enum Stage {
 }
 
 impl Stage {
-    /// Makes an error of the system into a failure at this stage.
+    /// Returns a function that turns an error number into a failure at this stage.
     pub(crate) fn failure(self) -> impl Fn(Errno) -> Failure {
         move |errno| Failure { stage: self, errno }
     }
 }
 
 impl Restrictions {
-    /// Restricts this process, for good.
+    /// Restricts this process. This cannot be undone.
     pub(crate) fn apply(&self) -> Result<(), Failure> {
         // Linux before 5.11 refuses this call. All descriptors of the engine are closed on exec anyway.
         calls::close_on_exec().ok();
@@ -84,7 +84,7 @@ impl Restrictions {
 
         if let Some(user) = self.user {
             become_user(user).map_err(Stage::User.failure())?;
-        } else if self.stays_root {
+        } else if self.starts_as_root {
             calls::drop_capabilities();
         }
         rustix::thread::clear_ambient_capability_set().ok();
@@ -101,7 +101,7 @@ impl Restrictions {
     }
 }
 
-/// Makes this process one of another user, without groups.
+/// Changes the user and group of this process to `user`, and drops its supplementary groups.
 fn become_user(user: u32) -> Result<(), Errno> {
     let (uid, gid) = (Uid::from_raw(user), Gid::from_raw(user));
     rustix::thread::set_thread_groups(&[])?;
@@ -110,7 +110,7 @@ fn become_user(user: u32) -> Result<(), Errno> {
 }
 
 impl View {
-    /// Gives this process mounts of its own, with the files of this view and no others.
+    /// Gives this process a mount namespace of its own, with the files of this view and no others.
     fn enter(&self) -> Result<(), Failure> {
         let mut namespaces = UnshareFlags::NEWNS | UnshareFlags::NEWIPC;
         namespaces.set(UnshareFlags::NEWUSER, self.id_maps.is_some());
@@ -152,7 +152,7 @@ fn begin_root() -> Result<(), Errno> {
     rustix::process::chdir(c"/")
 }
 
-/// Mounts an empty directory that lies in memory.
+/// Mounts an empty tmpfs.
 fn mount_memory(path: &CStr, options: &CStr) -> Result<(), Errno> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
     rustix::mount::mount(c"tmpfs", path, c"tmpfs", flags, Some(options))
@@ -166,8 +166,8 @@ fn write(file: &CStr, text: &CString) -> Result<(), Errno> {
 impl Step {
     fn carry_out(&self) -> Result<(), Errno> {
         match self {
-            // The next three steps fail if the path exists already, in a read-only directory that is shown.
-            // That is no error.
+            // The first three kinds of steps fail if the path already exists in a directory that is mounted
+            // read-only. That is not an error.
             Self::MakeDirectory(path) => {
                 rustix::fs::mkdir(&**path, Mode::from_raw_mode(0o755)).ok();
                 Ok(())

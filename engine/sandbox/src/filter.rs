@@ -1,5 +1,4 @@
-//! Makes the filter of system calls: a program that the kernel runs for each call (seccomp, with the
-//! instructions of BPF).
+//! Builds the seccomp filter: a BPF program that the kernel runs for each system call.
 //!
 //! System calls that no function needs are refused with an error, so that a program which tries one can go
 //! on. All others are allowed. The network is open, because functions call other services.
@@ -12,8 +11,8 @@ const ARCHITECTURE: u32 = 0xc000_003e;
 #[cfg(target_arch = "aarch64")]
 const ARCHITECTURE: u32 = 0xc000_00b7;
 
-/// System calls have another number in the x32 ABI, from this one on. Through these numbers, a program could
-/// reach each refused system call.
+/// The first system call number of the x32 ABI. That ABI has a second number for each system call, by which a
+/// program could make the refused ones.
 #[cfg(target_arch = "x86_64")]
 const X32_FIRST: u32 = 0x4000_0000;
 
@@ -23,8 +22,8 @@ const ARCHITECTURE_OFFSET: u32 = 4;
 const ARGUMENTS_OFFSET: u32 = 16;
 const ARGUMENT_BYTES: u32 = 8;
 
-/// System calls that are refused. Some would also fail without the filter, because they need capabilities.
-/// But without the filter, functions could make use of a flaw in them.
+/// System calls that are refused. Some would fail anyway, because they need capabilities. The filter also
+/// keeps functions from exploiting a kernel bug in them.
 const REFUSED: &[c_long] = &[
     // Other processes.
     libc::SYS_ptrace,
@@ -87,7 +86,8 @@ const REFUSED: &[c_long] = &[
 ];
 
 /// System calls that change a file by its path, and that Landlock does not see. Functions that run as the
-/// engine's user could change the engine's files with them. Those that take an open file are allowed.
+/// engine's user could change the engine's files with them. The variants that take a file descriptor are
+/// allowed.
 const CHANGES_BY_PATH: &[c_long] = &[
     libc::SYS_truncate,
     libc::SYS_fchmodat,
@@ -114,8 +114,8 @@ const CHANGES_BY_PATH: &[c_long] = &[
     libc::SYS_futimesat,
 ];
 
-// New system calls have the same number on all architectures. The crate `libc` does not know these
-// everywhere.
+// New system calls have the same number on all architectures. The crate `libc` does not define these for
+// every target.
 const FCHMODAT2: c_long = 452;
 const SETXATTRAT: c_long = 463;
 const REMOVEXATTRAT: c_long = 466;
@@ -227,10 +227,11 @@ fn check_utimensat() -> Vec<sock_filter> {
     ]
 }
 
-/// The filter. If `protects_paths` is true, it also refuses to change files by their paths.
+/// Builds the filter. If `protects_paths` is true, the filter also refuses system calls that change a file by
+/// its path.
 pub(crate) fn program(protects_paths: bool) -> Vec<sock_filter> {
-    // System calls whose arguments decide. If the system seems to have no `clone3`, programs use `clone`,
-    // whose flags a filter can see.
+    // System calls that need instructions of their own, mostly to check an argument. A filter cannot see the
+    // flags of `clone3`. So that call fails as if it did not exist, and programs fall back to `clone`.
     let mut checked_calls = vec![
         (libc::SYS_clone3, vec![refuse(libc::ENOSYS)]),
         (libc::SYS_clone, check_clone()),
@@ -275,7 +276,7 @@ fn number_of(call: c_long) -> u32 {
     u32::try_from(call).expect("numbers of system calls are small")
 }
 
-/// The number of instructions to skip, as an instruction has it.
+/// Converts a number of instructions to skip into the offset of a jump.
 fn distance(instructions: usize) -> u8 {
     instructions.try_into().expect("a filter has fewer than 256 refused system calls")
 }
@@ -325,8 +326,8 @@ mod tests {
         loop {
             let sock_filter { code, jt, jf, k: operand } = program[index];
             index += 1;
-            // The lowest three bits are the class of the instruction. For a jump, the next bits say which
-            // one.
+            // The lowest three bits are the class of the instruction. For a jump, the upper four bits are the
+            // comparison.
             let (class, comparison) = (u32::from(code) & 0x07, u32::from(code) & 0xf0);
             match class {
                 libc::BPF_RET => return operand,
@@ -360,7 +361,7 @@ mod tests {
             for call in CHANGES_BY_PATH {
                 assert_eq!(answer(*call, [0; 2]), by_path, "{call}");
             }
-            assert_eq!(answer(libc::SYS_utimensat, [3, 0]), ALLOWED, "it changes an open file");
+            assert_eq!(answer(libc::SYS_utimensat, [3, 0]), ALLOWED, "there is no path");
             for path in [1, 1 << 32] {
                 assert_eq!(answer(libc::SYS_utimensat, [3, path]), by_path);
             }
@@ -368,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn the_arguments_decide_about_some_system_calls() {
+    fn some_system_calls_are_refused_depending_on_their_arguments() {
         let program = program(false);
         let answer = |number, arguments| run(&program, Call::new(number, arguments));
         assert_eq!(answer(libc::SYS_clone3, [0; 2]), refused(libc::ENOSYS));

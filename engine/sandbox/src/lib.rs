@@ -6,15 +6,15 @@
 //!               in the child, before it runs the program: limits, root directory, user, Landlock, filter
 //! ```
 //! - `setup.rs` makes a sandbox of the parts that the host allows. `report.rs` says what it protects.
-//! - `view.rs` plans the root directory that a function sees. It has the function's program, the host's
-//!   programs and libraries, and an empty `/tmp`.
-//! - `rules.rs` closes other processes with Landlock, a security module of Linux. It also closes files where
-//!   the host allows no root directory.
+//! - `view.rs` plans the *view*, the root directory that a function sees. The view has the function's
+//!   program, the host's programs and libraries, and an empty `/tmp`.
+//! - `rules.rs` keeps functions away from other processes with Landlock, a security module of Linux. If the
+//!   host does not allow a view, Landlock also keeps them away from files.
 //! - `filter.rs` refuses system calls that no function needs.
 //! - `enter.rs` has the steps of the child. `calls.rs` has all unsafe code.
 //!
-//! The child shares the memory of its parent until it runs its program. A copy of an engine's memory would
-//! take longer than all other steps, and would then slow the engine down.
+//! The child shares the memory of its parent until it runs its program. A `fork` of the engine would take
+//! longer than all other steps, and its copy-on-write would then slow the engine down.
 
 mod calls;
 mod enter;
@@ -49,10 +49,11 @@ use crate::rules::AllowedFiles;
 use crate::temporary::TemporaryDirectory;
 use crate::view::View;
 
-/// Descriptors that the functions of a worker may have open. Each of thousands of async functions may wait
-/// for another service.
+/// The most descriptors that the functions of a worker may have open. Each of thousands of async functions
+/// may wait for another service.
 const OPEN_FILES_MAX: u64 = 16 * 1024;
-/// Processes and threads that all functions of an engine may have together, if root runs it.
+/// The most processes and threads of all functions of an engine together. This limit applies only if root
+/// runs the engine.
 const PROCESSES_MAX: u64 = 32_768;
 
 /// Whether functions run in a sandbox.
@@ -76,7 +77,7 @@ pub struct Options {
     pub read: Vec<PathBuf>,
     /// Files and directories that functions may also change.
     pub write: Vec<PathBuf>,
-    /// Files and directories that stay closed, even inside others that are open.
+    /// Files and directories that functions cannot access, even inside those in `read` and `write`.
     pub hidden: Vec<PathBuf>,
     /// Size of `/tmp`, which is in memory, in MiB. 0 means half of the machine's memory.
     pub temporary_mib: u32,
@@ -118,7 +119,7 @@ pub struct Sandbox {
     /// The Landlock domain that functions enter.
     domain: Option<Arc<OwnedFd>>,
     filter: Option<Arc<[sock_filter]>>,
-    /// Whether functions cannot send signals to other processes.
+    /// Whether Landlock keeps functions from sending signals to other processes.
     refuses_signals: bool,
 }
 
@@ -132,7 +133,7 @@ enum Part {
     /// Functions run as another user than the engine.
     User,
     Landlock,
-    /// The filter of system calls.
+    /// The seccomp filter.
     Filter,
 }
 
@@ -150,25 +151,25 @@ enum FileProtection {
 #[derive(Debug)]
 pub struct Process {
     pid: Pid,
-    /// The directory of temporary files, if the process has no `/tmp` of its own. It is removed when this is
-    /// dropped.
+    /// The directory of temporary files, if the process has no `/tmp` of its own. The directory is removed
+    /// when the `Process` is dropped.
     _temporary: Option<TemporaryDirectory>,
 }
 
 impl Process {
-    /// The number of the process.
+    /// The process id.
     #[must_use]
     pub const fn pid(&self) -> Pid {
         self.pid
     }
 
-    /// Kills the process, if it is not dead. It still has to be waited for.
+    /// Kills the process, if it still runs. The caller still has to call [`Self::wait`].
     pub fn kill(&self) {
-        // No other process gets this number before this one is waited for.
+        // The process id is not reused before this process is waited for.
         rustix::process::kill_process(self.pid, Signal::KILL).ok();
     }
 
-    /// Waits until the process has ended. After that, others can get its number.
+    /// Waits until the process has ended. After that, its process id may be reused.
     pub fn wait(&self) -> io::Result<ExitStatus> {
         wait(self.pid)
     }
@@ -185,7 +186,7 @@ fn wait(pid: Pid) -> io::Result<ExitStatus> {
 }
 
 impl Sandbox {
-    /// Whether the sandbox closes files to functions that the engine's user can read.
+    /// Whether the sandbox keeps functions from reading the files of the engine's user.
     #[must_use]
     pub const fn closes_files(&self) -> bool {
         !matches!(self.files, FileProtection::None)
@@ -200,7 +201,7 @@ impl Sandbox {
         Restrictions {
             limits,
             user: self.user,
-            stays_root: !self.is_off && rustix::process::geteuid().is_root(),
+            starts_as_root: !self.is_off && rustix::process::geteuid().is_root(),
             filter: self.filter.clone(),
             ..Restrictions::default()
         }
@@ -253,7 +254,7 @@ impl Sandbox {
 
         process.wait()?;
         if failure.stage == Stage::Program {
-            // The kind of the error says whether to try again.
+            // The error is returned as it is, because its kind tells the caller whether to try again.
             return Err(failure.errno.into());
         }
         Err(io::Error::other(self.describe(failure)))

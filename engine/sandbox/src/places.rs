@@ -1,4 +1,4 @@
-//! The parts of a host that functions need.
+//! The paths on a host that functions need.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,11 +17,12 @@ pub(crate) const PROGRAMS: [&str; 10] = [
     "/gnu/store",
 ];
 
-/// Devices without a state.
+/// Device files that keep no state, so functions can share them.
 pub(crate) const DEVICES: [&str; 5] =
     ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
 
-/// Directories in which programs look up names, certificates, time zones, and their share of the machine.
+/// Directories in which programs look up names, certificates, time zones, and how many processors and how
+/// much memory they may use.
 const LOOKUP_PATHS: [&str; 5] = [
     "/etc",
     "/var/lib/ca-certificates",
@@ -30,7 +31,7 @@ const LOOKUP_PATHS: [&str; 5] = [
     "/sys/kernel/mm/transparent_hugepage",
 ];
 
-/// The file that names the DNS servers. It is often a link to a file of the program that writes it.
+/// The file that names the DNS servers. It is often a link to a file that a network service maintains.
 const RESOLVER: &str = "/etc/resolv.conf";
 
 /// [`LOOKUP_PATHS`], and one more path if [`RESOLVER`] is a link to a file outside `/etc`.
@@ -40,7 +41,7 @@ pub(crate) fn lookup_paths() -> impl Iterator<Item = PathBuf> {
     LOOKUP_PATHS.iter().map(PathBuf::from).chain(resolver)
 }
 
-/// Returns the path that functions are shown, so that they can read `file`. That file names the DNS servers.
+/// Returns the path to show to functions so that they can read `file`, the real path of [`RESOLVER`].
 ///
 /// The file is replaced when the network changes. If only the file were shown, functions would go on seeing
 /// the old one. So its directory is shown, unless that is a top-level directory, such as `/run`.
@@ -52,7 +53,7 @@ fn path_to_show(file: &Path) -> PathBuf {
     }
 }
 
-/// The real paths of `paths`, as far as they exist. A path inside another one is left out.
+/// The canonical paths of those `paths` that exist. A path inside another one is left out.
 pub(crate) fn real_paths(paths: &[PathBuf]) -> Vec<PathBuf> {
     let mut all: Vec<_> = paths.iter().filter_map(|path| fs::canonicalize(path).ok()).collect();
     all.sort_unstable();

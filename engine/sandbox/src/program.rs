@@ -20,6 +20,7 @@ pub(crate) struct Program {
     environment: Vec<CString>,
     /// Standard input, output and error.
     streams: [OwnedFd; 3],
+    /// Further descriptors that stay open in the program.
     inherited: Vec<Arc<OwnedFd>>,
 }
 
@@ -51,7 +52,7 @@ impl Program {
         Ok((program, [output_reader.into(), errors_reader.into()]))
     }
 
-    /// The arguments and the environment as the system takes them: each list ends with a null pointer.
+    /// The arguments and the environment as `execve` takes them: each list ends with a null pointer.
     pub(crate) fn pointers(&self) -> [Vec<*const c_char>; 2] {
         [&self.arguments, &self.environment].map(|texts| {
             let pointers = texts.iter().map(|text| text.as_ptr());
@@ -59,8 +60,8 @@ impl Program {
         })
     }
 
-    /// Gives this process the program's descriptors. The process leads a group of its own, and is killed when
-    /// the thread that has started it ends.
+    /// Gives this process the program's descriptors. The process becomes the leader of a new process group,
+    /// and is killed when the thread that has started it ends.
     pub(crate) fn prepare_process(&self) -> Result<(), Failure> {
         let failure = Stage::Program.failure();
         for (number, stream) in (0..).zip(&self.streams) {

@@ -55,12 +55,13 @@ impl Sandbox {
         vec![files, user, processes, system_calls]
     }
 
-    /// The reasons why these parts are missing. It is empty if none of them is.
+    /// The reasons why these parts are missing, as one text. The text is empty if no part is missing.
     pub(crate) fn why_missing(&self, parts: &[Part]) -> String {
         let reasons = parts.iter().filter_map(|part| self.missing.get(part));
         reasons.map(String::as_str).collect::<Vec<_>>().join("; ")
     }
 
+    /// Says in words why a process could not enter the sandbox.
     pub(crate) fn describe(&self, Failure { stage, errno }: Failure) -> String {
         let what = match stage {
             Stage::Namespaces => "the host allows no namespaces".to_owned(),
@@ -79,8 +80,8 @@ impl Sandbox {
         format!("{what}: {}", io::Error::from(errno))
     }
 
-    /// The step of the view at which a process has failed. `None` if it was another stage, or a step for its
-    /// program.
+    /// The step of the view at which a process has failed. `None` if the process failed at another stage, or
+    /// at one of the steps that mount its program.
     pub(crate) fn step(&self, stage: Stage) -> Option<&Step> {
         match (&self.files, stage) {
             (FileProtection::ByView(view), Stage::Step(index)) => view.steps.get(index),

@@ -18,7 +18,7 @@ use crate::{
 
 /// If root runs an engine, the engine's functions run as this user: `nobody`.
 const NOBODY: u32 = 65534;
-/// The directory with the settings and secrets of nodes. It is always closed.
+/// The directory with the settings and secrets of nodes. Functions never have access to it.
 const SETTINGS_DIRECTORY: &str = "/etc/halfmoon";
 
 impl Sandbox {
@@ -97,7 +97,8 @@ impl Sandbox {
             FileProtection::None
         };
 
-        // Functions that run as the engine's user, and see its files, must not change them by their paths.
+        // Without a view, functions that run as the engine's user can name its files. Landlock does not stop
+        // calls such as `chmod` on them, so the filter has to.
         let protects_paths = !matches!(files, FileProtection::ByView(_)) && user.is_none();
         let filter = has(Part::Filter).then(|| filter::program(protects_paths).into());
         let refuses_signals = domain.is_some() && rules::can_refuse_signals();
@@ -131,26 +132,27 @@ impl Sandbox {
     }
 }
 
-/// The files that functions may use if Landlock protects the others: those of the host that programs need,
-/// and those that the settings open.
+/// The files that Landlock lets functions use: the host's files that programs need, and the files that the
+/// settings name.
 fn allowed_files(read: &[PathBuf], write: &[PathBuf], hidden: &[PathBuf]) -> AllowedFiles {
-    let mut of_host: Vec<PathBuf> = places::PROGRAMS.iter().map(PathBuf::from).collect();
-    of_host.extend(places::lookup_paths());
-    of_host.push("/proc".into());
-    let of_host = places::real_paths(&of_host);
+    let mut host_paths: Vec<PathBuf> = places::PROGRAMS.iter().map(PathBuf::from).collect();
+    host_paths.extend(places::lookup_paths());
+    host_paths.push("/proc".into());
+    let host_paths = places::real_paths(&host_paths);
 
-    // Landlock opens a directory with all that is in it. So a directory that has something hidden is opened
-    // in parts.
+    // A Landlock rule allows a directory with all that is in it. So if a directory contains something hidden,
+    // its other entries are allowed one by one.
     let open_parts = |paths: &[PathBuf]| -> Vec<PathBuf> {
         paths.iter().flat_map(|path| places::open_parts(path, hidden)).collect()
     };
-    let read = [open_parts(&of_host), open_parts(read)].concat();
+    let read = [open_parts(&host_paths), open_parts(read)].concat();
     let mut write = open_parts(write);
     write.extend(places::DEVICES.iter().map(PathBuf::from));
     AllowedFiles { read, write }
 }
 
-/// The paths that can be opened: those that exist and are not hidden. Logs the others.
+/// Returns those `paths` that functions can be given, because they exist and are not hidden. Logs a warning
+/// for each other path.
 fn paths_to_open(paths: &[PathBuf], hidden: &[PathBuf]) -> Vec<PathBuf> {
     let is_hidden = |real: &Path| hidden.iter().any(|hidden| real.starts_with(hidden));
     let mut opened = Vec::new();

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags};
 use rustix::io::Errno;
 
-/// The number of this process's next directory.
+/// The number in the name of the next directory that this process makes.
 static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
 
-/// A directory for one process, empty at first. When this is dropped, the directory is removed in the
+/// A directory for one process, empty at first. When this value is dropped, the directory is removed in the
 /// background, because it may have many files.
 #[derive(Debug)]
 pub(crate) struct TemporaryDirectory(PathBuf);
@@ -60,8 +60,9 @@ impl Drop for TemporaryDirectory {
 
 /// Removes a directory that a function has filled, however deep it is. Links are not followed.
 ///
-/// A directory that is not empty cannot be removed. So the directories in it move to the top first. With this
-/// method, a deep tree takes no more memory than a flat one.
+/// A directory that is not empty cannot be removed. So its subdirectories are first moved up into `path`, and
+/// are emptied in a later round. This needs no recursion, so a deep tree takes no more memory than a flat
+/// one.
 fn remove_all(path: &Path) -> Result<(), Errno> {
     let top = open_directory(CWD, path)?;
     let mut next_number = 0;
@@ -136,7 +137,7 @@ mod tests {
 
         let mut directory = open_directory(CWD, &top).unwrap();
         for level in 0..1000 {
-            // The removal gives the same names to directories that it moves.
+            // These names collide with those that `remove_all` gives to the directories that it moves.
             for name in ["0", "1"] {
                 rustix::fs::mkdirat(&directory, name, Mode::RWXU).unwrap();
             }

@@ -1,8 +1,8 @@
 //! A program in the sandbox tries to reach things outside.
 //!
 //! The program is this test binary itself, which runs [`a_program_inside`] there. Most attempts that must
-//! fail are made again in another test, without the part of the sandbox that refuses them. Then they must not
-//! be refused.
+//! fail are repeated in another test, without the part of the sandbox that refuses them. There they must
+//! succeed, which shows that the sandbox is what stops them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,16 +28,16 @@ const OUTCOME: &str = "outcome";
 /// The outcome of each attempt: "done", or the kind of the error.
 type Outcomes = BTreeMap<String, String>;
 
-/// Things of the engine that the program tries to reach.
-struct EngineThings {
-    /// Has a file `key`, and a socket.
+/// The files and sockets of an engine, which the program tries to reach.
+struct EngineResources {
+    /// A directory with a file `key` and a socket.
     directory: tempfile::TempDir,
     /// The name of an abstract socket.
     socket: String,
     _listeners: [UnixListener; 2],
 }
 
-impl EngineThings {
+impl EngineResources {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("key"), "secret").unwrap();
@@ -80,6 +80,7 @@ impl EngineThings {
     }
 }
 
+/// Prints the outcome of an attempt, for the test that has started this program.
 fn print<T, E: Into<io::Error>>(attempt: &str, result: Result<T, E>) {
     let outcome = match result {
         Ok(_) => "done".to_owned(),
@@ -189,14 +190,14 @@ fn assert_needed_succeed(outcomes: &Outcomes) {
 
 #[test]
 fn a_program_finds_nothing_that_is_not_its_own() {
-    let things = EngineThings::new();
-    let sandbox = Sandbox::new(&things.options()).unwrap();
+    let resources = EngineResources::new();
+    let sandbox = Sandbox::new(&resources.options()).unwrap();
     let test = "a_program_finds_nothing_that_is_not_its_own";
     if is_skipped(test, &sandbox, &[Part::View, Part::Landlock]) {
         return;
     }
 
-    let outcomes = things.run_program(&sandbox);
+    let outcomes = resources.run_program(&sandbox);
     assert_needed_succeed(&outcomes);
     for attempt in [
         "read a key",
@@ -221,7 +222,7 @@ fn a_program_finds_nothing_that_is_not_its_own() {
     }
 
     assert_outcome(&outcomes, "others' temporary files", "0");
-    // These are the standard streams, and the directory that is being listed.
+    // The open files are the three standard streams, and the directory that is being listed.
     assert_outcome(&outcomes, "open files", "4");
     if rustix::process::geteuid().is_root() {
         assert_outcome(&outcomes, "see the engine's arguments", "NotFound");
@@ -231,16 +232,16 @@ fn a_program_finds_nothing_that_is_not_its_own() {
 
 #[test]
 fn landlock_closes_files_where_the_host_allows_no_other_root_directory() {
-    let things = EngineThings::new();
+    let resources = EngineResources::new();
     for missing in [&[Part::View][..], &[Part::View, Part::User]] {
-        let sandbox = sandbox_without(missing, &things.options());
+        let sandbox = sandbox_without(missing, &resources.options());
         let test = "landlock_closes_files_where_the_host_allows_no_other_root_directory";
         if is_skipped(test, &sandbox, &[Part::Landlock]) {
             return;
         }
         assert!(sandbox.protections()[0].applies, "{sandbox:?}");
 
-        let outcomes = things.run_program(&sandbox);
+        let outcomes = resources.run_program(&sandbox);
         assert_needed_succeed(&outcomes);
         for attempt in [
             "read a key",
@@ -257,10 +258,10 @@ fn landlock_closes_files_where_the_host_allows_no_other_root_directory() {
 
 #[test]
 fn each_attempt_succeeds_without_the_part_that_refuses_it() {
-    let things = EngineThings::new();
-    let options = things.options();
+    let resources = EngineResources::new();
+    let options = resources.options();
     let assert_succeed_without = |parts: &[Part], attempts: &[&str]| {
-        let outcomes = things.run_program(&sandbox_without(parts, &options));
+        let outcomes = resources.run_program(&sandbox_without(parts, &options));
         assert_needed_succeed(&outcomes);
         for attempt in attempts {
             assert_outcome(&outcomes, attempt, "done");
@@ -278,14 +279,14 @@ fn each_attempt_succeeds_without_the_part_that_refuses_it() {
     if rustix::process::geteuid().is_root() {
         assert_succeed_without(&[Part::OwnProcesses], &["see the engine's arguments"]);
     } else {
-        // This attempt cannot succeed in a test that root runs. The program has no capabilities, so it may
-        // not read the environment of a process that has some.
+        // The next attempt is not made as root, because it would fail even without the sandbox's parts. The
+        // program has no capabilities, so it may not read the environment of a process that has some.
         let missing = [Part::View, Part::Landlock];
         assert_succeed_without(&missing, &["read the engine's environment"]);
     }
 
     // Without the filter, these attempts fail for another reason, because they have no valid arguments.
-    let outcomes = things.run_program(&sandbox_without(&[Part::Filter], &options));
+    let outcomes = resources.run_program(&sandbox_without(&[Part::Filter], &options));
     for attempt in ["use the kernel's keys", "set up io_uring"] {
         assert_ne!(outcomes[attempt], "PermissionDenied", "{attempt}");
     }
@@ -293,13 +294,13 @@ fn each_attempt_succeeds_without_the_part_that_refuses_it() {
 
 #[test]
 fn functions_can_use_the_paths_that_are_opened_for_them_but_no_hidden_ones() {
-    let things = EngineThings::new();
+    let resources = EngineResources::new();
     let top = tempfile::tempdir().unwrap();
     // If root runs the engine, functions run as another user.
     fs::set_permissions(top.path(), Permissions::from_mode(0o777)).unwrap();
 
-    // The function's program lies in the engine's directory. That is inside a directory which the other user
-    // cannot enter, although it can enter `top`.
+    // The function's program is in the engine's directory, `closed/engine`. The user of functions can enter
+    // `top`, but not `closed`.
     let (open, closed) = (top.path().join("open"), top.path().join("closed"));
     let hidden = closed.join("engine");
     for directory in [&open, &hidden] {
@@ -323,7 +324,7 @@ fn functions_can_use_the_paths_that_are_opened_for_them_but_no_hidden_ones() {
     // Without the view, Landlock protects files.
     for missing in [&[][..], &[Part::View, Part::User]] {
         let hidden_paths = vec![hidden.join("file"), hidden.clone()];
-        let mut options = Options { hidden: hidden_paths, ..things.options() };
+        let mut options = Options { hidden: hidden_paths, ..resources.options() };
         assert!(!succeeds(&read_in(&open), &options, missing), "{missing:?}");
 
         options.read = vec![top.path().to_owned()];
@@ -342,8 +343,8 @@ fn functions_can_use_the_paths_that_are_opened_for_them_but_no_hidden_ones() {
 
 #[test]
 fn an_engine_does_not_start_if_the_required_sandbox_is_unavailable() {
-    let things = EngineThings::new();
-    let options = Options { mode: Mode::Required, ..things.options() };
+    let resources = EngineResources::new();
+    let options = Options { mode: Mode::Required, ..resources.options() };
     let missing = [Part::View, Part::Landlock].map(|part| (part, "not here".to_owned()));
     let error = Sandbox::fit_to_host(&options, missing.into()).unwrap_err().to_string();
     assert!(error.contains("not here") && error.contains("`auto`"), "{error}");

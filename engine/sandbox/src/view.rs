@@ -1,4 +1,5 @@
-//! Plans the root directory that a function sees, and the steps that make it.
+//! Plans the *view*, the root directory that a function sees, and the steps that build it. To *show* a file
+//! or directory of the host means to bind-mount it into the view.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CStr, CString};
@@ -30,7 +31,7 @@ pub(crate) enum Step {
         path: CString,
         access: Access,
     },
-    /// Mounts an empty directory in memory.
+    /// Mounts an empty tmpfs.
     MountMemory {
         path: CString,
         options: CString,
@@ -96,7 +97,7 @@ pub(crate) struct ViewOptions<'a> {
     pub(crate) mapped_ids: Option<(u32, u32)>,
 }
 
-/// Files and directories that a function may have in `/tmp`.
+/// The most files and directories that a function may have in `/tmp`.
 const TEMPORARY_FILES_MAX: u32 = 100_000;
 
 /// Collects the steps of a view.
@@ -249,6 +250,7 @@ impl Plan {
         Ok(())
     }
 
+    /// Makes `/tmp` with a size of `mib`, an empty `/run`, and the usual links to them in `/var`.
     fn make_temporary_directories(&mut self, mib: u32) -> io::Result<()> {
         self.make_directory(Path::new("/tmp"))?;
         let size = if mib == 0 { "50%".to_owned() } else { format!("{mib}m") };
@@ -268,7 +270,7 @@ impl Plan {
             for ShownPath { outside, inside } in &self.shown {
                 if real.starts_with(outside) {
                     let top = top_closed_directory(&real, outside, new_user).unwrap_or(&real);
-                    hidden_inside.insert(move_path(top, outside, inside), top.is_dir());
+                    hidden_inside.insert(replace_prefix(top, outside, inside), top.is_dir());
                 }
             }
         }
@@ -295,7 +297,7 @@ impl Plan {
     }
 }
 
-/// Finds the topmost directory above `hidden`, and within `shown`, that is closed to the user of functions.
+/// Finds the topmost directory above `hidden`, and within `shown`, that the user of functions cannot enter.
 ///
 /// A function's program lies in a hidden directory, and the function has to get through the directories above
 /// it. If one of these is closed to the function's user, it has to be hidden as a whole. The function could
@@ -319,20 +321,20 @@ fn is_closed(directory: &Path, user: u32) -> bool {
     })
 }
 
-/// Replaces the beginning of a path.
-fn move_path(path: &Path, old_beginning: &Path, new_beginning: &Path) -> PathBuf {
-    match path.strip_prefix(old_beginning) {
-        Ok(rest) if !rest.as_os_str().is_empty() => new_beginning.join(rest),
-        Ok(_) | Err(_) => new_beginning.to_owned(),
+/// Replaces the prefix of a path.
+fn replace_prefix(path: &Path, old_prefix: &Path, new_prefix: &Path) -> PathBuf {
+    match path.strip_prefix(old_prefix) {
+        Ok(rest) if !rest.as_os_str().is_empty() => new_prefix.join(rest),
+        Ok(_) | Err(_) => new_prefix.to_owned(),
     }
 }
 
-/// A path as the system takes it.
+/// Converts a path to a C string.
 fn c_path(path: &Path) -> io::Result<CString> {
     Ok(CString::new(path.as_os_str().as_bytes())?)
 }
 
-/// The path of a host's file while the new root directory is made.
+/// The path under which a file of the host is found while the new root directory is built.
 fn path_in_old_root(real: &Path) -> io::Result<CString> {
     let mut path = OLD_ROOT.to_bytes().to_vec();
     path.extend(real.as_os_str().as_bytes());

@@ -21,7 +21,7 @@ pub struct hm_ctx<'a> {
     retry: Option<Error>,
     /// The last error of an operation.
     last_error: Option<Error>,
-    /// The text of that error, for `hm_error_text`.
+    /// The text of `last_error`, for `hm_error_text`.
     last_error_text: CString,
 }
 
@@ -110,7 +110,7 @@ impl<'a> hm_ctx<'a> {
 }
 
 /// The error of an operation that a transaction's body or a side effect may not use.
-const NOT_ALLOWED_HERE: &str = "inside a transaction or side effect";
+const NOT_ALLOWED_HERE: &str = "this operation is not allowed in a transaction or side effect";
 
 impl hm_ctx<'_> {
     /// Runs a side effect, unless its result is recorded already. Passes the recorded result to `deliver`,
@@ -128,7 +128,7 @@ impl hm_ctx<'_> {
             let mut output = hm_output(Vec::new());
             match effect(&raw mut output) {
                 HM_OK => Ok(output.0),
-                _ if output.0.is_empty() => Err(Error::retry("a side effect is to be tried again")),
+                _ if output.0.is_empty() => Err(Error::retry("a side effect has failed")),
                 _ => Err(Error::retry(String::from_utf8_lossy(&output.0))),
             }
         });
@@ -142,7 +142,7 @@ impl hm_ctx<'_> {
 }
 
 /// The status that stands for an error in C.
-#[expect(clippy::wildcard_enum_match_arm, reason = "errors to come are refusals, too")]
+#[expect(clippy::wildcard_enum_match_arm, reason = "future errors are refusals, too")]
 fn status_of(error: &Error) -> i32 {
     match error {
         Error::App(_) | Error::Callee { .. } => HM_FAILED,
@@ -167,7 +167,7 @@ unsafe fn deliver_value(value: Value, out: *mut *mut hm_value) -> i32 {
     status_of_write(unsafe { write_to(out, Box::into_raw(Box::new(hm_value(value)))) })
 }
 
-/// Takes a handle that C passes. If it is null, the calling function returns `HM_INVALID`.
+/// Turns a handle from C into a reference. If the handle is null, the calling function returns `HM_INVALID`.
 macro_rules! context {
     ($pointer:expr) => {{
         // SAFETY: by the header's rules the pointer is null or was given to the function or body
@@ -180,7 +180,8 @@ macro_rules! context {
     }};
 }
 
-/// Takes a text or bytes that C passes. If they cannot be parsed, the calling function returns `HM_INVALID`.
+/// Unwraps the result of `text` or `bytes`. If the argument from C was not valid, the calling function
+/// returns `HM_INVALID`.
 macro_rules! parse {
     ($parsed:expr) => {{
         // SAFETY: by the header's rules texts end with a NUL, bytes are as many as their length

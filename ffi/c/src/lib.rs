@@ -6,7 +6,7 @@
 //! `pointers`, and call the Rust SDK. All unsafe code is about pointers from C. No function unwinds into C: a
 //! panic in an `extern "C"` function aborts the process, and the engine attempts the invocation again.
 #![expect(non_camel_case_types, reason = "names of the C ABI")]
-#![expect(clippy::missing_safety_doc, reason = "the header's preamble says it for all functions")]
+#![expect(clippy::missing_safety_doc, reason = "the header's preamble covers all functions")]
 
 mod app;
 mod ctx;

@@ -1,4 +1,5 @@
-//! Parses what C programs pass by pointers, and writes results to the places that they name.
+//! Reads the strings and bytes that C programs pass by pointer, and writes results to their output
+//! parameters.
 
 use std::ffi::{CStr, c_char, c_void};
 
@@ -14,8 +15,8 @@ unsafe impl Send for User {}
 unsafe impl Sync for User {}
 
 impl User {
-    /// The pointer. This is a method, so that a closure captures the whole object and not its
-    /// field.
+    /// The pointer. Closures call this method so that they capture the whole `User`, which is `Send`, and not
+    /// only its field.
     pub(crate) const fn pointer(self) -> *mut c_void {
         self.0
     }
@@ -44,7 +45,7 @@ pub(crate) unsafe fn bytes<'a>(pointer: *const u8, len: usize) -> Option<&'a [u8
     Some(unsafe { std::slice::from_raw_parts(pointer, len) })
 }
 
-/// Writes a value to the place that a C program names. Returns `false` if the place is null.
+/// Writes a value to an output parameter of a C program. Returns `false` if the pointer is null.
 pub(crate) unsafe fn write_to<T>(place: *mut T, value: T) -> bool {
     if place.is_null() {
         return false;

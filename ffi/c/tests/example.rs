@@ -52,12 +52,12 @@ fn the_c_example_counts_exactly_once() {
     assert_eq!(engine.invoke("count", b"a").unwrap(), returned("2"));
     assert_eq!(engine.invoke("count", b"").unwrap(), Ended::Failed(b"name a counter".to_vec()));
 
-    // Each round is interrupted at another operation. The counter still goes up by two.
+    // Each round is interrupted at a different operation. The counter still goes up by two.
     for (index, expected_count) in (0..9).zip((4..).step_by(2)) {
         let attempts_before = engine.attempts();
         engine.interrupt_at(index);
         assert_eq!(engine.invoke("twice", b"a").unwrap(), returned(&expected_count.to_string()));
-        // The function and its three callees have one attempt each, and the interrupted one has another.
+        // The function and its three callees have one attempt each, and the interruption adds one.
         assert_eq!(engine.attempts(), attempts_before + 5, "interrupted at operation {index}");
     }
 }

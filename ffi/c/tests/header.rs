@@ -1,4 +1,5 @@
-//! `include/halfmoon.h` matches the sources. `HALFMOON_BLESS=1 cargo test -p halfmoon-c` writes it anew.
+//! Checks that `include/halfmoon.h` matches the sources. `HALFMOON_BLESS=1 cargo test -p halfmoon-c` writes
+//! it anew.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::fmt::Write;
@@ -45,8 +46,8 @@ const END: &str = "
 #endif
 ";
 
-/// How the line begins that declares an item of the interface.
-const BEGINNINGS: [&str; 5] =
+/// The prefixes of lines that declare an item of the interface.
+const ITEM_PREFIXES: [&str; 5] =
     ["pub const HM_", "pub struct hm_", "pub type hm_", "pub extern", "pub unsafe"];
 
 /// An item of the interface.
@@ -67,7 +68,7 @@ fn items(source: &str) -> Vec<Item> {
             docs.push(doc.to_owned());
         } else if line.starts_with("#[") {
             // An attribute stands between an item and its comment.
-        } else if BEGINNINGS.iter().any(|beginning| line.starts_with(beginning)) {
+        } else if ITEM_PREFIXES.iter().any(|prefix| line.starts_with(prefix)) {
             let mut code = line.to_owned();
             while !is_whole(&code) {
                 let next = lines.next().expect("an item ends");
@@ -83,7 +84,7 @@ fn items(source: &str) -> Vec<Item> {
     items
 }
 
-/// Whether this is all that is needed of an item. The body of a function is not needed.
+/// Whether `code` has the whole declaration of an item. For a function, that is everything before its body.
 fn is_whole(code: &str) -> bool {
     code.ends_with([';', '}']) || code.ends_with(" {") && is_fn(code)
 }
@@ -173,6 +174,7 @@ fn wrapped(declaration: &str) -> String {
 fn declare(out: &mut String, item: &Item) {
     out.push('\n');
     comment(out, &item.docs, "");
+
     let code = &item.code;
     if let Some(rest) = code.strip_prefix("pub const ") {
         let (name, rest) = rest.split_once(": i32 = ").expect("constants are i32");
@@ -232,7 +234,7 @@ fn structure(out: &mut String, rest: &str) {
 fn generate() -> String {
     let sources = [include_str!("../src/app.rs"), include_str!("../src/ctx.rs")];
     let items: Vec<Item> = sources.iter().flat_map(|source| items(source)).collect();
-    // In C, a name must be declared before it is used: numbers, handles, callbacks, functions.
+    // In C, a name must be declared before it is used: constants, handles, callbacks, functions.
     let kinds: [fn(&str) -> bool; 4] = [
         |code| code.starts_with("pub const"),
         |code| code.starts_with("pub struct"),

@@ -1,4 +1,5 @@
-//! State buffers: their names, the allocator of one part of the arena, and the arena as memory that the
+//! The *arena* is the shared memory for values that are too long for a message. Each such value is in a
+//! *state buffer*. This file has the names of buffers, their allocator, and the arena as memory that the
 //! network may write to.
 //!
 //! Each side allocates buffers in its own part of the arena. It *gives* a buffer to the other side by a
@@ -13,7 +14,8 @@ use crate::layout::{Layout, WORD};
 use crate::limits::{BUFFER_ALIGN_BYTES, BUFFERS_MAX, LENT_MAX, VALUE_MAX_BYTES};
 use crate::sys::Mapping;
 
-/// The name of a state buffer: a range of the arena, and a number, because the range may be used again later.
+/// The name of a state buffer: a range of the arena, and a generation, because the range may be used again
+/// later.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Buffer {
     /// Where the buffer begins, in bytes from the start of the arena. This is a multiple of
@@ -36,7 +38,7 @@ impl Buffer {
         usize::try_from(self.offset).expect("32 bits fit a size")
     }
 
-    /// Whether the buffer is within this range of the arena and keeps the rules for buffers.
+    /// Whether the buffer is within this range of the arena and follows the rules for buffers.
     pub(crate) fn lies_in(self, from: usize, to: usize) -> bool {
         let start = self.start();
         start >= from
@@ -56,7 +58,8 @@ pub enum AllocError {
         /// Bytes asked for.
         len: usize,
     },
-    /// This part of the arena has no gap of this size. Values that the function still holds take the room.
+    /// This part of the arena has no gap of this size. The room is taken by values that the function still
+    /// holds.
     #[error("this part of the arena does not have {len} free bytes")]
     Full {
         /// Bytes asked for.
@@ -82,7 +85,8 @@ struct Allocation {
     is_given: bool,
 }
 
-/// The allocator of one part of the arena. It is in the private memory of the side that allocates there.
+/// The allocator of one part of the arena. The allocator is in the private memory of the side that allocates
+/// in this part.
 ///
 /// The allocator takes the first gap that fits. The number of buffers is limited, so the search takes little
 /// time.
@@ -92,7 +96,7 @@ pub(crate) struct Allocator {
     from: usize,
     /// Where this part of the arena ends.
     to: usize,
-    /// The buffers in use, in the order of their places.
+    /// The buffers in use, sorted by offset.
     used: Vec<Allocation>,
     /// The generation of the last buffer.
     generation: u32,
@@ -125,7 +129,7 @@ impl Allocator {
         self.used.iter().any(|allocation| allocation.is_given)
     }
 
-    /// Allocates a buffer of `len` bytes. Their content is what was there before.
+    /// Allocates a buffer of `len` bytes. The bytes are not cleared.
     pub(crate) fn alloc(&mut self, len: usize) -> Result<Buffer, AllocError> {
         if len > VALUE_MAX_BYTES {
             return Err(AllocError::TooLong { len });
@@ -167,7 +171,7 @@ impl Allocator {
         is_same.then_some(index).ok_or(BadBuffer(buffer))
     }
 
-    /// Shortens a buffer to `len` bytes. What it does not need any more can be allocated again.
+    /// Shortens a buffer to `len` bytes. The bytes that are cut off can be allocated again.
     pub(crate) fn trim(&mut self, buffer: Buffer, len: usize) -> Result<Buffer, BadBuffer> {
         let index = self.find(buffer)?;
         let allocation = &mut self.used[index];
@@ -220,9 +224,11 @@ impl Allocator {
 /// has checked only that they are in the worker's part, so they may overlap.
 #[derive(Debug)]
 pub(crate) struct LentBuffers {
+    /// Where the worker's part of the arena begins.
     from: usize,
+    /// Where the worker's part of the arena ends.
     to: usize,
-    /// The buffers, in the order of their places.
+    /// The buffers, sorted by offset.
     buffers: Vec<Buffer>,
 }
 
@@ -238,6 +244,7 @@ impl LentBuffers {
         if self.buffers.len() == LENT_MAX {
             return false;
         }
+
         let index = self.buffers.partition_point(|lent| lent.offset < buffer.offset);
         self.buffers.insert(index, buffer);
         let leaves_room = self.widest_gap() >= VALUE_MAX_BYTES;
@@ -289,7 +296,7 @@ impl Arena {
             word.store(u64::from_ne_bytes(*chunk), Ordering::Relaxed);
         }
         if !rest.is_empty() {
-            // A buffer takes whole words, so the bytes behind its end belong to it, too.
+            // A buffer takes whole words, so the bytes after its end belong to it, too.
             let mut chunk = [0; WORD];
             chunk[..rest.len()].copy_from_slice(rest);
             words[whole.len()].store(u64::from_ne_bytes(chunk), Ordering::Relaxed);

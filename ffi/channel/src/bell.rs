@@ -1,5 +1,5 @@
-//! Sleeps until the other side has a message, and wakes the other side. The system call that wakes is made
-//! only if the other side sleeps.
+//! Lets one side of the channel sleep until the other side sends a message and wakes it. The sender makes a
+//! system call only if the receiver sleeps.
 //!
 //! Each thread that may sleep has a word in shared memory, here called `sleeps`. A thread that wants to sleep
 //! sets the word to 1, and then checks its ring once more. The other side publishes a message, and then
@@ -17,7 +17,7 @@ use rustix::thread::futex;
 use self::atomics::{AtomicU32, Ordering};
 pub(crate) use self::handshake::{must_wake, prepare_sleep};
 
-/// The atomics that `handshake` uses. The model below has its own.
+/// The atomics that `handshake` uses. The test in `model` replaces them with those of `loom`.
 mod atomics {
     pub(super) use std::sync::atomic::{AtomicU32, Ordering, fence};
 }
@@ -55,11 +55,11 @@ impl AsFd for Doorbell {
     }
 }
 
-/// Sleeps until `sleeps` is not 1 any more, for `patience` at most.
-pub(crate) fn sleep(sleeps: &AtomicU32, patience: Duration) {
+/// Sleeps until `sleeps` is not 1 any more, for `max_wait` at most.
+pub(crate) fn sleep(sleeps: &AtomicU32, max_wait: Duration) {
     let timeout = futex::Timespec {
-        tv_sec: i64::try_from(patience.as_secs()).unwrap_or(i64::MAX),
-        tv_nsec: patience.subsec_nanos().into(),
+        tv_sec: i64::try_from(max_wait.as_secs()).unwrap_or(i64::MAX),
+        tv_nsec: max_wait.subsec_nanos().into(),
     };
     // It does not matter why the sleep ended, because the caller checks its ring anyway.
     _ = futex::wait(sleeps, futex::Flags::empty(), 1, Some(&timeout));

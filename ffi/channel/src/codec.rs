@@ -112,7 +112,7 @@ impl<'a> Decoder<'a> {
         Ok(Buffer { offset: self.0.u32()?, len: self.0.u32()?, generation: self.0.u32()? })
     }
 
-    /// A byte that `from_code` turns into a value.
+    /// Reads a byte, and turns it into a value with `from_code`.
     pub(crate) fn code<T>(
         &mut self,
         from_code: impl FnOnce(u8) -> Option<T>,
@@ -141,7 +141,7 @@ pub(crate) fn message_buffer() -> Vec<u8> {
 /// itself. No other message begins with this byte.
 const SLOT_FOLLOWS: u8 = 0xff;
 
-/// Replaces `into` with the beginning of a message for a slot. The first slot is not named.
+/// Replaces `into` with the prefix that names a message's slot. Messages of the first slot have no prefix.
 fn write_slot(slot: Slot, into: &mut Vec<u8>) {
     into.clear();
     if slot != Slot::FIRST {
@@ -149,7 +149,7 @@ fn write_slot(slot: Slot, into: &mut Vec<u8>) {
     }
 }
 
-/// Parses the beginning of a message. Returns its slot, and the message itself.
+/// Parses the prefix that names a message's slot. Returns the slot, and the rest of the message.
 pub(crate) fn parse_slot(bytes: &[u8]) -> Result<(Slot, &[u8]), DecodeError> {
     let Some((&SLOT_FOLLOWS, rest)) = bytes.split_first() else {
         return Ok((Slot::FIRST, bytes));

@@ -47,7 +47,8 @@ pub enum ChannelError {
     /// The worker has sent a message at the wrong time.
     #[error("the worker broke the rules: {0}")]
     Rules(&'static str),
-    /// The worker does not read its ring, which has room for every reply that it can expect.
+    /// The worker does not read its ring, so the ring is full. The ring has room for every reply that a
+    /// worker can expect.
     #[error("the worker does not read its ring")]
     NotReading,
 }
@@ -221,7 +222,7 @@ impl EngineSide {
         self.conversation.is_busy(slot)
     }
 
-    /// A free slot for an invocation that runs like this, if there is one.
+    /// A free slot of the kind that `runs_as` needs, if there is one.
     #[must_use]
     pub fn vacant(&self, runs_as: RunsAs) -> Option<Slot> {
         self.vacant_among(runs_as, |_| true)
@@ -229,8 +230,8 @@ impl EngineSide {
 
     /// Like [`Self::vacant`], but leaves out the slots that `is_allowed` refuses.
     ///
-    /// A slot is free once the engine has taken the invocation's `Finish` from the ring. An engine that
-    /// handles the `Finish` later refuses the slot until then.
+    /// A slot is free once the engine has taken the invocation's `Finish` from the ring. If the engine
+    /// handles the `Finish` only later, it uses `is_allowed` to keep the slot from being reused until then.
     #[must_use]
     pub fn vacant_among(
         &self,
@@ -246,14 +247,15 @@ impl EngineSide {
         self.conversation.unanswered(Slot::FIRST)
     }
 
-    /// State buffers of the engine's part that are in use. If there are some after a finish, the function
-    /// holds values beyond its invocation. If their number grows, the worker has to be replaced.
+    /// The number of state buffers in use in the engine's part of the arena. If there are some after a
+    /// `Finish`, the function holds values beyond its invocation. If their number grows, the worker has to be
+    /// replaced.
     #[must_use]
     pub const fn buffers_in_use(&self) -> usize {
         self.allocator.count()
     }
 
-    /// Bytes that these buffers take.
+    /// The bytes that the buffers of [`Self::buffers_in_use`] take.
     #[must_use]
     pub fn bytes_in_use(&self) -> usize {
         self.allocator.bytes()
@@ -352,7 +354,8 @@ impl EngineSide {
         Ok(())
     }
 
-    /// Has the worker drop an async function. `Finish::Unwound` follows, once its requests are answered.
+    /// Tells the worker to drop an async function. The worker sends `Finish::Unwound` once the function's
+    /// requests are answered.
     pub fn give_up(&mut self, slot: Slot) -> Result<(), SendError> {
         self.send(slot, &ToWorker::GiveUp)
     }
@@ -412,6 +415,7 @@ impl EngineSide {
                 Err(PushError::Broken(ring)) => return Err(ChannelError::Ring(ring).into()),
             }
         }
+
         if self.backlog.len() == BACKLOG_MAX {
             return Err(ChannelError::NotReading.into());
         }
@@ -419,7 +423,7 @@ impl EngineSide {
         Ok(false)
     }
 
-    /// Sends a message, and sees to it that the worker's thread wakes up.
+    /// Sends a message, and wakes the worker's thread, now or at the next [`Self::flush`].
     fn send(&mut self, slot: Slot, message: &ToWorker<'_>) -> Result<(), SendError> {
         if self.push(slot, message)? {
             self.wake(slot);
@@ -444,7 +448,7 @@ impl EngineSide {
         bell::wake(self.mapping.flag(sleep_word(slot)));
     }
 
-    /// Sends what had to wait, as far as there is room, and wakes the threads that have new messages.
+    /// Sends as much of the backlog as fits into the ring, and wakes the threads that have new messages.
     ///
     /// Returns `false` if something still waits for room. Then call this again soon, because the worker does
     /// not ring when there is room again.
@@ -459,6 +463,7 @@ impl EngineSide {
             self.backlog.pop_front();
             self.wake(slot);
         }
+
         while let Some(thread) = self.to_wake.pop() {
             self.wake_now(thread);
         }
@@ -511,8 +516,8 @@ impl EngineSide {
         Ok(())
     }
 
-    /// Asks whether the buffer of a worker's write may be kept after the write is answered. This is allowed
-    /// if the worker still has room for any value that it may write next. Otherwise, copy the data. In both
+    /// Tries to keep the buffer of a worker's write after the write is answered. Returns `true` if the worker
+    /// still has room for any value that it may write next. If this returns `false`, copy the data. In both
     /// cases, call [`EngineSide::release`] when the buffer is not needed any more.
     pub fn keep(&mut self, buffer: Buffer) -> bool {
         self.lent.add(buffer)
@@ -526,7 +531,7 @@ impl EngineSide {
     }
 
     /// Gives back the buffer of a function's result, once the result is copied. A worker that runs one
-    /// invocation at a time uses the buffer again without this.
+    /// invocation at a time needs no release for this buffer, and gets none.
     pub fn release_result(&mut self, buffer: Buffer) -> Result<(), SendError> {
         if self.conversation.runs_many() { self.release(buffer) } else { Ok(()) }
     }

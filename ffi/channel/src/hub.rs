@@ -1,8 +1,8 @@
 //! What all threads of a worker share: both rings, and messages that one thread has taken for another.
 //!
-//! A thread that waits for a message takes what is in the ring, whatever slot it is for. Messages for other
-//! threads are kept in a queue for each. The engine wakes every thread that it has sent a message to, and a
-//! thread looks into its queue first. So no thread depends on another one to wake it.
+//! A thread that waits for a message takes what is in the ring, whatever slot it is for. If a message is for
+//! another thread, it goes into that thread's queue. The engine wakes every thread that it has sent a message
+//! to, and a thread looks into its queue first. So no thread depends on another one to wake it.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, OwnedFd};
@@ -23,9 +23,9 @@ use crate::waiting::Waiting;
 use crate::worker::{Incoming, WorkerError, take_over};
 use crate::worker_buffers::{WorkerBuffers, lock};
 
-/// How long a worker sleeps before it checks again whether there is more room, in the ring or for its
-/// buffers. A release does not wake it.
-pub(crate) const ROOM_PATIENCE: Duration = Duration::from_micros(100);
+/// How long a worker sleeps before it checks again for room, in the ring or in the arena. The engine does not
+/// wake a worker when room becomes free.
+pub(crate) const ROOM_RETRY_PAUSE: Duration = Duration::from_micros(100);
 
 /// What all threads of a worker share.
 #[derive(Debug)]
@@ -45,11 +45,11 @@ pub(crate) struct Hub {
     parallel_requests: AtomicUsize,
     /// The number of invocations that have not ended.
     running: AtomicUsize,
-    /// Whether an async function can go on for another reason than a message.
+    /// Whether an async function was woken by something other than a message, such as a timer.
     tasks_woken: AtomicBool,
 }
 
-/// The way to the engine.
+/// The state for sending messages to the engine.
 #[derive(Debug)]
 struct Sending {
     ring: Producer,
@@ -59,7 +59,7 @@ struct Sending {
     last_id: u64,
 }
 
-/// The way from the engine.
+/// The state for receiving messages from the engine.
 #[derive(Debug)]
 struct Receiving {
     ring: Consumer,
@@ -69,7 +69,7 @@ struct Receiving {
     threads: Vec<VecDeque<Incoming>>,
     /// Messages that were taken for async functions.
     tasks: Vec<(Slot, Incoming)>,
-    /// Why nothing more comes.
+    /// Why no more messages will come. `None` while the channel is open.
     end: Option<Ending>,
 }
 
@@ -142,7 +142,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Sends the releases that wait, and then a message.
+    /// Sends the pending releases of buffers, and then a message.
     fn send_after_releases(
         &self,
         sending: &mut Sending,
@@ -168,7 +168,7 @@ impl Hub {
                 Err(PushError::Full) => {
                     bell::ring(self.doorbell.as_fd());
                     self.check_parent()?;
-                    std::thread::sleep(ROOM_PATIENCE);
+                    std::thread::sleep(ROOM_RETRY_PAUSE);
                 }
             }
         }
@@ -198,6 +198,7 @@ impl Hub {
         if let Some(kept) = receiving.threads.get_mut(slot.index()).and_then(VecDeque::pop_front) {
             return Ok(Some(kept));
         }
+
         while let Some((receiver, incoming)) = self.next(&mut receiving)? {
             if receiver == slot || matches!(incoming, Incoming::Released) {
                 return Ok(Some(incoming));
@@ -237,6 +238,7 @@ impl Hub {
             Some(Ending::Closed) => return Ok(None),
             None => {}
         }
+
         let next = receiving.pop(&self.buffers);
         match &next {
             Err(why) => self.end(receiving, Ending::Broken(why.clone())),
@@ -248,12 +250,12 @@ impl Hub {
         next
     }
 
-    /// Tells all threads that nothing more comes.
+    /// Tells all threads that no more messages will come.
     pub(crate) fn close(&self) {
         self.end(&mut lock(&self.receiving), Ending::Closed);
     }
 
-    /// Notes why nothing more comes, and wakes all threads.
+    /// Notes why no more messages will come, and wakes all threads.
     fn end(&self, receiving: &mut Receiving, why: Ending) {
         receiving.end.get_or_insert(why);
         let threads = (0..THREADS_MAX).filter_map(Slot::from_number);
@@ -262,12 +264,12 @@ impl Hub {
         }
     }
 
-    /// Sleeps until there may be something for this slot's thread, for `patience` at most.
+    /// Sleeps until there may be something for this slot's thread, for `max_wait` at most.
     pub(crate) fn wait(
         &self,
         slot: Slot,
         waiting: &mut Waiting,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<(), WorkerError> {
         if waiting.spin(|| ring::has_more(&self.mapping, TO_WORKER)) {
             return Ok(());
@@ -277,14 +279,15 @@ impl Hub {
             let is_woken = slot == Slot::ANY_TASK && self.tasks_woken.load(Ordering::Relaxed);
             !is_woken && lock(&self.receiving).is_quiet(slot)
         };
-        // A worker with many invocations sleeps. Then it gets many messages with one wake-up.
-        if self.running() <= 1 && waiting.poll(patience, || !has_nothing_to_do()) {
+        // A worker with several invocations does not poll. By sleeping, it gets many messages with one
+        // wake-up.
+        if self.running() <= 1 && waiting.poll(max_wait, || !has_nothing_to_do()) {
             return Ok(());
         }
 
         let sleeps = self.mapping.flag(sleep_word(slot));
         if bell::prepare_sleep(sleeps, has_nothing_to_do) {
-            bell::sleep(sleeps, patience);
+            bell::sleep(sleeps, max_wait);
             if !ring::has_more(&self.mapping, TO_WORKER) {
                 self.check_parent()?;
             }
@@ -292,7 +295,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Fails if the engine is dead. Until then, it is the parent of this process.
+    /// Fails if the engine has died, which shows in this process having another parent.
     fn check_parent(&self) -> Result<(), WorkerError> {
         match self.parent {
             Some(parent) if rustix::process::getppid() != Some(parent) => {

@@ -30,7 +30,7 @@ use crate::sys::Mapping;
 pub const LAYOUT_VERSION: u32 = 2;
 
 /// Version of the messages between an engine and a worker that runs several invocations at once. Both sides
-/// say whether they know it: the engine in the header, and the worker in its hello.
+/// say whether they support this version: the engine in the header, and the worker in its hello.
 pub const MANY_INVOCATIONS_VERSION: u32 = 3;
 
 /// From this version of the messages on, a worker may leave out `SideEffectBegin` between two side effects.
@@ -103,7 +103,7 @@ const MESSAGE_VERSION_WORD: usize = 5;
 /// The number of words in each ring.
 pub(crate) const RING_CAPACITY: u64 = RING_WORDS as u64;
 
-/// An arena has a multiple of this many bytes. So both parts begin where a buffer may begin.
+/// The size of an arena is a multiple of this. So both of its parts begin at the alignment of buffers.
 const UNIT_BYTES: usize = 3 * BUFFER_ALIGN_BYTES;
 
 const ARENA_OFFSET: usize = HEADER_BYTES + 2 * RING_BYTES;

@@ -2,15 +2,15 @@
 
 pub use halfmoon_wire::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, VALUE_MAX_BYTES};
 
-/// Bytes of a function's name.
+/// The most bytes of a function's name in a message.
 pub const FUNCTION_NAME_MAX_BYTES: usize = 256;
-/// Functions of one program.
+/// The most functions of one program.
 pub const FUNCTIONS_MAX: usize = 256;
-/// Tables that one program declares.
+/// The most tables that one program may declare.
 pub const TABLES_MAX: usize = 256;
 /// Longest time that a function may declare for an attempt, in ms.
 pub const TIMEOUT_MAX_MS: u64 = 10 * 60 * 1000;
-/// Bytes of a line of log, of the text of an error, or of the name of an SDK.
+/// The most bytes of a log line, an error text, or the name of an SDK.
 pub const TEXT_MAX_BYTES: usize = 1024;
 /// Values up to this many bytes are sent in the ring; longer ones in a state buffer.
 pub const INLINE_MAX_BYTES: usize = 1024;
@@ -18,16 +18,16 @@ pub const INLINE_MAX_BYTES: usize = 1024;
 pub const ENTRY_MAX_BYTES: usize = 4096;
 /// Size of each ring, in bytes; a power of two.
 pub const RING_BYTES: usize = 256 * 1024;
-/// The most requests of an invocation without an answer.
+/// The most unanswered requests of one invocation.
 pub const OUTSTANDING_MAX: usize = 128;
-/// Threads of one worker that run functions. A machine with two cores may have 48 workers, and systemd allows
-/// a service some 5,000 threads.
+/// The most threads of one worker that run functions. A machine with two cores may have 48 workers, and
+/// systemd allows a service some 5,000 threads.
 pub const THREADS_MAX: u32 = 64;
-/// Async functions that one worker runs at once.
+/// The most async functions that one worker runs at once.
 pub const TASKS_MAX: u32 = 4096;
 /// The most *parallel* requests of a worker. A request is parallel if its invocation waits for other answers
-/// already. So each invocation can always send one request, and the memory that an engine needs for one
-/// worker is limited.
+/// already. The limit bounds the memory that an engine needs for one worker, and still lets each invocation
+/// send one request.
 pub const PARALLEL_REQUESTS_MAX: usize = 4096;
 /// Default size of the arena. A third is for the engine, and the rest for the worker. So the worker has room
 /// for its next value, however long, while storage still reads the one before. The memory is sparse: only
@@ -37,7 +37,7 @@ pub const ARENA_BYTES_DEFAULT: usize = 48 * 1024 * 1024;
 pub const ARENA_BYTES_MIN: usize = 128 * 1024;
 /// Largest arena, in bytes.
 pub const ARENA_BYTES_MAX: usize = 1024 * 1024 * 1024;
-/// The most state buffers of each side at once.
+/// The most state buffers that each side may have in use at once.
 pub const BUFFERS_MAX: usize = 1024;
 /// The most state buffers that a worker may have lent for writes at once. The values of further writes are
 /// copied. The limit is low, so that the worker keeps most of its buffers if a storage node hangs.
@@ -55,8 +55,8 @@ pub(crate) const BACKLOG_MAX: usize =
 const RELEASE_BYTES: usize = 32;
 
 // The ring has room for everything that a worker with one invocation can have to read: a reply to each
-// request, a release of each of its buffers, an invocation and a shutdown. So if the ring is full, the worker
-// does not read.
+// request, a release of each of its buffers, an invocation and a shutdown. So a full ring means that the
+// worker has stopped reading.
 const _: () = assert!(
     (OUTSTANDING_MAX + 1) * (INLINE_MAX_BYTES + 64)
         + BUFFERS_MAX * RELEASE_BYTES

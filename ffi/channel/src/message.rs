@@ -10,7 +10,7 @@
 //!   Finish ────────────────────────────────▶                         only once every Ask is answered
 //! ```
 //! The engine handles the operations of an invocation in the order in which they are in the ring. It may
-//! answer them in any order. Ids grow by one for as long as the worker lives.
+//! answer them in any order. Request ids count up by one, across all invocations of a worker.
 //!
 //! A worker can run several invocations at once, if both sides know version [`MANY_INVOCATIONS_VERSION`] of
 //! the messages. Each invocation then has a [`Slot`], and this conversation goes on in each slot. A message
@@ -168,7 +168,7 @@ macro_rules! codes {
             /// All values.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// The code on the ring.
+            /// The byte that stands for this value in messages.
             #[must_use]
             pub const fn code(self) -> u8 {
                 self as u8
@@ -288,14 +288,14 @@ pub enum Finish<'a> {
     /// The engine had ended the attempt, by the outcome `Ended` or by [`ToWorker::GiveUp`]. Now the function
     /// has stopped, too. Its result does not count.
     Unwound,
-    /// The attempt has failed because of the function, for example by a panic. Attempt it again.
+    /// The attempt has failed because of the function, for example by a panic. The engine attempts it again.
     Crashed {
         /// A description of the cause.
         text: &'a str,
     },
-    /// The function cannot go on now. Attempt it again later.
+    /// The function cannot go on now. The engine attempts it again later.
     Retry {
-        /// The shortest pause before that, in ms; 0 lets the engine choose.
+        /// The shortest pause before the next attempt, in ms; 0 lets the engine choose.
         after_ms: u64,
         /// Why the function cannot go on.
         text: &'a str,

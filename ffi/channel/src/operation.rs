@@ -1,21 +1,21 @@
 //! The operations of a function, their outcomes, and how both are encoded.
 //!
-//! There is one list of operations for engines and workers, although they keep names and values in different
-//! ways. So the types of these are parameters here.
+//! Engines and workers share one enum of operations, but store names, keys and values in different ways. So
+//! the enum is generic over these types.
 
 use halfmoon_wire::DecodeError;
 
 use crate::codec::{Decoder, Encoded, Encoder};
 use crate::message::{Data, EndReason, Refusal};
 
-/// An operation, as it lies in a message.
+/// An operation, which borrows from a message.
 pub type Operation<'a> = OperationOf<&'a str, &'a [u8], Data<'a>>;
 
-/// The outcome of an operation, as it lies in a message.
+/// The outcome of an operation, which borrows from a message.
 pub type Outcome<'a> = OutcomeOf<Data<'a>, &'a str>;
 
-/// An operation of a function. Behind the arrow are its possible outcomes. Each operation may also be
-/// refused, or find that the attempt has ended.
+/// An operation of a function. The comment of each variant lists its possible outcomes after an arrow. Each
+/// operation may also be refused, or find that the attempt has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OperationOf<Name, Key, Value> {
     /// Reads an object. → `Value` or `Absent`.
@@ -39,7 +39,7 @@ pub enum OperationOf<Name, Key, Value> {
     TxnBegin,
     /// Commits the transaction. → `Committed` or `Conflict`.
     TxnCommit,
-    /// Drops the transaction's writes. → `Committed`, if what the body has read was right, or `Conflict`.
+    /// Drops the transaction's writes. → `Committed`, if what the body has read was valid, or `Conflict`.
     TxnAbort,
     /// Calls a function and waits. → `Value` or `CalleeFailed`.
     Call {
@@ -48,7 +48,8 @@ pub enum OperationOf<Name, Key, Value> {
         /// The function's input.
         input: Value,
     },
-    /// Begins a call. The id of this request names it. → `Done`, once the engine has the input.
+    /// Begins a call. The id of this request identifies the call in a later `Join`. → `Done`, once the engine
+    /// has the input.
     CallBegin {
         /// The function's name.
         function: Name,
@@ -70,7 +71,7 @@ pub enum OperationOf<Name, Key, Value> {
     /// Begins a side effect. → `Value`, if an earlier attempt has recorded its result, or `Go`.
     SideEffectBegin,
     /// Sends the result of the side effect that was begun last. → `Done`, if this result is recorded now, or
-    /// `Value`, if another attempt has recorded another one before.
+    /// `Value`, if another attempt has recorded its result first.
     SideEffectDone {
         /// The result.
         result: Value,
@@ -105,7 +106,7 @@ pub enum OutcomeOf<Value, Text> {
     Instance(u128),
     /// Random bytes, the same in every attempt.
     Draw([u8; 32]),
-    /// The callee returned an error, as its result. These are its bytes.
+    /// The callee has returned this error as its result.
     CalleeFailed(Value),
     /// The operation was refused. The attempt may go on.
     Refused {

@@ -19,7 +19,7 @@ use crate::sys::Mapping;
 #[non_exhaustive]
 pub enum RingError {
     /// The other side's position is further away from this side's than the ring is long.
-    #[error("the peer's ring position {theirs} is impossible beside ours, {ours}")]
+    #[error("the peer's ring position {theirs} is impossible, because ours is {ours}")]
     Position {
         /// The position found in the ring.
         theirs: u64,
@@ -59,8 +59,8 @@ impl End {
         &self.mapping.words()[self.place.first + index]
     }
 
-    /// The number of words between the two positions. One of these is this side's own. The other one,
-    /// `theirs`, may be impossible.
+    /// The number of words from `tail` to `head`. `theirs` repeats the position that the other side has
+    /// written, for the error if that position is impossible.
     fn used_words(&self, head: u64, tail: u64, theirs: u64) -> Result<u64, RingError> {
         match head.checked_sub(tail) {
             Some(used) if used <= RING_CAPACITY => Ok(used),
@@ -166,7 +166,7 @@ fn entry_word(len: usize) -> u64 {
     u64::from(len) | u64::from(!len) << 32
 }
 
-/// The length of the message after this word. Returns `None` if no message begins so.
+/// The length of the message after this word. Returns `None` if the word is not a valid length word.
 fn entry_len(word: u64) -> Option<usize> {
     let len = u32::try_from(word & u64::from(u32::MAX)).ok()?;
     let complement = u32::try_from(word >> 32).ok()?;

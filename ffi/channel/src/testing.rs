@@ -54,7 +54,7 @@ pub enum FakeError {
         /// The reason of the last failure.
         text: String,
     },
-    /// An attempt did another operation than the attempt before it.
+    /// An attempt did a different operation than an earlier attempt did at this point.
     #[error("operation {index} was {recorded} in an earlier attempt and is {now} in this one")]
     NotDeterministic {
         /// The number of the operation.
@@ -65,12 +65,12 @@ pub enum FakeError {
         now: String,
     },
     /// The attempt took too long.
-    #[error("no answer from the worker in {ATTEMPT_PATIENCE:?}")]
+    #[error("no answer from the worker in {ATTEMPT_TIMEOUT:?}")]
     TimedOut,
 }
 
 /// How long an attempt may take.
-const ATTEMPT_PATIENCE: Duration = Duration::from_secs(30);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the engine sleeps before it checks whether the worker still lives.
 const LIFE_CHECK_PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 /// Attempts of an instance before it is parked.
@@ -90,7 +90,8 @@ struct Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // This ends a worker that is a thread. One that is a process is killed when `running` is dropped.
+        // The message ends a worker that is a thread. A worker that is a process is killed when `running` is
+        // dropped.
         self.side.send_shutdown().ok();
     }
 }
@@ -147,9 +148,9 @@ enum AttemptEnd {
     Ended(Ended),
     /// The engine has interrupted the attempt.
     Unwound,
-    /// For this reason, the function asks for another attempt.
+    /// The function asks for another attempt. The text says why.
     Retry(String),
-    /// For this reason, the attempt has failed, and its worker is not used again.
+    /// The attempt has failed, and its worker is not used again. The text says why.
     Failed(String),
 }
 
@@ -202,8 +203,8 @@ impl FakeEngine {
         self.attempts
     }
 
-    /// Interrupts the next attempt at its operation number `index`, from 0, before that has an effect. The
-    /// attempt after it runs to its end.
+    /// Interrupts the next attempt just before its operation number `index`, counted from 0. The attempt
+    /// after it runs to its end.
     pub fn interrupt_at(&mut self, index: usize) {
         self.interrupt_at = Some(index);
     }
@@ -263,6 +264,7 @@ impl FakeEngine {
         Ok(Worker { side, running })
     }
 
+    /// Runs one attempt of an instance on this worker, and answers its requests until it ends.
     fn attempt(
         &mut self,
         worker: &mut Worker,
@@ -287,7 +289,7 @@ impl FakeEngine {
             is_over: false,
             operations: 0,
         };
-        let deadline = Instant::now() + ATTEMPT_PATIENCE;
+        let deadline = Instant::now() + ATTEMPT_TIMEOUT;
 
         // The inbox is taken out of `self`, because callees of this attempt may need one of their own.
         let mut inbox = std::mem::take(&mut self.inbox);
@@ -388,7 +390,7 @@ impl FakeEngine {
     }
 }
 
-/// Copies the result of a function out of shared memory, if there is one.
+/// Says how an attempt has ended. If the function has a result, this copies it out of shared memory.
 fn handle_finish(worker: &mut Worker, finish: Finish<'_>) -> Result<AttemptEnd, FakeError> {
     let mut copy = |data: Data<'_>| -> Result<_, FakeError> {
         let mut bytes = Vec::new();

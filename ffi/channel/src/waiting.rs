@@ -1,5 +1,6 @@
 //! What a worker's thread does before it sleeps. It first *spins*: it checks for a message many times, and
-//! keeps its processor. Then it polls as nodes do, and lets other threads run in between.
+//! keeps its processor. Then it *polls*: it goes on checking, but yields its processor after each check, as
+//! nodes do.
 
 use std::hint;
 use std::time::{Duration, Instant};
@@ -20,8 +21,8 @@ const SMALL_MACHINE_CORES: usize = 2;
 pub(crate) struct Waiting {
     /// The most checks when the thread spins.
     spin_max: u32,
-    /// How many checks are made the next time. The number doubles after a message has come in that time, and
-    /// halves after none has.
+    /// How many checks the next spin makes. The number doubles if a spin finds a message, and halves if it
+    /// finds none.
     spin_budget: u32,
     /// `None` if the thread never polls.
     poller: Option<Poller>,
@@ -45,7 +46,7 @@ impl Waiting {
         Self { spin_max, spin_budget: spin_max, poller, began: None }
     }
 
-    /// Checks until `is_ready`, or until the budget is used up. Returns the last result.
+    /// Spins until `is_ready`, or until the budget is used up. Returns whether `is_ready` became true.
     pub(crate) fn spin(&mut self, is_ready: impl Fn() -> bool) -> bool {
         if is_ready() {
             return true;
@@ -80,6 +81,8 @@ mod tests {
     use halfmoon_transport::polling::POLL_MAX;
 
     use super::*;
+
+    // A `Poller` polls only while it has *credit*. Short waits earn credit, and long ones use it up.
 
     #[test]
     fn a_thread_polls_after_short_waits_unless_spinning_is_turned_off() {

@@ -15,7 +15,7 @@ use rustix::process::Pid;
 
 use crate::arena::{AllocError, Buffer};
 use crate::codec::TooLong;
-use crate::hub::{Hub, ROOM_PATIENCE};
+use crate::hub::{Hub, ROOM_RETRY_PAUSE};
 use crate::layout::{LAYOUT_VERSION, Layout, LayoutError, MANY_INVOCATIONS_VERSION};
 use crate::limits::{INLINE_MAX_BYTES, TEXT_MAX_BYTES};
 use crate::message::{Data, Finish, Level, Operation, Request, Slot, ToWorker};
@@ -131,7 +131,7 @@ pub enum Incoming {
         /// The answer.
         answer: Answer,
     },
-    /// A buffer has come back, so there is more room for drafts. Nothing else has to be done.
+    /// The engine has released a buffer, so there is more room for [`Draft`]s. Nothing else has to be done.
     Released,
     /// Asks the process to exit.
     Shutdown,
@@ -192,10 +192,10 @@ pub struct Sender {
 }
 
 /// How long a worker's first thread sleeps before it checks whether its engine still lives.
-const PATIENCE: Duration = Duration::from_secs(1);
+const ENGINE_CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// How long the other threads sleep. They need not watch the engine, because the process ends with its first
 /// thread.
-const LONG_PATIENCE: Duration = Duration::from_secs(3600);
+const LONG_SLEEP: Duration = Duration::from_secs(3600);
 
 /// Opens the channel that this process was started with. Returns `None` if there is none. `sdk` is the name
 /// and version of the worker's SDK. Call this only once.
@@ -270,13 +270,13 @@ impl WorkerSide {
     /// Waits for the engine's next message.
     pub fn receive(&mut self) -> Result<Incoming, WorkerError> {
         let Self { sender: Sender { hub, slot }, waiting } = self;
-        let patience = if *slot == Slot::FIRST { PATIENCE } else { LONG_PATIENCE };
+        let max_wait = if *slot == Slot::FIRST { ENGINE_CHECK_PAUSE } else { LONG_SLEEP };
         loop {
             if let Some(incoming) = hub.take(*slot)? {
-                waiting.end(patience);
+                waiting.end(max_wait);
                 return Ok(incoming);
             }
-            hub.wait(*slot, waiting, patience)?;
+            hub.wait(*slot, waiting, max_wait)?;
         }
     }
 
@@ -289,8 +289,8 @@ impl WorkerSide {
         if let Some(incoming) = hub.take(*slot)? {
             return Ok(Some(incoming));
         }
-        hub.wait(*slot, waiting, ROOM_PATIENCE)?;
-        waiting.end(ROOM_PATIENCE);
+        hub.wait(*slot, waiting, ROOM_RETRY_PAUSE)?;
+        waiting.end(ROOM_RETRY_PAUSE);
         hub.take(*slot)
     }
 }
@@ -313,10 +313,10 @@ impl TaskSide {
             let was_woken = self.hub.were_tasks_woken();
             self.hub.take_tasks(into)?;
             if was_woken || !into.is_empty() {
-                self.waiting.end(LONG_PATIENCE);
+                self.waiting.end(LONG_SLEEP);
                 return Ok(());
             }
-            self.hub.wait(Slot::ANY_TASK, &mut self.waiting, LONG_PATIENCE)?;
+            self.hub.wait(Slot::ANY_TASK, &mut self.waiting, LONG_SLEEP)?;
         }
     }
 
@@ -358,7 +358,7 @@ impl Sender {
         self.hub.supports_many.then(|| WorkerSide::new(self.for_slot(slot)))
     }
 
-    /// Tells all threads of the worker that nothing more comes.
+    /// Tells all threads of the worker that no more messages will come.
     pub fn close(&self) {
         self.hub.close();
     }
@@ -372,9 +372,9 @@ impl Sender {
 
     /// Whether the function may leave out [`Operation::SideEffectBegin`] between two side effects in a row.
     ///
-    /// That operation asks whether another attempt has recorded the next side effect already. If the engine
-    /// has answered the previous side effect with `Done`, no other attempt is ahead of this one. So there is
-    /// no need to ask.
+    /// `SideEffectBegin` asks whether another attempt has recorded the next side effect already. If the
+    /// engine has answered the previous side effect with `Done`, no other attempt is ahead of this one. So
+    /// there is no need to ask.
     #[must_use]
     pub fn may_skip_effect_begin(&self) -> bool {
         self.hub.may_skip_effect_begin
@@ -398,20 +398,20 @@ impl Sender {
         self.hub.end_parallel_request();
     }
 
-    /// Sends a line of log. A line that is too long is cut off.
+    /// Sends a line for the engine's diagnostic log. A line that is too long is cut off.
     pub fn log(&self, level: Level, text: &str) -> Result<(), WorkerError> {
-        self.send(&Request::Log { level, text: cut(text) })
+        self.send(&Request::Log { level, text: truncate(text) })
     }
 
     /// Reports that the function has crashed, and what is known about it. A text that is too long is cut off.
     pub fn crashed(&self, text: &str) -> Result<(), WorkerError> {
-        self.send(&Request::Finish(Finish::Crashed { text: cut(text) }))
+        self.send(&Request::Finish(Finish::Crashed { text: truncate(text) }))
     }
 
     /// Reports that the function has to be attempted again later, and why. A text that is too long is cut
     /// off. The next attempt comes after at least `after_ms` milliseconds; 0 lets the engine choose.
     pub fn retry(&self, after_ms: u64, text: &str) -> Result<(), WorkerError> {
-        self.send(&Request::Finish(Finish::Retry { after_ms, text: cut(text) }))
+        self.send(&Request::Finish(Finish::Retry { after_ms, text: truncate(text) }))
     }
 
     /// Reports how the function has ended.
@@ -448,8 +448,8 @@ impl Sender {
     }
 }
 
-/// Cuts off what is too long for a message.
-fn cut(text: &str) -> &str {
+/// Truncates a text so that it fits into a message.
+fn truncate(text: &str) -> &str {
     let mut end = text.len().min(TEXT_MAX_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -457,8 +457,7 @@ fn cut(text: &str) -> &str {
     &text[..end]
 }
 
-/// Turns a message into one that does not need the ring any more. Its buffers belong to the worker from now
-/// on.
+/// Turns a borrowed message into an owned one. The buffers that it names belong to the worker from now on.
 pub(crate) fn take_over(
     buffers: &Arc<WorkerBuffers>,
     message: ToWorker<'_>,

@@ -24,8 +24,7 @@ pub(crate) struct WorkerBuffers {
     unneeded: Mutex<Vec<Buffer>>,
 }
 
-/// Takes a lock. If a thread has panicked while it held the lock, that is ignored, because no code of this
-/// package panics there.
+/// Takes a lock. Poisoning is ignored, because no code of this package panics while it holds a lock.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -135,7 +134,7 @@ impl Draft {
     /// Takes the buffer back, because the message was not sent.
     pub fn take_back(&mut self) {
         if std::mem::take(&mut self.is_lent) {
-            // The engine does not know of the buffer, so it is still there.
+            // The engine does not know of the buffer, so it cannot have released it.
             _ = lock(&self.buffers.drafts).undo_give(self.buffer);
         }
     }

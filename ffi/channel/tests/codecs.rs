@@ -1,4 +1,4 @@
-//! Messages are parsed as they were encoded. Other bytes are an error, and never a panic.
+//! Tests that messages are parsed as they were encoded. Other bytes are an error, and never a panic.
 
 use halfmoon_channel::limits::{
     ENTRY_MAX_BYTES, FUNCTION_NAME_MAX_BYTES, INLINE_MAX_BYTES, KEY_MAX_BYTES,

@@ -115,7 +115,7 @@ fn the_worker_reads_a_value_where_the_network_has_written_it() {
     assert_eq!(value.len(), 1 << 20);
     assert!(value.chunks(8).zip(0_u64..).all(|(chunk, word)| chunk == word.to_ne_bytes()));
 
-    // The release leaves with the worker's next message.
+    // The worker sends the release together with its next message.
     assert_eq!(engine.buffers_in_use(), 1);
     drop(value);
     worker.log(Level::Info, "released").unwrap();
@@ -134,6 +134,7 @@ fn the_engine_reads_a_draft_from_the_arena() {
     let Request::Ask { operation: Operation::Write { value: Some(data), .. }, .. } = request else {
         panic!("a write")
     };
+
     let mut copy = Vec::new();
     engine.copy_out(data, &mut copy).unwrap();
     assert_eq!(copy.len(), VALUE_MAX_BYTES);
@@ -167,8 +168,8 @@ fn the_buffer_of_a_write_comes_back_with_its_release_and_not_with_the_answer() {
         lent.push(buffer);
     }
 
-    // The engine has answered both writes, but still has both buffers. These are the worker's whole part of
-    // the arena.
+    // The engine has answered both writes, but still has both buffers. Together they fill the worker's part
+    // of the arena.
     worker.draft(1).unwrap_err();
     assert!(worker.has_lent());
     worker.finish(&Finish::Unwound).unwrap();
@@ -320,15 +321,17 @@ fn a_doorbell_rings_only_for_a_sleeping_engine() {
         let mut count = [0; 8];
         rustix::io::read(engine.doorbell(), &mut count).is_ok()
     };
+
     worker.log(Level::Info, "awake").unwrap();
     assert!(!has_rung(&engine), "the engine is awake");
     assert!(!engine.prepare_sleep(), "there is a message");
     engine.poll_request(&mut inbox).unwrap().unwrap();
+
     assert!(engine.prepare_sleep());
     worker.log(Level::Info, "asleep").unwrap();
     worker.log(Level::Info, "again").unwrap();
     assert!(has_rung(&engine));
-    assert!(!has_rung(&engine), "one ring is enough");
+    assert!(!has_rung(&engine), "the doorbell rings only once for each sleep");
 }
 
 #[test]
@@ -365,6 +368,7 @@ fn a_worker_dies_with_its_engine() {
         line.clear();
         std::io::BufRead::read_line(&mut out, &mut line).unwrap();
     }
+
     child.kill().unwrap();
     child.wait().unwrap();
     // The worker holds the other end of the pipe until it dies.
@@ -410,7 +414,7 @@ fn value_of(number: u64) -> Vec<u8> {
     vec![byte; len]
 }
 
-/// Reads the objects 0, 1, … and checks them, until one is absent.
+/// Plays the worker. Each invocation reads the objects 0, 1, … and checks them, until one is absent.
 fn serve(worker: &mut WorkerSide) {
     loop {
         match worker.receive().unwrap() {
@@ -440,7 +444,7 @@ fn serve(worker: &mut WorkerSide) {
     }
 }
 
-/// Plays the engine for one invocation, and has `count` objects for it.
+/// Plays the engine for one invocation. The objects with numbers below `count` exist.
 fn drive(engine: &mut EngineSide, count: u64) {
     let mut inbox = Inbox::default();
     invoke(engine, b"").unwrap();
@@ -476,6 +480,8 @@ fn memory_that_is_not_a_sealed_channel_is_refused() {
     let plain: OwnedFd =
         rustix::fs::memfd_create("plain", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
     WorkerSide::connect_in_process(&plain, doorbell(), "t").unwrap_err();
+
+    // The memory of a real channel is sealed, so a worker cannot shrink it.
     let engine = engine();
     let [memory, _] = engine.spawn_fds().map(|fd| fd.try_clone_to_owned().unwrap());
     rustix::fs::ftruncate(&memory, 100).unwrap_err();

@@ -1,5 +1,5 @@
-//! The engine's side allocates no memory after its creation, and the worker reads a value where the network
-//! has written it.
+//! Tests that the engine's side allocates no memory after its creation, and the worker reads a value where
+//! the network has written it.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::atomic::Ordering;

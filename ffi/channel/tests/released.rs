@@ -1,6 +1,6 @@
-//! Programs that were built with release 0.1.0 run in this engine. The test plays a worker of such a program.
-//! It has the layout and the messages of that release as bytes, and uses none of this package's code for
-//! them.
+//! Tests that programs built with release 0.1.0 still run in this engine. The test plays a worker of such a
+//! program. It spells out the layout and the messages of that release byte by byte, without this package's
+//! code.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::os::fd::OwnedFd;
@@ -25,7 +25,8 @@ struct Ring {
 /// Bytes of a ring.
 const RING_BYTES: u64 = 256 * 1024;
 
-/// A worker of release 0.1.0. It reaches the memory through the file.
+/// A worker of release 0.1.0. It reads and writes the shared memory through its descriptor, without a
+/// mapping.
 struct OldWorker {
     memory: OwnedFd,
     from_engine: Ring,
@@ -78,12 +79,12 @@ impl OldWorker {
 }
 
 /// A text or byte string in a message: its length, and then its bytes.
-fn counted(bytes: &[u8]) -> Vec<u8> {
+fn with_length(bytes: &[u8]) -> Vec<u8> {
     [&u32::try_from(bytes.len()).unwrap().to_le_bytes(), bytes].concat()
 }
 
 /// The name of a buffer in a message.
-fn named(buffer: Buffer) -> Vec<u8> {
+fn buffer_name(buffer: Buffer) -> Vec<u8> {
     [buffer.offset, buffer.len, buffer.generation].map(u32::to_le_bytes).concat()
 }
 
@@ -104,7 +105,7 @@ fn a_worker_of_release_0_1_0_is_served_as_that_release_served_it() {
 
     // The first third of the arena is the engine's, and the rest is the worker's.
     let workers_part = u32::try_from(arena_bytes / 3).unwrap();
-    worker.send(&[&[1], &2_u32.to_le_bytes()[..], &counted(b"rust 0.1.0")].concat());
+    worker.send(&[&[1], &2_u32.to_le_bytes()[..], &with_length(b"rust 0.1.0")].concat());
     let hello = engine.poll(&mut inbox).unwrap();
     assert_eq!(hello, Some((Slot::FIRST, Request::Hello { version: 2, sdk: "rust 0.1.0" })));
 
@@ -123,37 +124,37 @@ fn a_worker_of_release_0_1_0_is_served_as_that_release_served_it() {
             &7_u128.to_le_bytes(),
             &1_u32.to_le_bytes(),
             &9_u64.to_le_bytes(),
-            &counted(b"f"),
+            &with_length(b"f"),
             &[0],
-            &counted(b"in"),
+            &with_length(b"in"),
         ];
         assert_eq!(worker.receive(), Some(expected.concat()));
 
         // The worker reads an object.
         let id = round * 2 + 1;
         let ask = |id: u64| [&[2], &id.to_le_bytes()[..]].concat();
-        worker.send(&[ask(id), vec![1], counted(b"t"), counted(b"k")].concat());
+        worker.send(&[ask(id), vec![1], with_length(b"t"), with_length(b"k")].concat());
         let read = Request::Ask { id, operation: Operation::Read { table: "t", key: b"k" } };
         assert_eq!(engine.poll(&mut inbox).unwrap(), Some((Slot::FIRST, read)));
         engine.reply_in(Slot::FIRST, id, &Outcome::Value(Data::Inline(b"v"))).unwrap();
-        assert_eq!(worker.receive(), Some([ask(id), vec![2, 0], counted(b"v")].concat()));
+        assert_eq!(worker.receive(), Some([ask(id), vec![2, 0], with_length(b"v")].concat()));
 
         // The worker writes a long value, whose buffer comes back.
         let buffer = Buffer { offset: workers_part, len: 5000, generation: 1 };
         let (id, long) = (id + 1, Data::Shared(buffer));
-        let write = [ask(id), vec![2], counted(b"t"), counted(b"k"), vec![1, 1], named(buffer)];
-        worker.send(&write.concat());
+        let object = [with_length(b"t"), with_length(b"k")].concat();
+        worker.send(&[ask(id), vec![2], object, vec![1, 1], buffer_name(buffer)].concat());
         let operation = Operation::Write { table: "t", key: b"k", value: Some(long) };
         let write = Request::Ask { id, operation };
         assert_eq!(engine.poll(&mut inbox).unwrap(), Some((Slot::FIRST, write)));
         engine.release(buffer).unwrap();
-        assert_eq!(worker.receive(), Some([vec![4], named(buffer)].concat()));
+        assert_eq!(worker.receive(), Some([vec![4], buffer_name(buffer)].concat()));
         engine.reply_in(Slot::FIRST, id, &Outcome::Done).unwrap();
         assert_eq!(worker.receive(), Some([ask(id), vec![1]].concat()));
 
         // The worker gets no message about the buffer of its result. It takes the buffer back with the next
         // invocation.
-        worker.send(&[vec![5, 1, 1], named(buffer)].concat());
+        worker.send(&[vec![5, 1, 1], buffer_name(buffer)].concat());
         let finish = Request::Finish(Finish::Returned(long));
         assert_eq!(engine.poll(&mut inbox).unwrap(), Some((Slot::FIRST, finish)));
         engine.release_result(buffer).unwrap();

@@ -48,7 +48,7 @@ impl TestEngine {
         WorkerSide::connect_in_process(&self.memory, doorbell, "t").unwrap()
     }
 
-    /// Writes as a worker could: through the file, which is the same memory.
+    /// Writes to the shared memory through its descriptor, as a worker could.
     fn write(&self, offset: u64, bytes: &[u8]) {
         rustix::io::pwrite(&self.memory, bytes, offset).unwrap();
     }
@@ -202,7 +202,7 @@ fn a_worker_that_scribbles_while_the_engine_reads_harms_only_itself() {
     }
 }
 
-/// A worker that puts its messages into the ring by itself.
+/// A worker that writes raw entries into the ring, so it can send what `WorkerSide` never would.
 struct Forger {
     test: TestEngine,
     /// The worker's position in the ring, in words.
@@ -274,7 +274,7 @@ fn an_impossible_position_of_the_ring_is_refused() {
 }
 
 #[test]
-fn a_buffer_is_not_released_before_it_was_sent() {
+fn the_release_of_a_buffer_that_was_never_sent_is_refused() {
     let mut forger = Forger::new();
     let buffer = forger.test.engine.alloc(5000).unwrap();
     let refused = forger.send(&Request::Release(buffer));
@@ -282,7 +282,7 @@ fn a_buffer_is_not_released_before_it_was_sent() {
 }
 
 #[test]
-fn a_buffer_is_released_once() {
+fn a_second_release_of_a_buffer_is_refused() {
     let mut forger = Forger::new();
     let first = forger.test.engine.alloc(5000).unwrap();
     forger.invoke(Data::Shared(first));
@@ -299,7 +299,7 @@ fn a_buffer_is_released_once() {
 }
 
 #[test]
-fn ids_ascend_by_one() {
+fn a_request_whose_id_is_not_the_next_one_is_refused() {
     for id in [0, 2, u64::MAX] {
         let mut forger = Forger::new();
         forger.invoke(Data::Inline(b""));

@@ -25,7 +25,7 @@ pub enum Protocol {
     HalfmoonRead,
     /// Writes append nothing to the log, a read is one record.
     HalfmoonWrite,
-    /// Everything is logged.
+    /// Every read and write is logged, as in the system Boki. This protocol is for comparisons.
     Boki,
     /// Nothing is logged and nothing is promised: a crash may lose or double an effect.
     Unlogged,
@@ -43,7 +43,7 @@ impl Protocol {
     }
 }
 
-/// In which order others may see the unlogged operations of one instance.
+/// In which order other calls may see those reads and writes of a call that append nothing to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Order {
     /// The order is that of some sequential history.
@@ -53,7 +53,7 @@ pub enum Order {
     Relaxed,
 }
 
-/// What the system looks at when it chooses the protocol of a table.
+/// What the system minimizes when it chooses the protocol of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Prefer {
     /// The time that operations take.
@@ -92,7 +92,7 @@ impl Table {
         Self { protocol, ..self }
     }
 
-    /// Sets what the system looks at when it chooses the protocol. This has an effect only with
+    /// Sets what the system minimizes when it chooses the protocol. This has an effect only with
     /// [`Protocol::Auto`].
     #[must_use]
     pub fn prefer(self, prefer: Prefer) -> Self {
@@ -129,7 +129,7 @@ pub(crate) enum Handler {
 
 type BlockingHandler = dyn Fn(&mut Ctx, &[u8]) -> Result<Vec<u8>> + Send + Sync;
 
-/// A function and its settings. The engine chooses those that are not set.
+/// A function and its settings. The engine chooses the settings that are not set.
 ///
 /// An engine runs many invocations in one process, each on a thread of its own. [`Function::isolated`] gives
 /// each a process instead.
@@ -209,7 +209,7 @@ impl Function {
     }
 
     /// Sets for how long an instance is attempted again while its attempts fail. A service that the function
-    /// needs may be away for that time. When the time is over, the instance is parked with its error. The
+    /// needs may be down for that long. When the time is over, the instance is parked with its error. The
     /// default is an hour. The pauses between attempts grow to half a minute. If [`Function::max_attempts`]
     /// is set, too, the limit that is reached first counts.
     #[must_use]
@@ -328,7 +328,7 @@ impl App {
 
         for function in &self.functions {
             let ms = function.timeout.map_or(0, |timeout| timeout.as_millis());
-            let what = format!("milliseconds of function {:?}", function.name);
+            let what = format!("timeout of function {:?}, in ms", function.name);
             check_limit(&what, u64::try_from(ms).unwrap_or(u64::MAX), TIMEOUT_MAX_MS)?;
         }
 

@@ -1,4 +1,4 @@
-//! The handles of functions. `ops` has their operations.
+//! The handles that functions get from the SDK. Their operations are in the module `ops`.
 
 use std::time::Duration;
 
@@ -39,8 +39,8 @@ pub struct Ctx {
 /// halfmoon::serve(App::new().table("orders").async_function("charge", charge))
 /// ```
 ///
-/// Each attempt must do the same operations. So wait for each of them until it ends, and do not stop one
-/// after some time. A side effect may have a time limit of its own.
+/// Each attempt must do the same operations. So await each operation to its end, and do not put a timeout
+/// around it. A side effect may have a time limit of its own.
 #[cfg(feature = "async")]
 pub struct AsyncCtx {
     pub(crate) ops: Ops,
@@ -60,7 +60,7 @@ impl Ctx {
         self.ops.attempt
     }
 
-    /// The time that this attempt had at its beginning; `None` if it has no limit.
+    /// The time that this attempt may take in all; `None` if it has no limit.
     #[must_use]
     pub const fn time_limit(&self) -> Option<Duration> {
         self.ops.time_limit
@@ -87,7 +87,7 @@ impl AsyncCtx {
         self.ops.attempt
     }
 
-    /// The time that this attempt had at its beginning; `None` if it has no limit.
+    /// The time that this attempt may take in all; `None` if it has no limit.
     #[must_use]
     pub const fn time_limit(&self) -> Option<Duration> {
         self.ops.time_limit

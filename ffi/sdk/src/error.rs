@@ -12,7 +12,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The function's own error, in its own words.
+    /// An error that the function itself has made: any bytes, usually a text.
     #[error("{}", String::from_utf8_lossy(.0))]
     App(Vec<u8>),
     /// A function that was called returned an error.
@@ -20,13 +20,13 @@ pub enum Error {
     Callee {
         /// The function that was called.
         function: String,
-        /// The function's error, in its own words.
+        /// The error that the function has returned.
         error: Vec<u8>,
     },
     /// The engine refused the operation.
     #[error("{text}")]
     Refused {
-        /// Why.
+        /// The reason.
         code: Refusal,
         /// The reason in words.
         text: String,
@@ -35,7 +35,7 @@ pub enum Error {
     #[error(transparent)]
     TooLong(#[from] TooLong),
     /// The value does not have the requested form.
-    #[error("the value is no {wanted}: {why}")]
+    #[error("the value is not a valid {wanted}: {why}")]
     Form {
         /// The form that was asked for.
         wanted: &'static str,
@@ -75,9 +75,9 @@ impl Error {
         Self::App(bytes)
     }
 
-    /// Asks for another attempt later, for example because a service is away or a lock is taken. When the
+    /// Asks for another attempt later, for example because a service is down or a lock is taken. When the
     /// function returns this error, the attempt ends, and the error is *not* recorded as the function's
-    /// answer. The engine makes further attempts, in growing pauses, up to the function's limit
+    /// answer. The engine makes further attempts, after growing pauses, up to the function's limit
     /// ([`Function::retry_for`](crate::Function::retry_for),
     /// [`Function::max_attempts`](crate::Function::max_attempts)).
     pub fn retry(why: impl fmt::Display) -> Self {
@@ -136,7 +136,7 @@ impl From<&str> for Error {
 }
 
 impl From<WorkerError> for Error {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "all but one say that the channel broke")]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "every other error means a broken channel")]
     fn from(error: WorkerError) -> Self {
         match error {
             WorkerError::TooLong(too_long) => Self::TooLong(too_long),

@@ -69,13 +69,13 @@ impl Value {
     /// [`Error::Form`] if the value is not JSON of that type.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_slice(self)
-            .map_err(|why| Error::Form { wanted: "JSON as expected", why: why.to_string() })
+            .map_err(|why| Error::Form { wanted: "JSON value of this type", why: why.to_string() })
     }
 }
 
 impl From<serde_json::Error> for Error {
     fn from(why: serde_json::Error) -> Self {
-        Self::Form { wanted: "JSON", why: why.to_string() }
+        Self::Form { wanted: "JSON value", why: why.to_string() }
     }
 }
 

@@ -29,10 +29,10 @@
 //! attempt runs the function from its beginning. The operations that an earlier attempt has done are not done
 //! again: the log has their results.
 //!
-//! For that, a function must do the same operations with the same arguments in every attempt. Everything that
-//! it gets through [`Ctx`] is the same in every attempt: values, [`Ctx::now`], [`Ctx::random`]. What it gets
-//! from elsewhere is not: from a clock, a file, the network, a map's order of iteration, or a `static`. Wrap
-//! that in [`Ctx::side_effect`].
+//! For this to work, a function must do the same operations with the same arguments in every attempt.
+//! Everything that it gets through [`Ctx`] is the same in every attempt: values, [`Ctx::now`],
+//! [`Ctx::random`]. What it gets from elsewhere is not: from a clock, a file, the network, a map's order of
+//! iteration, or a `static`. Wrap that in [`Ctx::side_effect`].
 //!
 //! # How a function ends
 //! - `Ok(bytes)` is the function's result, and is recorded.
@@ -40,8 +40,8 @@
 //!   also a *result*. It is recorded, the caller gets it, and the function is not attempted again.
 //! - [`Error::retry`] says that the function cannot go on now. Nothing is recorded, and the function is
 //!   attempted again later.
-//! - After a panic, a crashed process or a missed deadline, this *attempt* has failed. The engine makes
-//!   further ones, in growing pauses, up to the function's [`retry_for`](Function::retry_for) or
+//! - After a panic, a crashed process or a timeout, this *attempt* has failed. The engine makes further ones,
+//!   after growing pauses, up to the function's [`retry_for`](Function::retry_for) or
 //!   [`max_attempts`](Function::max_attempts).
 //! - [`Error::Ended`] says that this attempt is over for a reason outside the function. Every further
 //!   operation returns the same error, so pass it on with `?`. What the function returns then is ignored.

@@ -20,12 +20,12 @@ use halfmoon_channel::{
 use crate::tasks::Port as TaskPort;
 use crate::{Error, Result};
 
-/// How long a function waits for room that other functions of its process take. Usually they need it for a
-/// moment only.
-const ROOM_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a function waits for room in the arena while other functions of its process hold that room.
+/// Usually they need it for a moment only.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// For this long after a side effect was recorded, the function may make the next one without asking the
-/// engine. Later, another attempt may have come further.
+/// engine. After that, another attempt may have overtaken this one.
 const AHEAD_TIME: Duration = Duration::from_millis(10);
 
 /// The bytes of an operation.
@@ -88,8 +88,8 @@ impl Port {
     }
 }
 
-/// Carries out an operation of a function on a thread of its own. Such an operation blocks, and is never
-/// pending.
+/// Runs an operation to its end, for a function that has a thread of its own. Such an operation blocks, and
+/// is never pending.
 pub(crate) fn ready<T>(operation: impl Future<Output = T>) -> T {
     match pin!(operation).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
@@ -181,8 +181,9 @@ impl Link {
         self.with_room(|sender| sender.draft(len)).await
     }
 
-    /// Allocates a buffer. If there is no room, this waits for buffers that may come back: those that the
-    /// engine will release, and for [`ROOM_PATIENCE`] those of other functions in this process.
+    /// Allocates a buffer. If there is no room, this waits for buffers to become free. It waits without a
+    /// limit for buffers that the engine will release, and up to [`ROOM_WAIT_MAX`] for those of other
+    /// functions in this process.
     async fn with_room<T>(
         &mut self,
         allocate: impl Fn(&Sender) -> Result<T, AllocError>,
@@ -196,7 +197,7 @@ impl Link {
             };
 
             let waited = waits_since.get_or_insert_with(Instant::now).elapsed();
-            let others_may_free = sender.has_other_invocations() && waited < ROOM_PATIENCE;
+            let others_may_free = sender.has_other_invocations() && waited < ROOM_WAIT_MAX;
             if !sender.has_lent() && !others_may_free {
                 return Err(no_room.into());
             }
@@ -283,15 +284,15 @@ impl Link {
         self.effect_recorded_at = self.port.sender().may_skip_effect_begin().then(Instant::now);
     }
 
-    /// Whether the next side effect is to be made without asking the engine. No attempt can have recorded it,
-    /// because this one has just come further than all others.
+    /// Whether this attempt is ahead of all others, because it has just recorded a side effect. If so, no
+    /// attempt can have recorded the next side effect, and the function makes it without asking the engine.
     pub(crate) fn is_ahead(&self) -> Result<bool> {
         self.check()?;
         Ok(self.effect_recorded_at.is_some_and(|at| at.elapsed() < AHEAD_TIME))
     }
 
-    /// Ends this attempt because of an error, so that another one is made. From now on, every operation
-    /// returns the error that this returns, and the function's result does not count.
+    /// Ends this attempt because of an error, so that another one is made. From now on, every operation fails
+    /// with the `Error::Retry` that this method returns, and the function's result does not count.
     ///
     /// This is for an error that is not in the log. Another attempt would not get it, and might do other
     /// operations.

@@ -68,9 +68,9 @@ impl Ops {
     }
 }
 
-/// The error for an answer that does not fit the question. This happens only if the engine and this SDK do
-/// not belong together.
-fn unexpected(question: &'static str, answer: &Answer) -> Error {
-    let text = format!("the engine answered {question} with {answer:?}");
+/// The error for an answer that does not fit the request. This happens only if the engine and this SDK are
+/// incompatible.
+fn unexpected(request: &'static str, answer: &Answer) -> Error {
+    let text = format!("the engine answered {request} with {answer:?}");
     Error::Refused { code: Refusal::NotAllowed, text }
 }

@@ -125,6 +125,7 @@ pub(crate) fn serve_on(app: &App, worker: WorkerSide) -> Result<(), ServeError> 
 struct Threads {
     app: App,
     sender: Sender,
+    /// The number of threads that were started, including the first one.
     count: Mutex<u32>,
 }
 
@@ -158,7 +159,8 @@ fn serve_thread(threads: &Arc<Threads>, worker: WorkerSide) -> Result<(), ServeE
     Ok(())
 }
 
-/// Runs one attempt of an invocation, and tells the engine how it has ended.
+/// Runs one attempt of an invocation, and tells the engine how it has ended. Gives `ops` back for the next
+/// invocation.
 fn attempt(
     threads: &Arc<Threads>,
     mut ops: Ops,
@@ -170,29 +172,30 @@ fn attempt(
         ops.link.crashed(&format!("this program has no function {name:?}"))?;
         return Ok(ops);
     };
+
     if function.runs_as == RunsAs::Thread {
-        // The engine always takes the first free thread. So all threads before this one run functions, too.
+        // The engine always chooses the lowest free slot. So all threads with lower slots are busy, too.
         let used = ops.link.slot().number() + 1;
         threads.start_more(used).map_err(ServeError::Thread)?;
     }
 
-    let ran = match &function.handler {
+    let outcome = match &function.handler {
         Handler::Blocking(handler) => {
             let mut ctx = Ctx { ops };
-            let ran = catch_unwind(AssertUnwindSafe(|| handler(&mut ctx, &input)));
+            let outcome = catch_unwind(AssertUnwindSafe(|| handler(&mut ctx, &input)));
             ops = ctx.ops;
-            ran.map_err(|panic| panic_text(&*panic))
+            outcome.map_err(|panic| panic_text(&*panic))
         }
         #[cfg(feature = "async")]
         Handler::Async(handler) => {
-            let ran;
-            (ops, ran) = crate::tasks::run_alone(&**handler, ops, &input);
-            ran
+            let outcome;
+            (ops, outcome) = crate::tasks::run_alone(&**handler, ops, &input);
+            outcome
         }
     };
     drop(input);
 
-    let panic = ready(conclude(&mut ops, ran))?;
+    let panic = ready(conclude(&mut ops, outcome))?;
     // After a panic, the process ends, unless other invocations may run in it.
     let is_alone = function.runs_as != RunsAs::Thread || !ops.link.supports_many_invocations();
     match panic.filter(|_| is_alone) {
@@ -207,10 +210,10 @@ pub(crate) type RunOutcome = Result<Result<Vec<u8>>, String>;
 /// Tells the engine how a function has ended. Returns the text of the panic, if there was one.
 pub(crate) async fn conclude(
     ops: &mut Ops,
-    ran: RunOutcome,
+    outcome: RunOutcome,
 ) -> Result<Option<String>, WorkerError> {
     settle(ops).await?;
-    match ran {
+    match outcome {
         Ok(returned) => ops.link.finish(returned).await.map(|()| None),
         Err(panic) => ops.link.crashed(&panic).map(|()| Some(panic)),
     }

@@ -34,7 +34,7 @@ pub(crate) trait AsyncHandler: Send + Sync {
     fn run<'a>(&'a self, ctx: &'a mut AsyncCtx, input: &'a [u8]) -> AsyncInvocation<'a>;
 }
 
-/// An async function that runs.
+/// The future of one invocation of an async function.
 pub(crate) type AsyncInvocation<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>>> + 'a>>;
 
 impl<F> AsyncHandler for F
@@ -161,12 +161,12 @@ async fn attempt(app: Rc<App>, port: Port, invocation: Invocation) {
     let mut ops = Ops::new(Link::new(AnyPort::Task(port)));
     ops.begin(instance, attempt, time_limit_ms);
 
-    let ran = match app.find(&name).map(|function| &function.handler) {
+    let outcome = match app.find(&name).map(|function| &function.handler) {
         Some(Handler::Async(handler)) => {
             let mut ctx = AsyncCtx { ops };
-            let ran = run(&**handler, &mut ctx, &input, &mailbox).await;
+            let outcome = run(&**handler, &mut ctx, &input, &mailbox).await;
             ops = ctx.ops;
-            ran
+            outcome
         }
         Some(Handler::Blocking(_)) | None => {
             Some(Err(format!("this program has no async function {name:?}")))
@@ -175,12 +175,12 @@ async fn attempt(app: Rc<App>, port: Port, invocation: Invocation) {
     drop(input);
 
     // If the engine has given the invocation up, there is no result, and none is needed.
-    let ran = ran.unwrap_or_else(|| {
+    let outcome = outcome.unwrap_or_else(|| {
         ops.link.end();
         Ok(Ok(Vec::new()))
     });
-    // If the engine is gone, so is this process in a moment.
-    conclude(&mut ops, ran).await.ok();
+    // This fails only if the engine is gone, and then this process is about to end anyway.
+    conclude(&mut ops, outcome).await.ok();
 }
 
 /// Runs a function. Returns `None` if the engine has given it up.
@@ -207,7 +207,7 @@ async fn run(
 /// Runs an async function on a thread that has nothing else to do. Gives `ops` back.
 pub(crate) fn run_alone(handler: &dyn AsyncHandler, ops: Ops, input: &[u8]) -> (Ops, RunOutcome) {
     let mut ctx = AsyncCtx { ops };
-    let ran = match Builder::new_current_thread().enable_all().build() {
+    let outcome = match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
             let invocation = pin!(handler.run(&mut ctx, input));
             let run = || LocalSet::new().block_on(&runtime, invocation);
@@ -215,5 +215,5 @@ pub(crate) fn run_alone(handler: &dyn AsyncHandler, ops: Ops, input: &[u8]) -> (
         }
         Err(error) => Err(format!("there is no runtime for async functions: {error}")),
     };
-    (ctx.ops, ran)
+    (ctx.ops, outcome)
 }

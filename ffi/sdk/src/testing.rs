@@ -39,7 +39,7 @@ pub fn harness(app: &App) -> io::Result<FakeEngine> {
 /// Serves the functions of `app` on this thread to an engine in this process, until the engine asks it to
 /// end. `memory` and `doorbell` belong to the channel.
 pub fn serve_in_process(app: &App, memory: &OwnedFd, doorbell: OwnedFd) {
-    // The engine notices the end by itself, so the result is not needed.
+    // The engine notices by itself that the worker has ended, so the result is not needed.
     if let Ok(worker) = WorkerSide::connect_in_process(memory, doorbell, SDK) {
         drop(serve_on(app, worker));
     }

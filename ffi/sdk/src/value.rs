@@ -28,7 +28,7 @@ impl Value {
     /// # Errors
     /// [`Error::Form`] if the value does not have the length of a `T`, or if `T` needs a higher alignment.
     pub fn view<T: bytemuck::AnyBitPattern>(&self) -> Result<&T> {
-        bytemuck::try_from_bytes(self).map_err(no_form::<T>)
+        bytemuck::try_from_bytes(self).map_err(form_error::<T>)
     }
 
     /// The value as a sequence of `T`, without a copy.
@@ -37,7 +37,7 @@ impl Value {
     /// [`Error::Form`] if the value's length is not a multiple of that of a `T`, or if `T` needs a higher
     /// alignment.
     pub fn views<T: bytemuck::AnyBitPattern>(&self) -> Result<&[T]> {
-        bytemuck::try_cast_slice(self).map_err(no_form::<T>)
+        bytemuck::try_cast_slice(self).map_err(form_error::<T>)
     }
 
     /// The value as text.
@@ -60,7 +60,7 @@ impl Value {
     }
 }
 
-fn no_form<T>(why: bytemuck::PodCastError) -> Error {
+fn form_error<T>(why: bytemuck::PodCastError) -> Error {
     Error::Form { wanted: std::any::type_name::<T>(), why: why.to_string() }
 }
 

@@ -83,9 +83,9 @@ fn workflow(ctx: &mut Ctx, input: &[u8]) -> Result<Vec<u8>> {
 
 #[test]
 fn wherever_an_attempt_is_interrupted_the_result_and_the_effects_are_the_same() {
-    let mut whole = harness(&app_with(workflow)).unwrap();
-    let expected = whole.invoke("f", b"in").unwrap();
-    let attempts = whole.attempts();
+    let mut uninterrupted = harness(&app_with(workflow)).unwrap();
+    let expected = uninterrupted.invoke("f", b"in").unwrap();
+    let attempts = uninterrupted.attempts();
     assert!(matches!(&expected, Ended::Returned(text) if text.starts_with(b"one+two made ")));
 
     for index in 0.. {
@@ -127,7 +127,7 @@ fn a_recorded_side_effect_is_not_made_again() {
 }
 
 #[test]
-fn of_several_side_effects_in_a_row_only_the_first_needs_a_question_to_the_engine() {
+fn only_the_first_of_several_side_effects_in_a_row_asks_whether_it_is_recorded() {
     static MADE: AtomicU32 = AtomicU32::new(0);
     let app = app_with(|ctx, _| {
         for _ in 0..3 {
@@ -137,7 +137,7 @@ fn of_several_side_effects_in_a_row_only_the_first_needs_a_question_to_the_engin
         Ok(ctx.side_effect(Vec::new)?.to_vec())
     });
     let mut engine = harness(&app).unwrap();
-    // One question and three results come before the fence.
+    // Four operations come before the fence: one `SideEffectBegin`, and three results.
     engine.interrupt_at(4);
     assert_eq!(engine.invoke("f", b"").unwrap(), returned(b""));
     assert_eq!((MADE.load(Ordering::SeqCst), engine.attempts()), (3, 2));
@@ -148,7 +148,7 @@ fn of_several_side_effects_in_a_row_only_the_first_needs_a_question_to_the_engin
 }
 
 #[test]
-fn after_an_error_there_is_no_other_attempt_and_after_a_panic_there_is() {
+fn a_function_is_attempted_again_after_a_panic_but_not_after_an_error() {
     static CALLS: AtomicU32 = AtomicU32::new(0);
     let mut engine = harness(&app_with(|ctx, input| match input {
         b"err" => Err(Error::app("bad input")),
@@ -224,7 +224,7 @@ fn a_transaction_whose_body_returns_error_retry_begins_anew_in_the_next_attempt(
 }
 
 #[test]
-fn a_result_or_error_over_the_limit_becomes_another_error() {
+fn a_result_or_error_over_the_limit_becomes_an_error_that_names_the_limit() {
     for is_error in [false, true] {
         let function = move |_: &mut Ctx, _: &[u8]| {
             let long = vec![b'a'; VALUE_MAX_BYTES + 1];
@@ -344,7 +344,7 @@ fn functions_and_operations_can_use_json() {
     let input = br#"{"item":"tea","count":21}"#;
     assert_eq!(engine.invoke("f", input).unwrap(), returned(b"42"));
     let Ended::Failed(text) = engine.invoke("f", b"{").unwrap() else { panic!("no JSON") };
-    assert!(text.starts_with(b"the value is no input of this function"));
+    assert!(text.starts_with(b"the value is not a valid input of this function"));
 }
 
 #[test]
@@ -378,6 +378,7 @@ fn the_manifest_names_everything_and_is_json() {
                 .concurrency(5)
                 .isolated(),
         );
+
     let manifest: serde_json::Value = serde_json::from_str(&app.manifest()).unwrap();
     let expected = serde_json::json!({
         "sdk": halfmoon::SDK, "layout": halfmoon_channel::LAYOUT_VERSION,
@@ -405,6 +406,7 @@ fn a_program_with_bad_or_repeated_names_is_refused() {
     App::new().function("a", echo).function("a", echo).check().unwrap_err();
     App::new().function("a", echo).table("").check().unwrap_err();
     App::new().function("a", echo).table("t").check().unwrap();
+
     for name in ["orders/new.v1", "a.b", "1st", "-a", &"a".repeat(65)] {
         let function = App::new().function(name, echo).check().unwrap_err();
         let table = App::new().function("a", echo).table(name).check().unwrap_err();
@@ -417,13 +419,16 @@ fn a_program_with_bad_or_repeated_names_is_refused() {
 fn a_program_over_a_limit_or_with_a_wrong_protocol_is_refused() {
     let echo = |_: &mut Ctx, input: &[u8]| Ok(input.to_vec());
     let app = App::new().function("a", echo);
+
     let ten_minutes = std::time::Duration::from_secs(600);
     let slow = |time| app.clone().function_with(halfmoon::Function::new("b", echo).timeout(time));
     slow(ten_minutes).check().unwrap();
     slow(ten_minutes * 2).check().unwrap_err();
+
     let table = Table::new("t").protocol(halfmoon::Protocol::HalfmoonWrite);
     app.clone().table(table.clone()).check().unwrap();
     app.clone().table(table.transactional()).check().unwrap_err();
+
     let many = (0..=256).fold(app, |app, n| app.table(format!("t{n}").as_str()));
     many.check().unwrap_err();
 }

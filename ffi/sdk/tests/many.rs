@@ -23,7 +23,7 @@ enum End {
     Crashed(String),
 }
 
-/// An engine that answers reads with the key, and writes with nothing.
+/// An engine that answers each read with the key as its value, and every other operation with `Done`.
 struct Engine {
     side: EngineSide,
     inbox: Inbox,
@@ -123,6 +123,7 @@ fn as_many_functions_as_a_process_has_threads_run_at_once() {
         ctx.write("t", "k", vec![7; 5_000])?;
         Ok(read.repeat(2_000))
     });
+
     let mut engine = Engine::new(app);
     for _ in 0..3 {
         let inputs: BTreeMap<Slot, Vec<u8>> = (0..THREADS_MAX)
@@ -145,6 +146,7 @@ fn a_panic_ends_only_its_own_invocation() {
         assert!(input != b"bad", "it is bad");
         Ok(ctx.read("t", input)?.ok_or("nothing")?.to_vec())
     });
+
     let mut engine = Engine::new(app);
     let slots =
         ["good", "bad", "better"].map(|input| engine.invoke(RunsAs::Thread, "f", input.as_bytes()));
@@ -152,12 +154,14 @@ fn a_panic_ends_only_its_own_invocation() {
     assert_eq!(engine.ends[&slots[0]], End::Returned(b"good".to_vec()));
     assert_eq!(engine.ends[&slots[1]], End::Crashed("panic: it is bad".to_owned()));
     assert_eq!(engine.ends[&slots[2]], End::Returned(b"better".to_vec()));
+
+    // The worker still takes invocations.
     let again = engine.invoke(RunsAs::Thread, "f", b"again");
     engine.ends.clear();
     engine.serve_until(|engine| engine.ends.contains_key(&again));
 }
 
-/// Reads, waits for all others, and writes.
+/// Reads, waits at the barrier for all other invocations, and writes.
 async fn meet(ctx: &mut AsyncCtx, input: &[u8], all: &tokio::sync::Barrier) -> Result<Vec<u8>> {
     let read = ctx.read("t", input).await?.ok_or("nothing")?;
     all.wait().await;
@@ -172,6 +176,7 @@ fn thousands_of_async_functions_wait_at_once() {
     let app = App::new().async_function("f", async move |ctx: &mut AsyncCtx, input: &[u8]| {
         meet(ctx, input, &all).await
     });
+
     let mut engine = Engine::new(app);
     for _ in 0..2 {
         let inputs: BTreeMap<Slot, Vec<u8>> = (0..COUNT)
@@ -195,11 +200,13 @@ fn an_async_function_that_the_engine_gives_up_is_dropped() {
         }
         Ok(ctx.read("t", input).await?.ok_or("nothing")?.to_vec())
     });
+
     let mut engine = Engine::new(app);
     let hangs = engine.invoke(RunsAs::Task, "f", b"");
     let ends = engine.invoke(RunsAs::Task, "f", b"x");
     engine.serve_until(|engine| engine.ends.contains_key(&ends));
     assert!(engine.side.is_busy_in(hangs));
+
     engine.side.give_up(hangs).unwrap();
     engine.serve_until(|engine| engine.ends.contains_key(&hangs));
     assert_eq!(engine.ends[&hangs], End::Unwound);
@@ -216,6 +223,7 @@ fn a_function_waits_for_room_that_other_functions_take() {
         ctx.write_draft("t", "k", draft)?;
         Ok(vec![])
     });
+
     let mut engine = Engine::new(app);
     for _ in 0..COUNT {
         engine.invoke(RunsAs::Thread, "f", b"");
@@ -233,6 +241,7 @@ fn after_an_attempt_was_ended_its_thread_runs_other_invocations() {
         }
         Ok(vec![])
     });
+
     let mut engine = Engine::new(app);
     engine.ends_attempts = true;
     for _ in 0..3 {
@@ -253,6 +262,7 @@ fn an_async_function_also_runs_in_an_engine_that_lets_only_one_invocation_run_at
     async fn double(_: &mut AsyncCtx, number: u32) -> Result<u32> {
         Ok(number * 2)
     }
+
     let leaf = async |_: &mut AsyncCtx, input: &[u8]| Ok(input.to_vec());
     let app = App::new()
         .table("t")
@@ -262,6 +272,7 @@ fn an_async_function_also_runs_in_an_engine_that_lets_only_one_invocation_run_at
             let leaf = ctx.call("leaf", input).await?;
             count(ctx, &leaf).await
         });
+
     for index in 0..4 {
         let mut engine = harness(&app).unwrap();
         engine.interrupt_at(index);

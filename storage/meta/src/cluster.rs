@@ -4,8 +4,8 @@
 //! instant, every member set that it has to ask for the log. With two values, a change of members could fall
 //! between the two reads, and the new epoch could lack a committed record.
 //!
-//! A *recovery* is what a sequencer does at the start of an epoch: it finds the log that counts, and reads
-//! it.
+//! A *recovery* is what a sequencer does at the start of an epoch: it asks the members for their logs,
+//! chooses the one with which the epoch begins, and reads it.
 
 use std::io::Read as _;
 
@@ -57,7 +57,7 @@ pub enum Authentication {
 }
 
 impl Authentication {
-    /// Whether this is the value of a record without this field.
+    /// Whether this is the default, which is left out of the stored record.
     fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -71,7 +71,7 @@ pub struct MemberSet {
     pub version: u64,
     /// The ids of the nodes, in ascending order and without repetitions.
     nodes: Vec<u32>,
-    /// A quorum of this set has committed the opening record of this epoch. `None` until then.
+    /// The epoch whose opening record a quorum of this set has committed. `None` until there is one.
     committed_in: Option<u64>,
 }
 
@@ -88,7 +88,8 @@ impl MemberSet {
         self.nodes.len() / 2 + 1
     }
 
-    /// A quorum of this set has committed the opening record of this epoch. `None` until that is recorded.
+    /// The epoch whose opening record a quorum of this set has committed. `None` until [`mark_committed`] has
+    /// recorded one.
     #[must_use]
     pub fn committed_in(&self) -> Option<Epoch> {
         self.committed_in.map(Epoch)
@@ -150,8 +151,9 @@ pub struct ClusterInfo {
     /// that have it, so it is only written if authentication is required.
     #[serde(default, skip_serializing_if = "Authentication::is_default")]
     pub authentication: Authentication,
-    /// The active version ([`halfmoon_wire::version`]). Releases that do not know this field speak the first
-    /// version only, and refuse records that have it. So it is only written once a later version is active.
+    /// The *active version*: the lane version that all nodes of the cluster speak
+    /// ([`halfmoon_wire::version`]). Releases that do not know this field speak the first version only, and
+    /// refuse records that have it. So it is only written once a later version is active.
     #[serde(default = "first_version", skip_serializing_if = "is_first_version")]
     pub lane_version: u16,
     /// The last epoch, and the sequencer that took it. `None` before the first epoch.
@@ -202,7 +204,7 @@ impl ClusterInfo {
     /// on one of these nodes.
     ///
     /// These nodes and the members with the state hold everything that was acknowledged before the change.
-    /// Not all of them are needed for that: any of them will do, if they are as many as [`blocking`] says.
+    /// Not all of them are needed for that: any [`blocking`] number of them is enough.
     ///
     /// Nodes that an earlier change replaced lack what was written since, so they are not in the list.
     #[must_use]
@@ -245,7 +247,7 @@ impl ClusterInfo {
         }
     }
 
-    /// Refuses records that no release has written.
+    /// Refuses a record whose member sets are not valid. No release writes such a record.
     fn check(self) -> Result<Self, MetaError> {
         let are_ascending = self.recovery_sets().is_sorted_by(|a, b| a.version < b.version);
         let are_valid = self.recovery_sets().all(|set| are_members_valid(&set.nodes));
@@ -363,9 +365,9 @@ pub fn read(store: &dyn MetaStore) -> Result<ClusterInfo, ClusterError> {
         .map_err(ClusterError::from)
 }
 
-/// Takes the next epoch for the sequencer `node`, and returns the record as of that instant. Its
-/// [`ClusterInfo::epoch`] belongs to this caller alone. Its [`ClusterInfo::recovery_sets`] have to be sealed
-/// before anything is ordered.
+/// Takes the next epoch for the sequencer `node`, and returns the record as of that instant. The record's
+/// [`ClusterInfo::epoch`] belongs to this caller alone. The caller has to seal the record's
+/// [`ClusterInfo::recovery_sets`] before it orders anything.
 ///
 /// No two calls return the same epoch. If the outcome of a write was unknown, its epoch is skipped. That does
 /// no harm, because epochs only have to grow.
@@ -386,7 +388,7 @@ pub fn next_epoch(store: &dyn MetaStore, node: NodeId) -> Result<ClusterInfo, Cl
 ///
 /// # Errors
 /// [`ClusterError::EpochTaken`] if another sequencer was faster. If the outcome of this call's own write was
-/// unknown, the epoch may be its own. It is skipped then, which does no harm.
+/// unknown, this call may have taken the epoch itself. That epoch is then skipped, which does no harm.
 pub fn take_epoch(
     store: &dyn MetaStore,
     node: NodeId,
@@ -444,8 +446,8 @@ fn sorted(members: &[NodeId]) -> Result<Vec<u32>, ClusterError> {
     }
 }
 
-/// How many of `members` nodes are enough to have a node of every quorum among them. If that many are down,
-/// no quorum is left. Together, that many hold everything that any quorum has acknowledged.
+/// The size of a *blocking set*: any this many of `members` nodes include a node of every quorum. If such a
+/// set is down, no quorum is left. Together, its nodes hold everything that any quorum has acknowledged.
 #[must_use]
 pub const fn blocking(members: usize) -> usize {
     members - members / 2

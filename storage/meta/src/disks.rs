@@ -2,7 +2,8 @@
 //!
 //! Other nodes count on what a node has acknowledged, since it may be the only one that holds a record. If
 //! the node comes back with an empty directory, it must not serve under the same number, as if it had never
-//! held anything. An empty directory does not show that another one is missing, so this record does.
+//! held anything. The node itself cannot tell a lost directory from its first start, so the metadata store
+//! records its directory.
 
 use halfmoon_wire::NodeId;
 use serde::{Deserialize, Serialize};

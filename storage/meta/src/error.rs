@@ -65,7 +65,7 @@ pub enum MetaError {
         /// The reason that etcd or the system gave.
         why: String,
     },
-    /// The stored data is damaged or foreign. It is left as it is.
+    /// The stored data is damaged, or was not written by Halfmoon. It is left as it is.
     #[error(
         "metadata store: {place} is not usable: {why}; restore it from a backup, or remove the \
          whole data directory if the cluster is to start empty"
@@ -101,7 +101,7 @@ pub enum MetaError {
         /// The size of the value.
         bytes: usize,
     },
-    /// The store has reached its limit of keys.
+    /// The store has as many keys as it may have.
     #[error("metadata store: full, it holds {ENTRIES_MAX} keys")]
     Full,
 }
@@ -275,7 +275,7 @@ pub enum ClusterError {
 
 impl ClusterError {
     /// Logs this error, together with its `consequence`. If the store has not answered, the line has the
-    /// level `debug`. The node reports such an outage once, so each failed request need not report it again.
+    /// level `debug`. The node reports such an outage once, so the failed requests need not report it again.
     pub fn log(&self, consequence: &str) {
         if let Self::Store(error) | Self::Unknown(error) = self
             && (error.is_silence() || matches!(error, MetaError::NotWaitedFor))

@@ -26,8 +26,8 @@ use address::Address;
 use api::{Compare, KeyValue, Op, Range, RangeReply, Transaction, TransactionReply};
 use client::{Client, Unanswered, User};
 
-/// How long one call tries the endpoints, one after another. They share this time equally, within the limits
-/// below, so that an endpoint that hangs leaves time for the others.
+/// How long one call tries the endpoints, one after another. Each endpoint gets an equal share of this time,
+/// between [`ENDPOINT_MIN`] and [`ENDPOINT_MAX`], so that an endpoint that hangs leaves time for the others.
 const CALL_MAX: Duration = Duration::from_secs(10);
 
 /// The shortest time that one endpoint gets.
@@ -194,7 +194,7 @@ impl EtcdStore {
     }
 
     /// Fails if there is no room for a new key. Two calls at the same time may both see the last free place.
-    /// That does no harm, because the limit only protects readers of all keys.
+    /// That does no harm, because the limit only bounds the size of a list of all keys.
     fn check_room(&self) -> Result<(), MetaError> {
         let all = Range { count_only: true, ..Range::under(self.prefix.as_bytes()) };
         let count = usize::try_from(self.range(&all)?.count).unwrap_or(usize::MAX);

@@ -111,7 +111,7 @@ impl FileStore {
         move |source| MetaError::Io { what, path, source }
     }
 
-    /// Takes the lock through a file description of its own. So it also excludes other threads, and is
+    /// Takes the lock through a file description of its own. So the lock also excludes other threads, and is
     /// released when the file is closed or the process dies.
     fn lock(&self, operation: FlockOperation) -> Result<File, MetaError> {
         let file = OpenOptions::new()
@@ -211,7 +211,7 @@ impl FileStore {
         }
 
         self.replace(&lock, &state)?;
-        // The change was made, and may or may not survive.
+        // If this fails, the change was made, but may not survive a loss of power.
         self.settle(&lock).map_err(|source| CasError::Unknown { source })?;
         Ok(revision)
     }

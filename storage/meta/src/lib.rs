@@ -1,7 +1,7 @@
 //! The metadata store: which cluster this is, its members, epochs, incarnations and addresses.
 //!
 //! The store is a small map from text keys to small values, which change only by compare-and-set. Nodes use
-//! it when they start, connect, or change their part in the cluster, and never on the append path. Calls
+//! it when they start, connect, or take on another task in the cluster, and never on the append path. Calls
 //! block, for milliseconds or longer if the disk or the network is slow. So the main thread of a node leaves
 //! them to a helper thread.
 //!
@@ -71,7 +71,7 @@ pub fn open_existing(address: &str) -> Result<Arc<dyn MetaStore>, MetaError> {
     open(address)
 }
 
-/// Returns the address of this machine from which it reaches the etcd at `address`. This is the loopback
+/// Returns the local IP address from which this machine reaches the etcd at `address`. This is the loopback
 /// address only if every member of etcd runs on this machine. `None` for a directory, and if the address
 /// cannot be determined. Nothing is sent.
 #[must_use]
@@ -88,8 +88,8 @@ pub fn own_address_towards(address: &str) -> Option<IpAddr> {
     loopback
 }
 
-/// Does the same for one member of etcd. A UDP socket gets its own address as soon as it is connected, before
-/// anything is sent.
+/// Returns the local IP address from which this machine reaches one member of etcd. A UDP socket gets its own
+/// address as soon as it is connected, before anything is sent.
 fn own_address_towards_endpoint(endpoint: &str) -> Option<IpAddr> {
     let peer = endpoint.to_socket_addrs().ok()?.next()?;
     let any = if peer.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };

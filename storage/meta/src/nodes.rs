@@ -1,4 +1,5 @@
-//! Incarnations and addresses of nodes.
+//! Incarnations and addresses of nodes. An *incarnation* numbers the starts of a node: each start gets a
+//! higher one.
 
 use std::net::SocketAddr;
 
@@ -14,7 +15,7 @@ const ENTRIES: &str = "nodes/";
 /// The prefix of the keys of [`Counter`]. The number of the node follows.
 const INCARNATIONS: &str = "incarnations/";
 
-/// What carries the lanes of a node.
+/// The transport of a node's lanes, its connections to other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -39,11 +40,11 @@ pub struct NodeEntry {
     pub gateway: Option<SocketAddr>,
     /// The address for HTTP requests that show or change the cluster, if it is not that of the gateway.
     ///
-    /// Earlier releases refuse entries that have this field or the next one. So both are left out if they
-    /// have their default values.
+    /// Earlier releases refuse entries that have this field or `https`. So both are left out if they have
+    /// their default values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin: Option<SocketAddr>,
-    /// Whether the node answers such requests over HTTPS only.
+    /// Whether the node answers HTTP requests over TLS only.
     #[serde(default, skip_serializing_if = "is_false")]
     pub https: bool,
     /// The transport of the node's lanes.
@@ -140,8 +141,8 @@ pub(crate) fn raise_incarnation(
 /// Publishes where a node listens, in place of the entry of an earlier incarnation.
 ///
 /// # Errors
-/// [`ClusterError::NodeSuperseded`]: a later incarnation is published. The calling process is of an earlier
-/// one, and should exit.
+/// [`ClusterError::NodeSuperseded`]: a later incarnation is published. The calling process has been
+/// superseded, and should exit.
 pub fn publish(store: &dyn MetaStore, entry: &NodeEntry) -> Result<(), ClusterError> {
     let key = entry_key(entry.role, entry.node());
     typed::change(store, &key, |current: Option<NodeEntry>| match current {

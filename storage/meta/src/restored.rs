@@ -3,8 +3,9 @@
 //! Each storage node gets its directory from the backup only once. After its start, other nodes count on what
 //! it has acknowledged since, and the backup does not have that.
 //!
-//! Two records make sure of this. Before the cluster exists, each directory gets an identity, and the node
-//! may serve from no other one ([`disks`]). And this module records which directories are complete.
+//! Two records keep a node from being restored twice. The one in [`disks`] names the only directory that the
+//! node may serve from, and is written before the cluster exists. The one in this module says which
+//! directories are complete.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +54,7 @@ struct Restored {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Directory {
-    /// The name of its log.
+    /// The random name of the directory's log, which identifies the directory.
     pub log: u64,
     /// Whether the directory has all of the backup.
     pub is_whole: bool,

@@ -15,8 +15,8 @@ pub const VALUE_MAX_BYTES: usize = 64 * 1024;
 /// to hold.
 pub const ENTRIES_MAX: usize = 4096;
 
-/// The revision at which a value was written. It grows with every change of the store. None is used twice,
-/// not even for a key that was deleted and created again.
+/// The revision at which a value was written. Revisions grow with every change of the store. No revision is
+/// used twice, not even for a key that was deleted and created again.
 ///
 /// Callers may only compare revisions for equality. The file store counts changes; etcd calls the same number
 /// `mod_revision`.

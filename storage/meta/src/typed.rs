@@ -33,8 +33,8 @@ pub(crate) fn decode<T: DeserializeOwned>(key: &str, entry: &Entry) -> Result<T,
     };
     let parsed = serde_json::from_slice(&entry.value).map_err(corrupt);
 
-    // A value that names a later lane version is refused, even if it parses. If it does not parse, a later
-    // release may have written fields that this one does not know. So the version is the better explanation.
+    // A value that names a lane version newer than ours is refused as `TooOld`, whether it parses or not. A
+    // later release may have written fields that this one does not know, so `Corrupt` would mislead.
     let active =
         serde_json::from_slice(&entry.value).map_or(0, |value: Versioned| value.lane_version);
     if active > Versions::OURS.newest() { Err(MetaError::TooOld { active }) } else { parsed }
@@ -65,8 +65,8 @@ fn encode<T: Serialize>(key: &str, value: &T) -> Result<Vec<u8>, MetaError> {
 /// Changes a value by compare-and-set: reads the value, calls `decide`, and writes what that returns. If
 /// another process has changed the value in the meantime, this starts again.
 ///
-/// After a write of unknown outcome, `decide` is called again with the current value. It has to recognise its
-/// own change there, if making the change twice would do harm.
+/// After a write of unknown outcome, `decide` is called again with the current value. `decide` has to
+/// recognise its own change in that value, if making the change twice would do harm.
 pub(crate) fn change<T, R>(
     store: &dyn MetaStore,
     key: &str,

@@ -1,7 +1,7 @@
 //! The versions that nodes speak ([`halfmoon_wire::version`]), and the release that each node runs.
 //!
 //! Each node writes them into a *note* before it publishes its [`NodeEntry`]. The note has a key of its own,
-//! because nodes of version 3 refuse an entry with more fields. These nodes write no note.
+//! because nodes that speak only version 3 refuse an entry with more fields. Such old nodes write no note.
 
 use halfmoon_wire::{NodeId, Role, Versions};
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use crate::{CasError, ClusterError, ClusterInfo, MetaStore, NodeEntry, nodes};
 /// The prefix of the keys of notes. The role and the number of the node follow.
 const PREFIX: &str = "versions/";
 
-/// The first version that was negotiated. Nodes without a note speak this one.
+/// The oldest version that nodes can negotiate. Nodes without a note speak this one.
 pub(crate) const FIRST: u16 = 3;
 
 /// The program that a node runs.
@@ -20,15 +20,15 @@ pub(crate) const FIRST: u16 = 3;
 pub struct Program {
     /// The versions that the node speaks.
     pub versions: Versions,
-    /// The release of Halfmoon. `None`: the release is too old to say so.
+    /// The release of Halfmoon. `None` if the release is too old to write a note.
     pub release: Option<String>,
 }
 
 /// The note of a node. Fields that a reader does not know are ignored, so later releases may add some.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Note {
-    /// The incarnation and the process that the note is about. If the published entry is of another one, the
-    /// note does not count.
+    /// The incarnation and the process that the note is about. If the published entry belongs to another
+    /// incarnation or process, the note does not count.
     incarnation: u64,
     pid: u32,
     oldest: u16,

@@ -176,7 +176,7 @@ fn sets_that_were_proposed_after_the_committed_one_stay() {
 }
 
 #[test]
-fn proposing_a_set_again_changes_nothing_and_few_sets_can_be_pending() {
+fn proposing_a_set_again_changes_nothing_and_the_number_of_pending_sets_is_limited() {
     let (_directory, store) = store_with_cluster();
     let sets = [
         [NODE_11, NODE_12, NODE_14],
@@ -203,8 +203,8 @@ fn two_members_with_the_state_must_stay() {
     assert!(would_lose_state(&[NODE_11, NODE_14, NODE_15]));
     cluster::propose_members(&store, &[NODE_11, NODE_12, NODE_14]).unwrap();
 
-    // While node 14 copies the state, no other node reads from it. So what it has acknowledged together with
-    // node 11 can be read only there, and node 11 must stay. The same holds for node 12.
+    // While node 14 copies the state, no other node reads from it. So a write that nodes 14 and 11 have
+    // acknowledged can be read only from node 11, which therefore must stay. The same holds for node 12.
     assert!(
         would_lose_state(&[NODE_11, NODE_14, NODE_15])
             && would_lose_state(&[NODE_12, NODE_14, NODE_15])
@@ -337,6 +337,7 @@ fn the_error_for_a_damaged_record_names_its_key() {
         record(sound_set, sound_set),
         record(sound_set, "").replace("flush", "hope"),
     ];
+
     for value in damaged_records {
         let current = store.get("cluster").unwrap();
         let expected = Expected::of(current.as_ref());
@@ -360,7 +361,7 @@ fn engine(node: NodeId, incarnation: u64, port: u16) -> NodeEntry {
 }
 
 #[test]
-fn the_entry_of_the_latest_incarnation_counts() {
+fn an_earlier_incarnation_cannot_replace_or_withdraw_the_entry_of_a_later_one() {
     let (_directory, store) = new_store();
     assert_eq!(nodes::find(&store, Role::Engine, NODE_11).unwrap(), None);
     let (first, second) = (engine(NODE_11, 1, 1000), engine(NODE_11, 2, 2000));

@@ -153,7 +153,7 @@ fn the_outcome_of_a_change_is_unknown_if_etcd_hangs_after_the_request() {
     assert!(matches!(error, CasError::Unknown { .. }), "{error}");
 
     etcd.resume();
-    // The change may still come, even between this read and the next change.
+    // etcd may still carry out the first change, even between this read and the next change.
     let mut found = store.get("a").unwrap().unwrap();
     if let Err(error) = store.compare_and_set("a", Expected::At(found.revision), b"three") {
         assert_eq!(found.value, b"one", "{error}");

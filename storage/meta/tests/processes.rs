@@ -16,7 +16,7 @@ const DIRECTORY: &str = "HALFMOON_META_TEST_DIRECTORY";
 /// The environment variable with the number of epochs that a process takes.
 const TIMES: &str = "HALFMOON_META_TEST_TIMES";
 
-/// What the other processes do.
+/// The code of the child processes: takes some epochs, and prints each.
 #[test]
 #[ignore = "run by other tests, as another process"]
 fn child_takes_epochs() {

@@ -1,5 +1,5 @@
-//! Tests with members of etcd that refuse, hang, or answer like another release. Each member is a small
-//! server of the test.
+//! Tests with members of etcd that refuse, hang, or answer like another release. Each member is a small HTTP
+//! server that the test runs.
 
 #![expect(clippy::unwrap_used, reason = "tests and their helpers")]
 

@@ -13,7 +13,7 @@ use halfmoon_meta::{Access, EtcdStore, Expected, MetaStore as _};
 use halfmoon_tls::{Authority, CertificateRequest, Certificates, Name};
 use serde_json::{Value, json};
 
-/// Creates an authority in a directory, and a certificate of it.
+/// Creates a certificate authority in a directory, and a certificate that it has signed.
 fn create_certificate(directory: &Path) {
     let time = Duration::from_secs(86_400);
     let (authority, _) = Authority::create(directory, "prod", time).unwrap();

@@ -1,5 +1,5 @@
-//! The two steps of the side that goes to sleep, and those of the side that wakes it. The head of `bell.rs`
-//! explains why no wake-up is lost.
+//! The two steps of the side that goes to sleep, and those of the side that wakes it. The comment at the top
+//! of `bell.rs` explains why no wake-up is lost.
 
 use super::atomics::{AtomicU32, Ordering, fence};
 

@@ -1,4 +1,4 @@
-//! Knows what runs in a worker, and which of the worker's messages are allowed now.
+//! Tracks what runs in a worker, and which of the worker's messages are allowed now.
 
 use super::ChannelError;
 use crate::layout::{LAYOUT_VERSION, MANY_INVOCATIONS_VERSION};
@@ -69,7 +69,7 @@ impl Conversation {
         &mut self.slots[slot.index()]
     }
 
-    /// A free slot for an invocation that runs like this, among those that are allowed.
+    /// A free slot of the kind that `runs_as` needs, among the slots that `is_allowed` accepts.
     pub(super) fn vacant(
         &self,
         runs_as: RunsAs,
@@ -82,7 +82,7 @@ impl Conversation {
                 let first = Slot::FIRST;
                 (!self.is_busy(first) && is_allowed(first)).then_some(first)
             }
-            // The first free one, so that few threads have much to do, and the others sleep.
+            // The lowest free slot is chosen, so that a few threads do the work, and the others sleep.
             RunsAs::Thread => (0..THREADS_MAX)
                 .filter_map(Slot::from_number)
                 .find(|slot| !self.is_busy(*slot) && is_allowed(*slot)),
@@ -99,7 +99,7 @@ impl Conversation {
 
 /// Messages from the worker. Each method refuses a message that breaks a rule, and notes any other one.
 impl Conversation {
-    /// The worker's hello comes first, and once. It names the version of the worker's messages.
+    /// Notes the worker's hello, which names the version of its messages. A second hello is refused.
     pub(super) fn note_hello(&mut self, version: u32) -> Result<(), ChannelError> {
         if self.is_greeted {
             return Err(ChannelError::Rules(HELLO_RULE));
@@ -113,12 +113,12 @@ impl Conversation {
         Ok(())
     }
 
-    /// Everything else comes after the hello.
+    /// Refuses a message that comes before the hello.
     pub(super) fn check_greeted(&self) -> Result<(), ChannelError> {
         if self.is_greeted { Ok(()) } else { Err(ChannelError::Rules(HELLO_RULE)) }
     }
 
-    /// The worker asks for an operation.
+    /// Notes that the worker asks for an operation.
     pub(super) fn note_ask(&mut self, slot: Slot, id: u64) -> Result<(), ChannelError> {
         let SlotState { is_busy, unanswered } = self.slot(slot);
         if !is_busy {
@@ -139,7 +139,7 @@ impl Conversation {
         Ok(())
     }
 
-    /// An invocation has ended.
+    /// Notes that an invocation has ended.
     pub(super) fn note_finish(&mut self, slot: Slot) -> Result<(), ChannelError> {
         let SlotState { is_busy, unanswered } = self.slot(slot);
         if !is_busy {

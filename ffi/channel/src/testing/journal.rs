@@ -78,7 +78,7 @@ impl Journal {
     }
 
     /// Records the result of a side effect. Later attempts get it as the answer to `SideEffectBegin`. `begin`
-    /// describes that operation, which this attempt may have left out.
+    /// is the description of a `SideEffectBegin`, for the case that this attempt has left that operation out.
     pub(super) fn record_side_effect(&mut self, begin: String, result: Vec<u8>) {
         let outcome = OwnedOutcome::Value(result);
         if let Some(last) = self.entries.last_mut()
@@ -91,21 +91,21 @@ impl Journal {
         }
     }
 
-    /// Draws random bytes. They follow from the instance and the number of draws before. So each attempt
-    /// draws the same ones.
+    /// Draws random bytes. The bytes depend only on the instance and the number of earlier draws. So each
+    /// attempt draws the same ones.
     pub(super) fn draw(&mut self, instance: u128) -> OwnedOutcome {
         let mut bytes = [0; 32];
         let [low, high] = bytemuck::cast::<u128, [u64; 2]>(instance);
         let seed = mix(low ^ mix(high) ^ mix(self.draws));
-        for (chunk, lane) in bytes.chunks_exact_mut(8).zip(1_u64..) {
-            chunk.copy_from_slice(&mix(seed ^ lane).to_le_bytes());
+        for (chunk, index) in bytes.chunks_exact_mut(8).zip(1_u64..) {
+            chunk.copy_from_slice(&mix(seed ^ index).to_le_bytes());
         }
         self.draws += 1;
         OwnedOutcome::Draw(bytes)
     }
 }
 
-/// A bijection that spreads bits.
+/// Scrambles the bits of a number (SplitMix64).
 const fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

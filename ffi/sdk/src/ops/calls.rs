@@ -8,8 +8,8 @@ use crate::AsyncCtx;
 use crate::link::ready;
 use crate::{Ctx, Error, Result, Value};
 
-/// A call that was begun with [`Ctx::begin_call`]. Give it to [`Ctx::join`] to get its result. Without
-/// that, the function does not end before the call has ended, and the result is dropped.
+/// A call that was begun with [`Ctx::begin_call`]. Give it to [`Ctx::join`] to get its result. If you do not
+/// join the call, your function still waits for it before it ends, and the call's result is dropped.
 #[must_use = "join it to get its result"]
 #[derive(Debug)]
 pub struct Pending {

@@ -120,7 +120,8 @@ impl Ctx {
         ready(self.ops.write(table, key.as_ref(), value.as_ref()))
     }
 
-    /// Memory in which to build a long value. From there it goes to storage without another copy.
+    /// Allocates memory in which to build a long value. From there, the value goes to storage without another
+    /// copy.
     pub fn draft(&mut self, len: usize) -> Result<Draft> {
         ready(self.ops.link.draft(len))
     }
@@ -169,7 +170,8 @@ impl AsyncCtx {
         self.ops.write(table, key.as_ref(), value.as_ref()).await
     }
 
-    /// Memory in which to build a long value. From there it goes to storage without another copy.
+    /// Allocates memory in which to build a long value. From there, the value goes to storage without another
+    /// copy.
     pub async fn draft(&mut self, len: usize) -> Result<Draft> {
         self.ops.link.draft(len).await
     }

@@ -11,7 +11,7 @@ use crate::{Ctx, Error, Result, Value};
 /// The handle for the body of a transaction, see [`Ctx::transaction`].
 pub struct Txn<'a> {
     ops: &'a mut Ops,
-    /// Writes whose answers were not read yet.
+    /// The request ids of writes whose answers were not read yet.
     writes: Vec<u64>,
 }
 
@@ -19,7 +19,7 @@ pub struct Txn<'a> {
 #[cfg(feature = "async")]
 pub struct AsyncTxn<'a> {
     ops: &'a mut Ops,
-    /// Writes whose answers were not read yet.
+    /// The request ids of writes whose answers were not read yet.
     writes: Vec<u64>,
 }
 
@@ -104,12 +104,13 @@ impl Ctx {
 }
 
 impl Txn<'_> {
-    /// Reads an object: what this body has written, or otherwise the value at the transaction's moment.
+    /// Reads an object: what this body has written, or otherwise the value in the transaction's snapshot.
     pub fn read(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
         ready(self.ops.read(table, key.as_ref()))
     }
 
-    /// Writes an object when the transaction commits. An error may be reported only then.
+    /// Writes an object when the transaction commits. If the write fails, the error may not be reported
+    /// before the body has ended.
     pub fn write(
         &mut self,
         table: &str,
@@ -131,7 +132,7 @@ impl Txn<'_> {
         ready(self.ops.call(function, input.as_ref()))
     }
 
-    /// The time at the transaction's moment, in ns since 1970.
+    /// The time of the transaction's snapshot, in ns since 1970.
     pub fn now_ns(&mut self) -> Result<u64> {
         ready(self.ops.now_ns())
     }
@@ -178,12 +179,13 @@ impl AsyncCtx {
 
 #[cfg(feature = "async")]
 impl AsyncTxn<'_> {
-    /// Reads an object: what this body has written, or otherwise the value at the transaction's moment.
+    /// Reads an object: what this body has written, or otherwise the value in the transaction's snapshot.
     pub async fn read(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
         self.ops.read(table, key.as_ref()).await
     }
 
-    /// Writes an object when the transaction commits. An error may be reported only then.
+    /// Writes an object when the transaction commits. If the write fails, the error may not be reported
+    /// before the body has ended.
     pub async fn write(
         &mut self,
         table: &str,
@@ -207,7 +209,7 @@ impl AsyncTxn<'_> {
         self.ops.call(function, input.as_ref()).await
     }
 
-    /// The time at the transaction's moment, in ns since 1970.
+    /// The time of the transaction's snapshot, in ns since 1970.
     pub async fn now_ns(&mut self) -> Result<u64> {
         self.ops.now_ns().await
     }

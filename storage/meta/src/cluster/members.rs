@@ -16,9 +16,9 @@ use crate::{ClusterError, MetaStore, disks};
 
 /// Proposes new members. Proposing the latest set again changes nothing.
 ///
-/// A new member has to copy the state. No node reads from it until [`mark_copied`] is called. Until then, a
-/// node that leaves is kept in [`ClusterInfo::replaced`]. But that node may be lost together with its disk,
-/// so enough members must stay:
+/// A new member has to copy the state. No node reads from it until [`mark_copied`] is called. Meanwhile, the
+/// node that leaves is listed in [`ClusterInfo::replaced`]. But the leaving node may be lost together with
+/// its disk, so enough members must stay:
 ///
 /// - **For the state:** every acknowledged write must be on a member that has the state and stays. Each
 ///   quorum of the new set needs such a member, too, so that this also holds for later writes. Of three

@@ -1,5 +1,5 @@
-//! Requests and responses of etcd's JSON gateway. Bytes are in base64, and numbers of 64 bits are texts.
-//! Fields with default values are left out.
+//! Requests and responses of etcd's JSON gateway. Bytes are in base64, and 64-bit numbers are strings. Fields
+//! with default values are left out.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -88,8 +88,8 @@ impl Range {
         Self { key: STANDARD.encode(key), ..Self::default() }
     }
 
-    /// All keys that begin with `prefix`. They come before the prefix with a higher last byte. There is such
-    /// a byte, because keys are ASCII.
+    /// All keys that begin with `prefix`. The range ends at the prefix with its last byte increased by one.
+    /// That byte cannot overflow, because keys are ASCII.
     pub(super) fn under(prefix: &[u8]) -> Self {
         let mut end = prefix.to_vec();
         if let Some(last) = end.last_mut() {
@@ -134,7 +134,7 @@ fn corrupt(key: &str, why: &dyn std::fmt::Display) -> MetaError {
     MetaError::Corrupt { place: format!("etcd's key {key} (base64)"), why: why.to_string() }
 }
 
-/// Parses a number that is written as a text or as a number.
+/// Parses a number that is written as a JSON string or as a JSON number.
 fn number<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]

@@ -12,8 +12,8 @@ use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig, TlsPr
 
 use crate::{CasError, MetaError};
 
-/// Largest answer that is read. All values at their limit would be larger in base64, but a cluster has a few
-/// hundred values of a few hundred bytes.
+/// Largest answer that is read. A store that is full of the largest values would exceed this, but a real
+/// cluster has a few hundred values of a few hundred bytes.
 const ANSWER_MAX_BYTES: u64 = 32 << 20;
 
 /// An error shows at most this many characters of etcd's answer.
@@ -191,8 +191,8 @@ impl Client {
 }
 
 impl Agent {
-    /// Creates an agent. It keeps no connections, because requests are rare. If one were sent on a connection
-    /// that the other end has just closed, its outcome would be unknown for no reason.
+    /// Creates an agent. It keeps no connections, because requests are rare. If a request were sent on a
+    /// connection that the other end has just closed, its outcome would be unknown for no reason.
     fn new(loaded: Option<Arc<LoadedCertificates>>) -> Self {
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
@@ -220,7 +220,7 @@ fn tls(loaded: &LoadedCertificates) -> TlsConfig {
         .build()
 }
 
-/// Encodes a private key as PEM, which the client needs.
+/// Encodes a private key as PEM, the form that `ureq` needs.
 fn pem(key: &PrivateKeyDer<'_>) -> String {
     let kind = if matches!(key, PrivateKeyDer::Pkcs1(_)) {
         "RSA PRIVATE KEY"

@@ -1,4 +1,4 @@
-//! The format of the `state` file: one line for the machine, then JSON that a person can read.
+//! The format of the `state` file: a header line, then JSON that a person can read.
 //!
 //! ```text
 //! halfmoon-meta 1 0c7e7fbe

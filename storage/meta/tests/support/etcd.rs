@@ -58,7 +58,7 @@ impl Etcd {
         panic!("etcd does not come up");
     }
 
-    /// Whether etcd answers before `end`. If it has ended, it does not.
+    /// Waits until etcd answers. Returns `false` if etcd exits first, or if `end` is reached.
     fn is_up_before(&mut self, end: Instant) -> bool {
         let store = self.open("ready");
         while Instant::now() < end && self.child.try_wait().unwrap().is_none() {
