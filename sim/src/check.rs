@@ -10,18 +10,18 @@ use std::cell::RefCell;
 use std::fmt;
 use std::rc::Rc;
 
-/// The first thing that was found to be wrong.
+/// A rule that a run has broken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// The rule that does not hold.
     pub rule: &'static str,
-    /// The finding.
+    /// What was found instead.
     pub what: String,
     /// The time of the finding, in ns.
     pub at_ns: u64,
 }
 
-/// Keeps the first violation. Clones are handles to the same judge.
+/// Collects the findings of all checks, and keeps the first violation. Clones are handles to the same judge.
 #[derive(Clone, Default, Debug)]
 pub struct Judge(Rc<RefCell<Option<Violation>>>);
 

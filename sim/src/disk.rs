@@ -1,4 +1,4 @@
-//! The simulated disk of one storage node. It decides what survives of writes.
+//! The simulated disk of one storage node. It decides which writes survive a crash.
 //!
 //! - A write that has completed as durable survives everything. If a write is under way when the machine
 //!   loses power, each of its blocks is old, new, torn between its sectors, has a flipped bit, or has landed
@@ -8,7 +8,7 @@
 //! - A write may fail, or be short. Then any of its blocks may be there.
 //! - A full disk has no room for new segment files. Files that were given back can be used again.
 //! - A segment file that is used again still holds what was in it.
-//! - The embedded database comes back with what it had persisted, and with any prefix of what it took later.
+//! - After a crash, the embedded database has what it had persisted, and some prefix of its later changes.
 //!
 //! The state log and the embedded database are on this disk, too. If a node gives up its embedded database,
 //! it begins an empty one, and copies the state from other nodes. Until that is done, the old files are kept
@@ -102,9 +102,9 @@ impl Default for DiskProfile {
 /// What a node loses when it crashes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Crash {
-    /// The node loses its process. The machine goes on.
+    /// The process dies. The machine keeps running.
     Process,
-    /// The power of its machine.
+    /// The machine loses power.
     Power,
 }
 
@@ -112,6 +112,7 @@ pub enum Crash {
 #[derive(Clone)]
 pub struct Drive(Rc<RefCell<DriveState>>);
 
+/// What all handles to a disk share.
 pub(crate) struct DriveState {
     shared: Rc<Shared>,
     /// The number of the machine that has the disk.
@@ -124,17 +125,18 @@ pub(crate) struct DriveState {
     segments: BTreeMap<(LogKind, SegmentId), usize>,
     /// Files of segments that were given back. The same log can use them again.
     free_files: Vec<(LogKind, usize)>,
-    /// The ids of the logs, once the disk notes that they have begun.
-    noted_ids: Option<LogIds>,
+    /// The ids of the logs, once they are recorded on the disk.
+    recorded_ids: Option<LogIds>,
     /// The ids of the logs that the current process uses.
     current_ids: LogIds,
-    /// Whether the disk notes that all of the state is here.
-    is_whole: bool,
-    /// Whether the disk notes that some of the state was lost, and is copied from others.
-    is_lost: bool,
-    /// Whether the disk notes that the next process has to do without the embedded database's files.
+    /// Whether the disk has the marker that all of the state is here.
+    has_all_state: bool,
+    /// Whether the disk has the marker that some of the state was lost, and is being copied from other nodes.
+    has_lost_state: bool,
+    /// Whether the disk has the marker that the embedded database is given up. The next process then begins
+    /// an empty one.
     is_given_up: bool,
-    /// What the node's helper has under way.
+    /// The slow jobs that the node's helper has under way: see the module `helper`.
     chores: VecDeque<Chore>,
     /// The number of reads and writes that were started.
     started: u64,
@@ -151,7 +153,7 @@ struct LogIds {
 }
 
 impl Drive {
-    /// The empty disk of a machine. The machine is woken when something is done.
+    /// Creates the empty disk of a machine. The machine is woken whenever an operation completes.
     #[must_use]
     pub fn new(shared: Rc<Shared>, machine: usize, seed: u64, profile: DiskProfile) -> Self {
         let random = Random::new(seed, Concern::Disk, machine as u64);
@@ -164,10 +166,10 @@ impl Drive {
             device: Device::default(),
             segments: BTreeMap::new(),
             free_files: Vec::new(),
-            noted_ids: None,
+            recorded_ids: None,
             current_ids: LogIds { log: LogId(0), state_log: LogId(0) },
-            is_whole: false,
-            is_lost: false,
+            has_all_state: false,
+            has_lost_state: false,
             is_given_up: false,
             chores: VecDeque::new(),
             started: 0,
@@ -193,9 +195,9 @@ impl Drive {
         self.0.borrow().database.visit_stored(visit)
     }
 
-    /// Whether the disk is about to note that all of the state is here.
+    /// Whether the helper is writing the marker that all of the state is here.
     pub(crate) fn is_completing_copy(&self) -> bool {
-        self.0.borrow().chores.iter().any(Chore::notes_whole)
+        self.0.borrow().chores.iter().any(Chore::marks_all_state)
     }
 
     /// Ends the node's process.
@@ -213,14 +215,14 @@ impl Drive {
     /// Reads back what is there, for the next process.
     ///
     /// # Errors
-    /// When what was durable is not there any more, which no crash may bring about.
+    /// Something that was durable is missing. No crash may cause that.
     pub fn open(
         &self,
         config: &RoleConfig,
         registry: Box<dyn Registry>,
     ) -> Result<NodeParts<SimDisk>, NodeError> {
         let mut inner = self.0.borrow_mut();
-        inner.current_ids = match inner.noted_ids {
+        inner.current_ids = match inner.recorded_ids {
             Some(ids) => ids,
             None => {
                 LogIds { log: LogId(inner.random.draw()), state_log: LogId(inner.random.draw()) }
@@ -235,15 +237,15 @@ impl Drive {
         let puts = puts.finish()?;
 
         inner.replace_given_up_database();
-        let (has_all_state, is_lost, has_aside) =
-            (inner.is_whole, inner.is_lost, inner.aside.is_some());
+        let (has_all_state, has_lost_state, has_aside) =
+            (inner.has_all_state, inner.has_lost_state, inner.aside.is_some());
         drop(inner);
-        if is_lost {
+        if has_lost_state {
             registry.mark_lost();
         }
 
         let aside = || Box::new(SimDatabase::aside(self.clone())) as Box<dyn KeyValue>;
-        let lost_state = is_lost.then(|| LostState { old_database: has_aside.then(aside) });
+        let lost_state = has_lost_state.then(|| LostState { old_database: has_aside.then(aside) });
         let disk = SimDisk { drive: self.clone() };
         let helper = Box::new(SimHelper::new(self.clone(), registry));
         let database = Box::new(SimDatabase::new(self.clone()));
@@ -255,11 +257,11 @@ impl Drive {
 impl DriveState {
     /// Begins a new embedded database if the old one was given up.
     fn replace_given_up_database(&mut self) {
-        if !self.is_lost {
+        if !self.has_lost_state {
             self.aside = None;
         }
         if std::mem::take(&mut self.is_given_up) {
-            (self.is_whole, self.is_lost) = (false, true);
+            (self.has_all_state, self.has_lost_state) = (false, true);
             self.aside = Some(std::mem::take(&mut self.database));
         }
     }
@@ -288,7 +290,7 @@ impl DriveState {
         }
 
         let recovered = scan.finish().map_err(corrupt)?;
-        if self.noted_ids.is_some() && recovered.is_empty() {
+        if self.recorded_ids.is_some() && recovered.is_empty() {
             let what = "the disk was in use, and holds no segment".to_owned();
             return Err(corrupt(CorruptError { segment: SegmentId(1), offset: 0, what }));
         }
@@ -326,7 +328,7 @@ impl DriveState {
             && self.free_file(which).is_none()
     }
 
-    /// The place of a file in the list of free files that the log can use again.
+    /// The index in `free_files` of a file that this log can use again.
     fn free_file(&self, which: LogKind) -> Option<usize> {
         self.free_files.iter().position(|(log, _)| *log == which)
     }
@@ -363,7 +365,7 @@ impl DriveState {
         slowness.unwrap_or(0)
     }
 
-    /// Starts a read or write. The device notes it as done when its time has come.
+    /// Starts a read or write. The operation completes after a random time.
     fn start(&mut self, token: u64, effect: Effect, buffer: AlignedBuffer) {
         self.started += 1;
         let usual_ns = self.random.within(self.profile.usual_ns.clone());

@@ -30,7 +30,8 @@ pub(crate) struct Env {
     pub(crate) judge: Judge,
     /// The `Instant` that stands for virtual time zero. Only differences to it mean anything.
     pub(crate) base: Instant,
-    /// The machine of each site of the network, if it is known. Each process of a node has a site.
+    /// The machine of each *site*, if it is known. A site is an endpoint of the network. Each process of a
+    /// node has one.
     sites: Rc<RefCell<Vec<Option<usize>>>>,
 }
 
@@ -40,7 +41,7 @@ pub(crate) struct Identity {
     pub(crate) machine: usize,
     /// The node that runs there.
     pub(crate) node: NodeId,
-    /// The machine's place in the network.
+    /// The machine's address in the network.
     pub(crate) host: Host,
     pub(crate) clock: Clock,
 }
@@ -56,7 +57,7 @@ pub(crate) enum TurnResult {
 
 /// A machine of the cluster, up or down.
 pub(crate) trait Machine {
-    /// The machine's place in the network.
+    /// The machine's address in the network.
     fn host(&self) -> Host;
 
     /// Whether the machine's process runs.
@@ -65,7 +66,7 @@ pub(crate) trait Machine {
     /// Starts the machine's process. Returns `false` if the start has failed and has to be tried again.
     fn start(&mut self) -> bool;
 
-    /// Does what can be done now.
+    /// Runs one turn of the node's event loop.
     fn turn(&mut self) -> TurnResult;
 
     /// Ends the machine's process.

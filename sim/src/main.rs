@@ -17,7 +17,7 @@ use halfmoon_sim::plan::Scenario;
 use halfmoon_sim::{Outcome, Report, run, run_scenario};
 
 /// The time between two lines of progress.
-const PROGRESS: Duration = Duration::from_secs(2);
+const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 
 #[derive(Parser)]
 #[command(name = "halfmoon-sim", about = "Runs a whole cluster from one seed, again and again")]
@@ -42,7 +42,7 @@ struct Arguments {
     #[cfg(feature = "mutants")]
     #[arg(long)]
     mutant: Option<String>,
-    /// Log what the nodes of the first seed do, with the virtual time, on standard error
+    /// Log what the nodes do, with the virtual time, on standard error
     #[arg(long)]
     verbose: bool,
     /// Print one JSON object on standard output
@@ -91,6 +91,7 @@ fn show_log_lines() {
         .init();
 }
 
+/// Puts the virtual time at the front of log lines.
 struct VirtualTime;
 
 impl tracing_subscriber::fmt::time::FormatTime for VirtualTime {
@@ -160,7 +161,7 @@ fn show_progress(report: &Mutex<Report>, seeds: u64, is_done: &AtomicBool) {
     let mut last_line = Instant::now();
     while !is_done.load(Ordering::Relaxed) {
         thread::park_timeout(Duration::from_millis(50));
-        if last_line.elapsed() >= PROGRESS {
+        if last_line.elapsed() >= PROGRESS_EVERY {
             last_line = Instant::now();
             let report = lock(report);
             let violations = report.violations.len();

@@ -55,8 +55,8 @@ impl Inner {
         has_trouble
     }
 
-    /// Writes an entry, or deletes it if `value` is `None`. In trouble, the call fails, or its outcome is
-    /// unknown. In the latter case, the entry may have been changed or not.
+    /// Writes an entry, or deletes it if `value` is `None`. A call that has trouble either fails, or reports
+    /// an unknown outcome. After an unknown outcome, the entry may or may not be changed.
     fn change(
         &mut self,
         key: &str,

@@ -1,5 +1,6 @@
 //! Plants bugs. Each breaks one rule of the log, the state store or the protocols, and the simulator has to
-//! find it. A run that ends in a panic has found its bug, too. So each bug has a process of its own.
+//! find it. A panic also counts as finding the bug. Each bug is run in a process of its own, so that a panic
+//! does not end the others.
 
 use std::process::{Command, ExitCode, Stdio};
 
@@ -10,8 +11,8 @@ use halfmoon_wire::broken::Broken as Rule;
 /// The number of seeds within which a planted bug has to be found.
 const SEEDS_MAX: u64 = 2000;
 
-/// Rules of the protocols whose bugs the simulator finds. The exhaustive tests of the protocols find the bugs
-/// of all of their rules.
+/// The bugs in the protocols that the simulator has to find. The exhaustive tests of the protocols find all
+/// of their bugs, not just these.
 const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::UncheckedReads,
     ProtocolRule::AdoptedNothing,
@@ -22,8 +23,8 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::ClaimIgnored,
 ];
 
-/// Rules whose bugs the simulator seldom or never finds. `cargo xtask mutants` plants these bugs, and the
-/// tests in these files have to find them.
+/// The bugs that the simulator seldom or never finds. `cargo xtask mutants` plants them, and the tests in the
+/// files named below have to find them.
 const ELSEWHERE: &[Rule] = &[
     // `transport/tls/src/lanes.rs` and `transport/tcp/src/tls.rs`. Simulated nodes have no certificates.
     Rule::OtherClusterTrusted,
@@ -65,7 +66,7 @@ pub(crate) fn plant_all() -> ExitCode {
 
     let mut survived = 0;
     for name in &names {
-        match find(name) {
+        match run_with_bug(name) {
             Ok(Some(finding)) => println!("{name}: {finding}"),
             Ok(None) => {
                 survived += 1;
@@ -83,7 +84,7 @@ pub(crate) fn plant_all() -> ExitCode {
 }
 
 /// Runs this program with one planted bug. Returns what has found the bug, or `None` if nothing has.
-fn find(name: &str) -> std::io::Result<Option<String>> {
+fn run_with_bug(name: &str) -> std::io::Result<Option<String>> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--mutant", name]).stderr(Stdio::null());
     let output = command.output()?;

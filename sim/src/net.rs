@@ -1,5 +1,5 @@
-//! The simulated network. One-sided writes arrive later than over any real transport, in a worse order, and
-//! sometimes never.
+//! The simulated network. It carries *one-sided writes*, by which a node writes into the memory of another.
+//! They arrive later and in a worse order than over any real transport, and some never arrive.
 //!
 //! A *site* is an endpoint of the network. Each process of a node has one. A *wire* is one direction of a
 //! lane between two sites.
@@ -40,9 +40,9 @@ use wire::{Parcel, Wire};
 pub const QUEUE_BYTES: usize = 8 << 20;
 
 /// Each write counts as if it had this many bytes more. This bounds the number of small writes on their way.
-pub(crate) const WRITE_BYTES: usize = 64;
+pub(crate) const WRITE_OVERHEAD_BYTES: usize = 64;
 
-/// A machine. Cuts are between machines.
+/// A machine in the network. A cut separates one machine from another, with all of their sites.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Host(pub u32);
 
@@ -57,7 +57,7 @@ pub struct NetProfile {
     pub torn: u64,
     /// Longest time between two such steps, in ns.
     pub torn_ns: u64,
-    /// How long peers sometimes do not notice that a site has ended, as if its whole machine had died.
+    /// How late peers sometimes notice that a site has ended, as if its whole machine had died.
     pub silent: RareDelay,
 }
 
@@ -74,7 +74,7 @@ pub struct NetCounts {
     pub late: u64,
     /// Lanes that broke. Their ends do not know which writes have arrived.
     pub broken: u64,
-    /// How often a direction between two hosts was cut.
+    /// How many times a direction between two hosts was cut.
     pub cuts: u64,
 }
 
@@ -116,7 +116,7 @@ struct Due {
 enum Event {
     /// A connection reaches the site that listens, or times out.
     Dial { site: usize, lane: LaneId, to: usize, tries: u32 },
-    /// A wire has something to hand over.
+    /// A wire has something to deliver.
     Wire(usize),
     /// One end of a broken lane learns of it.
     Break { site: usize, lane: LaneId, reason: DownReason },
@@ -131,7 +131,7 @@ struct Site {
     regions: Regions,
     /// What has happened since the site was last polled.
     occurrences: Vec<Occurrence>,
-    /// Lanes that have something posted which was not sent yet.
+    /// Lanes with posted writes that were not sent yet.
     unsent: Vec<LaneId>,
     has_news: bool,
 }
@@ -150,7 +150,7 @@ struct LaneEnd {
     posted: Vec<Parcel>,
     /// The tokens of writes whose sender wants to know when they have completed, in order.
     tokens: VecDeque<Token>,
-    bytes_on_their_way: usize,
+    bytes_in_flight: usize,
 }
 
 impl Default for NetProfile {
@@ -246,7 +246,7 @@ impl Network {
             Event::Dial { site, lane, to, tries } => self.connect(site, lane, to, tries),
             Event::Wire(wire) => {
                 self.wires[wire].scheduled = None;
-                self.hand_over(wire);
+                self.deliver(wire);
             }
             Event::Break { site, lane, reason } => self.take_down(site, lane, reason),
         }
@@ -306,7 +306,7 @@ mod tests {
 
     use super::*;
 
-    /// Makes sites of one network, in which much goes wrong that the contract allows.
+    /// Makes sites of one network, which often misbehaves in the ways that the contract allows.
     fn sites(seed: u64) -> impl FnMut() -> Site<SimTransport> {
         let profile = NetProfile {
             late: RareDelay { chance: 100_000, longest_ns: MILLI },

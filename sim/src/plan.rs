@@ -19,7 +19,7 @@ pub enum Scenario {
     Contention,
 }
 
-/// A fault that is brought about on purpose.
+/// A fault that a run injects.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Fault {
     /// A storage node's process ends.
@@ -42,11 +42,11 @@ pub enum Fault {
     CutOneWay,
     /// Both directions between two machines are cut for a while.
     CutBothWays,
-    /// One machine is cut off from all others, in one direction or both.
+    /// One machine is cut off from all others, usually in one direction or both.
     Isolate,
     /// The machines are split into two groups, and a sequencer takes an epoch in one of them.
     Split,
-    /// Sequencers take several epochs, one after another, each with another pair of storage nodes.
+    /// Sequencers take several epochs, one after another, each with a different pair of storage nodes.
     Storm,
     /// The lanes between two machines break.
     BreakLanes,
@@ -110,11 +110,11 @@ pub struct Plan {
     pub think_ns: u64,
     /// How long nothing fails at first, in ns. A cluster takes a while to come up.
     pub settle_ns: u64,
-    /// How long things fail after that first time, in ns.
+    /// How long the phase with faults lasts after that, in ns.
     pub faults_ns: u64,
     /// Mean time between two faults, in ns.
     pub every_ns: u64,
-    /// Longest duration of a fault that lasts, in ns.
+    /// Longest duration of a fault such as a cut or a pause, in ns.
     pub lasts_ns: u64,
     /// Faults that occur, each with its weight.
     pub faults: Vec<(Fault, u64)>,
@@ -137,16 +137,16 @@ pub struct Plan {
     pub collect: Collect,
 }
 
-/// How garbage is collected. That happens often, because a run is short.
+/// The settings of garbage collection. Its intervals are short, because a run is short.
 #[derive(Clone, Copy, Debug)]
 pub struct Collect {
-    /// How long the sequencer waits before it writes a safe point that is little higher than the last one, in
-    /// ns.
+    /// How long the sequencer waits before it writes a safe point that is only a little higher than the last
+    /// one, in ns.
     pub safe_point_ns: u64,
     /// How often storage nodes fold the log into their state stores, in ns.
     pub fold_ns: u64,
-    /// How long results are kept, in ns. The clocks of two sequencers can differ by more than the shortest
-    /// time that is drawn. Then a takeover may end the time of all results.
+    /// How long results are kept, in ns. The shortest value that is drawn is less than the clocks of two
+    /// sequencers can differ. So a takeover may make all results expire at once.
     pub keep_results_ns: u64,
     /// The number of places of trimmed records that stay in an engine's index.
     pub trimmed_places: usize,
@@ -171,7 +171,7 @@ impl Default for Collect {
 }
 
 impl Plan {
-    /// The plan of a seed for a run of this scenario.
+    /// Draws the plan of a run in this scenario from its seed.
     #[must_use]
     pub fn of_scenario(scenario: Scenario, seed: u64) -> Self {
         let collect = Collect::draw(&mut Random::new(seed, Concern::Plan, scenario as u64 + 400));
@@ -189,14 +189,16 @@ impl Plan {
         }
 
         let mut random = Random::new(seed, Concern::Plan, scenario as u64 + 200);
-        let plan = if random.chance(150_000) { plan.of_takeovers(&mut random) } else { plan };
+        let plan =
+            if random.chance(150_000) { plan.with_takeovers_only(&mut random) } else { plan };
+
         let mut random = Random::new(seed, Concern::Plan, scenario as u64 + 100);
         if random.chance(350_000) { plan.with_replacements(&mut random) } else { plan }
     }
 
     /// Changes the plan, so that only sequencers fail. The log grows long between two takeovers, and appends
-    /// are under way when an epoch begins. So two sequencers know of very different logs.
-    fn of_takeovers(self, random: &mut Random) -> Self {
+    /// are under way when an epoch begins. So the logs of two sequencers come to differ widely.
+    fn with_takeovers_only(self, random: &mut Random) -> Self {
         Self {
             engines: self.engines.max(2),
             clients: 2 + random.index(4),
@@ -210,7 +212,7 @@ impl Plan {
         }
     }
 
-    /// Makes the run longer, and has storage nodes replaced.
+    /// Changes the plan, so that the run is longer, and storage nodes are replaced in it.
     fn with_replacements(self, random: &mut Random) -> Self {
         Self {
             replacements: 1 + random.index(REPLACEMENTS_MAX),
@@ -220,7 +222,7 @@ impl Plan {
         }
     }
 
-    /// The plan of a seed.
+    /// Draws the scenario and the plan of a run from its seed.
     #[must_use]
     pub fn of(seed: u64) -> Self {
         if Random::new(seed, Concern::Plan, 300).chance(40_000) {
@@ -236,7 +238,7 @@ impl Plan {
 
     fn log(random: &mut Random) -> Self {
         let mut faults: Vec<(Fault, u64)> = FAULTS.to_vec();
-        // Some runs have only a few kinds of faults, so that each kind is alone once in a while.
+        // Some runs have only a few kinds of faults, so that each kind sometimes occurs without the others.
         if random.chance(400_000) {
             for (_, weight) in &mut faults {
                 *weight *= u64::from(random.chance(300_000));
@@ -282,8 +284,8 @@ impl Plan {
         }
     }
 
-    /// The plan of a run with many clients that hardly pause, and few faults. It shows whether others can
-    /// overtake a transaction for ever.
+    /// The plan of a run with many clients that hardly pause, and few faults. Such a run shows whether a
+    /// transaction can starve.
     fn contention(random: &mut Random) -> Self {
         let faults = vec![
             (Fault::KillEngine, 2),

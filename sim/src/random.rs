@@ -1,5 +1,5 @@
-//! Random numbers. Each concern of a run has a seeded generator of its own. So if one concern draws other
-//! numbers than before, the others draw the same ones.
+//! Random numbers. Each *concern* of a run, such as the network or the disks, has a seeded generator of its
+//! own. So a change in what one concern draws does not change the numbers of the others.
 
 use std::ops::RangeInclusive;
 
@@ -42,7 +42,8 @@ pub struct RareDelay {
 }
 
 impl Random {
-    /// The generator of one concern of a seed. If a concern has several generators, each has another `salt`.
+    /// The generator of one concern of a seed. If a concern has several generators, each has a different
+    /// `salt`.
     #[must_use]
     pub fn new(seed: u64, concern: Concern, salt: u64) -> Self {
         let mut random = Self(seed ^ (concern as u64).wrapping_mul(0xd6e8_feb8_6659_fd93));
@@ -83,7 +84,7 @@ impl Random {
         usize::try_from(self.below(len as u64)).unwrap_or(0)
     }
 
-    /// Whether something happens that has `per_million` chances in a million.
+    /// Returns `true` with a chance of `per_million` in a million.
     pub fn chance(&mut self, per_million: u64) -> bool {
         per_million > 0 && self.below(MILLION) < per_million
     }
@@ -112,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_within_their_range_and_chances_are_kept() {
+    fn numbers_are_within_their_range_and_chances_have_their_frequency() {
         let mut random = Random::new(1, Concern::Plan, 0);
         assert!((0..1000).all(|_| (3..=9).contains(&random.within(3..=9))));
         let hits = (0..10_000).filter(|_| random.chance(MILLION / 4)).count();

@@ -13,7 +13,7 @@ use crate::world::{Counts, Outcome};
 pub struct Report {
     /// The number of seeds that were run.
     pub seeds: u64,
-    /// What was found to be wrong, each with the seed of its run.
+    /// The violations: the seed of the run, and what was found to be wrong.
     pub violations: Vec<(u64, String)>,
     total: Counts,
     virtual_ns: u64,
@@ -124,8 +124,8 @@ impl Report {
         self.total.log.appends as f64 / wall.as_secs_f64().max(1e-9)
     }
 
-    /// The number of faults of each kind. These are the faults that plans have brought about, and those of
-    /// the network, the disks and the metadata store, which also occur without a plan.
+    /// The number of faults of each kind. These are the faults that plans have injected, and those of the
+    /// network, the disks and the metadata store, which also occur without a plan.
     fn faults(&self) -> BTreeMap<String, u64> {
         let total = &self.total;
         let mut faults: BTreeMap<String, u64> = BTreeMap::new();

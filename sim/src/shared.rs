@@ -70,7 +70,7 @@ impl Shared {
     pub fn folded_by_quorum(&self) -> SeqNum {
         let mut folded: Vec<SeqNum> = self.folded.borrow().values().copied().collect();
         folded.sort_unstable();
-        // The last one is folded by one node only.
+        // Only one node need have reached the highest position, so the result is the second highest.
         folded.pop();
         folded.pop().unwrap_or(SeqNum::ZERO)
     }

@@ -7,7 +7,7 @@ pub const MILLI: u64 = 1_000_000;
 /// A second.
 pub const SECOND: u64 = 1_000_000_000;
 
-/// A machine's clock. It is wrong by some time, and runs fast or slow.
+/// A machine's clock. The clock has an offset, and runs fast or slow.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     /// How far the clock is ahead of the true time, in ns.

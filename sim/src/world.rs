@@ -1,5 +1,5 @@
-//! The simulated cluster of one run: machines, network, disks and clocks. They do everything in events, one
-//! after another, on one thread.
+//! The simulated cluster of one run: machines, network, disks and clocks. Everything happens in events, which
+//! one thread handles one after another.
 
 mod faults;
 mod members;
@@ -54,14 +54,14 @@ pub struct Outcome {
     pub counts: Counts,
     /// A hash of everything that happened, in order. Equal runs have equal hashes.
     pub trace: u64,
-    /// Virtual time, in ns.
+    /// The virtual time at which the run has ended, in ns.
     pub ended_ns: u64,
 }
 
 /// Counts of what happened in a run.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Counts {
-    /// The number of faults of each kind that the plan has brought about.
+    /// The number of faults of each kind that the plan has injected.
     pub faults: BTreeMap<Fault, u64>,
     /// What happened to the network.
     pub net: NetCounts,
@@ -75,19 +75,19 @@ pub struct Counts {
     pub records: u64,
     /// Operations on cells and stored values by clients that run no functions.
     pub store: u64,
-    /// Function instances that ended.
+    /// Roots that have a reply.
     pub instances: u64,
     /// Epochs that sequencers have opened, or tried to open.
     pub epochs: u64,
     /// Storage nodes that were replaced.
     pub replaced: u64,
-    /// How often the log was trimmed while things failed.
+    /// How many times the log was trimmed during the phase with faults.
     pub trims_in_trouble: u64,
     /// Stored values that storage nodes have deleted.
     pub deleted_values: u64,
     /// Binaries of functions that storage nodes have deleted.
     pub deleted_binaries: u64,
-    /// Idempotency keys that were used anew, after their first results were no longer kept.
+    /// Idempotency keys that were used again, after their first results were no longer kept.
     pub new_keys: u64,
     /// Events that were handled.
     pub events: u64,
@@ -128,6 +128,7 @@ impl Counts {
     }
 }
 
+/// The whole simulated cluster, and the events that are due in it.
 pub(crate) struct World {
     env: Env,
     plan: Plan,
@@ -140,7 +141,7 @@ pub(crate) struct World {
     members: Members,
     sequencers: Vec<SequencerHost>,
     engines: Vec<EngineHost>,
-    /// The pace of each machine.
+    /// When each machine may have its next turn.
     paces: Vec<Pace>,
     work: Rc<dyn Work>,
     /// Chooses faults.
@@ -162,6 +163,7 @@ struct Due {
     event: Event,
 }
 
+/// Something that happens at one time. Machines are named by their numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Event {
     /// A machine has something to do.
@@ -186,12 +188,12 @@ enum FaultStep {
         /// Whether every sequencer dies at that moment.
         all_sequencers_die: bool,
     },
-    /// The sequencer on this machine, which was left behind by a split, is restarted and takes over. One
-    /// storage node hears nothing of it.
+    /// The sequencer on this machine was left behind by a split. It is restarted, and takes over while one
+    /// storage node is cut off.
     RestartDeposed(usize),
     /// The sequencers change again.
     TakeOver {
-        /// How many more takeovers there are, with this one.
+        /// How many takeovers are left, including this one.
         left: u32,
     },
     /// One more machine is cut off.
@@ -219,24 +221,17 @@ struct Pace {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     /// Things fail.
-    Faults {
-        until: u64,
-    },
+    Faults { until: u64 },
     /// Nothing fails any more, and everything that was begun has to end in time.
-    Calm {
-        until: u64,
-    },
+    Calm { until: u64 },
     /// All machines have lost power. Before the time `until`, every engine has to see the log up to `upto`
     /// again. Then the stored data is checked.
-    Recovery {
-        until: u64,
-        upto: u64,
-        next_check_at: u64,
-    },
+    Recovery { until: u64, upto: u64, next_check_at: u64 },
+    /// The run has ended.
     Over,
 }
 
-/// The kinds of events that the trace of a run notes. [`World::note`] adds a number to the value of the kind,
+/// The kinds of events in the trace of a run. [`World::add_to_trace`] adds a number to the value of the kind,
 /// so the values are far apart.
 #[derive(Clone, Copy)]
 enum Traced {
@@ -270,9 +265,9 @@ impl World {
             Identity { machine, node, host, clock }
         };
 
-        let founders: Vec<_> = (1..).take(MEMBERS).map(NodeId).collect();
-        let founded = cluster::create(&env.meta, CLUSTER, Durability::Flush, &founders);
-        assert!(founded.is_ok(), "an empty metadata store takes a cluster");
+        let first_members: Vec<_> = (1..).take(MEMBERS).map(NodeId).collect();
+        let created = cluster::create(&env.meta, CLUSTER, Durability::Flush, &first_members);
+        assert!(created.is_ok(), "a cluster can be created in an empty metadata store");
 
         // The ids of storage nodes begin at 1, those of sequencers at 11, and those of engines at 21.
         let (mut storage, mut sequencers, mut engines) = (Vec::new(), Vec::new(), Vec::new());
@@ -460,22 +455,22 @@ impl World {
             return;
         }
 
-        self.note(Traced::Turn, machine);
+        self.add_to_trace(Traced::Turn, machine);
         match self.machine(machine).turn() {
             TurnResult::SleepUntil(_) if self.crash_during_copy_completion(machine) => {
-                self.died(machine)
+                self.restart_later(machine)
             }
             TurnResult::SleepUntil(at) => {
                 let took = 1 + self.pacing.below(self.plan.turn_ns);
                 self.paces[machine].busy_until = now + took;
                 self.wake(machine, at);
             }
-            TurnResult::Died => self.died(machine),
+            TurnResult::Died => self.restart_later(machine),
         }
     }
 
-    /// Handles the end of a process. The process is started again after a while.
-    fn died(&mut self, machine: usize) {
+    /// Schedules a new start of a process that has ended.
+    fn restart_later(&mut self, machine: usize) {
         let pause = if self.has_faults() {
             self.chaos.skewed(MILLI..=2 * self.plan.lasts_ns)
         } else {
@@ -498,7 +493,7 @@ impl World {
             return;
         }
 
-        self.note(Traced::Start, machine);
+        self.add_to_trace(Traced::Start, machine);
         tracing::info!(machine, "starts");
         if self.machine(machine).start() {
             self.wake(machine, now);
@@ -508,7 +503,7 @@ impl World {
     }
 
     /// Adds an event to the trace. `number` identifies the machine or node that it affects, or the fault.
-    fn note(&mut self, kind: Traced, number: usize) {
+    fn add_to_trace(&mut self, kind: Traced, number: usize) {
         let what = kind as u64 + number as u64;
         for part in [what, self.env.now(), self.work.history().borrow().end().0] {
             self.trace = (self.trace.rotate_left(5) ^ part).wrapping_mul(0x517c_c1b7_2722_0a95);

@@ -1,6 +1,6 @@
-//! The time at a position in the log. For one function, it never goes back.
+//! Tells a function the time at a position in the log. The time that one function sees never goes back.
 //!
-//! A function that asks for the time gets the timestamp of the record at its cursor, which is from the
+//! A function that asks for the time gets the timestamp of the record at its cursor. Timestamps come from the
 //! sequencer's clock. If that clock was ahead and is corrected, later records have lower timestamps. So a
 //! function gets the highest timestamp in the log since it began. This depends on the log alone, so every
 //! attempt gets the same time.
@@ -11,8 +11,8 @@ use halfmoon_wire::SeqNum;
 
 /// The most peaks that are remembered. A *peak* is the last record before timestamps went back.
 ///
-/// A clock is corrected a few times a year. If one jumps all the time, the oldest peaks are forgotten. Then
-/// functions that began before them may see time go back.
+/// A clock is corrected a few times a year. If a clock jumps all the time, the oldest peaks are forgotten.
+/// Then functions that began before them may see time go back.
 const PEAKS_MAX: usize = 1024;
 
 /// Remembers where the timestamps of the log went back.

@@ -7,8 +7,8 @@ use halfmoon_wire::{Epoch, NodeId, SeqNum, broken};
 /// - A watermark of another epoch does not count, because the log of that epoch may have other records.
 /// - A watermark counts only once it reaches the epoch's opening record. Until then, the sequencer of a later
 ///   epoch may still choose another log.
-/// - So an epoch that has just begun has committed nothing yet. Records that were applied before stay
-///   applied.
+/// - So an epoch that has just begun has committed nothing yet. Records that the engine has applied in
+///   earlier epochs stay applied.
 #[derive(Clone, Debug, Default)]
 pub struct Commit {
     epoch: Epoch,
@@ -34,7 +34,7 @@ impl Commit {
     }
 
     /// Takes a node's watermark. Returns the committed position of the current epoch, or 0 if there is none
-    /// yet. A watermark never sinks within an epoch, so a lower one is ignored.
+    /// yet. A watermark never decreases within an epoch, so a lower one is ignored.
     pub fn watermark(&mut self, epoch: Epoch, node: NodeId, seq: SeqNum) -> SeqNum {
         if epoch == self.epoch
             && let Some((_, known)) = self.watermarks.iter_mut().find(|(member, _)| *member == node)

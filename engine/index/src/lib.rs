@@ -3,7 +3,7 @@
 //!
 //! - [`Commit`] finds out which position is committed, from the watermarks of storage nodes.
 //! - [`View`] gets the records of the log. It holds each one back until it is committed, and then *applies*
-//!   it: from there on, readers find the record.
+//!   it: from then on, readers find the record.
 //! - [`TagIndex`] finds the applied records of a tag.
 //! - [`Clock`] tells functions a time that does not go back.
 //! - [`Submissions`] keeps the engine's own appends until they are answered, and sends them again in each new

@@ -18,8 +18,8 @@ pub struct LogStats {
     pub bytes: u64,
     /// Bytes of all records that were applied, also of those that are trimmed.
     pub applied_bytes: u64,
-    /// How much older the record at the safe point is than the last one, in ns. If this grows, an old root is
-    /// unfinished.
+    /// How much older the record at the safe point is than the last one, in ns. The age grows while an old
+    /// root is unfinished.
     pub safe_point_age_ns: u64,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct Marks {
     marks: VecDeque<Mark>,
     /// Bytes of all records so far.
     bytes: u64,
-    /// The time stamp of the last record.
+    /// The timestamp of the last record.
     time_ns: u64,
 }
 
@@ -39,12 +39,12 @@ struct Mark {
     seq: SeqNum,
     /// Bytes of all records before it.
     bytes: u64,
-    /// The record's time stamp.
+    /// The record's timestamp.
     time_ns: u64,
 }
 
 impl Marks {
-    /// Notes the size and the time stamp of the next record.
+    /// Notes the size and the timestamp of the next record.
     pub(crate) fn add(&mut self, seq: SeqNum, bytes: usize, time_ns: u64) {
         let is_due = |last: &Mark| {
             seq.0 > last.seq.0 + MARK_EVERY || time_ns.saturating_sub(last.time_ns) >= MARK_EVERY_NS
@@ -56,7 +56,7 @@ impl Marks {
         self.time_ns = time_ns;
     }
 
-    /// Drops the marks that are not needed any more, because the log begins after `start`.
+    /// Notes that the log now begins after `start`, and drops the marks that are no longer needed.
     pub(crate) fn trim(&mut self, start: SeqNum) {
         while self.marks.get(1).is_some_and(|second| second.seq <= start.next()) {
             self.marks.pop_front();
@@ -86,11 +86,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_size_follows_the_beginning_of_the_log() {
+    fn the_size_shrinks_as_the_log_is_trimmed() {
         let mut marks = Marks::default();
         assert_eq!(marks.bytes(), 0);
         (1..=1000).for_each(|seq| marks.add(SeqNum(seq), 10, 0));
         assert_eq!(marks.bytes(), 10_000);
+
         for start in [1, 64, 65, 500, 999, 1000] {
             marks.trim(SeqNum(start));
             let (bytes, exact) = (marks.bytes(), (1000 - start) * 10);
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_position_has_an_age_also_in_a_log_that_hardly_grows() {
+    fn ages_are_accurate_even_in_a_log_that_hardly_grows() {
         let mut marks = Marks::default();
         assert_eq!(marks.age_ns(SeqNum(0)), 0);
         (1..=9).for_each(|seq| marks.add(SeqNum(seq), 10, seq * MARK_EVERY_NS));

@@ -1,5 +1,5 @@
-//! Keeps whole records in memory, by position. They are in large chunks. When there are too many chunks, the
-//! oldest ones are dropped.
+//! Keeps whole records in memory, by position. The records lie in large chunks. When there are too many
+//! chunks, the oldest ones are dropped.
 
 use std::collections::VecDeque;
 
@@ -95,7 +95,7 @@ impl Store {
     }
 
     /// Drops the oldest chunks while the chunks have more than `limit_bytes` in total. A chunk with a record
-    /// after `applied` stays, because that record is held back.
+    /// after `applied` stays, because the engine has yet to apply that record.
     pub(crate) fn drop_oldest(&mut self, limit_bytes: usize, applied: SeqNum) {
         while self.bytes() > limit_bytes && self.chunks.len() > 1 {
             let in_first = self

@@ -1,8 +1,8 @@
 //! Keeps every append of an engine until it is answered, and sends it again if necessary.
 //!
 //! The sequencer answers only if it *refuses* an append. Otherwise, the answer is the append's own record,
-//! which comes back with the log. In this file, a refusal is also called a *verdict*: it may have to wait
-//! before it becomes the answer.
+//! which comes back with the log. A refusal may have to wait before it becomes the answer: see
+//! [`Submissions`].
 //!
 //! Each incarnation of an engine numbers its appends from 1. This number is the append's *local id*.
 
@@ -37,7 +37,7 @@ const SPARE_BYTES_MAX: usize = 8 * 1024;
 /// A record that an engine wants to append.
 #[derive(Clone, Copy, Debug)]
 pub struct NewAppend<'a> {
-    /// The initial cursor of the root that the record belongs to. `SeqNum::MAX`: it belongs to none.
+    /// The position from which the record's root needs the log. `SeqNum::MAX`: the record belongs to no root.
     pub horizon: SeqNum,
     /// The conditions, which are judged in this order.
     pub conditions: &'a [Condition],
@@ -52,21 +52,21 @@ pub struct NewAppend<'a> {
 pub enum Outcome {
     /// The record is committed and applied, at this position.
     At(SeqNum),
-    /// The record is not in the log, for this reason, which is never [`Refusal::Overloaded`]. If the reason
-    /// is a conflict, the winner is applied, so it can be read.
+    /// The record is not in the log, for this reason, which is never [`Refusal::Overloaded`]. After a
+    /// conflict, the record that has won it is already applied, so the caller can read that record.
     Refused(Refusal),
 }
 
 /// The answer to an append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Answer {
-    /// The token that [`Submissions::submit`] got.
+    /// The token that was passed to [`Submissions::submit`].
     pub token: u64,
     /// The outcome.
     pub outcome: Outcome,
 }
 
-/// The reason why an append was not taken. The append has no effect then.
+/// Why an append was not accepted. Such an append has no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum SubmitError {
     /// Too many appends wait for an answer.
@@ -77,25 +77,25 @@ pub enum SubmitError {
     TooLarge {
         /// The name of the limit.
         what: &'static str,
-        /// The append's value.
+        /// The size or count that exceeds the limit.
         value: usize,
         /// The limit.
         limit: usize,
     },
-    /// This incarnation of the engine was evicted, and nothing of it is ordered any more.
+    /// This incarnation of the engine was evicted, so the sequencer orders none of its appends any more.
     #[error("this engine was evicted from the log")]
     Evicted,
 }
 
 /// The appends of one incarnation of an engine that have no answer yet.
 ///
-/// - An append is answered by its own record when that is applied, or by a verdict of the current epoch.
-/// - A verdict may be based on another record: the winner of a conflict, a new safe point, or an eviction. It
-///   becomes the answer once that record is applied. Until then, the record may still be lost, and the
-///   verdict with it.
-/// - When an epoch ends, its verdicts do not count any more. Once the opening record of the next epoch is
-///   applied, all appends without an answer are sent again, in the order of their local ids. The log does not
-///   have them: otherwise, their records would have answered them.
+/// - An append is answered by its own record when that is applied, or by a refusal of the current epoch.
+/// - A refusal may be based on another record: the winner of a conflict, a new safe point, or an eviction.
+///   Such a refusal becomes the answer once that record is applied. Until then, the record may still be lost,
+///   which would make the refusal wrong.
+/// - When an epoch ends, its refusals no longer count. Once the opening record of the next epoch is applied,
+///   all appends without an answer are sent again, in the order of their local ids. The log does not have
+///   them: otherwise, their records would have answered them.
 #[derive(Debug)]
 pub struct Submissions {
     engine: NodeId,
@@ -115,7 +115,7 @@ pub struct Submissions {
     /// winner is applied.
     losers: BinaryHeap<Reverse<(SeqNum, u64)>>,
     /// The local ids of appends that were refused because of a safe point or an eviction. They wait until the
-    /// record of that is applied. There are few of them.
+    /// record of that safe point or eviction is applied. There are few such appends.
     refused: Vec<u64>,
     /// The answers that the caller has not taken yet.
     answers: VecDeque<Answer>,
@@ -136,20 +136,21 @@ struct Pending {
     /// The whole message. The epoch is written into it when it is sent.
     message: Vec<u8>,
     state: State,
-    /// The next pause, if the sequencer has no room.
+    /// How long to pause if the sequencer has no room for the append.
     pause_ns: u64,
 }
 
+/// Where an append without an answer stands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     /// The append has to be sent.
     Waiting,
-    /// The append was sent in this epoch, on this lane.
+    /// The append was sent in the current epoch, on the current lane.
     Sent,
     /// The append is sent again at this time, in ns.
     Paused(u64),
     /// The append was refused. The answer waits for another record.
-    Judged(Refusal),
+    Refused(Refusal),
 }
 
 impl Submissions {
@@ -181,7 +182,7 @@ impl Submissions {
             return Err(SubmitError::Evicted);
         }
 
-        check(append)?;
+        check_size(append)?;
         // An answered append keeps its entry in `pending` until all older appends are answered, too. So the
         // limit applies to the length of `pending`, which may be more than `unanswered`.
         if self.pending.len() >= IN_FLIGHT_MAX || self.bytes >= IN_FLIGHT_BYTES_MAX {
@@ -221,7 +222,7 @@ impl Submissions {
         self.is_evicted
     }
 
-    /// Enters an epoch. From now on, only verdicts of this epoch count. Nothing is sent before
+    /// Enters an epoch. From now on, only refusals of this epoch count. Nothing is sent before
     /// [`opened`](Self::opened) is called.
     pub fn enter(&mut self, epoch: Epoch) {
         self.epoch = epoch;
@@ -239,8 +240,8 @@ impl Submissions {
         }
 
         for pending in self.pending.iter_mut().flatten() {
-            let is_judged = matches!(pending.state, State::Judged(_));
-            if !is_judged || !broken!(VerdictOutlivesEpoch) {
+            let is_refused = matches!(pending.state, State::Refused(_));
+            if !is_refused || !broken!(VerdictOutlivesEpoch) {
                 pending.state = State::Waiting;
             }
         }
@@ -251,14 +252,15 @@ impl Submissions {
         self.is_open = true;
     }
 
-    /// Whether appends are sent in this epoch yet.
+    /// Whether the opening record of the epoch is applied, so that appends may be sent.
     #[must_use]
     pub const fn is_open(&self) -> bool {
         self.is_open
     }
 
-    /// Notes that there is a new lane to the sequencer of this epoch. Appends may have been lost with the old
-    /// lane, so they are sent again. The sequencer recognises those that it has already.
+    /// Notes that the lane to the sequencer of this epoch was lost, and replaced by a new one. Appends may
+    /// have been lost with the old lane, so they are sent again. The sequencer recognises those that it has
+    /// already.
     pub fn lane_lost(&mut self) {
         self.next_waiting = self.first_pending;
         for pending in self.pending.iter_mut().flatten() {
@@ -268,7 +270,7 @@ impl Submissions {
         }
     }
 
-    /// The next message to send, if there is one. After the caller has sent it, it calls
+    /// The next message to send, if there is one. The caller sends the message, and then calls
     /// [`sent`](Self::sent).
     pub fn next_to_send(&mut self, now_ns: u64) -> Option<&[u8]> {
         if !self.is_open {
@@ -317,7 +319,7 @@ impl Submissions {
         }
     }
 
-    /// Takes the refusal of an append by the sequencer of `epoch`.
+    /// Notes that the sequencer of `epoch` has refused an append.
     pub fn refused(&mut self, epoch: Epoch, local: LocalId, refusal: Refusal, now_ns: u64) {
         if epoch != self.epoch || !self.is_open {
             return;
@@ -339,11 +341,11 @@ impl Submissions {
             Refusal::Conflict { winner, .. }
                 if winner > SeqNum::ZERO && !broken!(LoserBeforeWinner) =>
             {
-                pending.state = State::Judged(refusal);
+                pending.state = State::Refused(refusal);
                 self.losers.push(Reverse((winner, local.0)));
             }
             Refusal::RootGone { .. } | Refusal::Evicted => {
-                pending.state = State::Judged(refusal);
+                pending.state = State::Refused(refusal);
                 self.refused.push(local.0);
             }
             Refusal::Conflict { .. } | Refusal::Gap { .. } | Refusal::Invalid => {
@@ -352,13 +354,14 @@ impl Submissions {
         }
     }
 
-    /// Turns verdicts into answers, if the records on which they are based are applied by now.
+    /// Turns each waiting refusal into an answer, if the record that it is based on is applied by now.
     pub fn settle(&mut self, applied: SeqNum, safe_point: SeqNum) {
         while let Some(Reverse((winner, local))) = self.losers.peek().copied()
             && winner <= applied
         {
             self.losers.pop();
-            if let Some(State::Judged(refusal)) = self.pending_mut(local).map(|found| found.state) {
+            if let Some(State::Refused(refusal)) = self.pending_mut(local).map(|found| found.state)
+            {
                 self.answer(local, Outcome::Refused(refusal));
             }
         }
@@ -368,8 +371,9 @@ impl Submissions {
         for index in (0..self.refused.len()).rev() {
             let local = self.refused[index];
             let state = self.pending_mut(local).map(|found| found.state);
-            if let Some(State::Judged(refusal @ Refusal::RootGone { safe_point: judged })) = state {
-                if judged > safe_point {
+            if let Some(State::Refused(refusal @ Refusal::RootGone { safe_point: awaited })) = state
+            {
+                if awaited > safe_point {
                     continue;
                 }
                 self.answer(local, Outcome::Refused(refusal));
@@ -456,7 +460,7 @@ impl Submissions {
 
 /// Checks the size of an append. The sequencer could not parse one that is too large, and so could not answer
 /// it.
-fn check(append: &NewAppend<'_>) -> Result<(), SubmitError> {
+fn check_size(append: &NewAppend<'_>) -> Result<(), SubmitError> {
     let limit = |what, value, limit| {
         if value > limit { Err(SubmitError::TooLarge { what, value, limit }) } else { Ok(()) }
     };

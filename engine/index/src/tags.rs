@@ -31,14 +31,14 @@ pub struct TagError {
     pub found: u64,
 }
 
-/// How many entries of trimmed records the index forgets for each new entry. The number is more than one, so
-/// the index shrinks while it has such entries.
+/// How many entries of trimmed records the index forgets for each new entry. The number is above one, so the
+/// index shrinks as long as it has entries of trimmed records.
 const FORGOTTEN_PER_ENTRY: usize = 2;
 
 /// Where the records of each tag are.
 ///
-/// The index has all records of the log. It also keeps trimmed ones for a while, so that readers need not ask
-/// a storage node for them. Four positions divide the log:
+/// The index has all applied records that are not trimmed. It also keeps trimmed ones for a while, so that
+/// readers need not ask a storage node for them. Four positions divide the log:
 ///
 /// ```text
 ///  forgotten | to be forgotten | kept for readers | the log | not applied yet
@@ -52,7 +52,7 @@ pub struct TagIndex {
     entries: VecDeque<(SeqNum, Tag)>,
     /// The last applied position.
     applied: SeqNum,
-    /// The log is trimmed up to here, according to the records applied here.
+    /// The log is trimmed up to here, according to the records that this engine has applied.
     log_start: SeqNum,
     /// Readers find no record up to here. If storage nodes have trimmed more of the log than the applied
     /// records say, this may be after `log_start`.
@@ -65,7 +65,7 @@ pub struct TagIndex {
 #[derive(Debug)]
 struct TagRecords {
     /// The place of the last record, plus one. If the tag has begun anew, `seqs` may be longer, because it
-    /// also has records from before that.
+    /// also has the tag's earlier, trimmed records.
     len: u64,
     /// The positions of the records.
     seqs: Seqs,
@@ -79,8 +79,8 @@ enum Seqs {
     Many(Box<Queue>),
 }
 
-/// Positions in a vector. If the first ones are removed, they stay in the vector for a while, because it
-/// costs time to move the others.
+/// A queue of positions. Those that are removed from the front stay in the vector for a while, because moving
+/// the others costs time.
 #[derive(Debug)]
 struct Queue {
     seqs: Vec<SeqNum>,
@@ -118,7 +118,7 @@ impl Seqs {
 }
 
 impl TagRecords {
-    /// The records since the tag has last begun anew. The last one has the place `len - 1`.
+    /// The records since the tag last began anew. The last one has the place `len - 1`.
     fn since_begin(&self) -> &[SeqNum] {
         let seqs = self.seqs.as_slice();
         let len = usize::try_from(self.len).unwrap_or(usize::MAX);
@@ -170,7 +170,7 @@ impl TagIndex {
         self.droppable = self.droppable.max(seq.min(self.log_start));
 
         // Of the trimmed entries, the last `kept_max` may stay. This is the index of the one before them.
-        let newest_excess = self.trimmed().checked_sub(kept_max + 1);
+        let newest_excess = self.trimmed_entries().checked_sub(kept_max + 1);
         if let Some((seq, _)) = newest_excess.and_then(|index| self.entries.get(index)) {
             self.droppable = self.droppable.max(*seq);
         }
@@ -183,7 +183,7 @@ impl TagIndex {
         self.index_start = self.index_start.max(seq.min(self.applied));
     }
 
-    /// The log begins after this position, according to the records applied here.
+    /// The log begins after this position, according to the records that this engine has applied.
     #[must_use]
     pub const fn log_start(&self) -> SeqNum {
         self.log_start
@@ -226,7 +226,7 @@ impl TagIndex {
         seqs.get(seqs.len().checked_sub(from_end)?).copied()
     }
 
-    /// The tag's length, as the conditions of appends mean it: the place of its last record, plus one. 0: the
+    /// The tag's length, as the conditions of appends use it: the place of its last record, plus one. 0: the
     /// tag has no record, or all of them are trimmed.
     #[must_use]
     pub fn len(&self, tag: Tag) -> u64 {
@@ -238,7 +238,7 @@ impl TagIndex {
     /// are only the records since then.
     #[must_use]
     pub fn seqs(&self, tag: Tag) -> &[SeqNum] {
-        self.later(self.tags.get(&tag).map_or(&[], TagRecords::since_begin))
+        self.findable(self.tags.get(&tag).map_or(&[], TagRecords::since_begin))
     }
 
     /// The number of tags.
@@ -250,11 +250,11 @@ impl TagIndex {
     /// The number of places that the records of the log have in all tags.
     #[must_use]
     pub fn place_count(&self) -> u64 {
-        (self.entries.len() - self.trimmed()) as u64
+        (self.entries.len() - self.trimmed_entries()) as u64
     }
 
     /// How many entries of the index are of trimmed records.
-    fn trimmed(&self) -> usize {
+    fn trimmed_entries(&self) -> usize {
         self.entries.partition_point(|(seq, _)| *seq <= self.log_start)
     }
 
@@ -289,17 +289,17 @@ impl TagIndex {
         Ok(())
     }
 
-    /// All records of the tag that the index has, also those from before the tag has begun anew.
+    /// All records of the tag that the index has, including those from before the tag began anew.
     fn all(&self, tag: Tag) -> &[SeqNum] {
-        self.later(self.tags.get(&tag).map_or(&[], |records| records.seqs.as_slice()))
+        self.findable(self.tags.get(&tag).map_or(&[], |records| records.seqs.as_slice()))
     }
 
     /// The positions in `seqs` that readers may find.
-    fn later<'a>(&self, seqs: &'a [SeqNum]) -> &'a [SeqNum] {
+    fn findable<'a>(&self, seqs: &'a [SeqNum]) -> &'a [SeqNum] {
         &seqs[seqs.partition_point(|seq| *seq <= self.index_start)..]
     }
 
-    /// Forgets up to `max` entries, the oldest first, as far as it may.
+    /// Forgets up to `max` droppable entries, the oldest first.
     fn forget(&mut self, max: usize) {
         for _ in 0..max {
             let Some((seq, tag)) = self.entries.front().copied() else { return };
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn places_go_on_if_the_first_records_of_a_tag_are_trimmed() {
+    fn places_keep_counting_if_the_first_records_of_a_tag_are_trimmed() {
         let mut index = TagIndex::default();
         index.apply(SeqNum(40), [TagPlace::new(Tag(1), 7)].into_iter()).unwrap();
         index.apply(SeqNum(41), [TagPlace::new(Tag(1), 8)].into_iter()).unwrap();
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_names_a_tag_twice_stands_in_it_once() {
+    fn a_record_that_names_a_tag_twice_has_one_place_in_it() {
         let mut index = TagIndex::default();
         let twice = [TagPlace::new(Tag(1), 0), TagPlace::new(Tag(1), 0)];
         index.apply(SeqNum(1), twice.into_iter()).unwrap();

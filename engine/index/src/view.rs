@@ -1,5 +1,5 @@
 //! The log as an engine sees it. Records that arrive are held back until they are committed, and are then
-//! *applied*: from there on, readers find them.
+//! *applied*: from then on, readers find them.
 
 use halfmoon_wire::{
     DecodeError, Epoch, EpochStart, NodeId, RecordKind, RecordRef, Records, SafePoint, SeqNum,
@@ -21,8 +21,8 @@ pub struct Limits {
     /// The most bytes of records in memory, both applied ones and those that are held back. Older records are
     /// read from storage nodes.
     pub cache_bytes: usize,
-    /// The most bytes of records that are held back. There are more only if the log has lost its quorum, or
-    /// if watermarks do not arrive. Further records are refused then.
+    /// The most bytes of records that are held back. Further records are refused. The limit is reached only
+    /// if the log has lost its quorum, or if watermarks do not arrive.
     pub held_bytes: usize,
     /// The most entries of trimmed records in the index.
     pub trimmed_places: usize,
@@ -30,7 +30,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        // The entries of trimmed records take about 100 MB.
+        // At this limit, the entries of trimmed records take about 100 MB.
         Self { cache_bytes: 64 << 20, held_bytes: 128 << 20, trimmed_places: 1 << 20 }
     }
 }
@@ -46,7 +46,7 @@ pub struct View {
     limits: Limits,
     /// The current epoch.
     epoch: Epoch,
-    /// The position of its opening record.
+    /// The position of the current epoch's opening record.
     opening: SeqNum,
     commit: Commit,
     /// The records in memory.
@@ -87,7 +87,7 @@ pub struct Progress {
 /// The reason why an epoch was not entered.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum EnterError {
-    /// The view is in a later epoch. The sequencer is deposed, and does not know it yet.
+    /// The view is in a later epoch. So the sequencer of this epoch is deposed, and does not know it yet.
     #[error("epoch {found} is over, epoch {current} has begun")]
     Old {
         /// The view's epoch.
@@ -95,8 +95,8 @@ pub enum EnterError {
         /// The epoch that was to be entered.
         found: Epoch,
     },
-    /// The epoch begins at a position that is already applied. So its log lacks committed records, or it
-    /// begins twice.
+    /// The epoch begins at a position that is already applied, so its log lacks committed records. Or the
+    /// view has entered the same epoch before, with another opening position.
     #[error(
         "epoch {epoch} begins at {opening}, but {applied} records are committed and applied: the \
          log is not the one this engine has seen"
@@ -111,10 +111,10 @@ pub enum EnterError {
     },
 }
 
-/// The reason why a record that has arrived was refused. The view keeps those before it.
+/// Why the view has refused a record. The view keeps the records before that one.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StreamError {
-    /// The records are of the log of another epoch.
+    /// The records belong to the log of another epoch.
     #[error("records of epoch {found} in epoch {current}")]
     OtherEpoch {
         /// The view's epoch.
@@ -122,7 +122,7 @@ pub enum StreamError {
         /// The epoch of the records.
         found: Epoch,
     },
-    /// Records are missing, or a record has another position than the one where it stands.
+    /// A record does not have the position that comes next, for example because records are missing.
     #[error("position {expected} comes next, not {found}")]
     Gap {
         /// The position that comes next.
@@ -130,7 +130,7 @@ pub enum StreamError {
         /// The position that was found.
         found: SeqNum,
     },
-    /// A record has an epoch that cannot stand at its position.
+    /// The epoch of a record is not possible at its position.
     #[error("the record at {seq} is of epoch {found}")]
     WrongEpoch {
         /// The position of the record.
@@ -138,7 +138,7 @@ pub enum StreamError {
         /// The epoch of the record.
         found: Epoch,
     },
-    /// The first record of the epoch is no opening record.
+    /// The first record of the epoch is not an opening record, or a later one is.
     #[error("the record at {seq} does not open the epoch that begins there")]
     NotOpening {
         /// The position of the record.
@@ -174,7 +174,7 @@ pub enum ApplyError {
 }
 
 impl View {
-    /// A view of a log of which nothing is known.
+    /// Creates a view that knows nothing of the log yet.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         Self {
@@ -233,8 +233,8 @@ impl View {
     }
 
     /// Notes that the log is trimmed up to `log_start`. If the view has applied nothing yet, it skips the
-    /// trimmed part. Otherwise, it has to go on from where it is. Returns false if it cannot, because its
-    /// next record is trimmed.
+    /// trimmed part. Otherwise, it has to go on from where it is. Returns whether the view can go on: `false`
+    /// means that the next record that it needs is trimmed.
     pub fn skip_trimmed(&mut self, log_start: SeqNum) -> bool {
         if self.is_fresh() && self.end < log_start {
             self.tags.restart_after(log_start);
@@ -395,8 +395,8 @@ impl View {
         Ok(Progress { applied, more: self.tags.applied() < until })
     }
 
-    /// Drops the oldest applied records from memory if there are more than the limit. The index may then
-    /// forget those that are trimmed.
+    /// Drops the oldest applied records from memory if the cache is over its limit. The index may then forget
+    /// those of the dropped records that are trimmed.
     pub fn trim_cache(&mut self) {
         self.store.drop_oldest(self.limits.cache_bytes, self.applied());
         let dropped = self.store.first().prev();

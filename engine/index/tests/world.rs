@@ -1,7 +1,8 @@
 //! An engine in a small cluster, where messages and failures come in a random order. The tests check that the
-//! engine applies only committed records, and that each append gets one answer, which is true.
+//! engine applies only committed records, and that each append gets exactly one answer, which agrees with the
+//! committed log.
 //!
-//! Each epoch has a sequencer of its own. The earlier ones go on as if nothing had happened.
+//! Each epoch has a sequencer of its own. The sequencers of earlier epochs go on as if nothing had happened.
 #![allow(missing_docs, reason = "tests")]
 #![allow(clippy::cast_possible_truncation, clippy::unwrap_used, reason = "tests")]
 
@@ -69,12 +70,12 @@ struct World {
     to_sequencer: Vec<Vec<u8>>,
     /// The watermarks that are under way to the engine: the epoch, the node, and the number of records.
     watermarks: Vec<(u64, usize, usize)>,
-    /// The last watermark that each node has published in each epoch, delivered or not.
+    /// The last watermark that was published, delivered or not, by epoch and node.
     published: BTreeMap<(u64, usize), usize>,
-    /// The committed log, with which the engine is compared. What two nodes have flushed in the same epoch is
-    /// committed, if they have flushed the opening record of this epoch, too.
-    truth: Vec<TestRecord>,
-    /// The number of appends. It is also the token of the last one.
+    /// The committed log, with which the engine is compared. A record is committed once two nodes have
+    /// flushed it in the same epoch, and have flushed that epoch's opening record, too.
+    committed: Vec<TestRecord>,
+    /// The number of appends so far, which is also the token of the last one.
     submitted: u64,
     answers: BTreeMap<u64, Outcome>,
 }
@@ -116,7 +117,7 @@ impl World {
             to_sequencer: Vec::new(),
             watermarks: Vec::new(),
             published: BTreeMap::new(),
-            truth: Vec::new(),
+            committed: Vec::new(),
             submitted: 0,
             answers: BTreeMap::new(),
         };
@@ -130,7 +131,8 @@ impl World {
         self.sequencers.len() - 1
     }
 
-    /// Begins an epoch. All nodes but `absent` promise it, and the best of their logs becomes its log.
+    /// Begins an epoch. All nodes but `absent` promise it, and one of their logs becomes its log: the one
+    /// whose last record has the highest epoch, and of those the longest.
     fn new_epoch(&mut self, absent: usize) {
         let epoch = self.sequencers.len() as u64 + 1;
         let present: Vec<_> = (0..3).filter(|node| *node != absent).collect();
@@ -250,8 +252,8 @@ impl World {
         self.turn();
     }
 
-    /// A node takes one more record of its epoch. If it may `join` a later epoch, it does that instead: it
-    /// compares its log with that of the epoch, and drops what differs.
+    /// A node flushes one more record of its epoch. With `join`, a node that is not in the latest epoch joins
+    /// it instead: the node compares its log with that of the epoch, and drops what differs.
     fn flush(&mut self, node: usize, join: bool) {
         let latest = self.sequencers.last().unwrap();
         let state = &mut self.nodes[node];
@@ -269,11 +271,11 @@ impl World {
 
         self.watermarks.push((state.epoch, node, state.log.len()));
         self.published.insert((state.epoch, node), state.log.len());
-        self.see_truth();
+        self.update_committed();
     }
 
     /// Finds out what is committed now. What was committed before must not change.
-    fn see_truth(&mut self) {
+    fn update_committed(&mut self) {
         for sequencer in &self.sequencers {
             let mark = |node| self.published.get(&(sequencer.epoch, node)).copied();
             let mut ends: Vec<_> = (0..3).filter_map(mark).collect();
@@ -283,10 +285,10 @@ impl World {
             };
 
             let log = &sequencer.log[..end];
-            let common = log.len().min(self.truth.len());
-            assert_eq!(log[..common], self.truth[..common], "the world itself is sound");
-            if log.len() > self.truth.len() {
-                self.truth = log.to_vec();
+            let common = log.len().min(self.committed.len());
+            assert_eq!(log[..common], self.committed[..common], "the committed log has changed");
+            if log.len() > self.committed.len() {
+                self.committed = log.to_vec();
             }
         }
     }
@@ -304,13 +306,17 @@ impl World {
 
     /// Runs a turn of the engine, and checks what it applies and answers.
     fn turn(&mut self) {
-        let truth = &self.truth;
+        let committed = &self.committed;
         let submissions = &mut self.submissions;
         self.view
             .apply(usize::MAX, |record| {
                 let at = record.seq().0 as usize - 1;
-                assert!(at < truth.len(), "{} is applied and not committed", record.seq());
-                assert_eq!(record.bytes(), truth[at].bytes, "another record was committed there");
+                assert!(at < committed.len(), "{} is applied and not committed", record.seq());
+                assert_eq!(
+                    record.bytes(),
+                    committed[at].bytes,
+                    "another record was committed there"
+                );
                 submissions.applied(record);
             })
             .unwrap();
@@ -333,16 +339,16 @@ impl World {
     /// Checks that an answer agrees with the committed log.
     fn check(&self, answer: Answer) {
         match answer.outcome {
-            Outcome::At(seq) => assert_eq!(self.truth[seq.0 as usize - 1].local, answer.token),
+            Outcome::At(seq) => assert_eq!(self.committed[seq.0 as usize - 1].local, answer.token),
             Outcome::Refused(Refusal::Conflict { winner, .. }) => {
                 assert!(winner <= self.view.applied(), "the winner cannot be read yet");
-                assert!(self.truth[winner.0 as usize - 1].step.is_some());
+                assert!(self.committed[winner.0 as usize - 1].step.is_some());
             }
             Outcome::Refused(other) => panic!("{other:?}"),
         }
     }
 
-    /// Makes one of the things happen that can happen. `choice` selects a node or a message.
+    /// Carries out the event that `action` selects. `choice` selects a node or a message.
     fn act(&mut self, action: u8, choice: u8) {
         let choice = usize::from(choice);
         match action {
@@ -359,7 +365,7 @@ impl World {
         }
     }
 
-    /// Lets everything work again, and checks that all appends are answered.
+    /// Ends all failures, and checks that all appends are answered.
     fn settle(&mut self) {
         self.new_epoch(2);
         self.connect();
@@ -378,7 +384,7 @@ impl World {
         assert_eq!(self.submissions.unanswered(), 0, "an append was forgotten");
         assert_eq!(self.answers.len() as u64, self.submitted);
         for (local, outcome) in &self.answers {
-            let count = self.truth.iter().filter(|record| record.local == *local).count();
+            let count = self.committed.iter().filter(|record| record.local == *local).count();
             let expected = usize::from(matches!(outcome, Outcome::At(_)));
             assert_eq!(count, expected, "append {local} ended as {outcome:?}");
         }

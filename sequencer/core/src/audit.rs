@@ -1,5 +1,5 @@
-//! Checks the rules of an ordered log, record by record. It shares no code with the part that orders records,
-//! so it also finds the mistakes of that part.
+//! Checks the rules of an ordered log, record by record. The audit shares no code with the module that orders
+//! records, so it also finds that module's mistakes.
 
 use halfmoon_wire::limits::CLOCK_WRONG_NS;
 use halfmoon_wire::{
@@ -10,7 +10,7 @@ use thiserror::Error;
 
 /// The check of a log, from its first record on.
 ///
-/// It keeps the id of each record and the end of each tag, so its memory grows with the log.
+/// The audit keeps the id of each record and the end of each tag, so its memory grows with the log.
 #[derive(Debug, Default)]
 pub struct LogAudit {
     /// The record before the one that is checked.
@@ -61,7 +61,7 @@ pub struct LogCounts {
     pub tags: u64,
 }
 
-/// An error in a record.
+/// An error in a record. The comment of each variant but the last states the rule that the record breaks.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum LogFlaw {
     /// Positions are dense.
@@ -81,11 +81,11 @@ pub enum LogFlaw {
     /// An epoch begins with its opening record, and has only one.
     #[error("the opening record of its epoch is missing, or is not the first of it")]
     Opening,
-    /// A time stamp may only decrease when a wrong clock is corrected, and then by more than
+    /// A timestamp may only decrease when a wrong clock is corrected, and then by more than
     /// [`CLOCK_WRONG_NS`]. After a smaller correction, the time in the log stands still instead.
     #[error(
-        "its time stamp is {ns} ns before that of the record before it, too little for a clock that \
-             was put right"
+        "its timestamp is {ns} ns lower than that of the previous record, which is too little for the \
+         correction of a wrong clock"
     )]
     TimeWentBack {
         /// The difference.
@@ -111,7 +111,7 @@ pub enum LogFlaw {
         /// The id.
         local: u64,
     },
-    /// Nothing of an engine's incarnation is ordered after the record that evicts it.
+    /// No append of an engine's incarnation is ordered after the record that evicts the incarnation.
     #[error("incarnation {incarnation} of engine {engine} was evicted before")]
     AfterEviction {
         /// The engine.
@@ -119,7 +119,7 @@ pub enum LogFlaw {
         /// The incarnation of the engine.
         incarnation: Incarnation,
     },
-    /// No append of a root that started below the safe point is taken.
+    /// No append is ordered whose root started below the safe point.
     #[error("its root started at {horizon}, below the safe point {safe_point}")]
     BelowSafePoint {
         /// The initial cursor of the root.
@@ -188,7 +188,7 @@ impl LogAudit {
         self.previous.map_or(SeqNum::ZERO, |previous| previous.seq)
     }
 
-    /// Checks the position, the epoch and the time stamp of a record.
+    /// Checks the position, the epoch and the timestamp of a record.
     fn check_order(&mut self, record: RecordRef<'_>, flaw: &mut impl FnMut(LogFlaw)) {
         let (seq, epoch, time_ns) = (record.seq(), record.epoch(), record.time_ns());
         let is_opening = record.kind() == RecordKind::Open;
@@ -287,7 +287,7 @@ mod tests {
         Origin { engine: NodeId(1), incarnation: Incarnation(1), local: LocalId(1) };
 
     impl TestLog {
-        /// Adds a sound record without tags, after `change` has changed it.
+        /// Adds a record. It begins as a valid record without tags, and `change` may then alter it.
         fn add(&mut self, change: impl FnOnce(&mut NewRecord<'_>)) {
             self.last += 1;
             let mut record = NewRecord {

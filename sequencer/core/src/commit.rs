@@ -2,7 +2,7 @@
 
 use halfmoon_wire::{NodeId, SeqNum};
 
-/// How far a member is with the log.
+/// How far a member has flushed or folded the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemberProgress {
     /// The storage node.
@@ -42,8 +42,8 @@ impl Commit {
     /// Notes a watermark: up to `watermark`, the node has flushed the log of this epoch. The caller drops
     /// watermarks of older epochs, because they say nothing about this log.
     ///
-    /// `tail` is the last position that was ordered. A watermark beyond it has no effect, nor has one of a
-    /// node that is not a member. Returns the committed position if it grew.
+    /// `tail` is the last position that was ordered. A watermark is ignored if it is beyond `tail`, or if its
+    /// node is not a member. Returns the committed position if it grew.
     pub fn note_watermark(
         &mut self,
         node: NodeId,
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(note(one, 9), None, "one node is no quorum");
         assert_eq!(note(two, 9), None, "the opening record is at 10");
         assert_eq!(note(two, 12), None, "only one node has the opening record");
-        assert_eq!(note(stranger, 12), None, "this node is no member");
+        assert_eq!(note(stranger, 12), None, "this node is not a member");
         assert_eq!(note(three, 101), None, "this position was not ordered");
         assert_eq!(note(three, 11), Some(SeqNum(11)));
         assert_eq!(note(three, 10), None, "a lower watermark changes nothing");

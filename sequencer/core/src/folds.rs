@@ -7,7 +7,8 @@ use crate::commit::{MemberProgress, reached_by_quorum};
 /// The last report of each member in one epoch.
 #[derive(Clone, Debug)]
 pub struct Folds {
-    /// The position is 0 for a member that copies the state or has not reported yet.
+    /// How far each member has folded the log. The position is 0 for a member that is copying the state, or
+    /// has not reported yet.
     members: Vec<MemberProgress>,
 }
 
@@ -32,7 +33,7 @@ impl Folds {
         self.members.iter().map(|member| member.reached).min().unwrap_or_default()
     }
 
-    /// The position up to which a quorum has folded the log. No node needs the log before it any more.
+    /// The position up to which a quorum has folded the log. The log may be trimmed up to there.
     #[must_use]
     pub fn by_quorum(&self) -> SeqNum {
         if broken!(FoldedByOne) {

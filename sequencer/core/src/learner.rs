@@ -4,8 +4,8 @@
 //! A [`Learner`] keeps records in two forms: as bytes in a [`Window`], and as entries in the *tables* of an
 //! [`Order`], by which appends are judged.
 //!
-//! A standby may know more than the cluster keeps, because the last records of a sequencer that died may be
-//! on no storage node. So only committed records are in the tables, and later records are kept as bytes. When
+//! A standby may have records that the cluster has lost: the last records of a sequencer that died may be on
+//! no storage node. So only committed records are in the tables, and later records are kept as bytes. When
 //! the standby takes over, the recovery chooses a log, and [`Learner::follow_log`] drops all records that are
 //! not in it.
 
@@ -17,7 +17,7 @@ use crate::window::Window;
 /// At most this many bytes of the window are parsed at once.
 const SPAN_BYTES: usize = 256 * 1024;
 
-/// Why a record was not accepted. The records before it were.
+/// Why a record was not accepted. The records before it are kept.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LearnError {
     /// The bytes are not a record.
@@ -26,7 +26,7 @@ pub enum LearnError {
     /// The records do not follow each other.
     #[error(transparent)]
     NotALog(#[from] ReplayError),
-    /// The record is of another epoch than the history says.
+    /// The record's epoch is not the one that the log's history has for its position.
     #[error("record {seq} is of another epoch than the history says")]
     HistoryDiffers {
         /// The record.
@@ -41,7 +41,8 @@ pub enum LearnError {
 #[derive(Debug)]
 pub struct Learner {
     window_bytes: usize,
-    /// The starts of the log's epochs, including epochs that have not been reached yet.
+    /// The log's *history*: where each of its epochs starts. This includes epochs that the learner has not
+    /// reached yet.
     history: Vec<EpochStart>,
     /// The tables, which may end before the window does.
     order: Order,
@@ -89,8 +90,8 @@ impl Learner {
         *self = Self { history, ..Self::new(self.window_bytes) };
     }
 
-    /// Follows another log from now on: the one with this history, which ends at `end` or later. Forgets all
-    /// learned records that are not in it, which may be all of them.
+    /// Follows another log from now on: the one with this history, which ends at `end` or later. Forgets the
+    /// learned records that are not in that log. If the tables have such a record, forgets everything.
     pub fn follow_log(&mut self, history: &[EpochStart], end: SeqNum) {
         let agreed = agreement((&self.history, self.end()), (history, end));
         let nothing_stays = self.tables_end() == SeqNum::ZERO && agreed < self.window.start();
@@ -144,7 +145,7 @@ impl Learner {
     }
 
     /// Ends the learning, and begins `epoch` after the learned records, which must all be in the tables.
-    /// Returns the machine that orders for the epoch, the newest records, and the history.
+    /// Returns the [`Order`] of the epoch, the newest records, and the history.
     pub(crate) fn into_epoch(mut self, epoch: Epoch) -> (Order, Window, Vec<EpochStart>) {
         self.order.begin(epoch);
         (self.order, self.window, self.history)

@@ -1,8 +1,8 @@
 //! Knows which engines are alive and which ones inherit from a dead engine, and moves the safe point.
 //!
 //! Each engine reports the least position that its roots still need. The safe point may not pass any of these
-//! positions. When an engine dies, its heirs go on with its roots, and have to report what these need. So the
-//! order of these steps matters. In any other order, a root could be lost:
+//! positions. When an engine dies, its heirs go on with its roots, and have to report what those roots need.
+//! So the following steps must happen in this order. In any other order, a root could be lost:
 //!
 //! 1. The engine's lease ends.
 //! 2. The Evict record is put into the *stream*, the records that the sequencer has ordered and sends out.
@@ -38,7 +38,7 @@ pub struct Leases {
     engines: BTreeMap<NodeId, Lease>,
     /// Incarnations that were replaced by a later one of the same engine, and are not evicted yet.
     replaced: Vec<Replaced>,
-    /// What heirs have inherited. An entry is dropped once the heir's own reports include it.
+    /// What each heir has inherited. An entry is dropped once the heir's own reports include it.
     inherited: BTreeMap<(NodeId, Incarnation), Inherited>,
     /// Whether all living engines inherit from an evicted one, and not only one of them.
     has_several_heirs: bool,
@@ -58,8 +58,8 @@ type LeastNeeded = Option<SeqNum>;
 struct Lease {
     incarnation: Incarnation,
     ends_ns: u64,
-    /// Whether the engine may inherit from others. It may once it has shown in this epoch that it is alive
-    /// and not evicted.
+    /// Whether the engine may inherit from others. First it has to show in this epoch that it is alive and
+    /// not evicted.
     may_inherit: bool,
     needed: LeastNeeded,
     /// The last position that the engine is known to have applied. It needs the log after that.
@@ -135,8 +135,8 @@ impl Leases {
         self.has_several_heirs = true;
     }
 
-    /// Gives a lease to an incarnation that is in the log and not evicted, so that it may own roots. This is
-    /// called at the start of an epoch. The log begins after `start`.
+    /// Gives a lease to an incarnation that is in the log and not evicted, and so may still own roots. The
+    /// sequencer calls this at the start of an epoch. The log begins after `start`.
     ///
     /// What the engine has reported to an earlier sequencer is not known. So its reports only count once it
     /// has applied the epoch's `opening` record.
@@ -221,7 +221,7 @@ impl Leases {
         Ok(())
     }
 
-    /// Ends the lease of an engine that stops. It inherits nothing any more.
+    /// Ends the lease of an engine that is shutting down. The engine inherits nothing any more.
     pub fn note_leaving(&mut self, now_ns: u64, engine: NodeId, incarnation: Incarnation) {
         if let Some(lease) = self.lease_mut(engine, incarnation) {
             lease.ends_ns = now_ns;
@@ -229,8 +229,9 @@ impl Leases {
         }
     }
 
-    /// Notes a turn of the main thread, after its messages are handled. If the turns themselves have stopped
-    /// for a while, the sequencer could not hear the engines. So their leases are prolonged by that time.
+    /// Notes a turn of the main thread, after its messages are handled. If there was no turn for a while, the
+    /// sequencer itself was paused, and could not hear the engines. So their leases are extended by the
+    /// length of the pause.
     pub fn note_turn(&mut self, now_ns: u64) {
         let gap_ns = now_ns.saturating_sub(self.last_turn_ns);
         if gap_ns > self.lease_ns / 4 {
@@ -289,13 +290,14 @@ impl Leases {
             }
             true
         });
+
         let lease = self.engines.get(&evict.engine);
         if let Some(lease) = lease.filter(|lease| is_evicted(evict.engine, lease.incarnation)) {
             needed.push(lease.needed);
             self.engines.remove(&evict.engine);
         }
 
-        // `None` is less than any position: while one report is missing, the others do not count.
+        // `None` is less than any position: if one report is missing, the minimum is `None`, too.
         let Some(needed) = needed.into_iter().min() else { return };
         let evicted_at = if broken!(HeirNotAwaited) { SeqNum::ZERO } else { seq };
         for heir in &evict.heirs {
@@ -434,7 +436,7 @@ mod tests {
         leases
     }
 
-    /// Lets time pass without a pause of the main thread.
+    /// Lets time pass, while the main thread keeps doing its turns.
     fn pass_time(leases: &mut Leases, from_ns: u64, to_ns: u64) {
         (from_ns..=to_ns).step_by(100).for_each(|now_ns| leases.note_turn(now_ns));
     }
@@ -491,19 +493,22 @@ mod tests {
     fn a_report_counts_until_all_heirs_have_applied_the_eviction() {
         let mut leases = leases_of_three();
         assert_eq!(leases.next_eviction(1000), None, "no engine has a lease, so there is no heir");
+
         leases.have_several_heirs();
         pass_time(&mut leases, 0, 900);
         for engine in [ENGINE_B, ENGINE_C] {
             leases.note_report(900, engine, Incarnation(1), SeqNum(200), SeqNum(200)).unwrap();
         }
+
         let heirs = vec![(ENGINE_B, Incarnation(1)), (ENGINE_C, Incarnation(1))];
         let expected = Evict { engine: ENGINE_A, incarnation: Incarnation(1), heirs };
         assert_eq!(leases.next_eviction(1000), Some(expected.clone()));
+
         leases.note_evicted(&expected, SeqNum(201));
         leases.note_report(1001, ENGINE_B, Incarnation(1), SeqNum(201), SeqNum(201)).unwrap();
         assert_eq!(leases.least_needed(), Some(SeqNum(50)), "C has not applied the eviction");
 
-        // B now has to include what C had to include, and what C needed itself.
+        // C dies, too. B inherits what C needed itself, and what C had inherited from A.
         pass_time(&mut leases, 1000, 1900);
         leases.note_report(1900, ENGINE_B, Incarnation(1), SeqNum(203), SeqNum(203)).unwrap();
         let second = leases.next_eviction(1900).unwrap();
@@ -594,12 +599,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_the_sequencer_prolongs_all_leases() {
+    fn a_pause_of_the_sequencer_extends_all_leases() {
         let mut leases = leases_of_three();
         pass_time(&mut leases, 0, 500);
         leases.note_report(60_000, ENGINE_B, Incarnation(1), SeqNum(100), SeqNum(60)).unwrap();
         leases.note_turn(60_000);
         assert_eq!(leases.next_eviction(60_000), None);
+
         pass_time(&mut leases, 60_000, 60_500);
         leases.note_report(60_500, ENGINE_B, Incarnation(1), SeqNum(100), SeqNum(60)).unwrap();
         assert_eq!(leases.next_eviction(60_500), Some(evict(ENGINE_A, 1, ENGINE_B, 1)));
@@ -652,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn the_safe_point_moves_at_times_or_when_it_can_move_far() {
+    fn the_safe_point_moves_periodically_or_when_it_can_move_far() {
         let mut leases = Leases::new(LEASE_NS, 0);
         connect(&mut leases, 0, ENGINE_A, Incarnation(1)).unwrap();
         let report = |leases: &mut Leases, needed| {
@@ -719,8 +725,10 @@ mod tests {
             None,
             "engines may still connect"
         );
+
         let later_ns = LEASE_NS + SAFE_POINT_PERIOD_NS;
         assert_eq!(leases.next_safe_point(later_ns, point(0, 0), log), Some(point(10_000, 0)));
+
         leases.await_engine(ENGINE_A, Incarnation(1), SeqNum(1), SeqNum(0));
         assert_eq!(
             leases.next_safe_point(3 * later_ns, point(0, 0), log),

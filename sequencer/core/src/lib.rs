@@ -1,19 +1,20 @@
 //! The ordering core of the sequencer: appends go in, and one contiguous stream of records comes out. The
 //! package is pure: it does no I/O, and reads no clock.
 //!
-//! - [`order`]: judges appends and gives each record its position.
+//! - [`order`]: judges appends and gives each record its position. It judges them by its *tables*: what it
+//!   knows of the log's tags and engines.
 //! - [`window`]: keeps the newest records. Storage nodes, engines and standbys get their records from there.
 //! - [`leases`]: knows which engines are alive and which ones inherit from a dead engine, and moves the safe
 //!   point.
 //! - [`learner`]: follows a log record by record, for a standby or a recovery.
-//! - [`recovery`]: begins an epoch: chooses the log that counts, and makes the tables from it.
-//! - [`commit`]: knows up to where a quorum of storage nodes has the log.
-//! - [`folds`]: knows up to where storage nodes have folded the log into their state stores, so that it can
-//!   be trimmed.
+//! - [`recovery`]: begins an epoch: chooses the log that the epoch continues, and builds the tables from it.
+//! - [`commit`]: knows how far a quorum of storage nodes has flushed the log.
+//! - [`folds`]: knows how far storage nodes have folded the log into their state stores, and so how far the
+//!   log can be trimmed.
 //! - [`audit`]: checks the rules of an ordered log.
 //! - [`tails`]: answers requests for the end of the log, once it is sure that no later epoch has begun.
 //!
-//! Invariants. Each has tests that fail without it:
+//! The package keeps these invariants. Each has tests that fail if it is broken:
 //!
 //! - **One order.** Positions are dense. A record that is in the stream is never taken back within its epoch.
 //! - **At most once.** If an append of an engine's incarnation is in the log, an append with the same id is

@@ -1,12 +1,13 @@
 //! Judges appends, and gives each record its position in the log.
 //!
-//! An append is judged once, with tables that follow from the log alone. Its record is put into the stream in
-//! the same call, so no position is ever promised and left empty.
+//! An append is judged once, by *tables* of the log's tags and engines. The tables follow from the log alone.
+//! The record is put into the stream in the same call, so no position is ever promised and left empty.
 //!
-//! An append may be refused for its *horizon*, the position at which its root began. If the horizon is below
-//! the safe point, the log may lack what the root would read.
+//! An append may be refused for its *horizon*, the position from which its root needs the log. If the horizon
+//! is below the safe point, the log may lack what the root would read.
 //!
-//! A record has a *place* in each of its tags.
+//! A record has a *position* in the log, and a *place* in each of its tags. The places of a tag are counted
+//! from 0.
 
 use halfmoon_wire::limits::CLOCK_WRONG_NS;
 use halfmoon_wire::{
@@ -22,9 +23,9 @@ use crate::window::Window;
 /// The tables have at most this many engines, including evicted ones.
 pub const ENGINES_MAX: usize = 4096;
 
-/// Once the tables have this many engines, each new one takes the place of an engine whose Evict record is
-/// trimmed. Fewer engines are all kept, because an entry is small. If an evicted engine comes back, it can
-/// then be told so at once.
+/// Once the tables have this many engines, each new one replaces an engine whose Evict record is trimmed.
+/// Below this number, no engine is forgotten, because an entry is small. So an evicted engine that comes back
+/// can be told at once that it was evicted.
 pub const ENGINES_KEPT: usize = 1024;
 
 /// One engine has at most this many incarnations that are not evicted.
@@ -47,7 +48,7 @@ pub enum Verdict {
 /// Why a record of an earlier epoch was not accepted. Its log is damaged.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReplayError {
-    /// The positions of a log are dense.
+    /// A record does not have the next position.
     #[error("the log has record {found} where {expected} belongs")]
     NotContiguous {
         /// The position that is missing.
@@ -55,7 +56,7 @@ pub enum ReplayError {
         /// The position that was found.
         found: SeqNum,
     },
-    /// The epochs of a log only grow.
+    /// A record's epoch is 0, is lower than that of the record before it, or is not lower than the new epoch.
     #[error("record {seq} is of epoch {found}, after one of epoch {before}")]
     EpochWentBack {
         /// The record.
@@ -76,7 +77,7 @@ pub enum ReplayError {
     },
 }
 
-/// The ordering machine of one epoch.
+/// The state machine that orders the appends of one epoch.
 #[derive(Debug)]
 pub struct Order {
     epoch: Epoch,
@@ -85,15 +86,15 @@ pub struct Order {
     last_non_safe_point: SeqNum,
     /// The epoch of the newest record.
     last_epoch: Epoch,
-    /// The time stamp of the newest record.
+    /// The timestamp of the newest record.
     time_ns: u64,
     tags: Tags,
     engines: FxHashMap<NodeId, Engine>,
-    /// Evict records up to here may be forgotten. An engine that has applied the log up to here knows whether
-    /// it was evicted.
+    /// The tables may have forgotten the Evict records up to here. An engine that has applied the log this
+    /// far has seen them, and so knows whether one of them evicts it.
     forgotten_evictions: SeqNum,
-    /// The safe point at the end of the stream, committed or not. Appends are judged by it. That is right,
-    /// because later records are committed only together with the record of the safe point.
+    /// The safe point at the end of the stream, committed or not. Appends are judged by it. That is safe,
+    /// because a later record cannot be committed unless the record of the safe point is.
     latest_safe_point: SafePoint,
     /// The moves of the safe point that are not committed, in order.
     uncommitted: Vec<SafePointMove>,
@@ -130,7 +131,7 @@ struct LiveIncarnation {
 }
 
 impl Order {
-    /// Creates a machine for `epoch` with the tables of an empty log.
+    /// Creates the state machine of `epoch`, with the tables of an empty log.
     #[must_use]
     pub fn new(epoch: Epoch) -> Self {
         Self {
@@ -149,7 +150,7 @@ impl Order {
         }
     }
 
-    /// Sets how many places the log may have.
+    /// Sets how many places the log may have in all of its tags together.
     pub const fn limit_places(&mut self, places_max: u64) {
         self.tags.limit_places(places_max);
     }
@@ -265,8 +266,8 @@ impl Order {
         }
 
         let has_room_for_id = sent.is_none_or(|sent| sent.has_room(append.local));
-        // The engine sends the append again. By then it has applied more of the log, and knows whether it was
-        // evicted.
+        // An incarnation that cannot be admitted yet is told `Overloaded`, so its engine sends the append
+        // again. By then the engine has applied more of the log, and knows whether it was evicted.
         if sent.is_none() && !self.admit(engine, incarnation, SeqNum::ZERO) {
             return Verdict::Refused(Refusal::Overloaded);
         }
@@ -312,7 +313,7 @@ impl Order {
         self.push_own_record(now_ns, RecordKind::Open, &open.to_bytes(), window)
     }
 
-    /// Evicts an incarnation of an engine. Nothing of it is ordered after this record.
+    /// Evicts an incarnation of an engine. None of its appends is ordered after this record.
     pub fn evict(&mut self, now_ns: u64, evict: &Evict, window: &mut Window) -> SeqNum {
         self.note_evict(evict, self.next);
         self.push_own_record(now_ns, RecordKind::Evict, &evict.to_bytes(), window)
@@ -343,8 +344,8 @@ impl Order {
         }
     }
 
-    /// Notes that a storage node has trimmed its log, at least up to `trimmed`. Nodes only trim the log as a
-    /// committed safe point says. So the first safe point that allows this must be committed.
+    /// Notes that a storage node has trimmed its log, at least up to `trimmed`. Nodes trim the log only as
+    /// far as a committed safe point allows. So the first safe point that allows this much must be committed.
     pub(crate) fn note_trimmed(&mut self, trimmed: SeqNum) {
         if self.committed_safe_point.start >= trimmed {
             return;
@@ -366,7 +367,7 @@ impl Order {
         let seq = record.seq();
         if self.last_epoch == Epoch(0) && seq > SeqNum(1) {
             self.next = seq;
-            // Nodes only trim the log as a committed safe point says.
+            // The log before this record is trimmed, which only a committed safe point can have allowed.
             self.committed_safe_point = SafePoint { safe_point: seq, start: seq.prev() };
             self.latest_safe_point = self.committed_safe_point;
             self.forgotten_evictions = seq.prev();
@@ -428,10 +429,11 @@ impl Order {
     }
 
     /// Refuses an append whose root began below the safe point at the end of the stream. It does not matter
-    /// whether that safe point is committed, because later records are committed only together with it.
+    /// whether that safe point is committed, because a later record cannot be committed unless the safe point
+    /// is.
     ///
-    /// A record that belongs to no root has no horizon. But its conditions can only be judged by records that
-    /// are not trimmed.
+    /// A record that belongs to no root has no horizon. But its conditions must not name a position before
+    /// the start of the log, because trimmed records cannot be looked up.
     fn check_horizon(&self, append: &AppendView<'_>) -> Option<Refusal> {
         if broken!(BelowSafePoint) {
             return None;
@@ -445,7 +447,8 @@ impl Order {
             Condition::Length { .. } => false,
         };
 
-        // The engine holds this refusal back until it has applied that safe point, which is committed then.
+        // The engine holds this refusal back until it has applied the safe point. By then, the safe point is
+        // committed.
         let is_refused = append.horizon < least || append.conditions().any(is_below);
         is_refused.then_some(Refusal::RootGone { safe_point })
     }
@@ -462,7 +465,7 @@ impl Order {
         })
     }
 
-    /// Checks the condition number `condition`: that a tag has the length `expected`.
+    /// Checks that a tag has the length `expected`. `condition` is the index of this condition in the append.
     fn check_length(
         &self,
         append: &AppendView<'_>,
@@ -488,7 +491,8 @@ impl Order {
         })
     }
 
-    /// Refuses an append because another record has the place in the tag that it expects to be free.
+    /// Refuses an append that expects this place of a tag to be free. Another record, the *winner*, has the
+    /// place.
     fn refuse_for_winner(&self, condition: u16, state: TagState, place: u64) -> Refusal {
         match self.tags.find_at(state, place) {
             AtPlace::Record(winner) => Refusal::Conflict { condition, winner },
@@ -497,6 +501,7 @@ impl Order {
         }
     }
 
+    /// Notes the id of a replayed append. If its engine sends the append again, it is a duplicate.
     fn note_origin(&mut self, origin: Origin) {
         let engine = self.engines.entry(origin.engine).or_default();
         if origin.incarnation > engine.evicted {
@@ -509,18 +514,18 @@ impl Order {
         applied >= self.forgotten_evictions || broken!(EvictedReturns)
     }
 
-    /// Makes room for another engine, if there are many: forgets the one that was evicted first. Its Evict
-    /// record must be trimmed.
+    /// Makes room for another engine, once there are [`ENGINES_KEPT`]. Forgets the engine that was evicted
+    /// first, provided that its Evict record is trimmed.
     fn make_room_for_engine(&mut self) {
         if self.engines.len() < ENGINES_KEPT {
             return;
         }
 
         let start = self.committed_safe_point.start;
-        let is_over =
+        let is_forgettable =
             |engine: &Engine| engine.incarnations.is_empty() && engine.evicted_at <= start;
-        let over = self.engines.iter().filter(|(_, engine)| is_over(engine));
-        let first = over.map(|(node, engine)| (engine.evicted_at, *node)).min();
+        let forgettable = self.engines.iter().filter(|(_, engine)| is_forgettable(engine));
+        let first = forgettable.map(|(node, engine)| (engine.evicted_at, *node)).min();
         if let Some((evicted_at, node)) = first {
             self.engines.remove(&node);
             self.forgotten_evictions = self.forgotten_evictions.max(evicted_at);
@@ -534,7 +539,7 @@ impl Order {
         engine.evicted_at = seq;
         engine.incarnations.retain(|incarnation| incarnation.number > evict.incarnation);
 
-        // An heir owns roots, so it is known before its first append.
+        // An heir owns roots, so the tables must have it even before its first append.
         for (heir, incarnation) in &evict.heirs {
             let heir = self.engines.entry(*heir).or_default();
             if *incarnation > heir.evicted {
@@ -583,7 +588,7 @@ impl Order {
     }
 }
 
-/// Returns the time stamp of a record at `now_ns`, if the last record has the stamp `last_ns`. Time stamps do
+/// Returns the timestamp of a record at `now_ns`, if the last record has the stamp `last_ns`. Timestamps do
 /// not decrease, unless the last one is so far ahead that its clock was wrong.
 fn stamp(last_ns: u64, now_ns: u64) -> u64 {
     if last_ns.saturating_sub(now_ns) > CLOCK_WRONG_NS { now_ns } else { last_ns.max(now_ns) }

@@ -1,13 +1,13 @@
-//! The start of an epoch. A recovery chooses the log that counts. From this log, it makes the tables by which
-//! appends are judged.
+//! The start of an epoch. A recovery chooses the log that the epoch continues. From this log, it builds the
+//! tables by which appends are judged.
 //!
 //! 1. Storage nodes are *sealed*: each promises the new epoch, and answers with the end of its log. A quorum
 //!    of every member set that may hold committed records has to answer.
 //! 2. The log whose **last record has the highest epoch** is chosen, and of several such logs the longest. A
 //!    log of an older epoch may be longer. But it may have records that were never committed, at positions
 //!    where the chosen log has committed ones.
-//! 3. The log is read, and the tables are made from its records. A standby may have learned a part of the log
-//!    already, which is not read again. What it has learned beyond the log is forgotten.
+//! 3. The log is read, and the tables are built from its records. A standby may have learned a part of the
+//!    log already, which is not read again. What it has learned beyond the log is forgotten.
 //! 4. The opening record of the new epoch is put after the last record. All records before it keep their
 //!    epochs, and are committed together with it.
 
@@ -32,18 +32,17 @@ pub struct SealedLog {
     pub end: SeqNum,
 }
 
-/// Why the answer of a storage node cannot be used. After all errors but [`Self::Deposed`] and
-/// [`Self::HistoryFull`], the lane of the node has to be closed. When the node reconnects, it is sealed
-/// again.
+/// Why the answer of a storage node cannot be used. The caller has to close the node's lane, except after
+/// [`Self::Deposed`] and [`Self::HistoryFull`]. When the node reconnects, it is sealed again.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// Another sequencer has taken over. This one must stop, because nothing that it does can count.
-    #[error("storage has promised to epoch {promised}: another sequencer has taken over")]
+    /// Another sequencer has taken over. This one must stop, because it can commit nothing any more.
+    #[error("a storage node has promised epoch {promised}: another sequencer has taken over")]
     Deposed {
         /// The higher epoch.
         promised: Epoch,
     },
-    /// The log has as many epochs as it may have in the part that is not trimmed.
+    /// The part of the log that is not trimmed has reached the limit on the number of epochs.
     #[error("the log has {HISTORY_MAX} epochs since it was trimmed, the most that it may have")]
     HistoryFull,
     /// The answer contradicts itself.
@@ -53,7 +52,7 @@ pub enum RecoveryError {
         node: NodeId,
     },
     /// The node did not send records that it said it has.
-    #[error("storage node {node} has no record {from} to give, although its log ends at {end}")]
+    #[error("storage node {node} did not send record {from}, although its log ends at {end}")]
     Missing {
         /// The node.
         node: NodeId,
@@ -85,8 +84,8 @@ pub enum RecoveryError {
         /// The node.
         node: NodeId,
     },
-    /// A record is of another epoch than the history says.
-    #[error("record {seq} on storage node {node} is of an epoch that its history does not tell")]
+    /// A record's epoch is not the one that the node's history has for its position.
+    #[error("record {seq} on storage node {node} has an epoch that contradicts the node's history")]
     HistoryDiffers {
         /// The node.
         node: NodeId,
@@ -209,7 +208,7 @@ impl Recovery {
     pub fn note_lost(&mut self, node: NodeId) -> Result<(), RecoveryError> {
         self.sealed.remove(&node);
         if let Some(reading) = self.reading.take_if(|reading| reading.node == node) {
-            // What was read is kept, up to where the next log agrees with it.
+            // The records that were read are kept, as far as the next chosen log agrees with them.
             self.learned = Some(reading.learner);
         }
         self.choose_log()
@@ -271,7 +270,8 @@ impl Recovery {
         let Reading { node: source, learner, known_before, .. } = reading;
         let (mut order, mut window, mut history) = learner.into_epoch(self.epoch);
 
-        // The tables may have been made before the log was trimmed.
+        // The tables may be older than the last trim of the log. If the history does not begin at position 1,
+        // the log was trimmed at least up to the start of its oldest epoch.
         if let Some(oldest) = history.first().filter(|oldest| oldest.first > SeqNum(1)) {
             order.note_trimmed(oldest.first);
         }

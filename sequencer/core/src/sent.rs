@@ -1,7 +1,7 @@
 //! The set of appends of one engine incarnation that are in the log.
 //!
-//! It is an exact set. The highest id would not be enough, because a refused append leaves a gap, which the
-//! same append may fill when it is sent again.
+//! The sequencer finds duplicates with this set. Remembering the highest id would not be enough: a refused
+//! append leaves a gap, which the same append may fill when it is sent again.
 
 use std::collections::VecDeque;
 
@@ -33,8 +33,8 @@ struct Chunk {
     words: [u64; CHUNK_WORDS],
 }
 
-/// The place of the bit that stands for an id.
-struct BitPlace {
+/// Where the bit of an id is.
+struct BitAddress {
     /// The number of the chunk.
     chunk: u64,
     /// The index of the word in the chunk.
@@ -53,17 +53,17 @@ impl SentIds {
             return self.chunks.back().is_some_and(|last| last.highest() >= id.0);
         }
 
-        let place = BitPlace::of(id);
+        let address = BitAddress::of(id);
         let found = match self.chunks.back() {
-            Some(last) if last.number == place.chunk => Some(last),
-            _ => self.find_chunk(place.chunk).ok().and_then(|index| self.chunks.get(index)),
+            Some(last) if last.number == address.chunk => Some(last),
+            _ => self.find_chunk(address.chunk).ok().and_then(|index| self.chunks.get(index)),
         };
-        found.is_some_and(|chunk| chunk.words[place.word] & place.mask != 0)
+        found.is_some_and(|chunk| chunk.words[address.word] & address.mask != 0)
     }
 
     /// Whether there is room for the id.
     pub(crate) fn has_room(&self, id: LocalId) -> bool {
-        self.chunks.len() < SENT_CHUNKS_MAX || self.find_chunk(BitPlace::of(id).chunk).is_ok()
+        self.chunks.len() < SENT_CHUNKS_MAX || self.find_chunk(BitAddress::of(id).chunk).is_ok()
     }
 
     /// Notes that the append is in the log.
@@ -72,16 +72,16 @@ impl SentIds {
             return;
         }
 
-        let place = BitPlace::of(id);
-        let index = match self.find_chunk(place.chunk) {
+        let address = BitAddress::of(id);
+        let index = match self.find_chunk(address.chunk) {
             Ok(index) => index,
             Err(index) => {
-                let chunk = Chunk { number: place.chunk, words: [0; CHUNK_WORDS] };
+                let chunk = Chunk { number: address.chunk, words: [0; CHUNK_WORDS] };
                 self.chunks.insert(index, chunk);
                 index
             }
         };
-        self.chunks[index].words[place.word] |= place.mask;
+        self.chunks[index].words[address.word] |= address.mask;
     }
 
     /// Notes that all ids up to `up_to` are answered. A lower limit than before has no effect.
@@ -114,7 +114,7 @@ impl Chunk {
     }
 }
 
-impl BitPlace {
+impl BitAddress {
     fn of(id: LocalId) -> Self {
         let bit = id.0 % CHUNK_IDS;
         let word = usize::try_from(bit / 64).unwrap_or(0);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_never_says_what_is_answered_runs_out_of_room() {
+    fn an_engine_that_never_reports_what_is_answered_runs_out_of_room() {
         let mut ids = SentIds::default();
         for chunk in 0..SENT_CHUNKS_MAX as u64 {
             let id = LocalId(chunk * CHUNK_IDS + 1);

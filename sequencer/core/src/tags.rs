@@ -1,4 +1,4 @@
-//! The tables of tags: for each tag of the log, its length, its last record, and the way back to its earlier
+//! The tables of tags: for each tag of the log, its length, its last record, and links back to its earlier
 //! records.
 //!
 //! A record has a *place* in each of its tags. Each place has a *link* to the place before it in the same
@@ -11,16 +11,15 @@ use std::collections::VecDeque;
 use halfmoon_wire::{SeqNum, Tag, broken};
 use rustc_hash::FxHashMap;
 
-/// The most places in tags that the log may have, if nothing else is configured. A record has one in each of
-/// its tags. Places of trimmed records do not count.
+/// The default limit on the number of places in all tags together. Places of trimmed records do not count.
 pub const PLACES_MAX_DEFAULT: u64 = 1 << 26;
 
 /// Bytes of memory that one place may take, here or in the index of an engine. This estimate assumes that
 /// most tags have one record, and that the hash tables are at least half full.
 pub const PLACE_BYTES: u64 = 96;
 
-/// For each new place, this many places of trimmed records are removed. So the table does not grow while it
-/// still has places of trimmed records.
+/// For each new place, this many places of trimmed records are removed. So the tables do not grow while they
+/// still have places of trimmed records.
 const FORGOTTEN_PER_PLACE: usize = 2;
 
 /// A shard with at least this capacity gives memory back once it is less than an eighth full.
@@ -32,7 +31,8 @@ const SHRINK_FROM: usize = 1024;
 /// refusal names that record, unless it is further back than this.
 pub const CONFLICT_REACH_MAX: u64 = 1 << 16;
 
-/// The table is split into shards, because a growing shard stops the ordering thread while it is copied.
+/// The number of shards of the table of tags. A hash map that grows is copied, which stops the ordering
+/// thread. Shards keep each such stop short.
 const SHARDS: usize = 256;
 
 const LINKS_PER_CHUNK: usize = 4096;
@@ -61,7 +61,7 @@ pub(crate) struct TagState {
     link: u64,
 }
 
-/// The place of a record in one tag, with the way to the place before it.
+/// The place of a record in one tag, with a link to the place before it.
 #[derive(Clone, Copy, Debug)]
 struct Link {
     seq: SeqNum,
@@ -110,6 +110,7 @@ impl Tags {
         TableSizes { tags: self.len, places: self.next_link - self.first_link }
     }
 
+    /// The end of a tag. `None` if the tag has no record, or only trimmed ones.
     pub(crate) fn find(&self, tag: Tag) -> Option<TagState> {
         let state = self.shards[shard_of(tag)].get(&tag.0).copied();
         state.filter(|state| state.last > self.start)
@@ -213,6 +214,7 @@ impl Tags {
         self.link(self.first_link).filter(|link| link.seq <= self.start)
     }
 
+    /// The link with this index, unless it was removed.
     fn link(&self, index: u64) -> Option<Link> {
         if index < self.first_link {
             return None;
@@ -236,8 +238,8 @@ impl Tags {
     }
 }
 
-/// Returns the index of a tag's shard. A tag is a hash, so its first byte will do. The map in each shard uses
-/// other bits.
+/// Returns the index of a tag's shard. A tag is a hash, so its first byte will do. The map within a shard
+/// depends on other bits of the tag.
 const fn shard_of(tag: Tag) -> usize {
     tag.0.to_be_bytes()[0] as usize
 }

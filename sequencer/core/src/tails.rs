@@ -18,12 +18,13 @@ pub const REQUESTS_MAX: usize = 1 << 16;
 #[error("{REQUESTS_MAX} requests for the tail wait already")]
 pub struct TailsFull;
 
-/// The requests that wait. `Asker` says to whom an answer goes.
+/// The requests that wait. An `Asker` identifies the sender of a request, who gets the answer.
 #[derive(Clone, Debug)]
 pub struct Tails<Asker> {
     /// The number of the latest round.
     round: u64,
-    /// Whether the latest round still accepts requests. It does until storage nodes are asked to confirm.
+    /// Whether the latest round still accepts requests. The round ends when storage nodes are asked to
+    /// confirm it.
     is_round_open: bool,
     waiting: VecDeque<WaitingRequest<Asker>>,
     members: Vec<Member>,
@@ -74,8 +75,8 @@ impl<Asker> Tails<Asker> {
         std::mem::take(&mut self.is_round_open).then_some(self.round)
     }
 
-    /// Returns the token for a `Confirm` to a storage node that has reconnected, because the last one to it
-    /// may be lost. `None` if no request waits for it.
+    /// Returns the token for a `Confirm` to a storage node that has reconnected, because the last `Confirm`
+    /// to that node may be lost. `None` if no request waits for a confirmation that was already asked for.
     #[must_use]
     pub fn unanswered_round(&self) -> Option<u64> {
         let ended = self.last_ended_round();
@@ -93,7 +94,7 @@ impl<Asker> Tails<Asker> {
         }
     }
 
-    /// Returns the asker of the next request that can be answered, and the tail.
+    /// Takes the next request that can be answered. Returns its asker, and the tail to answer with.
     pub fn next_answer(&mut self) -> Option<(Asker, SeqNum)> {
         let round = self.waiting.front()?.round;
         let confirmed = self.members.iter().filter(|member| member.confirmed_round >= round);
@@ -120,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_answered_once_two_of_three_nodes_have_confirmed_a_later_round() {
+    fn a_request_is_answered_once_two_of_three_nodes_have_confirmed_its_round() {
         let [one, two, three, stranger] = [1, 2, 3, 9].map(NodeId);
         let mut tails = Tails::new(&[one, two, three]);
         tails.ask("first", SeqNum(5)).unwrap();

@@ -17,8 +17,9 @@ const CHUNKS_MIN: usize = 4;
 
 const _: () = assert!(CHUNK_BYTES >= RECORD_MAX_BYTES);
 
-/// The newest records, back to back, in chunks. When a new chunk is needed, the oldest one is dropped, unless
-/// it has a record that is not committed. If there are too many of those, the window is full.
+/// The newest records, back to back, in chunks. Once the window has reached its size, each new chunk replaces
+/// the oldest one. But a chunk with a record that is not committed is never dropped. If the oldest chunk has
+/// such a record, the window is full.
 #[derive(Debug)]
 pub struct Window {
     chunks: VecDeque<Chunk>,
@@ -176,8 +177,8 @@ impl Window {
 
 impl Chunk {
     fn new() -> Self {
-        // There is room for the most records that a chunk can have, so that `ends` never grows while records
-        // are ordered.
+        // `ends` has room for as many records as a chunk can hold, so it never reallocates while records are
+        // ordered.
         let ends = Vec::with_capacity(CHUNK_BYTES / halfmoon_wire::encoded_len(0, 0));
         Self { first: SeqNum::ZERO, bytes: Vec::with_capacity(CHUNK_BYTES), ends }
     }
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn from_any_position_on_all_records_are_there_one_after_the_other() {
+    fn spans_from_any_position_cover_all_later_records_in_order() {
         let window = window_after(20_000, &[7; 100]);
         for from in [1, 2, 999, 7_000, 20_000] {
             let mut next = SeqNum(from);
@@ -227,6 +228,7 @@ mod tests {
             }
             assert_eq!(next, window.next());
         }
+
         assert_eq!(window.span(SeqNum(0), 5000), None);
         assert_eq!(window.span(window.next(), 5000), None);
     }

@@ -13,8 +13,7 @@ use crate::host::{Now, Options};
 use crate::metrics::Snapshot;
 
 /// [`Order`] has an entry, a *place*, for each tag of each record. In one turn, it removes this many places
-/// of trimmed records, which takes a small part of a millisecond. It may remove more to make room for
-/// appends.
+/// of trimmed records, which takes a fraction of a millisecond. Each append removes a few more.
 const FORGOTTEN_PER_TURN: usize = 512;
 
 /// The shortest time between two reports of progress to storage nodes, in ns. They fold the log in pieces,
@@ -33,10 +32,11 @@ pub(crate) struct OpenEpoch {
     /// The last progress that storage nodes were told.
     told_progress: Progress,
     next_progress_at_ns: u64,
-    /// Whether the log is trimmed.
+    /// Whether garbage collection is on, so that the log gets trimmed.
     collect: bool,
     /// Whether `order` still has places of trimmed records to remove from its tables of tags.
     pub(crate) has_more_to_forget: bool,
+    /// Where each epoch of the log starts.
     history: Vec<EpochStart>,
     members: Vec<NodeId>,
     lease_ms: u32,
@@ -200,12 +200,14 @@ impl OpenEpoch {
         !was_opening_committed
     }
 
-    /// Trims the window and the history. The epoch of the last trimmed record is kept.
+    /// Drops what is trimmed from the window, and from the history of epochs. The history keeps the epoch of
+    /// the last trimmed record.
     fn trim(&mut self) {
         let start = self.order.committed_safe_point().start;
         let begun = self.history.partition_point(|epoch| epoch.first <= start);
         self.history.drain(..begun.saturating_sub(1));
-        // Members that lag behind follow the stream as long as it has the records that they lack.
+        // The window keeps what a lagging member has not folded yet, so that the member can still follow the
+        // stream.
         self.window.drop_up_to(start.min(self.folds.by_all()));
     }
 

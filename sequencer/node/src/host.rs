@@ -11,8 +11,8 @@ pub struct Options {
     pub cluster: u128,
     /// The number of this node.
     pub node: NodeId,
-    /// What this sequencer does if it finds no active one at its start. A patient sequencer first waits for
-    /// another one to take over. An impatient one takes over at once.
+    /// What this sequencer does if it finds no active one at its start. A patient sequencer first waits
+    /// `suspect_ms` for another one to take over. An impatient one takes over at once.
     pub is_patient: bool,
     /// How long an engine may be silent before it is evicted, in ms.
     pub lease_ms: u32,
@@ -21,7 +21,8 @@ pub struct Options {
     /// A record has one *place* in each of its tags. The log may have at most this many places. Trimmed
     /// records do not count.
     pub places_max: u64,
-    /// Whether the log is trimmed. If not, the safe point does not move either.
+    /// Whether garbage collection is on. Without it, the log is not trimmed, and the safe point does not
+    /// move.
     pub collect: bool,
     /// The time between small moves of the safe point, in ns. A large move does not wait.
     pub safe_point_period_ns: u64,
@@ -36,8 +37,8 @@ pub struct Options {
 pub struct NewEpoch {
     /// The number of the epoch. It belongs to this sequencer alone.
     pub epoch: Epoch,
-    /// The newest member set that is marked as committed, and all later ones. The last in the list is in
-    /// effect.
+    /// The newest member set that is marked as committed, and all later ones. The last set has the members of
+    /// this epoch.
     pub member_sets: Vec<Vec<NodeId>>,
     /// The active version of the cluster ([`halfmoon_wire::version`]).
     pub version: u16,
@@ -59,7 +60,7 @@ pub struct ClusterView {
 pub struct ActiveSequencer {
     /// The sequencer's number.
     pub node: NodeId,
-    /// The address that it has published, if it has.
+    /// The sequencer's address, if it has published one.
     pub address: Option<String>,
 }
 
@@ -97,11 +98,11 @@ pub enum Request {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RoleError {
     /// Another sequencer has taken over. Nothing is lost, and this one may become a standby.
-    #[error("epoch {own} is over: storage has promised to epoch {promised}")]
+    #[error("epoch {own} is over: a storage node has promised epoch {promised}")]
     Deposed {
         /// This sequencer's epoch.
         own: Epoch,
-        /// The higher one.
+        /// The higher epoch, which a storage node has promised.
         promised: Epoch,
     },
     /// The epoch cannot be opened.

@@ -5,8 +5,8 @@
 //! - [`run`] is the host on a real machine: a thread with a reactor, and TCP or RDMA.
 //!
 //! A sequencer begins as a standby: it watches the active sequencer, and learns the log. When the active
-//! sequencer is gone, the standby takes over with a new epoch. When another sequencer takes over from it, it
-//! is a standby again.
+//! sequencer is gone, the standby takes over with a new epoch. An active sequencer becomes a standby again
+//! when another one takes over.
 //!
 //! A turn handles all messages that have arrived, and orders the appends. Then it sends the new records to
 //! storage nodes and engines, in as few messages as possible. No timer delays an append: a batch is what has

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_metrics_have_each_member_as_long_as_the_sequencer_is_active() {
+    fn the_metrics_list_each_member_as_long_as_the_sequencer_is_active() {
         let gauge = MembersGauge::default();
         let member = |node, durable, is_connected| Member {
             node: NodeId(node),

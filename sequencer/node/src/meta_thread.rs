@@ -21,7 +21,7 @@ use crate::host::{ActiveSequencer, ClusterView, NewEpoch, Request};
 const ROUND_EVERY: Duration = Duration::from_secs(1);
 
 /// A version becomes active once all nodes have spoken it for this long. Before that, a node that is down for
-/// a moment may come back with the earlier release.
+/// a moment may come back with an older release.
 const VERSION_AFTER: Duration = Duration::from_secs(10);
 
 /// A result for the main thread.
@@ -62,16 +62,17 @@ pub(crate) struct MetaWorker {
     next_version: Option<NextVersion>,
     /// The entry that was published last.
     published: Option<NodeEntry>,
-    /// The last epoch that this sequencer has taken. `None` once it is over.
+    /// The last epoch that this sequencer has taken. `None` once that epoch is over.
     own_epoch: Option<OwnEpoch>,
     /// The last known addresses of storage nodes.
     storage_addresses: BTreeMap<NodeId, SocketAddr>,
 }
 
+/// A version that waits to become the active one.
 #[derive(Clone, Copy)]
 struct NextVersion {
     version: u16,
-    /// Since when all nodes speak it.
+    /// The time since which all nodes have spoken the version.
     since: Instant,
 }
 
@@ -139,6 +140,7 @@ impl MetaWorker {
     fn run(mut self, requests: &Receiver<Request>, notices: &Sender<Notice>) {
         // Other nodes have to find this sequencer once it takes over. So its address is published beforehand.
         self.publish_once();
+
         // Requests that are tried again: at most one `Publish` and one `MarkMembersCommitted`.
         let mut unfinished: Vec<Request> = Vec::new();
         let mut next_round = Instant::now() + ROUND_EVERY;
@@ -236,7 +238,7 @@ impl MetaWorker {
         Notice::EpochTaken(NewEpoch { epoch, member_sets, version: info.lane_version })
     }
 
-    /// Publishes the address of this node, unless it is published.
+    /// Publishes the address of this node, unless that was done.
     fn publish_once(&mut self) {
         if self.published.is_some() {
             return;
@@ -256,8 +258,8 @@ impl MetaWorker {
         Ok(())
     }
 
-    /// Carries out a request of this sequencer's epoch. Returns whether the request is finished. If not, it
-    /// is tried again.
+    /// Carries out a `Publish` or a `MarkMembersCommitted` for this sequencer's epoch. Returns whether the
+    /// request is finished. If not, the caller tries it again.
     fn carry_out(&mut self, request: Request) -> bool {
         let Some(OwnEpoch { epoch, members_version }) = self.own_epoch else { return true };
         let result = match request {
@@ -271,6 +273,7 @@ impl MetaWorker {
             | Request::FindActiveSequencer
             | Request::TakeEpoch { .. } => Ok(()),
         };
+
         match result {
             Ok(()) => true,
             // Another sequencer has taken over. This one learns that from the promises of storage nodes, or
@@ -310,7 +313,7 @@ impl MetaWorker {
                     let notice = self.note_epoch(&info);
                     self.send(notices, notice);
                 }
-                // The next check finds out which sequencer has taken it.
+                // If another sequencer has taken the epoch, the next check finds that out.
                 Err(error) => error.log("no epoch could be taken"),
             }
             return;
@@ -437,7 +440,11 @@ mod tests {
         assert_eq!(raise_after(100), None, "the storage node is not published");
 
         publish(Role::Storage, 1, 1, new);
-        assert_eq!(raise_after(200), None, "all nodes speak the new version, but only since now");
+        assert_eq!(
+            raise_after(200),
+            None,
+            "all nodes have only just begun to speak the new version"
+        );
 
         publish(Role::Engine, 21, 1, old);
         assert_eq!(raise_after(300), None, "the second engine speaks the old version");

@@ -15,7 +15,7 @@ use crate::metrics::Snapshot;
 /// Records of the stream do not count, because they wait in the window.
 const OUTBOX_MAX_BYTES: usize = 8 << 20;
 
-/// A standby that lacks this many records gets them before the next heartbeat.
+/// A standby usually gets new records only with a heartbeat. If it lacks this many, it gets them at once.
 const STANDBY_LACKS_MAX: u64 = 256;
 
 /// The bytes of a stream message before its records.
@@ -42,7 +42,7 @@ pub(crate) struct Peer {
 /// Messages that wait for room on a lane, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    /// The messages, back to back. The sent ones are removed once all are sent.
+    /// The messages, back to back. The buffer is cleared only when all of them are sent.
     bytes: Vec<u8>,
     /// The end in `bytes` of each message that waits.
     ends: VecDeque<usize>,
@@ -86,7 +86,7 @@ impl Peers {
             header: Vec::with_capacity(STREAM_HEADER_BYTES),
         };
         self.map.insert(lane, peer);
-        // Appends wait for storage nodes, so these get the stream before all others.
+        // The answer to an append waits for the storage nodes, so they get the stream before all other peers.
         let index = if role == Role::Storage { 0 } else { self.lanes.len() };
         self.lanes.insert(index, lane);
     }

@@ -1,8 +1,8 @@
-//! Replaces a storage node that has been gone for a long time by a spare.
+//! Puts a spare in the place of a storage node that has been gone for a long time.
 //!
-//! This is done on a thread of its own, because it waits for answers from nodes. Only the active sequencer
-//! replaces nodes. Two sequencers may both take themselves for the active one. Nothing is lost then, because
-//! [`cluster::replace_member`] keeps its rules for every caller.
+//! The replacer has a thread of its own, because it waits for answers from nodes. Only the active sequencer
+//! replaces nodes. Two sequencers may both believe that they are active. That does no harm, because
+//! [`cluster::replace_member`] enforces its rules whoever calls it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use halfmoon_wire::{Hello, Incarnation, Message, NodeId, Role};
 
 use crate::Config;
 
-/// The number of checks within the time after which a node is replaced.
+/// How many times the nodes are checked within [`Config::replace_after`].
 const CHECKS: u32 = 20;
 
 /// The shortest time between two checks.
@@ -84,7 +84,8 @@ impl Replacer {
             absences: Absences::default(),
         };
         let run = move || {
-            // The thread that uses the greeter has to create it. The greeter keeps its lanes between checks.
+            // The greeter dials the storage nodes, and keeps its lanes between checks. It has to be created
+            // on the thread that uses it.
             let mut greeter = None;
             while stopped.recv_timeout(check_every) == Err(RecvTimeoutError::Timeout) {
                 let consequence = "it is not known which storage nodes are gone";
@@ -115,7 +116,8 @@ impl Checker {
     fn check(&mut self, greeter: &mut Option<Greeter>) -> Result<(), CheckError> {
         let info = cluster::read(&*self.meta)?;
         let is_active = info.holder.as_ref().is_some_and(|holder| holder.node() == self.node);
-        // No second change is made before the first one is in effect.
+        // Only the active sequencer replaces a member, and only after the last change of members is
+        // committed.
         if !is_active || info.members.committed_in().is_none() {
             self.absences.since.clear();
             *greeter = None;
@@ -133,9 +135,10 @@ impl Checker {
 
         let used = disks::list(&*self.meta)?;
         let mut members = info.members.nodes();
-        // A member that has never served does not count as gone. It first creates its files, and listens only
-        // after that.
+        // A member that has never served does not count as gone: it may still be creating its files, and
+        // listens only after that.
         members.retain(|node| used.contains(node));
+
         let longest = self.absences.note(Instant::now(), &members, &answering);
         let Some(Absence { node: old, .. }) =
             longest.filter(|absence| absence.lasting >= self.replace_after)
@@ -145,6 +148,7 @@ impl Checker {
 
         answering.retain(|node| is_reachable_for_members(*node, &info, &storage));
         let Some(new) = choose_spare(&info, &answering, &used) else { return Ok(()) };
+
         let after_s = self.replace_after.as_secs();
         tracing::warn!(%old, %new, after_s, "a storage node is gone: a spare takes its place");
         cluster::replace_member(&*self.meta, old, new)?;
@@ -157,8 +161,8 @@ impl Checker {
         Hello { cluster, role, node, incarnation: Incarnation(0) }
     }
 
-    /// Asks all storage nodes for their status, and lists those that answer. If a process hangs, its system
-    /// accepts connections, but the process does not answer.
+    /// Asks all storage nodes for their status, and lists those that answer. A connection alone proves
+    /// nothing, because the kernel accepts connections for a process that hangs.
     fn find_answering(
         &self,
         greeter: &mut Greeter,
@@ -213,8 +217,9 @@ fn is_reachable_for_members(node: NodeId, info: &ClusterInfo, storage: &[NodeEnt
     !is_node_local || are_members_local
 }
 
-/// Chooses the spare that replaces a member that is gone. It answers, and has never stored anything. `None`
-/// if the members that answer are no quorum, because then the spare could not become a member.
+/// Chooses the spare that replaces a member that is gone. The spare must answer, and must never have stored
+/// anything. `None` if there is no such spare. Also `None` if no quorum of members answers, because the spare
+/// could not become a member then.
 fn choose_spare(info: &ClusterInfo, answering: &[NodeId], used: &[NodeId]) -> Option<NodeId> {
     if !info.may_recover_from(answering) {
         return None;
@@ -274,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chosen_spare_answers_and_was_never_used_and_a_quorum_of_members_answers() {
+    fn a_spare_is_chosen_only_if_it_is_unused_and_both_it_and_a_quorum_answer() {
         let (_directory, info) = create_cluster();
         let [one, two, _] = MEMBERS;
         let [four, five] = [4, 5].map(NodeId);

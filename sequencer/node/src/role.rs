@@ -23,20 +23,20 @@ use crate::peers::{Delivery, Peers};
 use crate::standby::{Standby, TakeoverBackoff};
 use crate::storage_lanes::StorageLanes;
 
-/// The time between two heartbeats, in ns. Many of them fit into the time after which a sequencer is
-/// suspected, and an idle main thread wakes up as often anyway.
+/// The time between two heartbeats, in ns. The interval is far shorter than the time after which a standby
+/// takes over. An idle main thread wakes up this often anyway.
 const HEARTBEAT_NS: u64 = 20_000_000;
 
 /// How long a storage node may take to send records of the log during a takeover, in ns.
-const READ_PATIENCE_NS: u64 = 1_000_000_000;
+const READ_TIMEOUT_NS: u64 = 1_000_000_000;
 
 /// How long a sequencer sends heartbeats without a quorum of storage nodes, in ns. This is long enough for
 /// storage nodes that start at the same time.
-const SEAL_PATIENCE_NS: u64 = 2_000_000_000;
+const SEAL_TIMEOUT_NS: u64 = 2_000_000_000;
 
 /// A sequencer that finds more epochs than this in the log waits before it begins another one. The active
-/// sequencer trims the log within seconds. So there are this many only if sequencers crash as soon as they
-/// are active.
+/// sequencer trims old epochs from the log within seconds. So the log has this many only if sequencers crash
+/// as soon as they are active.
 const EPOCHS_MANY: usize = HISTORY_MAX / 2;
 
 /// The wait for each epoch beyond [`EPOCHS_MANY`], in ns. The log may have [`HISTORY_MAX`] epochs. With this
@@ -50,7 +50,8 @@ pub struct Role<T> {
     core: Core,
 }
 
-/// Everything except the endpoint, which passes events to it.
+/// The role's state apart from the endpoint. The two are separate so that the endpoint can pass events to the
+/// core.
 #[derive(Debug)]
 struct Core {
     options: Options,
@@ -135,7 +136,7 @@ impl<T: Transport> Role<T> {
         let versions = options.versions;
         let endpoint =
             Endpoint::new(transport, EndpointOptions { versions, ..EndpointOptions::new(hello) });
-        let standby = standby(&options, options.is_patient);
+        let standby = new_standby(&options, options.is_patient);
 
         let core = Core {
             epoch: Epoch(0),
@@ -228,8 +229,8 @@ impl<T: Transport> Role<T> {
         self.core.begin_epoch(epoch);
     }
 
-    /// Notes that a sequencer has taken this epoch. If this sequencer holds an older one, it becomes a
-    /// standby. Returns whether it did.
+    /// Notes that some sequencer has taken the epoch `taken`. If this sequencer holds an older epoch, it
+    /// becomes a standby. Returns whether that has happened.
     pub fn note_taken_epoch(&mut self, taken: Epoch) -> bool {
         let is_over = Epoch(0) < self.core.epoch && self.core.epoch < taken;
         if is_over {
@@ -245,12 +246,12 @@ impl<T: Transport> Role<T> {
         self.core.stand_by();
     }
 
-    /// Uses a version that all nodes speak. It is the active one of the cluster from now on.
+    /// Notes that this version is now the active one of the cluster, because all nodes speak it.
     pub fn use_version(&mut self, version: u16) {
         self.core.use_version(version);
     }
 
-    /// Publishes the metrics here from now on.
+    /// Publishes the metrics in `metrics` from now on.
     pub fn publish_metrics_in(&mut self, metrics: Arc<Metrics>) {
         self.core.metrics = metrics;
     }
@@ -354,7 +355,7 @@ impl Core {
 
         // A node has one lane. Messages that still arrive on an earlier one are dropped.
         while let Some(earlier) = self.peers.other_lane(lane, hello) {
-            self.leave(earlier);
+            self.close_lane(earlier);
         }
 
         self.peers.add(lane, hello, version);
@@ -389,7 +390,7 @@ impl Core {
         }
     }
 
-    /// Whether the peer does not speak the active version of the cluster. Observers need not.
+    /// Whether the peer is too old to speak the active version of the cluster. Observers are exempt.
     fn is_too_old(&self, new: &NewLane) -> bool {
         let NewLane { hello, version, .. } = new;
         if *version >= self.version || hello.role == WireRole::Observer {
@@ -407,7 +408,7 @@ impl Core {
         true
     }
 
-    /// Whether a later incarnation of the same node is connected.
+    /// Whether the sender of `hello` is out of date: a later incarnation of the same node is connected.
     fn is_earlier_incarnation(&self, hello: &Hello) -> bool {
         let is_earlier = self.peers.has_later_incarnation(hello);
         if is_earlier {
@@ -425,7 +426,7 @@ impl Core {
             open.tails.forget(|asker| asker.lane == lane);
         }
 
-        self.active_down(now, lane);
+        self.active_lane_down(now, lane);
         let Some(node) = self.storage_lanes.node_on(lane) else { return };
         self.storage_lanes.note_failure(now.mono_ns, node);
         match &mut self.stage {
@@ -434,7 +435,8 @@ impl Core {
                     self.failure.get_or_insert(RoleError::Recovery(error));
                 }
             }
-            // The node may come back with less of the log folded.
+            // The node may lose some of its state before it comes back. So its last report of what it has
+            // folded no longer counts.
             Stage::Open(open) => open.folds.note_folded(node, SeqNum::ZERO),
             Stage::Standby(_) => {}
         }
@@ -447,7 +449,7 @@ impl Core {
         let node = self.peers.find(lane).map_or(0, |peer| peer.node.0);
         tracing::warn!(%lane, node, %violation, "lane closed");
         self.counts.violations += 1;
-        self.leave(lane);
+        self.close_lane(lane);
     }
 
     fn note_dial_error(&mut self, now: Now, node: NodeId, error: &DialError) {
@@ -493,13 +495,13 @@ impl Core {
 
     /// The time at which something is due although no message arrives, in ns.
     fn deadline_ns(&self, now: Now) -> Option<u64> {
-        let of_stage = match &self.stage {
+        let stage_deadline = match &self.stage {
             Stage::Standby(standby) => standby.deadline_ns(),
             Stage::Recovering(_) => None,
             Stage::Open(open) => open.next_progress_at_ns(),
         };
         let deadlines = [
-            of_stage,
+            stage_deadline,
             self.storage_lanes.next_lookup_ns(),
             self.next_heartbeat_ns,
             self.pending_read.map(|read| read.deadline_ns),
@@ -586,7 +588,7 @@ fn hello(options: &Options, epoch: Epoch) -> Vec<u8> {
     Hello { cluster, role: WireRole::Sequencer, node, incarnation }.to_bytes()
 }
 
-fn standby(options: &Options, is_patient: bool) -> Standby {
+fn new_standby(options: &Options, is_patient: bool) -> Standby {
     let Options { node, suspect_ms, window_bytes, .. } = *options;
     Standby::new(node, suspect_ms, window_bytes, is_patient)
 }

@@ -30,9 +30,9 @@ pub const LEASE_MS_DEFAULT: u32 = 2000;
 /// configured. This is twenty heartbeats, and more than most busy machines keep a process waiting.
 pub const SUSPECT_MS_DEFAULT: u32 = 400;
 
-/// How long a storage node may be gone before a spare replaces it, in s, if nothing else is configured. This
-/// is longer than a machine takes to restart, or a node to be upgraded. Nothing is replaced if no spare is
-/// running.
+/// How long a storage node may be gone before a spare replaces it, in seconds, if nothing else is configured.
+/// This is longer than a machine takes to restart, or a node to be upgraded. Nothing is replaced if no spare
+/// is running.
 pub const REPLACE_AFTER_S_DEFAULT: u32 = 300;
 
 /// The settings of a sequencer's process.
@@ -50,8 +50,8 @@ pub struct Config {
     pub lease_ms: u32,
     /// The size of the window in bytes: the latest records, which are kept in memory.
     pub window_bytes: usize,
-    /// The most places in tags that the log may have. A record has one in each of its tags. With more,
-    /// appends are refused until the log is trimmed.
+    /// A record has one *place* in each of its tags. The log may have at most this many places. At the limit,
+    /// appends with tags are refused until the log is trimmed.
     pub places_max: u64,
     /// Whether the beginning of the log is trimmed once it is folded into the state store. If not, the whole
     /// log is kept, and appends are refused when it has reached `places_max`.
@@ -129,13 +129,14 @@ impl Config {
     }
 }
 
-/// Runs a sequencer until `stop` is set. It is a standby while another one is active, takes over when there
-/// is none, and becomes a standby again when another one has taken over. Its address is in the metadata store
-/// the whole time.
+/// Runs a sequencer until `stop` is set. The sequencer is a standby while another one is active, takes over
+/// when there is none, and becomes a standby again when another one has taken over. Its address is in the
+/// metadata store the whole time.
 ///
-/// If no sequencer is active at its start, it takes over at once only if no other sequencer is published.
-/// Another one may have been a standby, and know the log already. So that one should take over.
-#[expect(clippy::needless_pass_by_value, reason = "what is configured is for one run")]
+/// Suppose that no sequencer is active when this one starts. Then this one takes over at once only if no
+/// other sequencer is published. Otherwise it waits, because the other one may be a standby that knows the
+/// log already.
+#[expect(clippy::needless_pass_by_value, reason = "a config is used for one run only")]
 pub fn run(config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
     let reactor = Reactor::shared(config.reactor)?;
     let cluster = cluster::read(&*config.meta)?.id();

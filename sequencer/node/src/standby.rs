@@ -2,10 +2,11 @@
 //!
 //! - The active sequencer is **alive** while it sends heartbeats. Only its main thread sends them. So they
 //!   end when that thread hangs, even if the rest of the process goes on.
-//! - It is **silent** if it has sent no heartbeat for the *time of suspicion*. If the standby itself was
-//!   paused, only a small part of the pause counts, because heartbeats may wait to be read.
+//! - It is **silent** if it has sent no heartbeat for the *suspicion timeout*. If the standby itself was
+//!   paused, only a small part of the pause counts as silence, because unread heartbeats may be waiting.
 //! - It is **gone** if it cannot be reached any more. When a lane goes down, the standby dials again at once.
-//!   The sequencer is gone only if that fails, too. If its system refuses the connection, this takes no time.
+//!   The sequencer is gone only if that fails, too. If the sequencer's machine refuses the connection, the
+//!   standby knows at once.
 //!
 //! A standby takes over from a sequencer that is silent or gone, but only if it reaches a quorum of storage
 //! nodes.
@@ -31,23 +32,23 @@ pub(crate) use learning::{FollowedLog, READ_MAX_BYTES, ReadAnswer};
 const SILENCE_PER_TURN_MAX_NS: u64 = 50_000_000;
 
 /// The pause before the active sequencer is looked up again if none could be reached, in ns.
-const LOOK_AGAIN_NS: u64 = 20_000_000;
+const LOOKUP_RETRY_NS: u64 = 20_000_000;
 
 /// The pause after a failure of the metadata store, in ns.
-const STORE_FAILED_NS: u64 = 200_000_000;
+const STORE_RETRY_NS: u64 = 200_000_000;
 
 /// How often a standby checks in the metadata store whether the watched sequencer is still the active one, in
 /// ns.
-const LOOK_EVERY_NS: u64 = 1_000_000_000;
+const LOOKUP_EVERY_NS: u64 = 1_000_000_000;
 
 /// The state of a standby.
 #[derive(Debug)]
 pub(crate) struct Standby {
     /// The number of this node.
     own: NodeId,
-    /// The time of suspicion.
+    /// The suspicion timeout.
     suspect_ns: u64,
-    /// What the metadata store has said last.
+    /// The last answer of the metadata store.
     view: ClusterView,
     state: State,
     /// How long the active sequencer has been silent.
@@ -69,7 +70,7 @@ pub(crate) struct Standby {
     catch_up: CatchUp,
 }
 
-/// How far the standby is with the active sequencer.
+/// The state of the standby's connection to the active sequencer.
 #[derive(Clone, Copy, Debug)]
 enum State {
     /// The active sequencer has to be looked up later.
@@ -106,8 +107,8 @@ pub(crate) struct AfterLookup {
 }
 
 impl Standby {
-    /// Creates a standby. A patient one waits for others to take over, until it has heard an active
-    /// sequencer.
+    /// Creates a standby. If a patient one finds no active sequencer, it waits for the suspicion timeout, so
+    /// that another one can take over first. Its patience ends with the first heartbeat that it gets.
     pub(crate) fn new(own: NodeId, suspect_ms: u32, window_bytes: usize, is_patient: bool) -> Self {
         Self {
             own,
@@ -127,7 +128,7 @@ impl Standby {
         }
     }
 
-    /// Sets the time of suspicion from now on.
+    /// Sets the suspicion timeout from now on.
     pub(crate) const fn suspect_after(&mut self, suspect_ns: u64) {
         self.suspect_ns = suspect_ns;
     }
@@ -191,7 +192,7 @@ impl Standby {
                 self.state = State::LookingUp;
             }
             State::Watching(_) if self.next_check_ns <= now_ns => {
-                self.next_check_ns = now_ns.saturating_add(LOOK_EVERY_NS);
+                self.next_check_ns = now_ns.saturating_add(LOOKUP_EVERY_NS);
             }
             State::Waiting { .. }
             | State::LookingUp
@@ -233,7 +234,7 @@ impl Standby {
         }
 
         if is_later {
-            // The sequencer that has taken this epoch gets the time to send its first heartbeat.
+            // The sequencer that has taken this epoch needs time to send its first heartbeat.
             self.silence_ns = 0;
         }
 
@@ -269,7 +270,7 @@ impl Standby {
     /// Notes that the lane to the active sequencer is up.
     pub(crate) const fn note_lane_up(&mut self, now_ns: u64, lane: LaneId) {
         self.state = State::Watching(lane);
-        self.next_check_ns = now_ns.saturating_add(LOOK_EVERY_NS);
+        self.next_check_ns = now_ns.saturating_add(LOOKUP_EVERY_NS);
         self.is_heard = false;
     }
 
@@ -294,7 +295,7 @@ impl Standby {
         self.state = if self.is_heard {
             State::ReadyToDial
         } else {
-            State::Waiting { lookup_at_ns: now_ns.saturating_add(LOOK_AGAIN_NS) }
+            State::Waiting { lookup_at_ns: now_ns.saturating_add(LOOKUP_RETRY_NS) }
         };
         false
     }
@@ -304,7 +305,7 @@ impl Standby {
         if self.takes_over_at_once || self.is_active_silent() {
             return true;
         }
-        self.state = State::Waiting { lookup_at_ns: now_ns.saturating_add(LOOK_AGAIN_NS) };
+        self.state = State::Waiting { lookup_at_ns: now_ns.saturating_add(LOOKUP_RETRY_NS) };
         false
     }
 
@@ -312,7 +313,7 @@ impl Standby {
     /// the active sequencer again.
     pub(crate) const fn note_no_quorum(&mut self, now_ns: u64) {
         self.stop_following();
-        self.state = State::Waiting { lookup_at_ns: now_ns.saturating_add(LOOK_AGAIN_NS) };
+        self.state = State::Waiting { lookup_at_ns: now_ns.saturating_add(LOOKUP_RETRY_NS) };
     }
 
     /// Notes that the next epoch is being taken.
@@ -324,10 +325,10 @@ impl Standby {
     /// Notes that the metadata store has failed.
     pub(crate) const fn note_store_failure(&mut self, now_ns: u64) {
         self.is_lookup_pending = false;
-        // The active sequencer was not known, so no silence counts.
+        // The standby could not find out which sequencer is active, so the silence so far does not count.
         self.silence_ns = 0;
         if matches!(self.state, State::LookingUp | State::TakingEpoch) {
-            self.state = State::Waiting { lookup_at_ns: now_ns.saturating_add(STORE_FAILED_NS) };
+            self.state = State::Waiting { lookup_at_ns: now_ns.saturating_add(STORE_RETRY_NS) };
         }
     }
 

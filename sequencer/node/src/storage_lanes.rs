@@ -13,8 +13,8 @@ const BACKOFF_MIN_NS: u64 = 5_000_000;
 /// The longest pause, in ns.
 const BACKOFF_MAX_NS: u64 = 500_000_000;
 
-/// The pause is doubled at most this often, so that it does not overflow.
-const DOUBLED_MAX: u32 = 16;
+/// The pause is doubled at most this many times, so that it does not overflow.
+const DOUBLINGS_MAX: u32 = 16;
 
 /// A storage node, and the lane to it.
 #[derive(Debug)]
@@ -134,7 +134,7 @@ impl StorageLanes {
     /// Notes that a node could not be found or dialled, or that its lane is down.
     pub(crate) fn note_failure(&mut self, now_ns: u64, node: NodeId) {
         if let Some(node) = self.nodes.iter_mut().find(|known| known.node == node) {
-            let pause_ns = BACKOFF_MIN_NS.saturating_mul(1 << node.failures.min(DOUBLED_MAX));
+            let pause_ns = BACKOFF_MIN_NS.saturating_mul(1 << node.failures.min(DOUBLINGS_MAX));
             let lookup_at_ns = now_ns.saturating_add(pause_ns.min(BACKOFF_MAX_NS));
             node.failures = node.failures.saturating_add(1);
             node.state = State::Waiting { lookup_at_ns };

@@ -156,14 +156,14 @@ fn proposed_members_come_into_effect_with_a_new_epoch_of_the_same_sequencer() {
 }
 
 #[test]
-fn a_storage_node_that_is_gone_for_long_is_replaced_by_a_new_spare_that_runs() {
+fn a_storage_node_that_stays_away_is_replaced_by_a_spare_that_is_unused_and_running() {
     let directory = tempfile::tempdir().unwrap();
     let store: Arc<dyn MetaStore> = Arc::new(FileStore::open(directory.path()).unwrap());
     let [one, two, three, used_spare, new_spare] = [1, 2, 3, 4, 5].map(NodeId);
     cluster::create(&*store, 77, Durability::Flush, &[one, two, three]).unwrap();
 
-    // Two spares do not qualify. One has stored something before, and the other is published but does not
-    // run.
+    // Two spares do not qualify: `used_spare` has stored something before, and `dead_spare` is published but
+    // does not run.
     for node in [one, two, three, used_spare] {
         disks::claim(&*store, node, 9).unwrap();
     }

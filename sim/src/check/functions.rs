@@ -1,16 +1,18 @@
 //! Checks functions. Every reply, and what is stored at the end, must be as if each root had run once, alone,
-//! at its place in the log.
+//! at its position in the log.
 //!
 //! The functions transfer money between accounts, add up all accounts (an *audit*), and increment counters. A
 //! *workflow* increments two counters, and writes an object of its own twice.
 //!
 //! - A root has one reply, however often it is attempted and asked for.
-//! - While the result of a root is kept, its key starts no other run. After that, the key is new.
-//! - A transfer's place is the record that has committed it. In the order of these places, each transfer
-//!   finds exactly what the one before it has left.
+//! - While the result of a root is kept, its idempotency key starts no other run. After that, the key may be
+//!   used again.
+//! - Transfers are ordered by the records that have committed them. In this order, each transfer finds
+//!   exactly the balances that the one before it has left.
 //! - Every audit finds as much money as there was at first.
-//! - Every increment of a counter finds another number, and together they find all numbers from 1 on.
-//! - A workflow reads its own object as it has written it last, and so do the functions that it calls.
+//! - Each increment of a counter returns a different number, and together they return 1, 2, 3 … without a
+//!   gap.
+//! - A workflow and its callees read its object as the workflow has last written it.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -21,15 +23,16 @@ use halfmoon_wire::{InstanceId, RecordRef, SeqNum, tag};
 use super::Judge;
 use crate::shared::Shared;
 
+// The rules, in the words in which a violation is reported.
 const ONE_REPLY: &str = "a root has one reply";
 const ONE_RUN: &str = "a root runs once for as long as its result is kept";
 const SERIAL: &str = "transactions are as if one after the other, in the order of the log";
 const MONEY: &str = "money is neither made nor lost";
 const COUNT: &str = "every increment counts once";
-const OWN: &str = "an object reads as it was written last";
-const FINAL: &str = "what is left is what all roots together have done";
+const READS_OWN_WRITE: &str = "an object reads as it was written last";
+const FINAL_STATE: &str = "what is left is what all roots together have done";
 
-/// What a root is asked to do. Its reply is judged by that.
+/// What a root is asked to do. The task decides how the root's reply is judged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Task {
     Transfer {
@@ -45,7 +48,7 @@ pub(crate) enum Task {
         first: u8,
         second: u8,
     },
-    /// Starts a root that increments the counter. The reply is its id.
+    /// Starts a root that increments the counter. The reply is the id of that root.
     Delegate {
         counter: u8,
     },
@@ -58,7 +61,8 @@ pub(crate) struct Ledger {
     bank: Bank,
     /// The roots that clients have asked for, or that other roots have started.
     roots: BTreeMap<InstanceId, Root>,
-    /// The runs of each root that the log has, in order, and how they have ended. `None`: a run goes on.
+    /// The runs of each root that the log has, in order, and how they have ended. `None`: the run has not
+    /// ended.
     runs: BTreeMap<InstanceId, Vec<Option<End>>>,
     /// The number of runs that have not ended.
     unfinished: usize,
@@ -79,15 +83,16 @@ pub(crate) struct Bank {
     pub(crate) counters: u8,
 }
 
+/// A root, and what clients were told of it.
 struct Root {
     task: Task,
-    /// The replies to clients, each by the cursor that came with it. Each run has another cursor.
+    /// The replies to clients, by the cursor that came with each. Different runs have different cursors.
     replies: BTreeMap<SeqNum, Vec<i64>>,
     /// Whether the root has ended and its result is no longer kept.
     is_forgotten: bool,
 }
 
-/// The end of a run, by its record.
+/// The end of a run, as its Finish record tells it.
 struct End {
     cursor: SeqNum,
     reply: Vec<i64>,
@@ -103,14 +108,15 @@ struct EndedRun<'a> {
     reply: &'a [i64],
 }
 
-/// The numbers of a reply.
+/// Decodes a reply, which is a list of numbers.
 pub(crate) fn decode(bytes: &[u8]) -> Vec<i64> {
     let (words, _) = bytes.as_chunks::<8>();
     words.iter().map(|word| i64::from_le_bytes(*word)).collect()
 }
 
 impl Task {
-    /// The root that a root with this task and reply has started, and the task of the new root.
+    /// For a `Delegate`, returns the root that it has started, and the task of that root. `reply` is the
+    /// reply of the `Delegate`. `None` for all other tasks.
     fn started_root(self, reply: &[i64]) -> Option<(InstanceId, Self)> {
         let (Self::Delegate { counter }, [high, low]) = (self, reply) else { return None };
         let id = u128::from(high.cast_unsigned()) << 64 | u128::from(low.cast_unsigned());
@@ -148,7 +154,7 @@ impl Ledger {
         self.unfinished
     }
 
-    /// How often a key was used anew after its result was no longer kept.
+    /// How many times an idempotency key was used again after its result was no longer kept.
     pub(crate) fn new_keys(&self) -> u64 {
         self.runs.values().map(|runs| runs.len() as u64 - 1).sum()
     }
@@ -196,7 +202,7 @@ impl Ledger {
         runs.push(None);
         self.unfinished += 1;
         if !may_begin {
-            self.report(ONE_RUN, format!("{root} begins once more"));
+            self.report(ONE_RUN, format!("{root} begins a second run too early"));
         }
     }
 
@@ -207,7 +213,7 @@ impl Ledger {
                 *run = Some(end);
                 self.unfinished -= 1;
             }
-            Some(_) | None => self.report(ONE_RUN, format!("{root} ends, and does not run")),
+            Some(_) | None => self.report(ONE_RUN, format!("{root} ends, but is not running")),
         }
     }
 
@@ -254,7 +260,7 @@ impl Ledger {
         Some(started)
     }
 
-    /// Judges a reply without the others.
+    /// Judges one reply by itself, without comparing it with others.
     fn judge_content(&self, root: InstanceId, task: Task, reply: &[i64]) {
         match (task, reply) {
             (Task::Audit, balances) => {
@@ -264,9 +270,13 @@ impl Ledger {
                     self.report(MONEY, format!("{root} adds up {balances:?} to {total}"));
                 }
             }
+            // These are the three reads of the workflow's object: one after each write, and one at the end.
             (Task::Workflow { .. }, [_, first, second, _, last, _]) => {
                 if (*first, *second, *last) != (1, 2, 2) {
-                    self.report(OWN, format!("{root} wrote 1, then 2, and is told {reply:?}"));
+                    self.report(
+                        READS_OWN_WRITE,
+                        format!("{root} wrote 1, then 2, and is told {reply:?}"),
+                    );
                 }
             }
             (Task::Transfer { .. } | Task::Delegate { .. }, [_, _])
@@ -275,7 +285,7 @@ impl Ledger {
         }
     }
 
-    /// Judges what is stored when everything has ended: the counters, and then the accounts.
+    /// Judges what is stored when everything has ended. `stored` has the counters, and then the accounts.
     pub(crate) fn judge_end(&self, stored: &[i64]) {
         self.judge_replies();
         let runs = self.ended_runs();
@@ -290,16 +300,16 @@ impl Ledger {
             expected.push(found.len() as i64);
         }
 
-        expected.extend(self.repeat_transfers(&runs));
+        expected.extend(self.replay_transfers(&runs));
         if stored != expected {
-            self.report(FINAL, format!("{stored:?} is left, and not {expected:?}"));
+            self.report(FINAL_STATE, format!("{stored:?} is left, and not {expected:?}"));
         }
     }
 
     /// Judges the last value of the object that one workflow wrote.
     pub(crate) fn judge_object(&self, root: InstanceId, found: i64, expected: i64) {
         if found != expected {
-            self.report(FINAL, format!("{root} has left {found}, and not {expected}"));
+            self.report(FINAL_STATE, format!("{root} has left {found}, and not {expected}"));
         }
     }
 
@@ -315,7 +325,8 @@ impl Ledger {
                     None => root.task == Task::Audit,
                 };
                 if !is_right {
-                    let what = format!("{id} is told {reply:?} at {cursor}, and not by the log");
+                    let what =
+                        format!("{id} is told {reply:?} at {cursor}, but the log has no such end");
                     self.report(ONE_REPLY, what);
                 }
             }
@@ -329,7 +340,7 @@ impl Ledger {
         for (id, root) in &self.roots {
             tasks.insert(*id, root.task);
         }
-        // No client may have heard of a root that was started by another root.
+        // Roots that other roots have started are added, too, because perhaps no client has heard of them.
         for (id, root) in &self.roots {
             tasks.extend(ends(*id).filter_map(|end| root.task.started_root(&end.reply)));
         }
@@ -343,8 +354,9 @@ impl Ledger {
         runs
     }
 
-    /// Makes all transfers again, in the order of their records. Returns what is on the accounts then.
-    fn repeat_transfers(&self, runs: &[EndedRun<'_>]) -> Vec<i64> {
+    /// Replays all transfers in the order of their records, and checks their replies. Returns the final
+    /// balances.
+    fn replay_transfers(&self, runs: &[EndedRun<'_>]) -> Vec<i64> {
         let mut runs: Vec<&EndedRun<'_>> = runs.iter().collect();
         runs.sort_by_key(|run| (run.at, run.root));
 
@@ -379,7 +391,7 @@ fn increments(runs: &[EndedRun<'_>]) -> BTreeMap<u8, Vec<i64>> {
             (Task::Increment { counter }, [number]) => {
                 increments.entry(counter).or_default().push(*number);
             }
-            // The other numbers are what the workflow has read of its own object.
+            // The other numbers are the reads of the workflow's object, and the result of its side effect.
             (Task::Workflow { first, second }, [of_first, _, _, of_second, ..]) => {
                 increments.entry(first).or_default().push(*of_first);
                 increments.entry(second).or_default().push(*of_second);

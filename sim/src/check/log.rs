@@ -1,12 +1,12 @@
 //! Checks the log. All engines must see the same one, and it must keep its rules.
 //!
-//! - What one engine has applied at a position, every engine applies there, in this and in every later epoch.
-//!   So what is committed is never lost.
-//! - Positions are dense. Times and epochs do not go back. An append is in the log at most once, and only as
-//!   it was asked for.
+//! - If one engine has applied a record at a position, every engine applies the same record there, in this
+//!   and in every later epoch. So what is committed is never lost.
+//! - Positions are dense. Epochs do not go back, and times only do when a wrong clock is corrected. An append
+//!   is in the log at most once, and only as it was asked for.
 //! - The conditions of an append held when its record got its position. So no place in a tag is given twice.
-//! - An append that is answered is in the log, after everything that was answered before it began. One that
-//!   is refused is not in the log, and the reason for the refusal is committed and true.
+//! - An append that is answered is in the log, after everything that was answered before it began. An append
+//!   that is refused is not in the log, and committed records justify the refusal.
 //! - A read of a tag returns the first or last record in the range that was asked for.
 //! - The log is trimmed no further than a quorum of storage nodes has folded it. A reader that asks for a
 //!   trimmed record learns that it is trimmed, and never gets another record in its place.
@@ -27,6 +27,7 @@ pub use reads::KnownPart;
 /// The payload of an append begins with its name, which has this many bytes.
 pub const NAME_BYTES: usize = 8;
 
+// The rules, in the words in which a violation is reported.
 const AGREE: &str = "every engine applies the same log";
 const ONCE: &str = "an append is in the log at most once, as it was asked for";
 const DENSE: &str = "positions are dense, times and epochs grow";
@@ -54,12 +55,12 @@ pub struct History {
     /// The last position that any client was told.
     known: SeqNum,
     safe_point: SeqNum,
-    /// Each place where the log has begun, in order.
+    /// The start of the log according to each safe point, in order.
     starts: Vec<LogStart>,
-    /// Some records up to here were trimmed before any engine has applied them. There may have been a safe
-    /// point among them.
+    /// Some records up to here were trimmed before any engine applied them. There may have been a safe point
+    /// among them.
     missed_upto: SeqNum,
-    /// The position of the last record that is no safe point.
+    /// The position of the last record that is not a safe point.
     last_non_safe_point: SeqNum,
     /// The epoch of the last record.
     epoch: Epoch,
@@ -73,7 +74,7 @@ pub struct History {
 
 /// A new start of the log.
 struct LogStart {
-    /// The position of the record that says so.
+    /// The position of the safe point's record that sets this start.
     record: SeqNum,
     /// The log begins after this position.
     after: SeqNum,
@@ -92,7 +93,7 @@ pub struct LogCounts {
     pub reads: u64,
     /// Engine incarnations taken out of the log.
     pub evictions: u64,
-    /// How often the log was trimmed.
+    /// How many times the log was trimmed.
     pub trims: u64,
     /// Records that were trimmed.
     pub trimmed: u64,
@@ -122,8 +123,8 @@ struct Append {
     /// The last position that any client was told when the append was asked for.
     after: SeqNum,
     /// The length of each condition's tag, as the append's engine knew it when the append was asked for. A
-    /// refusal that names no record is judged by these lengths, even if another engine knew a longer tag. The
-    /// reason is that such a refusal may come from a deposed sequencer, which knows no more than this engine.
+    /// refusal that names no record is judged by these lengths, even if another engine knew a longer tag.
+    /// Such a refusal may come from a deposed sequencer, which may know no more than the append's engine.
     lengths: Vec<u64>,
     /// The position of the append's record, once an engine has applied it.
     seq: Option<SeqNum>,
@@ -133,7 +134,7 @@ struct Append {
 /// An append that is about to be made.
 #[derive(Clone, Copy, Debug)]
 pub struct NewAppend<'a> {
-    /// The initial cursor.
+    /// The position from which the appender needs the log.
     pub horizon: SeqNum,
     /// The conditions.
     pub conditions: &'a [Condition],
@@ -290,8 +291,9 @@ impl History {
         }
     }
 
-    /// An engine begins with `record`. Notes the earlier records that no engine has applied. These are
-    /// trimmed. Sequencers made all of them, because there were no engines then.
+    /// Notes the records before `record` that no engine has applied. `record` is the first one that an engine
+    /// applies, so the earlier ones are trimmed. No engine was running when they were ordered, so only
+    /// sequencers can have made them.
     fn note_missed(&mut self, record: &RecordRef<'_>) {
         if record.seq() <= self.end().next() {
             return;
@@ -333,7 +335,7 @@ impl History {
     /// Judges a record that no engine has applied before, and adds it to the log.
     fn extend(&mut self, record: &RecordRef<'_>) {
         let seq = record.seq();
-        // If the last time came from a clock that was ahead by more than the limit, time may go back.
+        // Time may go back only by more than `CLOCK_WRONG_NS`, when a wrong clock is corrected.
         let went_back_ns = self.time_ns.saturating_sub(record.time_ns());
         if record.epoch() < self.epoch || (1..=CLOCK_WRONG_NS).contains(&went_back_ns) {
             self.report(DENSE, format!("record {seq} goes back in epoch or time"));
@@ -382,7 +384,8 @@ impl History {
         self.records.push(AppliedRecord { bytes: record.bytes().into(), append });
     }
 
-    /// Finds the append that made a record, and judges whether it may be at this place. Returns its index.
+    /// Finds the append that made a record, and judges whether the record may be at this position. Returns
+    /// the index of the append.
     fn judge_append(&mut self, record: &RecordRef<'_>) -> Option<usize> {
         let seq = record.seq();
         let name = record.payload().first_chunk().map(|name| u64::from_le_bytes(*name));
@@ -443,12 +446,13 @@ impl History {
     }
 
     /// The records of a tag up to a position.
-    fn upto(&self, tag: Tag, last: SeqNum) -> &[TagRecord] {
+    fn records_up_to(&self, tag: Tag, last: SeqNum) -> &[TagRecord] {
         let places = self.tags.get(&tag).map_or(&[][..], Vec::as_slice);
         &places[..places.partition_point(|record| record.seq <= last)]
     }
 
-    /// The length of a tag at the end of the log. Once all of it is trimmed, it begins anew.
+    /// The length of a tag at the end of the log. The length is 0 again once all records of the tag are
+    /// trimmed.
     fn length(&self, tag: Tag) -> u64 {
         let last = self.tags.get(&tag).and_then(|places| places.last());
         last.filter(|record| record.seq > self.start()).map_or(0, |record| record.place + 1)
@@ -465,10 +469,9 @@ impl History {
         self.last(tag) <= self.missed_upto
     }
 
-    /// Whether the records that a tag had up to `applied` may be trimmed by now. These are the records that
-    /// an engine knew at that position.
+    /// Whether all records that a tag had up to `applied` may be trimmed by now.
     fn was_trimmed(&self, tag: Tag, applied: SeqNum) -> bool {
-        let last = self.upto(tag, applied).last();
+        let last = self.records_up_to(tag, applied).last();
         last.is_some_and(|record| record.seq <= self.shared.folded_by_quorum())
     }
 

@@ -34,12 +34,13 @@ struct Register {
     least: Option<WriteRank>,
 }
 
+/// A stored value that a client has begun to put.
 struct StoredValue {
     value: Vec<u8>,
     /// The position up to which the engine had applied the log when it put the value.
     put_at: SeqNum,
-    /// Whether the value is durable.
-    is_there: bool,
+    /// Whether the put has completed, so that the value is durable.
+    is_durable: bool,
 }
 
 impl Registers {
@@ -101,20 +102,20 @@ impl Registers {
     pub fn value_put_begins(&mut self, id: ValueId, value: &[u8], applied: SeqNum) {
         self.operations += 1;
         let (value, put_at) = (value.to_vec(), applied);
-        self.values.insert(id, StoredValue { value, put_at, is_there: false });
+        self.values.insert(id, StoredValue { value, put_at, is_durable: false });
     }
 
     /// Notes that a stored value is durable.
     pub fn value_put_ends(&mut self, id: ValueId) {
         if let Some(stored) = self.values.get_mut(&id) {
-            stored.is_there = true;
+            stored.is_durable = true;
         }
     }
 
     /// Whether a stored value is durable, so that later reads have to find it.
     #[must_use]
     pub fn is_there(&self, id: ValueId) -> bool {
-        self.values.get(&id).is_some_and(|stored| stored.is_there)
+        self.values.get(&id).is_some_and(|stored| stored.is_durable)
     }
 
     /// Judges the read of a stored value. `was_there` is what [`Self::is_there`] has returned before the

@@ -1,7 +1,8 @@
 //! Checks garbage collection: what storage nodes have folded into their embedded databases is what the log
 //! says.
 //!
-//! - The base of an object is the last write to it among the records that the node has folded.
+//! - The *base* of an object, its value where the log begins, is the last write to it among the records that
+//!   the node has folded.
 //! - If a base names a large value, that value is on a quorum.
 
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use super::log::History;
 use crate::disk::Drive;
 
 const FOLDED: &str = "the base of an object is the last write that is folded";
-const NAMED: &str = "a large value that a base names is on a quorum";
+const VALUE_ON_QUORUM: &str = "a large value that a base names is on a quorum";
 
 /// The bases in an embedded database, by their keys there.
 type Bases = BTreeMap<Key, Arc<[u8]>>;
@@ -36,7 +37,7 @@ pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Jud
                 values.push(key.clone());
             }
         });
-        // No record writes this object. Garbage collection puts the deployments into it.
+        // Garbage collection keeps the deployments in this object. No record writes it, so it is left out.
         found.remove(&key::base(registry::Part::new(0).object()));
 
         let expected = expected_bases(history, folded);
@@ -44,7 +45,7 @@ pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Jud
             let base = Base::parse(value).ok();
             let is_right = match found.remove(key) {
                 Some(found) => found == *value,
-                // The base of a deleted object is deleted in the end.
+                // The base of a deleted object may be gone already.
                 None => base.is_some_and(|base| base.value == BaseValue::Deleted),
             };
             if !is_right {
@@ -66,7 +67,7 @@ pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Jud
         named.entry(value).and_modify(|count| *count += 1);
     }
     if let Some((key, count)) = named.iter().find(|(_, count)| **count <= members.len() / 2) {
-        judge.report(now_ns, NAMED, format!("{key:?} is on {count} members"));
+        judge.report(now_ns, VALUE_ON_QUORUM, format!("{key:?} is on {count} members"));
     }
 }
 
@@ -77,8 +78,8 @@ fn expected_bases(history: &History, upto: SeqNum) -> Bases {
     for record in records.filter(|record| record.kind() == RecordKind::Data) {
         let Ok(entry) = Entry::decode(record.payload()) else { continue };
         for (object, value) in entry.writes() {
-            // Some clients append random bytes. These may look like a write, but the object's tag is missing
-            // then.
+            // Some clients append random bytes. These may decode as a write, but then the record lacks the
+            // object's tag.
             if record.tags().any(|place| place.tag() == object.tag()) {
                 let object = ObjectKey { table: &object.table, key: &object.key };
                 let base = Base::of(record.seq(), value).encode();

@@ -23,22 +23,23 @@ pub(crate) struct DatabaseFiles {
     persisted: Contents,
     /// How much of the state log and of the log is in `persisted`.
     synced: Synced,
-    /// Changes since the database last persisted, in order. After a crash, some of the first ones are there.
+    /// Changes since the database last persisted, in order. A crash keeps some prefix of them.
     unpersisted: Vec<Change>,
     /// What the database has, with all changes.
     current: Contents,
     /// The log is folded into `current` up to here.
     folded: SeqNum,
-    /// What is kept for a backup.
+    /// The snapshot that is kept for a backup.
     view: Option<Contents>,
 }
 
+/// All keys, with their values.
 #[derive(Clone, Default)]
 struct Contents(BTreeMap<Key, Arc<[u8]>>);
 
-/// Changes that are made at once.
+/// A group of writes that is applied atomically.
 enum Change {
-    /// Writes of nodes.
+    /// Writes that other nodes have sent.
     Puts(Vec<Put>),
     /// What garbage collection writes. `None` deletes a key.
     Collected(BTreeMap<Key, Option<Arc<[u8]>>>),
@@ -56,15 +57,17 @@ pub(crate) struct SimDatabase {
     reads: VecDeque<UnderWay<Read>>,
 }
 
+/// An operation, and the time at which it completes.
 struct UnderWay<T> {
     ready_at: u64,
     operation: T,
 }
 
+/// An operation that waits in the queue of writes.
 enum Write {
     Apply(Vec<Put>),
     Collect(Task),
-    /// Persists all changes. They include the state log up to this entry.
+    /// Persists all changes. They include the entries of the state log up to `upto`.
     Persist {
         upto: u64,
     },
@@ -77,6 +80,7 @@ struct Read {
     what: Wanted,
 }
 
+/// What a read asks for.
 enum Wanted {
     Value { key: Arc<[u8]> },
     Binary { hash: [u8; 32], offset: u64 },
@@ -126,7 +130,7 @@ impl DatabaseFiles {
         (result, changed)
     }
 
-    /// Persists all changes. They include the state log up to this entry.
+    /// Persists all changes. They include the entries of the state log up to `upto`.
     fn persist(&mut self, upto: u64) -> Synced {
         for change in std::mem::take(&mut self.unpersisted) {
             self.persisted.apply(&change);

@@ -24,11 +24,12 @@ pub(crate) struct File {
     unsynced: BTreeMap<u64, Option<Block>>,
 }
 
+/// The files of a disk, and the operations on them.
 #[derive(Default)]
 pub(crate) struct Device {
     pub(super) files: Vec<File>,
     pub(super) under_way: Vec<Op>,
-    /// What is done, and what the node's process has not taken yet.
+    /// Completed operations that the node's process has not taken yet.
     pub(super) done: VecDeque<DiskDone>,
 }
 
@@ -42,6 +43,7 @@ pub(crate) struct Op {
     pub(super) buffer: AlignedBuffer,
 }
 
+/// What an operation does.
 pub(crate) enum Effect {
     Write { file: usize, offset: u64, len: usize, durable: bool },
     Read { file: usize, offset: u64, len: usize },
@@ -66,7 +68,7 @@ struct BlockWrite<'a> {
     number: u64,
     bytes: &'a [u8],
     durable: bool,
-    /// The block whose place gets the content if the write lands elsewhere.
+    /// The block that is overwritten if the write lands in the wrong place.
     elsewhere: u64,
 }
 
@@ -102,7 +104,8 @@ impl File {
         self.unsynced.clear();
     }
 
-    /// Writes a block. If that is not durable, the old content is kept for a loss of power.
+    /// Writes a block. If the write is not durable, the old content is kept, because a loss of power may
+    /// bring it back.
     fn put(&mut self, number: u64, bytes: &[u8], durable: bool) {
         if durable {
             self.unsynced.remove(&number);
@@ -124,7 +127,7 @@ impl File {
         }
     }
 
-    /// Writes what the fate of a block leaves of it.
+    /// Writes one block of an interrupted write, as its fate says.
     fn crash_write(
         &mut self,
         write: &BlockWrite<'_>,
@@ -206,8 +209,8 @@ impl Device {
         DiskDone { token, result, buffer }
     }
 
-    /// Ends the node's process. Writes that are under way are there in part. Without a loss of power, the
-    /// device goes on with what it was given, so blocks are whole and in their place.
+    /// Ends the node's process. Writes that are under way may reach the disk in part. Without a loss of
+    /// power, the device goes on with what it was given, so blocks are whole and in their place.
     pub(super) fn crash(&mut self, crash: Crash, random: &mut Random, counts: &mut DiskCounts) {
         self.done.clear();
         let mut under_way = std::mem::take(&mut self.under_way);

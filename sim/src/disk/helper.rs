@@ -1,6 +1,6 @@
-//! The simulated helper of a storage node. It does the node's chores, which may block in a real node: it
-//! prepares and takes back segment files, looks up peers, and notes on the disk what has become of the state.
-//! Each chore takes a short time.
+//! The simulated helper of a storage node. The helper does the *chores*, the jobs that may block in a real
+//! node: it prepares and takes back segment files, looks up peers, and writes the markers that say whether
+//! all of the state is on the disk. Each chore takes a short time.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -36,12 +36,13 @@ pub(crate) struct Chore {
 }
 
 impl Chore {
-    /// Whether the chore is to note that all of the state is here.
-    pub(super) const fn notes_whole(&self) -> bool {
-        matches!(self.task, Task::NoteWhole)
+    /// Whether the chore writes the marker that all of the state is here.
+    pub(super) const fn marks_all_state(&self) -> bool {
+        matches!(self.task, Task::MarkAllState)
     }
 }
 
+/// What a chore does.
 #[derive(Clone, Copy, Debug)]
 enum Task {
     /// Prepares the file of a segment.
@@ -50,9 +51,9 @@ enum Task {
     Recycle(LogKind, SegmentId),
     /// Looks up the address of a storage node.
     Find(NodeId),
-    /// Notes that all of the state is here.
-    NoteWhole,
-    /// Notes that the next process has to do without the embedded database's files.
+    /// Writes the marker that all of the state is here.
+    MarkAllState,
+    /// Writes the marker that the embedded database is given up.
     GiveUpState,
 }
 
@@ -114,8 +115,8 @@ impl Helper<usize> for SimHelper {
                         address: self.registry.find(node),
                     });
                 }
-                Task::NoteWhole => {
-                    (inner.is_whole, inner.is_lost) = (true, false);
+                Task::MarkAllState => {
+                    (inner.has_all_state, inner.has_lost_state) = (true, false);
                     let in_metadata_store = self.registry.mark_copied();
                     return Some(HelperEvent::StateRecorded { in_metadata_store });
                 }
@@ -132,12 +133,12 @@ impl Helper<usize> for SimHelper {
 
     fn record_logs(&mut self) -> Result<(), NodeError> {
         let mut inner = self.drive.0.borrow_mut();
-        inner.noted_ids = Some(inner.current_ids);
+        inner.recorded_ids = Some(inner.current_ids);
         Ok(())
     }
 
     fn record_all_state(&mut self) -> Result<(), NodeError> {
-        self.start(Task::NoteWhole)
+        self.start(Task::MarkAllState)
     }
 
     fn give_up_state(&mut self) -> Result<(), NodeError> {
@@ -146,7 +147,7 @@ impl Helper<usize> for SimHelper {
 }
 
 impl DriveState {
-    /// Ends the chores of a process that has ended. Some of the first ones may have been done.
+    /// Drops the chores of a process that has crashed. The first few of them may still have taken effect.
     pub(super) fn crash_chores(&mut self) {
         for Chore { task, .. } in std::mem::take(&mut self.chores) {
             if self.random.chance(500_000) {
@@ -158,8 +159,8 @@ impl DriveState {
                 Task::Recycle(which, id) => self.recycle(which, id),
                 // These have left nothing on the disk.
                 Task::Find(_) | Task::GiveUpState => {}
-                // The disk notes this before the metadata store is told.
-                Task::NoteWhole => (self.is_whole, self.is_lost) = (true, false),
+                // The marker is written before the metadata store is told.
+                Task::MarkAllState => (self.has_all_state, self.has_lost_state) = (true, false),
             }
         }
     }

@@ -1,3 +1,5 @@
+//! Tests of what the simulated disk keeps after crashes and failed writes.
+
 use std::io;
 use std::rc::Rc;
 
@@ -81,7 +83,7 @@ fn a_loss_of_power_spares_durable_blocks_and_damages_those_under_way() {
 }
 
 #[test]
-fn blocks_that_are_not_durable_survive_the_process_and_not_the_power() {
+fn blocks_that_are_not_durable_survive_a_process_crash_but_may_be_lost_with_the_power() {
     let (mut kept, mut lost) = (0, 0);
     for seed in 0..100 {
         let mut fixture = Fixture::new(seed, DiskProfile::default());

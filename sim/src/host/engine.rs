@@ -1,4 +1,4 @@
-//! A simulated engine: the client of the log and of the state store, and the work that uses this client.
+//! A simulated engine: the client of the log and of the state store, and the workload that uses this client.
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
@@ -25,13 +25,13 @@ const SLEEP_MAX_NS: u64 = SECOND;
 
 const ONE_LOG: &str = "the log that an engine has applied is never replaced by another";
 
-/// What the engines of a run do. There is one object for all engines.
+/// The workload of a run: what its engines do. All engines share one such object.
 pub(crate) trait Work {
-    /// Starts the tasks of a new process of an engine, and adds to the history what the process applies.
-    /// Returns the engine that runs functions, if this work has functions.
+    /// Starts the tasks of a new process of an engine. From then on, the history gets each record that the
+    /// process applies. Returns the engine that runs functions, if this work has functions.
     fn begin(self: Rc<Self>, process: &EngineProcess, scratch: Scratch) -> Option<Rc<Engine>>;
 
-    /// Has clients begin nothing new, and end what they have begun.
+    /// Tells the clients to begin nothing new, and to finish what they have begun.
     fn stop(&self);
 
     /// The number of clients and roots that have not ended.
@@ -51,12 +51,12 @@ pub(crate) trait Work {
     /// The log, as all engines have seen it.
     fn history(&self) -> Rc<RefCell<History>>;
 
-    /// Function instances that have ended.
+    /// The number of roots that have a reply.
     fn instances(&self) -> u64 {
         0
     }
 
-    /// Keys that were used anew after their results were no longer kept.
+    /// The number of idempotency keys that were used again after their results were no longer kept.
     fn new_keys(&self) -> u64 {
         0
     }
@@ -87,6 +87,7 @@ struct Running {
     functions: Option<Rc<Engine>>,
 }
 
+/// The machine of an engine.
 pub(crate) struct EngineHost {
     env: Env,
     machine: usize,
@@ -203,12 +204,12 @@ impl Machine for EngineHost {
     }
 }
 
-/// Looks up the addresses of nodes in the metadata store for an engine. That takes a short time.
+/// Looks up the addresses of nodes in the metadata store for an engine. Each look-up takes a short time.
 pub(crate) struct SimDirectory {
     env: Env,
     machine: usize,
     random: Random,
-    /// When the answer to the last question comes, if there is one.
+    /// The time at which the current look-up is answered. `None`: no look-up is under way.
     answer_at: Option<u64>,
 }
 

@@ -24,10 +24,11 @@ const SLEEP_MAX_NS: u64 = 20 * MILLI;
 /// Duration of a call of the metadata store, in ns.
 const CALL_NS: RangeInclusive<u64> = 100 * MICRO..=3 * MILLI;
 
-/// Bytes of the sequencer's window. It just holds the longest record, so followers often fall behind the
-/// window.
+/// Bytes of the sequencer's window. The value is small, so that followers can fall behind the window. The
+/// sequencer raises it to the smallest size that a window can have.
 const WINDOW_BYTES: usize = halfmoon_wire::limits::RECORD_MAX_BYTES + (64 << 10);
 
+/// The machine of a sequencer.
 pub(crate) struct SequencerHost {
     env: Env,
     machine: usize,
@@ -45,13 +46,14 @@ pub(crate) struct SequencerHost {
     epochs: u64,
 }
 
+/// A sequencer that is up.
 struct Process {
     role: Role<SimTransport>,
     helper: MetaHelper,
     /// Calls of the metadata store that are under way, in order.
     calls: VecDeque<Call>,
-    /// When the helper looks for news in the metadata store again.
-    next_look: u64,
+    /// When the helper next polls the metadata store.
+    next_poll_at: u64,
 }
 
 /// A call of the metadata store.
@@ -67,8 +69,9 @@ struct MetaHelper {
     address: SocketAddr,
     /// What the metadata store says of this node, once that is published.
     published: Option<NodeEntry>,
-    /// The last epoch that this node has taken, if it may still last.
+    /// The last epoch that this node has taken. `None` once it is known to be over.
     taken: Option<TakenEpoch>,
+    /// Requests that have failed, and are tried again.
     unfinished: Vec<Request>,
 }
 
@@ -117,7 +120,7 @@ impl SequencerHost {
         }
     }
 
-    /// Whether this sequencer takes itself for the active one.
+    /// Whether this sequencer believes that it is the active one.
     pub(crate) fn is_active(&self) -> bool {
         self.process.as_ref().is_some_and(|process| process.role.status().is_open)
     }
@@ -137,7 +140,8 @@ impl SequencerHost {
         self.cut_off_until = until;
     }
 
-    /// Has a standby take an epoch, although no sequencer is suspected. Returns whether it did.
+    /// Makes this sequencer take an epoch if it is a standby, even if it suspects no other sequencer. Returns
+    /// whether it has taken one.
     pub(crate) fn take_over(&mut self) -> bool {
         let Some(process) = &mut self.process else { return false };
         if process.role.status().standby.is_none() {
@@ -188,11 +192,11 @@ impl SequencerHost {
         };
 
         helper.publish_once();
-        let next_look = env.now() + self.plan.look_ns;
-        Some(Process { role, helper, calls: VecDeque::new(), next_look })
+        let next_poll_at = env.now() + self.plan.look_ns;
+        Some(Process { role, helper, calls: VecDeque::new(), next_poll_at })
     }
 
-    /// Ends the calls of the metadata store whose time has come, and looks for news there now and then.
+    /// Completes the calls of the metadata store that are due. Now and then, polls the store for changes.
     fn use_meta(&mut self) {
         let (now, clocks) = (self.env.now(), self.clocks());
         let is_cut_off = now < self.cut_off_until;
@@ -208,11 +212,11 @@ impl SequencerHost {
             self.epochs += u64::from(begins_epoch);
         }
 
-        if now < process.next_look || is_cut_off {
+        if now < process.next_poll_at || is_cut_off {
             return;
         }
 
-        process.next_look = now + self.plan.look_ns;
+        process.next_poll_at = now + self.plan.look_ns;
         process.helper.retry();
         process.helper.publish_once();
         match process.helper.read_news() {
@@ -230,7 +234,7 @@ impl SequencerHost {
 }
 
 impl Process {
-    /// Answers a request of the role. Returns whether an epoch begins with that.
+    /// Answers a request of the role. Returns whether the answer begins an epoch.
     fn answer(&mut self, clocks: Now, request: Request) -> bool {
         let Self { role, helper, .. } = self;
         match request {
@@ -239,7 +243,7 @@ impl Process {
                 let address = found.map(|entry| entry.address.to_string());
                 role.note_storage_address(clocks, node, address.as_deref());
             }
-            Request::FindActiveSequencer => self.answer_look(clocks),
+            Request::FindActiveSequencer => self.answer_with_view(clocks),
             Request::TakeEpoch { after } => {
                 helper.unfinished.clear();
                 helper.publish_once();
@@ -249,7 +253,7 @@ impl Process {
                         role.begin_epoch(new_epoch(&info));
                         return true;
                     }
-                    Err(ClusterError::EpochTaken { .. }) => self.answer_look(clocks),
+                    Err(ClusterError::EpochTaken { .. }) => self.answer_with_view(clocks),
                     Err(_) => role.note_store_failure(clocks),
                 }
             }
@@ -263,7 +267,7 @@ impl Process {
     }
 
     /// Tells the role what the metadata store says of the cluster.
-    fn answer_look(&mut self, clocks: Now) {
+    fn answer_with_view(&mut self, clocks: Now) {
         match self.helper.view() {
             Some(view) => self.role.note_view(clocks, view),
             None => self.role.note_store_failure(clocks),

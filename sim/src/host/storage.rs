@@ -22,11 +22,11 @@ use crate::time::{Clock, MILLI};
 /// The longest time between two turns, in ns. It is the same as in a real storage node.
 const SLEEP_MAX_NS: u64 = 50 * MILLI;
 
-/// The size of a segment in bytes. It is the smallest one, so that many are used.
+/// The size of a segment in bytes. This is the smallest size allowed, so that a run uses many segments.
 const SEGMENT_BYTES: u64 = 512 << 10;
 
-/// Bytes of the log that are kept for members that lag. They are so few that some members lag further, and
-/// have to copy the state.
+/// Bytes of the log that are kept for members that lag. The limit is so low that some members lag further
+/// behind, and have to copy the state.
 const LAG_BYTES: u64 = 2 * SEGMENT_BYTES;
 
 /// Bytes of the region where engines leave large values.
@@ -36,6 +36,7 @@ const READS_BACK: &str = "what was flushed reads back after any crash";
 const GOES_ON: &str =
     "a storage node stops only for lack of room, when a write fails, or to copy the state again";
 
+/// The machine of a storage node.
 pub(crate) struct StorageHost {
     env: Env,
     machine: usize,
@@ -72,6 +73,7 @@ impl Registry for SimRegistry {
     }
 }
 
+/// A storage node that is up.
 struct Process {
     role: Role<SimTransport, SimDisk>,
     metrics: Arc<Metrics>,
@@ -113,7 +115,7 @@ impl StorageHost {
         self.node
     }
 
-    /// Loses the machine with its disk, for good.
+    /// Destroys the machine and its disk. The node never starts again.
     pub(crate) fn lose(&mut self) {
         self.crash(Crash::Power);
         self.is_lost = true;
@@ -132,7 +134,7 @@ impl StorageHost {
         }
         match cluster::read(&self.env.meta) {
             Ok(info) => info.is_needed(self.node),
-            // The metadata store has failed. The node then finds out itself.
+            // The metadata store has failed. The node starts, and finds out for itself whether it is needed.
             Err(_) => true,
         }
     }
@@ -149,7 +151,7 @@ impl StorageHost {
         }
     }
 
-    /// What the machine's clock shows, as the role wants it.
+    /// What the machine's clock shows, as an `Instant` for the role.
     fn instant(&self) -> Instant {
         self.env.base + Duration::from_nanos(self.clock.local_time(self.env.now()))
     }
@@ -225,8 +227,9 @@ impl Machine for StorageHost {
                 TurnResult::SleepUntil(if more { now } else { now + SLEEP_MAX_NS })
             }
             Err(error) => {
-                let is_of_disk = matches!(error, NodeError::Flush { .. } | NodeError::Full { .. });
-                if !is_of_disk && !error.is_state_lost() {
+                let is_disk_error =
+                    matches!(error, NodeError::Flush { .. } | NodeError::Full { .. });
+                if !is_disk_error && !error.is_state_lost() {
                     self.env.judge.report(now, GOES_ON, format!("node {}: {error}", self.node));
                 }
                 self.crash(Crash::Process);
@@ -236,7 +239,7 @@ impl Machine for StorageHost {
     }
 
     fn crash(&mut self, crash: Crash) {
-        // The counts of a process end with it.
+        // The metrics of the process are about to be dropped, so its counts are saved.
         self.deleted = self.deleted();
         self.process = None;
         self.drive.crash(crash);

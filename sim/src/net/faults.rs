@@ -1,4 +1,4 @@
-//! The faults that a run brings about in its network.
+//! The faults that a run injects into its network.
 
 use std::io;
 
@@ -19,7 +19,7 @@ impl Net {
     pub fn heal(&self, from: Host, to: Host) {
         let mut network = self.0.borrow_mut();
         if network.cuts.remove(&(from, to)) {
-            network.hand_over_waiting();
+            network.deliver_waiting();
         }
     }
 
@@ -27,7 +27,7 @@ impl Net {
     pub fn heal_all(&self) {
         let mut network = self.0.borrow_mut();
         network.cuts.clear();
-        network.hand_over_waiting();
+        network.deliver_waiting();
     }
 
     /// Whether what one host sends does not reach the other.
@@ -87,11 +87,11 @@ impl Network {
         }
     }
 
-    /// Hands over what has waited for the end of a cut.
-    fn hand_over_waiting(&mut self) {
+    /// Delivers what has waited for the end of a cut.
+    fn deliver_waiting(&mut self) {
         for wire in 0..self.wires.len() {
             if self.wires[wire].is_waiting() {
-                self.hand_over(wire);
+                self.deliver(wire);
             }
         }
     }

@@ -16,7 +16,7 @@ use halfmoon_transport::{
 };
 
 use super::wire::{Content, Parcel, Write};
-use super::{Event, LaneEnd, Network, QUEUE_BYTES, WRITE_BYTES};
+use super::{Event, LaneEnd, Network, QUEUE_BYTES, WRITE_OVERHEAD_BYTES};
 
 /// The transport of one site. Dropping it is a crash.
 pub struct SimTransport {
@@ -29,7 +29,7 @@ impl SimTransport {
         Self { network, site }
     }
 
-    /// The number of the site, as [`super::Net::next_news`] has it.
+    /// The number of the site, as [`super::Net::next_news`] returns it.
     #[must_use]
     pub fn site(&self) -> usize {
         self.site
@@ -109,7 +109,7 @@ impl Transport for SimTransport {
     ) -> Result<(), PostError> {
         let site = &mut self.network.borrow_mut().sites[self.site];
         let end = site.lanes.get_mut(lane).filter(|end| end.is_up).ok_or(PostError::Dead)?;
-        if end.bytes_on_their_way > QUEUE_BYTES {
+        if end.bytes_in_flight > QUEUE_BYTES {
             return Err(PostError::Full);
         }
 
@@ -133,7 +133,7 @@ impl Transport for SimTransport {
         };
 
         let is_signalled = token.is_some();
-        end.bytes_on_their_way += len + WRITE_BYTES;
+        end.bytes_in_flight += len + WRITE_OVERHEAD_BYTES;
         end.tokens.extend(token);
         if end.posted.is_empty() {
             site.unsent.push(lane);
@@ -146,7 +146,7 @@ impl Transport for SimTransport {
     fn has_room(&self, lane: LaneId) -> bool {
         let network = self.network.borrow();
         let end = network.sites[self.site].lanes.get(lane);
-        end.is_some_and(|end| end.is_up && end.bytes_on_their_way <= QUEUE_BYTES)
+        end.is_some_and(|end| end.is_up && end.bytes_in_flight <= QUEUE_BYTES)
     }
 
     fn flush(&mut self) {
@@ -172,7 +172,7 @@ impl Drop for SimTransport {
         network.listening.retain(|_, listener| *listener != site);
         network.sites[site].is_alive = false;
 
-        // When a process dies, its system closes the connections, and peers learn of the end at once. When a
+        // When a process dies, the kernel closes the connections, and peers learn of the end at once. When a
         // whole machine dies, they learn of it late.
         let silent = network.profile.silent;
         let is_silent = network.random.chance(silent.chance);

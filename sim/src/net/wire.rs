@@ -1,4 +1,4 @@
-//! A wire: one direction of a lane. It has what is on its way, and decides how that arrives.
+//! A wire: one direction of a lane. A wire holds the parcels that are in flight, and decides how they arrive.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,13 +10,13 @@ use halfmoon_transport::memory::{self, WORD};
 use halfmoon_transport::regions::Target;
 use halfmoon_transport::{DownReason, LaneId, Memory, Occurrence, RemoteSpan};
 
-use super::{Event, LaneEnd, Network, WRITE_BYTES};
+use super::{Event, LaneEnd, Network, WRITE_OVERHEAD_BYTES};
 use crate::time::MILLI;
 
 /// The pause before a connection that does not get through is tried again, in ns.
 const DIAL_AGAIN_NS: u64 = 20 * MILLI;
 
-/// How often a connection that does not get through is tried again.
+/// How many times a connection that does not get through is tried again.
 const DIAL_TRIES: u32 = 5;
 
 /// In each step of a torn write, a random share of its missing words appears: all of them, or as few as one
@@ -131,6 +131,7 @@ impl Wire {
         }
     }
 
+    /// Whether the wire has something left to deliver.
     pub(super) fn is_waiting(&self) -> bool {
         !self.is_dead && (self.torn.is_some() || !self.batches.is_empty())
     }
@@ -215,11 +216,11 @@ impl Network {
 
         wire.last_at = at;
         wire.batches.push_back(Batch { at, parcels: parcels.into_iter().collect() });
-        self.hand_over_by(index, at);
+        self.deliver_by(index, at);
     }
 
-    /// Makes sure that the wire hands over what has arrived by `at`.
-    fn hand_over_by(&mut self, index: usize, at: u64) {
+    /// Schedules a delivery on the wire for the time `at`, unless an earlier one is scheduled.
+    fn deliver_by(&mut self, index: usize, at: u64) {
         let wire = &mut self.wires[index];
         if wire.scheduled.is_none_or(|scheduled| scheduled > at) {
             wire.scheduled = Some(at);
@@ -227,8 +228,8 @@ impl Network {
         }
     }
 
-    /// Hands over the parcels that have arrived, one after another.
-    pub(super) fn hand_over(&mut self, index: usize) {
+    /// Delivers the parcels that have arrived, one after another.
+    pub(super) fn deliver(&mut self, index: usize) {
         loop {
             let wire = &mut self.wires[index];
             if wire.is_dead {
@@ -242,7 +243,7 @@ impl Network {
                 if torn.resume_at > self.now {
                     let at = torn.resume_at;
                     wire.torn = Some(torn);
-                    return self.hand_over_by(index, at);
+                    return self.deliver_by(index, at);
                 }
                 self.continue_torn(index, torn);
                 continue;
@@ -251,7 +252,7 @@ impl Network {
             let Some(front) = wire.batches.front() else { return };
             let (at, from, to) = (front.at, wire.from.site, wire.to.site);
             if at > self.now {
-                return self.hand_over_by(index, at);
+                return self.deliver_by(index, at);
             }
 
             // The parcels wait until this direction is no longer cut.
@@ -267,7 +268,7 @@ impl Network {
         }
     }
 
-    /// Carries out a parcel at the receiver.
+    /// Handles a parcel that has arrived at the receiver.
     fn arrive(&mut self, index: usize, parcel: Parcel) {
         let WireEnd { site, lane } = self.wires[index].to;
         match parcel {
@@ -301,8 +302,8 @@ impl Network {
         self.counts.writes += 1;
         let len = content.len();
         if let Some(sender) = self.sites[from.site].lanes.get_mut(from.lane) {
-            let bytes = &mut sender.bytes_on_their_way;
-            *bytes = bytes.saturating_sub(len + WRITE_BYTES);
+            let bytes = &mut sender.bytes_in_flight;
+            *bytes = bytes.saturating_sub(len + WRITE_OVERHEAD_BYTES);
         }
 
         match self.sites[receiver.site].regions.target(receiver.lane, to, len) {
@@ -379,7 +380,7 @@ impl Network {
         let resume_at = self.now + self.random.within(1..=self.profile.torn_ns);
         (torn.missing, torn.resume_at) = (still_missing, resume_at);
         self.wires[index].torn = Some(torn);
-        self.hand_over_by(index, resume_at);
+        self.deliver_by(index, resume_at);
     }
 
     /// The words that a write touches, in random order.
@@ -393,7 +394,8 @@ impl Network {
         words
     }
 
-    /// Takes one end of a lane down. The other end learns of it behind what is on its way.
+    /// Takes one end of a lane down. The other end learns of it after it has got all parcels that are in
+    /// flight.
     pub(super) fn take_down(&mut self, site: usize, lane: LaneId, reason: DownReason) {
         let Some(end) = self.sites[site].lanes.remove(lane) else { return };
         self.sites[site].regions.withdraw_lane(lane);
@@ -445,12 +447,12 @@ impl Network {
             let at = wire.last_at.max(self.now + notice_ns);
             wire.last_at = at;
             wire.batches.push_back(Batch { at, parcels: VecDeque::from([Parcel::Closed]) });
-            self.hand_over_by(index, at);
+            self.deliver_by(index, at);
         }
 
         if let Some(front) = self.wires[index].batches.front() {
             let at = front.at;
-            self.hand_over_by(index, at);
+            self.deliver_by(index, at);
         }
     }
 }

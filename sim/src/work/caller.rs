@@ -1,5 +1,5 @@
 //! The requests of a simulated worker to its engine, and how a program waits for the answers.
-#![expect(clippy::wildcard_enum_match_arm, reason = "all others are no answers to this")]
+#![expect(clippy::wildcard_enum_match_arm, reason = "any other answer is unexpected")]
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -18,7 +18,7 @@ use halfmoon_wire::InstanceId;
 pub(super) struct Caller {
     instance: InstanceId,
     executor: Executor,
-    most_runs: MostRuns,
+    most_tries: MostTries,
     /// The id of the next operation.
     next_id: Cell<u64>,
     /// Operations that the worker has not sent to the engine yet.
@@ -27,10 +27,10 @@ pub(super) struct Caller {
     answers: RefCell<BTreeMap<u64, Answer>>,
 }
 
-/// The highest number of times that the body of one transaction was run. Clones are handles to the same
-/// number.
+/// The most tries that any transaction has needed. A try is one execution of the transaction's body. Clones
+/// are handles to the same number.
 #[derive(Clone, Default)]
-pub(super) struct MostRuns(Rc<Cell<u32>>);
+pub(super) struct MostTries(Rc<Cell<u32>>);
 
 /// Why a program does not go on.
 pub(super) enum Stopped {
@@ -45,10 +45,10 @@ pub(super) type Answer = OutcomeOf<Vec<u8>, String>;
 
 type ProgramResult<T> = Result<T, Stopped>;
 
-impl MostRuns {
-    /// Notes that a body runs for the `run`th time within one transaction.
-    pub(super) fn note(&self, run: u32) {
-        self.0.set(self.0.get().max(run));
+impl MostTries {
+    /// Notes that a transaction has begun its try with this number.
+    pub(super) fn note(&self, tries: u32) {
+        self.0.set(self.0.get().max(tries));
     }
 
     pub(super) fn get(&self) -> u32 {
@@ -58,7 +58,7 @@ impl MostRuns {
 
 /// Copies an answer of the engine. A simulated worker shares no memory with its engine, so the answer has all
 /// of its data.
-pub(super) fn copy(outcome: &Outcome<'_>) -> Answer {
+pub(super) fn copy_answer(outcome: &Outcome<'_>) -> Answer {
     let bytes = |data: Data<'_>| match data {
         Data::Inline(bytes) => Ok::<_, Infallible>(bytes.to_vec()),
         Data::Shared(_) => unreachable!("no memory is shared"),
@@ -67,7 +67,7 @@ pub(super) fn copy(outcome: &Outcome<'_>) -> Answer {
     answer
 }
 
-/// Why a program does not go on after an answer that it cannot use.
+/// Returns the reason for a program to stop after an answer that it did not expect.
 fn unexpected(answer: Answer) -> Stopped {
     match answer {
         Answer::Ended(_) => Stopped::AttemptEnded,
@@ -79,11 +79,11 @@ fn unexpected(answer: Answer) -> Stopped {
 }
 
 impl Caller {
-    pub(super) fn new(instance: InstanceId, executor: Executor, most_runs: MostRuns) -> Self {
+    pub(super) fn new(instance: InstanceId, executor: Executor, most_tries: MostTries) -> Self {
         Self {
             instance,
             executor,
-            most_runs,
+            most_tries,
             next_id: Cell::new(1),
             asked: RefCell::default(),
             answers: RefCell::default(),
@@ -91,11 +91,11 @@ impl Caller {
     }
 
     /// Takes the next message to the engine.
-    pub(super) fn next(&self) -> Option<Message> {
+    pub(super) fn next_message(&self) -> Option<Message> {
         self.asked.borrow_mut().pop_front()
     }
 
-    /// Takes the engine's answer to an operation.
+    /// Stores the engine's answer to an operation, for the program to take.
     pub(super) fn answer(&self, id: u64, answer: Answer) {
         self.answers.borrow_mut().insert(id, answer);
     }
@@ -104,8 +104,8 @@ impl Caller {
         self.instance
     }
 
-    pub(super) fn most_runs(&self) -> &MostRuns {
-        &self.most_runs
+    pub(super) fn most_tries(&self) -> &MostTries {
+        &self.most_tries
     }
 
     pub(super) async fn sleep(&self, ns: u64) {
@@ -123,16 +123,16 @@ impl Caller {
 
     pub(super) async fn write(&self, table: &str, key: &[u8], value: Vec<u8>) -> ProgramResult<()> {
         let (table, key, value) = (table.to_owned(), key.to_vec(), Some(value.into()));
-        self.done(Operation::Write { table, key, value }).await
+        self.ask_without_result(Operation::Write { table, key, value }).await
     }
 
     pub(super) async fn delete(&self, table: &str, key: &[u8]) -> ProgramResult<()> {
         let (table, key) = (table.to_owned(), key.to_vec());
-        self.done(Operation::Write { table, key, value: None }).await
+        self.ask_without_result(Operation::Write { table, key, value: None }).await
     }
 
     pub(super) async fn begin(&self) -> ProgramResult<()> {
-        self.done(Operation::TxnBegin).await
+        self.ask_without_result(Operation::TxnBegin).await
     }
 
     /// Commits the transaction. Returns `false` if its body has to run again.
@@ -151,7 +151,7 @@ impl Caller {
             let (function, input) = ((*function).to_owned(), input.to_vec().into());
             // The id of a call is that of the operation which begins it.
             calls.push(self.next_id.get());
-            self.done(Operation::CallBegin { function, input }).await?;
+            self.ask_without_result(Operation::CallBegin { function, input }).await?;
         }
 
         let mut results = Vec::new();
@@ -174,8 +174,8 @@ impl Caller {
         }
     }
 
-    /// Runs a side effect. However often it runs, all attempts get the same result. `effect` gets the time in
-    /// ns.
+    /// Runs a side effect. The effect may run several times, but all attempts get the same result. `effect`
+    /// gets the time in ns.
     pub(super) async fn side_effect(
         &self,
         effect: impl Fn(u64) -> Vec<u8>,
@@ -201,7 +201,7 @@ impl Caller {
     }
 
     /// Asks for an operation that has no result.
-    async fn done(&self, operation: Operation) -> ProgramResult<()> {
+    async fn ask_without_result(&self, operation: Operation) -> ProgramResult<()> {
         match self.ask(operation).await? {
             Answer::Done => Ok(()),
             other => Err(unexpected(other)),

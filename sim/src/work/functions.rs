@@ -18,7 +18,7 @@ use halfmoon_wire::transition::Wish;
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
-use super::caller::MostRuns;
+use super::caller::MostTries;
 use super::programs::{self, BANK, Program};
 use super::workers::Workers;
 use crate::check::Judge;
@@ -52,9 +52,9 @@ const PAUSE_MIN_NS: u64 = MILLI;
 /// The longest pause before a client asks again, in ns.
 const PAUSE_MAX_NS: u64 = 50 * MILLI;
 
-/// A transaction must commit before its body has run more often than this, whatever fails meanwhile. If
-/// reservations work, no transaction needs half as many tries.
-const RUNS_MAX: u32 = 12;
+/// A transaction must commit within this many tries, whatever fails meanwhile. If reservations work, no
+/// transaction needs half as many tries.
+const TRIES_MAX: u32 = 12;
 
 /// The number of workflows whose objects are read at the end.
 const CHECKED_WORKFLOWS: usize = 8;
@@ -73,11 +73,11 @@ const SHOWN_MAX: usize = 4;
 const DEPLOYER: usize = u16::MAX as usize;
 
 // The rules that clients check.
-const COMMITS: &str = "every transaction commits after a few runs";
+const COMMITS: &str = "every transaction commits after a few tries";
 const NO_FAULT: &str = "every root returns a result, and every answer fits its request";
 const KNOWN: &str = "a root that was accepted is known";
 const SWITCHES: &str = "a table that is not transactional can be switched";
-const DEPLOYED: &str = "a deployment that keeps the rules is taken";
+const DEPLOYED: &str = "a valid deployment is accepted";
 
 /// The clients of all engines, and what they know together.
 pub(crate) struct FunctionWork {
@@ -97,10 +97,10 @@ pub(crate) struct FunctionWork {
     is_deployed: Cell<bool>,
     /// Whether clients begin nothing new.
     is_stopped: Cell<bool>,
-    /// The number of clients that live.
+    /// The number of clients that have not ended.
     clients: Cell<usize>,
-    most_runs: MostRuns,
-    /// How often an engine has begun to check what is stored at the end.
+    most_tries: MostTries,
+    /// How many times an engine has begun to check what is stored at the end.
     checks: Cell<usize>,
     is_verified: Cell<bool>,
 }
@@ -133,13 +133,13 @@ impl FunctionWork {
             is_deployed: Cell::new(false),
             is_stopped: Cell::new(false),
             clients: Cell::new(0),
-            most_runs: MostRuns::default(),
+            most_tries: MostTries::default(),
             checks: Cell::new(0),
             is_verified: Cell::new(false),
         })
     }
 
-    /// Draws a root that changes the objects that all other roots change.
+    /// Draws a root that competes with all other roots for the same few objects.
     fn draw_contended(random: &mut Random) -> (Program, Task) {
         match random.below(20) {
             0..14 => (Program::Increment { counter: 0 }, Task::Increment { counter: 0 }),
@@ -202,14 +202,14 @@ impl FunctionWork {
 
     /// The root that a client asks for next: one without a reply, a new one, or sometimes one that has ended.
     /// `None`: nothing is left.
-    fn next(&self, random: &mut Random) -> Option<InstanceId> {
+    fn next_root(&self, random: &mut Random) -> Option<InstanceId> {
         let waiting: Vec<_> = self.ledger.borrow().waiting().collect();
         if self.is_stopped.get() {
             return random.pick(&waiting).copied();
         }
 
         if random.chance(ASKED_LATER) {
-            // Nobody can ask once more for an audit that had no key.
+            // An audit without a key cannot be asked for again.
             let (programs, accepted) = (self.programs.borrow(), self.accepted.borrow());
             let has_key = |id: &InstanceId| programs.contains_key(id) || accepted.contains(id);
             let ended: Vec<_> = self.ledger.borrow().ended().filter(has_key).collect();
@@ -261,8 +261,8 @@ impl FunctionWork {
 
 impl Client {
     /// Asks for one root after another.
-    async fn live(mut self) {
-        while let Some(root) = self.work.next(&mut self.random) {
+    async fn run(mut self) {
+        while let Some(root) = self.work.next_root(&mut self.random) {
             let think_ns = self.random.skewed(0..=self.work.plan.think_ns);
             self.engine.executor().sleep(think_ns).await;
 
@@ -302,9 +302,9 @@ impl Client {
                 return;
             }
 
-            let most_runs = self.work.most_runs.get();
-            if most_runs > RUNS_MAX {
-                self.work.report(COMMITS, format!("one has run {most_runs} times"));
+            let most_tries = self.work.most_tries.get();
+            if most_tries > TRIES_MAX {
+                self.work.report(COMMITS, format!("a transaction has needed {most_tries} tries"));
             }
 
             let pause = self.random.within(pause_ns / 2..=pause_ns);
@@ -378,7 +378,7 @@ impl Client {
         false
     }
 
-    /// Asks how an accepted root goes on. Returns whether the root has ended.
+    /// Asks for the status of an accepted root. Returns whether the root has ended.
     async fn status(&mut self, root: InstanceId) -> bool {
         let Some(status) = self.ask(|reply| Command::Status(root, reply)).await else {
             return false;
@@ -457,7 +457,8 @@ impl Client {
         self.work.is_verified.set(true);
     }
 
-    /// Some workflows, and the tables that have their objects.
+    /// Picks some workflows at random. Returns the id of each, and the number of the table that has its
+    /// object.
     fn some_workflows(&mut self) -> Vec<(InstanceId, u8)> {
         let mut workflows = Vec::new();
         for (id, program) in &*self.work.programs.borrow() {
@@ -471,7 +472,7 @@ impl Client {
         workflows
     }
 
-    /// Runs a program that only reads.
+    /// Runs a program that only reads. Returns its reply, or `None` if there is none.
     async fn read(&mut self, program: Program) -> Option<Vec<i64>> {
         let id = InstanceId(u128::from(self.random.draw()));
         let (keyed, consistency) = (false, Consistency::Linearizable);
@@ -505,7 +506,7 @@ impl Work for FunctionWork {
         let mut seed = [0; 32];
         seed[..8].copy_from_slice(&random.draw().to_le_bytes());
         let workers =
-            Workers::new(process.clone(), self.judge.clone(), self.most_runs.clone(), random);
+            Workers::new(process.clone(), self.judge.clone(), self.most_tries.clone(), random);
 
         let shared = self.shared.clone();
         let engine = Engine::new(Parts {
@@ -530,7 +531,7 @@ impl Work for FunctionWork {
         }
 
         for number in 0..self.plan.clients {
-            let spawned = process.executor.spawn(self.client(process, &engine, number).live());
+            let spawned = process.executor.spawn(self.client(process, &engine, number).run());
             assert!(spawned.is_ok(), "an engine has few clients");
         }
         Some(engine)

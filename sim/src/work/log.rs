@@ -1,5 +1,5 @@
-//! Clients that use the log and the state store without functions. Checkers get all of their requests and all
-//! of the answers.
+//! Clients that use the log and the state store without functions. The checks see every request and every
+//! answer.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -45,8 +45,8 @@ pub(crate) struct LogWork {
 pub(super) struct Horizons {
     /// How many operations hold each position.
     held: Rc<RefCell<BTreeMap<SeqNum, usize>>>,
-    /// Whether this process has once applied the log up to its end.
-    knows_log: Rc<Cell<bool>>,
+    /// Whether this process has caught up with the end of the log at least once.
+    has_caught_up: Rc<Cell<bool>>,
 }
 
 /// The initial cursor of one operation. Until it is dropped, the safe point does not pass it.
@@ -62,7 +62,7 @@ struct RunningClient(Rc<LogWork>);
 /// What a client does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClientKind {
-    /// Appends, and all that the others do.
+    /// Appends to the log, reads it, and uses the state store.
     Appends,
     /// Reads the log, and uses the state store.
     AppendsNothing,
@@ -116,7 +116,7 @@ impl LogWork {
             } else if kind == ClientKind::Appends {
                 self.operate(process, horizons, &mut random).await
             } else {
-                self.store(process, horizons, &mut random).await
+                self.use_state_store(process, horizons, &mut random).await
             };
             if !is_alive {
                 return;
@@ -136,8 +136,8 @@ impl Work for LogWork {
             return None;
         }
 
-        // Two clients more than planned append nothing, so that something happens while all appends wait. The
-        // last one only reads the log, so it does not wait for the state store either.
+        // There are two extra clients, which append nothing. So something still happens while all appends
+        // wait. The last one only reads the log, so it does not wait for the state store either.
         let mut kinds = vec![ClientKind::Appends; self.plan.clients];
         kinds.extend([ClientKind::AppendsNothing, ClientKind::ReadsLog]);
 
@@ -192,11 +192,11 @@ impl Work for LogWork {
 impl Horizons {
     /// Waits until this process has applied the log up to its end, unless it has done so before. Returns
     /// `false` if the engine has ended.
-    pub(super) async fn know_log(&self, process: &EngineProcess) -> bool {
-        if !self.knows_log.get() {
-            self.knows_log.set(process.log.catch_up().await.is_ok());
+    pub(super) async fn catch_up_once(&self, process: &EngineProcess) -> bool {
+        if !self.has_caught_up.get() {
+            self.has_caught_up.set(process.log.catch_up().await.is_ok());
         }
-        self.knows_log.get()
+        self.has_caught_up.get()
     }
 
     /// Begins an operation. Its initial cursor is the position up to which the engine has applied the log.
@@ -207,6 +207,7 @@ impl Horizons {
         Horizon { horizons: self.clone(), seq, process: process.clone() }
     }
 
+    /// Tells the engine the least position that an operation holds.
     fn update_safe_point(&self, process: &EngineProcess) {
         process.log.set_safe_point(self.held.borrow().keys().next().copied());
     }

@@ -19,10 +19,10 @@ const TAGS: u64 = 12;
 /// The number of cells that are written more than once.
 const CELLS: u64 = 3;
 
-/// Half of the positions at which the log is read are among this many of the latest ones.
+/// Half of all reads of the log go to its last positions. This is the number of those positions.
 const LATEST: u64 = 40;
 
-/// How often each stored value is read at the end. Each time, other storage nodes may be asked.
+/// How many times each stored value is read at the end. Each time, other storage nodes may be asked.
 const FINAL_READS: usize = 4;
 
 /// The table of all cells and stored values.
@@ -61,11 +61,11 @@ impl LogWork {
         } else if drawn < append_percent + read_percent {
             self.read_log(process, random).await
         } else {
-            self.store(process, horizons, random).await
+            self.use_state_store(process, horizons, random).await
         }
     }
 
-    /// Makes `count` appends at once.
+    /// Makes `count` appends at once. Returns `false` if the engine has ended.
     async fn append(
         &self,
         process: &EngineProcess,
@@ -78,8 +78,9 @@ impl LogWork {
         let mut under_way = Vec::new();
         for _ in 0..count {
             let tags = &draw_tags(random);
-            let conditions = &self.conditions(process, tags, held.seq(), random);
-            // Now and then, the horizon may be below the safe point. Then the append is refused.
+            let conditions = &self.draw_conditions(process, tags, held.seq(), random);
+            // Now and then, the horizon is one less than the held position. If that is below the safe point,
+            // the append is refused.
             let is_stale = random.chance(10_000);
             let horizon = if is_stale { held.seq().prev() } else { held.seq() };
             let len = match random.below(100) {
@@ -110,7 +111,7 @@ impl LogWork {
     }
 
     /// Draws conditions. Most of them hold as far as this engine knows.
-    fn conditions(
+    fn draw_conditions(
         &self,
         process: &EngineProcess,
         tags: &[Tag],
@@ -147,12 +148,12 @@ impl LogWork {
         conditions
     }
 
-    /// Reads the log.
+    /// Makes one random read of the log. Returns `false` if the engine has ended.
     pub(super) async fn read_log(&self, process: &EngineProcess, random: &mut Random) -> bool {
         let tag = Tag(1 + random.below(TAGS));
         let log = &process.log;
         let applied = log.applied();
-        // Some engine has applied this much, so this one will.
+        // Some engine has applied the log up to here, so this engine will get there, too.
         let end = self.history.borrow().end();
         match random.below(5) {
             0 => {
@@ -194,15 +195,16 @@ impl LogWork {
     }
 
     /// Reads or writes a cell or a stored value. Returns `false` if the engine has ended.
-    pub(super) async fn store(
+    pub(super) async fn use_state_store(
         &self,
         process: &EngineProcess,
         horizons: &Horizons,
         random: &mut Random,
     ) -> bool {
         // Storage nodes refuse to write a cell for a root that has ended. So this operation acts like a root
-        // that runs: its engine knows the log, and the safe point does not pass its initial cursor.
-        if !horizons.know_log(process).await {
+        // that runs: its engine has caught up with the log, and the safe point does not pass its initial
+        // cursor.
+        if !horizons.catch_up_once(process).await {
             return false;
         }
 
@@ -242,7 +244,7 @@ impl LogWork {
     /// Reads every cell and every stored value. Returns `false` if the engine has ended before that.
     pub(super) async fn read_all(&self, process: &EngineProcess) -> bool {
         let horizons = Horizons::default();
-        if !horizons.know_log(process).await {
+        if !horizons.catch_up_once(process).await {
             return false;
         }
 

@@ -91,13 +91,14 @@ fn object_input(workflow: InstanceId, table: u8) -> Vec<u8> {
     [&[table][..], &workflow.0.to_le_bytes()].concat()
 }
 
-/// What is in the object of a workflow at the end. Every fourth workflow deletes its object, which then reads
+/// What is in the object of a workflow at the end. One workflow in four deletes its object, which then reads
 /// as 0.
 pub(super) fn final_value(workflow: InstanceId) -> i64 {
     if (workflow.0 >> 8).is_multiple_of(4) { 0 } else { 2 }
 }
 
-/// Both applications, to be deployed. Different texts in `salt` make different binaries.
+/// The two applications to deploy: one in the default namespace, and one in `boki`. Different texts in `salt`
+/// make different binaries.
 pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
     let shared_functions = r#"
         {"name":"transfer"},
@@ -195,15 +196,15 @@ async fn transaction<T>(
     caller: &Caller,
     body: impl AsyncFn() -> ProgramResult<T>,
 ) -> ProgramResult<T> {
-    for run in 1.. {
+    for tries in 1.. {
         caller.begin().await?;
-        caller.most_runs().note(run);
+        caller.most_tries().note(tries);
         let result = body().await?;
         if caller.commit().await? {
             return Ok(result);
         }
     }
-    unreachable!("runs do not end")
+    unreachable!("the loop ends only with a commit")
 }
 
 async fn read_balance(caller: &Caller, number: u8) -> ProgramResult<i64> {
@@ -294,7 +295,8 @@ async fn workflow(caller: &Caller, first: u8, second: u8, table: u8) -> ProgramR
 
     let own_read = caller.read(&table_name, &key).await?;
 
-    // The time is another one in each attempt. So all attempts have to get the result of the first one.
+    // The effect returns the time, which differs in each attempt. Yet all attempts must get the result that
+    // was recorded first.
     let effect = caller.side_effect(|now_ns| encode_number(now_ns.cast_signed())).await?;
     if caller.now().await? < begun_ns {
         return Err(Stopped::Failed("time went back within an execution".to_owned()));

@@ -17,7 +17,7 @@ use halfmoon_roots::manifest::Version;
 use halfmoon_roots::operation::{Finished, Message};
 use halfmoon_roots::value::Value;
 
-use super::caller::{Answer, Caller, MostRuns, Stopped, copy};
+use super::caller::{Answer, Caller, MostTries, Stopped, copy_answer};
 use super::programs;
 use crate::check::Judge;
 use crate::host::engine::EngineProcess;
@@ -27,19 +27,19 @@ use crate::time::{MILLI, SECOND};
 /// Chance in a million that a worker dies during an invocation.
 const DIES: u64 = 120_000;
 
-/// How long after the beginning of an invocation its worker dies at most, in ns.
+/// A worker that dies does so within this time after its invocation has begun, in ns.
 const DIES_WITHIN_NS: u64 = 3 * MILLI;
 
 /// How long fetching a binary may take, in ns.
 const FETCH_WITHIN_NS: u64 = 20 * SECOND;
 
-const THERE: &str = "a binary is there as long as roots run it";
+const BINARY_KEPT: &str = "a binary is there as long as roots run it";
 
 /// The workers of one process of an engine.
 pub(super) struct Workers {
     process: EngineProcess,
     judge: Judge,
-    most_runs: MostRuns,
+    most_tries: MostTries,
     random: RefCell<Random>,
     /// Binaries that were fetched.
     binaries: RefCell<BTreeSet<Version>>,
@@ -48,11 +48,12 @@ pub(super) struct Workers {
 /// A worker, for one invocation.
 struct SimWorker {
     workers: Rc<Workers>,
-    /// Ends when the worker dies. `None`: the worker survives the invocation.
+    /// A timer that fires when the worker dies. `None`: the worker survives the invocation.
     until_death: RefCell<Option<Sleep>>,
     running: RefCell<Option<RunningProgram>>,
 }
 
+/// The program that a worker runs, and its connection to the engine.
 struct RunningProgram {
     caller: Rc<Caller>,
     program: Pin<Box<dyn Future<Output = Result<Vec<u8>, Stopped>>>>,
@@ -62,11 +63,11 @@ impl Workers {
     pub(super) fn new(
         process: EngineProcess,
         judge: Judge,
-        most_runs: MostRuns,
+        most_tries: MostTries,
         random: Random,
     ) -> Rc<Self> {
         let (random, binaries) = (RefCell::new(random), RefCell::default());
-        Rc::new(Self { process, judge, most_runs, random, binaries })
+        Rc::new(Self { process, judge, most_tries, random, binaries })
     }
 
     /// Fetches a binary when this engine runs it for the first time.
@@ -82,14 +83,19 @@ impl Workers {
             Err(error) => return Err(AcquireError::NoBinary(error.to_string())),
         };
 
-        // An engine that was evicted does not know that until it has applied the log.
+        // The binary may be missing because this engine was evicted. The engine finds that out only by
+        // applying the log.
         let log = &self.process.log;
         if found.is_none() && (log.catch_up().await.is_err() || log.is_evicted()) {
             return Err(AcquireError::Stopping);
         }
 
         if found.is_none_or(|binary| Version::of(&binary) != version) {
-            self.judge.report(now_ns, THERE, format!("{version} is missing, or has other bytes"));
+            self.judge.report(
+                now_ns,
+                BINARY_KEPT,
+                format!("{version} is missing, or has other bytes"),
+            );
         }
 
         self.binaries.borrow_mut().insert(version);
@@ -130,9 +136,9 @@ impl SimWorker {
 
 impl Worker for SimWorker {
     fn invoke(&self, invocation: &Invocation<'_>) -> Result<(), WorkerLost> {
-        let (executor, most_runs) =
-            (self.workers.process.executor.clone(), self.workers.most_runs.clone());
-        let caller = Rc::new(Caller::new(invocation.instance, executor, most_runs));
+        let (executor, most_tries) =
+            (self.workers.process.executor.clone(), self.workers.most_tries.clone());
+        let caller = Rc::new(Caller::new(invocation.instance, executor, most_tries));
         let (function, input) = (invocation.function.clone(), invocation.input.bytes().to_vec());
         let program = Box::pin(programs::run(Rc::clone(&caller), function, input));
         self.running.replace(Some(RunningProgram { caller, program }));
@@ -143,7 +149,7 @@ impl Worker for SimWorker {
         if let Some(until_death) = &mut *self.until_death.borrow_mut()
             && Pin::new(until_death).poll(context).is_ready()
         {
-            return Poll::Ready(Err(WorkerLost::Died("as the seed wants it".to_owned())));
+            return Poll::Ready(Err(WorkerLost::Died("killed by the simulator".to_owned())));
         }
 
         let mut running = self.running.borrow_mut();
@@ -160,14 +166,14 @@ impl Worker for SimWorker {
             })));
         }
 
-        match caller.next() {
+        match caller.next_message() {
             Some(message) => Poll::Ready(Ok(message)),
             None => Poll::Pending,
         }
     }
 
     fn reply(&self, id: u64, answer: &Outcome<'_>) -> Result<(), WorkerLost> {
-        self.answer(id, copy(answer));
+        self.answer(id, copy_answer(answer));
         Ok(())
     }
 

@@ -1,5 +1,5 @@
-//! The faults that a run brings about. A fault that lasts, or that has several steps, schedules its next step
-//! as an event.
+//! The faults that a run injects. A fault that lasts, or that has several steps, schedules its next step as
+//! an event.
 
 use std::ops::Range;
 
@@ -10,10 +10,10 @@ use crate::plan::Fault;
 use crate::random::RareDelay;
 use crate::time::{MILLI, SECOND};
 
-/// Chance in a million that a call of the metadata store fails while that is in trouble.
+/// Chance in a million that a call of the metadata store fails during [`Fault::MetaFails`].
 const META_TROUBLE: u64 = 300_000;
 
-/// Chance in a million that a write fails while a disk is in trouble.
+/// Chance in a million that a write fails during [`Fault::DiskFails`].
 const DISK_TROUBLE: u64 = 30_000;
 
 /// How often an operation of a slow disk is delayed, and for how long.
@@ -23,11 +23,11 @@ const SLOW_DISK: RareDelay = RareDelay { chance: 500_000, longest_ns: 30 * MILLI
 const LEFT_BEHIND: u64 = 400_000;
 
 impl World {
-    /// Chooses a fault, and brings it about.
+    /// Chooses a fault, and injects it.
     pub(super) fn begin_fault(&mut self) {
         let Some(fault) = self.choose_fault() else { return };
         *self.counts.faults.entry(fault).or_default() += 1;
-        self.note(Traced::Fault, fault as usize);
+        self.add_to_trace(Traced::Fault, fault as usize);
         tracing::info!(?fault, "something fails");
 
         match fault {
@@ -60,11 +60,11 @@ impl World {
                 let (one, other) = self.choose_connected();
                 self.break_lanes(one, other);
             }
-            Fault::DiskFails => self.spoil_disk(|disk| disk.fails = DISK_TROUBLE),
+            Fault::DiskFails => self.degrade_disk(|disk| disk.fails = DISK_TROUBLE),
             Fault::DiskSlow => {
-                self.spoil_disk(|disk| (disk.slow, disk.lags) = (SLOW_DISK, SLOW_DISK));
+                self.degrade_disk(|disk| (disk.slow, disk.lags) = (SLOW_DISK, SLOW_DISK));
             }
-            Fault::DiskFull => self.spoil_disk(|disk| disk.full = true),
+            Fault::DiskFull => self.degrade_disk(|disk| disk.full = true),
             Fault::MetaFails => {
                 self.env.meta.set_trouble(META_TROUBLE);
                 self.end_later(FaultStep::HealMeta);
@@ -140,11 +140,12 @@ impl World {
         }
     }
 
-    /// Ends the process or the power of a machine, if that is up. The machine starts again after a while.
+    /// Kills the process of a machine, or cuts its power, unless the machine is down. The process starts
+    /// again after a while.
     fn kill(&mut self, machine: usize, crash: Crash) {
         if self.machine(machine).is_up() {
             self.machine(machine).crash(crash);
-            self.died(machine);
+            self.restart_later(machine);
         }
     }
 
@@ -159,8 +160,8 @@ impl World {
         self.kill(machine, Crash::Process);
     }
 
-    /// Has a standby take an epoch, whether another sequencer is active or not. The active one goes on for as
-    /// long as it can.
+    /// Makes a standby take an epoch, whether another sequencer is active or not. The active one goes on for
+    /// as long as it can.
     pub(super) fn take_over(&mut self) {
         let first = self.chaos.index(SEQUENCERS);
         for index in [first, (first + 1) % SEQUENCERS] {
@@ -170,7 +171,7 @@ impl World {
         }
     }
 
-    /// Splits the machines into two groups that do not hear each other, and may have a standby take over.
+    /// Splits the machines into two groups that do not hear each other, and may make a standby take over.
     fn split(&mut self) {
         if self.chaos.chance(LEFT_BEHIND) && self.leave_active_behind() {
             return;
@@ -190,9 +191,9 @@ impl World {
         }
     }
 
-    /// Leaves the active sequencer behind with at most one member, and has another sequencer take over. What
-    /// is written in the group of the old sequencer is not committed, because there is no quorum. But it may
-    /// be more than what the other group has agreed on. Returns `false` if no sequencer is active.
+    /// Leaves the active sequencer behind with at most one member, and makes another sequencer take over. The
+    /// group of the old sequencer has no quorum, so it commits nothing. But its log may grow longer than the
+    /// one that the other group commits. Returns `false` if no sequencer is active.
     fn leave_active_behind(&mut self) -> bool {
         let first = self.chaos.index(SEQUENCERS);
         let mut sequencers = (0..SEQUENCERS).map(|next| (first + next) % SEQUENCERS);
@@ -200,7 +201,7 @@ impl World {
             return false;
         };
 
-        // All engines are left behind but one, if there are several.
+        // If there are several engines, all but one are left behind. A single engine is left behind, too.
         let engines = FIRST_ENGINE..FIRST_ENGINE + self.engines.len();
         let spared_engine = engines.start + self.chaos.index(engines.len());
         let storage = self.chaos.index(MEMBERS);
@@ -238,8 +239,8 @@ impl World {
         }
     }
 
-    /// Kills the active sequencer, and has another one take over. One storage node hears nothing of it. That
-    /// happens `left` times in all, one after another.
+    /// Kills the active sequencer, and makes another one take over while one storage node is cut off. This
+    /// happens `left` times in a row.
     fn take_over_again(&mut self, left: u32) {
         self.env.net.heal_all();
         if left == 0 || !self.has_faults() {
@@ -321,7 +322,7 @@ impl World {
         self.end_later(FaultStep::Heal { from, to });
     }
 
-    /// Breaks the lanes between two machines now and then, as a peer does that waits for too long.
+    /// Sometimes breaks the lanes between two machines, as a peer does after a timeout.
     fn maybe_break_lanes(&mut self, one: Host, other: Host) {
         if self.chaos.chance(300_000) {
             self.break_lanes(one, other);
@@ -333,8 +334,9 @@ impl World {
         self.env.net.break_between(one, other, notice_ns);
     }
 
-    /// Has the disk of a member behave worse than usual for a while. `change` makes the usual profile worse.
-    fn spoil_disk(&mut self, change: impl Fn(&mut DiskProfile)) {
+    /// Makes the disk of a member behave worse than usual for a while. `change` makes the usual profile
+    /// worse.
+    fn degrade_disk(&mut self, change: impl Fn(&mut DiskProfile)) {
         let place = self.chaos.index(MEMBERS);
         let mut profile = self.plan.disk.clone();
         change(&mut profile);

@@ -1,6 +1,6 @@
 //! Replaces members one after another, each by a spare: a machine that was empty until then. A new member
-//! copies the state of the others. Faults at that time make it likely that some writes are on few members
-//! only, so a member that fails to copy such a write is found out.
+//! copies the state of the others. Around each replacement, faults are injected that leave some writes on
+//! only a few members. If the new member fails to copy such a write, the checks notice.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -27,8 +27,8 @@ const REPLACED_EARLY: u64 = 10_000;
 /// Chance in a million that a replaced node is lost with its disk. Otherwise, it goes on.
 const LOST: u64 = 600_000;
 
-/// Chance in a million, at every check, that a member is lost while another one copies the state. The node
-/// that was replaced by the copying one is still there then.
+/// Chance in a million, at every check, that a member is lost while another one copies the state. This
+/// happens only while the node that the copying member has replaced still exists.
 const LOST_MEANWHILE: u64 = 100_000;
 
 /// Chance in a million that the new members come into effect with a takeover.
@@ -44,7 +44,7 @@ const CUT_FROM_ENGINES: u64 = 500_000;
 /// How long a member hears no engine, in ns.
 const CUT_FROM_ENGINES_NS: RangeInclusive<u64> = 20 * MILLI..=100 * MILLI;
 
-/// Chance in a million that meanwhile the embedded database of the other member that stays lags.
+/// Chance in a million that the other member that stays has a lagging embedded database during that time.
 const OTHER_LAGS: u64 = 500_000;
 
 /// How an embedded database lags.
@@ -53,8 +53,8 @@ const LAG: RareDelay = RareDelay { chance: 900_000, longest_ns: 200 * MILLI };
 /// Chance in a million, at every turn, that a node loses power while it records that it has all of the state.
 const CRASH_DURING_COPY_COMPLETION: u64 = 200_000;
 
-/// The members, and the spares that may replace one of them. Each member has a place, from 0. A new member
-/// gets the place of the one that it replaces.
+/// The members, and the spares that may replace one of them. Each member has a *place* in the list of
+/// members, counted from 0. A new member gets the place of the one that it replaces.
 pub(super) struct Members {
     /// The machine of the member in each place.
     machines: Vec<usize>,
@@ -65,7 +65,7 @@ pub(super) struct Members {
     /// The place of the member that is replaced next.
     next: Option<usize>,
     /// Whether every member has all of the state, as far as is known.
-    is_whole: bool,
+    all_have_state: bool,
     /// Chooses the members that are lost while another one copies the state.
     losses: Random,
 }
@@ -77,7 +77,7 @@ impl Members {
             spares: Self::all_spares(plan).collect(),
             left: plan.replacements,
             next: None,
-            is_whole: true,
+            all_have_state: true,
             losses: Random::new(seed, Concern::Crash, 1),
         }
     }
@@ -121,8 +121,8 @@ impl World {
     }
 
     /// Whether all replacements are done, and every member has all of the state.
-    pub(super) fn is_replaced(&self) -> bool {
-        self.members.left == 0 && self.members.is_whole
+    pub(super) fn are_replacements_done(&self) -> bool {
+        self.members.left == 0 && self.members.all_have_state
     }
 
     pub(super) fn begin_replacing(&mut self) {
@@ -135,8 +135,8 @@ impl World {
     /// Takes the next step towards the next replacement, and schedules the one after it.
     pub(super) fn replace(&mut self) {
         let pause_ns = match cluster::read(&self.env.meta) {
-            Ok(info) => self.replace_by(&info),
-            // The metadata store has failed, and is asked again.
+            Ok(info) => self.replacement_step(&info),
+            // The metadata store has failed, so it is read again later.
             Err(_) => Some(CHECK_AFTER_NS),
         };
 
@@ -146,13 +146,13 @@ impl World {
         }
     }
 
-    /// Takes the next step, now that the cluster is as `info` says. Returns when to take the one after it, or
-    /// `None` if no replacement is left.
-    fn replace_by(&mut self, info: &ClusterInfo) -> Option<RangeInclusive<u64>> {
+    /// Takes the next step of a replacement. `info` is what the metadata store says of the cluster. Returns
+    /// the range of the pause before the following step, or `None` if no replacement is left.
+    fn replacement_step(&mut self, info: &ClusterInfo) -> Option<RangeInclusive<u64>> {
         self.complete_unknown_replacement(info);
         let lacks_state = |machine: &usize| !info.has_state(self.node_of(*machine));
         let copying = self.members.machines.iter().position(lacks_state);
-        self.members.is_whole = copying.is_none();
+        self.members.all_have_state = copying.is_none();
         let chosen = self.members.next.take();
 
         if let Some(copying) = copying {
@@ -161,7 +161,7 @@ impl World {
                 if self.chaos.chance(REPLACED_EARLY) {
                     self.replace_at(copying);
                 } else {
-                    self.lose_meanwhile(info, copying);
+                    self.maybe_lose_other_member(info, copying);
                 }
             }
             return Some(CHECK_AFTER_NS);
@@ -179,13 +179,13 @@ impl World {
         let any = self.chaos.index(MEMBERS);
         let place = self.lost_place().unwrap_or(any);
         self.members.next = Some(place);
-        self.disturb_before(place);
+        self.disturb_before_replacement(place);
         Some(REPLACE_AFTER_NS)
     }
 
-    /// Disturbs the time before the member in this place is replaced. What is written then is on few of the
-    /// members that stay.
-    fn disturb_before(&mut self, place: usize) {
+    /// May inject faults before the member in this place is replaced. Writes of that time then reach only one
+    /// of the two members that stay.
+    fn disturb_before_replacement(&mut self, place: usize) {
         if !self.has_faults() || !self.chaos.chance(CUT_FROM_ENGINES) {
             return;
         }
@@ -221,11 +221,11 @@ impl World {
         let mut nodes: Vec<_> = self.members.machines.iter().map(|at| self.node_of(*at)).collect();
         nodes[place] = self.node_of(new);
 
-        self.members.is_whole = false;
+        self.members.all_have_state = false;
         let Ok(set) = cluster::propose_members(&self.env.meta, &nodes) else { return };
         tracing::info!(members = ?set.nodes(), "a storage node is replaced");
-        self.note(Traced::Replacement, place);
-        self.put_in(place, new);
+        self.add_to_trace(Traced::Replacement, place);
+        self.install_member(place, new);
 
         if self.chaos.chance(LOST)
             && let Some(index) = self.storage_index(old)
@@ -247,10 +247,10 @@ impl World {
         self.members.machines.iter().position(is_lost)
     }
 
-    /// Loses a member now and then while the one in the place `copying` copies the state. Some writes were
-    /// only on the lost member and on the node that was replaced. The new member then has to copy them from
-    /// that node.
-    fn lose_meanwhile(&mut self, info: &ClusterInfo, copying: usize) {
+    /// Sometimes destroys another member while the one in the place `copying` copies the state. Some writes
+    /// were only on the lost member and on the node that was replaced. The new member then has to copy them
+    /// from that node.
+    fn maybe_lose_other_member(&mut self, info: &ClusterInfo, copying: usize) {
         let place = (copying + 1 + self.members.losses.index(MEMBERS - 1)) % MEMBERS;
         let Some(index) = self.storage_index(self.member(place)) else { return };
         let node = self.storage[index].node();
@@ -273,7 +273,7 @@ impl World {
         }
     }
 
-    /// Disturbs the change of the members. `staying` is the place of a member that stays.
+    /// May inject faults while the members change. `staying` is the place of a member that stays.
     fn disturb_change(&mut self, staying: usize) {
         if self.chaos.chance(CUT_FROM_SEQUENCERS) {
             let machine = self.member(staying);
@@ -313,12 +313,12 @@ impl World {
 
         let is_replaced = |machine: &usize| !nodes.contains(&self.node_of(*machine));
         if let Some(place) = self.members.machines.iter().position(is_replaced) {
-            self.put_in(place, spare);
+            self.install_member(place, spare);
         }
     }
 
     /// Notes that a spare is now the member in this place, and starts it.
-    fn put_in(&mut self, place: usize, spare: usize) {
+    fn install_member(&mut self, place: usize, spare: usize) {
         self.counts.replaced += 1;
         self.members.left = self.members.left.saturating_sub(1);
         self.members.spares.retain(|machine| *machine != spare);

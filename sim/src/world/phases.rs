@@ -20,7 +20,8 @@ const CALM_NS: u64 = 60 * SECOND;
 const CHECK_NS: u64 = 5 * SECOND;
 
 const ENDS: &str = "once nothing fails any more, everything that was begun ends";
-const THERE: &str = "after a loss of power everywhere, everything that was seen is seen again";
+const SURVIVES_POWER_LOSS: &str =
+    "after a loss of power everywhere, everything that was seen is seen again";
 
 impl World {
     /// Begins the next phase, if this one is over.
@@ -34,7 +35,7 @@ impl World {
                 self.advance_recovery(upto, next_check_at);
                 if self.phase != Phase::Over && now >= until {
                     let what = format!("the log reached {upto}; {}", self.describe());
-                    self.env.judge.report(now, THERE, what);
+                    self.env.judge.report(now, SURVIVES_POWER_LOSS, what);
                 }
             }
         }
@@ -60,7 +61,7 @@ impl World {
 
     /// Cuts the power everywhere once everything has ended. Reports a violation if that takes too long.
     fn advance_calm(&mut self, until: u64) {
-        if self.work.running() == 0 && self.is_replaced() && self.is_collected() {
+        if self.work.running() == 0 && self.are_replacements_done() && self.is_collected() {
             self.judge_stores();
             return self.power_off_everything();
         }
@@ -71,7 +72,8 @@ impl World {
         }
 
         let running = self.work.describe();
-        let copying = if self.is_replaced() { "" } else { "; a member still copies the state" };
+        let copying =
+            if self.are_replacements_done() { "" } else { "; a member still copies the state" };
         let collected: Vec<_> = self.members().map(StorageHost::collected).collect();
         let machines = self.describe();
         let what =
@@ -86,8 +88,8 @@ impl World {
         self.power_off(|_, _| true);
     }
 
-    /// Checks what is stored once all engines have seen the log up to `upto` again. The run is over when that
-    /// was checked.
+    /// Waits until all engines have applied the log up to `upto` again, and then checks what is stored. The
+    /// run is over after that check.
     fn advance_recovery(&mut self, upto: u64, next_check_at: u64) {
         let sees_log =
             |engine: &EngineHost| engine.applied().is_some_and(|applied| applied.0 >= upto);
@@ -139,18 +141,18 @@ impl World {
         }
     }
 
-    /// Cuts the power of all machines at once that `is_hit` selects. They come back one by one.
+    /// Cuts the power of all machines that `is_hit` selects, at the same moment. They come back one by one.
     pub(super) fn power_off(&mut self, is_hit: impl Fn(&Self, usize) -> bool) {
         for machine in 0..self.paces.len() {
             if is_hit(self, machine) && self.machine(machine).is_up() {
                 self.machine(machine).crash(Crash::Power);
-                self.note(Traced::PowerOff, machine);
-                self.died(machine);
+                self.add_to_trace(Traced::PowerOff, machine);
+                self.restart_later(machine);
             }
         }
     }
 
-    /// Describes the state of all machines to a person who reads of a violation.
+    /// Describes the state of all machines, for the report of a violation.
     pub(super) fn describe(&self) -> String {
         let mut text = String::new();
         for storage in &self.storage {

@@ -118,11 +118,13 @@ fn a_new_epoch_gets_all_appends_that_the_log_lacks_in_order() {
     }
 
     assert_eq!(send(&mut submissions, 0), [(1, 1), (1, 2), (1, 3), (1, 4)]);
-    // Append 1 is refused, and append 3 is in the log of the new epoch. If the engine sent again only what
-    // comes after append 3, it would lose appends 1 and 2.
+
+    // Append 1 is refused, and append 3 is in the log of the new epoch. If the engine resent only the appends
+    // after 3, it would lose appends 1 and 2.
     submissions.refused(Epoch(1), LocalId(1), conflict(9), 0);
     submissions.enter(Epoch(2));
     assert_eq!(send(&mut submissions, 0), []);
+
     apply(&mut submissions, 5, ENGINE, INCARNATION, 3);
     assert_eq!(submissions.answered(), LocalId(0), "appends 1 and 2 have no answer");
     append(&mut submissions, 4);
@@ -213,6 +215,7 @@ fn an_append_that_was_refused_for_lack_of_room_is_sent_again_after_a_pause() {
     send(&mut submissions, 100);
     submissions.refused(Epoch(1), LocalId(1), Refusal::Overloaded, 100);
     assert_eq!(answers(&mut submissions), []);
+
     assert_eq!(submissions.next_retry_ns(), Some(100 + PAUSE_FIRST_NS));
     assert_eq!(send(&mut submissions, 99 + PAUSE_FIRST_NS), []);
     assert_eq!(send(&mut submissions, 100 + PAUSE_FIRST_NS), [(1, 1)]);
@@ -232,7 +235,7 @@ fn an_append_that_was_refused_for_lack_of_room_is_sent_again_after_a_pause() {
 }
 
 #[test]
-fn an_eviction_ends_everything_once_its_record_is_applied() {
+fn an_eviction_refuses_all_appends_once_its_record_is_applied() {
     let mut submissions = in_epoch(1);
     append(&mut submissions, 50);
     append(&mut submissions, 51);
@@ -256,8 +259,9 @@ fn an_eviction_ends_everything_once_its_record_is_applied() {
     assert!(submissions.is_evicted());
     let refused = Outcome::Refused(Refusal::Evicted);
     assert_eq!(answers(&mut submissions), [(50, refused), (51, refused)]);
-    let none = NewAppend { horizon: SeqNum::MAX, conditions: &[], tags: &[], payload: b"" };
-    assert_eq!(submissions.submit(52, &none), Err(SubmitError::Evicted));
+
+    let empty = NewAppend { horizon: SeqNum::MAX, conditions: &[], tags: &[], payload: b"" };
+    assert_eq!(submissions.submit(52, &empty), Err(SubmitError::Evicted));
 }
 
 #[test]

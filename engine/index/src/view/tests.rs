@@ -51,7 +51,7 @@ fn bytes(records: &[TestRecord]) -> Vec<u8> {
     bytes
 }
 
-/// Where an epoch begins.
+/// The start of an epoch whose opening record is at `first`.
 fn start(epoch: u64, first: u64) -> EpochStart {
     EpochStart { epoch: Epoch(epoch), first: SeqNum(first) }
 }
@@ -108,7 +108,7 @@ fn a_watermark_beyond_the_last_record_commits_all_that_are_here() {
 }
 
 #[test]
-fn a_new_epoch_drops_what_was_held_back_and_takes_its_own() {
+fn a_new_epoch_replaces_the_records_that_were_held_back() {
     let mut view = entered(1, 1);
     extend(&mut view, 1, &[open(1, 1), data(2, 1), data(3, 1), data(4, 1)]).unwrap();
     commit(&mut view, 1, 2);
@@ -150,6 +150,7 @@ fn an_epoch_that_begins_within_the_applied_log_is_refused() {
     extend(&mut view, 1, &[open(1, 1), data(2, 1)]).unwrap();
     commit(&mut view, 1, 2);
     apply(&mut view);
+
     let error = view.enter(start(2, 2), SeqNum(0), &MEMBERS).unwrap_err();
     assert!(matches!(error, EnterError::Diverged { .. }), "{error}");
     let error = view.enter(start(1, 2), SeqNum(0), &MEMBERS).unwrap_err();
@@ -207,6 +208,7 @@ fn records_beyond_the_limit_are_refused_until_others_are_applied() {
     view.enter(start(1, 1), SeqNum(0), &MEMBERS).unwrap();
     let error = extend(&mut view, 1, &[open(1, 1), data(2, 1), data(3, 1)]).unwrap_err();
     assert!(matches!(error, StreamError::HeldFull { .. }), "{error}");
+
     commit(&mut view, 1, 9);
     apply(&mut view);
     let wanted = view.wanted().0;
@@ -296,7 +298,7 @@ fn a_record_that_skips_a_place_of_its_tag_stops_the_view() {
 }
 
 #[test]
-fn the_cache_keeps_to_its_limit_and_to_what_is_held_back() {
+fn the_cache_drops_applied_records_over_its_limit_and_none_that_are_held_back() {
     let mut view =
         View::new(Limits { cache_bytes: 2 << 20, held_bytes: 64 << 20, ..Limits::default() });
     view.enter(start(1, 1), SeqNum(0), &MEMBERS).unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the ordering machine.
+//! Tests of [`Order`], the state machine that orders appends. The tests call it the *machine*.
 
 mod model;
 
@@ -47,7 +47,8 @@ const fn point(safe_point: u64, start: u64) -> SafePoint {
     SafePoint { safe_point: SeqNum(safe_point), start: SeqNum(start) }
 }
 
-/// The refusal of an append whose condition with this index fails. The record at `winner` is in the way.
+/// The refusal of an append whose condition with this index fails. The append has lost to the record at
+/// `winner`.
 fn conflict(condition: u16, winner: u64) -> Verdict {
     Verdict::Refused(Refusal::Conflict { condition, winner: SeqNum(winner) })
 }
@@ -113,8 +114,8 @@ fn a_refused_append_is_judged_again_when_it_is_sent_again() {
 
     machine.append(&request(3, &[], &[6]));
 
-    // The next epoch has none of these appends. So nothing is in the way of append 2 any more. It is sent
-    // again after append 3, and is not taken for a duplicate, although its id is lower.
+    // The log of the next epoch has none of these appends. So append 2 no longer has a conflict. It is sent
+    // again after append 3, and is not mistaken for a duplicate, although its id is lower.
     let log = machine.log(SeqNum(1));
     let mut next_epoch = Machine::from_log(2, &log[..1]);
     assert_eq!(next_epoch.append(&request(3, &[], &[6])), Verdict::Ordered(SeqNum(3)));
@@ -125,20 +126,20 @@ fn a_refused_append_is_judged_again_when_it_is_sent_again() {
 }
 
 #[test]
-fn a_refusal_names_the_first_condition_that_fails_and_the_record_that_is_in_the_way() {
+fn a_refusal_names_the_first_condition_that_fails_and_the_winner() {
     let mut machine = Machine::new();
     for local in 1..=5 {
         machine.append(&request(local, &[], &[5]));
     }
-
     machine.append(&request(6, &[], &[8]));
+
     // Tag 5 now has the records 2 to 6, and tag 8 has record 7.
     let mut append =
         |conditions: &[Condition], tags: &[u64]| machine.append(&request(9, conditions, tags));
     assert_eq!(append(&[length(5, 2), nothing_after(8, 0)], &[5]), conflict(0, 4));
     assert_eq!(append(&[length(5, 5), nothing_after(8, 0)], &[5]), conflict(1, 7));
     assert_eq!(append(&[nothing_after(5, 3)], &[]), conflict(0, 6));
-    assert_eq!(append(&[length(9, 1)], &[5]), conflict(0, 0), "no record is in the way");
+    assert_eq!(append(&[length(9, 1)], &[5]), conflict(0, 0), "the tag is too short: no winner");
 
     // This append would join the tag whose length it names. So the refusal says how long that tag is.
     let gap = Refusal::Gap { condition: 0, length: 5 };
@@ -218,6 +219,7 @@ fn a_new_epoch_refuses_roots_below_the_safe_point_that_is_in_the_log() {
 
     let record = machine.order.move_safe_point(0, point(6, 0), &mut machine.window).unwrap();
     machine.order.note_committed(record);
+
     // The opening record of the new epoch is not committed yet.
     let mut next_epoch = Machine::from_log(2, &machine.log(SeqNum(1)));
     let from_old_root = Request { horizon: SeqNum(5), ..request(10, &[], &[5]) };
@@ -257,15 +259,15 @@ fn a_tag_begins_again_at_0_once_all_of_its_records_are_trimmed() {
     for local in 1..=3 {
         machine.append(&request(local, &[], &[5]));
     }
-
     machine.append(&request(4, &[], &[6]));
+
     // Record 4, the last one of tag 5, is not trimmed yet.
     machine.order.move_safe_point(0, point(5, 3), &mut machine.window);
     let root_gone = Verdict::Refused(Refusal::RootGone { safe_point: SeqNum(5) });
     assert_eq!(machine.append(&request(5, &[length(5, 0)], &[5])), root_gone);
 
     machine.order.move_safe_point(0, point(5, 4), &mut machine.window);
-    // It does not matter how many of the trimmed records a new machine still gets.
+    // The result is the same, however many of the trimmed records the next epoch still finds in the log.
     let log = machine.log(SeqNum(1));
     for skipped in [0, 1, 4] {
         let mut next_epoch = Machine::from_log(2, &log[skipped..]);
@@ -335,10 +337,10 @@ fn the_time_in_the_log_does_not_go_back_with_the_clock() {
 
     let mut next_epoch = Machine::from_log(2, &machine.log(SeqNum(1)));
     next_epoch.append(&request(2, &[], &[5]));
-    assert_eq!(time_stamps(&next_epoch.log(SeqNum(1))), [0, 50, 50, 50, 50]);
+    assert_eq!(timestamps(&next_epoch.log(SeqNum(1))), [0, 50, 50, 50, 50]);
 }
 
-fn time_stamps(log: &[Vec<u8>]) -> Vec<u64> {
+fn timestamps(log: &[Vec<u8>]) -> Vec<u64> {
     log.iter().map(|bytes| RecordRef::parse(bytes).unwrap().time_ns()).collect()
 }
 
@@ -351,7 +353,7 @@ fn after_a_clock_that_was_days_ahead_the_time_in_the_log_is_right_again() {
         machine.order.move_safe_point(now_ns, point(safe_point, 0), &mut machine.window);
     }
 
-    let times = time_stamps(&machine.log(SeqNum(2)));
+    let times = timestamps(&machine.log(SeqNum(2)));
     assert_eq!(times, [DAY_NS, 11 * DAY_NS, DAY_NS + 5, DAY_NS + 5]);
 }
 
@@ -413,6 +415,7 @@ fn a_damaged_log_is_not_replayed() {
     machine.append(&request(2, &[], &[5]));
     let log = machine.log(SeqNum(1));
     let record = |index: usize| RecordRef::parse(&log[index]).unwrap();
+
     let mut order = Order::new(Epoch(5));
     order.replay(&record(0)).unwrap();
     let error = order.replay(&record(2)).unwrap_err();

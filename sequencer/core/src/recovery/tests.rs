@@ -1,5 +1,5 @@
-//! Tests of the start of an epoch, with storage nodes whose disks are lists. One test does random steps, and
-//! checks that no committed record is ever lost or doubled.
+//! Tests of the start of an epoch, with fake storage nodes that keep their logs in vectors. One test does
+//! random steps, and checks that no committed record is ever lost or doubled.
 
 use halfmoon_wire::{
     Append, Condition, Incarnation, LocalId, RecordKind, RecordRef, Refusal, SafePoint, Tag,
@@ -159,8 +159,8 @@ impl Cluster {
         self.learned.note_committed(active.commit.committed()).unwrap();
     }
 
-    /// The standby takes over. The result must be the same as if a sequencer without any knowledge had taken
-    /// over.
+    /// The standby takes over. The result must be the same as for a sequencer that has learned nothing, and
+    /// so reads the whole log.
     fn standby_takes_over(&mut self, answering: &[usize]) {
         let learned = std::mem::replace(&mut self.learned, Learner::new(0));
         self.followed = None;
@@ -177,8 +177,8 @@ impl Cluster {
             by_reading.recovered.order.latest_safe_point()
         );
 
-        // A standby may know better what is trimmed and what is committed. So the tables are compared only if
-        // nothing is trimmed, and only up to the field `uncommitted` of `Order`, which is left out.
+        // A standby may know more about what is trimmed and what is committed. So the tables are compared
+        // only if nothing is trimmed. Only the fields of `Order` before `uncommitted` are compared.
         if by_reading.log_start() == SeqNum(1) {
             let tables = |sequencer: &Sequencer| {
                 let all = format!("{:?}", sequencer.recovered.order);
@@ -191,7 +191,7 @@ impl Cluster {
         assert!(learned.ends_with(&read) || read.ends_with(&learned));
     }
 
-    /// A sequencer without any knowledge takes over.
+    /// A sequencer that has learned nothing of the log takes over.
     fn take_over(&mut self, answering: &[usize]) {
         self.recover(answering, None);
     }
@@ -236,7 +236,7 @@ impl Cluster {
         }
 
         node.promised = sequencer.epoch();
-        remove_other_records(node, sequencer);
+        remove_diverging_records(node, sequencer);
         let (stream, stream_start) = (sequencer.log(), sequencer.log_start().0);
         let known = usize::try_from(node.end() + 1 - stream_start).unwrap();
         assert!(
@@ -301,7 +301,7 @@ impl Cluster {
 }
 
 /// Removes the records of a storage node that the sequencer's log does not have.
-fn remove_other_records(node: &mut Node, sequencer: &Sequencer) {
+fn remove_diverging_records(node: &mut Node, sequencer: &Sequencer) {
     let Recovered { order, history, .. } = &sequencer.recovered;
     let SealedLog { history: node_history, end } = node.sealed_log();
     let agreed = agreement((&node_history, end), (history, order.tail())).0;
@@ -518,7 +518,7 @@ fn an_answer_that_contradicts_itself_is_refused() {
 }
 
 #[test]
-fn instead_of_a_damaged_log_that_of_another_node_is_read() {
+fn if_the_log_of_a_node_is_damaged_another_node_is_read() {
     let mut cluster = Cluster::new();
     cluster.take_over(&[0, 1]);
     cluster.sequencers[0].append(1, 0);

@@ -6,8 +6,8 @@ use halfmoon_wire::limits::HISTORY_MAX;
 use halfmoon_wire::{Epoch, Message, Role as WireRole, SeqNum};
 
 use super::{
-    Core, EPOCHS_MANY, HEARTBEAT_NS, NewLane, PendingRead, READ_PATIENCE_NS, SEAL_PATIENCE_NS,
-    Stage, Violation, WAIT_PER_EPOCH_NS, standby,
+    Core, EPOCHS_MANY, HEARTBEAT_NS, NewLane, PendingRead, READ_TIMEOUT_NS, SEAL_TIMEOUT_NS, Stage,
+    Violation, WAIT_PER_EPOCH_NS, new_standby,
 };
 use crate::host::{ClusterView, NewEpoch, Now, Request};
 use crate::peers::Peers;
@@ -23,7 +23,7 @@ impl Core {
             Stage::Standby(standby) => {
                 recovery.use_learned(standby.take_learner());
                 if let Some(lane) = standby.lane() {
-                    self.leave(lane);
+                    self.close_lane(lane);
                 }
             }
             // This sequencer holds an epoch already, and closes all lanes. So no message of the old epoch is
@@ -36,7 +36,7 @@ impl Core {
         self.members = members;
         self.version = version;
         for lane in self.storage_lanes.set_nodes(&recovery.nodes()) {
-            self.leave(lane);
+            self.close_lane(lane);
         }
         for lane in self.storage_lanes.unsealed_lanes() {
             self.peers.tell(lane, &Message::Seal { epoch });
@@ -47,8 +47,8 @@ impl Core {
         (self.began_at_ns, self.opens_at_ns, self.pending_read) = (None, None, None);
     }
 
-    /// Reads the log that the new epoch continues. A storage node may hang while its lane is up. If it sends
-    /// nothing, another one is asked.
+    /// Reads the log that the new epoch continues. A storage node may hang while its lane is up. If the node
+    /// sends nothing in time, another one is asked.
     fn read_log(&mut self, now: Now) {
         let Stage::Recovering(recovery) = &mut self.stage else { return };
         if recovery.progress().is_some_and(|progress| progress.read >= progress.end) {
@@ -59,7 +59,7 @@ impl Core {
             && let Some(lane) = self.storage_lanes.sealed_lane_to(node)
         {
             self.peers.tell(lane, &request);
-            let deadline_ns = now.mono_ns.saturating_add(READ_PATIENCE_NS);
+            let deadline_ns = now.mono_ns.saturating_add(READ_TIMEOUT_NS);
             self.pending_read = Some(PendingRead { lane, deadline_ns });
             return;
         }
@@ -86,7 +86,8 @@ impl Core {
         }
     }
 
-    /// The time at which the epoch may open, in ns. `None` until the log to go on with is known.
+    /// Returns the time at which the epoch may open, in ns. A log with very many epochs delays the opening.
+    /// `None` until the recovery has chosen a log.
     fn opens_at_ns(&mut self, now: Now) -> Option<u64> {
         let Stage::Recovering(recovery) = &self.stage else { return None };
         let epochs = recovery.epoch_count()?;
@@ -101,7 +102,7 @@ impl Core {
                 most = HISTORY_MAX,
                 wait_s = wait_ns / 1_000_000_000,
                 "sequencers have taken over very often since the log was last trimmed: this one waits \
-                 before it serves. See in the logs why the others have ended"
+                 before it serves. The logs of the earlier sequencers say why they have ended"
             );
         }
         self.opens_at_ns = Some(now.mono_ns.saturating_add(wait_ns));
@@ -118,7 +119,8 @@ impl Core {
             open.use_version(version);
         }
 
-        // Older nodes may have connected since the versions of all nodes were compared.
+        // A node with an older version may have connected after the versions of all nodes were compared. Its
+        // lane is closed.
         let is_too_old = |lane: &LaneId| {
             let peer = self.peers.find(*lane);
             peer.is_some_and(|peer| peer.version < version && peer.role != WireRole::Observer)
@@ -129,9 +131,9 @@ impl Core {
     pub(super) fn stand_by(&mut self) {
         tracing::info!(epoch = self.epoch.0, "the epoch is over, standing by");
         self.abandon_epoch();
-        // Another sequencer has taken over. It gets the time to send its first heartbeat.
+        // Another sequencer has taken over, and needs time to send its first heartbeat.
         let is_patient = true;
-        self.stage = Stage::Standby(Box::new(standby(&self.options, is_patient)));
+        self.stage = Stage::Standby(Box::new(new_standby(&self.options, is_patient)));
     }
 
     /// Closes all lanes, and forgets what was to be done in this epoch.
@@ -146,7 +148,7 @@ impl Core {
     }
 
     /// Closes a lane. Messages that still arrive on it are dropped.
-    pub(super) fn leave(&mut self, lane: LaneId) {
+    pub(super) fn close_lane(&mut self, lane: LaneId) {
         self.peers.remove(lane);
         self.closing.push(lane);
     }
@@ -169,6 +171,7 @@ impl Core {
         }
     }
 
+    /// Notes that a lane to another sequencer is up.
     pub(super) fn sequencer_up(&mut self, now: Now, lane: LaneId) {
         match &mut self.stage {
             Stage::Standby(standby) if standby.lane() == Some(lane) => {
@@ -191,10 +194,10 @@ impl Core {
         let committed = match &self.stage {
             Stage::Standby(_) => return,
             Stage::Recovering(recovery) => {
-                // If this sequencer has found no quorum for a while, it stops its heartbeats. Another one may
-                // find a quorum, and takes over.
+                // If this sequencer has found no quorum for a while, it stops its heartbeats. Then a standby
+                // takes over, which may be able to reach a quorum.
                 let recovering_ns = now.mono_ns.saturating_sub(began_at_ns);
-                if recovery.progress().is_none() && recovering_ns > SEAL_PATIENCE_NS {
+                if recovery.progress().is_none() && recovering_ns > SEAL_TIMEOUT_NS {
                     self.next_heartbeat_ns = Some(next_heartbeat_ns);
                     return;
                 }
@@ -247,15 +250,15 @@ impl Core {
         let members = view.members.clone();
         let AfterLookup { lane_to_close, must_take_over } = standby.note_view(now.mono_ns, view);
         for lane in lane_to_close.into_iter().chain(self.storage_lanes.set_nodes(&members)) {
-            self.leave(lane);
+            self.close_lane(lane);
         }
         if must_take_over {
             self.take_over(now, "there is no active sequencer");
         }
     }
 
-    /// Dials the active sequencer, if that is due. Returns whether it did. Then the next turn must not wait,
-    /// because a refusal may already be there.
+    /// Dials the active sequencer, if that is due. Returns whether it has dialled. If so, the next turn must
+    /// come at once, because the connection may already be refused.
     pub(super) fn dial_active<T: Transport>(
         &mut self,
         now: Now,
@@ -278,7 +281,7 @@ impl Core {
     }
 
     /// Notes that a lane is down. This matters if it is the one to the active sequencer.
-    pub(super) fn active_down(&mut self, now: Now, lane: LaneId) {
+    pub(super) fn active_lane_down(&mut self, now: Now, lane: LaneId) {
         let Stage::Standby(standby) = &mut self.stage else { return };
         if standby.lane() != Some(lane) {
             return;
@@ -307,12 +310,12 @@ impl Core {
         }
 
         if let Some(lane) = lane {
-            self.leave(lane);
+            self.close_lane(lane);
         }
     }
 
     /// Handles a message of the watched sequencer.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "all others are never sent by this role")]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "a sequencer sends no other messages")]
     pub(super) fn sequencer_message(
         &mut self,
         now: Now,
@@ -341,7 +344,7 @@ impl Core {
                 let log = FollowedLog { epoch, start, window_start, tail };
                 let follow_from = standby.note_welcome(now.mono_ns, log, history);
                 for lane in self.storage_lanes.set_nodes(members) {
-                    self.leave(lane);
+                    self.close_lane(lane);
                 }
                 self.follow_stream(follow_from);
             }
@@ -374,14 +377,14 @@ impl Core {
             Err(error) => {
                 // The standby begins again with a new lane.
                 if let Some(lane) = standby.lane() {
-                    self.leave(lane);
+                    self.close_lane(lane);
                 }
                 Err(error.into())
             }
         }
     }
 
-    /// Asks the active sequencer for its stream from a position on, if there is one.
+    /// Asks the active sequencer for its stream, beginning at `from`. Does nothing if `from` is `None`.
     fn follow_stream(&mut self, from: Option<SeqNum>) {
         if let (Some(from), Stage::Standby(standby)) = (from, &self.stage)
             && let Some(lane) = standby.lane()

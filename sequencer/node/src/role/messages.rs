@@ -152,7 +152,7 @@ impl Core {
         }
     }
 
-    /// Notes up to where a storage node has flushed the log of this epoch.
+    /// Notes how far a storage node has flushed the log of this epoch.
     fn note_watermark(&mut self, node: NodeId, watermark: SeqNum) {
         let Stage::Open(open) = &mut self.stage else { return };
         self.storage_lanes.note_success(node);
@@ -163,9 +163,9 @@ impl Core {
 
         tracing::info!(epoch = self.epoch.0, "the opening record is committed");
         self.requests.push_back(Request::MarkMembersCommitted(self.epoch));
-        // Nodes that are no longer members have given all records that were needed.
+        // A quorum of the new members now has the whole log, so the lanes to former members are closed.
         for lane in self.storage_lanes.set_nodes(&self.members) {
-            self.leave(lane);
+            self.close_lane(lane);
         }
     }
 }

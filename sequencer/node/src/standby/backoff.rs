@@ -1,15 +1,16 @@
-//! The time of suspicion: how long the active sequencer has to be silent before a standby takes over.
+//! The suspicion timeout: how long the active sequencer has to be silent before a standby takes over.
 //!
 //! A silent sequencer may still be alive. It is safe to take over from it, but that costs an epoch, and a log
 //! can only have a limited number of epochs until it is trimmed. Two sequencers that reach the storage nodes,
 //! but not each other, would take over from each other for ever. So a sequencer that takes over again and
 //! again because of silence waits longer each time.
 
-/// The time of suspicion stays the same for this many takeovers, since machines do hang at times.
+/// The suspicion timeout stays the same for this many takeovers, because machines really do hang now and
+/// then.
 const FREE_TAKEOVERS: u32 = 8;
 
-/// The time of suspicion is doubled at most this often.
-const DOUBLED_MAX: u32 = 10;
+/// The suspicion timeout is doubled at most this many times.
+const DOUBLINGS_MAX: u32 = 10;
 
 /// The period after which one takeover is forgotten, in ns. In the long run, a sequencer that keeps taking
 /// over does so once per period, or 144 times a day. So two sequencers that never see each other begin 288
@@ -32,16 +33,16 @@ impl TakeoverBackoff {
         if self.takeovers == 0 {
             self.since_ns = now_ns;
         }
-        self.takeovers = (self.takeovers + 1).min(FREE_TAKEOVERS + DOUBLED_MAX);
+        self.takeovers = (self.takeovers + 1).min(FREE_TAKEOVERS + DOUBLINGS_MAX);
     }
 
-    /// Returns the current time of suspicion, in ns. `usual_ns` is the configured one.
+    /// Returns the current suspicion timeout, in ns. `usual_ns` is the configured one.
     pub(crate) fn suspect_ns(&mut self, now_ns: u64, usual_ns: u64) -> u64 {
         self.forget(now_ns);
         usual_ns.saturating_mul(1 << self.takeovers.saturating_sub(FREE_TAKEOVERS))
     }
 
-    /// Forgets the takeovers that are long ago.
+    /// Forgets one takeover for each period that has ended.
     fn forget(&mut self, now_ns: u64) {
         let count = now_ns.saturating_sub(self.since_ns) / FORGOTTEN_AFTER_NS;
         self.takeovers = self.takeovers.saturating_sub(u32::try_from(count).unwrap_or(u32::MAX));
@@ -56,7 +57,7 @@ mod tests {
     const USUAL_NS: u64 = 400;
 
     #[test]
-    fn the_time_of_suspicion_doubles_after_many_takeovers_until_they_are_long_ago() {
+    fn the_suspicion_timeout_doubles_after_many_takeovers_until_they_are_forgotten() {
         let mut backoff = TakeoverBackoff::default();
         let mut now_ns = 7 * FORGOTTEN_AFTER_NS;
         for _ in 0..FREE_TAKEOVERS {
@@ -75,7 +76,7 @@ mod tests {
         for _ in 0..100 {
             backoff.note_takeover(now_ns);
         }
-        assert_eq!(backoff.suspect_ns(now_ns, USUAL_NS), USUAL_NS << DOUBLED_MAX);
+        assert_eq!(backoff.suspect_ns(now_ns, USUAL_NS), USUAL_NS << DOUBLINGS_MAX);
         assert_eq!(backoff.suspect_ns(now_ns + 100 * FORGOTTEN_AFTER_NS, USUAL_NS), USUAL_NS);
     }
 }

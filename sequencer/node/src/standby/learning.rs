@@ -11,21 +11,22 @@ use halfmoon_wire::{Epoch, EpochStart, SeqNum};
 use super::Standby;
 
 /// A standby follows the stream once it is this close to the end of the log. It reads earlier records from
-/// storage nodes even if the active sequencer has them, because that one has appends to order.
+/// storage nodes even if the active sequencer has them, because the active sequencer is busy ordering
+/// appends.
 const FOLLOW_WITHIN: u64 = 4096;
 
 /// One request is for at most this many bytes of the log. Storage nodes have other work to do.
 pub(crate) const READ_MAX_BYTES: u32 = 128 * 1024;
 
 /// How long a storage node may take to send records of the log, in ns.
-const READ_PATIENCE_NS: u64 = 250_000_000;
+const READ_TIMEOUT_NS: u64 = 250_000_000;
 
 /// The pause before another storage node is asked, in ns.
 const OTHER_NODE_PAUSE_NS: u64 = 5_000_000;
 
-/// After each request, the standby pauses for this many times the duration of the request. On a small
-/// machine, the other nodes need the processors and disks, perhaps because they are in the middle of a
-/// takeover. On the other hand, a takeover has to read what the standby has not learned.
+/// After each request, the standby pauses for this many times the duration of the request. The pause leaves
+/// processors and disks to the other nodes of a small machine, which may be in the middle of a takeover. But
+/// the pause must not be long: whatever the standby has not learned, it has to read when it takes over.
 const PAUSE_PER_READ: u64 = 1;
 
 /// The longest such pause, in ns.
@@ -53,7 +54,7 @@ pub(super) struct CatchUp {
     next_node: usize,
 }
 
-/// How far the standby is with the next records from a storage node.
+/// The state of the next request to a storage node.
 #[derive(Clone, Copy, Debug)]
 enum ReadState {
     /// There is nothing to read.
@@ -97,7 +98,7 @@ impl CatchUp {
     pub(super) const fn deadline_ns(&self) -> Option<u64> {
         match self.state {
             ReadState::Planned { at_ns } => Some(at_ns),
-            ReadState::Pending { since_ns, .. } => Some(since_ns.saturating_add(READ_PATIENCE_NS)),
+            ReadState::Pending { since_ns, .. } => Some(since_ns.saturating_add(READ_TIMEOUT_NS)),
             ReadState::Idle => None,
         }
     }
@@ -190,7 +191,7 @@ impl Standby {
     ) -> Option<ReadRequest> {
         match self.catch_up.state {
             ReadState::Pending { lane, since_ns } => {
-                let is_late = since_ns.saturating_add(READ_PATIENCE_NS) <= now_ns;
+                let is_late = since_ns.saturating_add(READ_TIMEOUT_NS) <= now_ns;
                 if is_late || !lanes.contains(&lane) {
                     self.catch_up.ask_next_node(now_ns);
                 }
@@ -235,8 +236,8 @@ impl Standby {
         None
     }
 
-    /// Returns the position from which to follow the stream, if the active sequencer still has it. Storage
-    /// nodes are not asked any more then.
+    /// Returns the position from which to follow the stream, if the active sequencer still has that record in
+    /// memory. In that case, the standby stops reading from storage nodes.
     fn follow_stream(&mut self) -> Option<SeqNum> {
         let next = self.next_to_learn()?;
         if next < self.followed?.window_start {

@@ -1,4 +1,5 @@
-//! Several sequencers with the same storage nodes and one metadata store, which the test plays.
+//! Several sequencers that share their storage nodes and a metadata store. The test plays the storage nodes
+//! and the store.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ pub struct Cluster {
     /// The connections of the engine.
     pub engines: Vec<Client>,
     pub store: Store,
-    /// The sequencer that gets no addresses of storage nodes.
+    /// The sequencer that is cut off from storage: it is told no addresses of storage nodes.
     pub cut_off: Option<NodeId>,
     pub now: Now,
 }
@@ -253,12 +254,12 @@ impl Cluster {
         });
     }
 
-    /// How often the log of any storage node was read for a takeover.
+    /// How many times the log of any storage node was read for a takeover.
     pub fn recovery_reads(&self) -> usize {
         self.storage.iter().map(|storage| storage.recovery_reads).sum()
     }
 
-    /// How often standbys have read the log of any storage node.
+    /// How many times standbys have read the log of any storage node.
     pub fn standby_reads(&self) -> usize {
         self.storage.iter().map(|storage| storage.standby_reads).sum()
     }

@@ -18,9 +18,9 @@ fn a_standby_takes_over_at_once_without_reading_the_log_again() {
     for local in 1..=50 {
         cluster.engines[engine].append(1, local, &length(local - 1), &[7; 300]);
     }
-
     cluster.wait_until(|cluster| cluster.role(FIRST).status().committed == SeqNum(51));
     cluster.add_standby(SECOND);
+
     let before = cluster.now;
     cluster.kill(FIRST);
     cluster.wait_until_open(SECOND);
@@ -34,6 +34,7 @@ fn a_standby_takes_over_at_once_without_reading_the_log_again() {
     cluster.engines[engine].append(2, 50, &length(49), &[7; 300]);
     cluster.engines[engine].append(2, 51, &length(50), &[7; 300]);
     cluster.wait_until(|cluster| cluster.engines[engine].stream().len() == 53);
+
     let locals: Vec<u64> =
         cluster.engines[engine].stream().iter().map(|record| record.origin().local.0).collect();
     // Opening records have the id 0.
@@ -43,7 +44,7 @@ fn a_standby_takes_over_at_once_without_reading_the_log_again() {
 }
 
 #[test]
-fn a_standby_takes_over_from_a_silent_sequencer_after_the_time_of_suspicion() {
+fn a_standby_takes_over_from_a_silent_sequencer_after_the_suspicion_timeout() {
     let mut cluster = Cluster::new();
     cluster.add_standby(SECOND);
     cluster.pass_time(3 * SUSPECT_MS);
@@ -63,9 +64,12 @@ fn a_standby_takes_over_from_a_silent_sequencer_after_the_time_of_suspicion() {
 fn a_standby_that_was_paused_does_not_suspect_the_active_sequencer() {
     let mut cluster = Cluster::new();
     cluster.add_standby(SECOND);
+
     cluster.pause(SECOND);
     cluster.pass_time(500);
     cluster.now.mono_ns += 60_000 * MS;
+
+    // The standby goes on, and gets no new heartbeat during its first turns.
     cluster.resume(SECOND);
     cluster.pause(FIRST);
     cluster.turns(20);
@@ -81,6 +85,7 @@ fn one_of_two_standbys_takes_over_and_the_other_watches_it() {
     cluster.add_standby(THIRD);
     cluster.kill(FIRST);
     cluster.wait_until(|cluster| cluster.store.epoch_requests.len() == 2);
+
     let winner = cluster.store.active;
     let loser = if winner == SECOND { THIRD } else { SECOND };
     cluster.wait_until_open(winner);
@@ -110,10 +115,11 @@ fn the_next_standby_takes_over_from_one_that_dies_during_its_takeover() {
 }
 
 #[test]
-fn a_sequencer_that_has_just_taken_over_gets_the_whole_time_of_suspicion() {
+fn a_sequencer_that_has_just_taken_over_gets_the_whole_suspicion_timeout() {
     let mut cluster = Cluster::new();
     cluster.add_standby(SECOND);
     cluster.add_standby(THIRD);
+
     // The address of the sequencer that takes over is not published yet.
     cluster.store.addresses.clear();
     cluster.kill(FIRST);
@@ -394,7 +400,8 @@ fn a_sequencer_without_a_quorum_sleeps_between_its_turns() {
     cluster.role(FIRST).begin_epoch(new_epoch(2));
     (cluster.store.epoch, cluster.store.active) = (2, FIRST);
 
-    // The other sequencer watches the first one on a new lane, and does nothing more.
+    // The other sequencer watches the first one on a new lane, and is then paused, so that it does not take
+    // over.
     cluster.pass_time(1500);
     assert_eq!(cluster.role(SECOND).status().standby.unwrap().watched, Some(FIRST));
 

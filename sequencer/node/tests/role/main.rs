@@ -151,6 +151,7 @@ fn all_nodes_get_the_appended_records_in_the_same_order() {
     world.connect_engine(ENGINE, 1);
     world.connect_engine(OTHER_ENGINE, 1);
     world.engine(ENGINE).send(&Message::Follow { from: SeqNum(1) });
+
     // With the opening record, the log will have 101 records.
     for local in 1..=50 {
         world.engine(ENGINE).append(1, local, &[], &vec![7; 999]);
@@ -176,6 +177,7 @@ fn the_log_is_trimmed_once_two_storage_nodes_have_folded_it() {
     world.connect_engine(ENGINE, 1);
     (1..=20).for_each(|local| world.engine(ENGINE).append(1, local, &[], b"x"));
     world.wait_until(|world| world.role.status().committed == SeqNum(21));
+
     let start = |world: &World| world.role.metrics().snapshot().start;
     world.pass_time(2000, ENGINE);
     assert!(world.role.metrics().snapshot().safe_point >= 21);
@@ -232,7 +234,7 @@ fn opening(epoch: u64) -> Vec<u8> {
 }
 
 #[test]
-fn sequencers_can_take_over_more_often_than_a_log_can_have_epochs() {
+fn trimming_lets_sequencers_take_over_beyond_the_limit_on_epochs_in_the_log() {
     let mut world = World::new();
     // For weeks, each sequencer has crashed right after its takeover.
     let epochs = HISTORY_MAX as u64 - 1;
@@ -241,6 +243,7 @@ fn sequencers_can_take_over_more_often_than_a_log_can_have_epochs() {
         storage.log = (1..=epochs).map(opening).collect();
     }
     world.start_next_sequencer(epochs + 1);
+
     let end = SeqNum(epochs);
     let all_read = ReadProgress { read: end, end };
     world.wait_until(|world| world.role.status().reading == Some(all_read));
@@ -250,6 +253,7 @@ fn sequencers_can_take_over_more_often_than_a_log_can_have_epochs() {
         !world.role.status().is_open,
         "the log has room for one more epoch, which must not begin at once"
     );
+
     world.now.mono_ns += epochs * 1000 * MS;
     world.wait_until_open();
 
@@ -269,6 +273,7 @@ fn appends_reports_and_requests_for_the_tail_allocate_nothing() {
     world.wait_until_open();
     world.connect_engine(ENGINE, 1);
     world.engine(ENGINE).send(&Message::Follow { from: SeqNum(1) });
+
     let rounds = |world: &mut World, locals: std::ops::Range<u64>| {
         for local in locals.step_by(2) {
             world.engine(ENGINE).append(1, local, &[], &[7; 100]);
@@ -288,7 +293,7 @@ fn appends_reports_and_requests_for_the_tail_allocate_nothing() {
         }
     };
 
-    // The tables and the window grow by whole chunks, which exist after the first records.
+    // The tables and the window allocate whole chunks. The first rounds make them do that, and do not count.
     rounds(&mut world, 1..101);
     world.allocations = 0;
     rounds(&mut world, 101..601);
@@ -318,8 +323,8 @@ fn the_next_sequencer_continues_the_log_and_drops_duplicates_of_its_records() {
     for local in 1..=9 {
         world.engine(ENGINE).append(1, local, &[length(local - 1)], b"kept");
     }
-
     world.wait_until(|world| world.storage.iter().all(|storage| storage.log.len() == 10));
+
     // The third node hangs, and lacks some records.
     world.storage[2].is_hanging = true;
     world.storage[2].log.truncate(4);
@@ -327,6 +332,7 @@ fn the_next_sequencer_continues_the_log_and_drops_duplicates_of_its_records() {
     world.wait_until_open();
     world.connect_engine(ENGINE, 1);
     world.engine(ENGINE).send(&Message::Follow { from: SeqNum(1) });
+
     world.engine(ENGINE).append(1, 11, &[], b"meant for epoch 1");
     world.engine(ENGINE).append(2, 9, &[length(8)], b"kept");
     world.engine(ENGINE).append(2, 10, &[length(9)], b"new");
@@ -406,6 +412,7 @@ fn a_silent_engine_is_evicted_and_can_append_nothing_after_that() {
     world.connect_engine(OTHER_ENGINE, 8);
     world.engine(OTHER_ENGINE).send(&Message::Follow { from: SeqNum(1) });
     world.pass_time(LEASE_MS + 300, OTHER_ENGINE);
+
     let find_eviction = |world: &mut World| {
         let stream = world.engine(OTHER_ENGINE).stream();
         let record = stream.iter().find(|record| record.kind() == RecordKind::Evict);
@@ -418,6 +425,7 @@ fn a_silent_engine_is_evicted_and_can_append_nothing_after_that() {
 
     world.engine(ENGINE).append(1, 1, &[], b"late");
     world.wait_until(|world| world.engine(ENGINE).refusals() == [(1, Refusal::Evicted)]);
+
     // The engine connects again and learns that it was evicted. It gets no lease, because with a lease it
     // could become an heir.
     world.connect_engine(ENGINE, 3);
@@ -567,8 +575,8 @@ fn the_lane_of_a_peer_that_breaks_the_protocol_is_closed_and_others_stay() {
     let message_of_sequencers = Message::Seal { epoch: Epoch(9) }.to_bytes();
     let beyond_the_end = Message::Follow { from: SeqNum(77) }.to_bytes();
     let unknown_message = vec![255, 1, 2];
-    let cut_off_message = vec![0, 1, 2];
-    for bytes in [message_of_sequencers, beyond_the_end, unknown_message, cut_off_message] {
+    let truncated_message = vec![0, 1, 2];
+    for bytes in [message_of_sequencers, beyond_the_end, unknown_message, truncated_message] {
         world.connect_engine(OTHER_ENGINE, 1);
         let engine = world.engine(OTHER_ENGINE);
         engine.endpoint.send(engine.lane, &[&bytes]).unwrap();

@@ -43,7 +43,7 @@ pub fn endpoint(reactor: &SharedReactor, hello: &Hello) -> Endpoint<Tcp> {
     Endpoint::new(Tcp::new(reactor.clone()), EndpointOptions::new(hello.to_bytes()))
 }
 
-/// A storage node whose disk is a list.
+/// A fake storage node, which keeps its log in a vector.
 pub struct Storage {
     pub endpoint: Endpoint<Tcp>,
     pub address: String,
@@ -63,11 +63,11 @@ pub struct Storage {
     pub confirms_epoch: bool,
     /// Whether the node accepts records of the stream.
     pub accepts_records: bool,
-    /// Whether the node answers standbys without any records.
+    /// Whether the node answers reads of its log with no records.
     pub has_nothing_for_standbys: bool,
-    /// How often its log was read for a takeover.
+    /// How many times its log was read for a takeover.
     pub recovery_reads: usize,
-    /// How often standbys have read its log.
+    /// How many times standbys have read its log.
     pub standby_reads: usize,
     /// The number of messages from epochs that were over.
     pub late_messages: usize,
@@ -119,8 +119,8 @@ impl Storage {
         }
     }
 
-    /// Folds the log up to the last committed safe point, and trims it as that says. Returns the folded
-    /// position.
+    /// Folds the log up to the last committed safe point, and trims the log as far as that safe point allows.
+    /// Returns the folded position.
     fn fold(&mut self, committed: SeqNum) -> SeqNum {
         let mut last = None;
         for record in self.log.iter().map(|bytes| RecordRef::parse(bytes).unwrap()) {
@@ -292,7 +292,7 @@ impl Client {
         records
     }
 
-    /// The number of welcomes that have arrived. The sequencer is active then.
+    /// The number of welcomes that have arrived. Only an active sequencer sends them.
     pub fn welcomes(&self) -> usize {
         self.messages().filter(|message| matches!(message, Message::Welcome { .. })).count()
     }

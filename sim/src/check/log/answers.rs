@@ -36,7 +36,9 @@ impl History {
                     self.report(REFUSAL, format!("append {index}: no engine was evicted"));
                 }
             }
-            Appended::Invalid => self.report(REFUSAL, format!("append {index} is not invalid")),
+            Appended::Invalid => {
+                self.report(REFUSAL, format!("append {index} is refused as invalid"));
+            }
         }
 
         self.counts.refused += 1;
@@ -48,7 +50,7 @@ impl History {
     }
 
     /// Judges the refusal of an append because one of its conditions does not hold. `winner` is the record
-    /// that has broken the condition. It is zero if the tag is shorter than the condition wants.
+    /// that has broken the condition. `winner` is zero if the tag is shorter than the condition expects.
     fn judge_conflict(&mut self, index: usize, condition: u16, winner: SeqNum) {
         let append = &self.appends[index];
         let number = usize::from(condition);
@@ -62,8 +64,9 @@ impl History {
         };
 
         let is_justified = match *failed {
-            // Without a winner, the record must not have this tag, because that would be a gap. And the tag
-            // must have been too short as the append's engine knew it, or it may have been trimmed since.
+            // A conflict without a winner means that the tag is too short. The append must not have this tag
+            // itself, because the refusal would then be a `Gap`. The tag must have been too short already for
+            // the append's engine, unless the tag was trimmed since.
             Condition::Length { tag, length } if winner == SeqNum::ZERO => {
                 !append.tags.contains(&tag)
                     && (append.lengths[number] < length || self.was_trimmed(tag, append.horizon))
@@ -86,7 +89,7 @@ impl History {
     }
 
     /// Judges the refusal of an append that would leave a gap in a tag. The tag has only `found` records,
-    /// which is less than the condition wants.
+    /// fewer than the condition expects.
     fn judge_gap(&mut self, index: usize, condition: u16, found: u64) {
         let append = &self.appends[index];
         let number = usize::from(condition);
@@ -115,7 +118,7 @@ impl History {
         };
         let is_justified = append.horizon < safe_point || append.conditions.iter().any(is_below);
         if !is_justified || safe_point > self.safe_point {
-            let what = format!("append {index} is below no committed safe point {safe_point}");
+            let what = format!("append {index} is wrongly refused for safe point {safe_point}");
             self.report(REFUSAL, what);
         }
     }

@@ -20,7 +20,8 @@ impl History {
         let KnownPart { after, applied } = known;
         self.judge_start(after);
 
-        // The engine must know of the latest start of the log that its applied records name.
+        // The safe points that the engine has applied say where the log starts. The engine must not assume an
+        // earlier start.
         let applied_starts = self.starts.partition_point(|start| start.record <= applied);
         let start =
             applied_starts.checked_sub(1).map_or(SeqNum::ZERO, |last| self.starts[last].after);
@@ -31,7 +32,7 @@ impl History {
             );
         }
 
-        let last = self.upto(tag, applied).last().filter(|record| record.seq > after);
+        let last = self.records_up_to(tag, applied).last().filter(|record| record.seq > after);
         let expected = last.map_or(0, |record| record.place + 1);
         self.judge_read(tag, expected == length, || format!("length {length}, not {expected}"));
     }
@@ -40,7 +41,7 @@ impl History {
     /// after `after`.
     pub fn judge_previous(&mut self, tag: Tag, max: SeqNum, found: Option<SeqNum>, after: SeqNum) {
         self.judge_start(after);
-        let last = self.upto(tag, max).last().map(|record| record.seq);
+        let last = self.records_up_to(tag, max).last().map(|record| record.seq);
         let expected = last.filter(|seq| *seq > after);
         let what = || format!("before {max}: {found:?}, not {expected:?}");
         self.judge_read(tag, expected == found, what);
@@ -50,7 +51,7 @@ impl History {
     /// in `known`.
     pub fn judge_next(&mut self, tag: Tag, min: SeqNum, found: Option<SeqNum>, known: KnownPart) {
         self.judge_start(known.after);
-        let (places, min) = (self.upto(tag, known.applied), min.max(known.after.next()));
+        let (places, min) = (self.records_up_to(tag, known.applied), min.max(known.after.next()));
         let next = places.get(places.partition_point(|record| record.seq < min));
         let expected = next.map(|record| record.seq);
         let what = || format!("after {min}: {found:?}, not {expected:?}");

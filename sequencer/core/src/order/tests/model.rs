@@ -1,5 +1,6 @@
-//! Compares the ordering machine with a model of it: a plain list of records, which is searched for each
-//! append. Both get the same random operations, and have to judge every append alike.
+//! Compares `Order`, the state machine that orders appends, with a model of it: a plain list of records,
+//! which is searched for each append. Both get the same random operations, and have to judge every append
+//! alike.
 
 use halfmoon_wire::{
     Condition, Evict, Incarnation, NodeId, RecordKind, RecordRef, Refusal, SafePoint, SeqNum,
@@ -9,7 +10,7 @@ use proptest::prelude::*;
 use super::{Machine, Request, conflict, length, nothing_after, point};
 use crate::order::{SafePointMove, Verdict};
 
-/// What an ordering machine has to know of its log.
+/// The model: the whole log, and what the machine knows of it.
 struct Model {
     /// The records from position 1 on. The trimmed ones are still there.
     log: Vec<Record>,
@@ -19,6 +20,7 @@ struct Model {
     latest_safe_point: SafePoint,
 }
 
+/// A record in the model's log.
 #[derive(Clone, Debug)]
 enum Record {
     Data {
@@ -173,6 +175,7 @@ impl Model {
     }
 }
 
+/// A random operation on both the machine and the model.
 #[derive(Clone, Debug)]
 enum Op {
     Append(Request),
