@@ -8,7 +8,7 @@ use crate::{Backup, BackupError, parts};
 /// of bytes that were read so far.
 ///
 /// # Errors
-/// [`BackupError::Damaged`] names the first file that is not what was written.
+/// [`BackupError::Damaged`] names the first file that differs from what was written.
 pub fn check(backup: &Backup, mut progress: impl FnMut(u64)) -> Result<(), BackupError> {
     let Backup { manifest, target } = backup;
     let mut bytes = 0;

@@ -9,14 +9,14 @@
 //! A view fits a cut if `latest <= cut <= end`. A backup has the log up to the cut, and enough views that fit
 //! the cut. Then these rules hold:
 //!
-//! - K1. *Nothing is missing.* A write is acknowledged before its function goes on to a record or a reply
-//!   that depends on it. So before a node had the record at the cut, a quorum had every write that the
-//!   records up to the cut depend on. The backup has the views of so many nodes that one of them is in that
-//!   quorum.
+//! - K1. *Nothing is missing.* A function waits until its write is acknowledged. Only then does it append a
+//!   record, or send a reply, that depends on the write. So by the time a node had the record at the cut,
+//!   each write that the log up to the cut depends on was on a quorum. The backup has enough views to include
+//!   a member of every quorum.
 //! - K2. *Nothing is from the future.* No view has a write whose function had seen a record after the cut. So
-//!   the new cluster has none of these later writes, and they have overwritten nothing that it needs. A
-//!   function that had seen no such record goes on from the cut in the new cluster, and makes the same writes
-//!   again.
+//!   a restored cluster has none of these later writes, and they have overwritten nothing that it needs. A
+//!   function that had seen no such record goes on from the cut in the restored cluster, and makes the same
+//!   writes again.
 //! - K3. *Such a cut can always be made.* For that, the backup names a position that no node has yet. Each
 //!   node takes its view when its log reaches the position, and only then flushes the record there. Until a
 //!   quorum has taken views, the position is not committed, so no function has seen it. So all views of this

@@ -8,8 +8,8 @@ use halfmoon_storage::{NodeError, PageError};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The address names no place for backups.
-    #[error("{address} is no place for backups: name a directory, or s3://BUCKET/PREFIX")]
+    /// The address is neither a directory nor a bucket.
+    #[error("{address} is not a place for backups: name a directory, or s3://BUCKET/PREFIX")]
     Address {
         /// The address.
         address: String,
@@ -24,13 +24,13 @@ pub enum BackupError {
         /// What the system or the server said.
         why: String,
     },
-    /// There is no backup, or none that is whole.
+    /// There is no complete backup.
     #[error("{place} holds no whole backup")]
     NoBackup {
-        /// Where it should be.
+        /// Where the backup was expected.
         place: String,
     },
-    /// A file of the backup has another content than was written.
+    /// A file of the backup differs from what was written.
     #[error("{place} is damaged: {why}")]
     Damaged {
         /// The file.
@@ -46,7 +46,7 @@ pub enum BackupError {
         /// The format.
         format: u32,
     },
-    /// Too few storage nodes answer and can give their state.
+    /// Too few storage nodes answer with a usable view of their state.
     #[error("too few storage nodes give their state: {why}")]
     TooFew {
         /// What the storage nodes said.
@@ -54,7 +54,7 @@ pub enum BackupError {
     },
     /// Storage nodes went away during the backup.
     #[error(
-        "the backup is not whole, as storage nodes have gone or stopped answering; make it again"
+        "the backup is incomplete, as storage nodes have gone or stopped answering; make it again"
     )]
     Gone,
     /// The log was trimmed faster than it was read.
@@ -62,11 +62,11 @@ pub enum BackupError {
         "the log was trimmed faster than it was read; make the backup again when there is less load"
     )]
     Trimmed,
-    /// A storage node sent a page that no release would send.
+    /// A storage node sent an invalid page of its state.
     #[error("a storage node sent something that is not understood: {0}")]
     Page(#[from] PageError),
-    /// A directory is for a node that is no member of the new cluster.
-    #[error("storage node {node} is none of those that the cluster is founded with: {members}")]
+    /// A directory was given for a node that is not a member of the new cluster.
+    #[error("storage node {node} is not among the members of the new cluster: {members}")]
     NoMember {
         /// The node.
         node: u32,
@@ -79,7 +79,7 @@ pub enum BackupError {
     /// The directory of a storage node cannot be created.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// The system provides no connections.
+    /// The reactor failed, so the storage nodes cannot be reached.
     #[error(transparent)]
     Reactor(#[from] ReactorError),
 }

@@ -4,8 +4,8 @@
 //! `cut.rs` says why the two fit together. `docs/design/backup.md` says how a backup is made, and
 //! `docs/formats/backup.md` describes its files.
 //!
-//! [`save`](save::save) makes a backup, [`check`](check::check) reads all of one, and
-//! [`restore`](restore::restore) creates a new cluster from one.
+//! [`save`](save::save) makes a backup, [`check`](check::check) verifies a backup by reading it, and
+//! [`restore`](restore::restore) creates a new cluster from a backup.
 
 #![forbid(unsafe_code)]
 

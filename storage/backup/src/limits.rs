@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
-/// A file of a backup ends once it has at least this size. The command holds three files in memory.
+/// A backup begins its next file once the current one has reached this size. Up to three such files are in
+/// memory at a time.
 pub const PART_BYTES: usize = 32 << 20;
-/// How long a connection to a storage node may take.
+/// How long it may take to connect to a storage node.
 pub const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a storage node may take to answer.
 pub const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
@@ -17,12 +18,12 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 pub const VIEWS_ATTEMPTS_MAX: u32 = 20;
 /// The pause before storage nodes are asked again, after too few of them had a view.
 pub const VIEWS_RETRY: Duration = Duration::from_millis(200);
-/// How many records ahead of the end of the log the second views are taken.
+/// How far beyond the end of the log the second attempt takes its views, in records.
 ///
 /// The first views are taken at once. If they do not fit together, the backup names a later position, and
 /// each node takes its next view when its log gets there. Each further attempt goes four times as far ahead.
 pub const AHEAD_MIN: u64 = 16;
-/// How many records ahead of the end of the log views are taken at most.
+/// How far beyond the end of the log any attempt takes its views at most, in records.
 pub const AHEAD_MAX: u64 = 1 << 16;
 /// How many times in a row storage nodes are asked for records that they do not have.
 pub const LOG_ATTEMPTS_MAX: usize = 100;

@@ -1,5 +1,5 @@
-//! The *manifest*: the file that says what a backup has. It is written last, so a backup without it is not
-//! whole.
+//! The *manifest*: the file that describes a backup and lists its other files. The manifest is written last,
+//! so a backup without one is incomplete.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::BackupError;
 
-/// The name of the manifest.
+/// The file name of the manifest.
 pub(crate) const NAME: &str = "backup.json";
 
-/// The contents of a backup.
+/// The description of a backup, with the list of its files.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
@@ -36,9 +36,9 @@ pub struct Manifest {
     pub(crate) start_epoch: [u64; 2],
     /// The log is folded into the state up to here.
     pub(crate) folded: u64,
-    /// The last epoch that a sequencer had taken when the backup ended.
+    /// The cluster's latest epoch when the backup ended.
     pub(crate) epoch: u64,
-    /// The sequencer that had taken this epoch.
+    /// The sequencer that held this epoch; 0 if there was none.
     pub(crate) sequencer: u32,
     /// The last incarnation of each node when the backup ended.
     pub(crate) incarnations: BTreeMap<u32, u64>,
@@ -54,11 +54,11 @@ pub struct Manifest {
 pub(crate) struct Part {
     pub(crate) name: String,
     pub(crate) bytes: u64,
-    /// The BLAKE3 of its content, as hexadecimal digits.
+    /// The BLAKE3 hash of the file's content, as hexadecimal digits.
     pub(crate) blake3: String,
 }
 
-/// The content of the file: a manifest `T` with its checksum.
+/// The content of `backup.json`: a manifest `T` with its checksum.
 #[derive(Serialize, Deserialize)]
 struct WithChecksum<T> {
     blake3: String,
@@ -86,7 +86,7 @@ impl Manifest {
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let content = WithChecksum { blake3: checksum(self), backup: self };
-        serde_json::to_vec_pretty(&content).expect("a manifest has only texts and numbers")
+        serde_json::to_vec_pretty(&content).expect("a manifest has only strings and numbers")
     }
 
     /// Parses a manifest. Errors name the `place` from which it was read.
@@ -114,6 +114,6 @@ impl Manifest {
 }
 
 fn checksum(manifest: &Manifest) -> String {
-    let text = serde_json::to_vec(manifest).expect("a manifest has only texts and numbers");
+    let text = serde_json::to_vec(manifest).expect("a manifest has only strings and numbers");
     blake3::hash(&text).to_hex().to_string()
 }

@@ -13,8 +13,8 @@ use halfmoon_wire::{Epoch, Hello, Incarnation, Message, NodeId, Role, StateReque
 use crate::BackupError;
 use crate::limits::CONNECT_PATIENCE;
 
-/// The number by which a backup introduces itself to nodes. No node has it.
-const OWN_NUMBER: NodeId = NodeId(u32::MAX);
+/// The node id with which a backup introduces itself to storage nodes. No real node has this id.
+const OWN_ID: NodeId = NodeId(u32::MAX);
 
 /// Connections to the storage nodes that answer.
 pub(crate) struct Nodes {
@@ -23,11 +23,12 @@ pub(crate) struct Nodes {
     lanes: BTreeMap<LaneId, Lane>,
     /// What has arrived and was not handled yet.
     events: VecDeque<NodeEvent>,
-    /// Why connections have ended, if an operator has to do something about it.
+    /// For each node whose connection has ended: the reason, if an operator has to act on it.
     problems: BTreeMap<NodeId, String>,
     last_token: u64,
 }
 
+/// A connection to one storage node.
 struct Lane {
     /// The node that should answer.
     node: NodeId,
@@ -45,7 +46,8 @@ pub(crate) enum NodeEvent {
 
 impl Nodes {
     /// Connects to the members of a cluster. Returns once each of them has answered or failed, or after
-    /// [`CONNECT_PATIENCE`]. The returned texts say which members are missing, and why.
+    /// [`CONNECT_PATIENCE`]. The returned list has one message for each member that is not connected, with
+    /// the reason.
     pub(crate) fn connect(
         meta: &dyn MetaStore,
         info: &ClusterInfo,
@@ -54,7 +56,7 @@ impl Nodes {
         let hello = Hello {
             cluster: info.id(),
             role: Role::Observer,
-            node: OWN_NUMBER,
+            node: OWN_ID,
             incarnation: Incarnation(0),
         };
         let options = EndpointOptions::new(hello.to_bytes());
@@ -150,7 +152,8 @@ impl Nodes {
         }
     }
 
-    /// Takes in everything that has arrived. If that is nothing, waits for something until the deadline.
+    /// Polls the endpoint, and queues its events. If nothing has arrived, waits for something until the
+    /// deadline.
     fn turn(&mut self, deadline: Instant) -> Result<(), BackupError> {
         let Self { endpoint, lanes, events, problems, .. } = self;
         let turn = endpoint.poll(&mut |event| match event {
@@ -162,7 +165,7 @@ impl Nodes {
             }
             Event::Up { lane, hello, .. } => {
                 if let Some(lane) = lanes.get_mut(&lane) {
-                    // Another node may listen at the address by now.
+                    // A different node may be listening at the address by now.
                     lane.is_up = Hello::parse(hello)
                         .is_ok_and(|hello| hello.role == Role::Storage && hello.node == lane.node);
                 }

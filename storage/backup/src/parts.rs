@@ -1,7 +1,7 @@
 //! The *parts* of a backup: the files with its records, and those with the entries of its state store. Each
-//! part has about 32 MiB.
+//! part has about 32 MiB, except for the last one of each kind.
 //!
-//! A part is written by another thread, while more is read from the storage nodes.
+//! A thread of its own writes the parts, so the backup can go on reading from the storage nodes.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
@@ -22,6 +22,7 @@ pub(crate) struct PartWriter {
     thread: JoinHandle<Result<Vec<Part>, BackupError>>,
 }
 
+/// A part that is ready to be written.
 struct FullPart {
     name: String,
     content: Vec<u8>,
@@ -43,7 +44,7 @@ impl PartWriter {
     }
 
     /// Adds bytes to the current part. They must be whole records or entries, because the part may end after
-    /// them. An error ends the writer.
+    /// them. Returns the writer for further use, unless writing has failed.
     pub(crate) fn write(mut self, pieces: &[&[u8]]) -> Result<Self, BackupError> {
         for piece in pieces {
             self.buffer.extend_from_slice(piece);
@@ -78,12 +79,12 @@ impl PartWriter {
     }
 }
 
-/// Reads a part, and compares it with what was written.
+/// Reads a part, and compares its length and checksum with those in the manifest.
 pub(crate) fn read(target: &Target, part: &Part) -> Result<Vec<u8>, BackupError> {
     let damaged = |why: String| BackupError::Damaged { place: target.described(&part.name), why };
     let content = target.read(&part.name)?.ok_or_else(|| damaged("it is missing".to_owned()))?;
     if content.len() as u64 != part.bytes {
-        return Err(damaged(format!("it has {} bytes, and had {}", content.len(), part.bytes)));
+        return Err(damaged(format!("it has {} bytes instead of {}", content.len(), part.bytes)));
     }
     if blake3::hash(&content).to_hex().as_str() != part.blake3 {
         return Err(damaged("its checksum does not match".to_owned()));
@@ -98,8 +99,8 @@ pub(crate) fn not_parsed(target: &Target, part: &Part) -> BackupError {
     BackupError::Damaged { place: target.described(&part.name), why }
 }
 
-/// Returns the first bytes of an entry: the lengths of its key and of its value. The key and the value
-/// follow.
+/// Returns the header of an entry of the state store: the lengths of its key and of its value. In a part, the
+/// key and the value follow the header.
 pub(crate) fn entry_head(key: &[u8], value: &[u8]) -> [u8; 8] {
     let len = |bytes: &[u8]| {
         u32::try_from(bytes.len()).expect("a storage node sends less than 4 GiB").to_le_bytes()

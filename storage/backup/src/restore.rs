@@ -19,17 +19,18 @@ use crate::{Backup, BackupError, Target};
 pub struct NewCluster {
     /// The record of the cluster in the metadata store.
     pub info: ClusterInfo,
-    /// Whether this call has completed any directory.
+    /// Whether this call of [`restore`] has completed at least one directory.
     pub has_filled_any: bool,
 }
 
 /// Founds a cluster whose storage nodes are `members`, and fills the directories of some or all of them.
 /// `progress` is called with the number of bytes that were read so far.
 ///
-/// This can be called again, also on other machines. It then does only what is still to be done.
+/// The function can be called again, on this machine or on another one. It then does only the work that is
+/// left.
 ///
 /// # Errors
-/// There is a cluster already, the backup is damaged, or a directory cannot be used.
+/// Fails if there is a cluster already, the backup is damaged, or a directory cannot be used.
 pub fn restore(
     backup: &Backup,
     meta: &dyn MetaStore,
@@ -75,7 +76,7 @@ pub fn restore(
     Ok(NewCluster { info, has_filled_any })
 }
 
-/// Writes all of the backup to each of these directories.
+/// Writes the whole backup to each of these directories.
 fn fill(
     manifest: &Manifest,
     target: &Target,
@@ -129,6 +130,7 @@ fn publish(
 }
 
 impl Manifest {
+    /// What the metadata store of the new cluster takes over from the old one.
     fn origin(&self) -> Origin {
         let mut incarnations = Vec::new();
         for (node, incarnation) in &self.incarnations {
@@ -145,6 +147,7 @@ impl Manifest {
         }
     }
 
+    /// Where the log of each restored node begins, and which epoch the node has promised.
     fn beginning(&self) -> LogBeginning {
         let [epoch, first] = self.start_epoch;
         LogBeginning {

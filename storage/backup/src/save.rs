@@ -25,7 +25,7 @@ use crate::nodes::{NodeEvent, Nodes};
 use crate::parts::{self, PartWriter};
 use crate::{Backup, BackupError, Target, time};
 
-/// The room in a message for everything but records.
+/// The bytes that a message needs besides its records.
 const MESSAGE_HEAD_BYTES: usize = 256;
 
 /// The progress of a backup.
@@ -36,9 +36,9 @@ pub enum Progress {
         /// The last position of the log that the backup will have.
         position: SeqNum,
     },
-    /// The bytes of the log that are read so far.
+    /// The number of bytes of the log that have been read so far.
     Log(u64),
-    /// The bytes of the state that are read so far.
+    /// The number of bytes of the state that have been read so far.
     State(u64),
 }
 
@@ -54,7 +54,7 @@ struct NodeView {
 struct Views {
     /// The last position of the log that the backup will have.
     cut: SeqNum,
-    /// At least one view.
+    /// The views that fit the cut. There is at least one.
     all: Vec<NodeView>,
     /// How many of the views have to be merged, so that no acknowledged write is missing.
     needed: usize,
@@ -76,7 +76,7 @@ struct State {
     folded: SeqNum,
 }
 
-/// The place where a backup is written, with its progress and speed.
+/// The target of a backup, with the progress callback and the rate limit.
 struct Output<'a> {
     target: Target,
     progress: &'a mut dyn FnMut(Progress),
@@ -89,7 +89,8 @@ struct Output<'a> {
 /// Makes a backup of the cluster whose metadata is in `meta`. `progress` is called from time to time.
 ///
 /// # Errors
-/// After an error, the backup is not complete. The files that were written are never mistaken for a backup.
+/// After an error, the backup is not complete. The files that were written have no manifest, so they are
+/// never mistaken for a backup.
 pub fn save(
     meta: &dyn MetaStore,
     target: &Target,
@@ -164,8 +165,8 @@ fn try_to_save(meta: &dyn MetaStore, output: &mut Output<'_>) -> Result<Manifest
     })
 }
 
-/// Lets the storage nodes take views, until enough of them fit together and the cut is committed. `missing`
-/// says why some nodes are not connected.
+/// Asks the storage nodes for views, again and again, until enough of them fit together and the cut is
+/// committed. `missing` says why some nodes are not connected.
 fn take_views(
     nodes: &mut Nodes,
     info: &ClusterInfo,
@@ -368,8 +369,9 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
 
     let parts = writer.finish()?;
     match last {
-        // The record at the cut is of the views' epoch. So the quorum that has flushed this record has also
-        // flushed the epoch's opening record, and no recovery can choose a log without the cut.
+        // The record at the cut must belong to the epoch of the views. Then the quorum that has flushed this
+        // record has also flushed the epoch's opening record, and no recovery can choose a log without the
+        // cut.
         Some((epoch, cut_ns)) if epoch == view.epoch => Ok(Log { parts, view, cut_ns }),
         _ => Err(BackupError::Trimmed),
     }
@@ -415,19 +417,19 @@ fn read_state(
     let mut writer = PartWriter::new("state", output.target.clone());
     // Without a connection to its node, a view cannot be read.
     let connected = nodes.connected();
-    let mut kept: Vec<(NodeId, LaneId)> =
+    let mut reachable: Vec<(NodeId, LaneId)> =
         views.all.iter().map(|view| (view.node, view.lane)).collect();
-    kept.retain(|node_and_lane| connected.contains(node_and_lane));
-    if kept.len() < views.needed {
+    reachable.retain(|node_and_lane| connected.contains(node_and_lane));
+    if reachable.len() < views.needed {
         return Err(BackupError::Gone);
     }
 
-    let mut merged = MergedViews::new(&kept, views.needed, Instant::now());
+    let mut merged = MergedViews::new(&reachable, views.needed, Instant::now());
     let mut bytes = 0;
     let mut last_answer = Instant::now();
     while !merged.is_over() {
-        // Answers that have arrived are handled before `merged` looks at the time. While a part was written,
-        // they may have waited for longer than an answer may take.
+        // Handle the answers that have arrived before `merged` checks its timeouts. Writing a part can take
+        // longer than such a timeout, and the answers have waited in the meantime.
         let now = Instant::now();
         while let Some(event) = nodes.next(now)? {
             pass_on(&event, &mut merged)?;
@@ -482,7 +484,8 @@ fn pass_on(event: &NodeEvent, merged: &mut MergedViews) -> Result<(), BackupErro
 }
 
 impl Output<'_> {
-    /// Notes that more was read. Pauses if that went faster than is allowed.
+    /// Counts the bytes that were read, and reports the progress. Sleeps as long as is needed to stay below
+    /// `max_bytes_per_second`.
     fn note_read(&mut self, bytes: usize, progress: Progress) {
         (self.progress)(progress);
         self.bytes += bytes as u64;

@@ -14,7 +14,8 @@ use tokio::runtime::Runtime;
 use crate::BackupError;
 use crate::manifest::{self, Manifest};
 
-/// A directory, in the file system or in a bucket. It has backups, or the files of one backup.
+/// A directory, in the file system or in a bucket. The directory holds either several backups, or the files
+/// of one.
 #[derive(Clone)]
 pub struct Target {
     place: Place,
@@ -27,7 +28,7 @@ enum Place {
 }
 
 impl Place {
-    /// Prepares the access to a bucket, without any request yet. An error says what is wrong with the
+    /// Creates the client for a bucket, and sends no request yet. An error says what is wrong with the
     /// settings.
     fn bucket(name: &str, prefix: &str) -> Result<Self, String> {
         // The connection has TLS, unless the user has set an endpoint that begins with `http://`.
@@ -46,7 +47,7 @@ impl Place {
 
 /// A complete backup.
 pub struct Backup {
-    /// The contents of the backup.
+    /// The description of the backup.
     pub manifest: Manifest,
     /// The directory of its files.
     pub(crate) target: Target,
@@ -94,7 +95,8 @@ impl Target {
         }
     }
 
-    /// Finds the newest complete backup here, or the one that the address itself names.
+    /// Finds the newest complete backup in this directory. If the directory is itself a backup, returns that
+    /// one.
     ///
     /// # Errors
     /// [`BackupError::NoBackup`] if there is no complete backup. Other errors if the backup is damaged, or if
@@ -114,14 +116,14 @@ impl Target {
         Err(BackupError::NoBackup { place: self.described("") })
     }
 
-    /// The backup whose files are in this very directory, if it is complete.
+    /// Returns the backup whose files are directly in this directory, if it is complete.
     fn into_backup(self) -> Result<Option<Backup>, BackupError> {
         let Some(bytes) = self.read(manifest::NAME)? else { return Ok(None) };
         let manifest = Manifest::parse(&bytes, &self.described(manifest::NAME))?;
         Ok(Some(Backup { manifest, target: self }))
     }
 
-    /// The directory with this name in this one.
+    /// Returns the subdirectory with this name.
     pub(crate) fn below(&self, name: &str) -> Self {
         let place = match &self.place {
             Place::Directory(path) => Place::Directory(path.join(name)),
@@ -135,7 +137,8 @@ impl Target {
         Self { place }
     }
 
-    /// The address of a file here, for messages.
+    /// Returns the address of a file in this directory, for messages. An empty `name` stands for the
+    /// directory itself.
     #[must_use]
     pub fn described(&self, name: &str) -> String {
         match &self.place {
@@ -147,7 +150,7 @@ impl Target {
         }
     }
 
-    /// Writes a file, durably. Readers never see a part of it.
+    /// Writes a file, durably. Readers never see a partly written file.
     pub(crate) fn write(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
         match &self.place {
             Place::Directory(path) => write(path, name, &bytes).map_err(self.failed("write", name)),
@@ -179,7 +182,7 @@ impl Target {
         }
     }
 
-    /// Lists the directories here, in the order of their names.
+    /// Lists the names of the subdirectories, in order.
     fn names(&self) -> Result<Vec<String>, BackupError> {
         let mut names = match &self.place {
             Place::Directory(path) => directories(path).map_err(self.failed("list", ""))?,
@@ -207,7 +210,7 @@ impl Target {
     }
 }
 
-/// The key of a file in a bucket.
+/// Joins a prefix and a file name to a key in a bucket.
 fn joined(prefix: &str, name: &str) -> String {
     if prefix.is_empty() || name.is_empty() {
         return format!("{prefix}{name}");
@@ -225,7 +228,7 @@ fn write(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     fs::rename(&temporary, directory.join(name))?;
     File::open(directory)?.sync_all()?;
 
-    // The directory itself may be new.
+    // The directory itself may be new, so its parent is flushed, too.
     if let Some(above) = directory.parent().filter(|above| !above.as_os_str().is_empty()) {
         File::open(above)?.sync_all()?;
     }
@@ -233,7 +236,7 @@ fn write(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// The names of the directories in a directory, which need not exist.
+/// Lists the names of the subdirectories of `path`. The list is empty if `path` does not exist.
 fn directories(path: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,

@@ -7,7 +7,7 @@ pub fn utc(ns: u64) -> String {
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
 
-/// Formats a time as the name of a directory. Later times have later names.
+/// Formats a time as the name of a directory. The names sort in the order of their times.
 pub(crate) fn name(ns: u64) -> String {
     let [year, month, day, hour, minute, second] = parts(ns);
     let ms = ns / 1_000_000 % 1000;
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_those_of_the_calendar() {
+    fn times_are_formatted_as_calendar_dates_in_utc() {
         for (seconds, expected) in [
             (0, "1970-01-01 00:00:00 UTC"),
             (951_782_399, "2000-02-28 23:59:59 UTC"),

@@ -13,13 +13,13 @@ use crate::limits::BLOCK_BYTES;
 /// Bytes of a batch before its body.
 pub const BATCH_HEADER_BYTES: usize = size_of::<Header>();
 
-/// The id of a log. It is drawn at random when a node's directory is created. The log and the state log of a
-/// node have different ids, so that neither takes a file of the other for its own.
+/// The id of a log. The id is chosen at random when a node's directory is created. The log and the state log
+/// of a node have different ids, so that a file of one is never mistaken for a file of the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogId(pub u64);
 
-/// The number of a segment in its log. Numbers ascend from 1. A later segment may get the file of an old one,
-/// but never its number.
+/// The number of a segment in its log. Numbers ascend from 1. A later segment may reuse the file of an old
+/// one, but never its number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SegmentId(pub u64);
 
@@ -29,8 +29,8 @@ pub struct SegmentId(pub u64);
 pub enum BatchKind {
     /// The first batch of a segment. Its body is a [`LogSummary`](crate::LogSummary) of everything before.
     Start = 1,
-    /// The first batch after a start of the node. Further on, the disk may still have batches from before
-    /// that start. They do not belong to the log.
+    /// The first batch after a start of the node. Behind this batch, the disk may still have batches from
+    /// before that start. They do not belong to the log.
     Open = 2,
     /// Records, from `first` to `last`.
     Records = 3,
@@ -44,8 +44,8 @@ pub enum BatchKind {
     /// An empty batch. It says that the batches before it are durable.
     Mark = 7,
     /// The log begins again: all records before this batch are void, and the next one has the position after
-    /// `last`. The record at `last`, which this node does not need, is of `epoch`. The first record of that
-    /// epoch is at `first`.
+    /// `last`. The node does not need the record at `last` itself. That record belongs to `epoch`, which
+    /// begins at `first`.
     Begin = 8,
 }
 
@@ -75,7 +75,7 @@ pub struct Place {
     pub number: u64,
     /// How often the node had been started when it wrote the batch. The first start is 1.
     pub life: u64,
-    /// Batches up to this number were durable when this one was laid out.
+    /// The batches up to this number were durable when this one was given its place on disk.
     pub durable: u64,
     /// The checksum of the batch before; 0 if there is none.
     pub previous: u32,
@@ -127,7 +127,7 @@ pub const fn batch_bytes(body_len: usize) -> usize {
 /// Writes a batch to the front of `out`, padding included, and returns its checksum.
 ///
 /// # Panics
-/// If `out` is shorter than [`batch_bytes`], or the body is over the limit. The caller has measured both.
+/// If `out` is shorter than [`batch_bytes`], or the body is over the limit. The caller has checked both.
 pub(crate) fn encode(place: &Place, info: &BatchInfo, body: &[u8], out: &mut [u8]) -> u32 {
     let total = batch_bytes(body.len());
     let mut header = Header {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_comes_back_as_it_was() {
+    fn an_encoded_batch_is_parsed_unchanged() {
         let bytes = encoded_batch();
         let batch = Batch::parse(LOG, SEGMENT, &bytes).unwrap();
         assert_eq!(batch.place, PLACE);

@@ -12,7 +12,8 @@ pub enum Effect {
     Sealed {
         /// The sender of the request, by the number that the shell has given it.
         asker: u64,
-        /// The highest epoch that was promised. If it is not the requested one, the request was refused.
+        /// The highest epoch that the node has promised. If it is not the requested one, the request was
+        /// refused.
         promised: Epoch,
         /// The starts of the epochs in the log.
         history: Vec<EpochStart>,
@@ -33,9 +34,9 @@ pub enum Effect {
         /// The first position that is needed.
         from: SeqNum,
     },
-    /// Ask a peer for records from before the sequencer's window, with `ReadLog`.
+    /// Send `ReadLog` to another storage node, for records that the sequencer no longer has in memory.
     Fetch {
-        /// The epoch that the peer's log must be of.
+        /// The epoch that the other node has to follow.
         epoch: Epoch,
         /// The first position that is needed.
         from: SeqNum,
@@ -74,7 +75,7 @@ pub enum StreamOutcome {
     Accepted,
     /// The records were ignored, because they are of another epoch, or are not the next ones.
     Ignored,
-    /// The records begin too late, because the other node has trimmed the next record.
+    /// The records begin after the one that this node needs next, because the sender has trimmed that one.
     NextIsTrimmed,
     /// The records were refused, because there is no room. The node asks for them again when there is.
     Full,
@@ -95,14 +96,15 @@ pub enum StreamError {
         /// The last position of the records.
         last: SeqNum,
     },
-    /// The history in a welcome does not end with its own epoch.
-    #[error("a welcome to epoch {epoch} whose history does not end with it")]
+    /// The history in a welcome does not end with the welcome's epoch, or does not reach back to the start of
+    /// the log.
+    #[error("the history in the welcome to epoch {epoch} does not fit that epoch or its log")]
     Welcome {
         /// The epoch.
         epoch: Epoch,
     },
     /// The sequencer's log differs from this one in a part that this node has trimmed.
-    #[error("the log of epoch {epoch} differs from position {agreed} on, which was trimmed here")]
+    #[error("the log of epoch {epoch} differs after position {agreed}, in a part trimmed here")]
     Trimmed {
         /// The sequencer's epoch.
         epoch: Epoch,
@@ -117,13 +119,14 @@ pub enum StreamError {
     },
 }
 
-/// The state of a node's log that a reader wants.
+/// The state in which a reader needs a node's log to be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogState {
-    /// The log as it was when the node promised the reader's epoch. This is for the sequencer that begins the
-    /// epoch.
+    /// The log as it was when the node promised the reader's epoch. The sequencer that begins the epoch reads
+    /// the log in this state.
     Sealed,
-    /// The log as far as it equals that of the reader's epoch, which is open. This is for all others.
+    /// The log after the node has compared it with that of the reader's epoch, and has cut what differs. The
+    /// epoch is open by then. All other readers read the log in this state.
     Compared,
 }
 
@@ -141,7 +144,7 @@ pub struct ReadAnswer {
 /// Where the records for a read are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadPlan {
-    /// There is no answer, because the log is not of the reader's epoch.
+    /// The read is refused, because the log is not in the wanted state for the reader's epoch.
     Refused,
     /// The records were copied from memory, or there are none at that position yet.
     Ready,

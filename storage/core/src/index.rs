@@ -1,4 +1,5 @@
-//! The places of records on disk. The index is sparse: it has one entry for a whole *run* of batches.
+//! The places of records on disk. The index is sparse: it has one entry for each *run*, a series of adjacent
+//! batches.
 
 use std::collections::VecDeque;
 
@@ -7,7 +8,7 @@ use halfmoon_wire::{Records, SeqNum};
 use crate::batch::{Batch, BatchKind, LogId, SegmentId};
 use crate::limits::{BLOCK_BYTES, RUN_MAX_BYTES};
 
-/// A run of batches that lie back to back and have consecutive records.
+/// A series of batches that lie back to back in one segment, and have consecutive records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Run {
     /// The first position.
@@ -29,9 +30,9 @@ pub struct Index {
 }
 
 impl Run {
-    /// Joins the next run to this one, if it continues this one, and both together have at most `bytes_max`.
-    /// Returns whether it did. Runs before and after a cut are never joined, because the batch that cuts the
-    /// log lies between them.
+    /// Extends this run by `next`, if `next` continues it and the result has at most `bytes_max` bytes.
+    /// Returns whether the run was extended. Runs before and after a cut are never joined, because the batch
+    /// that cuts the log lies between them.
     fn join(&mut self, next: &Self, bytes_max: u64) -> bool {
         let can_join = self.segment == next.segment
             && self.offset + self.bytes == next.offset
@@ -47,8 +48,8 @@ impl Run {
 }
 
 impl Index {
-    /// Finds the run with a position. Joins the runs that continue it, as long as the result has at most
-    /// `bytes_max`.
+    /// Finds the run that has the record at `seq`. Extends it by the runs that follow directly, as long as
+    /// the result has at most `bytes_max` bytes.
     #[must_use]
     pub fn find(&self, seq: SeqNum, bytes_max: u64) -> Option<Run> {
         let index = self.runs.partition_point(|run| run.last < seq);
@@ -67,7 +68,7 @@ impl Index {
         self.runs.iter().copied()
     }
 
-    /// The first position on disk. It may be trimmed.
+    /// The first position on disk. Its record may be trimmed already.
     #[must_use]
     pub fn first(&self) -> Option<SeqNum> {
         self.runs.front().map(|run| run.first)
@@ -101,11 +102,11 @@ impl Index {
     }
 }
 
-/// Copies records from the bytes of a run to `out`. The first one is the one at `from`. At least one is
+/// Copies records from the bytes of a run to `out`, beginning with the record at `from`. At least one is
 /// copied, and further ones as long as `out` has at most `max_bytes`.
 ///
-/// Returns the last position that was copied. `None` if the bytes are not what the index says, because the
-/// disk is damaged.
+/// Returns the last position that was copied. Returns `None` if the bytes do not match the index, which means
+/// that the disk is damaged.
 #[must_use]
 pub fn extract(
     log: LogId,

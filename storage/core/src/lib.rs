@@ -15,8 +15,8 @@
 //! | welcome | a sequencer's message that its epoch is open. It describes the log of that epoch |
 //! | stream | the records that a sequencer sends to a node, in order |
 //!
-//! A node's log and its state log use the same segments ([`Contents`]). Only the log has records, cuts and
-//! promises.
+//! A node's log and its state log use the same format of segments ([`Contents`]). Only the log has records,
+//! cuts and promises.
 
 #![forbid(unsafe_code)]
 

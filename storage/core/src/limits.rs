@@ -5,11 +5,11 @@
 pub const BLOCK_BYTES: usize = 4096;
 /// The longest body of one batch. More data becomes several batches.
 pub const BATCH_BODY_MAX_BYTES: usize = 1 << 20;
-/// The longest write. It has the first batch of a segment, with the longest history, and after it the longest
-/// other batch.
+/// The longest write. There is room for the first batch of a segment, with the longest history of epochs, and
+/// for one more batch of the greatest length.
 pub const WRITE_MAX_BYTES: usize = BATCH_BODY_MAX_BYTES + 32 * BLOCK_BYTES;
-/// The most writes at the same time. Recovery does not depend on this number, because each batch says which
-/// ones before it were durable.
+/// The most writes that are under way at the same time. Recovery does not depend on this number, because each
+/// batch says which ones before it were durable.
 pub const IN_FLIGHT_MAX: usize = 4;
 /// The most bytes that wait for a place on disk. Above this, a node accepts no more of the stream. It asks
 /// for the rest when it has room again.
@@ -19,21 +19,21 @@ pub const QUEUE_MAX_BYTES: usize = 8 << 20;
 pub const RUN_MAX_BYTES: u64 = 256 << 10;
 /// The most bytes that are read from disk for one request.
 pub const READ_MAX_BYTES: u64 = 1 << 20;
-/// Bytes that are read from disk for each requested byte. More are read than requested, because a batch with
-/// few records is mostly padding.
+/// How many bytes are read from disk for each byte of records that is requested. The factor is above 1,
+/// because a batch with few records is mostly padding.
 pub const READ_PER_ASKED: u64 = 4;
 /// Bytes of the newest records that are kept in memory for readers that catch up.
 pub const TAIL_MAX_BYTES: usize = 16 << 20;
 /// While the oldest records in memory are not folded yet, this many times [`TAIL_MAX_BYTES`] are kept. So a
 /// busy node does not have to read them back from disk to fold them.
 pub const TAIL_UNFOLDED_TIMES: usize = 4;
-/// The smallest segment. It has room for its first batch with the longest history (just over 64 KiB), and for
-/// a batch with the longest record.
+/// The smallest segment. Such a segment has room for its first batch with the longest history of epochs (just
+/// over 64 KiB), and for a batch with the longest record.
 pub const SEGMENT_MIN_BYTES: u64 = 512 << 10;
 /// The largest segment. Recovery reads one into memory.
 pub const SEGMENT_MAX_BYTES: u64 = 1 << 30;
 
-// A read from disk begins before the records in memory, and may go on for `READ_MAX_BYTES`. It has to end
-// before the writes that are still under way.
+// A read goes to the disk only for a record that is older than those in memory. From there it may cover
+// `READ_MAX_BYTES`, and must not reach the writes that are still under way.
 const _: () =
     assert!(TAIL_MAX_BYTES as u64 > READ_MAX_BYTES + (IN_FLIGHT_MAX * WRITE_MAX_BYTES) as u64);

@@ -4,7 +4,8 @@
 //! disk, in three steps:
 //!
 //! 1. It is *accepted*: it waits in a queue.
-//! 2. It is *laid out*: its batch has a place on disk, and the shell was told to write it.
+//! 2. It is *laid out*: its batch has a place on disk, and the shell (the code that does the I/O) was told to
+//!    write it.
 //! 3. It is *durable*: its write is complete, and so are all writes before it. The shell may report writes in
 //!    any order.
 
@@ -41,7 +42,7 @@ pub struct LogConfig {
     pub id: LogId,
     /// The size of a segment in bytes, a multiple of [`BLOCK_BYTES`].
     pub segment_bytes: u64,
-    /// What its batches have in them.
+    /// What the batches of the log contain.
     pub contents: Contents,
     /// How many bytes of the newest records are kept in memory.
     pub tail_bytes: usize,
@@ -150,8 +151,8 @@ struct PendingWrite {
 const OPEN: Ticket = Ticket(1);
 
 impl Log {
-    /// Continues a log after its recovery. The first change is an [`BatchKind::Open`] batch. Nothing else is
-    /// laid out before that is durable.
+    /// Continues a log after its recovery. The first change is a batch of the kind [`BatchKind::Open`].
+    /// Nothing else is laid out before that batch is durable.
     #[must_use]
     pub fn resume(config: LogConfig, recovered: Recovered) -> Self {
         let Recovered { summary, next, index, safe_points, segments } = recovered;
@@ -224,8 +225,8 @@ impl Log {
         self.queue.is_empty() && self.writes.is_empty()
     }
 
-    /// Whether a mark would say something new: all changes are durable, but no batch on disk says this about
-    /// the last ones.
+    /// Whether the log needs a mark ([`Self::mark`]): all changes are durable, but no batch on disk says so
+    /// about the last ones.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
         self.is_idle() && !matches!(self.last_kind, BatchKind::Open | BatchKind::Mark)
@@ -284,8 +285,8 @@ impl Log {
     /// The longest body of a batch in this log.
     #[must_use]
     pub fn body_max(&self) -> usize {
-        // The batch may be the second one in its segment, after a summary of the log. More epochs may begin
-        // before that is laid out, and a further block has room for 256 of them.
+        // The batch has to fit into a segment behind the first batch, which holds the summary of the log. The
+        // summary grows if more epochs begin before it is laid out. One extra block has room for 256 of them.
         let summary_len = self.accepted.encoded_len().max(self.laid_out.encoded_len());
         let first_batch = batch_bytes(summary_len) + BLOCK_BYTES;
         let segment = usize::try_from(self.config.segment_bytes).unwrap_or(usize::MAX);
@@ -298,7 +299,7 @@ impl Log {
         self.accept(BatchKind::Cut, epoch, to)
     }
 
-    /// Removes all records, and lets the log begin again after `start`. That must not be before the last
+    /// Removes all records, and lets the log begin again after `start`. `start` must not be before the last
     /// trimmed position. `epoch_start` is the start of the epoch to which the record at `start` belongs.
     pub fn begin(&mut self, start: SeqNum, epoch_start: EpochStart) -> Ticket {
         let EpochStart { epoch, first } = epoch_start;
@@ -324,9 +325,9 @@ impl Log {
         self.tail.note_folded(seq);
     }
 
-    /// Writes a mark after the last batch. It says on disk that everything before it is durable, if no write
-    /// is under way when it is laid out. Without a mark, damage to the last batches would look like writes
-    /// that a crash has interrupted.
+    /// Accepts a *mark*: an empty batch that says on disk that everything before it is durable. For that, no
+    /// write may be under way when the mark is laid out. Without a mark, damage to the last batches would
+    /// look like writes that a crash has interrupted.
     pub fn mark(&mut self) -> Ticket {
         self.accept(BatchKind::Mark, Epoch(0), SeqNum::ZERO)
     }
@@ -347,6 +348,7 @@ impl Log {
             "the first batch of a segment and the longest other one fit"
         );
 
+        // Begin a new segment if necessary.
         let mut len = 0;
         if self.next.offset == 0 || !self.fits_segment(needed) {
             let segment = self.segment_wanted();
@@ -358,6 +360,7 @@ impl Log {
             len = self.lay_out_summary(out);
         }
 
+        // Add as many changes as fit.
         let (segment, offset) = (self.next.segment, self.next.offset - len as u64);
         while let Some(change) = self.queue.front() {
             let needed = batch_bytes(change.body.len());
@@ -423,7 +426,7 @@ impl Log {
         self.index.find(seq, bytes_max)
     }
 
-    /// The first position that is on disk. It may be trimmed. `None` if there are no records.
+    /// The first position that is on disk. Its record may be trimmed already. `None` if there are no records.
     #[must_use]
     pub fn first(&self) -> Option<SeqNum> {
         self.index.first()
@@ -433,8 +436,8 @@ impl Log {
     /// trimmed, and this is durable.
     #[must_use]
     pub fn trimmed_segments(&self) -> usize {
-        // A segment also has promises and epochs. The first batch of the next segment repeats them, so that
-        // batch has to be durable.
+        // A segment also has promises and epochs. The first batch of the next segment repeats them. So a
+        // segment can be dropped only once that batch is durable.
         let is_trimmed = |(segment, next): &(&SegmentInfo, &SegmentInfo)| {
             segment.highest <= self.durable.trimmed && next.first_batch <= self.durable.number
         };
@@ -458,6 +461,7 @@ impl Log {
         self.accept_info(BatchInfo { kind, epoch, first: SeqNum::ZERO, last })
     }
 
+    /// Applies a change without records to the accepted state, and queues it.
     fn accept_info(&mut self, info: BatchInfo) -> Ticket {
         self.accepted
             .apply(&info)

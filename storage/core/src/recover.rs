@@ -2,9 +2,9 @@
 //!
 //! Each batch continues the one before it. Where this *chain* breaks, there are two possible reasons: a crash
 //! has interrupted a write, or the disk has lost something that was durable. In both cases valid batches may
-//! follow, because several writes are under way at once and complete in any order. But each batch has the
-//! number up to which batches were durable when it was laid out. So a later batch can prove that the missing
-//! one was durable, and that the disk is damaged.
+//! follow, because several writes are under way at once and complete in any order. But each batch says which
+//! batches were durable when it was given its place on disk. So a later batch can prove that the missing one
+//! was durable, and that the disk is damaged.
 
 use std::collections::VecDeque;
 
@@ -62,7 +62,7 @@ pub struct Scan {
 }
 
 impl Recovered {
-    /// The result for a new log.
+    /// Returns the state of a new log, to which nothing was written yet.
     #[must_use]
     pub fn empty() -> Self {
         Self {
@@ -217,7 +217,7 @@ impl Scan {
 
         let Some(start) = start else {
             // This is the oldest segment. In segment 1, a crash may have interrupted the very first write of
-            // the log. Any other one became the oldest only after its first batch was durable.
+            // the log. Any other segment became the oldest only after its first batch was durable.
             return if id == SegmentId(1) {
                 Ok(None)
             } else {
@@ -272,7 +272,7 @@ impl Scan {
         let (first, last) = (batch.info.first, batch.info.last);
         if first != self.summary.end.next() || last < first {
             let end = self.summary.end;
-            return Err(corrupt(format!("a batch of {first}..={last} after position {end}")));
+            return Err(corrupt(format!("batch {first}..={last} cannot follow {end}")));
         }
 
         match self.config.contents {
@@ -281,7 +281,7 @@ impl Scan {
                 let checked =
                     self.summary.check(batch.body).map_err(|error| corrupt(error.to_string()))?;
                 if checked.last != last {
-                    return Err(corrupt(format!("a batch without its last record, {last}")));
+                    return Err(corrupt(format!("a batch does not end with record {last}")));
                 }
                 self.summary.extend(&checked);
                 self.safe_points.extend(&checked.safe_points);

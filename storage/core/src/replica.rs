@@ -9,11 +9,12 @@
 //! - W1. The log may have records at its end that the log of the new epoch lacks. The node cuts them when it
 //!   gets the welcome. It publishes a watermark in the new epoch only once that cut is durable.
 //! - B1. The log of the new epoch may be trimmed, and begin after the end of the node's log. If the node only
-//!   lags behind, it asks other storage nodes for the records in between. If these records are gone, or if
-//!   the node's log is no part of the epoch's log, the node's log begins again where the epoch's log does.
-//!   Promises stay in force.
+//!   lags behind, it asks other storage nodes for the records in between. These records may be gone, or the
+//!   node's log may have nothing in common with the epoch's log. Then the node drops its records, and its log
+//!   begins again where the epoch's log begins. Promises stay in force.
 //!
-//! The shell passes in messages and completed writes, and carries out the [`Effect`]s in order.
+//! The shell (the code that does the I/O) passes in messages and completed writes, and carries out the
+//! [`Effect`]s in order.
 
 use std::collections::VecDeque;
 
@@ -58,10 +59,10 @@ struct FollowedEpoch {
     history: Vec<EpochStart>,
     window_start: SeqNum,
     peers: usize,
-    /// How many peers, one after the other, had trimmed the next record.
+    /// How many peers in a row have answered that they have trimmed the next record.
     peers_without_next: usize,
-    /// The change that made this log a part of the log of the epoch. Once it is durable, watermarks may be
-    /// published (W1).
+    /// The change after which this log has no records that differ from the log of the epoch. Once it is
+    /// durable, watermarks may be published (W1).
     compared: Ticket,
     /// The last published watermark.
     published: Option<SeqNum>,
@@ -77,7 +78,7 @@ enum Source {
     Stream,
     /// From a storage node that has the log.
     Peer,
-    /// From nowhere, because there is no room. They are requested again when there is.
+    /// From nowhere, because the log's queue is full. The records are requested again once it has room.
     Paused,
 }
 
@@ -158,7 +159,8 @@ impl Replica {
         self.seals.retain(|seal| seal.asker != asker);
     }
 
-    /// Handles the welcome of a sequencer. It sends one when it has opened its epoch, and on each new lane.
+    /// Handles the welcome of a sequencer. A sequencer sends one when it has opened its epoch, and on each
+    /// new lane.
     pub fn welcome(&mut self, info: WelcomeInfo<'_>) -> Result<(), StreamError> {
         let WelcomeInfo { epoch, start, peers, history, window_start, tail } = info;
         let [oldest, ..] = history else { return Err(StreamError::Welcome { epoch }) };
@@ -183,21 +185,21 @@ impl Replica {
             agreement((&accepted.history, accepted.end), (history, tail))
         };
 
-        // If the sequencer's log is trimmed further than the node's, the two may have no epoch in common.
-        // That is no contradiction.
-        let is_older = agreed == SeqNum::ZERO && accepted.trimmed < start;
-        if agreed < accepted.trimmed && !is_older {
+        // The two logs must not differ in the part that this node has trimmed. But if the sequencer's log is
+        // trimmed further than the node's, they may have no epoch in common. That is not an error.
+        let is_far_behind = agreed == SeqNum::ZERO && accepted.trimmed < start;
+        if agreed < accepted.trimmed && !is_far_behind {
             return Err(StreamError::Trimmed { epoch, agreed });
         }
 
-        // Other storage nodes can complete this log only if it ends in an epoch of the history. Otherwise,
-        // what they send cannot be compared with the history.
-        let can_be_completed = agreed > SeqNum::ZERO && accepted.last_epoch() >= oldest.epoch;
+        // The node can catch up from other storage nodes only if its log ends in an epoch that the welcome's
+        // history names. Otherwise, their records could not be checked against that history.
+        let can_catch_up = agreed > SeqNum::ZERO && accepted.last_epoch() >= oldest.epoch;
         self.promise(epoch);
 
         let known = self.followed.take().filter(|followed| followed.epoch == epoch);
         let mut compared = known.map_or(self.last_promise, |followed| followed.compared);
-        if agreed < start && !can_be_completed {
+        if agreed < start && !can_catch_up {
             compared = self.begin_anew(start, epoch_of(start, history).unwrap_or(*oldest));
         } else if agreed < self.log.accepted().end {
             compared = self.log.cut(epoch, agreed);
@@ -238,7 +240,7 @@ impl Replica {
         let has_gap = first > next;
         match followed.source {
             Source::Peer | Source::Paused => Ok(StreamOutcome::Ignored),
-            // These records were sent before the request for the next ones arrived.
+            // The sequencer sent these records before it got this node's request for the missing ones.
             Source::RequestedStream if has_gap => Ok(StreamOutcome::Ignored),
             Source::Stream if has_gap => {
                 self.request_next();
@@ -252,8 +254,8 @@ impl Replica {
     }
 
     /// Handles records that a storage node has sent in answer to an [`Effect::Fetch`]. Unless they are
-    /// accepted, the shell asks another node. Once all of them have trimmed the next record, this log begins
-    /// again.
+    /// accepted, the shell asks another node. If all other nodes have trimmed the next record, this log
+    /// begins again (B1).
     pub fn fetched(
         &mut self,
         epoch: Epoch,
@@ -269,7 +271,7 @@ impl Replica {
         if first > next {
             followed.peers_without_next += 1;
             if followed.peers_without_next >= followed.peers {
-                self.give_up_completion();
+                self.give_up_fetching();
             }
             return Ok(StreamOutcome::NextIsTrimmed);
         }
@@ -358,10 +360,12 @@ impl Replica {
         let Some(end) = self.readable(epoch, wanted) else {
             return ReadAnswer { first: from, end: SeqNum::ZERO, plan: ReadPlan::Refused };
         };
+
         let log_begin = self.log.accepted().trimmed.next();
         // Trimmed records stay on disk for a while, and members that lag behind may read them.
         let oldest = self.log.first().map_or(log_begin, |oldest| oldest.min(log_begin));
         let first = if from < oldest || from == SeqNum::ZERO { log_begin } else { from };
+
         let is_ready = first > end
             || self.log.read_tail(first, end, max_bytes, out).is_some()
             || self.log.find(first, 0).is_none();
@@ -393,7 +397,7 @@ impl Replica {
     }
 
     /// Stops asking other storage nodes for the next record, because all of them have trimmed it.
-    fn give_up_completion(&mut self) {
+    fn give_up_fetching(&mut self) {
         let Some(followed) = &self.followed else { return };
         let (epoch, start, end) = (followed.epoch, followed.start, self.log.accepted().end);
         let epoch_start = epoch_of(start, &followed.history).filter(|_| end < start);
@@ -471,7 +475,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Answers each seal once its promise is durable, and so is everything that was accepted before (S1).
+    /// Answers each seal once its promise and everything accepted before it are durable (S1).
     fn answer_seals(&mut self) {
         let durable = self.log.durable();
         let accepted = self.log.accepted();
@@ -498,8 +502,9 @@ impl Replica {
     }
 }
 
-/// Returns the start of the epoch to which a position belongs. For the start of the log, this is not always
-/// the first epoch in the history: a sequencer removes trimmed epochs only once its own epoch is open.
+/// Returns the start of the epoch to which a position belongs. The start of the log does not always belong to
+/// the first epoch in the history, because a sequencer removes trimmed epochs only once its own epoch is
+/// open.
 fn epoch_of(seq: SeqNum, history: &[EpochStart]) -> Option<EpochStart> {
     history.iter().take_while(|start| start.first <= seq).last().copied()
 }

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use halfmoon_wire::{RecordRef, SafePoint, SeqNum};
 
 /// The most safe points that are remembered. Only the newest committed one counts, and a record is committed
-/// soon after it is accepted. If more than this many wait for that, the oldest are forgotten. Then a later
-/// one takes effect instead.
+/// soon after it is accepted. If more safe points than this wait to be committed, the oldest are forgotten.
+/// That only delays garbage collection until a later one is committed.
 const KNOWN_MAX: usize = 64;
 
 /// The newest safe points of a log.
@@ -18,7 +18,8 @@ pub(crate) struct SafePoints {
 }
 
 impl SafePoints {
-    /// Adds the safe point of a record. One that does not parse is of a later release, and is ignored.
+    /// Adds the safe point of a record. A safe point that does not parse comes from a later release, and is
+    /// ignored.
     pub(crate) fn add(&mut self, record: &RecordRef<'_>) {
         if let Ok(safe_point) = SafePoint::parse(record.payload()) {
             self.push(record.seq(), safe_point);

@@ -49,15 +49,15 @@ pub enum FollowError {
     #[error("not a whole record: {0}")]
     Record(halfmoon_wire::DecodeError),
     /// A cut is beyond the end of the log.
-    #[error("a cut to {to}, beyond the end {end}")]
+    #[error("the log cannot be cut at {to}, because it ends at {end}")]
     Cut {
         /// The position of the cut.
         to: SeqNum,
         /// The end of the log.
         end: SeqNum,
     },
-    /// The log cannot begin again after this position. Either it was trimmed further, or the epoch that the
-    /// position should belong to begins later.
+    /// The log cannot begin again after this position. Either the log was trimmed beyond the position, or the
+    /// epoch that is given for the position begins after it.
     #[error("the log cannot begin after {start}: it was trimmed up to {trimmed}")]
     Begin {
         /// The position after which it would begin.

@@ -23,7 +23,7 @@ pub(crate) struct Tail {
     /// The most bytes that are kept. While the oldest records are not folded, the limit is multiplied by
     /// [`TAIL_UNFOLDED_TIMES`].
     limit: usize,
-    /// The position up to which the log is folded, as the node has last said.
+    /// The position up to which the log is folded, from the last call of [`Self::note_folded`].
     folded: SeqNum,
     /// Buffers that can be used again, so that a steady stream allocates nothing.
     spare: Vec<Vec<u8>>,
@@ -34,7 +34,8 @@ const SPARE_MAX: usize = 8;
 
 impl Tail {
     pub(crate) const fn new(limit: usize) -> Self {
-        // The state log is never folded. With this value, its records count as folded, and keep to the limit.
+        // The state log is never folded. `SeqNum::MAX` makes all its entries count as folded, so the usual
+        // limit applies.
         Self { pieces: VecDeque::new(), bytes: 0, limit, folded: SeqNum::MAX, spare: Vec::new() }
     }
 
@@ -52,7 +53,8 @@ impl Tail {
     /// Adds records after the last ones. `bytes` came from [`Self::buffer`].
     pub(crate) fn add(&mut self, first: SeqNum, last: SeqNum, bytes: Vec<u8>) {
         if self.pieces.back().is_some_and(|piece| piece.last.next() != first) {
-            // There is a gap, because a cut removes whole pieces. Readers expect records without gaps.
+            // A cut removes whole pieces, so it can leave a gap before the new records. Readers expect no
+            // gaps, so all older records are dropped.
             self.cut(SeqNum::ZERO);
         }
 
@@ -61,7 +63,7 @@ impl Tail {
         self.shorten();
     }
 
-    /// Removes the oldest pieces until the others keep to the limit.
+    /// Removes the oldest pieces until the rest is within the limit.
     fn shorten(&mut self) {
         while self.is_too_long()
             && let Some(piece) = self.pieces.pop_front()

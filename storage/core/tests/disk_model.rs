@@ -109,7 +109,7 @@ struct Fixture {
     /// for the state that was read back, and ticket 1 for the `Open` batch.
     expected: Vec<(Ticket, State)>,
     epoch: u64,
-    /// The number of records that were made, which makes each of them different.
+    /// The number of records that were made. Each record contains it, so no two records are equal.
     record_count: u64,
     buffer: Vec<u8>,
 }
@@ -351,7 +351,7 @@ proptest! {
     }
 
     #[test]
-    fn damage_before_a_mark_is_found_or_costs_no_records(
+    fn damage_before_a_mark_is_reported_or_loses_no_records(
         steps in prop::collection::vec(any_step(), 10..80),
         place in any::<prop::sample::Index>(),
         bit in 0u8..8,
@@ -407,7 +407,7 @@ fn a_missing_segment_is_damage() {
 }
 
 #[test]
-fn batches_from_before_a_crash_do_not_continue_equal_ones_from_after_it() {
+fn batches_left_from_before_a_crash_do_not_rejoin_the_log_when_the_same_record_is_written_again() {
     let mut fixture = Fixture::new();
     fixture.complete_everything();
 

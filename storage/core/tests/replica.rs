@@ -450,7 +450,8 @@ impl Cluster {
         starts
     }
 
-    /// Begins an epoch. Two nodes are sealed, and the better one of their logs is taken.
+    /// Begins an epoch. Two nodes are sealed. The epoch begins with the log that has the later last epoch, or
+    /// else with the longer one.
     fn begin_epoch(&mut self, without: usize) {
         self.epoch += 1;
         let epoch = self.epoch;
@@ -553,8 +554,8 @@ proptest! {
     }
 }
 
-/// Messages on different lanes may arrive in any order. So the welcome on a closed lane may arrive after the
-/// node has continued the epoch on a new one.
+/// Messages on different lanes may arrive in any order. So a welcome that was sent on an old lane may arrive
+/// after the node has continued the epoch on a new one.
 #[test]
 fn a_late_welcome_to_the_same_epoch_removes_no_records() {
     let mut node = Node::following(1);
@@ -593,12 +594,12 @@ fn the_log_of_a_new_member_begins_where_that_of_the_cluster_does() {
     assert_eq!(
         node.read(4, 7),
         (whole_log, 5),
-        "a read from a missing position begins with the log"
+        "a read from a missing position begins at the start of the log"
     );
 }
 
 #[test]
-fn a_log_that_begins_anew_does_not_note_epochs_that_ended_before_its_beginning() {
+fn a_log_that_begins_anew_leaves_earlier_epochs_out_of_its_history() {
     let mut node = Node::new(WatermarkRule::AfterFlush);
     // The sequencer has read the log of a node that was not trimmed yet, and still names epoch 1.
     let long_history = [(1, 1), (3, 40), (4, 53)];
@@ -652,7 +653,7 @@ fn a_log_that_ends_long_before_the_new_one_begins_anew_and_keeps_its_promise() {
 }
 
 #[test]
-fn a_log_is_completed_from_other_nodes_unless_all_of_them_have_trimmed_the_next_record() {
+fn a_node_catches_up_from_other_nodes_unless_all_of_them_have_trimmed_the_next_record() {
     let mut node = Node::following(1);
     node.stream(1, 1, &records(1..=20, 1));
     node.complete_writes();

@@ -3,16 +3,17 @@
 //! - B1. A binary is in use from its deployment until a later deployment says that no function uses it any
 //!   more.
 //! - B2. After that, a root that began earlier may still run the binary. Most roots hold back the safe point
-//!   until they end. So the later deployment is not folded yet, and the binary still counts as in use. But
-//!   the safe point can pass that deployment while two kinds of roots still need the binary. One is a root
-//!   that goes on from a checkpoint. The other is a detached root, whose binary was chosen by the function
-//!   that started it. When the records of such roots are folded, they leave notes of what the roots may run.
+//!   until they end. So the later deployment is not folded while they run, and the binary still counts as in
+//!   use. But two kinds of roots may need the binary after the safe point has passed that deployment. One is
+//!   a root that goes on from a checkpoint. The other is a detached root, whose binary was chosen by the
+//!   function that started it. Folding a record of such a root leaves a *note* in the state store, which says
+//!   what the root may run.
 //! - B3. A note counts until the safe point has passed it. By then its root has ended, or has left a later
 //!   note.
 //! - B4. A binary is stored before the record that deploys it is appended. So binaries are deleted in the
 //!   same way as stored values (F4 in `lib.rs`). A binary stays at least until the safe point has passed the
-//!   position at which it was stored. The record has this position as its horizon. So if the binary may be
-//!   gone, the log refuses the record.
+//!   position at which it was stored. The deployment's record has this position as its horizon. So if the
+//!   binary may be gone, the log refuses the record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,10 +35,11 @@ pub(crate) enum Need {
     DeployedAt(SeqNum),
 }
 
-/// What the store says about binaries.
+/// What the state store says about the use of binaries.
 pub(crate) struct Binaries {
     /// When each binary was in use. `None` if the deployments do not parse: then every binary may be in use.
     usage: Option<BTreeMap<[u8; 32], Usage>>,
+    /// What roots may still run, according to their notes (B2).
     needs: BTreeSet<Need>,
 }
 
@@ -50,7 +52,8 @@ struct Usage {
     until: Option<SeqNum>,
 }
 
-/// What happens to a stored value or a binary that nothing named when it got its note.
+/// What happens to a stored value or a binary whose note is due. It got the note because it seemed to be
+/// unused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
     /// The value is kept, because something names it now.
@@ -62,7 +65,7 @@ pub(crate) enum Verdict {
 }
 
 impl Need {
-    /// What a root may run, as one of its records says.
+    /// Returns what a root may still run, according to one of its records.
     pub(crate) fn of(entry: &Entry) -> Vec<Self> {
         let mut needs = Vec::new();
         if let Body::Checkpoint { began, chosen, .. } = entry.body {
@@ -76,7 +79,7 @@ impl Need {
         needs
     }
 
-    /// The key of the note for a root that needs this, and has a record at `seq`.
+    /// Returns the key of the note for this need. `seq` is the position of the root's record.
     pub(crate) fn note(self, seq: SeqNum) -> Key {
         match self {
             Self::Binary(hash) => key::note(Kind::NeedNote, seq.0, &hash),
@@ -111,7 +114,7 @@ impl Binaries {
         Ok(Self { usage: read_usage(store)?, needs })
     }
 
-    /// Decides about a binary.
+    /// Decides whether the binary with this hash is deleted.
     pub(crate) fn judge(&self, hash: &[u8; 32]) -> Verdict {
         let Some(usage) = &self.usage else { return Verdict::Keep };
         // The binary was stored, but the record that deploys it was never appended.
@@ -143,7 +146,8 @@ fn read_usage<S: StoreContents>(store: &S) -> Result<Option<BTreeMap<[u8; 32], U
         let Ok(deployments) = registry::deployments(part) else { return Ok(None) };
 
         for (seq, payload) in deployments {
-            // A payload that does not parse may still have hashes in its text.
+            // If the payload does not parse, all of it is searched for hashes, so that no binary in use is
+            // missed.
             let only_text = Deployment { unused: Vec::new(), text: payload };
             let deployment = Deployment::parse(payload).unwrap_or(only_text);
             for hash in &deployment.unused {

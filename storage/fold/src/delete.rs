@@ -1,4 +1,5 @@
-//! Handles the notes that are due, and deletes the things that they are about.
+//! Deletes the garbage that is due. A *note* is a key in the state store that says what may be deleted, and
+//! when. `key.rs` lists the kinds of notes.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -13,7 +14,8 @@ use crate::task::add_note;
 use crate::value::{Base, BaseValue};
 use crate::{DeletedCounts, Outcome, RangeEnds, StoreContents, TaskResult, Writes};
 
-/// The most notes of one kind that one task handles. The state store takes other writes between two tasks.
+/// The most notes of one kind that one task handles. The limit keeps tasks short, because other writes to the
+/// state store wait for them.
 pub(crate) const NOTES_MAX: usize = 1024;
 
 /// A task stops after it has deleted this many pieces of binaries, or a few more.
@@ -21,7 +23,7 @@ const PIECES_MAX: usize = 1024;
 
 /// A task that deletes what is due. A note is filed under a position, a time or a round. For each kind of
 /// note, the task has the range that is due. Each range begins where that of the previous task ended, because
-/// a state store takes long to skip the keys that it has deleted.
+/// the embedded database is slow at skipping deleted keys.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Delete {
     /// Positions of deletions that every member has folded. The bases of these deleted objects are deleted.
@@ -66,7 +68,8 @@ impl Delete {
         Ok(Outcome { writes, result: TaskResult::Deleted { counts, has_more, ends } })
     }
 
-    /// Deletes the bases of deleted objects. Returns whether more may be due, like the methods below.
+    /// Deletes the bases of deleted objects. Returns whether more may be due. The other `delete_` methods
+    /// return the same.
     fn delete_bases<S: StoreContents>(
         &self,
         store: &S,
@@ -86,7 +89,8 @@ impl Delete {
         Ok(notes.len() == NOTES_MAX)
     }
 
-    /// Deletes results that were kept long enough. The stored values that they name get notes.
+    /// Deletes the results that have expired. The stored values that they name get notes, so a later task
+    /// deletes them.
     fn delete_results<S: StoreContents>(
         &self,
         store: &S,
@@ -145,7 +149,8 @@ impl Delete {
         Ok(notes.len() == NOTES_MAX)
     }
 
-    /// Decides about a binary. What is known about all binaries is read when the first one is judged.
+    /// Decides whether a binary is deleted. `binaries` is read from the store at the first call, and reused
+    /// after that.
     fn judge_binary<S: StoreContents>(
         &self,
         store: &S,
@@ -162,7 +167,7 @@ impl Delete {
         Ok(binaries.judge(hash))
     }
 
-    /// Decides about the stored value with this key.
+    /// Decides whether the stored value with this key is deleted.
     fn judge_value<S: StoreContents>(&self, store: &S, key: &[u8]) -> Result<Verdict, S::Error> {
         let id = key::parse_object(key).and_then(|(_, id)| id);
         if id.is_some_and(|id| self.stored_since_round.contains(&id)) {
@@ -218,7 +223,8 @@ fn due_notes<S: StoreContents>(
     store.keys(&from, &upto, NOTES_MAX)
 }
 
-/// Deletes a stored value, or the first pieces of a binary. Returns the number of pieces.
+/// Deletes a stored value, or the first pieces of a binary. Returns the number of deleted pieces, which is 0
+/// for a stored value.
 fn delete_value_or_pieces<S: StoreContents>(
     store: &S,
     key: &[u8],
@@ -234,8 +240,8 @@ fn delete_value_or_pieces<S: StoreContents>(
     Ok(count)
 }
 
-/// Whether something in the store names the stored value with this key. That can be the base of its object.
-/// If the value belongs to a root, it can be the root's result.
+/// Whether something in the store names the stored value with this key. A value of an object can be named by
+/// the object's base. A value of a root can be named by the root's kept result.
 pub(crate) fn is_named<S: StoreContents>(store: &S, key: &[u8]) -> Result<bool, S::Error> {
     // A key that does not parse is kept.
     let Some((object, Some(id))) = key::parse_object(key) else { return Ok(true) };

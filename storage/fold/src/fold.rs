@@ -25,7 +25,7 @@ pub struct Fold {
     pub keep_results_ns: u64,
 }
 
-/// What the records of a fold say.
+/// The effects of the records in one fold.
 #[derive(Default)]
 struct Contents {
     /// The last write to each object, by the key of the object's base.
@@ -34,10 +34,11 @@ struct Contents {
     deployments: Vec<DeploymentRecord>,
     /// The stored values that the records name, and the binaries that no function uses any more.
     named: BTreeSet<Key>,
-    /// The binaries that roots may still need, each with the position of the last record that says so.
+    /// What roots may still run, each with the position of the last record that says so.
     needs: BTreeMap<Need, SeqNum>,
 }
 
+/// The last write to an object among the records of a fold.
 struct LastWrite {
     seq: SeqNum,
     /// `None` if the object was deleted.
@@ -52,6 +53,7 @@ struct RootContents {
     end: Option<End>,
 }
 
+/// A record that deploys functions.
 struct DeploymentRecord {
     seq: SeqNum,
     payload: Vec<u8>,
@@ -74,8 +76,8 @@ impl Fold {
             latest_ns = latest_ns.max(record.time_ns());
         }
 
-        // The records that name a value will be trimmed. So each of these values gets a note, unless a base
-        // or a result in the store names it.
+        // These records will be trimmed, and then no longer keep the stored values that they name. So each
+        // such value gets a note for deletion, unless a base or a result in the store names it.
         let mut changes =
             Changes { writes: Writes::new(), unnamed: contents.named, first_expiry_ns: u64::MAX };
         for (key, LastWrite { seq, value }) in contents.last_writes {
@@ -192,7 +194,7 @@ impl Changes {
         }
     }
 
-    /// Writes the result of a root: its Init, or how it has ended, or both.
+    /// Writes the kept result of a root: its Init, and its end once that is folded.
     fn write_result<S: StoreContents>(
         &mut self,
         store: &S,
@@ -212,7 +214,8 @@ impl Changes {
             });
         }
 
-        let (kept, is_new) = match (old, root) {
+        // Combine what the store has with what the records say. A result that is complete stays as it is.
+        let (kept, has_changed) = match (old, root) {
             (Some(old), root) if old.end.is_some() || root.end.is_none() => (old, false),
             (Some(old), root) => (KeptRoot { init: old.init, end: root.end }, true),
             (None, RootContents { init: Some(init), end }) => (KeptRoot { init, end }, true),
@@ -223,7 +226,7 @@ impl Changes {
             self.unnamed.remove(&key::value_of(&value));
         });
 
-        if is_new {
+        if has_changed {
             if let Some(end) = &kept.end {
                 add_note(&mut self.writes, key::note(Kind::ExpiryNote, end.kept_until_ns, &key));
                 self.first_expiry_ns = self.first_expiry_ns.min(end.kept_until_ns);
@@ -233,8 +236,9 @@ impl Changes {
         Ok(())
     }
 
-    /// Appends deployments to the registry. The registry is an object in several parts, numbered from 0.
-    /// Together, the bases of these parts hold every deployment that was folded.
+    /// Appends deployments to the *registry*, the list of all deployments. The registry is stored as several
+    /// objects, its parts, which are numbered from 0. Together, the bases of these parts hold every
+    /// deployment that was folded.
     fn write_deployments<S: StoreContents>(
         &mut self,
         store: &S,

@@ -8,8 +8,9 @@
 //! note:              kind u8 | when u64 | what it is about
 //! ```
 //!
-//! A note is about another key, a tombstone, or what a root may run. `when` is a position, a time, or the
-//! number of a round. All integers are big-endian, so that keys are in order.
+//! A *note* tells garbage collection what to look at later. It is about another key, a tombstone, or what a
+//! root may run. `when` says when the note is due: it is a position, a time, or the number of a round. All
+//! integers are big-endian, so that keys sort by them.
 
 use std::sync::Arc;
 
@@ -33,7 +34,7 @@ pub enum Kind {
     Result = b'r',
     /// A piece of a function's binary.
     Binary = b'f',
-    /// A note about a base, which says that its object was deleted at the position `when`.
+    /// A note about the base of an object that was deleted at the position `when`.
     DeletionNote = b'd',
     /// A note about a result, which is kept until the time `when`.
     ExpiryNote = b't',
@@ -64,16 +65,16 @@ impl Kind {
     }
 }
 
-/// The bytes of a cell's tombstone: cursor u64, counter u32, instance u128, and a zero.
+/// The length of a cell's tombstone: cursor u64, counter u32, instance u128, and a zero.
 pub const TOMBSTONE_BYTES: usize = 8 + 4 + 16 + 1;
 
-/// The bytes of the offset at the end of a piece's key.
+/// The length of the offset at the end of a piece's key.
 const OFFSET_BYTES: usize = size_of::<u64>();
 
-/// The bytes that the keys of all pieces of a binary have in common: the kind, and the hash.
+/// The length of the prefix that the keys of all pieces of a binary share: the kind, and the hash.
 const BINARY_KEY_BYTES: usize = 1 + 32;
 
-/// The bytes of a note's key before what the note is about.
+/// The length of the kind and of `when`, with which the key of a note begins.
 const NOTE_HEAD_BYTES: usize = 1 + size_of::<u64>();
 
 /// The beginning of every key that is about an object.
@@ -165,7 +166,7 @@ pub fn binary_of_piece(piece: &[u8]) -> Option<Key> {
     piece.get(..BINARY_KEY_BYTES).map(Arc::from)
 }
 
-/// A key after those of all pieces of a binary, and before those of the next one.
+/// Returns a key that sorts after all pieces of this binary, and before the pieces of the next binary.
 pub(crate) fn after_pieces(binary: &[u8]) -> Vec<u8> {
     [binary, &[u8::MAX; OFFSET_BYTES + 1]].concat()
 }

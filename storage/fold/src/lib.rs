@@ -10,14 +10,14 @@
 //! | note | a key without a value. It says what to look at later, and when |
 //! | result | what is kept of a root with an idempotency key: its Init, and how it has ended |
 //! | to name | a record, a base or a result *names* a stored value if it has the value's id. A deployment names a binary by its hash |
-//! | round | things that a node deletes together. Before that, it waits until nothing can need them any more. There are rounds of tombstones, and rounds of stored values and binaries |
+//! | round | a group of items that a node deletes together, once nothing can need them any more. There are rounds of tombstones, and rounds of stored values and binaries |
 //!
 //! - F1. What a fold writes depends only on the records and the store. After a crash, the same records may be
 //!   folded again, and that changes nothing.
 //! - F2. The last record that writes an object becomes the object's base. A deleted object gets a base that
 //!   says so. That base stays until every member has folded the deletion. Otherwise a member that copies the
 //!   state could bring the value back.
-//! - F3. A result is kept for a stated time.
+//! - F3. A result is kept for a set time after its root has ended ([`Fold::keep_results_ns`]).
 //! - F4. A stored value may be deleted once nothing in the store names it, and no new record can name it. So
 //!   the value first gets a note. Only a root that may have stored the value can still append a record that
 //!   names it. The node waits until all such roots have ended, and all of their records are folded. Then it

@@ -1,5 +1,6 @@
-//! Searches, slowly, for stored values and binaries that nothing names and that have no note. For example, a
-//! root may have stored a value, and ended before it appended a record that names the value.
+//! The *sweep*: a slow search for garbage that folding does not find. Such a stored value or binary is named
+//! by nothing, and has no note that would lead to its deletion. For example, a root may have stored a value,
+//! and ended before it appended a record that names the value.
 
 use halfmoon_wire::SeqNum;
 
@@ -32,7 +33,7 @@ impl Sweep {
     }
 
     /// Gives a note to each of the next binaries. Whether something names them is only looked up when the
-    /// notes are due. Returns the last of them, or `None` after the end of all binaries.
+    /// notes are due. Returns the last binary that got a note, or `None` if no binaries are left.
     fn sweep_binaries<S: StoreContents>(
         &self,
         store: &S,
@@ -51,8 +52,8 @@ impl Sweep {
         Ok(Some(last))
     }
 
-    /// Gives a note to each of the next stored values, if nothing names it now. Returns the last of them, or
-    /// `None` after the end of all stored values.
+    /// Gives a note to each of the next stored values, if nothing names it now. Returns the last value that
+    /// was checked, or `None` if no values are left.
     fn sweep_values<S: StoreContents>(
         &self,
         store: &S,

@@ -52,7 +52,7 @@ pub enum TaskResult {
     Folded {
         /// The log is folded up to here.
         upto: SeqNum,
-        /// The latest time of these records, in ns since 1970; 0 if there were none.
+        /// The latest timestamp among the folded records, in ns since 1970; 0 if there were none.
         latest_ns: u64,
         /// The earliest time at which one of their results expires; `u64::MAX` if they have none.
         first_expiry_ns: u64,
@@ -63,12 +63,12 @@ pub enum TaskResult {
         counts: DeletedCounts,
         /// Whether more may be due. Then the same task has to run again.
         has_more: bool,
-        /// Where the next task begins, once nothing more is due.
+        /// Where the ranges of the next task begin, once `has_more` is false.
         ends: RangeEnds,
     },
     /// Some stored values or binaries were searched.
     Swept {
-        /// The last of them. `None` if the search has reached the end.
+        /// The last key that was checked. `None` if the search has reached the end.
         last: Option<Key>,
     },
 }

@@ -20,7 +20,8 @@ use crate::key::Kind;
 #[must_use]
 pub fn is_at_least_as_new(key: &[u8], a: &[u8], b: &[u8]) -> bool {
     if Kind::Result.is_of(key) {
-        // Once a result has expired, a later root may use the same idempotency key.
+        // Once a result has expired, a later root may use the same idempotency key. So the root that began
+        // later is newer. For the same root, the value with its end is newer.
         let progress = |stored| {
             KeptRoot::decode(stored).ok().map(|root| (root.init.cursor, root.end.is_some()))
         };
@@ -51,7 +52,7 @@ pub enum BaseValue<'a> {
 }
 
 impl<'a> Base<'a> {
-    /// The bytes of a stored base before its value.
+    /// The length of a stored base's header, which the value follows.
     pub const HEAD_BYTES: usize = 8 + 1;
 
     /// The base for a record at `seq` that writes this value. `None` deletes the object.
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_base_comes_back_as_it_was_and_an_incomplete_one_is_refused() {
+    fn an_encoded_base_is_parsed_unchanged_and_an_incomplete_one_is_refused() {
         for value in [BaseValue::Deleted, BaseValue::Here(&[1, 2]), BaseValue::Large(ValueId(9))] {
             let base = Base { seq: SeqNum(5), value };
             let bytes = base.encode();

@@ -1,5 +1,5 @@
-//! Tests what folds and deletions leave in a state store. The result must not depend on how a log is divided
-//! into folds, and not on records that are folded again.
+//! Tests what folds and deletions leave in a state store. The result must be the same however a log is
+//! divided into folds, even if records are folded twice.
 #![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeMap;
@@ -103,7 +103,7 @@ impl Store {
 
     /// The position and the value of an object's base. The value is `None` if the object was deleted.
     fn base(&self, object: &Object) -> Option<(SeqNum, Option<Stored>)> {
-        let stored = self.0.get(&key::base(borrow(object)))?;
+        let stored = self.0.get(&key::base(object_key(object)))?;
         let base = Base::parse(stored).unwrap();
         let value = match base.value {
             BaseValue::Deleted => None,
@@ -115,12 +115,12 @@ impl Store {
 
     /// What is kept of a root.
     fn result(&self, root: u128) -> Option<KeptRoot> {
-        self.0.get(&key::result(InstanceId(root))).map(|past| KeptRoot::decode(past).unwrap())
+        self.0.get(&key::result(InstanceId(root))).map(|kept| KeptRoot::decode(kept).unwrap())
     }
 
     /// Stores a large value of an object. Returns its key.
     fn put_value(&mut self, object: &Object, id: ValueId) -> Key {
-        let key = key::value(borrow(object), id);
+        let key = key::value(object_key(object), id);
         self.0.insert(key.clone(), Arc::from(*b"large"));
         key
     }
@@ -155,7 +155,7 @@ impl Store {
     }
 }
 
-fn borrow(object: &Object) -> ObjectKey<'_> {
+fn object_key(object: &Object) -> ObjectKey<'_> {
     ObjectKey { table: &object.table, key: &object.key }
 }
 
@@ -289,7 +289,7 @@ fn the_last_writes_of_a_log_become_the_bases_however_the_log_is_divided_into_fol
 }
 
 #[test]
-fn records_that_no_reader_of_an_object_finds_leave_no_base() {
+fn a_record_without_the_tag_of_its_object_or_without_a_write_leaves_no_base() {
     let mut store = Store::default();
     let entry = Entry {
         instance: InstanceId(1),
@@ -322,7 +322,7 @@ fn a_stored_value_is_deleted_once_another_value_has_replaced_it() {
 }
 
 #[test]
-fn a_stored_value_that_gets_a_name_before_its_note_is_due_is_kept() {
+fn a_stored_value_is_kept_if_a_record_names_it_before_its_note_is_due() {
     let mut store = Store::default();
     let key = store.put_value(&object(1), ValueId(1));
     store.sweep(0);
@@ -337,7 +337,7 @@ fn a_stored_value_that_gets_a_name_before_its_note_is_due_is_kept() {
 }
 
 #[test]
-fn sweeps_find_every_stored_value_without_a_name() {
+fn sweeps_find_every_stored_value_that_nothing_names() {
     let mut store = Store::default();
     for id in 1..=10 {
         store.put_value(&object(id as u8 % 3), ValueId(id));
@@ -349,7 +349,7 @@ fn sweeps_find_every_stored_value_without_a_name() {
     store.sweep(1);
     store.delete_due(1);
     let left: Vec<_> = store.0.keys().filter(|key| Kind::Value.is_of(key)).collect();
-    assert_eq!(left, [&key::value(borrow(&object(1)), ValueId(4))]);
+    assert_eq!(left, [&key::value(object_key(&object(1)), ValueId(4))]);
 }
 
 #[test]
@@ -380,7 +380,7 @@ fn an_object_that_is_written_again_after_its_deletion_keeps_its_base() {
 fn a_tombstone_is_deleted_with_its_round_unless_the_cell_was_written_again() {
     const ROUND: u64 = 3;
     let mut store = Store::default();
-    let [deleted, written_again] = [1, 2].map(|key| key::cell(borrow(&object(key))));
+    let [deleted, written_again] = [1, 2].map(|key| key::cell(object_key(&object(key))));
     let tombstone = [5; key::TOMBSTONE_BYTES];
     let newer_cell = [6; key::TOMBSTONE_BYTES];
     for (cell, current) in [(&deleted, tombstone), (&written_again, newer_cell)] {
@@ -544,7 +544,7 @@ fn a_binary_is_deleted_once_no_function_uses_it() {
 }
 
 #[test]
-fn a_binary_is_kept_as_long_as_a_root_may_run_it_without_the_log_of_that_time() {
+fn a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it() {
     let checkpoint = |version: u8, began: u64, chosen: Option<u64>| {
         let init = Init { version: [version; 32], ..init(1, Stored::Inline(vec![])) };
         let (began, chosen, history) = (SeqNum(began), chosen.map(SeqNum), Stored::Inline(vec![]));
@@ -555,7 +555,8 @@ fn a_binary_is_kept_as_long_as_a_root_may_run_it_without_the_log_of_that_time() 
         entry(8, 1, None, Body::Detached(init))
     };
 
-    // Binary 1 was deployed at 3, and binary 9 took its place at 6. The record at 8 may need binary 1.
+    // Binary 1 was deployed at 3, and binary 9 took its place at 6. Each case has what the root needs, its
+    // record at 8, and whether binary 1 has to be kept.
     let cases = [
         ("its own version", checkpoint(1, 7, None), true),
         ("what was deployed when it began", checkpoint(9, 5, None), true),
@@ -614,7 +615,7 @@ fn each_planted_bug_is_found() {
         (Broken::UsedBinaryDeleted, a_binary_is_deleted_once_no_function_uses_it),
         (
             Broken::BinaryOfCheckpointDeleted,
-            a_binary_is_kept_as_long_as_a_root_may_run_it_without_the_log_of_that_time,
+            a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it,
         ),
     ];
     for (bug, test) in bugs {

@@ -41,13 +41,15 @@ pub struct RoleConfig {
     pub segment_bytes: u64,
     /// The size of a segment of the state log, in bytes.
     pub state_segment_bytes: u64,
-    /// The size of the region in which each engine leaves large values, in bytes.
+    /// The size of each engine's *staging region*, in bytes. The engine writes large values there before it
+    /// asks the node to store them.
     pub staging_bytes: usize,
     /// When the node acknowledges data.
     pub durability: Durability,
     /// How often the node folds new records of the log into the state store.
     pub fold_every: Duration,
-    /// How long the node keeps the result of a root with a key after the root's records are trimmed.
+    /// How long the node keeps the result of a root with an idempotency key, counted from the end of the
+    /// root.
     pub keep_results: Duration,
     /// Bytes of the trimmed log that are kept for members that lag behind.
     pub lag_bytes: u64,
@@ -72,11 +74,11 @@ pub struct Config {
     pub advertise: Option<SocketAddr>,
     /// How the main thread waits for work.
     pub polling: Polling,
-    /// How the logs on the disk are read again to find damage.
+    /// How often and how fast the disk is checked for damage.
     pub scrub: ScrubPace,
     /// Whether to use `poll` instead of io_uring.
     pub no_uring: bool,
-    /// The versions that this node speaks.
+    /// The lane versions that this node supports.
     pub versions: Versions,
     /// The choice between TCP and RDMA.
     pub transport: Choice,
@@ -84,7 +86,7 @@ pub struct Config {
     pub traffic: Arc<TrafficGauge>,
     /// The metrics of the node.
     pub metrics: Arc<Metrics>,
-    /// Called with what the node waits for, such as room on its disk.
+    /// Called when the node has to wait, for example for room on its disk, and when it serves again.
     pub waits: Waits,
 }
 
@@ -119,8 +121,8 @@ impl RoleConfig {
         }
     }
 
-    /// The settings of the state log with this id. Nobody reads it while the node runs, so none of it is kept
-    /// in memory.
+    /// The settings of the state log with this id. The state log is only replayed at a start, so none of it
+    /// is kept in memory.
     #[must_use]
     pub const fn state_log(&self, id: LogId) -> LogConfig {
         LogConfig {

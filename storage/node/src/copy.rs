@@ -1,22 +1,25 @@
 //! A copy of the state from other storage nodes (its *sources*), for a new member, or for one that has lost
-//! some of the state. This module decides which node is asked for what, and merges the answers. The role
-//! writes, dials and sends.
+//! some of the state. This module decides which node is asked for what, and merges the answers. The I/O is in
+//! `role/copying.rs`.
 //!
-//! - C1. Members, and nodes that were replaced when this one became a member, have the state. Among any
-//!   `needed` of them, at least one has any given write that a quorum acknowledged before this node was a
-//!   member. So each key is taken from that many sources. Replaced nodes are asked only if a member fails.
-//! - C2. A source is asked in an epoch in which this node is a member. It answers once it has promised that
-//!   epoch, and being asked makes it promise. From then on no writes go to the members of before.
+//! - C1. The possible sources are the other members, and the nodes that were replaced when this one became a
+//!   member. Each key is taken from `needed` of them. That number is high enough to include one node of every
+//!   quorum. So the copy misses no write that was acknowledged before this node was a member. Replaced nodes
+//!   are asked only if a member fails.
+//! - C2. A source is asked in an epoch in which this node is a member. The request makes the source promise
+//!   that epoch, and the source answers only once it has. From then on, it accepts no writes that are meant
+//!   for the earlier set of members.
 //! - C3. The pages of the sources are merged in the order of keys. At any time, all keys up to one point are
 //!   merged. If a source fails, it or another node is asked again from that point on.
 //! - C4. Merged values are written like any other write, and lose to newer values on this node.
 //! - C5. A member that has lost some of the state copies from other members only. The nodes that it has
-//!   replaced lack the writes that it acknowledged since. The readable part of its own old store is a source
-//!   like any other. It is used if a member fails, because that member may have lost something else.
+//!   replaced lack the writes that it acknowledged since. The readable part of its own old store is a source,
+//!   too. That store is used if another member fails as a source, for example because it has damage of its
+//!   own.
 //! - C6. The sources go on folding the log while they are copied, each at its own pace. For each key, this
-//!   node gets the value of the source that has folded the most. This node then goes on folding from the
-//!   least of these positions, over all keys. One of the sources has folded as far as the log was trimmed, so
-//!   nothing is missing in between.
+//!   node gets the value of the source that has folded furthest. So each key is folded up to some position,
+//!   and this node goes on folding from the lowest of these positions. One of the sources has folded as far
+//!   as the log was trimmed, so the log still has all records after that position.
 
 mod feed;
 
@@ -42,7 +45,7 @@ pub(crate) struct StateCopy {
     replaced: Vec<NodeId>,
     /// Whether this node's own old store is a source, too.
     has_own_store: bool,
-    /// The epoch that this node was last welcomed to as a member; 0 before.
+    /// The latest epoch in which this node is a member; 0 until its first welcome as a member.
     epoch: Epoch,
     /// How many nodes each key is taken from.
     needed: usize,
@@ -51,7 +54,7 @@ pub(crate) struct StateCopy {
     others: VecDeque<NodeId>,
     /// All keys up to this one are merged.
     merged_upto: Arc<[u8]>,
-    /// The log is folded at least up to here into everything that is merged.
+    /// Every merged key includes the effects of the log at least up to here (C6).
     folded: SeqNum,
     /// Lanes that are no longer needed.
     unused_lanes: Vec<LaneId>,
@@ -72,14 +75,14 @@ struct Source {
     feed: Feed,
 }
 
-/// How far the copy is with a source.
+/// The stage that the copy has reached with one source.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     /// The source has failed, or was not asked yet.
     Waiting,
     /// The source's address is being looked up.
     LookingUp,
-    /// A lane to it is coming up.
+    /// A lane to the source is coming up.
     Dialling(LaneId),
     /// The source can be asked for the next page.
     Ready(Route),
@@ -109,7 +112,7 @@ pub(crate) enum CopyStep {
 }
 
 impl StateCopy {
-    /// The copy of a new member. Besides members, it may ask the nodes that were replaced.
+    /// Creates the copy for a new member. Besides members, the copy may ask the `replaced` nodes.
     pub(crate) fn new(own: NodeId, replaced: Vec<NodeId>) -> Self {
         Self {
             own,
@@ -126,7 +129,7 @@ impl StateCopy {
         }
     }
 
-    /// The copy of a member that has lost some of the state.
+    /// Creates the copy for a member that has lost some of the state (C5).
     pub(crate) fn repair(own: NodeId) -> Self {
         Self::new(own, Vec::new())
     }
@@ -136,7 +139,8 @@ impl StateCopy {
         Self { has_own_store: true, ..self }
     }
 
-    /// The copy of the views that nodes keep for a backup, each with all of the state.
+    /// Creates a copy that merges the views which these nodes keep for a backup. Each of the nodes has all of
+    /// the state.
     pub(crate) fn of_views(mut nodes: Vec<NodeId>, needed: usize, now: Instant) -> Self {
         let no_node = NodeId(u32::MAX);
         let mut copy = Self::new(no_node, Vec::new());
@@ -148,8 +152,8 @@ impl StateCopy {
         copy
     }
 
-    /// Notes that this node is in an epoch with these members. They become the sources, as far as they are
-    /// not yet.
+    /// Notes that this node is in an epoch with these members. The sources are chosen among them and the
+    /// replaced nodes.
     pub(crate) fn enter_epoch(&mut self, epoch: Epoch, members: &[NodeId], now: Instant) {
         if epoch <= self.epoch || !members.contains(&self.own) {
             return;
@@ -196,7 +200,7 @@ impl StateCopy {
         self.sources.iter().any(|source| source.node == node && source.stage == Stage::LookingUp)
     }
 
-    /// Notes that a source was dialled, or could not be.
+    /// Notes that a source was dialled. `lane` is `None` if dialling has failed.
     pub(crate) fn dialled(&mut self, node: NodeId, lane: Option<LaneId>, now: Instant) {
         let Some(index) = self.sources.iter().position(|source| source.node == node) else {
             return;
@@ -207,8 +211,8 @@ impl StateCopy {
         }
     }
 
-    /// Notes that a lane is up. Returns `false` if another node answers it than the one that was dialled,
-    /// because two sources might then be the same node.
+    /// Notes that a lane is up. Returns `false` if the peer is not the node that was dialled. Such a peer is
+    /// refused, because two sources might otherwise be the same node.
     pub(crate) fn lane_up(&mut self, lane: LaneId, hello: &Hello, now: Instant) -> bool {
         let is_dialled_on_lane = |source: &Source| source.stage == Stage::Dialling(lane);
         let Some(index) = self.sources.iter().position(is_dialled_on_lane) else { return true };
@@ -225,7 +229,7 @@ impl StateCopy {
 
     pub(crate) fn lane_down(&mut self, lane: LaneId, now: Instant) {
         if let Some(index) = self.sources.iter().position(|source| source.lane() == Some(lane)) {
-            // The lane need not be closed any more.
+            // The source forgets its lane first, so that `fail` does not ask to close it.
             self.sources[index].stage = Stage::Waiting;
             self.fail(index, now);
         }
@@ -258,6 +262,8 @@ impl StateCopy {
         self.add_page_from(Route::OwnStore, token, reply, now)
     }
 
+    /// Handles a source's answer, which is a page or a refusal. Ignores it if no source has this request
+    /// open.
     fn add_page_from(
         &mut self,
         route: Route,
@@ -275,8 +281,8 @@ impl StateCopy {
         let StateReply::Page { items, end, folded } = reply else {
             tracing::debug!(node = %source.node, ?reply, "a peer cannot send its state now");
             source.feed.forget_partial();
-            // The source is up, and will soon be able to answer. So it is asked again a few times, before
-            // another node takes its place. That one may be gone for good.
+            // The source is up, and may soon be able to answer, while other nodes may be gone for good. So it
+            // is asked again a few times before another node takes its place.
             if self.others.is_empty() || source.retry_after < COPY_RETRY_MAX {
                 source.wait(now);
             } else {
@@ -398,13 +404,13 @@ impl StateCopy {
 }
 
 impl Source {
-    /// A source whose state is needed after this key.
+    /// Creates a source that is asked for the keys after `after`.
     fn new(node: NodeId, after: Arc<[u8]>, now: Instant) -> Self {
         let feed = Feed::after(after);
         Self { node, stage: Stage::Waiting, due: now, retry_after: COPY_RETRY_MIN, feed }
     }
 
-    /// Waits for a while, and longer the next time.
+    /// Delays the next step with this source, with exponential backoff.
     fn wait(&mut self, now: Instant) {
         self.due = now + self.retry_after;
         self.retry_after = (2 * self.retry_after).min(COPY_RETRY_MAX);

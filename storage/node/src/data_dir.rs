@@ -86,7 +86,8 @@ impl DataDir {
         })
     }
 
-    /// Writes the identity, durably. From then on, a directory without segments counts as damaged.
+    /// Writes the identity, durably. Once a directory has an identity, it counts as damaged if it has no
+    /// segments.
     pub(crate) fn set_identity(&self, identity: &Identity) -> Result<(), NodeError> {
         self.write_identity("identity", identity)
     }
@@ -107,7 +108,7 @@ impl DataDir {
 
 impl Identity {
     /// Creates an identity with random ids for the logs.
-    pub(crate) fn draw(node: NodeId, cluster: u128) -> Result<Self, NodeError> {
+    pub(crate) fn generate(node: NodeId, cluster: u128) -> Result<Self, NodeError> {
         let random =
             halfmoon_meta::cluster::random_id().map_err(|error| NodeError::Meta(error.into()))?;
         let [log, state] = [random, random >> u64::BITS].map(|half| LogId(half as u64));
@@ -122,9 +123,10 @@ impl Identity {
         })
     }
 
-    /// Creates the identity of a directory with all of the state, whose log has this id.
+    /// Creates the identity of a directory that is restored from a backup. The directory has all of the
+    /// state, and `log` is the id of its log.
     pub(crate) fn restored(node: NodeId, cluster: u128, log: LogId) -> Result<Self, NodeError> {
-        Ok(Self { log, has_all_state: true, ..Self::draw(node, cluster)? })
+        Ok(Self { log, has_all_state: true, ..Self::generate(node, cluster)? })
     }
 
     /// Reads the identity from the file at `path`. `None` if there is no such file.

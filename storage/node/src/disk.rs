@@ -1,5 +1,5 @@
-//! Reads and writes segment files. Each operation is begun first, and completes later. Tests and the
-//! simulator have disks of their own.
+//! Reads and writes segment files. All operations are asynchronous. Tests and the simulator have disks of
+//! their own.
 
 use std::fs::File;
 use std::io;
@@ -95,7 +95,7 @@ impl Disk for ReactorDisk {
     fn next_done(&mut self) -> Option<DiskDone> {
         loop {
             let Done { token, op, result } = self.reactor.borrow_mut().take(self.user)?;
-            // This disk begins no other operations.
+            // This disk submits only reads and writes, so the pattern always matches.
             if let Op::Write { buffer, .. } | Op::Read { buffer, .. } = op {
                 return Some(DiskDone { token, result, buffer });
             }

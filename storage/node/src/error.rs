@@ -36,7 +36,7 @@ pub enum NodeError {
         path.display()
     )]
     Full {
-        /// The file, or the directory in which one is.
+        /// The file that cannot be written, or its directory.
         path: PathBuf,
     },
     /// An earlier process has left a write under way, and it does not end.
@@ -121,7 +121,7 @@ pub enum NodeError {
         found: std::ffi::OsString,
     },
     /// The records in a backup do not follow each other.
-    #[error("the backup has no whole log: {0}")]
+    #[error("the log in the backup is incomplete: {0}")]
     NoLog(halfmoon_log::FollowError),
     /// The log on the disk lacks something that was flushed.
     #[error("{}: {source}", path.display())]
@@ -159,7 +159,7 @@ pub enum NodeError {
         /// The reason.
         what: String,
     },
-    /// A setting is out of its limits.
+    /// A setting is outside its allowed range.
     #[error("{name} is {value}, and has to be {allowed}")]
     Setting {
         /// The name of the setting.
@@ -175,7 +175,7 @@ pub enum NodeError {
     Store {
         /// The database's directory.
         path: PathBuf,
-        /// What it said.
+        /// The database's error.
         source: fjall::Error,
     },
     /// The files of the embedded database are damaged.
@@ -202,7 +202,7 @@ pub enum NodeError {
         /// The damage that was found.
         what: String,
     },
-    /// The embedded database lacks entries that the state log no longer has. It had them before.
+    /// The embedded database has lost entries that the state log has already trimmed.
     #[error(
         "the state store lacks entries {found} to {expected} of the state log, which were acknowledged; the \
          node copies the state from the other members by itself"
@@ -252,7 +252,8 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// Makes an error from a failure of the embedded database in `path`. A full disk is recognised.
+    /// Returns a function that converts an error of the embedded database in `path`. A full disk becomes
+    /// [`Self::Full`].
     pub(crate) fn store(path: &Path) -> impl FnOnce(fjall::Error) -> Self {
         let path = path.to_owned();
         move |source| {
@@ -288,7 +289,8 @@ impl NodeError {
         matches!(self, Self::Full { .. })
     }
 
-    /// Makes an error from a failed operation (`action`) on a file or directory. A full disk is recognised.
+    /// Returns a function that converts the error of an `action` on a file or directory. A full disk becomes
+    /// [`Self::Full`].
     pub(crate) fn directory(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| {

@@ -1,5 +1,5 @@
-//! Decides which storage node is asked for records that the sequencer can no longer send. One node is asked
-//! after another. The role looks up addresses, dials and sends.
+//! A *fetch* gets records that the sequencer no longer has in memory from other storage nodes. This module
+//! decides which node is asked: one after another, until one has the records. The I/O is in `role.rs`.
 
 use std::time::Instant;
 
@@ -15,7 +15,7 @@ pub(crate) struct Fetch {
     /// The first position that is needed.
     pub(crate) from: SeqNum,
     peers: Vec<NodeId>,
-    /// The number of peers that have failed. It selects the current one.
+    /// The number of failures so far. Modulo the number of peers, this is the index of the current peer.
     failures: usize,
     stage: Stage,
     /// When to give up on the current peer, or to begin with it.
@@ -26,7 +26,7 @@ pub(crate) struct Fetch {
     unused_lanes: Vec<LaneId>,
 }
 
-/// How far the fetch is with the current peer.
+/// The stage that the fetch has reached with the current peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     /// Nothing has been done yet. The deadline says when to begin.
@@ -51,7 +51,7 @@ pub(crate) enum FetchStep {
 }
 
 impl Fetch {
-    /// Begins to fetch the records from `from` on, which have to be of a log in this epoch.
+    /// Begins to fetch the records from `from` on. Only a peer that follows `epoch` can send them.
     pub(crate) fn new(epoch: Epoch, from: SeqNum, peers: Vec<NodeId>, now: Instant) -> Self {
         Self {
             epoch,
@@ -101,6 +101,7 @@ impl Fetch {
         self.stage = Stage::Dialling(lane);
     }
 
+    /// Notes that a lane is up. If it leads to the current peer, the next step is to send the request.
     pub(crate) fn lane_up(&mut self, lane: LaneId, now: Instant) -> FetchStep {
         if self.stage == Stage::Dialling(lane) { self.ask(lane, now) } else { FetchStep::Wait }
     }

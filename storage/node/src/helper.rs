@@ -1,4 +1,4 @@
-//! The helper thread does slow work that no append waits for: it prepares and takes back segment files, looks
+//! The helper thread does slow work that no append waits for: it prepares and recycles segment files, looks
 //! up the addresses of peers, and records whether the node has all of the state.
 
 use std::fs::File;
@@ -83,7 +83,7 @@ impl HelperThread {
         Ok(Self { tasks, events, thread, directory, unwritten_identity })
     }
 
-    fn give(&self, task: Task) -> Result<(), NodeError> {
+    fn send_task(&self, task: Task) -> Result<(), NodeError> {
         let is_sent = self.tasks.as_ref().is_some_and(|tasks| tasks.send(task).is_ok());
         if is_sent {
             return Ok(());
@@ -95,23 +95,23 @@ impl HelperThread {
 
 impl Helper<Arc<File>> for HelperThread {
     fn prepare(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError> {
-        self.give(Task::Prepare(log, id))
+        self.send_task(Task::Prepare(log, id))
     }
 
     fn recycle(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError> {
-        self.give(Task::Recycle(log, id))
+        self.send_task(Task::Recycle(log, id))
     }
 
     fn find(&mut self, node: NodeId) -> Result<(), NodeError> {
-        self.give(Task::Find(node))
+        self.send_task(Task::Find(node))
     }
 
     fn record_all_state(&mut self) -> Result<(), NodeError> {
-        self.give(Task::RecordAllState)
+        self.send_task(Task::RecordAllState)
     }
 
     fn give_up_state(&mut self) -> Result<(), NodeError> {
-        self.give(Task::GiveUpState)
+        self.send_task(Task::GiveUpState)
     }
 
     fn next(&mut self) -> Option<HelperEvent<Arc<File>>> {
@@ -130,8 +130,7 @@ impl Drop for HelperThread {
     fn drop(&mut self) {
         self.tasks = None;
         if let Some(thread) = self.thread.take() {
-            // The thread ends once its queue is empty. If it panicked, there is no receiver left for the
-            // error.
+            // The thread ends once its queue is empty. If it panicked, nobody is left to report that to.
             thread.join().ok();
         }
     }
@@ -159,8 +158,8 @@ impl HelperWork {
         }
     }
 
-    /// Prepares a segment. If there is no room for it, it may use some of the reserved room, or a free file
-    /// of the other log, because a node needs both logs.
+    /// Prepares a segment. If the disk is full, this releases the reserved room (`reserve.rs`) or takes a
+    /// free file of the other log, and tries again. A node cannot work unless both logs have room.
     fn prepare(&self, log: LogKind, id: SegmentId) -> Result<Segment<Arc<File>>, NodeError> {
         self.reserve.hold();
         let dir = self.dir(log);
@@ -187,8 +186,8 @@ impl HelperWork {
         HelperEvent::PeerAddress { node, address: found.map(|entry| entry.address) }
     }
 
-    /// Records that the node has all of the state, in the directory first. If only the metadata store said
-    /// so, the state would be copied again.
+    /// Records that the node has all of the state: first in its directory, and then in the metadata store. In
+    /// the other order, a crash in between could make a node that has repaired its state copy it again.
     fn record_all_state(&mut self) -> HelperEvent<Arc<File>> {
         if !self.identity.has_all_state {
             self.identity.has_all_state = true;
@@ -201,12 +200,13 @@ impl HelperWork {
 
         let recorded = cluster::mark_copied(&*self.meta, self.identity.node);
         if let Err(error) = &recorded {
-            error.log("it cannot be recorded yet that the state is copied");
+            error.log("the metadata store cannot record yet that the state is copied");
         }
         HelperEvent::StateRecorded { in_metadata_store: recorded.is_ok() }
     }
 
-    /// Records that the state is given up, in the metadata store first. If that refuses, the state is kept.
+    /// Records that the node gives up its damaged store: first in the metadata store, and then in its
+    /// directory. If the metadata store refuses, the node keeps its store.
     fn give_up_state(&self) -> HelperEvent<Arc<File>> {
         let node = self.identity.node;
         if let Err(error) = cluster::mark_lost(&*self.meta, node) {

@@ -40,7 +40,7 @@ pub struct OpenedLog<F> {
     pub segments: Vec<Segment<F>>,
 }
 
-/// The parts of a node, with the contents of its logs.
+/// Everything that a node is built from, including the contents of its logs.
 pub struct NodeParts<D: Disk> {
     /// Reads and writes segments.
     pub disk: D,
@@ -72,7 +72,7 @@ pub trait Helper<F> {
     /// Prepares a segment for writing.
     fn prepare(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError>;
 
-    /// Takes back a segment that the log has dropped.
+    /// Recycles the file of a segment that the log has dropped.
     fn recycle(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError>;
 
     /// Looks up the address of a peer.
@@ -82,15 +82,16 @@ pub trait Helper<F> {
     fn next(&mut self) -> Option<HelperEvent<F>>;
 
     /// Gives up the embedded database, because part of the state does not read back. After its next start,
-    /// the node then copies the state from other members. If too few of them have all of it now, nothing is
-    /// given up. The result is [`HelperEvent::StateGivenUp`]. The default is for databases that never lose
-    /// anything.
+    /// the node copies the state from other members. If too few of them have all of it now, nothing is given
+    /// up. The result is [`HelperEvent::StateGivenUp`].
+    ///
+    /// The default implementation does nothing. It is for databases that never lose data.
     fn give_up_state(&mut self) -> Result<(), NodeError> {
         Ok(())
     }
 
-    /// Notes in the node's directory that both logs have begun. This call blocks until the note is durable.
-    /// From then on, a missing log is a loss.
+    /// Notes in the node's directory that the log and the state log have their first batches on disk. This
+    /// call blocks until the note is durable. From then on, a missing log counts as lost data.
     fn record_logs(&mut self) -> Result<(), NodeError>;
 
     /// Notes durably that the node has all of the state: in its directory first, and then in the metadata
@@ -132,7 +133,7 @@ pub enum HelperEvent<F> {
 pub struct PutReader {
     assembler: PutAssembler,
     puts: Vec<Put>,
-    /// The first entry of a batch that does not parse.
+    /// If a batch does not parse, the number of its first entry.
     damaged: Option<u64>,
 }
 

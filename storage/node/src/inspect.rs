@@ -1,7 +1,7 @@
-//! Reads the directory of a storage node without the node, for checks of a cluster.
+//! Reads the directory of a storage node from outside the node, for tools that check a cluster's disks.
 //!
-//! The log can be read while the node runs, and is then as it was at some moment. The state store cannot,
-//! because only one process can use the embedded database.
+//! The log can be read while the node runs. The result is then the log as it was at some moment. The state
+//! store can be read only while the node is stopped, because only one process can use the embedded database.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
@@ -24,7 +24,7 @@ use crate::state::{LoggedWrites, StateEntry, damaged_files, visit_contents};
 /// the middle of its write is whole the next time.
 const TRIES_MAX: u32 = 5;
 
-/// The contents of a node's directory. No node can start with the directory while this is held.
+/// The contents of a node's directory. No node can start with the directory while this value exists.
 #[derive(Debug)]
 pub struct Inspection {
     root: PathBuf,
@@ -63,7 +63,7 @@ pub enum StateItem<'a> {
         /// The value, and the position that it stands for.
         base: Base<'a>,
     },
-    /// The end of a root whose records may be trimmed.
+    /// The kept result of a root with an idempotency key.
     Result {
         /// The root.
         root: InstanceId,
@@ -91,7 +91,7 @@ impl Inspection {
     /// Reads the log in a node's directory. Changes nothing.
     ///
     /// # Errors
-    /// The directory is not one of a node, or its log is damaged.
+    /// Fails if the directory does not belong to a node, or if its log is damaged.
     pub fn open(root: &Path) -> Result<Self, NodeError> {
         let path = root.join("identity");
         let identity = Identity::read(&path)?.ok_or_else(|| {
@@ -185,7 +185,7 @@ impl Inspection {
             let damaged = || NodeError::Damaged {
                 segment: run.segment,
                 offset: run.offset,
-                what: "it could be read when the directory was opened".to_owned(),
+                what: "it has changed since the directory was opened".to_owned(),
             };
 
             records.clear();
@@ -249,8 +249,7 @@ impl Inspection {
                     }
                 }
                 Some(StateEntry::Note) => {}
-
-                // The state store's own note about what is durable.
+                // The key `!synced`, in which the embedded database records how much of it is durable.
                 None if key.first() == Some(&b'!') => {}
                 None => visit(StateItem::Unknown { key }),
             }

@@ -25,8 +25,9 @@ pub(crate) struct Lane {
     pub(crate) hello: Hello,
     /// Where the peer wants to have this node's watermarks.
     watermark_target: Option<WatermarkTarget>,
-    /// The region in which the peer leaves large values.
+    /// The *staging region*: memory into which the peer writes a large value before it asks to store it.
     pub(crate) staging: Option<Arc<HeapMemory>>,
+    /// What waits to be sent, in order.
     outbox: VecDeque<Outgoing>,
     outbox_bytes: usize,
     is_closing: bool,
@@ -47,7 +48,7 @@ enum Outgoing {
     Value {
         target: RemoteSpan,
         stored: Arc<[u8]>,
-        /// The bytes of `stored` before the value.
+        /// The length of the header in `stored`, which is not sent.
         skip: usize,
     },
 }
@@ -166,12 +167,13 @@ impl Lanes {
         found.outbox_bytes += outgoing.len();
         found.outbox.push_back(outgoing);
         if found.outbox_bytes > OUTBOX_MAX_BYTES {
-            self.close(lane, &"it does not take what it asked for");
+            self.close(lane, &"the peer does not read the answers that it has asked for");
         }
     }
 
-    /// Sends what waits, as far as the endpoint has room, and closes lanes. The watermark comes first,
-    /// because appends wait for it. If it cannot be written now, the next call writes the latest one.
+    /// Sends what is queued, as far as the endpoint has room, and closes the lanes that are marked for
+    /// closing. The watermark comes first, because appends wait for it. If it cannot be written now, the next
+    /// call writes the latest one.
     pub(crate) fn flush<T: Transport>(
         &mut self,
         endpoint: &mut Endpoint<T>,
@@ -202,7 +204,8 @@ impl Lanes {
 }
 
 impl Lane {
-    /// Writes the watermark into the peer's memory, if it has grown, and is of the epoch that the peer wants.
+    /// Writes the watermark into the peer's memory, if it has grown and belongs to the epoch that the peer
+    /// has asked for.
     fn write_watermark<T: Transport>(
         &mut self,
         lane: LaneId,

@@ -21,8 +21,8 @@ pub const FETCH_RETRY: Duration = Duration::from_millis(50);
 pub const FETCH_PATIENCE: Duration = Duration::from_secs(5);
 /// The shortest time between two reports to the sequencer of how far the log is durable.
 pub const REPORT_EVERY: Duration = Duration::from_millis(2);
-/// A mark is written once nothing else was written for this long. It says on disk that everything before it
-/// is durable.
+/// A log gets a *mark* once nothing was written for this long. A mark is an empty batch, which says on disk
+/// that everything before it is durable.
 pub const MARK_AFTER: Duration = Duration::from_secs(1);
 
 // Lanes.
@@ -30,17 +30,19 @@ pub const MARK_AFTER: Duration = Duration::from_secs(1);
 /// The most bytes that wait to be sent on one lane. If there are more, the peer does not accept what it has
 /// asked for, and the lane is closed.
 pub const OUTBOX_MAX_BYTES: usize = 128 << 20;
-/// Room in a message for everything besides its records or its value.
+/// The bytes that a message needs besides its records or its value.
 pub const MESSAGE_HEAD_BYTES: usize = 256;
-/// The default size of the region in which an engine leaves large values, per lane.
+/// The default size of a lane's *staging region*: the memory into which an engine writes a large value before
+/// it asks the node to store it.
 pub const STAGING_DEFAULT_BYTES: usize = 32 << 20;
-/// The most lanes with a staging region. Other engines wait for one, and so do their large values.
+/// The most lanes with a staging region. Further engines wait for a region, and cannot store large values
+/// until they have one.
 pub const STAGINGS_MAX: usize = 64;
 
 // The start and the end of a node.
 
-/// How long a starting node waits for the writes of a process that is gone. If a disk takes longer, it is
-/// broken.
+/// How long a starting node waits for the disk writes that its previous process has left under way. A disk
+/// that takes longer counts as broken.
 pub const LOCK_PATIENCE: Duration = Duration::from_secs(600);
 /// How often a waiting node checks whether old writes have ended.
 pub const LOCK_RETRY: Duration = Duration::from_millis(10);
@@ -48,9 +50,10 @@ pub const LOCK_RETRY: Duration = Duration::from_millis(10);
 pub const LOCK_LOG_EVERY: Duration = Duration::from_secs(10);
 /// The shortest time between two starts that a node makes by itself.
 pub const RESTART_LEAST: Duration = Duration::from_secs(1);
-/// The longest sleep: how late a request to stop may be noticed.
+/// The longest sleep of the main thread. A request to stop is noticed within this time.
 pub const SLEEP_MAX: Duration = Duration::from_millis(50);
-/// How long an orderly end may take. Then the node ends anyway, and nothing acknowledged is lost.
+/// How long an orderly shutdown may take. After that, the node ends anyway. Nothing acknowledged is lost by
+/// this.
 pub const STOP_PATIENCE: Duration = Duration::from_secs(5);
 
 // A full disk.
@@ -62,18 +65,19 @@ pub const ROOM_RETRY_MIN: Duration = Duration::from_secs(1);
 pub const ROOM_RETRY_MAX: Duration = Duration::from_secs(10);
 /// How often a node with a full disk checks whether there is more room.
 pub const ROOM_LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long a node without room for its next segment continues while garbage collection makes no progress.
-/// Then it ends, and starts again later.
+/// How long a node without room for its next segment waits for garbage collection to make progress. After
+/// that, the node ends, and starts again later.
 pub const ROOM_PATIENCE: Duration = Duration::from_secs(5);
 /// A full disk is logged again if there was room for this long in between.
 pub const ROOM_LOG_AFTER: Duration = Duration::from_secs(60);
-/// Room is reserved for the time of a full disk only if this many times as much is free.
+/// A node creates its reserve file (`reserve.rs`) only if the free room is at least this many times the size
+/// of the file.
 pub const ROOM_PLENTY: u64 = 3;
-/// Once the reserved room is given up, new segments leave a part of it to the embedded database: one in this
-/// many.
+/// After the reserve file is deleted, new segments leave some of its room to the embedded database. That part
+/// is the size of the file divided by this number.
 pub const ROOM_FOR_DATABASE_SHARE: u64 = 4;
 /// If fewer bytes than this are free, a failure of the embedded database counts as a full disk. The threads
-/// of the database do not say why they failed. They write tables of this size when they merge.
+/// of the database do not say why they failed. When they merge table files, they write files of this size.
 pub const ROOM_LEAST_BYTES: u64 = 64 << 20;
 
 // Checks of the disk.
@@ -91,7 +95,7 @@ pub const SCRUB_STORE_AFTER: Duration = Duration::from_secs(10);
 pub const FRAGMENT_MAX_BYTES: usize = 256 << 10;
 /// The most bytes of writes that are not in the embedded database yet. Further writes wait.
 pub const OVERLAY_MAX_BYTES: usize = 64 << 20;
-/// The most bytes of requests for writes that wait for that. Further ones fail as busy.
+/// The most bytes of write requests that wait for room, in memory or on the disk. Further ones fail as busy.
 pub const DELAYED_WRITES_MAX_BYTES: usize = 16 << 20;
 /// The most reads of the state store at the same time. Further ones fail as busy.
 pub const STATE_READS_MAX: usize = 4096;
@@ -102,7 +106,7 @@ pub const BINARY_MAX_BYTES: u64 = 1 << 30;
 /// The most requests for pages of the state that wait at the same time. Further ones fail as busy.
 pub const SCANS_MAX: usize = 8;
 /// A backup asks for a view of the state at a position of the log. This is how long the node waits for that
-/// position. If the log does not grow, the view is taken then.
+/// position. After this time, the node takes the view even if its log has not got there.
 pub const VIEW_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a node keeps a view that nobody reads. As long as it is kept, replaced values take room on the
 /// disk.
@@ -120,17 +124,18 @@ pub const STORE_BUFFER_BYTES: u64 = 16 << 20;
 pub const STORE_JOURNAL_BYTES: u64 = 64 << 20;
 /// The embedded database keeps values from this length on apart from their keys, in files of their own.
 pub const STORE_APART_BYTES: u32 = 4 << 10;
-/// Once this share of such a file is deleted values, the file is written anew without them.
+/// Once deleted values make up this fraction of such a file, the file is rewritten without them.
 pub const STORE_STALE_SHARE: f32 = 0.4;
-/// A merge writes at most this share of these files anew, because it delays the database's other work.
+/// One merge (compaction) rewrites at most this fraction of those files, because it delays the database's
+/// other work.
 pub const STORE_REWRITTEN_SHARE: f32 = 0.5;
-/// How many bytes of deleted values the embedded database may keep. If there are more, its tables are merged.
+/// How many bytes of deleted values the embedded database may keep. If there are more, its table files are
+/// merged.
 pub const STORE_GARBAGE_BYTES: u64 = 64 << 20;
-/// If the store is large, the embedded database may keep more deleted values: one byte in this many of the
-/// store.
+/// A large store may keep more bytes of deleted values: its size divided by this number.
 pub const STORE_GARBAGE_SHARE: u64 = 4;
-/// If the tables have more bytes than this, they are not merged to remove deleted values, because that takes
-/// long. Tables have keys and short values.
+/// Table files are not merged to remove deleted values if they have more bytes than this, because that would
+/// take long. They hold only the keys and the short values.
 pub const STORE_MERGED_MAX_BYTES: u64 = 256 << 20;
 
 // Copies of the state.
@@ -151,19 +156,20 @@ pub const COPY_TELL_EVERY: Duration = Duration::from_secs(1);
 
 // Garbage collection.
 
-/// How often a node folds, by default. An object that is written more often is written to the state store
-/// once in this time. So the log has the records of a few times this duration.
+/// How often a node folds, by default. An object reaches the state store only once in this period, however
+/// often it is written. The log holds the records of the last few periods.
 pub const FOLD_EVERY: Duration = Duration::from_secs(1);
 /// A node folds sooner once it has written this many bytes to the log. Otherwise, the records of a busy log
 /// would leave its memory before they are folded, and would have to be read back from disk.
 pub const FOLD_AFTER_BYTES: u64 = 24 << 20;
-/// How long results of roots with a key are kept by default, after their records are trimmed.
+/// How long the result of a root with an idempotency key is kept by default, counted from the end of the
+/// root.
 pub const KEEP_RESULTS: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many bytes of the trimmed log are kept by default, for members that lag behind. A member that lags
 /// further behind copies the state.
 pub const LAG_MAX_BYTES: u64 = 512 << 20;
-/// Records are folded together once they have this many bytes. They are in memory until then, and change the
-/// state store in one batch.
+/// Records are collected in memory until they have this many bytes. Then they are folded together, in one
+/// batch of the embedded database.
 pub const FOLD_PIECE_BYTES: usize = 4 << 20;
 /// After this many such folds, the changes are made durable. So a node that crashes folds no more than this
 /// again, and a long log is trimmed in steps of this length.
@@ -171,10 +177,10 @@ pub const FOLD_SYNC_PIECES: usize = 8;
 /// The most bytes of records that are read for folding in one turn of the main thread, so that other work is
 /// not delayed.
 pub const FOLD_TURN_BYTES: usize = 256 << 10;
-/// The number of stored values that are checked for a name after each fold. A store with a million of them is
-/// checked in about an hour.
+/// How many stored values are checked after each fold, to see whether a base or a result still names them. A
+/// store with a million of them is checked in about an hour.
 pub const SWEEP_VALUES: usize = 256;
-/// Values that are stored while others wait to be deleted are noted, up to this number. With more, the wait
-/// begins again. In the few seconds that it lasts, a node hardly stores so many values, because only long
-/// ones are stored.
+/// While unused values wait to be deleted, a node remembers the ids of newly stored values, up to this
+/// number. If there are more, the wait begins again. That is rare: the wait lasts a few seconds, and only
+/// large values count.
 pub const STORED_SINCE_ROUND_MAX: usize = 1 << 18;

@@ -31,7 +31,8 @@ fn log_wait(path: &Path, waited: Duration) {
         "waiting for a write that a process before this one has left under way");
 }
 
-/// Repeats `try_lock` until it gets the lock. `log_wait` is called now and then.
+/// Repeats `try_lock` until it gets the lock. Fails after [`LOCK_PATIENCE`], or if `stop` is set. `log_wait`
+/// is called now and then.
 fn wait_for_lock(
     path: &Path,
     try_lock: impl Fn() -> Result<(), TryLockError>,

@@ -1,4 +1,5 @@
-//! Does the writes of one log to its segment files.
+//! Writes one log to its segment files. A node has two such writers: one for the log, and one for the state
+//! log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,16 +23,17 @@ pub(crate) struct LogWriter<F> {
     is_preparing: bool,
     /// Buffers that are not in use.
     free_buffers: Vec<AlignedBuffer>,
-    /// How many buffers may still be made. They are made when they are needed, because a node that is never
+    /// How many more buffers may be allocated. They are allocated on demand, because a node that is never
     /// busy needs only one.
     buffers_left: usize,
+    /// The writes that are under way.
     writes: Vec<Write>,
     /// Whether a write is complete only once it is flushed.
     flushes: bool,
 }
 
-/// The tokens of disk operations have the number of the write in the bits below this one, and its log in the
-/// bits from here on.
+/// The token of a disk operation has two parts. The bits below this shift are the number of the operation.
+/// The higher bits say which log is written, or that the operation is a read.
 pub(crate) const TOKEN_SHIFT: u32 = 56;
 
 impl<F: Clone> LogWriter<F> {
@@ -58,8 +60,8 @@ impl<F: Clone> LogWriter<F> {
         self.files.values().all(|segment| segment.direct)
     }
 
-    /// Begins as many writes as possible. `lay_out` puts the next one into a buffer. It gets the newest
-    /// segment that is prepared.
+    /// Begins as many writes as possible. `lay_out` puts the next one into a buffer. Its first argument is
+    /// the newest segment that is prepared.
     pub(crate) fn begin_writes(
         &mut self,
         disk: &mut impl Disk<File = F>,
@@ -88,7 +90,8 @@ impl<F: Clone> LogWriter<F> {
         })
     }
 
-    /// Asks the helper to prepare a segment, unless it is prepared, or the helper is doing so.
+    /// Asks the helper to prepare a segment, unless the segment is ready, or the helper is already preparing
+    /// one.
     pub(crate) fn prepare_segment(
         &mut self,
         wanted: SegmentId,
@@ -123,8 +126,8 @@ impl<F: Clone> LogWriter<F> {
         helper.recycle(self.log, id)
     }
 
-    /// Handles the end of a write, and returns its number. If the write has failed, some of it may be
-    /// missing, and the node has to stop.
+    /// Handles the completion of a write. Returns its number, or 0 if no such write is under way. If the
+    /// write has failed, some of it may be missing, and the node has to stop.
     pub(crate) fn finish_write(
         &mut self,
         number: u64,

@@ -43,7 +43,7 @@ pub(crate) struct ReadRequest {
 #[derive(Debug)]
 pub(crate) enum FoldAnswer {
     Records(Vec<u8>),
-    /// The epoch has ended, or too many others read. The request has to be repeated.
+    /// The epoch has ended, or too many reads wait for the disk. The request has to be repeated.
     Refused,
 }
 
@@ -66,13 +66,13 @@ struct ActiveRead {
     run: Run,
 }
 
-/// In the tokens of disk operations, this number stands for a read. Writes have the number of their log there
-/// ([`LogKind`](crate::LogKind)).
-pub(crate) const READ: u64 = 2;
+/// The high bits of the token of a read from disk ([`TOKEN_SHIFT`]). The token of a write has the number of
+/// its log there ([`LogKind`](crate::LogKind)).
+pub(crate) const READ_KIND: u64 = 2;
 
 impl Reads {
-    /// Answers a request from memory, or lets it wait for the disk. If too many wait, the answer is to ask
-    /// another node.
+    /// Answers a request from memory, or lets it wait for the disk. If too many wait, the request is refused,
+    /// and a peer then asks another node.
     pub(crate) fn ask(
         &mut self,
         mut request: ReadRequest,
@@ -134,14 +134,14 @@ impl Reads {
             let mut buffer = self.free_buffers.pop().unwrap_or_default();
             buffer.grow(len.max(BLOCK_BYTES));
             self.last_number += 1;
-            let token = READ << TOKEN_SHIFT | self.last_number;
+            let token = READ_KIND << TOKEN_SHIFT | self.last_number;
             disk.read(&file, run.offset, buffer, len, token);
             self.active.insert(self.last_number, ActiveRead { request, run });
         }
     }
 
-    /// Handles the end of a read from disk. If the data does not read back, the node has to stop, because it
-    /// was flushed.
+    /// Handles the end of a read from disk. If the data does not read back, the disk has lost flushed
+    /// records, and the node has to stop.
     pub(crate) fn finish_read(
         &mut self,
         number: u64,
@@ -194,7 +194,8 @@ impl Reads {
         }
     }
 
-    /// Refuses a request. A peer learns the epoch of the log, if that is another one than the peer's.
+    /// Refuses a request. A peer gets an answer without records. The answer names this node's epoch if that
+    /// differs from the peer's, and epoch 0 otherwise.
     fn refuse(&mut self, request: &ReadRequest, replica: &Replica, lanes: &mut Lanes) {
         let ReadRequest { requester, epoch, from: first, .. } = *request;
         let Requester::Peer(RequestId { lane, token }) = requester else {
@@ -220,7 +221,8 @@ impl ReadRequest {
         requested.min(MESSAGE_MAX_BYTES - MESSAGE_HEAD_BYTES)
     }
 
-    /// How much is read from disk. If the run in which the records begin is longer, all of it is read.
+    /// The most bytes that are read from disk. The run of batches with the first record is always read whole,
+    /// even if it is longer.
     fn disk_max(&self) -> u64 {
         let answer_max = self.answer_max() as u64;
         match self.requester {

@@ -3,9 +3,9 @@
 //! | what is found | what is done |
 //! |---|---|
 //! | the directory has no identity: a first start was interrupted | the files of the store are removed |
-//! | the store cannot be read, and neither log was ever trimmed | the store is rebuilt from them |
+//! | the store cannot be read, and neither log was ever trimmed | the store is rebuilt from the two logs |
 //! | the store cannot be read, or lacks what the state log has trimmed | the store is set aside; the state is copied from the other members |
-//! | the store lacks what the log has trimmed | nothing: the node gives it up once others can be copied |
+//! | the store lacks what the log has trimmed | nothing yet; the node gives the store up once other members can send the state |
 //! | the node gave the store up earlier, because a value did not read back | the store is set aside; its readable part helps if another member has damage of its own |
 //!
 //! Before anything else changes, the identity records that some of the state was lost. So if the node dies in
@@ -58,7 +58,7 @@ pub(crate) fn open(
     }
 
     let has_all_state = identity.has_all_state;
-    let database = match open_sound_store(&path, logs, has_all_state, wake) {
+    let database = match open_intact_store(&path, logs, has_all_state, wake) {
         Err(error) if error.is_state_lost() => {
             replace_store(directory, identity, logs, may_copy, &error)?;
             Store::open(&path, wake.clone())?
@@ -69,8 +69,8 @@ pub(crate) fn open(
     Ok(OpenedStore { database, lost_state })
 }
 
-/// Opens the store, if the node can continue with it.
-fn open_sound_store(
+/// Opens the store. Fails if it is damaged, or lacks entries that the state log has trimmed.
+fn open_intact_store(
     path: &Path,
     logs: Logs,
     has_all_state: bool,
@@ -88,8 +88,8 @@ fn open_sound_store(
         return Err(NodeError::StoreBehind { found, expected });
     }
 
-    // A store that lacks trimmed records of the log is not given up here. Other members may need the rest of
-    // it, until they can be copied.
+    // A store that lacks trimmed records of the log is not given up here. Other members may still need its
+    // values. The node keeps it until enough of them can send the state.
     Ok(store)
 }
 
@@ -126,6 +126,7 @@ fn replace_store(
     set_aside(directory)
 }
 
+/// Renames the store's directory to [`OLD_STORE`], in place of an earlier one.
 fn set_aside(directory: &DataDir) -> Result<(), NodeError> {
     let (path, old_path) = (directory.path("store"), directory.path(OLD_STORE));
     remove_old_store(directory)?;

@@ -14,7 +14,7 @@ use crate::RoleConfig;
 use crate::error::room;
 use crate::limits::{ROOM_FOR_DATABASE_SHARE, ROOM_PLENTY};
 
-/// The file with the reserved room. It may exist or not.
+/// The file that takes up the reserved room. The file exists only while the room is reserved.
 #[derive(Clone, Debug)]
 pub(crate) struct Reserve {
     path: PathBuf,
@@ -27,7 +27,7 @@ impl Reserve {
         Self { path: config.data_dir.join("reserve"), bytes }
     }
 
-    /// Makes the file, if it does not exist, and there is plenty of room. Some file systems cannot reserve
+    /// Creates the file, if it is missing and the disk has plenty of room. Some file systems cannot reserve
     /// room. Then new segments still leave some for the database, but other programs may take it.
     pub(crate) fn hold(&self) {
         let Some(parent) = self.path.parent() else { return };

@@ -1,13 +1,13 @@
 //! Creates the directory of a storage node from a backup. For the node, its first start is then like a
 //! restart.
 //!
-//! A file in the directory says how far the restoration is:
+//! A file in the directory says how far the restoration has got:
 //!
 //! | file | means |
 //! |---|---|
 //! | `restoring` | something is missing; the next try begins anew |
 //! | `restored` | everything is there, but no node can start with the directory yet |
-//! | `identity` | the directory is that of a node |
+//! | `identity` | the directory belongs to a node, which can start with it |
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -48,11 +48,11 @@ pub struct LogBeginning {
     pub start: SeqNum,
     /// The start of the epoch to which `start` belongs.
     pub epoch_start: EpochStart,
-    /// The node promises this epoch. No sequencer can have taken a higher one.
+    /// The node promises this epoch. No sequencer can have begun a higher one.
     pub promised: Epoch,
 }
 
-/// How far the restoration of a directory is.
+/// How far the restoration of a directory has got.
 pub enum Restoration {
     /// The directory has to be filled.
     Unfilled(Box<DirectoryFiller>),
@@ -62,7 +62,7 @@ pub enum Restoration {
     Published,
 }
 
-/// Fills a directory.
+/// Writes the records and the state of a backup into the directory of one node.
 pub struct DirectoryFiller {
     directory: DataDir,
     identity: Identity,
@@ -113,7 +113,7 @@ impl DirectoryFiller {
         beginning: &LogBeginning,
     ) -> Result<Restoration, NodeError> {
         check_settings(config)?;
-        check_is_free(&config.data_dir)?;
+        check_is_usable(&config.data_dir)?;
         let directory = DataDir::open(&config.data_dir)?;
         let log_id = LogId(log_name);
         let found = directory.identity(config.node, config.cluster)?;
@@ -189,8 +189,8 @@ impl DirectoryFiller {
 
         self.write_puts()?;
         // A fold of no records only notes the position.
-        let nothing = Fold { records: Vec::new(), upto: folded, keep_results_ns: 0 };
-        self.database.run_task(Task::Fold(nothing));
+        let empty_fold = Fold { records: Vec::new(), upto: folded, keep_results_ns: 0 };
+        self.database.run_task(Task::Fold(empty_fold));
         self.database.persist(0);
         self.wait_for(|event| matches!(event, KeyValueEvent::Persisted(_)))?;
         drop(self.database);
@@ -280,7 +280,7 @@ impl LogFiles {
         Ok(())
     }
 
-    /// Makes the log durable, and records on disk that it is.
+    /// Flushes the log. Then writes a mark, which says on disk that everything before it is durable.
     fn finish(&mut self) -> Result<(), NodeError> {
         self.sync()?;
         if self.log.needs_mark() {
@@ -299,7 +299,7 @@ impl LogFiles {
 
 /// Refuses a directory that is used for something else. A directory of a node, or of an earlier try, may have
 /// any files.
-fn check_is_free(directory: &Path) -> Result<(), NodeError> {
+fn check_is_usable(directory: &Path) -> Result<(), NodeError> {
     let list = || -> io::Result<Vec<OsString>> {
         fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name())).collect()
     };

@@ -1,4 +1,5 @@
-//! The storage role, without a thread. Its host calls it turn by turn, and passes in the time.
+//! The storage role, without a thread. The program that runs it (its *host*) calls it turn by turn, and
+//! passes in the time.
 
 mod collecting;
 mod copying;
@@ -30,7 +31,7 @@ use crate::lanes::Lanes;
 use crate::limits::{MARK_AFTER, MESSAGE_HEAD_BYTES, REPORT_EVERY, STAGINGS_MAX};
 use crate::log_writer::{LogWriter, TOKEN_SHIFT};
 use crate::metrics::{Metrics, add, set};
-use crate::reads::{READ, Reads};
+use crate::reads::{READ_KIND, Reads};
 use crate::reserve::Reserve;
 use crate::segment_dir::{EmptyLog, SegmentDir};
 use crate::state::{State, StateParts, StoreFiles};
@@ -70,8 +71,9 @@ struct Core<D: Disk> {
     collecting: Collecting,
     viewing: Viewing,
     room: Room,
-    /// Lanes of engines that wait for a staging region.
-    unstaged: VecDeque<LaneId>,
+    /// Lanes of engines that wait for a *staging region*, the memory into which an engine writes large
+    /// values.
+    waiting_for_staging: VecDeque<LaneId>,
     /// Lanes that will be closed at the end of the turn.
     closing: Vec<LaneId>,
     metrics: Arc<Metrics>,
@@ -79,7 +81,7 @@ struct Core<D: Disk> {
     now: Instant,
     /// When the log was last written.
     last_write: Instant,
-    /// Whether the directory says that both logs have begun.
+    /// Whether both logs have their first batches on disk, and the directory's identity is written.
     has_recorded_logs: bool,
 }
 
@@ -90,7 +92,8 @@ struct Report {
 }
 
 impl<T: Transport, D: Disk<File = Arc<File>>> Role<T, D> {
-    /// Reads the node's directory back, or creates it. This blocks, because nothing can be served before.
+    /// Reads the node's directory back, or creates it. The call blocks, because the node can serve nothing
+    /// until it is done.
     pub fn open(
         config: RoleConfig,
         endpoint: Endpoint<T>,
@@ -122,7 +125,7 @@ impl<T: Transport, D: Disk<File = Arc<File>>> Role<T, D> {
         }
         let mut identity = match known_identity {
             Some(identity) => identity,
-            None => Identity::draw(config.node, config.cluster)?,
+            None => Identity::generate(config.node, config.cluster)?,
         };
 
         // Read both logs back.
@@ -220,7 +223,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
             last_report: None,
             members: Vec::new(),
             fetch: None,
-            unstaged: VecDeque::new(),
+            waiting_for_staging: VecDeque::new(),
             closing: Vec::new(),
             metrics,
             now,
@@ -309,7 +312,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
         self.core.room.error()
     }
 
-    /// The id of the log, which was drawn at random when the directory was created.
+    /// The id of the log, which was chosen at random when the directory was created.
     #[must_use]
     pub fn log_name(&self) -> u64 {
         self.core.replica.log().config().id.0
@@ -327,7 +330,8 @@ impl<T: Transport, D: Disk> Role<T, D> {
         self.core.replica.log().is_idle() && self.core.state.is_idle()
     }
 
-    /// Records on disk that everything before is durable, for an orderly end.
+    /// Writes a mark to each log, which says on disk that everything before it is durable. The host calls
+    /// this before an orderly shutdown.
     pub fn mark(&mut self) {
         self.core.mark();
     }
@@ -384,8 +388,8 @@ impl<D: Disk> Core<D> {
         set(&self.metrics.promised, self.replica.log().accepted().promised.0);
     }
 
-    /// Tells the sequencer how far the log is durable. No append waits for that, because engines learn it
-    /// from the watermarks in their memory. So a busy node reports only now and then. The first report of an
+    /// Tells the sequencer how far the log is durable. No append waits for this report, because engines read
+    /// the watermarks from their own memory. So a busy node reports only now and then. The first report of an
     /// epoch is sent at once, because it may open the epoch.
     fn report_watermark(&mut self) {
         let Some((epoch, seq)) = self.unreported else { return };
@@ -491,7 +495,7 @@ impl<D: Disk> Core<D> {
         while let Some(DiskDone { token, result, buffer }) = self.disk.next_done() {
             let number = token & ((1 << TOKEN_SHIFT) - 1);
             match token >> TOKEN_SHIFT {
-                READ => self.reads.finish_read(
+                READ_KIND => self.reads.finish_read(
                     number,
                     &result,
                     buffer,
@@ -521,8 +525,8 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Begins as many writes of both logs as possible, so that they leave with one system call. Also begins
-    /// reads of the log, asks the helper for new segments, and hands trimmed ones back to it.
+    /// Begins as many writes of both logs as possible, so that one system call submits all of them. Also
+    /// begins reads of the log, asks the helper for new segments, and hands trimmed ones back to it.
     fn begin_writes(&mut self) -> Result<(), NodeError> {
         let Self { replica, log_writer, disk, helper, metrics, .. } = self;
         let (mut writes, mut bytes) = (0, 0);
@@ -555,13 +559,13 @@ impl<D: Disk> Core<D> {
         self.state.begin_writes(disk, &mut **helper, may_prepare)?;
         self.reads.begin_reads(replica, log_writer, disk, &mut self.lanes);
 
-        // A replica that has paused for lack of room asks for records again when it lays out a write.
+        // Laying out a write can cause effects: a replica whose queue was full asks for records again.
         self.carry_out_effects();
         Ok(())
     }
 
-    /// Drops trimmed segments of the log. Some are kept for members that lag behind, as long as there is
-    /// room.
+    /// Drops trimmed segments of the log. Up to `lag_bytes` of them are kept for members that lag behind,
+    /// unless the disk is full.
     fn drop_segments(&mut self) -> Result<(), NodeError> {
         let kept_max = self.config.lag_bytes / self.config.segment_bytes;
         loop {
@@ -607,12 +611,12 @@ impl<D: Disk> Core<D> {
     /// Gives engines staging regions for large values, in the order in which they connected. If there is none
     /// left, an engine waits until another one has gone.
     fn give_staging_regions<T: Transport>(&mut self, endpoint: &mut Endpoint<T>) {
-        while let Some(lane) = self.unstaged.front().copied() {
+        while let Some(lane) = self.waiting_for_staging.front().copied() {
             let is_up = self.lanes.get(lane).is_some();
             if is_up && self.lanes.staging_count() >= STAGINGS_MAX {
                 return;
             }
-            self.unstaged.pop_front();
+            self.waiting_for_staging.pop_front();
             if is_up {
                 self.give_staging_region(lane, endpoint);
             }

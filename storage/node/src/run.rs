@@ -1,8 +1,8 @@
 //! Runs a storage node on the calling thread, with a reactor and a transport of its own.
 //!
-//! Two problems end the role but not the node. If its disk is full, and garbage collection makes no room, the
-//! node waits for room, and reads its logs back. If part of the state does not read back, the node begins a
-//! new store, and copies the state from its peers.
+//! After two kinds of errors, the node restarts its [`Role`] instead of exiting. If its disk is full, and
+//! garbage collection makes no room, the node waits for room, and reads its logs back. If part of the state
+//! does not read back, the node begins a new store, and copies the state from its peers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -53,8 +53,8 @@ pub fn run_with(
         config.traffic.rest();
 
         if error.is_state_lost() {
-            tracing::debug!(node = %config.role.node, %error, "the node starts anew");
-            // The pause keeps a disk that loses everything from keeping a processor busy.
+            tracing::debug!(node = %config.role.node, %error, "the node restarts");
+            // Without this pause, a disk that keeps losing data would cause restarts in a busy loop.
             std::thread::sleep(RESTART_LEAST.saturating_sub(began.elapsed()));
         } else if error.is_disk_full() {
             status.report_full_disk(&error);
@@ -88,7 +88,8 @@ enum Status {
 }
 
 impl StatusReports<'_> {
-    /// Reports that the disk is full. This is logged once each time, however often the node tries again.
+    /// Reports that the disk is full. This is logged only once while the disk stays full, however often the
+    /// node tries again.
     fn report_full_disk(&mut self, error: &NodeError) {
         let now = Instant::now();
         let before = self.last_full.replace(now);
@@ -108,8 +109,8 @@ impl StatusReports<'_> {
 }
 
 /// Waits until there is room for the segments that a node begins with, but not longer than
-/// [`ROOM_RETRY_MAX`]. Then the node tries anyway, because less room may be enough. If there seems to be
-/// enough room from the start, this waits for the whole time, because a quota may be the reason.
+/// [`ROOM_RETRY_MAX`]. Then the node tries anyway, because less room may be enough. If the file system
+/// reports enough room from the start, the cause may be a quota. Then this waits for the whole time.
 fn wait_for_room(config: &RoleConfig, stop: &AtomicBool) {
     let needed = config.segment_bytes + config.state_segment_bytes;
     let has_enough = || room(&config.data_dir).is_none_or(|room| room >= needed);
@@ -161,8 +162,8 @@ fn serve(
 
     // The node has not answered any request yet. From here on it belongs to this directory, and to no other.
     disks::claim(meta, node, role.log_name())?;
-    // The record is read after the claim. A node that has claimed a disk is never added again, so the record
-    // will not tell it later to copy the state again.
+    // The cluster's entry in the metadata store is read only after the claim. A node that has claimed a disk
+    // is never added as a new member again. So the entry will not tell it later to copy the state.
     role.learn(&cluster::read(meta)?);
 
     let address = config.published(role.endpoint_mut().listen(&config.listen)?)?;
@@ -192,7 +193,8 @@ fn serve(
 
     drop(scrubber);
     finish(&mut role, &reactor, &config.traffic)?;
-    // The end is orderly either way. If the address stays published, a peer that dials it finds no process.
+    // A failure here does no harm. The address then stays published, and a peer that dials it finds no
+    // process.
     if let Err(error) = nodes::withdraw(meta, &entry) {
         tracing::warn!(%error, "the address stays published");
     }

@@ -1,5 +1,5 @@
-//! Checks the logs and the state store on the disk, slowly, and again and again. Every checksum is compared.
-//! So damage is found while the other members still have the data.
+//! The *scrubber* reads the logs and the state store from the disk, slowly and periodically, and verifies
+//! every checksum. So damage is found while the other members still have the data.
 //!
 //! The state store is also checked soon after each start. If a log is damaged, the node exits. If the state
 //! store is damaged, the node copies the state from its peers.
@@ -38,7 +38,8 @@ impl Default for ScrubPace {
     }
 }
 
-/// The thread that checks the disk, until this is dropped, or it finds damage.
+/// The handle of the thread that checks the disk. The thread ends when the handle is dropped, or when it
+/// finds damage in a log.
 pub(crate) struct Scrubber {
     stop: Option<Sender<()>>,
     damage: Receiver<NodeError>,
@@ -95,12 +96,12 @@ impl Scrubber {
             metrics,
         };
 
-        // Each node begins at another time, so that not all are busy with this at once.
+        // Each node begins at a different time, so that the nodes do not all scrub at once.
         let first_pause = pace.every / 8 * (config.node.0 % 8 + 1);
         let thread = std::thread::Builder::new()
             .name("storage-scrub".to_owned())
             .spawn(move || {
-                if let Err(error) = work.check_again_and_again(first_pause) {
+                if let Err(error) = work.check_periodically(first_pause) {
                     // If the receiver is gone, the node has stopped already.
                     damage_sender.send(error).ok();
                 }
@@ -119,7 +120,7 @@ impl Drop for Scrubber {
     fn drop(&mut self) {
         self.stop = None;
         if let Some(thread) = self.thread.take() {
-            // If the thread panicked, there is no receiver left for the error.
+            // If the thread panicked, nobody is left to report that to.
             thread.join().ok();
         }
     }
@@ -127,7 +128,7 @@ impl Drop for Scrubber {
 
 impl Work {
     /// Checks the disk until the node stops, or a log is damaged.
-    fn check_again_and_again(&self, first_pause: Duration) -> Result<(), NodeError> {
+    fn check_periodically(&self, first_pause: Duration) -> Result<(), NodeError> {
         if self.pause(self.pace.every.min(SCRUB_STORE_AFTER)).is_err() {
             return Ok(());
         }
@@ -164,7 +165,7 @@ impl Work {
         }
     }
 
-    /// Checks the state store. Reports damage, and goes on, because the node can go on as well.
+    /// Checks the state store. Damage is reported, but is not an error here, because the node keeps running.
     fn check_store(&self) -> Result<(), NodeError> {
         let Some(files) = &self.store_files else { return Ok(()) };
         let found = files
@@ -186,6 +187,7 @@ impl Work {
         self.pause(Duration::from_micros(micros)).is_ok()
     }
 
+    /// Sleeps for this long, unless the thread has to end first.
     fn pause(&self, pause: Duration) -> Result<(), Stopped> {
         match self.stop.recv_timeout(pause) {
             Err(RecvTimeoutError::Timeout) => Ok(()),

@@ -60,7 +60,7 @@ impl SegmentDir {
     }
 
     /// Reads a log back, and prepares its files for further writes. `visit` is called with its batches in
-    /// order. Call [`Self::wait_for_writes`] before.
+    /// order. Call [`Self::wait_for_writes`] first.
     pub(crate) fn recover(
         &self,
         config: LogConfig,
@@ -88,12 +88,13 @@ impl SegmentDir {
             let path = self.segment_path(*id);
             let mut read = || {
                 let file = File::open(&path)?;
-                // An earlier process may have written data without flushing it. From now on it counts as
-                // flushed.
+                // An earlier process may have written data without flushing it. Whatever is read back counts
+                // as durable, so it is flushed now.
                 file.sync_data()?;
                 let len = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
                 if bytes.len() != len {
-                    // The system returns zeroed memory. Filling it here would take longer than the read.
+                    // A new vector gets zeroed pages from the system. Resizing the old one would fill it with
+                    // zeros here, which takes longer than the read.
                     bytes = vec![0; len];
                 }
                 file.read_exact_at(&mut bytes, 0)
@@ -131,7 +132,7 @@ impl SegmentDir {
             let Some(bytes) = read else { return Ok(()) };
             let result = scan.segment(id, &bytes, |_| {});
             if scan.last_batch() >= durable {
-                // An error would be about later data.
+                // All durable batches are intact. An error in `result` could only be about later data.
                 return Ok(());
             }
             result.map_err(corrupt)?;
@@ -155,7 +156,7 @@ impl SegmentDir {
         read().map_err(NodeError::directory("read", &path))
     }
 
-    /// Continues a log that was read back: opens its segments, and keeps files without contents for later.
+    /// Continues a log that was read back: opens its segments, and recycles the files after its end.
     fn resume(
         &self,
         config: LogConfig,
@@ -206,7 +207,7 @@ impl SegmentDir {
         free.is_some_and(|free| fs::rename(&free, self.free_path(id)).is_ok())
     }
 
-    /// Removes a segment from the log. Its file is kept for later, unless there are enough.
+    /// Removes a segment from the log. Its file goes to the pool, or is deleted if the pool is full.
     pub(crate) fn recycle(&self, id: SegmentId) -> Result<(), NodeError> {
         let path = self.segment_path(id);
         let has_enough = self.free_files()?.len() >= POOL_MAX;
@@ -233,7 +234,8 @@ impl SegmentDir {
         let path = self.path.join("pool").join("new");
         let write = || {
             File::create(&path)?;
-            // Through the page cache, all zeros would reach the disk at once, and appends would wait.
+            // The zeros bypass the page cache. Otherwise, all of them would reach the disk at once, and
+            // appends would have to wait.
             let (mut file, _) = halfmoon_reactor::open_direct(&path, false)?;
 
             let zeros = AlignedBuffer::zeroed(FILL_PIECE_BYTES);
@@ -247,7 +249,7 @@ impl SegmentDir {
         };
 
         write().map_err(|source| {
-            // This empties the file. Half of it is of no use, and its room may be needed.
+            // Truncate the file. A partly written one is useless, and its room may be needed.
             File::create(&path).ok();
             NodeError::directory("write", &self.segment_path(id))(source)
         })?;

@@ -54,12 +54,12 @@ pub(crate) fn wait(config: &Config, stop: &AtomicBool) -> Result<bool, NodeError
         next_check = Instant::now() + CHECK_EVERY;
         match cluster::read(meta) {
             Ok(info) if info.is_needed(node) => {
-                // Another process may have the same number, and have been faster.
+                // Another process with the same node number may have claimed a disk first.
                 if disks::find(meta, node)?.is_some() {
                     nodes::withdraw(meta, &spare.entry)?;
                     return Err(NodeError::NoMember { node });
                 }
-                tracing::info!(%node, "no spare any more: a member");
+                tracing::info!(%node, "this spare has become a member");
                 return Ok(true);
             }
             Ok(_) => {}

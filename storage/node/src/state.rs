@@ -1,6 +1,6 @@
-//! The native state store of one node.
+//! The state store of one node.
 //!
-//! A write goes to the node's state log, and to a table in memory, the *overlay*. The state log has the same
+//! A write goes to the node's state log, and to a map in memory, the *overlay*. The state log has the same
 //! kind of segments as the log. When the write is flushed, it is answered, and passed on to the embedded
 //! database. A read looks in the overlay, then in a cache, and then asks the database on its thread. Readers
 //! only see durable values: a read that finds a value in the overlay waits until that is flushed.
@@ -72,7 +72,7 @@ pub(crate) struct State<F> {
     last_applied: u64,
     /// The number of batches that the database has written.
     applied_batches: u64,
-    /// The bytes that the database has got since it was last told to make everything durable.
+    /// The bytes that the database has written since it was last told to make everything durable.
     unsynced_bytes: u64,
     /// Whether the database is making everything durable.
     is_syncing: bool,
@@ -87,7 +87,9 @@ pub(crate) struct State<F> {
     database_reads: BTreeMap<u64, DatabaseRead>,
     /// The id of the last read of the database.
     last_read: u64,
+    /// Reads of binaries that wait until the database has all earlier writes.
     binary_reads: VecDeque<BinaryRead>,
+    /// Requests for writes that wait for room, in the overlay or on the disk.
     delayed_writes: VecDeque<DelayedWrite>,
     delayed_bytes: usize,
     /// Whether the disk has room for more values. If not, writes wait.
@@ -120,7 +122,7 @@ struct OverlayValue {
     value: Arc<[u8]>,
     /// The last entry of the write in the state log.
     last_entry: u64,
-    /// Whether the value is known to be newer than that in the database.
+    /// Whether the value is known to be newer than the database's value of this key.
     is_newest: bool,
     /// The number of batches that the database had written when the key was last absent from the overlay. The
     /// database has all earlier writes to the key, and the overlay covers all later ones.
@@ -139,11 +141,12 @@ struct DatabaseRead {
     folded: SeqNum,
 }
 
-/// The database is told to make everything durable after each half of a segment. So old segments of the state
-/// log can soon be dropped.
-const SYNC_SHARE: u64 = 2;
+/// The database is told to make everything durable each time it has written `segment_bytes / SYNC_DIVISOR`
+/// bytes. So old segments of the state log can soon be dropped.
+const SYNC_DIVISOR: u64 = 2;
 
 impl<F: Clone> State<F> {
+    /// Opens the state store, and replays the writes that the state log has not trimmed.
     pub(crate) fn open(parts: StateParts<F>, metrics: Arc<Metrics>) -> Result<Self, NodeError> {
         let StateParts { log: OpenedLog { log, segments }, mut puts, database, .. } = parts;
         let trimmed = log.accepted().trimmed.0;
@@ -169,7 +172,8 @@ impl<F: Clone> State<F> {
             is_syncing: false,
             folded,
             durably_folded: folded,
-            // This number is higher than almost all rounds before the start. The others are soon reached.
+            // The numbers of rounds follow the folded position. So this number is higher than almost all that
+            // were used before this start, and later rounds soon pass the rest.
             garbage: GarbageNotes { tombstone_round: folded.0, ..GarbageNotes::default() },
             waiting_for_flush: BTreeMap::new(),
             database_reads: BTreeMap::new(),
@@ -200,25 +204,26 @@ impl<F: Clone> State<F> {
     }
 
     /// Notes that the node has all of the state from now on.
-    pub(crate) fn set_complete(&mut self) {
+    pub(crate) fn set_has_all_state(&mut self) {
         self.has_all_state = true;
     }
 
     /// Whether the node has all of the state.
-    pub(crate) const fn is_complete(&self) -> bool {
+    pub(crate) const fn has_all_state(&self) -> bool {
         self.has_all_state
     }
 
-    /// Whether copied values may be written now. They leave most of the room to other writes.
+    /// Whether copied values may be written now. A copy may fill only a small part of the overlay, and leaves
+    /// the rest to the writes of engines.
     pub(crate) const fn has_room_to_copy(&self) -> bool {
         self.has_room && self.overlay_bytes < COPY_OVERLAY_MAX_BYTES
     }
 
     /// Notes whether the disk has room for more values.
     pub(crate) fn set_room(&mut self, has_room: bool, lanes: &mut Lanes) {
-        let is_new = has_room && !self.has_room;
+        let has_gained_room = has_room && !self.has_room;
         self.has_room = has_room;
-        if is_new {
+        if has_gained_room {
             self.resume_delayed_writes(lanes);
         }
     }
@@ -281,13 +286,15 @@ impl<F: Clone> State<F> {
         self.writer.add_segment(segment);
     }
 
-    /// Records on disk that everything before is durable.
+    /// Writes a mark to the state log, if it needs one. A mark says on disk that everything before it is
+    /// durable.
     pub(crate) fn mark(&mut self) {
         if self.log.needs_mark() {
             self.log.mark();
         }
     }
 
+    /// Drops the waiting requests and the view of a lane that is down.
     pub(crate) fn lane_down(&mut self, lane: LaneId) {
         self.delayed_writes.retain(|write| write.lane != lane);
         self.delayed_bytes = self.delayed_writes.iter().map(|write| write.message.len()).sum();

@@ -10,20 +10,21 @@ use halfmoon_wire::{Hello, Incarnation, NodeId, Role, SeqNum, StateReply};
 use crate::copy::{CopyStep, PageError, StateCopy};
 use crate::state::Put;
 
-/// Merges views. Each key is taken from as many nodes as a new member would copy it from. So no write is
-/// missing that a quorum has acknowledged. This does no I/O: the owner of the lanes sends the requests.
+/// Merges views. Each key is taken from as many nodes as a new member would copy it from. So the result has
+/// every write that a quorum has acknowledged. This type does no I/O: the owner of the lanes sends the
+/// requests.
 #[derive(Debug)]
 pub struct MergedViews {
     copy: StateCopy,
-    /// The nodes whose views are left.
+    /// The lane of each node whose view can still be read.
     lanes: BTreeMap<NodeId, LaneId>,
     /// How many views each key is taken from.
     needed: usize,
 }
 
 impl MergedViews {
-    /// Merges the views of these nodes, each with its lane. `needed` of them are read at the same time, the
-    /// first ones first.
+    /// Merges the views of these nodes, each with its lane. The first `needed` views are read. The others are
+    /// used only if one of those fails.
     #[must_use]
     pub fn new(views: &[(NodeId, LaneId)], needed: usize, now: Instant) -> Self {
         let nodes = views.iter().map(|(node, _)| *node).collect();
@@ -37,7 +38,8 @@ impl MergedViews {
             match step {
                 CopyStep::Send { lane, message } => return Some((lane, message)),
                 CopyStep::LookUp(node) => {
-                    // The lanes are up already.
+                    // The lanes are up already. So the copy is told at once that the node was dialled, and
+                    // has answered.
                     let lane = self.lanes.get(&node).copied();
                     self.copy.dialled(node, lane, now);
                     if let Some(lane) = lane {
@@ -57,7 +59,7 @@ impl MergedViews {
     /// Passes in the answer to the request with this token. Returns the number of bytes in it.
     ///
     /// # Errors
-    /// The page has an error that no node of this release makes.
+    /// Fails if the page is invalid.
     pub fn answer(
         &mut self,
         lane: LaneId,

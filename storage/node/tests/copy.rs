@@ -134,6 +134,7 @@ fn finish_copy(dir: &Path, nodes: &mut [&mut Node]) {
     });
 }
 
+/// Connects an engine to a node. In the tests, `to_one` is the engine of node 1, and so on.
 fn engine(node: &mut Node) -> Peer {
     Peer::dial(WireRole::Engine, 10, node)
 }
@@ -158,33 +159,33 @@ fn a_new_member_copies_what_either_of_two_members_has() {
         put_value(&mut to_one, &mut one, key, &long);
         put_value(&mut to_two, &mut two, key, &long);
     }
-
     put_binary(&mut to_two, &mut two);
+
     replace_three_by_four(dir.path());
-    let _of_one = Sequencer::open_with(2, &NEW_MEMBERS, &mut one);
-    let _of_two = Sequencer::open_with(2, &NEW_MEMBERS, &mut two);
+    let _sequencer_one = Sequencer::open_with(2, &NEW_MEMBERS, &mut one);
+    let _sequencer_two = Sequencer::open_with(2, &NEW_MEMBERS, &mut two);
     let mut four = Node::open(dir.path(), 4);
-    let _of_four = Sequencer::open_with(2, &NEW_MEMBERS, &mut four);
+    let _sequencer_four = Sequencer::open_with(2, &NEW_MEMBERS, &mut four);
     finish_copy(dir.path(), &mut [&mut one, &mut two, &mut four]);
 
-    let mut asker = engine(&mut four);
+    let mut to_four = engine(&mut four);
     for (key, cursor) in [(1, Some(20)), (2, Some(31)), (3, Some(7)), (4, None)] {
-        assert_eq!(cursor_of(&mut asker, &mut four, key).unwrap(), cursor);
+        assert_eq!(cursor_of(&mut to_four, &mut four, key).unwrap(), cursor);
     }
-    assert_eq!(stored_value(&mut asker, &mut four, 1), Some(vec![]));
-    assert_eq!(stored_value(&mut asker, &mut four, 2), Some(b"short".to_vec()));
-    assert_eq!(stored_value(&mut asker, &mut four, 3).as_ref(), Some(&long));
-    assert_eq!(stored_value(&mut asker, &mut four, 4).as_ref(), Some(&long));
-    assert_eq!(stored_value(&mut asker, &mut four, 5), None);
-    assert_eq!(get_binary(&mut asker, &mut four), binary().1);
+    assert_eq!(stored_value(&mut to_four, &mut four, 1), Some(vec![]));
+    assert_eq!(stored_value(&mut to_four, &mut four, 2), Some(b"short".to_vec()));
+    assert_eq!(stored_value(&mut to_four, &mut four, 3).as_ref(), Some(&long));
+    assert_eq!(stored_value(&mut to_four, &mut four, 4).as_ref(), Some(&long));
+    assert_eq!(stored_value(&mut to_four, &mut four, 5), None);
+    assert_eq!(get_binary(&mut to_four, &mut four), binary().1);
     assert!(four.role.metrics().snapshot().copied_bytes > 4 * long.len() as u64);
 
     // The state was copied. After a restart without any peers, the node still has it.
     drop((one, two, four));
     let mut four = Node::open(dir.path(), 4);
-    let mut asker = engine(&mut four);
-    assert_eq!(cursor_of(&mut asker, &mut four, 1).unwrap(), Some(20));
-    assert_eq!(get_binary(&mut asker, &mut four), binary().1);
+    let mut to_four = engine(&mut four);
+    assert_eq!(cursor_of(&mut to_four, &mut four, 1).unwrap(), Some(20));
+    assert_eq!(get_binary(&mut to_four, &mut four), binary().1);
 }
 
 #[test]
@@ -193,32 +194,33 @@ fn a_new_member_answers_no_reads_before_it_has_copied_the_state_from_two_others(
     let (mut one, mut two) = (Node::open(dir.path(), 1), Node::open(dir.path(), 2));
     let mut to_two = engine(&mut two);
     put_cell(&mut to_two, &mut two, 1, 3);
+
     replace_three_by_four(dir.path());
-    let _of_one = Sequencer::open_with(2, &NEW_MEMBERS, &mut one);
+    let _sequencer_one = Sequencer::open_with(2, &NEW_MEMBERS, &mut one);
     let mut four = Node::open(dir.path(), 4);
-    let _of_four = Sequencer::open_with(2, &NEW_MEMBERS, &mut four);
+    let _sequencer_four = Sequencer::open_with(2, &NEW_MEMBERS, &mut four);
 
     // Node 2 hangs, and has not promised the epoch. So it may still acknowledge writes of the epoch before.
-    let mut asker = engine(&mut four);
+    let mut to_four = engine(&mut four);
     for turn in 0..200 {
         four.turn();
         one.turn();
         if turn % 50 == 0 {
-            let refused = cursor_of(&mut asker, &mut four, 1).unwrap_err();
+            let refused = cursor_of(&mut to_four, &mut four, 1).unwrap_err();
             assert_eq!(refused, "this node still copies the state");
         }
     }
 
     put_cell(&mut to_two, &mut two, 1, 5);
     // The node accepts writes during the copy, both newer and older ones.
-    put_cell(&mut asker, &mut four, 1, 4);
-    put_cell(&mut asker, &mut four, 2, 9);
+    put_cell(&mut to_four, &mut four, 1, 4);
+    put_cell(&mut to_four, &mut four, 2, 9);
     assert!(!is_recorded_in_metadata(dir.path(), 4) && !is_recorded_on_disk(dir.path(), 4));
 
     finish_copy(dir.path(), &mut [&mut one, &mut two, &mut four]);
     assert!(is_recorded_on_disk(dir.path(), 4));
-    assert_eq!(cursor_of(&mut asker, &mut four, 1), Ok(Some(5)));
-    assert_eq!(cursor_of(&mut asker, &mut four, 2), Ok(Some(9)));
+    assert_eq!(cursor_of(&mut to_four, &mut four, 1), Ok(Some(5)));
+    assert_eq!(cursor_of(&mut to_four, &mut four, 2), Ok(Some(9)));
 }
 
 #[test]
@@ -230,18 +232,21 @@ fn if_a_member_is_gone_the_replaced_node_takes_its_place_as_a_source() {
     put_cell(&mut to_three, &mut three, 1, 3);
     put_value(&mut to_two, &mut two, 2, b"on a quorum");
     put_value(&mut to_three, &mut three, 2, b"on a quorum");
-    replace_three_by_four(dir.path());
-    let _of_one = Sequencer::open_with(2, &NEW_MEMBERS, &mut one);
-    drop(two);
-    let mut four = Node::open(dir.path(), 4);
-    let _of_four = Sequencer::open_with(2, &NEW_MEMBERS, &mut four);
-    finish_copy(dir.path(), &mut [&mut one, &mut three, &mut four]);
-    let mut asker = engine(&mut four);
-    assert_eq!(cursor_of(&mut asker, &mut four, 1), Ok(Some(3)));
-    assert_eq!(stored_value(&mut asker, &mut four, 2), Some(b"on a quorum".to_vec()));
 
-    // No sequencer has told node 3 about the epoch, but the new member has. So node 3 accepts no writes any
-    // more that the copy would miss.
+    replace_three_by_four(dir.path());
+    let _sequencer_one = Sequencer::open_with(2, &NEW_MEMBERS, &mut one);
+    drop(two);
+
+    let mut four = Node::open(dir.path(), 4);
+    let _sequencer_four = Sequencer::open_with(2, &NEW_MEMBERS, &mut four);
+    finish_copy(dir.path(), &mut [&mut one, &mut three, &mut four]);
+
+    let mut to_four = engine(&mut four);
+    assert_eq!(cursor_of(&mut to_four, &mut four, 1), Ok(Some(3)));
+    assert_eq!(stored_value(&mut to_four, &mut four, 2), Some(b"on a quorum".to_vec()));
+
+    // No sequencer has told node 3 about the epoch, but the new member has. So node 3 refuses writes of the
+    // old epoch, which the copy would miss.
     to_three.epoch = 1;
     let late_write =
         StateRequest::PutCell { object: object(&[1]), rank: rank(4), at: SeqNum::MAX, value: None };
@@ -257,13 +262,13 @@ fn a_founding_member_has_all_of_the_state_from_the_start() {
     run_until(&mut [&mut one], &mut [], |_, _| {
         dir.path().join("node-1/identity").exists() && is_recorded_on_disk(dir.path(), 1)
     });
-    let mut asker = engine(&mut one);
-    assert_eq!(cursor_of(&mut asker, &mut one, 1), Ok(None));
+    let mut to_one = engine(&mut one);
+    assert_eq!(cursor_of(&mut to_one, &mut one, 1), Ok(None));
 
-    // An engine is no storage node, so it may not copy the state.
-    asker.epoch = 1;
-    asker.send_request(StateRequest::Scan { after: b"", offset: 0 });
-    run_until(&mut [&mut one], &mut [&mut asker], |_, peers| peers[0].is_down);
+    // Only storage nodes may copy the state. An engine that tries is disconnected.
+    to_one.epoch = 1;
+    to_one.send_request(StateRequest::Scan { after: b"", offset: 0 });
+    run_until(&mut [&mut one], &mut [&mut to_one], |_, peers| peers[0].is_down);
 }
 
 /// Something that happens during a copy. Nodes 0 and 1 are the sources, and node 2 is the new member.
@@ -308,10 +313,10 @@ proptest! {
         replace_three_by_four(dir.path());
         let [mut one, mut two] = nodes;
         let [mut to_one, mut to_two] = engines;
-        let _of_one = Sequencer::open_with(2, &NEW_MEMBERS, &mut one);
-        let _of_two = Sequencer::open_with(2, &NEW_MEMBERS, &mut two);
+        let _sequencer_one = Sequencer::open_with(2, &NEW_MEMBERS, &mut one);
+        let _sequencer_two = Sequencer::open_with(2, &NEW_MEMBERS, &mut two);
         let mut four = Node::open(dir.path(), 4);
-        let mut of_four = Sequencer::open_with(2, &NEW_MEMBERS, &mut four);
+        let mut sequencer_four = Sequencer::open_with(2, &NEW_MEMBERS, &mut four);
         let mut to_four = engine(&mut four);
 
         for step in steps {
@@ -331,10 +336,11 @@ proptest! {
                 Step::Restart => {
                     drop(four);
                     four = Node::open(dir.path(), 4);
-                    of_four = Sequencer::open_with(of_four.epoch + 1, &NEW_MEMBERS, &mut four);
+                    let epoch = sequencer_four.epoch + 1;
+                    sequencer_four = Sequencer::open_with(epoch, &NEW_MEMBERS, &mut four);
                     to_four = engine(&mut four);
                     for node in [&mut one, &mut two] {
-                        Sequencer::open_with(of_four.epoch, &NEW_MEMBERS, node);
+                        Sequencer::open_with(epoch, &NEW_MEMBERS, node);
                     }
                 }
             }

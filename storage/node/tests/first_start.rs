@@ -29,8 +29,8 @@ fn first_start() {
     }
 }
 
-/// Runs a first start in a child process. Once a thread of it begins its flush number `flush`, the process is
-/// killed. Returns whether that happened.
+/// Runs a first start in a child process. The process is killed when one of its threads begins flush number
+/// `flush`. Returns whether it was killed.
 fn start_and_kill(dir: &Path, flush: u32) -> bool {
     let flushes = "fsync,fdatasync";
     let inject = format!("inject={flushes}:signal=SIGKILL:when={flush}");
@@ -61,6 +61,7 @@ fn a_node_that_is_killed_at_any_flush_of_its_first_start_comes_back() {
         let dir = tempfile::tempdir().unwrap();
         let was_killed = start_and_kill(dir.path(), flush);
         let mut node = start(dir.path());
+
         let mut peer = Peer::dial(WireRole::Engine, 10, &mut node);
         let (object, id) = (ObjectKey { table: "default/rooms", key: b"1" }, ValueId(1));
         let request = StateRequest::PutValue {
@@ -70,8 +71,9 @@ fn a_node_that_is_killed_at_any_flush_of_its_first_start_comes_back() {
             value: ValueSource::Inline(b"one"),
         };
         peer.request(&mut node, request, |reply| assert_eq!(*reply, StateReply::Done));
+
         if !was_killed {
-            assert!(flush > 5, "a first start flushes more than {flush} times");
+            assert!(flush > 5, "the first start had too few flushes: {}", flush - 1);
             return;
         }
     }

@@ -34,7 +34,7 @@ fn object(key: u8) -> Object {
     Object { table: "ns.t".to_owned(), key: vec![key] }
 }
 
-fn borrow(object: &Object) -> ObjectKey<'_> {
+fn object_key(object: &Object) -> ObjectKey<'_> {
     ObjectKey { table: &object.table, key: &object.key }
 }
 
@@ -45,9 +45,9 @@ fn inline(value: &[u8]) -> Option<Stored> {
 /// The positions that a request for a base names.
 #[derive(Clone, Copy)]
 struct Reader {
-    /// The reader's index has all records from here on.
+    /// The reader's index has all records after this position.
     min_folded: u64,
-    /// The position as of which it reads.
+    /// The position as of which the reader reads.
     cursor: u64,
 }
 
@@ -61,7 +61,7 @@ fn base(peer: &mut Peer, node: &mut Node, key: u8, reader: Reader) -> BaseAnswer
     let object = object(key);
     let (min_folded, cursor) = (SeqNum(reader.min_folded), SeqNum(reader.cursor));
     let request =
-        StateRequest::GetBase { object: borrow(&object), min_folded, cursor, landing: None };
+        StateRequest::GetBase { object: object_key(&object), min_folded, cursor, landing: None };
     peer.request(node, request, |reply| match reply {
         StateReply::Value(Some((seq, Some(ValueSource::Inline(value))))) => {
             BaseAnswer::Value(seq.0, value.to_vec())
@@ -79,14 +79,14 @@ fn put_value(peer: &mut Peer, node: &mut Node, key: u8, id: u128) {
     let object = object(key);
     let (id, value) = (ValueId(id), ValueSource::Inline(b"large"));
     let at = SeqNum::ZERO;
-    let request = StateRequest::PutValue { object: borrow(&object), id, at, value };
+    let request = StateRequest::PutValue { object: object_key(&object), id, at, value };
     peer.request(node, request, |reply| assert_eq!(*reply, StateReply::Done));
 }
 
 fn has_value(peer: &mut Peer, node: &mut Node, key: u8, id: u128) -> bool {
     let object = object(key);
     let id = ValueId(id);
-    let request = StateRequest::GetValue { object: borrow(&object), id, landing: None };
+    let request = StateRequest::GetValue { object: object_key(&object), id, landing: None };
     peer.request(node, request, |reply| matches!(reply, StateReply::Value(Some(_))))
 }
 
@@ -288,7 +288,8 @@ fn a_replaced_binary_is_deleted_unless_it_is_stored_again() {
     deploy(&mut sequencer, old, &[]);
     deploy(&mut sequencer, new, &[old]);
 
-    // An engine stores the old binary again and again. The safe point never passes the last time.
+    // An engine stores the old binary again and again. The safe point never passes the position at which it
+    // was last stored.
     for _ in 0..20 {
         let at = sequencer.end;
         put_binary(&mut peer, &mut node, b"old", at);
@@ -313,18 +314,18 @@ fn a_deleted_object_has_a_base_until_every_member_has_folded_the_deletion() {
     let (mut node, mut sequencer, mut peer) = open_node(dir.path());
     sequencer.write(&object(1), inline(b"old"));
     let deleted = sequencer.write(&object(1), None);
-    let mut base_after_step = |folded_by_all| {
+    let mut base_after_cycle = |folded_by_all| {
         sequencer.report_progress(Progress { folded_by_all, ..Progress::default() });
         let upto = sequencer.end - 1;
         sequencer.wait_until_folded(&mut node, upto);
         base(&mut peer, &mut node, 1, reader_at(upto))
     };
 
-    // Each step begins once the one before has deleted what was due.
+    // Each cycle of garbage collection begins once the one before has deleted what was due.
     for folded_by_all in [0, deleted - 1, deleted - 1, deleted - 1] {
-        assert_eq!(base_after_step(folded_by_all), BaseAnswer::Deleted(deleted));
+        assert_eq!(base_after_cycle(folded_by_all), BaseAnswer::Deleted(deleted));
     }
-    while base_after_step(deleted) != BaseAnswer::None {}
+    while base_after_cycle(deleted) != BaseAnswer::None {}
 }
 
 #[test]
@@ -377,7 +378,7 @@ fn a_tombstone_is_deleted_once_no_older_value_can_come_back() {
         sequencer.wait_until_folded(&mut node, folded);
     }
     let is_accepted = write(&mut peer, &mut node, put(5, late, old_value));
-    assert!(!is_accepted, "a write of that root arrives after its end");
+    assert!(!is_accepted, "a write that arrives after the end of its root is refused");
     assert!(!has_tombstone(&mut peer, &mut node));
 
     // A crash does not bring the old value back, either.
@@ -407,7 +408,7 @@ fn the_disk_space_of_deleted_values_is_freed() {
     for id in 0..count {
         let (id, value) = (ValueId(id.into()), ValueSource::Inline(&long));
         let at = SeqNum::ZERO;
-        let request = StateRequest::PutValue { object: borrow(&object), id, at, value };
+        let request = StateRequest::PutValue { object: object_key(&object), id, at, value };
         peer.request(&mut node, request, |reply| assert_eq!(*reply, StateReply::Done));
     }
 
@@ -426,8 +427,8 @@ fn result(peer: &mut Peer, node: &mut Node, root: u128, min_folded: u64) -> Opti
     let request = StateRequest::GetResult { root, min_folded, landing: None };
     peer.request(node, request, |reply| match reply {
         StateReply::Value(None) => None,
-        StateReply::Value(Some((_, Some(ValueSource::Inline(past))))) => {
-            KeptRoot::decode(past).ok()
+        StateReply::Value(Some((_, Some(ValueSource::Inline(kept))))) => {
+            KeptRoot::decode(kept).ok()
         }
         other => panic!("{other:?}"),
     })
@@ -475,7 +476,7 @@ fn the_result_of_a_root_with_an_idempotency_key_can_be_read_as_long_as_it_is_kep
 }
 
 #[test]
-fn a_long_log_is_folded_in_several_steps_that_are_durable() {
+fn a_long_log_is_folded_in_several_parts_and_each_is_made_durable() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::open(dir.path(), 1);
     let mut sequencer = Sequencer::open(1, &mut node);
@@ -504,7 +505,7 @@ fn a_busy_log_is_folded_before_the_period_is_over() {
     let config = RoleConfig { fold_every, ..config(dir.path(), 1) };
     let mut node = Node::try_open(config, dir.path()).unwrap();
     let mut sequencer = Sequencer::open(1, &mut node);
-    // The first step of a node is due at once.
+    // A node's first cycle of garbage collection is due at once.
     sequencer.write(&object(1), inline(b"first"));
     sequencer.fold_all(&mut node);
 
@@ -641,9 +642,9 @@ fn a_new_member_copies_the_state_while_the_others_fold_and_trim() {
             members.nodes.iter_mut().for_each(Node::turn);
         }
     }
-    assert!(round > 5, "the others have hardly folded during the copy");
+    assert!(round > 5, "the others should fold several rounds during the copy");
 
-    // Nothing is written any more. So what the new member has missed does not come again.
+    // Nothing more is written, so no later write can hide a value that the new member has missed.
     members.fold(3);
     members.check_last_member();
 }

@@ -55,7 +55,7 @@ impl LogContents {
         }
     }
 
-    /// Compares this with the state of a node that has folded the log up to `upto`.
+    /// Compares these contents with the state of a node that has folded the log up to `upto`.
     fn check(&self, node: &mut Node, upto: u64) {
         let mut peer = Peer::dial(WireRole::Engine, 200, node);
         let upto = SeqNum(upto);
@@ -90,8 +90,8 @@ impl LogContents {
         }
         for (root, end) in &self.results {
             let request = StateRequest::GetResult { root: *root, min_folded: upto, landing: None };
-            let past = ask(request).map(|(_, past)| KeptRoot::decode(&past).unwrap());
-            assert_eq!(past.unwrap().end.map(|end| end.result), *end);
+            let kept = ask(request).map(|(_, kept)| KeptRoot::decode(&kept).unwrap());
+            assert_eq!(kept.unwrap().end.map(|end| end.result), *end);
         }
         let (_, deployments) = ask(base(registry::Part::new(0).object())).unwrap();
         assert_eq!(deployments, self.deployments);
@@ -114,6 +114,7 @@ fn the_log_of_the_first_release_is_folded_and_trimmed_whole() {
             "it needs tar and xz",
         );
     }
+
     let data_dir = dir.path().join("storage-1");
     let mut contents = LogContents::default();
     let found = Inspection::open(&data_dir).unwrap();

@@ -85,8 +85,9 @@ fn a_node_with_a_full_disk_makes_room_by_folding_and_trimming() {
     for round in 0..60 {
         do_round(&mut sequencer, &mut node, round);
     }
-    assert!(!reserve.exists(), "the node has not used the reserved room");
+    assert!(!reserve.exists(), "the node should have used the reserved room");
 
+    // Once the disk has room again, the node reserves some of it again.
     std::fs::remove_file(ballast).unwrap();
     while !reserve.exists() {
         do_round(&mut sequencer, &mut node, 0);

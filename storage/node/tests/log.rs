@@ -35,7 +35,7 @@ fn acknowledged_records_are_there_after_the_node_was_killed() {
     let mut sequencer = Sequencer::open(11, &mut node);
     let seqs = sequencer.read_all(&mut node);
     assert_eq!(seqs, (1..=sequencer.end).collect::<Vec<_>>());
-    assert!(node.role.metrics().snapshot().log_reads_disk > 0, "the records were still in memory");
+    assert!(node.role.metrics().snapshot().log_reads_disk > 0, "some records come from the disk");
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_promise_still_holds_after_a_restart() {
     });
     assert_eq!(promised, Epoch(5));
 
-    // The node confirms no tail of epoch 4 either. It only answers the second request.
+    // The node does not confirm that epoch 4 is still current, either. It answers only the second request.
     old.send(&Message::Confirm { epoch: Epoch(4), token: 1 });
     old.send(&Message::Confirm { epoch: Epoch(5), token: 2 });
     let token = old.expect(&mut [&mut node], |message| match message {
@@ -127,12 +127,12 @@ fn a_promise_still_holds_after_a_restart() {
 #[test]
 fn an_empty_node_fetches_records_that_the_sequencer_no_longer_has_from_another_node() {
     let dir = tempfile::tempdir().unwrap();
-    let mut full = Node::open(dir.path(), 1);
-    let mut sequencer = Sequencer::open(1, &mut full);
+    let mut up_to_date = Node::open(dir.path(), 1);
+    let mut sequencer = Sequencer::open(1, &mut up_to_date);
     for _ in 0..30 {
         sequencer.stream(100);
     }
-    sequencer.wait_until_durable(&mut full);
+    sequencer.wait_until_durable(&mut up_to_date);
 
     let mut empty = Node::open(dir.path(), 3);
     let mut second = Sequencer {
@@ -145,7 +145,7 @@ fn an_empty_node_fetches_records_that_the_sequencer_no_longer_has_from_another_n
 
     // The node also asks node 2, which does not exist.
     second.welcome(2901);
-    let from = second.peer.expect(&mut [&mut empty, &mut full], |message| match message {
+    let from = second.peer.expect(&mut [&mut empty, &mut up_to_date], |message| match message {
         Message::Follow { from } => Some(from.0),
         _ => None,
     });
@@ -159,12 +159,12 @@ fn an_empty_node_fetches_records_that_the_sequencer_no_longer_has_from_another_n
 #[test]
 fn missing_records_are_fetched_from_the_members_of_the_current_epoch() {
     let dir = tempfile::tempdir().unwrap();
-    let mut full = Node::open(dir.path(), 1);
-    let mut first = Sequencer::open(1, &mut full);
+    let mut up_to_date = Node::open(dir.path(), 1);
+    let mut first = Sequencer::open(1, &mut up_to_date);
     for _ in 0..10 {
         first.stream(100);
     }
-    first.wait_until_durable(&mut full);
+    first.wait_until_durable(&mut up_to_date);
 
     let mut empty = Node::open(dir.path(), 3);
     let mut second = Sequencer {
@@ -186,14 +186,13 @@ fn missing_records_are_fetched_from_the_members_of_the_current_epoch() {
     assert!(!second.peer.inbox.iter().any(is_follow), "no member has the records");
 
     // Node 1 is a member of the next epoch.
-
-    let mut next = Sequencer::open(2, &mut full);
+    let mut next = Sequencer::open(2, &mut up_to_date);
     next.stream(1);
-    next.wait_until_durable(&mut full);
+    next.wait_until_durable(&mut up_to_date);
     (second.epoch, second.history, second.end) = (2, next.history.clone(), next.end);
     second.members = MEMBERS.to_vec();
     second.welcome(901);
-    let from = second.peer.expect(&mut [&mut empty, &mut full], |message| match message {
+    let from = second.peer.expect(&mut [&mut empty, &mut up_to_date], |message| match message {
         Message::Follow { from } => Some(from.0),
         _ => None,
     });
@@ -339,7 +338,7 @@ fn a_node_refuses_a_directory_that_it_cannot_use() {
 }
 
 #[test]
-fn a_node_refuses_segments_of_an_odd_size() {
+fn a_node_refuses_an_invalid_segment_size() {
     let dir = tempfile::tempdir().unwrap();
     let config = RoleConfig { segment_bytes: 1000, ..config(dir.path(), 1) };
     let error = Node::try_open(config, dir.path()).err().unwrap();
@@ -352,15 +351,15 @@ fn a_peer_that_breaks_the_rules_is_disconnected_and_harms_no_other() {
     let mut node = Node::open(dir.path(), 1);
     let mut sequencer = Sequencer::open(1, &mut node);
 
-    let breaches: [&[u8]; 4] = [
+    let bad_messages: [&[u8]; 4] = [
         b"",
         b"\xffnoise",
         &Message::Seal { epoch: Epoch(9) }.to_bytes(),
         &Message::Tail { token: 1, seq: SeqNum(1) }.to_bytes(),
     ];
-    for breach in breaches {
+    for bad_message in bad_messages {
         let mut engine = Peer::dial(WireRole::Engine, 10, &mut node);
-        engine.endpoint.send(engine.lane, &[breach]).unwrap();
+        engine.endpoint.send(engine.lane, &[bad_message]).unwrap();
         run_until(&mut [&mut node], &mut [&mut engine], |_, peers| peers[0].is_down);
     }
 
@@ -381,12 +380,12 @@ fn a_peer_that_breaks_the_rules_is_disconnected_and_harms_no_other() {
 #[test]
 fn a_node_that_catches_up_closes_the_lanes_that_it_no_longer_needs() {
     let dir = tempfile::tempdir().unwrap();
-    let mut full = Node::open(dir.path(), 1);
-    let mut sequencer = Sequencer::open(1, &mut full);
+    let mut up_to_date = Node::open(dir.path(), 1);
+    let mut sequencer = Sequencer::open(1, &mut up_to_date);
     for _ in 0..60 {
         sequencer.stream(300);
     }
-    sequencer.wait_until_durable(&mut full);
+    sequencer.wait_until_durable(&mut up_to_date);
 
     let mut behind = Node::open(dir.path(), 3);
     let mut second = Sequencer {
@@ -401,14 +400,14 @@ fn a_node_that_catches_up_closes_the_lanes_that_it_no_longer_needs() {
     let mut rounds = 0;
     while from + 100 < second.end {
         second.welcome(from + 1);
-        from = second.peer.expect(&mut [&mut behind, &mut full], |message| match message {
+        from = second.peer.expect(&mut [&mut behind, &mut up_to_date], |message| match message {
             Message::Follow { from } => Some(from.0),
             _ => None,
         });
         rounds += 1;
     }
 
-    let lanes = full.role.endpoint_mut().lanes().count();
+    let lanes = up_to_date.role.endpoint_mut().lanes().count();
     assert!(lanes <= 3, "{lanes} lanes after {rounds} rounds");
 }
 

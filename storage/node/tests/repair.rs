@@ -137,8 +137,8 @@ proptest! {
 
         drop(node);
         let (path, bytes) = journal(dir.path());
-        // Everything up to the last note was flushed. The note is the key `!synced`, 24 bytes, and the end of
-        // the batch.
+        // The journal was flushed up to the end of the last batch with the key `!synced`. After the key come
+        // 24 bytes of value, and 13 bytes that end the batch.
         let key = b"!synced";
         let last_note = bytes.windows(key.len()).rposition(|window| window == key);
         let flushed_len = last_note.map_or(0, |offset| offset + key.len() + 24 + 13);
@@ -159,8 +159,8 @@ proptest! {
     }
 }
 
-/// With so many long values, the embedded database writes some of them to tables.
-const MANY: u16 = 60;
+/// With this many long values, the embedded database moves some of them from memory to its files.
+const MANY_VALUES: u16 = 60;
 
 /// Creates the directories of three members with the same values.
 fn create_members(dir: &Path, count: u16) {
@@ -195,13 +195,13 @@ fn finish_copy(dir: &Path, one: &mut Node, [two, three]: [&mut Node; 2], count: 
 }
 
 #[test]
-fn a_member_with_a_damaged_value_answers_for_all_others_until_it_can_copy_the_state() {
+fn a_member_with_a_damaged_value_serves_its_other_values_until_it_can_copy_the_state() {
     let dir = tempfile::tempdir().unwrap();
-    let count = MANY;
+    let count = MANY_VALUES;
     create_members(dir.path(), count);
-    let largest = |path: &PathBuf| fs::metadata(path).unwrap().len();
+    let file_len = |path: &PathBuf| fs::metadata(path).unwrap().len();
     let store = dir.path().join("node-1/store/keyspaces");
-    let file = files(&store).into_iter().max_by_key(largest).unwrap();
+    let file = files(&store).into_iter().max_by_key(file_len).unwrap();
     // This offset is within one of the first values.
     damage(&file, LONG_BYTES as u64 * 2);
     let damaged = Inspection::open(&dir.path().join("node-1")).unwrap().damaged_files().unwrap();
@@ -217,8 +217,9 @@ fn a_member_with_a_damaged_value_answers_for_all_others_until_it_can_copy_the_st
             Some(long_value(number as u16))
         );
     }
+
     // No other member runs, so the node continues with the damaged store.
-    let _of_one = Sequencer::open(1, &mut one);
+    let _sequencer_one = Sequencer::open(1, &mut one);
     for _ in 0..50 {
         one.turn();
     }
@@ -226,10 +227,9 @@ fn a_member_with_a_damaged_value_answers_for_all_others_until_it_can_copy_the_st
     assert_eq!(get(&mut peer, &mut one, count), Ok(None));
 
     // Once both others run, the node gives up its store, and ends.
-
     let (mut two, mut three) = (Node::open(dir.path(), 2), Node::open(dir.path(), 3));
-    let _of_two = Sequencer::open(1, &mut two);
-    let _of_three = Sequencer::open(1, &mut three);
+    let _sequencer_two = Sequencer::open(1, &mut two);
+    let _sequencer_three = Sequencer::open(1, &mut three);
     run_until(&mut [&mut one, &mut two, &mut three], &mut [], |nodes, _| nodes[0].error.is_some());
     assert!(matches!(one.error, Some(NodeError::StateDamaged { .. })), "{:?}", one.error);
     drop(one);
@@ -240,7 +240,7 @@ fn a_member_with_a_damaged_value_answers_for_all_others_until_it_can_copy_the_st
     assert_eq!(get(&mut peer, &mut one, 0).unwrap_err(), "this node still copies the state");
     drop(one);
     let mut one = Node::open(dir.path(), 1);
-    let _of_one = Sequencer::open(2, &mut one);
+    let _sequencer_one = Sequencer::open(2, &mut one);
     finish_copy(dir.path(), &mut one, [&mut two, &mut three], count);
 }
 
@@ -260,9 +260,9 @@ fn a_member_whose_store_cannot_be_opened_accepts_writes_while_it_copies_the_stat
     assert_eq!(get(&mut peer, &mut one, 0).unwrap_err(), "this node still copies the state");
 
     let (mut two, mut three) = (Node::open(dir.path(), 2), Node::open(dir.path(), 3));
-    let _of_one = Sequencer::open(1, &mut one);
-    let _of_two = Sequencer::open(1, &mut two);
-    let _of_three = Sequencer::open(1, &mut three);
+    let _sequencer_one = Sequencer::open(1, &mut one);
+    let _sequencer_two = Sequencer::open(1, &mut two);
+    let _sequencer_three = Sequencer::open(1, &mut three);
     finish_copy(dir.path(), &mut one, [&mut two, &mut three], count + 1);
 }
 

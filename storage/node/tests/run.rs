@@ -52,7 +52,7 @@ fn a_node_that_has_lost_its_disk_does_not_serve() {
     let error = serve_once(config.clone()).unwrap_err();
     assert!(matches!(error, NodeError::DiskLost { node: NodeId(1), .. }), "{error}");
 
-    // There is another directory, which a node of the same number has filled in another cluster.
+    // The directory is replaced by one that a node with the same number has created in another cluster.
     std::fs::remove_dir_all(&data).unwrap();
     let elsewhere = found_cluster(&dir.path().join("elsewhere"));
     serve_once(Config { meta: elsewhere, ..config.clone() }).unwrap();
@@ -138,11 +138,7 @@ fn a_spare_promises_nothing_and_serves_once_it_is_a_member() {
     })
     .unwrap();
     assert!(has_asked && !has_answer);
-    assert_eq!(
-        disks::find(&*meta, four).unwrap(),
-        None,
-        "the cluster counts on the disk of a spare"
-    );
+    assert_eq!(disks::find(&*meta, four).unwrap(), None, "a spare claims no disk");
 
     // No other process can wait with the same directory.
     let error = serve_once(Config { listen: "127.0.0.1:0".into(), ..config.clone() }).unwrap_err();
@@ -246,7 +242,7 @@ fn a_node_that_is_stopped_no_longer_waits_for_the_writes_of_an_earlier_process()
             move || ended.send(run(config, &stop)).unwrap()
         });
         let early_end = ends.recv_timeout(Duration::from_millis(300));
-        assert!(early_end.is_err(), "the node does not wait: {early_end:?}");
+        assert!(early_end.is_err(), "the node should wait, but has ended: {early_end:?}");
 
         stop.store(true, Ordering::Relaxed);
         ends.recv_timeout(PATIENCE).unwrap().unwrap();
@@ -285,7 +281,7 @@ fn a_running_node_finds_damage_in_its_log_and_stops() {
     while scrubs() < 2 {
         thread::yield_now();
     }
-    assert!(!node.is_finished(), "the node has stopped without any damage");
+    assert!(!node.is_finished(), "the node should run while there is no damage");
 
     let segment = dir.path().join("data/log/0000000000000001.seg");
     let file = File::options().read(true).write(true).open(segment).unwrap();

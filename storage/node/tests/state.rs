@@ -71,7 +71,7 @@ fn get_value(engine: &mut Peer, node: &mut Node, key: &[u8], id: u128) -> Option
     })
 }
 
-/// Connects an engine. Returns also the region into which it may write large values.
+/// Connects an engine. Also returns the number of its staging region, into which it may write large values.
 fn engine(node: &mut Node) -> (Peer, u32) {
     let mut engine = Peer::dial(WireRole::Engine, 10, node);
     let region = engine.expect(&mut [node], |message| match message {
@@ -139,9 +139,9 @@ proptest! {
                 }
                 Step::PutValue { key, id } => {
                     let value = vec![key, u8::try_from(id).unwrap()];
-                    let name = [key];
+                    let key_bytes = [key];
                     let request = StateRequest::PutValue {
-                        object: object(&name),
+                        object: object(&key_bytes),
                         id: ValueId(id),
                         at: SeqNum::ZERO,
                         value: ValueSource::Inline(&value),
@@ -192,7 +192,7 @@ fn a_write_is_neither_answered_nor_read_before_it_is_flushed() {
         node.turn();
         peer.turn();
     }
-    assert!(peer.inbox.is_empty(), "the node answers before the flush");
+    assert!(peer.inbox.is_empty(), "the node must not answer before the flush");
 
     node.disk.control.borrow_mut().holds_completions = false;
     run_until(&mut [&mut node], &mut [&mut peer], |_, peers| peers[0].inbox.len() == 2);
@@ -206,7 +206,7 @@ fn an_older_write_that_is_still_under_way_does_not_hide_a_newer_value() {
     let (mut peer, _) = engine(&mut node);
     put_cell(&mut peer, &mut node, b"k", 5, Some(b"newer"));
 
-    // A node with nothing in memory does not know which of the two is newer.
+    // After a restart, the node cannot tell from its memory that the next write is older than this one.
     drop(node);
     let mut node = Node::open(dir.path(), 1);
     let (mut peer, _) = engine(&mut node);
@@ -397,7 +397,7 @@ fn segments_of_the_state_log_are_dropped_once_the_database_has_their_entries_dur
         let files = fs::read_dir(dir.path().join("node-1/state")).unwrap();
         files.filter(|file| file.as_ref().unwrap().path().is_file()).count()
     };
-    // These were 3.6 MB, in segments of 0.5 MiB.
+    // The cells had 3.6 MB in all, and a segment has 0.5 MiB. So most segments have to be dropped.
     run_until(&mut [&mut node], &mut [&mut peer], |_, _| segments() <= 4);
 
     drop(node);
@@ -465,7 +465,7 @@ fn a_request_with_a_landing_that_was_not_exposed_closes_only_its_own_lane() {
 }
 
 #[test]
-fn every_write_to_the_disk_has_to_be_flushed() {
+fn every_write_to_the_disk_is_flushed() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::open(dir.path(), 1);
     let mut sequencer = Sequencer::open(1, &mut node);

@@ -44,7 +44,7 @@ pub struct DiskControl {
     /// Operations are carried out, but do not complete.
     pub holds_completions: bool,
     pub writes: usize,
-    /// The writes that had to be flushed.
+    /// The number of writes that asked for a flush.
     pub durable_writes: usize,
     pub written_bytes: usize,
     pub read_bytes: usize,
@@ -191,7 +191,8 @@ pub struct Peer {
     /// The messages that the test has not looked at yet.
     pub inbox: VecDeque<Vec<u8>>,
     last_token: u64,
-    /// The epoch in the peer's requests for the state. By default it is so high that no other epoch ends it.
+    /// The epoch in the peer's requests for the state. The default is so high that no request is refused as
+    /// outdated.
     pub epoch: u64,
 }
 
@@ -249,12 +250,12 @@ impl Peer {
         found.unwrap()
     }
 
-    /// Lets the node write to a word in this peer's memory. Returns also the number of the region.
+    /// Lets the node write to a word in this peer's memory. Returns the memory, and the number of its region.
     pub fn expose_word(&mut self) -> (Arc<HeapMemory>, u32) {
         self.expose(8)
     }
 
-    /// Lets the node write to some of this peer's memory. Returns also the number of the region.
+    /// Lets the node write to some of this peer's memory. Returns the memory, and the number of its region.
     pub fn expose(&mut self, bytes: usize) -> (Arc<HeapMemory>, u32) {
         let memory = Arc::new(HeapMemory::new(bytes));
         let RegionId(region) =
@@ -454,8 +455,8 @@ impl Sequencer {
         });
     }
 
-    /// Welcomes the node to a log from whose beginning nothing is trimmed. `window_start` is the oldest
-    /// position that the sequencer can send.
+    /// Welcomes the node to this epoch, with a log that is not trimmed. `window_start` is the oldest position
+    /// that the sequencer can send.
     pub fn welcome(&mut self, window_start: u64) {
         self.welcome_after(0, window_start);
     }
@@ -534,7 +535,7 @@ pub fn read_watermark(memory: &HeapMemory) -> u64 {
     u64::from_le(memory.words()[0].load(Ordering::Acquire))
 }
 
-/// Plants each bug, and runs the test beside it, which has to fail then.
+/// Plants each bug in turn, and checks that the test which is paired with it fails.
 pub fn assert_bugs_are_found(bugs: &[(broken::Broken, fn())]) {
     for (bug, test) in bugs {
         broken::set(Some(*bug));

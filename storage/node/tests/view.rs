@@ -111,7 +111,7 @@ fn a_view_has_what_was_accepted_before_it_and_nothing_later() {
     assert_eq!(read_view(&mut backup, &mut node), expected);
     send_put(&mut engine, 1, 9, end);
     wait_for_answer(&mut engine, &mut node);
-    assert_eq!(read_view(&mut backup, &mut node), expected, "the view has changed");
+    assert_eq!(read_view(&mut backup, &mut node), expected, "the view must not change");
 }
 
 #[test]

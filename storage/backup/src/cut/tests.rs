@@ -33,13 +33,14 @@ struct Node {
     flushed: u64,
     /// The writes that the node has, as indexes of [`World::writes`].
     writes: BTreeSet<usize>,
-    /// No writer of these writes had seen more of the log than this.
+    /// The highest position of the log that the writer of any of these writes had seen.
     latest: u64,
-    /// If the node was asked for a view: how much of the log it has to have first.
+    /// Set once the node is asked for a view. The node takes the view when its log reaches this position.
     view_from: Option<u64>,
     view: Option<TakenView>,
 }
 
+/// A view that a node has taken.
 #[derive(Clone)]
 struct TakenView {
     /// What the node reports.
@@ -48,6 +49,7 @@ struct TakenView {
     writes: BTreeSet<usize>,
 }
 
+/// The whole model: the storage nodes, the log, and all writes so far.
 struct World {
     random: Random,
     nodes: Vec<Node>,
@@ -93,7 +95,7 @@ impl World {
         self.acknowledge_writes();
     }
 
-    /// A turn of a node: it accepts some records, and then takes a view if it has to.
+    /// Runs one turn of a node: it accepts some records, and then takes its view if that is due.
     fn accept_records(&mut self, node: usize) {
         let last = self.log.len() as u64 - 1;
         let more = self.random.below(4) as u64;
@@ -104,13 +106,13 @@ impl World {
         }
     }
 
-    /// A writer that has seen some of the log makes a write.
+    /// Begins a write. Its writer has seen a random part of the committed log.
     fn begin_write(&mut self) {
         let seen = self.random.below(usize::try_from(self.committed()).unwrap() + 1);
         self.writes.push(seen as u64);
     }
 
-    /// Any of the writes arrives at a node.
+    /// Delivers a random write to a node.
     fn deliver_write(&mut self, node: usize) {
         if self.writes.is_empty() {
             return;
@@ -170,7 +172,7 @@ fn view(epoch: u64, latest: u64, end: u64) -> StateView {
     }
 }
 
-/// Runs one seed. Checks that there is a cut, and that it is right.
+/// Runs one seed. Checks that there is a cut, and that it keeps the rules K1 and K2 in `cut.rs`.
 fn run(seed: u64) {
     let mut world = World::new(seed);
     for _ in 0..world.random.below(60) {
@@ -188,7 +190,8 @@ fn run(seed: u64) {
         let has_it = |index: &&usize| taken[**index].writes.contains(&write);
         let holders = cut.views.iter().filter(has_it).count();
 
-        // A backup merges `needed` of the views, whichever they are. So fewer than that may lack the write.
+        // A backup merges any `needed` of the views. So it is sure to have the write only if fewer than
+        // `needed` views lack it.
         let is_in_backup = cut.views.len() - holders < needed;
         assert!(write >= first_unneeded || is_in_backup, "write {write} is missing: {cut:?}");
 

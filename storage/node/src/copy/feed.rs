@@ -1,4 +1,5 @@
-//! What one source of a copy has sent, and is not merged yet.
+//! Buffers the pages that one source of a copy has sent, until they are merged with those of the other
+//! sources.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -49,7 +50,7 @@ struct PartialValue {
 }
 
 impl Feed {
-    /// Begins after a key.
+    /// Creates an empty feed, which asks for the keys after `key`.
     pub(super) fn after(key: Arc<[u8]>) -> Self {
         Self {
             pairs: VecDeque::new(),
@@ -99,7 +100,7 @@ impl Feed {
         Ok(bytes)
     }
 
-    /// The position up to which the log is folded into everything that is not merged yet.
+    /// The position up to which the source had folded the log, at least, when it read the buffered values.
     pub(super) const fn folded(&self) -> SeqNum {
         self.folded
     }
@@ -119,7 +120,7 @@ impl Feed {
         self.pairs.front()
     }
 
-    /// Takes the next value, if it is that of this key.
+    /// Takes the next value, if it belongs to this key.
     pub(super) fn take_value(&mut self, key: &[u8]) -> Option<Arc<[u8]>> {
         self.front().filter(|(next, _)| **next == *key)?;
         let (key, value) = self.pairs.pop_front()?;

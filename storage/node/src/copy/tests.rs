@@ -45,7 +45,7 @@ impl TestSource {
         let mut value = cell_head(rank, true);
         value.resize(value.len() + cursor as usize * 7 % 90, key);
         let key = cell_key(key);
-        // A newer cell is also the greater text here, because all cursors are below 256.
+        // Comparing the bytes compares the cursors here, because all cursors are below 256.
         if self.stored.get(&key).is_none_or(|known| *known < value) {
             self.stored.insert(key, value);
         }
@@ -365,7 +365,7 @@ fn a_replaced_node_is_asked_once_a_member_is_gone_and_stays_a_source_in_later_ep
 }
 
 #[test]
-fn the_readable_part_of_the_own_store_takes_the_place_of_a_member_that_has_lost_something_else() {
+fn the_old_store_of_the_node_replaces_a_source_that_is_damaged_too() {
     let mut fixture = Fixture::new(&[1, 2]);
     fixture.copy = StateCopy::repair(OWN).with_own_store();
     fixture.copy.enter_epoch(Epoch(2), &[NodeId(1), NodeId(2), OWN], fixture.now);
@@ -385,7 +385,7 @@ fn the_readable_part_of_the_own_store_takes_the_place_of_a_member_that_has_lost_
 }
 
 #[test]
-fn the_log_is_folded_as_far_as_the_source_that_had_folded_more_at_the_beginning() {
+fn the_copy_counts_as_folded_only_as_far_as_the_furthest_source_was_at_its_first_page() {
     let mut fixture = Fixture::new(&[1, 2]);
     for (node, folded) in [(1, 10), (2, 20)] {
         for key in 0..20 {
@@ -407,7 +407,7 @@ fn the_log_is_folded_as_far_as_the_source_that_had_folded_more_at_the_beginning(
 }
 
 #[test]
-fn a_node_that_answers_in_the_place_of_another_is_no_source() {
+fn a_peer_that_is_not_the_dialled_node_is_refused_as_a_source() {
     let mut copy = StateCopy::new(OWN, vec![]);
     let now = Instant::now();
     copy.enter_epoch(Epoch(2), &[NodeId(1), NodeId(2), OWN], now);
@@ -430,7 +430,7 @@ fn no_source_is_asked_in_an_epoch_in_which_the_node_is_not_a_member() {
 }
 
 #[test]
-fn a_page_that_no_storage_node_sends_is_refused() {
+fn an_invalid_page_is_refused() {
     let cell = |key: u8| {
         let mut source = TestSource::default();
         source.put_cell(key, 9);

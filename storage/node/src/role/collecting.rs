@@ -4,23 +4,22 @@
 //! A record, a base or a kept result *names* a stored value if it has the value's id. A value that nothing
 //! names is *unnamed*.
 //!
-//! The node works in *steps*, which have nothing to do with the steps of functions. A step folds the log up
-//! to the newest safe point, then deletes what is due, and then searches a few stored values for unnamed
-//! ones. Unnamed values and tombstones cannot be deleted at once. They are deleted in *rounds*, which last
-//! for several steps (G4, G5).
+//! The node works in *cycles*. A cycle folds the log up to the newest safe point, then deletes what is due,
+//! and then searches a few stored values for unnamed ones. Unnamed values and tombstones cannot be deleted at
+//! once. They are deleted in *rounds*, which last for several cycles (G4, G5).
 //!
 //! - G1. Records before the newest committed safe point are folded, because no reader has a cursor there any
 //!   more. A node folds only as far as its log is durable, and equals the log of the epoch.
 //! - G2. The node reports to the sequencer only the folds that are durable.
-//! - G3. The log is trimmed as far as its own records allow, and never beyond what is durably folded here.
+//! - G3. Records of safe points also say where the log may begin. The log is trimmed up to there, but never
+//!   beyond what is durably folded here.
 //! - G4. An unnamed value is deleted once no record can name it any more. Its round waits for two things:
 //!   - The safe point passes every position at which a root may have stored the value. After that, such a
 //!     root appends nothing more.
 //!   - Everything up to there is folded. If the value is still unnamed then, it stays so.
 //!
 //!   A value that is stored again in the meantime waits for the next round. Binaries of functions are deleted
-//!   in the same way, because a deployment is appended as if by a root that began where the binary was
-//!   stored.
+//!   in the same way. A deployment counts as a root that began at the position where its binary was stored.
 //! - G5. The tombstone of a cell is deleted once no older value can come back. Its round waits for four
 //!   things:
 //!   - An engine says that every member has the tombstone, or something newer.
@@ -31,12 +30,12 @@
 //!   - The state log has trimmed the writes that this node accepted until then. So they are in the embedded
 //!     database, and are not replayed after a crash.
 //!
-//! A step is due after a period (`fold_every`), after [`FOLD_AFTER_BYTES`] of log, or if the disk is full. So
-//! an object that is written often reaches the state store only once per step. Within a step, the embedded
-//! database rests after each task for as long as the task took. If the next step is due already, the log may
-//! grow faster than it is folded, so the database stops resting. After a few tasks, the changes are made
-//! durable. So the beginning of a long log is trimmed while its end is still being folded, and a crash costs
-//! little.
+//! A cycle is due after a period (`fold_every`), after [`FOLD_AFTER_BYTES`] of log, or if the disk is full.
+//! So an object that is written often reaches the state store only once per cycle. Within a cycle, the node
+//! pauses after each task of the embedded database, for as long as the task took. If the next cycle is due
+//! already, the log may grow faster than it is folded, so the node stops pausing. After a few tasks, the
+//! changes are made durable. So the beginning of a long log is trimmed while its end is still being folded,
+//! and a crash costs little.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -60,7 +59,7 @@ use crate::reads::{FoldAnswer, ReadRequest, Requester};
 pub(super) struct Collecting {
     /// The committed position, as the sequencer of this epoch has reported it; 0 if it has not.
     committed: SeqNum,
-    /// The position after which the log begins, as its own records say.
+    /// The position up to which the log may be trimmed, according to the records of safe points (G3).
     log_start: SeqNum,
     /// The position up to which every member has folded the log. It never falls.
     folded_by_all: SeqNum,
@@ -69,16 +68,16 @@ pub(super) struct Collecting {
     last_folded_by_all: SeqNum,
     /// The position up to which this node has folded the log, as it last told the sequencer.
     reported_folded: Option<SeqNum>,
-    step: Step,
-    /// When the last step began.
-    step_began: Option<Instant>,
+    cycle: Cycle,
+    /// When the last cycle began.
+    cycle_began: Option<Instant>,
     /// The bytes that were written to the log since then.
     written_bytes: u64,
     /// When the embedded database got the task that it works on.
     task_began: Option<Instant>,
-    /// The time until which the embedded database rests.
-    rests_until: Option<Instant>,
-    /// Where the next deletion of due items begins.
+    /// The end of the pause after the last task.
+    paused_until: Option<Instant>,
+    /// Where the ranges of the next [`Delete`] task begin.
     next_ranges: RangeEnds,
     /// The latest time in the folded records, in ns since 1970.
     latest_ns: u64,
@@ -87,14 +86,14 @@ pub(super) struct Collecting {
     /// The end of the log, according to the last *welcome*: the message in which a sequencer describes its
     /// log. `None` before the first one.
     tail: Option<SeqNum>,
-    /// The last binary or stored value that was checked for a name.
+    /// The last binary or stored value that the search for unnamed ones (the *sweep*) has checked.
     last_swept: Key,
 }
 
-/// One step of garbage collection.
+/// One cycle of garbage collection.
 #[derive(Default)]
-struct Step {
-    /// The position up to which this step folds.
+struct Cycle {
+    /// The position up to which this cycle folds.
     goal: SeqNum,
     /// The records that are folded next.
     records: Vec<u8>,
@@ -106,7 +105,7 @@ struct Step {
     unsynced_folds: usize,
     /// Whether due items are still to be deleted.
     must_delete: bool,
-    /// Whether some stored values are still to be checked for a name.
+    /// Whether the search for unnamed values is still to be continued in this cycle.
     must_sweep: bool,
 }
 
@@ -128,11 +127,12 @@ struct ValueRound {
 struct TombstoneRound {
     /// The number of this round. Tombstones of earlier rounds are deleted with it.
     number: u64,
-    /// The position up to which this node had folded the log when the round began. If a report of the
-    /// sequencer says that all members have folded more, it was made after the round began. Only such a
-    /// report sets `committed`.
+    /// The position up to which this node had folded the log when the round began. A report of the sequencer
+    /// in which all members have folded further must be newer than the round. Only such a report sets
+    /// `committed`.
     folded_at_begin: SeqNum,
-    /// Everything that was committed when the round began is before this position, or at it.
+    /// A position at or after everything that was committed when the round began. `None` until the sequencer
+    /// has reported one.
     committed: Option<SeqNum>,
     /// Set once the safe point has passed `committed`. The record of that safe point is at or before this
     /// position.
@@ -150,11 +150,11 @@ impl Collecting {
             folded_by_all: SeqNum::ZERO,
             last_folded_by_all: SeqNum::ZERO,
             reported_folded: None,
-            step: Step::default(),
-            step_began: None,
+            cycle: Cycle::default(),
+            cycle_began: None,
             written_bytes: 0,
             task_began: None,
-            rests_until: None,
+            paused_until: None,
             next_ranges: RangeEnds::default(),
             latest_ns: 0,
             value_round: None,
@@ -217,18 +217,18 @@ impl Collecting {
         self.written_bytes += bytes;
     }
 
-    /// Whether it is time for the next step.
-    fn is_step_due(&self, every: Duration, now: Instant) -> bool {
+    /// Whether it is time for the next cycle.
+    fn is_cycle_due(&self, every: Duration, now: Instant) -> bool {
         self.written_bytes >= FOLD_AFTER_BYTES
-            || self.step_began.is_none_or(|began| now.saturating_duration_since(began) >= every)
+            || self.cycle_began.is_none_or(|began| now.saturating_duration_since(began) >= every)
     }
 
     /// Adds records that were read from disk.
     fn add_records(&mut self, records: &[u8]) {
         for record in Records::new(records).flatten() {
-            if record.seq() == self.step.read_upto.next() && record.seq() <= self.step.goal {
-                self.step.records.extend_from_slice(record.bytes());
-                self.step.read_upto = record.seq();
+            if record.seq() == self.cycle.read_upto.next() && record.seq() <= self.cycle.goal {
+                self.cycle.records.extend_from_slice(record.bytes());
+                self.cycle.read_upto = record.seq();
             }
         }
     }
@@ -277,7 +277,8 @@ impl Collecting {
         }
     }
 
-    /// Notes that nothing is due any more before these ends. Ends the rounds whose items are deleted.
+    /// Notes that everything up to the ends of these ranges is deleted. Ends the rounds whose items are
+    /// deleted.
     fn finish_deletion(&mut self, ends: RangeEnds) {
         if ends.unnamed > self.next_ranges.unnamed {
             self.value_round = None;
@@ -294,22 +295,22 @@ impl<D: Disk> Core<D> {
     pub(super) fn collect_garbage(&mut self) -> bool {
         self.handle_task_result();
         self.report_folded();
-        if !self.state.is_complete() || self.check_lost_log() {
+        if !self.state.has_all_state() || self.check_lost_log() {
             return false;
         }
         self.replica.log_mut().note_folded(self.state.folded());
-        self.look_at_safe_point();
+        self.follow_safe_point();
         self.trim();
 
-        let rests = self.collecting.rests_until.is_some_and(|until| self.now < until);
-        let is_late = self.collecting.is_step_due(self.config.fold_every, self.now);
-        let must_rest = rests && !is_late && !self.is_in_a_hurry();
-        if must_rest || !self.state.can_run_task() {
+        let is_paused = self.collecting.paused_until.is_some_and(|until| self.now < until);
+        let is_late = self.collecting.is_cycle_due(self.config.fold_every, self.now);
+        let must_pause = is_paused && !is_late && !self.must_make_room();
+        if must_pause || !self.state.can_run_task() {
             return false;
         }
 
         let folded = self.state.folded();
-        if folded < self.collecting.step.goal {
+        if folded < self.collecting.cycle.goal {
             return self.fold();
         }
         if folded > self.state.durably_folded() {
@@ -317,12 +318,12 @@ impl<D: Disk> Core<D> {
             return false;
         }
 
-        if self.collecting.step.must_delete {
+        if self.collecting.cycle.must_delete {
             let (stored, last_trimmed) =
                 (self.state.stored_since_round(), self.state.last_trimmed());
             let delete = self.collecting.delete_task(folded, stored, last_trimmed);
             self.begin_task(Task::Delete(delete));
-        } else if self.collecting.step.must_sweep {
+        } else if self.collecting.cycle.must_sweep {
             let after = self.collecting.last_swept.clone();
             self.begin_task(Task::Sweep(Sweep { after, count: SWEEP_VALUES, folded }));
         }
@@ -330,7 +331,7 @@ impl<D: Disk> Core<D> {
     }
 
     /// Whether garbage collection continues without pauses, because it has to make room on the disk.
-    fn is_in_a_hurry(&self) -> bool {
+    fn must_make_room(&self) -> bool {
         self.room.error().is_some()
     }
 
@@ -340,8 +341,8 @@ impl<D: Disk> Core<D> {
         self.state.run_task(task);
     }
 
-    /// Asks the sequencer for another welcome, with the current end of the log, once all of the state was
-    /// copied.
+    /// Asks the sequencer for another welcome, which has the current end of the log. The node needs that once
+    /// it has copied all of the state. To ask, it answers the epoch's seal again.
     pub(super) fn request_tail(&mut self) {
         self.collecting.note_copied();
         if let Some((lane, epoch)) = self.sequencer.zip(self.replica.epoch()) {
@@ -349,9 +350,9 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// Returns whether the state store lacks records that the log no longer has, because it was trimmed or
-    /// cut before this node had folded them. If so, this notes the damage, and the state is copied from other
-    /// members.
+    /// Returns whether the state store lacks records that the log no longer has, because the log was trimmed
+    /// or cut before this node had folded them. If so, this notes the damage, and the state is copied from
+    /// other members.
     fn check_lost_log(&mut self) -> bool {
         let (log, folded) = (self.replica.log().accepted(), self.state.folded());
         let (start, end) = (log.trimmed, log.end);
@@ -362,8 +363,8 @@ impl<D: Disk> Core<D> {
         is_lost
     }
 
-    /// Finds the newest committed safe point, continues the rounds, and begins a step if one is due.
-    fn look_at_safe_point(&mut self) {
+    /// Finds the newest committed safe point, continues the rounds, and begins a cycle if one is due.
+    fn follow_safe_point(&mut self) {
         let Some((_, watermark)) = self.replica.watermark() else { return };
         let log = self.replica.log();
         let committed = self.collecting.committed.min(watermark).min(log.durable().end);
@@ -373,12 +374,12 @@ impl<D: Disk> Core<D> {
 
         let goal = if broken!(FoldedPastSafePoint) { committed } else { found.safe_point.prev() };
         let folded = self.state.folded();
-        let step = &self.collecting.step;
-        let is_step_over = folded >= step.goal && !step.must_delete && !step.must_sweep;
+        let cycle = &self.collecting.cycle;
+        let is_cycle_over = folded >= cycle.goal && !cycle.must_delete && !cycle.must_sweep;
         let is_due =
-            self.is_in_a_hurry() || self.collecting.is_step_due(self.config.fold_every, self.now);
-        if is_step_over && goal > folded && is_due {
-            self.begin_step(goal);
+            self.must_make_room() || self.collecting.is_cycle_due(self.config.fold_every, self.now);
+        if is_cycle_over && goal > folded && is_due {
+            self.begin_cycle(goal);
         }
     }
 
@@ -401,17 +402,17 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// Begins a step that folds the log up to `goal`. Also begins the rounds that are not under way.
-    fn begin_step(&mut self, goal: SeqNum) {
+    /// Begins a cycle that folds the log up to `goal`. Also begins the rounds that are not under way.
+    fn begin_cycle(&mut self, goal: SeqNum) {
         let folded = self.state.folded();
-        self.collecting.step_began = Some(self.now);
+        self.collecting.cycle_began = Some(self.now);
         self.collecting.written_bytes = 0;
-        self.collecting.step = Step {
+        self.collecting.cycle = Cycle {
             goal,
             read_upto: folded,
             must_delete: true,
             must_sweep: true,
-            ..Step::default()
+            ..Cycle::default()
         };
 
         self.begin_value_round(folded);
@@ -441,16 +442,16 @@ impl<D: Disk> Core<D> {
 
     /// Folds the next records, or reads them first. Returns whether there is more to do without waiting.
     fn fold(&mut self) -> bool {
-        let step = &mut self.collecting.step;
-        let is_full = step.records.len() >= FOLD_PIECE_BYTES;
-        if step.read_upto == step.goal || (is_full && !step.is_reading) {
+        let cycle = &mut self.collecting.cycle;
+        let is_full = cycle.records.len() >= FOLD_PIECE_BYTES;
+        if cycle.read_upto == cycle.goal || (is_full && !cycle.is_reading) {
             self.fold_records();
             return false;
         }
 
-        if step.is_reading {
+        if cycle.is_reading {
             let Some(answer) = self.reads.take_fold_answer() else { return false };
-            step.is_reading = false;
+            cycle.is_reading = false;
             // After a refusal, the node asks again in a later turn.
             let FoldAnswer::Records(records) = answer else { return false };
             self.collecting.add_records(&records);
@@ -458,15 +459,15 @@ impl<D: Disk> Core<D> {
         }
 
         // Most records are still in memory.
-        let (from, max_bytes) = (step.read_upto.next(), step.records.len() + FOLD_TURN_BYTES);
+        let (from, max_bytes) = (cycle.read_upto.next(), cycle.records.len() + FOLD_TURN_BYTES);
         let log = self.replica.log();
-        if let Some(last) = log.read_tail(from, step.goal, max_bytes, &mut step.records) {
-            step.read_upto = last;
+        if let Some(last) = log.read_tail(from, cycle.goal, max_bytes, &mut cycle.records) {
+            cycle.read_upto = last;
             return true;
         }
 
         let Some(epoch) = self.replica.epoch() else { return false };
-        step.is_reading = true;
+        cycle.is_reading = true;
         let request = ReadRequest {
             requester: Requester::Fold,
             epoch,
@@ -480,12 +481,12 @@ impl<D: Disk> Core<D> {
 
     /// Gives the records that were read to the embedded database, which folds them.
     fn fold_records(&mut self) {
-        let step = &mut self.collecting.step;
-        let (records, upto) = (std::mem::take(&mut step.records), step.read_upto);
-        step.unsynced_folds += 1;
-        let must_sync = step.unsynced_folds == FOLD_SYNC_PIECES;
+        let cycle = &mut self.collecting.cycle;
+        let (records, upto) = (std::mem::take(&mut cycle.records), cycle.read_upto);
+        cycle.unsynced_folds += 1;
+        let must_sync = cycle.unsynced_folds == FOLD_SYNC_PIECES;
         if must_sync {
-            step.unsynced_folds = 0;
+            cycle.unsynced_folds = 0;
         }
 
         let keep_results_ns = self.config.keep_results.as_nanos();
@@ -502,7 +503,7 @@ impl<D: Disk> Core<D> {
         let (now, collecting) = (self.now, &mut self.collecting);
         let duration =
             collecting.task_began.take().map(|began| now.saturating_duration_since(began));
-        collecting.rests_until = duration.map(|duration| now + duration);
+        collecting.paused_until = duration.map(|duration| now + duration);
 
         match result {
             TaskResult::Folded { latest_ns, first_expiry_ns, .. } => {
@@ -519,13 +520,13 @@ impl<D: Disk> Core<D> {
                         "binaries that no function has any more are deleted");
                 }
 
-                collecting.step.must_delete = has_more;
+                collecting.cycle.must_delete = has_more;
                 if !has_more {
                     collecting.finish_deletion(ends);
                 }
             }
             TaskResult::Swept { last } => {
-                collecting.step.must_sweep = false;
+                collecting.cycle.must_sweep = false;
                 collecting.last_swept = last.unwrap_or_else(|| {
                     // The search begins again. It leaves out binaries if none were stored in the meantime.
                     let with_binaries = self.state.take_new_binaries();
@@ -538,8 +539,8 @@ impl<D: Disk> Core<D> {
     /// Tells the sequencer how far this node has folded, if that has changed. A sequencer that reports no
     /// progress itself does not collect garbage, so it is not told.
     fn report_folded(&mut self) {
-        let is_complete = self.state.is_complete();
-        let folded = if is_complete { self.state.durably_folded() } else { SeqNum::ZERO };
+        let has_all_state = self.state.has_all_state();
+        let folded = if has_all_state { self.state.durably_folded() } else { SeqNum::ZERO };
         set(&self.metrics.folded, folded.0);
         let Some((lane, epoch)) = self.sequencer.zip(self.replica.epoch()) else { return };
         let collecting = &mut self.collecting;

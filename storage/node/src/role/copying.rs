@@ -1,9 +1,9 @@
 //! Copies the state to this node, if the node is a new member, or has lost some of the state. The module
-//! `copy` decides what to ask of which node, and merges the answers. This one sends, writes, and records when
-//! the copy is complete.
+//! `copy` decides what to ask of which node, and merges the answers. This module sends the requests, writes
+//! the merged values, and records that the copy is complete.
 //!
 //! A member that finds a damaged value still answers reads of all other values. It gives up its own store
-//! only once enough other members are up to copy all of the state.
+//! only once enough other members can send it all of the state.
 
 use std::time::Instant;
 
@@ -26,7 +26,7 @@ pub(super) struct Copying {
     record: Option<StateRecord>,
     /// The bytes that were received.
     received_bytes: u64,
-    /// The last entry of the state log with something of the copy.
+    /// The last entry of the state log that holds a copied value.
     last_entry: u64,
     /// The position up to which the log is folded into the copy.
     folded: SeqNum,
@@ -46,8 +46,8 @@ struct StateRecord {
     replaced: Vec<NodeId>,
 }
 
-/// How far the node is with having all of the state. A new member goes from `Unknown` to `Complete`. A member
-/// with damage begins at `Seek`, and restarts after `GiveUp`.
+/// The stages on the way to having all of the state. A new member goes from `Unknown` to `Complete`. A member
+/// with damage begins at `Probe`, and restarts after `GiveUp`.
 enum Stage {
     /// The node does not know yet whether it has to copy the state.
     Unknown,
@@ -58,17 +58,18 @@ enum Stage {
     Flush,
     /// The helper is recording that the node has all of the state.
     Record,
-    /// The metadata store could not record that. The helper is asked again at this time.
+    /// The metadata store could not record that the node has all of the state. The helper is asked again at
+    /// this time.
     RecordAgain(Instant),
     /// The node has all of the state, and this is recorded.
     Complete,
     /// Some of the state does not read back. Other members are asked for theirs, to see whether enough of
     /// them can send it.
-    Seek(Box<StateCopy>),
-    /// Enough members can. The helper is recording that this node gives up its own store.
+    Probe(Box<StateCopy>),
+    /// Enough members can send their state. The helper is recording that this node gives up its own store.
     GiveUp,
-    /// Too few members can. They are asked again at this time.
-    SeekAgain(Instant),
+    /// Too few members can send their state. They are asked again at this time.
+    ProbeAgain(Instant),
 }
 
 impl Copying {
@@ -91,9 +92,9 @@ impl Copying {
         self.record = Some(StateRecord { is_here, replaced });
     }
 
-    /// The copy for which other nodes are asked, if there is one.
+    /// The copy that is asking other nodes for their state, if there is one. It may only be a probe.
     pub(super) fn under_way(&mut self) -> Option<&mut StateCopy> {
-        if let Stage::Copy(copy) | Stage::Seek(copy) = &mut self.stage { Some(copy) } else { None }
+        if let Stage::Copy(copy) | Stage::Probe(copy) = &mut self.stage { Some(copy) } else { None }
     }
 
     const fn is_copying(&self) -> bool {
@@ -110,11 +111,11 @@ impl Copying {
 }
 
 impl<D: Disk> Core<D> {
-    /// Acts on what the metadata store says about this node's state, once the directory says that both logs
-    /// have begun.
+    /// Begins a copy if the node needs one, according to its directory and the metadata store. Does nothing
+    /// before both logs have their first batches on disk.
     pub(super) fn begin_copy(&mut self) -> Result<(), NodeError> {
         let record = self.copying.record.take_if(|_| self.has_recorded_logs);
-        let Some(StateRecord { is_here: is_recorded, replaced }) = record else { return Ok(()) };
+        let Some(StateRecord { is_here: is_in_metadata, replaced }) = record else { return Ok(()) };
 
         if let Some(LostState { old_database }) = &self.copying.lost_state {
             if !self.copying.is_copying() {
@@ -129,13 +130,13 @@ impl<D: Disk> Core<D> {
             return Ok(());
         }
 
-        let is_here = matches!(self.copying.stage, Stage::Complete);
-        match (is_here, is_recorded) {
-            (true, true) => self.state.set_complete(),
+        let is_in_directory = matches!(self.copying.stage, Stage::Complete);
+        match (is_in_directory, is_in_metadata) {
+            (true, true) => self.state.set_has_all_state(),
             // The node has had all of the state from the start, or the end of the copy was not recorded in
             // both places.
             (true, false) | (false, true) => {
-                self.state.set_complete();
+                self.state.set_has_all_state();
                 self.copying.stage = Stage::Record;
                 self.helper.record_all_state()?;
             }
@@ -159,27 +160,28 @@ impl<D: Disk> Core<D> {
     }
 
     /// Begins to ask other members whether they can send their state.
-    fn seek_members(&mut self) {
+    fn probe_members(&mut self) {
         let copy = StateCopy::repair(self.config.node);
-        self.copying.stage = Stage::Seek(self.start_copy(copy));
+        self.copying.stage = Stage::Probe(self.start_copy(copy));
     }
 
     /// Notes that part of the state does not read back. A copy that is already under way repairs this.
     pub(super) fn note_damage(&mut self, damage: NodeError) {
         let has_all =
             matches!(self.copying.stage, Stage::Complete | Stage::Record | Stage::RecordAgain(_));
-        if !has_all || !self.state.is_complete() {
+        if !has_all || !self.state.has_all_state() {
             return;
         }
         tracing::warn!(node = %self.config.node, %damage,
             "a value does not read back: other members answer for it until it is copied from them");
         self.copying.damage = Some(damage);
-        self.seek_members();
+        self.probe_members();
     }
 
-    /// Notes whether the store is given up. If it is, the node has to restart, and this returns the damage.
+    /// Handles the helper's answer to the request to give up the store. If the store is given up, returns the
+    /// damage as an error, which restarts the node. Otherwise, the members are probed again later.
     pub(super) fn note_given_up(&mut self, is_given_up: bool) -> Result<(), NodeError> {
-        self.copying.stage = Stage::SeekAgain(self.now + COPY_RETRY_MAX);
+        self.copying.stage = Stage::ProbeAgain(self.now + COPY_RETRY_MAX);
         match self.copying.damage.take_if(|_| is_given_up) {
             Some(damage) => Err(damage),
             None => Ok(()),
@@ -218,7 +220,7 @@ impl<D: Disk> Core<D> {
                 | KeyValueEvent::Failed(_) => Ok(0),
             };
             if let Err(error) = result {
-                tracing::warn!(%error, "the store that was set aside is of no use");
+                tracing::warn!(%error, "the store that was set aside has returned an invalid page");
             }
         }
     }
@@ -263,7 +265,7 @@ impl<D: Disk> Core<D> {
         }
 
         self.begin_next_stage()?;
-        set(&self.metrics.state_whole, u64::from(self.state.is_complete()));
+        set(&self.metrics.state_whole, u64::from(self.state.has_all_state()));
         Ok(())
     }
 
@@ -278,21 +280,21 @@ impl<D: Disk> Core<D> {
                 self.copying.lost_state = None;
             }
             // Each source has begun to send its state.
-            Stage::Seek(copy) if copy.has_next() || copy.is_over() => {
+            Stage::Probe(copy) if copy.has_next() || copy.is_over() => {
                 self.closing.extend(copy.lanes());
                 self.copying.stage = Stage::GiveUp;
                 self.helper.give_up_state()?;
             }
-            Stage::SeekAgain(at) if now >= *at => self.seek_members(),
+            Stage::ProbeAgain(at) if now >= *at => self.probe_members(),
             Stage::Unknown
             | Stage::Copy(_)
             | Stage::Flush
             | Stage::Record
             | Stage::RecordAgain(_)
             | Stage::Complete
-            | Stage::Seek(_)
+            | Stage::Probe(_)
             | Stage::GiveUp
-            | Stage::SeekAgain(_) => {}
+            | Stage::ProbeAgain(_) => {}
         }
 
         let must_record = match self.copying.stage {
@@ -302,9 +304,9 @@ impl<D: Disk> Core<D> {
             | Stage::Copy(_)
             | Stage::Record
             | Stage::Complete
-            | Stage::Seek(_)
+            | Stage::Probe(_)
             | Stage::GiveUp
-            | Stage::SeekAgain(_) => false,
+            | Stage::ProbeAgain(_) => false,
         };
         if must_record {
             self.copying.stage = Stage::Record;
@@ -313,8 +315,8 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Whether the copied values are durable, and also the position up to which the log is folded into them.
-    /// If not, this does what is missing.
+    /// Whether the copy is durable: both its values, and the position up to which the log is folded into
+    /// them. If the position is not durable yet, this takes the next step towards that.
     fn is_copy_durable(&mut self) -> bool {
         let are_values_durable = self.state.durable() >= self.copying.last_entry;
         if !are_values_durable && !broken!(CopiedBeforeDurable) {
@@ -328,13 +330,14 @@ impl<D: Disk> Core<D> {
         if self.state.folded() >= upto {
             self.state.persist();
         } else if self.state.can_run_task() {
-            let nothing = Fold { records: Vec::new(), upto, keep_results_ns: 0 };
-            self.state.run_task(Task::Fold(nothing));
+            // A fold of no records only notes the position.
+            let empty_fold = Fold { records: Vec::new(), upto, keep_results_ns: 0 };
+            self.state.run_task(Task::Fold(empty_fold));
         }
         false
     }
 
-    /// Whether more merged values can be written at once.
+    /// Whether more merged values can be written without waiting.
     pub(super) fn has_more_to_copy(&mut self) -> bool {
         self.copying.is_copying()
             && self.state.has_room_to_copy()
@@ -345,8 +348,8 @@ impl<D: Disk> Core<D> {
     /// the state is served from now on. If the metadata store does not say so yet, the helper is asked again
     /// later.
     pub(super) fn finish_copy(&mut self, in_metadata_store: bool) {
-        if !self.state.is_complete() {
-            self.state.set_complete();
+        if !self.state.has_all_state() {
+            self.state.set_has_all_state();
             self.request_tail();
             tracing::info!(node = %self.config.node, bytes = self.copying.received_bytes,
                 "this node has all of the state");

@@ -70,12 +70,12 @@ impl<D: Disk> Core<D> {
             }
         };
 
-        // Only engines write values.
+        // Only engines store large values, so only they need a staging region.
         if hello.role == PeerRole::Engine {
-            self.unstaged.push_back(lane);
-            if self.unstaged.len() + self.lanes.staging_count() > STAGINGS_MAX {
-                tracing::warn!(%lane, limit = STAGINGS_MAX, "an engine waits for a staging region, and \
-                    with it its large values");
+            self.waiting_for_staging.push_back(lane);
+            if self.waiting_for_staging.len() + self.lanes.staging_count() > STAGINGS_MAX {
+                tracing::warn!(%lane, limit = STAGINGS_MAX, "an engine has to wait for a staging \
+                    region, and cannot store large values until then");
             }
         }
 
@@ -90,7 +90,7 @@ impl<D: Disk> Core<D> {
         if let Some(copy) = self.copying.under_way()
             && !copy.lane_up(lane, &hello, self.now)
         {
-            tracing::warn!(%lane, found = %hello.node, "another node answers than was dialled");
+            tracing::warn!(%lane, found = %hello.node, "the peer is not the dialled node");
             return self.closing.push(lane);
         }
 
@@ -183,8 +183,8 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// Notes that this node is in an epoch with these members, whose log reaches up to `tail`. `lane` is that
-    /// of the epoch's sequencer.
+    /// Notes that this node is in an epoch with these members, whose log reaches up to `tail`. `lane` leads
+    /// to the epoch's sequencer.
     fn enter_epoch(&mut self, lane: LaneId, epoch: Epoch, tail: SeqNum, members: Vec<NodeId>) {
         self.sequencer = Some(lane);
         self.collecting.enter_epoch(tail);
@@ -193,7 +193,7 @@ impl<D: Disk> Core<D> {
         }
 
         if self.members != members {
-            // The peer that was asked for records may have been replaced, and have none any more.
+            // The peer that was asked for records may have been replaced, and may no longer have them.
             self.end_fetch();
         }
         self.members = members;
@@ -210,7 +210,7 @@ impl<D: Disk> Core<D> {
             self.note_view_read(lane);
         } else if matches!(request.content, StateRequest::Scan { .. }) {
             if role != PeerRole::Storage {
-                let why = "it asked for all of the state, and is no storage node";
+                let why = "it asked for all of the state, but is not a storage node";
                 return self.lanes.close(lane, &why);
             }
             // A node that was replaced does not always get a `Seal` for a new epoch. So it promises the epoch

@@ -1,8 +1,9 @@
 //! Decides what a node does while its disk has no room for the next segment.
 //!
-//! The node accepts no values, and accepts records only as long as its segments have room. But it continues
-//! to fold and trim the log, and uses trimmed segments again. So it recovers by itself if there is garbage.
-//! If nothing changes for a while, the node ends, and its host tries again later.
+//! The node accepts no writes to the state store. It accepts records only as long as its segments have room.
+//! But it continues to fold and trim the log, and uses trimmed segments again. So it recovers by itself if
+//! there is garbage. If it makes no progress for a while, the role ends with an error, and `run.rs` starts it
+//! again later.
 
 use std::time::Instant;
 
@@ -30,7 +31,7 @@ struct FullDisk {
     retry_at: Instant,
     /// How far garbage collection has come.
     progress: Progress,
-    /// When that changed last.
+    /// When `progress` last changed.
     last_progress: Instant,
 }
 

@@ -2,8 +2,9 @@
 //! it was at one moment.
 //!
 //! The backup names a position of the log, and the view is taken once the log of this node has reached it.
-//! That happens after the messages of a turn were handled, and before the records among them are flushed. So
-//! if this node helps to commit a later position, no node knew of that position when the view was taken.
+//! The view is taken in the turn in which the record at that position arrives, before the record is flushed.
+//! So this node cannot help to commit the record before it has taken its view. Rule K3 in
+//! `storage/backup/src/cut.rs` relies on this.
 
 use std::time::Instant;
 
@@ -23,14 +24,15 @@ pub(super) struct Viewing {
     reader: Option<ViewReader>,
 }
 
-/// A view that is still to be taken: once the log has reached a position, but not later than `deadline`.
+/// A view that is still to be taken. It is taken once the log has reached `position`, or at `deadline` if
+/// that comes first.
 struct RequestedView {
     request: RequestId,
     position: SeqNum,
     deadline: Instant,
 }
 
-/// The lane with a view.
+/// The backup for which a view is kept.
 struct ViewReader {
     lane: LaneId,
     last_read: Instant,
@@ -41,7 +43,7 @@ impl<D: Disk> Core<D> {
     pub(super) fn request_view(&mut self, request: RequestId, position: SeqNum) {
         let is_other = |view: &RequestedView| view.request.lane != request.lane;
         if self.viewing.requested.as_ref().is_some_and(is_other)
-            || self.state.is_view_taken(request.lane)
+            || self.state.is_view_busy(request.lane)
         {
             return self.refuse_view(request, "another backup is being made");
         }
@@ -77,7 +79,7 @@ impl<D: Disk> Core<D> {
         let Some(((epoch, _), tail)) = self.replica.watermark().zip(self.collecting.tail()) else {
             return self.refuse_view(request, "this node follows no sequencer now");
         };
-        if !self.state.is_complete() {
+        if !self.state.has_all_state() {
             return self.refuse_view(request, "this node still copies the state");
         }
 

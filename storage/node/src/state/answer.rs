@@ -1,4 +1,4 @@
-//! The requests that wait for their answers, and how a stored value is sent.
+//! The requests for the state that wait for their answers, and how a value is sent in an answer.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub(super) struct Pending {
 /// What a request waits for.
 #[derive(Clone, Debug)]
 pub(super) enum Wanted {
-    /// A write is durable.
+    /// The flush of the request's write.
     Durable,
     /// The value of a key. If it does not fit into a message, it is written to `landing` in the peer's
     /// memory.
@@ -39,18 +39,19 @@ pub(super) enum Wanted {
 pub(super) struct WantedKeys {
     /// The answer begins after this key of the state store.
     pub(super) after: Arc<[u8]>,
-    /// The number of bytes that the keys of all objects of the table have in common.
+    /// The length of the prefix that all keys of the table share in the state store.
     pub(super) prefix: usize,
-    /// The answer needs the state log up to this entry, the last one that was accepted before the request.
+    /// The last entry that the state log had accepted before the request. The answer waits until the database
+    /// has it.
     pub(super) needed: u64,
 }
 
-/// What a stored value is, which decides the form of the answer.
+/// The kind of value that a read asks for. The kind decides the form of the answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ValueForm {
     /// A cell, which is sent with its value.
     Cell,
-    /// A cell, of which only the place in the order of writes is sent.
+    /// A cell, of which only the rank is sent.
     WriteRank,
     /// A stored value.
     Value,
@@ -75,7 +76,7 @@ impl Pending {
         landing: Option<Landing>,
         lanes: &mut Lanes,
     ) {
-        let Some(stored) = stored else { return self.answer(nothing(form), lanes) };
+        let Some(stored) = stored else { return self.answer(absent_reply(form), lanes) };
         let Some(Parsed { head, value_at }) = parse(form, &stored) else {
             tracing::error!(?form, "a stored value does not parse");
             return self.answer(StateReply::Failed("a stored value does not parse"), lanes);
@@ -89,8 +90,8 @@ impl Pending {
         }
     }
 
-    /// Decides how a value is sent: in the message, or written to the peer's memory before it. If the peer
-    /// has made too little room, this answers how much is needed, and returns `None`.
+    /// Decides how a value is sent: in the message, or written to the peer's memory before it. If the peer's
+    /// landing is missing or too small, this tells the peer how much room is needed, and returns `None`.
     fn place<'a>(
         &self,
         stored: &'a Arc<[u8]>,
@@ -120,7 +121,7 @@ impl Pending {
 }
 
 /// The answer if there is no value.
-fn nothing(form: ValueForm) -> StateReply<'static> {
+fn absent_reply(form: ValueForm) -> StateReply<'static> {
     match form {
         ValueForm::Cell => StateReply::Cell(None),
         ValueForm::WriteRank => StateReply::Rank(None),
@@ -134,7 +135,7 @@ fn nothing(form: ValueForm) -> StateReply<'static> {
 /// A stored value, after parsing.
 struct Parsed {
     head: Head,
-    /// Where the value begins that is sent. `None` if none is sent.
+    /// The offset of the value to send, within the stored bytes. `None` if no value is sent.
     value_at: Option<usize>,
 }
 
@@ -146,6 +147,7 @@ enum Head {
     Position(SeqNum),
 }
 
+/// Splits stored bytes into their head and their value. `None` if they do not parse.
 fn parse(form: ValueForm, stored: &[u8]) -> Option<Parsed> {
     Some(match form {
         ValueForm::Cell => {

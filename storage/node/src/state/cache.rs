@@ -8,7 +8,8 @@ use rustc_hash::FxHashMap;
 /// Stored values by key, up to a number of bytes.
 pub(crate) struct Cache {
     values: FxHashMap<Arc<[u8]>, CachedValue>,
-    /// All insertions, the oldest first. Those whose values were removed or replaced are left out later.
+    /// All insertions, the oldest first. An insertion is outdated once its value is removed or replaced.
+    /// Outdated ones are cleared away lazily.
     insertions: VecDeque<Insertion>,
     insertion_count: u64,
     bytes: usize,
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_too_long_removes_the_one_before() {
+    fn a_value_that_is_too_long_to_cache_still_removes_the_old_value_of_its_key() {
         let mut cache = Cache::new(1000);
         cache.insert(key(1), Arc::from([1]));
         cache.insert(key(1), vec![1; 500].into());

@@ -1,5 +1,5 @@
-//! Garbage collection in the state store. The role decides what is deleted and when, and the embedded
-//! database carries out one task at a time.
+//! Garbage collection in the state store. `role/collecting.rs` decides what is deleted and when, and explains
+//! the *rounds* of deletion. The embedded database carries out one task at a time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ pub(super) struct GarbageNotes {
     /// The last entry of the state log with a copied base or result. The database must have this entry before
     /// anything is folded. Otherwise the overlay would show the copy instead of a newer value.
     pub(super) last_copied: u64,
-    /// Each stored value or binary comes with a position, and is not deleted before the safe point has passed
-    /// that. This is the highest of these positions.
+    /// The highest position in any request that has stored a value or a binary. A value is not deleted before
+    /// the safe point has passed the position in its request.
     pub(super) latest_put: SeqNum,
     /// The values and binaries that were stored since the last round of deletions began.
     pub(super) stored_since_round: Arc<BTreeSet<ValueId>>,
@@ -67,7 +67,7 @@ impl<F: Clone> State<F> {
     }
 
     /// Begins a round of deleting stored values and binaries. Those that are stored from now on are noted.
-    /// Returns the highest position that came with the earlier ones.
+    /// Returns the highest position in the requests that stored the earlier ones.
     pub(crate) fn begin_value_round(&mut self) -> SeqNum {
         self.garbage.stored_since_round = Arc::default();
         self.garbage.latest_put
@@ -90,7 +90,8 @@ impl<F: Clone> State<F> {
     /// Notes that the database has done a task, and which keys it has changed.
     pub(super) fn finish_task(&mut self, result: TaskResult, changed: &[Key]) {
         self.garbage.is_busy = false;
-        // Reads that have begun before may have found old values. With this, they are not cached.
+        // Reads that began before the task may have found old values. Counting the task as a batch keeps
+        // those values out of the cache.
         self.applied_batches += 1;
         if !broken!(OldBaseCached) {
             changed.iter().for_each(|key| self.cache.remove(key));

@@ -27,9 +27,9 @@ pub(crate) fn is_immutable(key: &[u8]) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum PutRule {
-    /// If it is newer than the current value of its key.
+    /// Only if the written value is newer than the current value of its key.
     IfNewer = 0,
-    /// Always, because its key never has another value.
+    /// Always, because the key can never have a different value.
     Always = 1,
 }
 
@@ -43,13 +43,13 @@ impl PutRule {
 /// A write to the state store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Put {
-    /// When it takes effect.
+    /// When the write takes effect.
     pub rule: PutRule,
     /// The key.
     pub key: Arc<[u8]>,
     /// The value, as it is stored.
     pub value: Arc<[u8]>,
-    /// The number of the write's last entry in the state log; 0 before it is there.
+    /// The number of the write's last entry in the state log; 0 until the write is in the state log.
     pub last_entry: u64,
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn piece_offset(key: &[u8]) -> Option<u64> {
     key.last_chunk().map(|offset| u64::from_be_bytes(*offset))
 }
 
-/// The beginning of a stored cell. If the cell has a value, it follows.
+/// Encodes the head of a stored cell. If the cell has a value, the value follows the head.
 pub(crate) fn cell_head(rank: WriteRank, has_value: bool) -> Vec<u8> {
     let mut head = Vec::with_capacity(CELL_HEAD_BYTES);
     Writer(&mut head).rank(rank).u8(u8::from(has_value));
@@ -101,7 +101,7 @@ pub(crate) fn is_not_older(key: &[u8], a: &[u8], b: &[u8]) -> bool {
     rank(a) >= rank(b)
 }
 
-/// The first eight bytes, as a number.
+/// Parses the first eight bytes as a little-endian number.
 pub(crate) fn parse_u64(stored: &[u8]) -> Option<u64> {
     stored.first_chunk().map(|number| u64::from_le_bytes(*number))
 }
@@ -190,7 +190,7 @@ pub(crate) fn split(put: &Put, entry_max: usize, mut append: impl FnMut(&[u8])) 
     }
 }
 
-/// Joins the entries of a state log to writes.
+/// Reassembles writes from the entries of a state log.
 #[derive(Debug, Default)]
 pub(crate) struct PutAssembler {
     /// The parts of the current write.
@@ -211,7 +211,8 @@ impl PutAssembler {
             let flags = reader.u8().ok()?;
             let part = reader.raw(len).ok()?;
             if flags & FIRST != 0 {
-                // If a crash has interrupted the write before, its last parts are missing.
+                // If a crash has interrupted the previous write, its last parts are missing. That write is
+                // dropped.
                 self.partial.clear();
                 self.has_first = true;
             }

@@ -22,17 +22,18 @@ pub struct Synced {
 /// An embedded database with keys and values. Each call returns at once, and [`KeyValue::next`] returns the
 /// results. The results of reads have the id that was passed in.
 pub trait KeyValue {
-    /// How much was durable when the database was opened. It may also have some of what came later.
+    /// How much was durable when the database was opened. The database may also have some later writes.
     fn synced(&self) -> Synced;
 
-    /// Applies writes, in ascending order of their numbers. If several have the same key, the one that
+    /// Applies writes, which are in the order of the state log. If several have the same key, the one that
     /// [`Put::beats`] the others takes effect.
     fn apply(&mut self, puts: Vec<Put>);
 
     /// Does a task of garbage collection, after the writes that were passed in before.
     fn run_task(&mut self, task: Task);
 
-    /// Makes everything durable that was passed in before. That is the state log up to this entry.
+    /// Makes everything durable that was passed in before. `last_entry` is the last entry of the state log
+    /// among it.
     fn persist(&mut self, last_entry: u64);
 
     /// Reads the value of a key.

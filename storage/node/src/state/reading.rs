@@ -59,7 +59,8 @@ impl<F: Clone> State<F> {
         self.database.read(id, key);
     }
 
-    /// Handles the value that the database has found. In the meantime, the overlay may have got a newer one.
+    /// Handles the value that the database has found. In the meantime, a newer one may have entered the
+    /// overlay.
     pub(super) fn finish_read(
         &mut self,
         read: DatabaseRead,
@@ -71,7 +72,8 @@ impl<F: Clone> State<F> {
 
         let Some(overlaid) = self.overlay.get_mut(key) else {
             if was_overlaid {
-                // The database has got the newer value. It is unknown whether the read has found it.
+                // The value has moved from the overlay to the database during the read. The read may have
+                // missed it, so it is repeated.
                 return self.read(pending, lanes);
             }
             if let Some(found) = found.as_ref().filter(|_| batch == self.applied_batches) {
@@ -81,8 +83,8 @@ impl<F: Clone> State<F> {
         };
 
         if overlaid.absent_at_batch > batch {
-            // Since the read began, the database has got a write, and the overlay has got another one. It is
-            // unknown whether the read has found the first of them.
+            // Since the read began, one write has moved to the database, and another one has entered the
+            // overlay. The read may have missed the first write, so it is repeated.
             return self.read(pending, lanes);
         }
         if let Some(found) = found.filter(|found| is_not_older(key, found, &overlaid.value)) {
@@ -94,7 +96,8 @@ impl<F: Clone> State<F> {
         self.read(pending, lanes);
     }
 
-    /// Answers with a stored value. For a base, that is the value that it names.
+    /// Answers a read with the value that was found. If that is a base which names a large value, the large
+    /// value is read first.
     fn answer_value(&mut self, pending: &Pending, stored: Option<Arc<[u8]>>, lanes: &mut Lanes) {
         let Wanted::Value { form, key, landing } = &pending.wanted else { return };
         let ValueForm::Base { cursor } = *form else {
@@ -147,8 +150,8 @@ impl<F: Clone> State<F> {
         self.last_applied >= entry || has_everything
     }
 
-    /// Begins reads of binaries. They only look in the database. So they wait until it has everything that
-    /// was written before them.
+    /// Begins the reads of binaries that can run now. Such a read does not look in the overlay. So it waits
+    /// until the database has everything that was written before the request.
     pub(super) fn read_binaries(&mut self, lanes: &mut Lanes) {
         while let Some(next) = self.binary_reads.front()
             && self.has_applied(next.needed)

@@ -1,4 +1,7 @@
-//! The requests of peers for the state, and the checks of those that write.
+//! The requests of peers to the state store. Requests for writes are checked here, and turned into [`Put`]s.
+//!
+//! A small value comes in the message. For a large one, the peer first writes the bytes into the *staging
+//! region* of its lane, which is memory of this node.
 
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
 //! Reads the state in the order of keys, page by page (a *scan*).
 //!
 //! A member that copies the state asks for all of it. The pages must have every write that this node
-//! acknowledged before it promised the epoch of the scan. After that promise, no writes go to the earlier
-//! members any more, and the copying member relies on having everything that they had. A member that repairs
-//! its own state also lacks writes of the epoch itself.
+//! acknowledged before it promised the epoch of the scan. After that promise, this node accepts no writes
+//! that are meant for the earlier set of members. The copying member relies on getting all writes that this
+//! set has acknowledged. A member that repairs its own state may also lack writes of the current epoch.
 //!
 //! So a page waits until the embedded database has every write that was accepted before the last promise, and
 //! before the first request on the lane. Later writes need not be on the pages, because a quorum of the
@@ -74,7 +74,7 @@ pub(super) struct Scans {
 
 /// A long value of which only a part was sent. The peer asks for the rest.
 struct PartlySent {
-    /// The key before it.
+    /// The key before this value's key. The request for the rest names it.
     after: Arc<[u8]>,
     key: Arc<[u8]>,
     value: Arc<[u8]>,
@@ -107,7 +107,8 @@ impl<F: Clone> State<F> {
     pub(super) fn scan(&mut self, pending: Pending, epoch: Epoch, offset: u32, lanes: &mut Lanes) {
         let is_promised = epoch <= self.promised && self.scans.promise_is_durable;
         if !is_promised {
-            // After this page, the node could still acknowledge writes of an earlier epoch.
+            // Without a durable promise, the node could still acknowledge writes of an earlier epoch after it
+            // has sent the page.
             return pending.answer(StateReply::Failed("the epoch is not promised here yet"), lanes);
         }
 
@@ -123,8 +124,8 @@ impl<F: Clone> State<F> {
         self.read_pages(lanes);
     }
 
-    /// Handles the request for the keys of a table's objects after one of them. `bases` says whether the
-    /// objects are those with a base, or those with a cell.
+    /// Handles the request to list the objects of a table, beginning after the object `after`. With `bases`,
+    /// the objects that have a base are listed, and otherwise those that have a cell.
     pub(super) fn list_objects(
         &mut self,
         id: RequestId,
@@ -188,7 +189,8 @@ impl<F: Clone> State<F> {
         page: &Page,
         lanes: &mut Lanes,
     ) {
-        // The log may have been folded further since the read began. The page need not have that.
+        // The log may have been folded further since the read began. The page may lack those folds, so it
+        // reports the earlier position.
         let folded = if broken!(CopyFoldedTooFar) { self.folded } else { read.folded };
         let lane = read.pending.id.lane;
         let (mut room, mut last_key) = (SCAN_PAGE_BYTES, after);
@@ -198,7 +200,7 @@ impl<F: Clone> State<F> {
         for (key, value) in &page.items {
             room = room.saturating_sub(key.len());
             let bytes = &value[..value.len().min(room)];
-            let item = stored(key, value, bytes);
+            let item = stored_item(key, value, bytes);
             if !item.is_whole() {
                 end = false;
                 if bytes.is_empty() {
@@ -243,7 +245,7 @@ impl<F: Clone> State<F> {
 
         let PartlySent { key, value, folded, .. } = &rest;
         let part_end = value.len().min(offset + SCAN_PAGE_BYTES - key.len());
-        let items = vec![stored(key, value, &value[offset..part_end])];
+        let items = vec![stored_item(key, value, &value[offset..part_end])];
         pending.answer(StateReply::Page { items, end: false, folded: *folded }, lanes);
         if part_end < value.len() {
             self.scans.partly_sent.insert(pending.id.lane, rest);
@@ -263,7 +265,7 @@ fn send_keys(read: &DatabaseRead, wanted: &WantedKeys, page: &Page, lanes: &mut 
 }
 
 /// An item of an answer: a key, and a part of its value.
-fn stored<'a>(key: &'a [u8], value: &[u8], part: &'a [u8]) -> StoredItem<'a> {
+fn stored_item<'a>(key: &'a [u8], value: &[u8], part: &'a [u8]) -> StoredItem<'a> {
     let total = u32::try_from(value.len()).unwrap_or(u32::MAX);
     StoredItem { key, total, bytes: part }
 }

@@ -1,5 +1,5 @@
-//! The embedded database, as the state store sees it. It has three threads of its own: one writes, one reads,
-//! and one merges tables.
+//! Runs the embedded database (fjall, an LSM tree) for the state store, on three threads: one writes, one
+//! reads, and one merges table files.
 //!
 //! The writing thread does not flush each write, because the state log makes writes durable. A segment of
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
@@ -96,15 +96,16 @@ impl Store {
         self.files.clone()
     }
 
-    /// Gives a task to the writing thread. If that has ended, it has sent [`KeyValueEvent::Failed`].
-    fn give_write(&self, task: WriteTask) {
+    /// Sends a task to the writing thread. If the task fails, the thread answers with
+    /// [`KeyValueEvent::Failed`].
+    fn send_write(&self, task: WriteTask) {
         if let Some(writes) = &self.writes {
             writes.send(task).ok();
         }
     }
 
-    /// Gives a task to the reading thread.
-    fn give_read(&self, task: ReadTask) {
+    /// Sends a task to the reading thread.
+    fn send_read(&self, task: ReadTask) {
         if let Some(reads) = &self.reads {
             reads.send(task).ok();
         }
@@ -150,31 +151,31 @@ impl KeyValue for Store {
     }
 
     fn apply(&mut self, puts: Vec<Put>) {
-        self.give_write(WriteTask::Apply(puts));
+        self.send_write(WriteTask::Apply(puts));
     }
 
     fn run_task(&mut self, task: Task) {
-        self.give_write(WriteTask::RunTask(task));
+        self.send_write(WriteTask::RunTask(task));
     }
 
     fn persist(&mut self, last_entry: u64) {
-        self.give_write(WriteTask::Persist { last_entry });
+        self.send_write(WriteTask::Persist { last_entry });
     }
 
     fn read(&mut self, id: u64, key: Arc<[u8]>) {
-        self.give_read(ReadTask::Value { id, key });
+        self.send_read(ReadTask::Value { id, key });
     }
 
     fn read_binary(&mut self, id: u64, hash: [u8; 32], offset: u64) {
-        self.give_read(ReadTask::Binary { id, hash, offset });
+        self.send_read(ReadTask::Binary { id, hash, offset });
     }
 
     fn scan(&mut self, id: u64, after: Arc<[u8]>) {
-        self.give_read(ReadTask::Page { id, after });
+        self.send_read(ReadTask::Page { id, after });
     }
 
     fn keep_view(&mut self) {
-        self.give_write(WriteTask::KeepView);
+        self.send_write(WriteTask::KeepView);
     }
 
     fn drop_view(&mut self) {
@@ -182,7 +183,7 @@ impl KeyValue for Store {
     }
 
     fn scan_view(&mut self, id: u64, after: Arc<[u8]>) {
-        self.give_read(ReadTask::PageOfView { id, after });
+        self.send_read(ReadTask::PageOfView { id, after });
     }
 
     fn next(&mut self) -> Option<KeyValueEvent> {
@@ -199,7 +200,7 @@ impl Drop for Store {
         self.files = StoreFiles(Vec::new());
         self.view.drop_view();
         for thread in self.threads.drain(..) {
-            // If the thread panicked, there is no receiver left for the error.
+            // If the thread panicked, nobody is left to report that to.
             thread.join().ok();
         }
     }

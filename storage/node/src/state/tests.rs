@@ -82,7 +82,7 @@ impl Helper<()> for FastHelper {
 struct Calls {
     /// The last entry that the database has got.
     last_applied: u64,
-    /// The entry up to which it has to make everything durable, until the test says that it has.
+    /// The entry in the last call of `persist`. The test takes it when it lets that call complete.
     persist: Option<u64>,
     /// The ids of all reads of values.
     reads: Vec<u64>,
@@ -188,7 +188,7 @@ impl Fixture {
         self.state.log.accepted().trimmed.0
     }
 
-    /// Writes a value to a new key, until the database has it.
+    /// Writes a value to a new key, and handles events until the database has it.
     fn put_value(&mut self) {
         self.put_count += 1;
         self.state.put(Put {
@@ -207,7 +207,7 @@ impl Fixture {
         self.state.put(Put { rule, key, value, last_entry: 0 });
     }
 
-    /// Lets everything happen that can happen without the test.
+    /// Runs the helper, the disk and the database, as far as they do not wait for the test.
     fn handle_events(&mut self) {
         for _ in 0..8 {
             while let Some(event) = self.helper.next() {
@@ -259,7 +259,7 @@ fn cell(cursor: u64) -> Arc<[u8]> {
 }
 
 #[test]
-fn a_late_write_hides_no_newer_one_that_the_database_got_during_a_read() {
+fn a_late_write_does_not_hide_a_newer_one_that_reached_the_database_during_a_read() {
     let mut fixture = Fixture::new();
     let key = key::cell(OBJECT);
     fixture.put_cell(&key, 5);
@@ -267,7 +267,8 @@ fn a_late_write_hides_no_newer_one_that_the_database_got_during_a_read() {
     let wanted = Wanted::Value { form: ValueForm::Cell, key: key.clone(), landing: None };
     fixture.state.read(Pending { id: request_id(), wanted }, &mut fixture.lanes);
 
-    // The database gets 5. Then 4 arrives late, and only then the result of the read.
+    // The database gets the write with cursor 5. Then a write with cursor 4 arrives late, and only then the
+    // result of the read.
     fixture.handle_events();
     fixture.put_cell(&key, 4);
     fixture.finish_last_read(3);

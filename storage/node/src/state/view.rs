@@ -14,15 +14,16 @@ use crate::limits::STATE_READS_MAX;
 use crate::state::State;
 use crate::state::answer::{Pending, Wanted};
 
-/// Cursors of cells from here on are not positions. Writes to `unlogged` tables have the time in ns since
-/// 1970 in place of a position. No log gets this far, and no clock shows so little.
+/// A cell's cursor at or above this limit is not a position. Writes to `unlogged` tables use the time in ns
+/// since 1970 as their cursor. No log reaches the limit, and the current time is far above it.
 const POSITIONS_MAX: SeqNum = SeqNum(1 << 56);
 
-/// At most one view, and what the backup has to know besides.
+/// The view, if there is one, and the position that the next view will report.
 #[derive(Default)]
 pub(super) struct Views {
     view: Option<View>,
-    /// No node that has made a write since this start knew more of the log than this.
+    /// The highest position of the log that a writer may have known, over all writes since this node started
+    /// (V2).
     latest_known: SeqNum,
 }
 
@@ -36,7 +37,7 @@ struct View {
     reply: StateView,
 }
 
-/// How far a view is.
+/// The stages in which a view is taken.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// The embedded database lacks some of the writes in the view.
@@ -52,8 +53,8 @@ impl Views {
     pub(super) fn note_write(&mut self, request: &StateRequest<'_>) {
         let known = match *request {
             StateRequest::PutCell { rank: WriteRank { cursor, .. }, at, .. } => {
-                // The writer may only pass on a cell that it has read from another node. Then the node that
-                // has made the cell may have known more.
+                // The writer may be passing on a cell that it has read from another node. The cell's original
+                // writer may have known more of the log, up to the cell's cursor.
                 if cursor < POSITIONS_MAX { at.max(cursor) } else { at }
             }
             StateRequest::PutValue { at, .. } | StateRequest::PutBinary { at, .. } => at,
@@ -73,13 +74,14 @@ impl Views {
 }
 
 impl<F: Clone> State<F> {
-    /// No node that has made a write since this start knew more of the log than this.
+    /// The highest position of the log that a writer may have known, over all writes since this node started
+    /// (V2).
     pub(crate) const fn latest_known(&self) -> SeqNum {
         self.views.latest_known
     }
 
     /// Whether this lane cannot have a view now, because another lane has one, or one is being taken.
-    pub(crate) fn is_view_taken(&self, lane: LaneId) -> bool {
+    pub(crate) fn is_view_busy(&self, lane: LaneId) -> bool {
         self.views.view.is_some() && !self.has_view(lane)
     }
 

@@ -1,4 +1,4 @@
-//! The way of a write: into the state log and the overlay, and once it is durable, into the embedded
+//! The path of a write: into the state log and the overlay, and once it is durable, into the embedded
 //! database.
 
 use halfmoon_fold::key::{self, Kind};
@@ -11,12 +11,12 @@ use crate::limits::{APPLY_MAX, DELAYED_WRITES_MAX_BYTES, FRAGMENT_MAX_BYTES, OVE
 use crate::state::answer::{Pending, Wanted};
 use crate::state::entry::{Put, PutRule, is_not_older, split};
 use crate::state::request::{PeerRequest, RequestError, parse_put};
-use crate::state::{OverlayValue, SYNC_SHARE, State};
+use crate::state::{OverlayValue, SYNC_DIVISOR, State};
 
-/// The state log has no entry 0, so what waits for it waits for nothing.
+/// Entries of the state log are numbered from 1. So a request that waits for entry 0 continues at once.
 const NO_ENTRY: u64 = 0;
 
-/// The request for a write that waits for room.
+/// A write request that waits for room, in the overlay or on the disk.
 pub(super) struct DelayedWrite {
     pub(super) lane: LaneId,
     /// The message with the request.
@@ -41,7 +41,8 @@ impl<F: Clone> State<F> {
             && self.folded > SeqNum::ZERO
             && !broken!(LateCellTaken)
         {
-            // The root behind the write has ended.
+            // The log is folded past the writer's position, so its root has ended. The write could bring back
+            // a value whose tombstone is deleted.
             lanes.answer(id, StateReply::TooOld);
             return Ok(());
         }
@@ -92,8 +93,8 @@ impl<F: Clone> State<F> {
         last_entry
     }
 
-    /// If the overlay or the cache has a value that makes this write unnecessary, returns the last entry of
-    /// that value.
+    /// Looks in the overlay and the cache for a value that makes this write unnecessary. Returns the entry of
+    /// the state log after which that value is durable.
     fn find_equal_or_newer(&self, put: &Put) -> Option<u64> {
         let Put { rule, key, value, .. } = put;
         // Every reader of a cell's large value stores it under the same id, so equal writes are frequent. But
@@ -113,7 +114,8 @@ impl<F: Clone> State<F> {
         self.cache.get(key).filter(|current| is_enough(current)).map(|_| NO_ENTRY)
     }
 
-    /// Shows a write to readers before the database has it.
+    /// Adds a write to the overlay, where readers find it until the database has it. Also queues it for the
+    /// database.
     pub(super) fn add_to_overlay(&mut self, put: Put) {
         self.overlay_bytes += put.len();
         let before = self.overlay.get(&put.key);
@@ -163,7 +165,7 @@ impl<F: Clone> State<F> {
             self.move_to_cache(put);
         }
 
-        if self.unsynced_bytes >= self.log.config().segment_bytes / SYNC_SHARE {
+        if self.unsynced_bytes >= self.log.config().segment_bytes / SYNC_DIVISOR {
             self.persist();
         }
         self.apply_next_batch();
@@ -181,9 +183,10 @@ impl<F: Clone> State<F> {
         }
         let Some(removed) = self.overlay.remove(&put.key) else { return };
 
-        // Nobody reads notes. A base is cached once somebody reads it.
-        let is_cached = !Kind::Base.is_of(&put.key) && !Kind::TombstoneNote.is_of(&put.key);
-        if removed.is_newest && is_cached {
+        // The notes of garbage collection are never read through the cache. A base is cached only once it is
+        // read.
+        let is_worth_caching = !Kind::Base.is_of(&put.key) && !Kind::TombstoneNote.is_of(&put.key);
+        if removed.is_newest && is_worth_caching {
             self.cache.insert(put.key, removed.value);
         }
     }

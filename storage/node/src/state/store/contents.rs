@@ -54,7 +54,7 @@ pub(crate) fn damaged_files(path: &Path) -> Result<Vec<PathBuf>, NodeError> {
     Ok(damaged)
 }
 
-/// Calls `visit` with the contents of a keyspace after these writes.
+/// Calls `visit` with the contents that a keyspace would have after these writes. Nothing is written.
 fn visit_merged(
     keyspace: &Keyspace,
     mut writes: BTreeMap<&[u8], &Put>,
@@ -62,7 +62,7 @@ fn visit_merged(
 ) -> fjall::Result<()> {
     for pair in keyspace.iter() {
         let (key, value) = pair.into_inner()?;
-        // First come the writes to new keys before this one.
+        // First visit the new keys that sort before this one.
         while let Some(next) = writes.first_entry().filter(|next| **next.key() < *key) {
             let (new_key, put) = next.remove_entry();
             visit(new_key, &put.value);

@@ -53,36 +53,39 @@ pub(super) struct Embedded {
     pub(super) path: PathBuf,
     /// How much was durable when the database was opened.
     pub(super) synced: Synced,
-    /// The position up to which the log is folded. Only the writing thread has the current one.
+    /// The position up to which the log is folded. Only the writing thread's clone of this struct keeps it up
+    /// to date.
     folded: SeqNum,
     pub(super) database: Database,
-    /// Cells.
+    /// The keyspace of the cells.
     pub(super) cells: Keyspace,
-    /// Everything else. Long values are kept apart from their keys.
+    /// The keyspace of everything else. Long values are kept apart from their keys.
     pub(super) values: Keyspace,
     pub(super) view: DatabaseView,
 }
 
-/// The key of the note that says how much is durable. The note also names the journal to which it was
-/// written. No other key begins with `!`.
+/// The key of the *sync note*, which says how much of the node's logs the database has durably. The note also
+/// names the journal (the database's own write-ahead file) to which it was written. No other key begins with
+/// `!`.
 pub(super) const SYNCED_KEY: &[u8; 7] = b"!synced";
 
 impl Embedded {
+    /// Repairs the journals of the database in `path`, and opens it.
     pub(super) fn open(path: &Path) -> Result<Self, NodeError> {
-        let journals = journals::mend(path).map_err(NodeError::directory("read", path))?;
+        let journals = journals::repair(path).map_err(NodeError::directory("read", path))?;
         if journals.cut_bytes > 0 {
             tracing::info!(store = %path.display(), bytes = journals.cut_bytes,
                 "the state store's journal ended in half a write, and was cut; the state log has it");
         }
 
-        Self::open_mended(path, &journals).map_err(|error| match is_damage(&error) {
+        Self::open_repaired(path, &journals).map_err(|error| match is_damage(&error) {
             true => NodeError::StateDamaged { path: path.to_owned(), what: error.to_string() },
             false => NodeError::store(path)(error),
         })
     }
 
-    /// Opens a database whose journals are sound.
-    fn open_mended(path: &Path, journals: &Journals) -> fjall::Result<Self> {
+    /// Opens a database whose journals are repaired.
+    fn open_repaired(path: &Path, journals: &Journals) -> fjall::Result<Self> {
         let database = Database::builder(path)
             .cache_size(STORE_CACHE_BYTES)
             .max_journaling_size(STORE_JOURNAL_BYTES)
@@ -120,8 +123,8 @@ impl Embedded {
         StoreFiles(vec![self.cells.clone(), self.values.clone()])
     }
 
-    /// Makes all writes durable, together with a note. The note says that the database has the state log up
-    /// to `last_entry`, and how far the log is folded.
+    /// Makes all writes durable, together with a new sync note ([`SYNCED_KEY`]). The note says that the
+    /// database has the state log up to `last_entry`, and how far the log is folded.
     fn persist(&self, last_entry: u64) -> Result<(), NodeError> {
         let newest_journal =
             || journals::newest(&self.path).map_err(NodeError::directory("list", &self.path));
@@ -142,8 +145,8 @@ impl Embedded {
         if Kind::Cell.is_of(key) { &self.cells } else { &self.values }
     }
 
-    /// Makes an error from a failure after which the database accepts no more writes. If the cause is damage,
-    /// the store is given up.
+    /// Returns a function that converts an error after which the database accepts no more writes. If the
+    /// cause is damage, the function also marks the store as damaged.
     pub(super) fn failed(&self) -> impl FnOnce(fjall::Error) -> NodeError {
         |error| {
             let Some(what) = self.describe_damage(&error) else {
@@ -156,12 +159,12 @@ impl Embedded {
         }
     }
 
-    /// Describes the damage that has caused an error. `None` if the cause is another one.
+    /// Describes the damage that has caused an error. `None` if the cause is not damage.
     fn describe_damage(&self, error: &fjall::Error) -> Option<String> {
         if matches!(error, fjall::Error::Poisoned) {
             // A thread of the database has failed without saying why. So the files are checked.
             let damaged = self.files().find_damaged(0, |_| true).ok()??;
-            return Some(format!("{} is not as written", damaged.path.display()));
+            return Some(format!("{} is not what was written", damaged.path.display()));
         }
         let is_io = matches!(error, fjall::Error::Io(_) | fjall::Error::Storage(LsmError::Io(_)));
         (is_damage(error) && !is_io).then(|| error.to_string())
@@ -217,12 +220,12 @@ impl Embedded {
         let mut batch = self.database.batch();
         for (key, put) in winners(puts) {
             let keyspace = self.keyspace(key);
-            let is_useless = match put.rule {
+            let changes_nothing = match put.rule {
                 PutRule::IfNewer => keyspace.get(key)?.is_some_and(|current| !put.beats(&current)),
                 // The value is the same, and a second copy would take room until the tables are merged.
                 PutRule::Always => is_immutable(key) && keyspace.contains_key(key)?,
             };
-            if !is_useless {
+            if !changes_nothing {
                 garbage.count(self, key, Some(&put.value))?;
                 batch.insert(keyspace, key, &*put.value);
             }
@@ -374,7 +377,7 @@ impl StoreContents for Embedded {
     }
 }
 
-/// Returns how much of a node's logs the database has. `note` is the database's newest note about that.
+/// Returns how much of a node's logs the database has. `note` is the database's newest sync note.
 ///
 /// The note may claim too much. It may have survived in a table file, while earlier writes were lost with a
 /// damaged part of a journal. So the note counts only up to the positions that the sound part of the journals
@@ -392,10 +395,11 @@ fn durable_part(note: &[u8], journals: &Journals) -> Synced {
 }
 
 impl Synced {
-    /// The bytes of a note: `entries | journal | folded`, each u64. Notes of release 0.1.0 lack the last one,
-    /// and some lack the last two.
+    /// The length of a sync note: `entries | journal | folded`, each u64. Notes of release 0.1.0 lack the
+    /// last one, and some lack the last two.
     pub(super) const NOTE_BYTES: usize = 3 * 8;
 
+    /// Parses a sync note. Fields that it lacks count as 0.
     pub(super) fn parse(note: &[u8]) -> Self {
         let number = |offset: usize| note.get(offset..).and_then(parse_u64).unwrap_or_default();
         Self { entries: number(0), folded: SeqNum(number(16)) }

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::embedded::is_unreadable;
 use crate::segment_dir::read_slowly;
 
-/// The files of a store: its tables, and the long values that are kept apart from them.
+/// The files of a store: its table files, and the long values that are kept apart from them.
 #[derive(Clone)]
 pub(crate) struct StoreFiles(pub(super) Vec<Keyspace>);
 
@@ -24,7 +24,8 @@ pub(crate) struct DamagedFile {
 }
 
 impl StoreFiles {
-    /// Finds the first damaged file from number `from` on. For `pause`, see [`read_slowly`].
+    /// Checks the files one after another, and returns the first damaged one. The first `from` files are
+    /// skipped. For `pause`, see [`read_slowly`].
     pub(crate) fn find_damaged(
         &self,
         from: usize,

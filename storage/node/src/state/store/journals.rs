@@ -1,5 +1,5 @@
-//! Repairs the journals of the embedded database before it is opened: it cuts each journal after its last
-//! sound batch.
+//! Repairs the *journals* of the embedded database, its own write-ahead files, before the database is opened.
+//! Each journal is cut after its last *sound* batch: one that is complete, and matches its checksum.
 //!
 //! The database writes its journals through the page cache, and seldom flushes them, because the state log
 //! has what they may lack. So after a loss of power, any of their pages may be missing. The database accepts
@@ -28,7 +28,7 @@ use crate::state::key_value::Synced;
 pub(super) struct Journals {
     /// The number of the oldest journal.
     pub(super) first: Option<u64>,
-    /// The highest positions in a note about what is durable, up to the first damage.
+    /// The highest positions in the sync notes ([`SYNCED_KEY`]) before the first damage.
     pub(super) synced: Synced,
     /// How many bytes were cut off, without trailing zeros.
     pub(super) cut_bytes: u64,
@@ -38,7 +38,7 @@ pub(super) struct Journals {
 #[derive(Default)]
 struct SoundPart {
     len: u64,
-    /// The highest positions in a note about what is durable.
+    /// The highest positions in the sync notes of this part.
     synced: Synced,
 }
 
@@ -60,7 +60,7 @@ const TAIL_BYTES: usize = 1 + 8 + TRAILER.len();
 const PIECE_BYTES: usize = 64 << 10;
 
 /// Cuts each journal in a store's directory after its last sound batch.
-pub(super) fn mend(store: &Path) -> io::Result<Journals> {
+pub(super) fn repair(store: &Path) -> io::Result<Journals> {
     let mut journals = Journals::default();
     for (number, path) in list(store)? {
         journals.first.get_or_insert(number);
@@ -142,7 +142,8 @@ fn read_sound_part(file: File) -> io::Result<SoundPart> {
                 sound.synced = sound.synced.max(batch.synced);
             }
             Ok(None) => return Ok(sound),
-            // This is also the end of the file. A sector that cannot be read is treated like a missing one.
+            // The end of the file shows up as such an error, too. A sector that cannot be read is treated
+            // like a missing one.
             Err(error) if is_unreadable(&error) => return Ok(sound),
             Err(error) => return Err(error),
         }
@@ -178,12 +179,12 @@ struct Items<'a, R> {
     /// Computes the checksum of the items so far.
     hasher: Xxh3,
     len: u64,
-    /// What the last note says about what is durable, if one of the items is such a note.
+    /// The positions in the last sync note among the items, if there is one.
     synced: Synced,
 }
 
 impl<R: BufRead> Items<'_, R> {
-    /// Reads the next item. `false` if there is none.
+    /// Reads the next item. Returns `false` if the next byte does not begin an item.
     fn read_item(&mut self) -> io::Result<bool> {
         match self.read_array::<1>()? {
             [ITEM] => self.read_pair().map(|()| true),
@@ -192,8 +193,9 @@ impl<R: BufRead> Items<'_, R> {
         }
     }
 
-    /// Reads a key with its value. Only the note about what is durable is parsed.
+    /// Reads a key with its value. Only a sync note is parsed.
     fn read_pair(&mut self) -> io::Result<()> {
+        // These are the 20 bytes from `type` to `stored_len`. Only `key_len` and `stored_len` are needed.
         let [.., k0, k1, _, _, _, _, v0, v1, v2, v3] = self.read_array::<20>()?;
         let key_len = usize::from(u16::from_le_bytes([k0, k1]));
         let value_len = u64::from(u32::from_le_bytes([v0, v1, v2, v3]));

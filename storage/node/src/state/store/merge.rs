@@ -1,8 +1,9 @@
 //! Frees the disk space of deleted values.
 //!
-//! The embedded database frees a deleted value when it merges the value's table with newer ones. It does that
-//! once it has written much. But a deletion is a small write, and the deleted value may be large. So this
-//! module counts the bytes of such values, and has the tables merged if there are many.
+//! The embedded database frees a deleted value only when it merges (compacts) the value's table file with
+//! newer ones. It does so by itself only after it has written many bytes. But a deletion is a small write,
+//! and the deleted value may be large. So this module counts the bytes of deleted values, and requests a
+//! merge once there are many.
 
 use std::sync::mpsc::{Receiver, SyncSender};
 use std::time::Duration;
@@ -52,7 +53,7 @@ impl GarbageCounter {
         Ok(())
     }
 
-    /// Requests a merge, if that frees much, compared with the size of the tables.
+    /// Requests a merge if it would free enough, both in bytes and relative to the size of the store.
     pub(super) fn merge_if_worthwhile(&mut self, embedded: &Embedded) {
         // A merge frees nothing that a view still has.
         if self.bytes < STORE_GARBAGE_BYTES || embedded.view.is_kept() {
@@ -62,7 +63,7 @@ impl GarbageCounter {
         if self.bytes < total / STORE_GARBAGE_SHARE {
             return;
         }
-        // If another merge is still requested, this one is requested later.
+        // If an earlier request still waits, the count is kept, and a later call tries again.
         if self.merges.try_send(()).is_ok() {
             self.bytes = 0;
         }
@@ -100,8 +101,8 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
         return Ok(());
     }
 
-    // The first merge finds out how much of each file is deleted values. Each further one frees a part of
-    // that.
+    // The first merge only finds out how many bytes of deleted values each file has. Each further merge frees
+    // a part of them.
     keyspace.major_compact()?;
     let mut last_garbage = u64::MAX;
     loop {
@@ -113,8 +114,9 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
         last_garbage = garbage;
     }
 
-    // The old files stay for readers that began before the merge. The database checks for such readers after
-    // this many snapshots, and otherwise only when it writes a table. So make it check now.
+    // The old files stay for readers that began before the merge. The database checks for such readers only
+    // when it writes a table, or has closed `SNAPSHOTS_BETWEEN_CHECKS` snapshots. So open and close that
+    // many, to make it check now.
     for _ in 0..SNAPSHOTS_BETWEEN_CHECKS {
         drop(embedded.database.snapshot());
     }
