@@ -5,9 +5,11 @@
 //! root:    root::start ─▶ Attempt ─ operations ─▶ finish ─▶ reply ─▶ Finish::append
 //! callee:  begin_call ─▶ Envelope ─▶ Attempt::callee ─ operations ─▶ finish ─▶ Outcome ─▶ join_calls
 //! ```
-//! An attempt carries out one operation after another, so they take `&mut self`. Each callee has an attempt
-//! of its own, and any number of callees may run at the same time. Dropping an attempt has the effect of a
-//! crash.
+//! An attempt carries out one operation after another, so its methods take `&mut self`. Each callee has an
+//! attempt of its own, and any number of callees may run at the same time. Dropping an attempt has the effect
+//! of a crash.
+//!
+//! The *point* of an attempt is its cursor together with its counter of log-free writes.
 
 use std::collections::BTreeSet;
 
@@ -34,17 +36,17 @@ use crate::{
 pub enum Callee<O: Ops> {
     /// Run the function.
     Run(Box<Attempt<O>>),
-    /// The callee has ended before. Hand this to [`Attempt::join_calls`].
+    /// The callee has ended before. The driver hands this outcome to [`Attempt::join_calls`].
     Ended(Outcome<O::Value>),
 }
 
-/// The next step for a side effect.
+/// What the driver does about a side effect that has begun.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SideEffect<V> {
     /// An earlier attempt has recorded this result: do not run the closure.
     Recorded(V),
-    /// Run the closure, then [`Attempt::record_side_effect`]. It may run more than once: it is
-    /// at-least-once until its result is recorded.
+    /// Run the closure, then [`Attempt::record_side_effect`]. The closure may run more than once, until a
+    /// result is recorded.
     Run,
 }
 
@@ -66,14 +68,15 @@ pub struct Attempt<O: Ops> {
     pub(crate) input: Input<O::Value>,
     /// The caller's number for this call; 0 for roots.
     pub(crate) call: u32,
-    /// Whether the reply of this root has to wait for its Init.
+    /// Whether this root has an idempotency key. If so, its reply has to wait for its Init.
     pub(crate) keyed: bool,
-    /// Whether the result of this root can be asked for once its records are trimmed.
+    /// Whether storage nodes keep the result of this root after its records are trimmed.
     pub(crate) keeps_result: bool,
-    /// The position at which the root began. The root sees functions and tables as they were there, unless a
-    /// resume has chosen otherwise.
+    /// The position at which the root began. The root sees functions and tables as they were declared there,
+    /// unless an operator has resumed it with a later version.
     pub(crate) began: SeqNum,
-    /// If a resume has chosen the version of the function: the version that was deployed at this position.
+    /// Set if an operator has resumed the root with a later version of its function. The root then runs the
+    /// version that was deployed at this position.
     pub(crate) chosen_version: Option<SeqNum>,
 
     // What the log has of the instance.
@@ -98,8 +101,8 @@ pub struct Attempt<O: Ops> {
     pub(crate) outstanding: BTreeSet<u32>,
     /// The number of random draws.
     pub(crate) draws: u64,
-    /// The earliest time that the function may be told. Before the last checkpoint, the root or one of its
-    /// callees may have been told this time already.
+    /// A lower bound for the times that [`Attempt::now`] returns, in ns since 1970. It keeps time from going
+    /// backwards across a checkpoint.
     pub(crate) earliest_now_ns: u64,
 
     // Checkpoints of a root.
@@ -107,7 +110,8 @@ pub struct Attempt<O: Ops> {
     pub(crate) wants_checkpoint: bool,
     pub(crate) last_marker: LastMarker,
     pub(crate) last_checkpoint: Option<LastCheckpoint>,
-    /// The answers that are in no step. The next checkpoint has to carry them over.
+    /// The answers that the function got without a step, such as those of log-free reads. The next checkpoint
+    /// has to carry them over.
     pub(crate) answers: Answers<O::Value>,
 
     // Transactions.
@@ -115,7 +119,7 @@ pub struct Attempt<O: Ops> {
     pub(crate) transactions: u32,
     /// The transaction under way: this instance's own, or that of a caller.
     pub(crate) transaction: Option<Open<O::Value>>,
-    /// The next run of the body, if the body has to run again.
+    /// The next run of the transaction's body, if the body has to run again.
     pub(crate) rerun: Option<Run>,
     /// The reservation of the transaction under way.
     pub(crate) reservation: Option<O::Reservation>,
@@ -232,7 +236,7 @@ impl<O: Ops> Attempt<O> {
         self.input.fingerprint
     }
 
-    /// The operations that this attempt was given.
+    /// The [`Ops`] through which this attempt uses the log and the state store.
     #[must_use]
     pub const fn ops(&self) -> &O {
         &self.ops
@@ -256,8 +260,9 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// Goes back to `earlier`, the progress before a read whose value the function did not get. If the
-    /// function reads again, it finds the step that was logged, in this attempt as in any other.
+    /// Goes back to the progress `earlier`. The driver calls this after a read whose value it could not hand
+    /// to the function. If the function reads again, it finds the step that was logged, just as any other
+    /// attempt would.
     pub fn go_back(&mut self, earlier: Progress) {
         self.cursor_moves = earlier.cursor_moves;
         self.log.next = earlier.next;
@@ -266,27 +271,28 @@ impl<O: Ops> Attempt<O> {
         self.forget_later_answers();
     }
 
-    /// The position at which the root began. The root sees functions and tables as they were there, unless a
-    /// resume has chosen otherwise.
+    /// The position at which the root began. The root sees functions and tables as they were declared there,
+    /// unless an operator has resumed it with a later version.
     #[must_use]
     pub const fn began(&self) -> SeqNum {
         self.began
     }
 
-    /// If a resume has chosen the version of the function: the version that was deployed at this position. A
-    /// new attempt has this from the last checkpoint. Later choices are in the log
-    /// ([`root::chosen_version`]).
+    /// Set if an operator has resumed the root with a later version of its function. The root then runs the
+    /// version that was deployed at this position. A new attempt takes the position from the last checkpoint.
+    /// Later choices are in the log ([`root::chosen_version`]).
     #[must_use]
     pub const fn chosen_version(&self) -> Option<SeqNum> {
         self.chosen_version
     }
 
-    /// Notes the version that a resume has chosen last, so that a checkpoint carries the choice over.
+    /// Notes an operator's latest choice of a version, so that a checkpoint carries the choice over.
     pub const fn note_chosen_version(&mut self, chosen: Option<SeqNum>) {
         self.chosen_version = chosen;
     }
 
-    /// Whether a transaction of the attempt's own is open. The attempt cannot end then.
+    /// Whether a transaction is open that this instance has begun, and not its caller. The attempt cannot end
+    /// then.
     #[must_use]
     pub fn has_open_transaction(&self) -> bool {
         self.transaction.as_ref().is_some_and(|open| open.own.is_some())
@@ -297,7 +303,7 @@ impl<O: Ops> Attempt<O> {
         self.outstanding.iter().copied()
     }
 
-    /// Whether nothing of this attempt can be in the log. It may then be dropped without a trace.
+    /// Whether this attempt has sent no Init and has had no effect. If so, dropping it leaves no trace.
     #[must_use]
     pub const fn is_traceless(&self) -> bool {
         matches!(self.init, InitState::Unknown) && !self.has_effects
@@ -396,8 +402,8 @@ impl<O: Ops> Attempt<O> {
         transaction::end(self, Writes::Forgotten).await
     }
 
-    /// Begins a call. `read_only` says whether the callee is declared so. If it is not, it may have effects,
-    /// so a root then sends its Init in the background.
+    /// Begins a call. `read_only` says whether the callee is declared `read_only`. Any other callee may have
+    /// effects, so a root then sends its Init in the background.
     pub async fn begin_call(
         &mut self,
         function: &str,
@@ -407,7 +413,7 @@ impl<O: Ops> Attempt<O> {
         call::begin(self, function, input, read_only).await
     }
 
-    /// Takes over the outcomes of callees that have ended, given in any order. Returns their ends in the
+    /// Joins callees that have ended. Their outcomes may be given in any order. Returns their ends in the
     /// order of their calls. If a callee was cancelled, so is the caller ([`Stop::Cancelled`]).
     pub async fn join_calls(
         &mut self,
@@ -416,8 +422,9 @@ impl<O: Ops> Attempt<O> {
         call::join_calls(self, outcomes).await
     }
 
-    /// Records that `call` has ended first of several calls. Returns the call that counts as the first one in
-    /// all attempts. If an earlier attempt has recorded another one, the driver has to wait for that.
+    /// Records that `call` was the first of several outstanding calls to end. Returns the call that counts as
+    /// the first one in all attempts. If an earlier attempt has recorded another call, the driver has to wait
+    /// for that call.
     pub async fn select(&mut self, call: u32) -> ProtocolResult<u32, O> {
         self.check_may_log()?;
         if !self.outstanding.contains(&call) {
@@ -440,8 +447,9 @@ impl<O: Ops> Attempt<O> {
     /// it. Returns the id of that root.
     ///
     /// The Init of the new root is in a step of this instance. The driver then starts the root with
-    /// [`root::start`] and no request. If it cannot, an engine finds the root among the unfinished ones.
-    /// Under [`Mode::Unlogged`] nothing is recorded, and the driver starts the root with the same request.
+    /// [`root::start`] and no request. If the driver fails to do so, an engine finds the root among the
+    /// unfinished ones. Under [`Mode::Unlogged`] nothing is recorded, and the driver starts the root with the
+    /// same request.
     pub async fn call_detached(
         &mut self,
         request: Request<O::Value>,
@@ -449,6 +457,7 @@ impl<O: Ops> Attempt<O> {
         self.check_may_log()?;
         self.check_may_have_effects()?;
         self.before_step().await?;
+
         let callee = ids::callee(self.identity.run, self.identity.instance, self.calls);
         self.calls += 1;
         if self.identity.mode == Mode::Unlogged {
@@ -510,8 +519,8 @@ impl<O: Ops> Attempt<O> {
         self.load(&object, result).await.map(SideEffect::Recorded)
     }
 
-    /// Records the result of a side effect. If a rival attempt has recorded another result, this returns
-    /// that.
+    /// Records the result of a side effect. Returns the result that counts: if a rival attempt has recorded
+    /// one first, it is the rival's.
     pub async fn record_side_effect(&mut self, result: O::Value) -> ProtocolResult<O::Value, O> {
         self.check_may_log()?;
         if self.identity.mode == Mode::Unlogged {
@@ -538,7 +547,7 @@ impl<O: Ops> Attempt<O> {
         self.load(&object, recorded).await
     }
 
-    /// Makes an empty step. Other instances see the writes before it earlier than those after it.
+    /// Makes an empty step. Other instances see the writes before the fence no later than those after it.
     pub async fn fence(&mut self) -> ProtocolResult<(), O> {
         self.check_may_log()?;
         match self.identity.mode {
@@ -572,8 +581,9 @@ impl<O: Ops> Attempt<O> {
         ids::draw(self.identity.instance, index)
     }
 
-    /// Notes that the result of this root is to be kept for later questions, even if no key names it. Once
-    /// the root has an Init, only its Finish can say so: see [`crate::finish::Finish::keep_result`].
+    /// Asks storage nodes to keep the result of this root, even if the root has no idempotency key. This has
+    /// no effect once the root has an Init. From then on, only its Finish can ask for it: see
+    /// [`crate::finish::Finish::keep_result`].
     pub const fn keep_result(&mut self) {
         if matches!(self.init, InitState::Unknown) {
             self.keeps_result = true;
@@ -597,7 +607,7 @@ impl<O: Ops> Attempt<O> {
 
     /// Ends a cancelled root without running its function. Its steps are skipped. Call this on a new attempt,
     /// once the log is applied here up to the request to cancel. Neither the root nor its callees have a step
-    /// after that.
+    /// after that request.
     pub async fn cancel_unrun(mut self) -> ProtocolResult<Ending<O>, O> {
         self.go_on_after_checkpoint();
         while self.replay().await?.is_some() {}
@@ -637,7 +647,8 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// The object, if this attempt may use its table now.
+    /// The object with this key in this table. Refused if the name or the key is too long, or if this attempt
+    /// may not use the table now.
     fn object(&self, table: &TableSpec, key: &[u8]) -> ProtocolResult<Object, O> {
         if table.name.len() > TABLE_NAME_MAX_BYTES || key.len() > KEY_MAX_BYTES {
             return Err(Refused::NameTooLong.into());
@@ -649,7 +660,7 @@ impl<O: Ops> Attempt<O> {
         }
 
         // A table that changes its protocol is not transactional. But a root that began during the change may
-        // be resumed later, when the table is declared to be.
+        // be resumed after the table was declared transactional. So both are checked.
         let can_be_in_transaction = table.transactional && table.switching.is_none();
         if self.transaction.is_some() && !can_be_in_transaction {
             return Err(Refused::NotTransactional.into());

@@ -1,5 +1,5 @@
-//! Checks whether the records of engines in a log keep the rules of the protocols. The audit looks at the
-//! records alone, and runs no part of a protocol.
+//! Checks whether the records that engines have appended to a log keep the rules of the protocols. The audit
+//! looks at the records alone, and runs no part of a protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,8 @@ pub use crate::payload::StoredValue;
 use crate::payload::{Body, Entry, Init};
 use crate::{ids, reservations};
 
-/// An audit of a log. It takes the records of engines one by one, from the beginning of the log on.
+/// An audit of a log. It takes the records that engines have appended, one by one, from the beginning of the
+/// log on.
 ///
 /// Its memory grows with the number of instances in the log.
 #[derive(Debug, Default)]
@@ -21,25 +22,27 @@ pub struct StepAudit {
     roots: BTreeMap<InstanceId, Root>,
     /// The root that each run belongs to.
     runs: BTreeMap<RunId, InstanceId>,
-    /// The roots that the log has a request to cancel for. This may come before their Init.
+    /// The roots with a request to cancel them. Such a request may come before the root's Init.
     cancelled: BTreeSet<InstanceId>,
     instances: BTreeMap<InstanceId, Instance>,
     counts: StepCounts,
 }
 
+/// What the audit knows of a root: the position of its last Init, and whether it has a Finish.
 #[derive(Clone, Copy, Debug)]
 struct Root {
     init: SeqNum,
     finished: bool,
 }
 
+/// What the audit knows of an instance: its present run, and whether it has a Finish.
 #[derive(Clone, Copy, Debug)]
 struct Instance {
     run: RunId,
     finished: bool,
 }
 
-/// The numbers of what the audit has read.
+/// Counts of what the audit has read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StepCounts {
     /// Roots with an Init.
@@ -84,7 +87,8 @@ pub enum StepFlaw {
         /// The instance that the record belongs to.
         instance: InstanceId,
     },
-    /// The record is of another run than those before it, without a checkpoint in between.
+    /// The record belongs to a different run than the earlier records of its instance, without a checkpoint
+    /// in between.
     #[error("{kind} of {instance} is of another run than the records before it")]
     ForeignRun {
         /// The kind of the record.
@@ -111,22 +115,22 @@ pub enum StepFlaw {
 }
 
 impl StepAudit {
-    /// Begins the audit of a log that was trimmed up to `start`. After that, there may be records of roots
-    /// whose Init was trimmed.
+    /// Begins the audit of a log that was trimmed up to `start`. Such a log may have records of roots whose
+    /// Init was trimmed.
     #[must_use]
     pub fn after(start: SeqNum) -> Self {
         Self { start, ..Self::default() }
     }
 
     /// Checks the next record of an engine. Calls `flaw` with whatever is wrong with it, and `stored` with
-    /// each value that it names. These values have to be in the state store (R2).
+    /// each value that it names. These values have to be in the state store (rule R2 in `halfmoon_read.rs`).
     pub fn record(
         &mut self,
         record: RecordRef<'_>,
         mut flaw: impl FnMut(StepFlaw),
         mut stored: impl FnMut(StoredValue),
     ) {
-        // Deployments, and what engines say of the load of tables, have payloads of other kinds.
+        // Deployments and load reports have payloads of other kinds.
         if has(record, tag::registry()) || has(record, tag::loads()) {
             return;
         }
@@ -149,14 +153,14 @@ impl StepAudit {
         if let Body::Cancel = entry.body {
             self.cancelled.insert(entry.instance);
         }
-        if let Some(tag) = only_tag(&entry) {
+        if let Some(tag) = tag_of_non_step(&entry) {
             if !has(record, tag) {
                 flaw(StepFlaw::MissingTag { kind: entry.body.kind(), instance: entry.instance });
             }
             return;
         }
 
-        // The Init in a Finish is a repetition.
+        // A Finish only repeats an Init that was checked before.
         if !matches!(entry.body, Body::Finish { .. }) {
             for init in entry.inits() {
                 self.check_init(&entry, init, record, &mut flaw);
@@ -165,7 +169,7 @@ impl StepAudit {
         self.check_entry(&entry, record, &mut flaw);
     }
 
-    /// The numbers of what was read so far.
+    /// Counts of what the audit has read so far.
     #[must_use]
     pub fn counts(&self) -> StepCounts {
         let unfinished = self.roots.values().filter(|root| !root.finished).count() as u64;
@@ -198,6 +202,7 @@ impl StepAudit {
             self.roots.insert(root, Root { init: record.seq(), finished: false }).is_some();
         let is_first = !is_known && place == 0;
         let is_checkpoint = matches!(entry.body, Body::Checkpoint { .. });
+        // A root's first Init must not be in a checkpoint, and every later one must be.
         if is_first == is_checkpoint {
             flaw(StepFlaw::MisplacedInit { root, place });
         }
@@ -254,9 +259,10 @@ impl StepAudit {
     }
 }
 
-/// The tag of a record that is no step of an instance: a request to cancel a root, the choice of a version
-/// for a root, or a converted value.
-fn only_tag(entry: &Entry) -> Option<Tag> {
+/// The tag that a record must have if it is not among the steps of an instance. There are three such kinds: a
+/// request to cancel a root, the choice of a version for a root, and a converted value. `None` for all other
+/// records.
+fn tag_of_non_step(entry: &Entry) -> Option<Tag> {
     if let Body::Import { object, .. } = &entry.body {
         Some(object.tag())
     } else if let Body::Cancel = entry.body {

@@ -1,10 +1,10 @@
-//! The protocol `boki`: every read and every write is logged, as the system of that name does it. The other
-//! protocols are compared with this one.
+//! The protocol `boki`: every read and every write is logged, as in the system Boki. The other protocols are
+//! compared with this one.
 //!
 //! - B1. A read is made, and then logged, so every attempt reads the same.
-//! - B2. A write makes one step before it, and one after it. The first step gives the write its rank among
-//!   the writes of the cell. The second one says that the write is done. So the write takes effect once, and
-//!   all attempts agree on its rank.
+//! - B2. A write has one step before the cell is written, and one after. The first step gives the write its
+//!   rank among the writes of the cell. The second one says that the write is done. So the write takes effect
+//!   once, and all attempts agree on its rank.
 
 use halfmoon_wire::WriteRank;
 
@@ -31,7 +31,7 @@ pub(crate) async fn write<O: Ops>(
         return attempt.nondeterministic(&intent.body, "the start of a write");
     }
 
-    // If there is a next step, another attempt has written the cell before it.
+    // If the second step is recorded already, another attempt has written the cell.
     if attempt.peek()?.is_none() {
         let instance = attempt.identity.instance;
         let rank = WriteRank { cursor: intent.seq, counter: 0, instance };

@@ -6,7 +6,7 @@
 #[cfg(any(test, feature = "mutants"))]
 use std::cell::Cell;
 
-/// A rule that can be broken. The comments say what happens then.
+/// A rule that can be broken. Each variant's comment describes the bug that this plants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Broken {
     /// The record that names a stored value is appended before the value is put.
@@ -24,7 +24,7 @@ pub enum Broken {
     /// An attempt that loses the place of a step takes the cursor of the winner, but keeps its own
     /// outcome.
     AdoptedSeqnumOnly,
-    /// The steps of a callee need an Init of its root, but not one of its own run.
+    /// The steps of a callee need an Init of its root, but the Init may belong to another run.
     ConditionNamesRoot,
     /// The steps of a callee need no Init.
     NoInitCondition,
@@ -36,7 +36,7 @@ pub enum Broken {
     CellValueIdWithoutCell,
     /// Two attempts store the results of a side effect under one id.
     SideEffectValueIdWithoutNonce,
-    /// Attempts with different inputs are of one run if they begin at one cursor.
+    /// Attempts with different inputs share a run if they begin at the same cursor.
     RunWithoutInput,
     /// The Finish of an instance has the counter 0.
     FinishWithoutCounter,
@@ -57,9 +57,10 @@ pub enum Broken {
     ReplyBeforeInit,
     /// A side effect does not wait for the Init.
     SideEffectBeforeInit,
-    /// A root under a key gets an Init although the result of an earlier one is kept.
+    /// A root with an idempotency key gets an Init although the result of an earlier call with this key is
+    /// kept.
     PastNotAsked,
-    /// A log-free write is made at a cursor before the Init.
+    /// A log-free write is made at a cursor that is below the position of the Init.
     CursorBelowInit,
     /// There is no fence between a log-free write and a log-free read.
     NoFenceBeforeRead,
@@ -101,7 +102,7 @@ pub enum Broken {
     BaseOfLaggingReplica,
     /// A reader gets a base that is newer than its cursor.
     BaseWithoutCursor,
-    /// The result of a root under a key is trimmed with its records.
+    /// The result of a root with an idempotency key is trimmed with its records.
     ResultForgotten,
     /// A stored value is deleted while the record that will name it is still on its way to the log.
     OrphanDeletedAtOnce,
@@ -128,20 +129,21 @@ pub enum Broken {
     HistoryWithoutCalls,
     /// After a checkpoint, log-free writes from before it are made again.
     HistoryWrittenAgain,
-    /// A table is converted while roots run that began before its change.
+    /// A table is converted while roots that began before its change still run.
     NotDrained,
     /// A converted value gets into the log, although the object was written meanwhile.
     ImportOverWrite,
     /// A converted value gets into the log, although that change of the table is over and another one has
     /// begun.
     ImportForAnother,
-    /// During a change, a read does not put into the cell what only the log has.
+    /// While a table changes its protocol, a read does not copy a value that only the log has into the cell.
     ReadNotPut,
     /// A value is not converted if only the object's base has it.
     BaseNotConverted,
-    /// An attempt that replays a write during a change does not put the value into the cell again.
+    /// While a table changes its protocol, an attempt that replays a write does not put the value into the
+    /// cell again.
     ReplayNotPut,
-    /// During a change, a value that only the new place of an object has counts, although it was deleted.
+    /// While a table changes its protocol, a deleted value comes back from where the new protocol keeps it.
     OtherPlaceCounts,
     /// The transactions that wait do not learn that a reservation has ended.
     ReservationNotHandedOn,
@@ -158,7 +160,7 @@ thread_local! {
     static BROKEN: Cell<Option<Broken>> = const { Cell::new(None) };
 }
 
-/// Breaks a rule on this thread, or mends all.
+/// Breaks a rule on this thread. With `None`, no rule is broken any more.
 #[cfg(any(test, feature = "mutants"))]
 pub fn set(rule: Option<Broken>) {
     BROKEN.with(|broken| broken.set(rule));

@@ -1,5 +1,8 @@
 //! Calls between functions of one tree. The caller passes an [`Envelope`] down, and gets an [`Outcome`] back.
 //! Nothing is appended for either, except under [`Mode::Boki`].
+//!
+//! A [`Point`] is the cursor of an instance together with its counter of log-free writes. The callee begins
+//! at its caller's point. After the call, the caller goes on at the later of the two ([`join_points`]).
 
 pub use halfmoon_wire::payload::{Point, Status};
 use halfmoon_wire::{InstanceId, RunId, SeqNum};
@@ -43,7 +46,7 @@ pub struct Envelope<V> {
     pub mode: Mode,
     /// The caller's point. The callee goes on from there.
     pub point: Point,
-    /// The callee is told no time before this one, in ns since 1970.
+    /// A lower bound for the times that the callee is told, in ns since 1970.
     pub earliest_now_ns: u64,
     /// Whether the callee, or a function above it, is declared `read_only`.
     pub read_only: bool,
@@ -78,7 +81,7 @@ pub struct Outcome<V> {
 /// What the driver does about a call that has begun.
 #[derive(Clone, Debug)]
 pub enum BeginCall<V> {
-    /// Run the callee: [`crate::Attempt::callee`] with this.
+    /// Run the callee: pass this envelope to [`crate::Attempt::callee`].
     Run(Box<Envelope<V>>),
     /// The callee has ended before: its outcome is in a checkpoint, or under [`Mode::Boki`] in the caller's
     /// steps. Pass it to [`Attempt::join_calls`] at once.
@@ -135,7 +138,7 @@ pub(crate) async fn begin<O: Ops>(
             }
         }
         // The callee may need the Init. Inside a transaction it does not: nothing is logged before the
-        // commit, and that can carry the Init.
+        // commit, and the commit can carry the Init.
         Mode::Halfmoon if !read_only && !in_transaction => attempt.send_init().await?,
         Mode::Halfmoon | Mode::Boki | Mode::Unlogged => {}
     }
@@ -165,7 +168,8 @@ pub(crate) async fn begin<O: Ops>(
     })))
 }
 
-/// Takes over the outcomes of callees. The caller then goes on at the point that joins its own and theirs.
+/// Joins callees that have ended. The caller goes on with the largest cursor and the largest counter among
+/// its own point and theirs.
 pub(crate) async fn join_calls<O: Ops>(
     attempt: &mut Attempt<O>,
     mut outcomes: Vec<Outcome<O::Value>>,
@@ -188,6 +192,7 @@ pub(crate) async fn join_calls<O: Ops>(
         } else {
             attempt.note_call(outcome.call, &outcome.ended);
         }
+
         if broken!(JoinForgetsCallee) {
             attempt.point = outcome.ended.point;
         } else if !broken!(PointNotReturned) {

@@ -1,23 +1,23 @@
-//! Checkpoints, which allow the log to be trimmed while a root runs for long.
+//! Checkpoints, which allow the log to be trimmed while a root runs for a long time.
 //!
-//! A new attempt of a root needs the log from the root's initial cursor on, so the log cannot be trimmed
-//! there. A checkpoint is a record from which the root goes on in another run, with a later initial cursor.
+//! A new attempt of a root needs the log from the root's initial cursor on, so that part of the log cannot be
+//! trimmed. A checkpoint is a record from which the root goes on in another run, with a later initial cursor.
 //! The record carries over what a new attempt needs of the time before: the Init, the steps, and the answers
 //! that the function got without a step. These are its *history*.
 //!
-//! - C1. A checkpoint stands where an operation would make its step, and before that step. Every attempt has
-//!   to make the step, so none has gone further. So no later answer is lost, and no later write is made
-//!   twice.
-//! - C2. An attempt of the run before finds the checkpoint when it wants to make that step. It then starts
-//!   over.
-//! - C3. A new attempt runs the function from its beginning. Until the function comes to the checkpoint, it
+//! - C1. A checkpoint is made directly before the step of an operation, and takes that step's place. No
+//!   attempt can get past the operation without a record at this place. So no attempt has got a later answer,
+//!   which would be lost, or has made a later write, which would be made twice.
+//! - C2. An attempt of the previous run finds the checkpoint when it tries to append that step. The attempt
+//!   then starts over.
+//! - C3. A new attempt runs the function from its beginning. Until the function reaches the checkpoint, it
 //!   gets its answers from the history alone, and its writes are not made again (W4).
 //! - C4. At a checkpoint, no callee is under way. The outcomes of earlier callees are in the history. A root
 //!   that makes no steps between its calls appends a marker now and then, so that there is a place for a
 //!   checkpoint (see [`crate::marker`]).
 //! - C5. As long as no step follows a checkpoint, no attempt has gone further. So the checkpoint can be
 //!   replaced by one at the end of the log, and the function need not run for that. This is done for roots
-//!   that rest.
+//!   that are parked, or wait for their next attempt.
 
 mod history;
 
@@ -61,7 +61,7 @@ pub(crate) struct LastCheckpoint {
     seq: SeqNum,
     /// The place of the record among the root's steps.
     place: u64,
-    /// Whether the function has still to come to the checkpoint. Until then, it gets its answers from
+    /// Whether the function has yet to reach the checkpoint. Until it does, it gets its answers from
     /// `history`.
     is_ahead: bool,
 }
@@ -88,7 +88,8 @@ impl<V> Answers<V> {
         *self = Self { is_full: true, ..Self::default() };
     }
 
-    /// Forgets the answers that the function got when [`Attempt::cursor_moves`] was higher than this.
+    /// Forgets the answers that the function got when [`Attempt::cursor_moves`] was higher than
+    /// `cursor_moves`.
     fn forget_after(&mut self, cursor_moves: u32) {
         self.reads.retain(|(at, _), _| *at <= cursor_moves);
         self.times.retain(|at, _| *at <= cursor_moves);
@@ -102,8 +103,8 @@ impl LastCheckpoint {
         Ok(Self { history, seq, place, is_ahead: true })
     }
 
-    /// The steps that an attempt finds if it starts from the checkpoint. They stand directly before the
-    /// checkpoint, which keeps its place.
+    /// The steps that an attempt finds if it starts from the checkpoint. They come from the history, and get
+    /// the places directly before the checkpoint's.
     pub(crate) fn steps(&self) -> StepLog {
         let first = self.place.saturating_sub(self.history.steps.len() as u64);
         let mut log = StepLog::at(first);
@@ -121,32 +122,32 @@ impl LastCheckpoint {
         self.place + 1
     }
 
-    /// After the checkpoint, functions of the tree are told no time before this one.
+    /// A lower bound for the times that functions of the tree are told after the checkpoint.
     pub(crate) const fn earliest_now_ns(&self) -> u64 {
         self.history.earliest_now_ns
     }
 }
 
 impl<O: Ops> Attempt<O> {
-    /// Asks for a checkpoint as soon as there can be one. The driver calls this if the log could not be
-    /// trimmed for too long because of this root.
+    /// Asks for a checkpoint as soon as there can be one. The driver calls this if this root has kept the log
+    /// from being trimmed for too long.
     pub const fn want_checkpoint(&mut self) {
         self.wants_checkpoint = true;
     }
 
-    /// Whether the function has still to come to the last checkpoint.
+    /// Whether the function has yet to reach the last checkpoint.
     pub(crate) fn is_before_checkpoint(&self) -> bool {
         self.last_checkpoint.as_ref().is_some_and(|last| last.is_ahead)
     }
 
-    /// Whether the function has all steps before the last checkpoint behind it, and not the checkpoint
-    /// itself.
+    /// Whether the function has replayed all steps before the last checkpoint, but has not passed the
+    /// checkpoint itself.
     fn is_at_checkpoint(&self) -> bool {
         let last = self.last_checkpoint.as_ref().filter(|last| last.is_ahead);
         last.is_some_and(|last| last.place == self.log.next)
     }
 
-    /// Notes that the function has come to the last checkpoint. It is an error if steps before the checkpoint
+    /// Notes that the function has reached the last checkpoint. It is an error if steps before the checkpoint
     /// are left.
     pub(crate) fn pass_checkpoint(&mut self) -> ProtocolResult<(), O> {
         if !self.is_at_checkpoint() {
@@ -168,12 +169,14 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// Notes that the function has come to an operation that may make no step. If this is where the last
+    /// Notes that the function has reached an operation that may make no step. If this is where the last
     /// checkpoint stands, the attempt goes on after the checkpoint.
     pub(crate) fn arrive_at(&mut self, next: NextOperation) {
         let Some(last) = self.last_checkpoint.as_ref().filter(|last| last.is_ahead) else {
             return;
         };
+        // An earlier checkpoint was made before this operation, and reset the counter. The replay does the
+        // same.
         if last.history.earlier.contains(&next) {
             (self.point.counter, self.last_written) = (0, None);
         }
@@ -182,8 +185,8 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// Forgets the answers that the function got later than now. The attempt calls this when it has gone
-    /// back.
+    /// Forgets the answers that the function got after the present [`Attempt::cursor_moves`]. The attempt
+    /// calls this when it has gone back to repeat a read or the body of a transaction.
     pub(crate) fn forget_later_answers(&mut self) {
         self.answers.forget_after(self.cursor_moves);
         if let Some(last) = &mut self.last_checkpoint {
@@ -194,8 +197,8 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// The value of `object` for a log-free read before the last checkpoint. `None`: the history does not
-    /// have this read, because the function was changed and reads something else now. It then gets the value
-    /// at the checkpoint.
+    /// have this read, because the function was changed and reads something else now. The function then gets
+    /// the value at the checkpoint. `Some(None)`: the object did not exist.
     pub(crate) fn read_before_checkpoint(&self, object: &Object) -> Option<Option<O::Value>> {
         let last = self.last_checkpoint.as_ref().filter(|last| last.is_ahead)?;
         if broken!(HistoryWithoutReads) {
@@ -291,7 +294,8 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Makes a checkpoint before transaction `number`, which cannot commit without a step. `cursor_moves` is
-    /// from before the transaction. Returns whether there is a checkpoint now.
+    /// the value of [`Attempt::cursor_moves`] before the transaction. Returns whether there is a checkpoint
+    /// now.
     pub(crate) async fn checkpoint_before_transaction(
         &mut self,
         number: u32,
@@ -353,6 +357,7 @@ impl<O: Ops> Attempt<O> {
             return Ok(false);
         };
         self.log.next = last.next_place();
+
         let step_is_due = last.history.next == NextOperation::Step || broken!(RenewedAnywhere);
         let has_later_step = self.log.ahead().next().is_some();
         if !step_is_due || has_later_step {
@@ -388,7 +393,7 @@ impl<O: Ops> Attempt<O> {
                 Ok(false)
             }
             AppendOutcome::Conflict { condition: 1, .. } => Err(Stop::Cancelled),
-            // The log has no Init of the run before: the root has ended, and is trimmed.
+            // The log has no Init of the previous run: the root has ended, and is trimmed.
             AppendOutcome::Conflict { .. }
             | AppendOutcome::Gap { .. }
             | AppendOutcome::RootGone => Err(Stop::RootGone),
@@ -398,15 +403,18 @@ impl<O: Ops> Attempt<O> {
     /// Makes the record of a checkpoint. The values that the record names are durable when this returns.
     async fn draft_checkpoint(&self, history: &History) -> ProtocolResult<Draft, O> {
         let (horizon, run_before) = (self.ops.applied(), self.identity.run);
-        // Later choices stay in the log, because the log is not trimmed after the new horizon.
+        // The checkpoint carries over the latest choice of a version. Any later choice comes after the new
+        // horizon, so it stays in the log.
         let chosen =
             root::chosen_version(&self.ops, self.identity.root, self.chosen_version).await?;
         let (root, run) = (self.identity.root, ids::run_after(run_before, horizon));
         let init = self.init_for_run(run, horizon).await?;
+
         let value = self.ops.inline(&history.encode());
         let id = ids::unique_value_id(run, root, self.log.next, self.ops.nonce());
         let object = Object::of_instance(root);
         let kept = self.keep_up_to(INPUT_INLINE_MAX_BYTES, &object, id, &value).await?;
+
         let body = Body::Checkpoint { began: self.began, chosen, history: kept };
         let entry = Entry { instance: root, run, init: Some(init), body };
         let append = Append {
@@ -453,7 +461,8 @@ impl<O: Ops> Attempt<O> {
         }
 
         let mut bytes = history.len_bytes();
-        // Later reads are of the body of a transaction, which runs again after the checkpoint.
+        // Later reads are left out. They belong to the body of a transaction, which runs again after the
+        // checkpoint.
         let reads = self
             .answers
             .reads
@@ -470,6 +479,7 @@ impl<O: Ops> Attempt<O> {
         }
 
         history.times.extend(self.answers.times.range(..=self.cursor_moves));
+
         for (call, Ended { status, result, point }) in &self.answers.calls {
             let (call, status, point) = (*call, *status, *point);
             let result = Stored::Inline(result.to_vec());
@@ -480,7 +490,7 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// A step as a checkpoint carries it over: only with those values that the function gets from it. `None`:
-    /// the record is an Init, and no step.
+    /// the record is an Init, and not a step.
     async fn carried_step(&self, entry: Entry) -> ProtocolResult<Option<Entry>, O> {
         let instance = self.identity.instance;
         if entry.instance != instance || matches!(entry.body, Body::Init) {

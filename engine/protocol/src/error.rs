@@ -17,8 +17,8 @@ pub enum Stop<V, E> {
     /// Another attempt has ended the instance, with this outcome.
     #[error("another attempt has ended this instance")]
     Ended(Box<Ended<V>>),
-    /// The log has a request to cancel the root, so it takes no further step. The driver calls
-    /// [`crate::Attempt::finish_cancelled`].
+    /// The log has a request to cancel the root, so the log accepts no further step of the tree. The driver
+    /// calls [`crate::Attempt::finish_cancelled`].
     #[error("the root was cancelled")]
     Cancelled,
     /// The root's idempotency key was used before, for another function or with another input. This attempt
@@ -47,7 +47,7 @@ pub enum Stop<V, E> {
 /// The log or the state store is not as it should be, so another attempt would fail, too.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Fault {
-    /// Two full names share a 64-bit tag.
+    /// Two instances have the same 64-bit tag for their steps.
     #[error("tag collision: the record at {seq} in the stream of {wanted} belongs to {found}")]
     TagCollision {
         /// The instance whose stream was read.
@@ -85,7 +85,7 @@ pub enum Fault {
         #[source]
         source: DecodeError,
     },
-    /// A step was to get a place beyond the end of its instance's steps. This is a mistake in Halfmoon.
+    /// A step would have left a gap after the last step of its instance. This is a bug in Halfmoon.
     #[error("step {place} lies beyond the end of its stream")]
     Gap {
         /// The place among the instance's steps.
@@ -106,7 +106,7 @@ pub enum Refused {
     /// A function that is declared `read_only`, or one below it, wants to have an effect.
     #[error("a read_only function may not write, call out or record side effects")]
     ReadOnly,
-    /// The body of a transaction wants to do something else than reads, writes and calls.
+    /// The body of a transaction wants to do something other than read, write or call.
     #[error("this operation is not allowed inside a transaction")]
     InTransaction,
     /// A transaction wants to use a table that is not declared to be transactional.
@@ -138,5 +138,5 @@ pub enum Refused {
     CallsOutstanding,
 }
 
-/// The result of an operation of the protocols, which use the operations `O` of the log and the state store.
+/// The result of an operation of an attempt. `O` is the attempt's implementation of [`crate::Ops`].
 pub type ProtocolResult<T, O> = Result<T, Stop<<O as crate::Ops>::Value, <O as crate::Ops>::Error>>;

@@ -3,7 +3,7 @@
 //! A log-free write takes effect at the cursor of its instance, which is earlier in the log than the moment
 //! of the write. So other instances may see two log-free writes to different objects in the wrong order. The
 //! same is true of a log-free write and a log-free read after it. A fence between the two operations moves
-//! the cursor, and so prevents that.
+//! the cursor, and so keeps them in order.
 //!
 //! Whether a fence is due depends only on the counter and on the last object written. So every attempt makes
 //! fences at the same places. The table of the *later* operation decides whether the order matters

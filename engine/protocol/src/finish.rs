@@ -3,11 +3,11 @@
 //! - F1. The Finish of a root marks the root's end. The Finish of a callee only saves running the callee
 //!   again.
 //! - F2. A Finish is appended once storage nodes have acknowledged every write of the instance and of its
-//!   callees. It is no step.
+//!   callees. It does not count as a step.
 //! - F3. A root with an Init is unfinished until its Finish is committed. A root without an Init is
 //!   unfinished until it has replied.
-//! - F4. If no client has got the reply, the result is kept for later questions. A root without an Init gets
-//!   one for that.
+//! - F4. If no client has got the reply, the result is kept, so that a client can ask for it later. A root
+//!   without an Init gets one for this purpose.
 
 use halfmoon_wire::{Condition, tag};
 
@@ -92,7 +92,8 @@ pub(crate) async fn finish<O: Ops>(
 
 impl<O: Ops> Finish<O> {
     /// Makes storage nodes keep the result of this root, because its client did not get it (F4). An Init says
-    /// whether a result is kept. If the root's Init says no, this record repeats the Init with a yes.
+    /// whether a result is kept. If the root's Init does not ask for that, the Finish carries a copy of the
+    /// Init that does.
     pub fn keep_result(&mut self) {
         if self.attempt.is_root() && !self.attempt.keeps_result {
             self.attempt.keeps_result = true;
@@ -103,7 +104,7 @@ impl<O: Ops> Finish<O> {
     /// Appends the Finish. If the log has the Finish of another attempt already, this succeeds.
     ///
     /// After a failure of the log or the store, call this again. The caller or the client has the result by
-    /// then, and no other attempt may end with a different one.
+    /// then, and no other attempt may end with a different result.
     ///
     /// # Errors
     /// [`Stop::RunLost`]: another run has the Init, so this root has nothing to finish. The other errors are

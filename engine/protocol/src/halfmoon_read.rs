@@ -50,8 +50,8 @@ pub(crate) async fn last_written<O: Ops>(
     let Some(stored) = stored else { return Ok(Some(Written { seq, value: None })) };
 
     match load(ops, object, &stored).await {
-        // The value may have been deleted because the object has a newer base by now. So the base is asked
-        // for.
+        // The stored value may have been deleted because the object has a newer base by now. So the base is
+        // read instead.
         Err(Stop::SnapshotTooOld) => {
             let base = base(ops, object, cursor).await?;
             base.filter(|base| base.value.is_some()).map(Some).ok_or(Stop::SnapshotTooOld)
@@ -141,6 +141,7 @@ async fn last_record<O: Ops>(
     Ok(None)
 }
 
+/// The base of `object` for a reader at `cursor`. Fails if the log is folded so far that this value is gone.
 async fn base<O: Ops>(
     ops: &O,
     object: &Object,

@@ -8,8 +8,8 @@
 //!   effect, and a later one has overwritten it.
 //! - W3. Nothing is written before the Init of this run is durable, nor at a cursor below the Init.
 //!   Otherwise, a write of an earlier root could beat one of a later root.
-//! - W4. After a checkpoint, the writes from before it are not made again. A later deletion may have left no
-//!   trace by then, and the old value would come back.
+//! - W4. After a checkpoint, the writes from before it are not made again. The tombstone of a later deletion
+//!   may be collected by then, so the old value would come back.
 
 use std::cell::RefCell;
 
@@ -71,7 +71,7 @@ where
     }
 }
 
-/// Writes the cell of `object`. `order` is what its table promises.
+/// Writes the cell of `object`. `order` is the order that the object's table promises.
 pub(crate) async fn write<O: Ops>(
     attempt: &mut Attempt<O>,
     object: &Object,
@@ -79,6 +79,7 @@ pub(crate) async fn write<O: Ops>(
     order: Order,
 ) -> ProtocolResult<(), O> {
     fence::before_write(attempt, order, object).await?;
+
     let was_made = attempt.wrote_before_checkpoint()? && !broken!(HistoryWrittenAgain); // W4
     if !broken!(WriteBeforeInit) && !was_made {
         let init = attempt.ensure_init().await?; // W3

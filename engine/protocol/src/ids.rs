@@ -43,11 +43,11 @@ pub fn root(function: &str, key: &[u8]) -> InstanceId {
     InstanceId(Hasher::new("halfmoon root").bytes(function.as_bytes()).bytes(key).id())
 }
 
-/// The run of a root that starts at `cursor`. `fingerprint` is that of the input.
+/// The run of a root that starts at `cursor`. `fingerprint` is the input's fingerprint.
 ///
 /// Two attempts may begin at one cursor with different functions, versions or inputs: if a key is used twice,
-/// or if a function is deployed in between. They are of different runs then. Otherwise, they would share
-/// callees and stored values.
+/// or if a function is deployed in between. Such attempts belong to different runs. Otherwise, they would
+/// share callees and stored values.
 #[must_use]
 pub fn run(
     root: InstanceId,
@@ -79,7 +79,7 @@ pub fn run_of_record(entry: &Entry, init: &Init) -> RunId {
     if is_repetition { entry.run } else { run_of(init) }
 }
 
-/// The run that begins with a checkpoint, when the run `before` ends. `horizon` is the root's initial cursor
+/// The run that begins at a checkpoint, and follows the run `before`. `horizon` is the root's initial cursor
 /// from there on. An attempt that begins at `horizon` without the checkpoint belongs to another run.
 #[must_use]
 pub fn run_after(before: RunId, horizon: SeqNum) -> RunId {
@@ -128,7 +128,7 @@ pub fn transaction_value_id(
 
 /// The id of a large value that was read from a cell. All reads of an unchanged cell have the same id, so the
 /// state store keeps the value once. The fingerprint of the value is part of the id, because a function may
-/// write something else when it is attempted again. Then there are two values with one rank.
+/// write something else when it is attempted again. Then two values have the same rank.
 #[must_use]
 pub fn cell_value_id(rank: WriteRank, fingerprint: u128) -> ValueId {
     let hasher = Hasher::new("halfmoon cell");

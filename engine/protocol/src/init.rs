@@ -3,11 +3,11 @@
 //! its callees, their callees, and so on.
 //!
 //! - I1. The Init is in the first record with the tag of the root's steps (`Step(root)`), so at most one run
-//!   ever has one. It is a record of its own, or part of the first step.
+//!   ever has one. The Init is a record of its own, or part of the first step.
 //! - I2. Some things happen only once an Init *of their own run* is durable: steps of callees, log-free
 //!   writes, side effects, the acknowledgement of an asynchronous request, and the reply to a request with a
 //!   key.
-//! - I3. An Init that is a record of its own is no step. It moves neither cursor nor counter.
+//! - I3. An Init that is a record of its own does not count as a step. It moves neither cursor nor counter.
 //!
 //! A root appends its Init when something in the list of I2 needs it. A callee cannot do that: it asks the
 //! session of its root, which calls [`Attempt::send_init`], and waits until the log has the Init.
@@ -62,11 +62,12 @@ impl<O: Ops> Attempt<O> {
         Ok(())
     }
 
-    /// Waits for the answer to an Init that was sent in the background. If none was, this waits for ever.
+    /// Waits for the answer to an Init that was sent in the background. If none was sent, this waits for
+    /// ever.
     ///
     /// While a driver waits for a worker or a callee, it also waits for this future. Otherwise, if the Init
-    /// is refused, a callee that needs it would wait for nothing. The driver may drop the future, and call
-    /// this function again.
+    /// is refused, a callee that needs it would wait for ever. The driver may drop the future, and call this
+    /// function again.
     pub async fn watch_init(&mut self) -> ProtocolResult<(), O> {
         if !matches!(self.init, InitState::Sent(_)) || broken!(NeverWatchesInit) {
             return std::future::pending().await;
@@ -74,7 +75,8 @@ impl<O: Ops> Attempt<O> {
         self.take_init_answer().await
     }
 
-    /// Waits for the answer to an Init that was sent in the background. If none was, this returns at once.
+    /// Waits for the answer to an Init that was sent in the background. If none was sent, this returns at
+    /// once.
     pub(crate) async fn take_init_answer(&mut self) -> ProtocolResult<(), O> {
         if let InitState::Sent(sent) = &mut self.init {
             let outcome = sent.await;
@@ -110,7 +112,7 @@ impl<O: Ops> Attempt<O> {
             }
             AppendOutcome::Conflict { condition: 0, winner: Some(winner) } => {
                 // The first condition has failed: the root has a record already. The attempt ends here if
-                // that record is of another run.
+                // that record belongs to another run.
                 self.log.learn([winner]);
                 self.peek().map(drop)
             }
@@ -178,8 +180,8 @@ impl<O: Ops> Attempt<O> {
         self.keep_up_to(INPUT_INLINE_MAX_BYTES, &object, id, &input.value).await
     }
 
-    /// Waits until the index of this callee's engine shows an Init of the root. If the Init is of another
-    /// run, this run has lost.
+    /// Waits until the index of this callee's engine shows an Init of the root. If the Init belongs to
+    /// another run, this run has lost.
     async fn wait_for_init_of_root(&mut self) -> ProtocolResult<(), O> {
         let (root, run) = (self.identity.root, self.identity.run);
         let stream = tag::step(root);

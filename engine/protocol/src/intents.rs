@@ -1,4 +1,4 @@
-//! The unfinished roots of the cluster, and the engine that owns each of them. Every engine keeps this list,
+//! The unfinished roots of the cluster, and the engine that owns each of them. Every engine builds this list
 //! from two kinds of records: those with the tag *intent*, and those that evict engines.
 //!
 //! - E1. A root belongs to the engine incarnation that has appended the root's last Init. If that incarnation
@@ -38,8 +38,8 @@ pub struct Unfinished {
 #[derive(Debug, Default)]
 pub struct Intents {
     roots: BTreeMap<InstanceId, Unfinished>,
-    /// The horizons of all roots, by owner. Each engine needs the least horizon of its own roots in every
-    /// turn.
+    /// The horizons of all roots, by owner. In every turn of its event loop, an engine looks up the lowest
+    /// horizon of its own roots here.
     horizons: BTreeSet<(Owner, SeqNum, InstanceId)>,
 }
 
@@ -63,8 +63,8 @@ impl Intents {
         ended.is_some_and(|ended| self.horizons.remove(&(ended.owner, ended.horizon, root)))
     }
 
-    /// Gives the roots of an evicted engine incarnation, and those of all earlier ones, to its heirs. Returns
-    /// the roots that have another owner now.
+    /// Gives the roots of an evicted incarnation, and of all earlier incarnations of that engine, to the
+    /// heirs. Returns the roots that have another owner now.
     pub fn note_evict(&mut self, evict: &Evict) -> Vec<InstanceId> {
         let mut moved = Vec::new();
         for (id, root) in &mut self.roots {
@@ -98,8 +98,7 @@ impl Intents {
         own.map(|(id, root)| (*id, *root))
     }
 
-    /// The unfinished root with the least horizon. It keeps more of the log from being trimmed than any
-    /// other.
+    /// The unfinished root with the least horizon. This root keeps the log from being trimmed further.
     #[must_use]
     pub fn oldest(&self) -> Option<(InstanceId, Unfinished)> {
         let oldest = self.roots.iter().min_by_key(|(_, root)| root.horizon);
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn several_heirs_get_about_as_many_roots_and_each_root_has_one() {
+    fn several_heirs_share_the_roots_evenly_and_each_root_gets_one_owner() {
         let (a, b, c) = (owner(1, 1), owner(2, 1), owner(3, 1));
         let mut intents = with_roots(&[(10, a, 5), (11, a, 6), (12, a, 7), (13, b, 8)]);
         let mut shared = evict(a, b);
@@ -215,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_evicted_to_its_own_owner_does_not_move_twice() {
+    fn a_repeated_eviction_moves_no_root_again() {
         let (a, b) = (owner(1, 1), owner(2, 1));
         let mut intents = with_roots(&[(10, a, 5)]);
         intents.note_evict(&evict(a, b));

@@ -3,8 +3,9 @@
 //! A client may send a request again when the log has no record of the root any more. The root must not run a
 //! second time then.
 //!
-//! - P1. If the index shows no steps of a root, the root gets an Init only once it is known that nothing is
-//!   kept of it. Only a root under a key has to ask, because any other has a newly drawn id.
+//! - P1. If the index shows no steps of a root, the attempt first asks the storage nodes what they keep of
+//!   it. The root gets an Init only if they keep nothing. Only a root with an idempotency key has to ask,
+//!   because any other root has a new random id.
 //! - P2. The attempt asks after it has loaded the root's steps. The storage node that answers has folded the
 //!   log at least up to where the index began. So each record up to the initial cursor is either among the
 //!   steps or in the answer. If there is a later record, the log refuses the Init: the place of the Init
@@ -16,7 +17,8 @@ use crate::call::Ended;
 use crate::payload::{End, Init, KeptRoot};
 use crate::{Attempt, Fault, Object, Ops, ProtocolResult, Stop};
 
-/// What an attempt knows of its root from before the log begins.
+/// What an attempt knows about the trimmed records of its root. `Q` is the future of the storage nodes'
+/// answer.
 pub(crate) enum KeptRootState<Q> {
     /// Nothing is kept of the root.
     Nothing,
@@ -37,7 +39,7 @@ impl<O: Ops> Attempt<O> {
                 KeptRootState::Asked(question) => {
                     let answer = question.await;
                     if answer.is_err() {
-                        // The attempt may go on after an error, and needs the answer all the same.
+                        // The attempt may go on after an error, and still needs the answer. So it asks again.
                         self.kept_root = KeptRootState::Asked(self.ops.kept_root(root));
                     }
                     self.kept_root = match parse(root, answer.map_err(Stop::Ops)?)? {
@@ -64,7 +66,7 @@ pub(crate) async fn find<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<Op
     parse(root, ops.kept_root(root).await.map_err(Stop::Ops)?)
 }
 
-/// The end of a root, with its result. `None`: as far as is known here, it has not ended.
+/// The end of a root, with its result. `None`: what is kept has no end yet.
 pub(crate) async fn load_end<O: Ops>(
     ops: &O,
     kept: &KeptRoot,
@@ -74,11 +76,12 @@ pub(crate) async fn load_end<O: Ops>(
     Ok(Some(Ended { status: *status, result, point: *point }))
 }
 
-/// Whether the Init is of another function, or has another input, than a request under the same key.
+/// Whether a request differs in its function or its input from the Init with the same idempotency key.
 pub(crate) fn is_other_request(init: &Init, function: &str, fingerprint: u128) -> bool {
     init.function != function || init.fingerprint != fingerprint
 }
 
+/// Decodes the storage nodes' answer. `None`: nothing is kept of the root.
 fn parse<V, E>(root: InstanceId, kept: Option<Vec<u8>>) -> Result<Option<KeptRoot>, Stop<V, E>> {
     let Some(bytes) = kept else { return Ok(None) };
     let kept = KeptRoot::decode(&bytes).map_err(|source| Fault::CorruptResult { root, source })?;

@@ -5,6 +5,16 @@
 //! the state store through the trait [`Ops`] alone. There is no runtime, no clock and no random generator in
 //! this package.
 //!
+//! # Words
+//! The glossary in `ARCHITECTURE.md` has most words. This package uses a few more:
+//!
+//! - The *point* of an instance is its cursor together with its counter ([`call::Point`]).
+//! - The *sub-stream* of a tag, or *stream* for short, is the sequence of all records with this tag. A
+//!   record's *place* is its index in that sequence, and its *position* is its number in the whole log.
+//! - The *local index* is the committed log as far as the attempt's engine has applied it.
+//! - A root *holds* the log: nothing from the root's horizon on can be trimmed.
+//! - A root *rests* while it is parked, or waits for its next attempt.
+//!
 //! # Rules
 //! Each module begins with the rules that it keeps. Comments refer to them by a letter and a number:
 //!
@@ -23,7 +33,7 @@
 //! --bin mutants` breaks each one, and shows that the tests notice.
 //!
 //! # What a driver does about a [`Stop`]
-//! The driver of a callee hands some of them on to the driver of the root.
+//! The driver of a callee hands some stops on to the driver of the root.
 //!
 //! | stop | root | callee |
 //! |---|---|---|
@@ -80,12 +90,12 @@ pub use table::{Order, Protocol, Switching, TableSpec, Transitions};
 
 /// Inputs up to this many bytes travel inside Init; longer ones are stored values.
 pub const INPUT_INLINE_MAX_BYTES: usize = 64 * 1024;
-/// How long a root may keep the log from being trimmed further, in ns. After that, the root makes a
-/// checkpoint as soon as it can. So the log has the records of a few minutes. A checkpoint a minute costs
-/// next to nothing.
+/// How long a root may keep the log from being trimmed, in ns. After that, the root makes a checkpoint as
+/// soon as it can. So the log only has to keep the last few minutes, and one checkpoint a minute costs next
+/// to nothing.
 pub const HOLD_MAX_NS: u64 = 60_000_000_000;
-/// The most answers that a root remembers for its next checkpoint. A root with more makes no checkpoint, and
-/// the log is not trimmed until the root has ended.
+/// The most answers that a root remembers for its next checkpoint: log-free reads, times, and outcomes of
+/// calls. A root with more makes no checkpoint, and the log is not trimmed until the root has ended.
 pub const REMEMBERED_MAX: usize = 64 * 1024;
 /// The most bytes of steps and answers that a checkpoint carries over. A root with more makes no checkpoint.
 pub const HISTORY_MAX_BYTES: usize = 4 * 1024 * 1024;

@@ -1,10 +1,10 @@
 //! Markers: steps that a root makes before a call, so that there is a place for a checkpoint.
 //!
-//! A checkpoint can only stand before a step. But a call appends nothing, so a root that only calls other
-//! functions may make no step for a long time.
+//! A checkpoint can only be made where every attempt appends a record. But a call appends nothing, so a root
+//! that only calls other functions may make no step for a long time.
 //!
-//! - M1. If the log has gone on for at least [`HOLD_MAX_NS`] since a root's last marker, the root appends a
-//!   record before its next call. This is a checkpoint if there can be one, and a marker otherwise.
+//! - M1. If the time at a root's cursor is at least [`HOLD_MAX_NS`] after its last marker, the root appends a
+//!   record before its next call. This record is a checkpoint if one is possible, and a marker otherwise.
 //! - M2. Whether such a record is due depends on the log alone. So every attempt appends the record, or finds
 //!   it.
 
@@ -30,7 +30,7 @@ impl LastMarker {
 }
 
 impl<O: Ops> Attempt<O> {
-    /// Appends the marker or the checkpoint that is due before this call, if one is.
+    /// Appends a marker or a checkpoint before this call, if one is due.
     pub(crate) async fn mark_before_call(&mut self, call: u32) -> ProtocolResult<(), O> {
         let is_alone = self.transaction.is_none() && self.outstanding.is_empty();
         if !self.is_root() || !is_alone || self.identity.mode != Mode::Halfmoon {

@@ -21,7 +21,7 @@ pub trait Value: Clone {
     /// [`crate::INLINE_MAX_BYTES`], and for inputs of at most [`crate::INPUT_INLINE_MAX_BYTES`].
     fn copy_to(&self, record: &mut Vec<u8>);
 
-    /// A copy of the bytes. Only a checkpoint needs one.
+    /// A copy of the bytes. Checkpoints and conversions of tables need one.
     fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.len_bytes());
         self.copy_to(&mut bytes);
@@ -75,7 +75,7 @@ pub enum AppendOutcome {
         /// records than expected. For example, an Init is still missing.
         winner: Option<StreamRecord>,
     },
-    /// The step would leave a gap after the last step of its instance. This is a mistake of the protocols.
+    /// The step would leave a gap after the last step of its instance. This is a bug in the protocols.
     Gap {
         /// Index of the condition that failed.
         condition: usize,
@@ -196,7 +196,7 @@ pub trait Ops {
         value: Option<&Self::Value>,
     ) -> impl Future<Output = Result<(), Self::Error>>;
 
-    /// Reads a stored value. `None`: a quorum does not have it, so it is gone for ever.
+    /// Reads a stored value. `None`: a quorum of storage nodes lacks the value, so it is gone for ever.
     fn get_value(
         &self,
         object: &Object,
@@ -235,7 +235,7 @@ pub trait Ops {
     /// hash.
     fn pin(&self, value: &Self::Value) -> (Self::Value, u128);
 
-    /// A number that no attempt ever gets a second time.
+    /// A number that is never returned again, to this attempt or to any other.
     fn nonce(&self) -> u128;
 
     /// The time of the machine's clock, in ns since 1970. Only the protocol `unlogged` needs it, because its

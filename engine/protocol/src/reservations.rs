@@ -1,7 +1,7 @@
 //! Reservations decide which transaction commits next on an object that several want to change.
 //!
-//! A transaction does not lock what it reads. The conditions of its commit say whether anything has changed,
-//! and then its body runs again. This could go on for ever on an object that many transactions change. So a
+//! A transaction does not lock what it reads. Its commit fails if anything that it has read has changed, and
+//! then its body runs again. This could go on for ever on an object that many transactions change. So a
 //! transaction reserves its objects after a conflict, and the others let it commit first.
 //!
 //! - Q1. An object without conflicts has no queue, and costs nothing.
@@ -29,11 +29,13 @@ use crate::{TXN_READS_MAX, TXN_WRITES_MAX};
 /// busy machine. If a transaction hangs, the others wait for at least this long.
 pub const RESERVATION_MIN_NS: u64 = 250_000_000;
 /// The most transactions and writes of one engine that have a reservation or wait for one. Further ones go on
-/// without. This is far more than an engine has workers.
+/// without a reservation. This is far more than an engine has workers.
 pub const TICKETS_MAX: usize = 16 * 1024;
-/// The most claims of other engines that count at once. Few transactions of each engine have a reservation.
+/// The most claims of other engines that are in force at once. This is enough, because few transactions of an
+/// engine have a reservation.
 pub const CLAIMS_MAX: usize = 1024;
-/// The longest time for which a claim counts, in ns. The engine that made it may be gone.
+/// The longest time for which a claim is in force, in ns. Claims must expire, because the engine that made
+/// one may be gone.
 pub const CLAIM_MAX_NS: u64 = 60_000_000_000;
 /// The most objects of one reservation: as many as a transaction can read and write.
 pub const RESERVATION_OBJECTS_MAX: usize = TXN_READS_MAX + TXN_WRITES_MAX;
@@ -41,11 +43,12 @@ pub const RESERVATION_OBJECTS_MAX: usize = TXN_READS_MAX + TXN_WRITES_MAX;
 /// three of four transactions need no claim.
 const LOSSES_MAX: u32 = 2;
 /// If a body takes longer than this, in ns, its transaction claims the objects after the first lost conflict.
-/// Another run would cost far more than the claim.
+/// Running the body again would cost far more than the claim.
 const SLOW_NS: u64 = 50_000_000;
-/// A transaction that waits does not look more often than this, in ns.
-const LOOK_EVERY_MIN_NS: u64 = 1_000_000;
-/// The numbers below this are for claims of other engines, which go before this engine's own transactions.
+/// The shortest pause, in ns, between two checks of a waiting transaction for expired reservations.
+const CHECK_EVERY_MIN_NS: u64 = 1_000_000;
+/// The [`Arrival`] numbers below this are for claims of other engines. So claims go before this engine's own
+/// transactions.
 const FIRST_OWN_ARRIVAL: u64 = 1 << 32;
 
 /// The reservation of one transaction. At first, it has no objects.
@@ -68,19 +71,20 @@ pub trait Reservation {
     fn lose(&mut self);
 }
 
-/// What a [`FairReservation`] needs of its engine.
+/// What a [`FairReservation`] needs of its engine: a clock, and a way to append claims. The engine is the
+/// *shell* that does the I/O around this pure code.
 pub trait Shell {
-    /// A value that exists while a transaction waits. The engine does not count that time as time of the
-    /// function.
+    /// A guard that lives while a transaction waits. The engine does not count that time against the
+    /// function's time limit.
     type Pause;
 
     /// The time since some fixed moment, in ns.
     fn now_ns(&self) -> u64;
 
-    /// Returns at this time.
+    /// Sleeps until the time `at_ns`.
     fn sleep_until(&self, at_ns: u64) -> impl Future<Output = ()>;
 
-    /// Begins a wait.
+    /// Notes that a transaction begins to wait. The wait ends when the guard is dropped.
     fn pause(&self) -> Self::Pause;
 
     /// Appends a claim to the log, under [`halfmoon_wire::tag::claims`]. Returns when this engine has applied
@@ -160,8 +164,8 @@ impl Reservations {
         self.tickets.len() - self.ends.len()
     }
 
-    /// Whether others than the transaction with the number `arrival` have reserved this object, or wait for
-    /// it.
+    /// Whether any transaction has reserved this object or waits for it. False if the transaction with the
+    /// number `arrival` holds the object itself.
     fn is_contended(&self, object: Tag, arrival: Option<Arrival>) -> bool {
         self.queues.contains_key(&object)
             && !arrival.is_some_and(|arrival| self.holds(arrival, object))
@@ -300,8 +304,7 @@ impl Reservations {
         }
     }
 
-    /// Returns whether a transaction need not wait any more. If it has to, `waker` is called when it need
-    /// not.
+    /// Polls the wait of a transaction. If it is pending, `waker` is woken when the reservation is granted.
     fn poll(&mut self, arrival: Arrival, now_ns: u64, waker: &Waker) -> Poll<()> {
         self.expire(now_ns);
         match self.tickets.get_mut(&arrival) {
@@ -353,8 +356,9 @@ impl Reservations {
         Ok(())
     }
 
-    /// Ends the claims of an instance on another engine, because the instance has made a step. That is the
-    /// commit for which it has claimed the objects, or its end without a commit.
+    /// Ends the claims of an instance on another engine, because the instance has made a step. That step is
+    /// the commit for which it has claimed the objects. Or it is the instance's Finish, if there was no
+    /// commit.
     fn end_claims(&mut self, steps: Tag, now_ns: u64) {
         let ended = self.claims().filter(|(_, claim)| claim.request.steps == steps);
         let ended: Vec<Arrival> = ended.map(|(arrival, _)| *arrival).collect();
@@ -363,7 +367,7 @@ impl Reservations {
         }
     }
 
-    /// Whether any claims of other engines count now.
+    /// Whether any claims of other engines are in force.
     fn has_claims(&self) -> bool {
         self.claims().next().is_some()
     }
@@ -373,6 +377,7 @@ impl Reservations {
     }
 }
 
+/// The payload of a claim.
 fn encode(request: &Request) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut out = Writer(&mut bytes);
@@ -385,6 +390,7 @@ fn encode(request: &Request) -> Vec<u8> {
     bytes
 }
 
+/// Parses the payload of a claim.
 fn decode(claim: &[u8]) -> Result<Request, DecodeError> {
     let mut reader = Reader::new(claim, "claim");
     let (steps, duration_ns) = (reader.tag()?, reader.u64()?);
@@ -405,12 +411,14 @@ pub(crate) fn check_claim(claim: &[u8]) -> Result<(), DecodeError> {
 /// The reservation of one transaction on its engine.
 pub struct FairReservation<S: Shell> {
     shell: S,
+    /// All reservations of the engine.
     all: Rc<RefCell<Reservations>>,
     /// The tag of the steps of the transaction's instance.
     steps: Tag,
     /// The number of the transaction, once it has made a request.
     arrival: Option<Arrival>,
-    /// When the run of the body began. Time spent on waiting is added, so that it does not count.
+    /// When the run of the body began. Each wait moves this time forward, so waits do not count towards the
+    /// run.
     begun_ns: u64,
     /// How long the longest run so far has taken.
     longest_ns: u64,
@@ -419,7 +427,7 @@ pub struct FairReservation<S: Shell> {
 }
 
 impl<S: Shell> FairReservation<S> {
-    /// Makes a reservation without objects, for the instance with these steps.
+    /// Makes a reservation without objects, for the instance whose steps have the tag `steps`.
     pub const fn new(shell: S, all: Rc<RefCell<Reservations>>, steps: Tag) -> Self {
         Self { shell, all, steps, arrival: None, begun_ns: 0, longest_ns: 0, losses: 0 }
     }
@@ -443,14 +451,14 @@ impl<S: Shell> FairReservation<S> {
         self.begun_ns += self.shell.now_ns().saturating_sub(since_ns);
     }
 
-    /// Waits until this transaction has its reservation. The others may hang, so it also looks when the next
-    /// reservation ends.
+    /// Waits until this transaction has its reservation. A holder may hang, so this also wakes up when the
+    /// next reservation expires.
     async fn wait_until_granted(&self, arrival: Arrival) {
         loop {
             let now_ns = self.shell.now_ns();
             let next_end_ns = self.all.borrow().next_end_ns();
-            let look_ns = next_end_ns.unwrap_or(now_ns + RESERVATION_MIN_NS);
-            let mut sleep = pin!(self.shell.sleep_until(look_ns.max(now_ns + LOOK_EVERY_MIN_NS)));
+            let wake_ns = next_end_ns.unwrap_or(now_ns + RESERVATION_MIN_NS);
+            let mut sleep = pin!(self.shell.sleep_until(wake_ns.max(now_ns + CHECK_EVERY_MIN_NS)));
             let is_granted = std::future::poll_fn(|context| {
                 let now_ns = self.shell.now_ns();
                 if self.all.borrow_mut().poll(arrival, now_ns, context.waker()).is_ready() {

@@ -1,7 +1,7 @@
 //! Roots: how an attempt of a root starts, and how it goes on if another run of the root has won.
 //!
-//! Also what can be asked of a root from outside: its end, its input, a request to cancel it, and the version
-//! of the function that its further attempts run.
+//! This module also has the operations on a root from outside. They look up its end or its input, cancel it,
+//! or choose the version of the function that its further attempts run.
 
 use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, tag};
 
@@ -33,7 +33,7 @@ pub struct Request<V> {
     pub trace: Option<Trace>,
 }
 
-/// The part of a request in which two requests with the same idempotency key must be equal.
+/// What a request asks for. Two requests with the same idempotency key must agree on this.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Requested {
     /// Name of the function.
@@ -49,8 +49,8 @@ pub struct Start<V> {
     pub root: InstanceId,
     /// The position at which the root begins, if the log has no Init of it. This is the engine's committed
     /// position. For a `linearizable` request, it is the end of the log, which the engine has just asked for.
-    /// It is never below the lower bound that the client has passed. If the root's id was drawn, all attempts
-    /// on one engine use the same position.
+    /// It is never below the lower bound that the client has passed. If the root has a random id and no
+    /// idempotency key, all attempts on one engine use the same position.
     pub cursor: SeqNum,
     /// The client's request. `None`: this is a takeover, and the log has the request.
     pub request: Option<Request<V>>,
@@ -60,7 +60,7 @@ pub struct Start<V> {
 pub enum Started<O: Ops> {
     /// Run the function.
     Run(Box<Attempt<O>>),
-    /// The root has ended before. This is the reply.
+    /// The root has ended before. The client gets this end as its reply.
     Ended(Ended<O::Value>),
     /// There is nothing to do: no client has requested this root, and the log has no Init of it.
     Nothing,
@@ -101,10 +101,10 @@ pub struct Identity {
 
 /// Starts an attempt of a root: loads the root's steps from the local index, and decides on a run.
 ///
-/// If the log has an Init, the attempt is of that run. It then has the cursor, function version and input of
-/// the run, whatever the request says ([`Attempt::identity`], [`Attempt::input`]). A request with another
-/// input is refused with [`crate::Stop::KeyReused`]. Without an Init, the attempt is of the run that starts
-/// at `start.cursor`. The driver calls this again after [`crate::Stop::RunLost`].
+/// If the log has an Init, the attempt belongs to that Init's run. It then has the cursor, function version
+/// and input of the run, whatever the request says ([`Attempt::identity`], [`Attempt::input`]). A request
+/// with another input is refused with [`crate::Stop::KeyReused`]. Without an Init, the attempt belongs to the
+/// run that starts at `start.cursor`. The driver calls this again after [`crate::Stop::RunLost`].
 pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Started<O>, O> {
     let Start { root, cursor, request } = start;
     let is_logged = request.as_ref().is_none_or(|request| request.mode != Mode::Unlogged);
@@ -133,7 +133,7 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
         }
     };
 
-    // The checkpoint has the steps before it.
+    // The steps before the last checkpoint come from the checkpoint's history, and not from the log.
     let first = attempt.last_checkpoint.as_ref().map_or(0, LastCheckpoint::next_place);
     attempt.log.learn(steps.into_iter().filter(|step| step.place >= first));
     attempt.peek()?;
@@ -144,8 +144,9 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
     Ok(Started::Run(Box::new(attempt)))
 }
 
-/// Replaces the last checkpoint of a root that rests by one at the end of the log, if no step follows it. The
-/// root then holds less of the log. Returns whether there is a new checkpoint.
+/// Moves the last checkpoint of a root to the end of the log, if no step follows the checkpoint. More of the
+/// log can then be trimmed. This is for roots that are parked, or wait for their next attempt. Returns
+/// whether there is a new checkpoint.
 pub async fn renew<O: Ops>(ops: O, root: InstanceId) -> ProtocolResult<bool, O> {
     match start(ops, Start { root, cursor: SeqNum::ZERO, request: None }).await? {
         Started::Run(attempt) => attempt.renew_checkpoint().await,
@@ -178,8 +179,8 @@ pub async fn reload<O: Ops>(
         }
     };
 
-    // The attempt had no run yet, or it has lost on an engine that did not know that. So its cursor says
-    // nothing about the winner's. The winner may even have another input.
+    // The attempt had no run yet, or its run has lost without its engine noticing. So its cursor says nothing
+    // about the winner's. The winner may even have another input.
     if run != Some(winner) {
         return Ok(Reload::StartOver);
     }
@@ -190,7 +191,7 @@ pub async fn reload<O: Ops>(
     }
 }
 
-/// How a root has ended, as the log says it or as it is kept after the log. `None`: the root has not ended,
+/// How a root has ended, according to the log or to the root's kept result. `None`: the root has not ended,
 /// or nothing is known of it.
 pub async fn find_end<O: Ops>(
     ops: &O,
@@ -221,8 +222,8 @@ pub fn requested(root: InstanceId, payload: &[u8]) -> Option<Requested> {
     Some(Requested { function: init.function.clone(), fingerprint: init.fingerprint })
 }
 
-/// The function that a root runs, and its input. `None`: the log has no Init of the root, and nothing is kept
-/// of it.
+/// The function that a root runs, and its input. `None`: the log has no Init of the root, and storage nodes
+/// keep nothing of it.
 pub async fn function_and_input<O: Ops>(
     ops: &O,
     root: InstanceId,
@@ -262,8 +263,8 @@ pub async fn cancel<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<(), O> 
 /// position of the choice in the log. If `current`, the attempts run the version that is deployed there.
 /// Otherwise, they run the one in the root's Init again.
 ///
-/// The choice is no step, and has no conditions: the log checks which steps a root makes, and not which
-/// version makes them.
+/// The choice is not a step, and its append has no conditions: the log checks which steps a root makes, and
+/// not which version makes them.
 pub async fn choose_version<O: Ops>(
     ops: &O,
     root: InstanceId,
@@ -285,9 +286,11 @@ pub async fn choose_version<O: Ops>(
     }
 }
 
-/// The version that further attempts of a root run: the one that was deployed at the returned position, or
-/// with `None` the one in the root's Init. `before` is the answer if the log has no choice for this root. It
-/// comes from the root's last checkpoint.
+/// The version that further attempts of a root run. `Some(seq)`: the version that was deployed at `seq`.
+/// `None`: the version in the root's Init.
+///
+/// If the log has no choice for this root, the result is `before`, the choice that the root's last checkpoint
+/// has carried over.
 pub async fn chosen_version<O: Ops>(
     ops: &O,
     root: InstanceId,
@@ -394,7 +397,7 @@ struct ShownInit {
     place: u64,
     run: RunId,
     init: Init,
-    /// If the record is a checkpoint: what it says besides.
+    /// The other fields of the record, if it is a checkpoint.
     checkpoint: Option<Checkpoint>,
 }
 

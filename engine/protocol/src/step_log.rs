@@ -1,10 +1,10 @@
 //! Steps: each instance has a stream of records, which is the one history of all its attempts.
 //!
-//! - S1. Record k of instance i stands at place k of `Step(i)`, once and for all.
+//! - S1. Record k of instance i is at place k in the stream of the tag `Step(i)`, and never changes.
 //! - S2. A recorded step is *replayed*: the attempt takes the outcome from the record, and does not execute
-//!   the step again. Two attempts may also append a step at one place. The one that loses then *adopts*
-//!   the winner's record as the outcome of its own step. This goes before all other reasons to refuse the
-//!   step.
+//!   the step again. Two attempts may also append a step at one place. The one that loses then *adopts* the
+//!   winner's record as the outcome of its own step. A lost place takes precedence over all other reasons to
+//!   refuse the step.
 //! - S3. The cursor after a step is the record's position in the log, so it is equal in all attempts.
 //!
 //! The protocols leave replay and adoption to this file.
@@ -29,14 +29,14 @@ pub(crate) struct StepLog {
     pub(crate) next: u64,
 }
 
-/// A step that the attempt has behind it.
+/// A step that the attempt has made or replayed.
 pub(crate) struct Step {
     /// The position of the record in the log.
     pub(crate) seq: SeqNum,
     /// What the record says.
     pub(crate) body: Body,
-    /// Whether another attempt has made the step. The record may then have other values than those that this
-    /// attempt holds.
+    /// Whether another attempt has made the step. The values in the record may then differ from this
+    /// attempt's own.
     pub(crate) adopted: bool,
 }
 
@@ -51,7 +51,7 @@ pub(crate) enum Logged {
 }
 
 impl StepLog {
-    /// No step is known, and the next one gets this place.
+    /// A log without known steps, whose next step gets the place `next`.
     pub(crate) fn at(next: u64) -> Self {
         Self { next, ..Self::default() }
     }
@@ -68,8 +68,9 @@ impl StepLog {
 }
 
 impl<O: Ops> Attempt<O> {
-    /// Takes the next step. If it is recorded, it is replayed. Otherwise, `prepare` makes it for its
-    /// place, and it is logged. `prepare` runs again if an Init turns out to have that place.
+    /// Takes the next step. A recorded step is replayed. Otherwise, `prepare` gets the step's place and
+    /// builds its body, and the step is appended. `prepare` runs again if an Init turns out to have that
+    /// place.
     pub(crate) async fn step<P>(&mut self, prepare: P) -> ProtocolResult<Step, O>
     where
         P: AsyncFn(&Self, u64) -> ProtocolResult<Body, O>,
@@ -110,8 +111,8 @@ impl<O: Ops> Attempt<O> {
 
     /// The next step with its position in the log, if it is known.
     ///
-    /// An Init may stand among the steps as a record of its own. It is no step: this function notes it, and
-    /// goes on to the next record.
+    /// An Init may stand among the steps as a record of its own. Such a record is not a step: this function
+    /// notes the Init, and goes on to the next record.
     pub(crate) fn peek(&mut self) -> ProtocolResult<Option<(SeqNum, Entry)>, O> {
         let instance = self.identity.instance;
         while let Some(record) = self.log.records.get(&self.log.next) {
@@ -144,7 +145,8 @@ impl<O: Ops> Attempt<O> {
         Ok(None)
     }
 
-    /// Appends a step at the next place. `own` are conditions besides those that every step has.
+    /// Appends a step at the next place. `own` has this step's own conditions, in addition to those of every
+    /// step.
     pub(crate) async fn append_step(
         &mut self,
         body: Body,
@@ -215,6 +217,8 @@ impl<O: Ops> Attempt<O> {
         let place = self.log.next;
         let winner = winner.ok_or(Stop::Fault(Fault::Gap { place }))?;
         self.log.learn([winner]);
+
+        // Only planted bugs take this branch.
         let keeps_own = broken!(AdoptedNothing) || broken!(AdoptedSeqnumOnly);
         if keeps_own && let Some((seq, entry)) = self.peek()? {
             if self.log.next != place || matches!(entry.body, Body::Finish { .. }) {
@@ -231,7 +235,7 @@ impl<O: Ops> Attempt<O> {
         Ok(Logged::PlaceTaken)
     }
 
-    /// Notes that the attempt has the step at `seq` behind it.
+    /// Moves the attempt past the step at the position `seq`.
     fn pass(&mut self, seq: SeqNum) {
         self.log.next += 1;
         self.cursor_moves += 1;
@@ -315,12 +319,12 @@ pub(crate) fn parse<V, E>(found: &StreamRecord) -> Result<Entry, Stop<V, E>> {
         .map_err(|source| Stop::Fault(Fault::Corrupt { seq: found.seq, source }))
 }
 
-/// The fault of two names that have one tag.
+/// The fault for two instances whose steps have the same tag.
 pub(crate) fn collision<V, E>(wanted: InstanceId, found: InstanceId, seq: SeqNum) -> Stop<V, E> {
     Stop::Fault(Fault::TagCollision { wanted, found, seq })
 }
 
-/// Adds the tags that a step has besides that of its instance's steps.
+/// Adds the tags that depend on a step's body, and removes duplicates from `tags`.
 fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
     match body {
         Body::Write { object, .. } => tags.push(tag::object(&object.table, &object.key)),
@@ -349,7 +353,7 @@ fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
         | Body::Import { .. } => {}
     }
 
-    // If the first step of a root is a detached call, the tag of intents is here twice.
+    // If the first step of a root is a detached call, the tag *intent* was added twice.
     let mut seen = Vec::with_capacity(tags.len());
     tags.retain(|tag| {
         let is_new = !seen.contains(tag);

@@ -5,7 +5,7 @@
 //! place* for each object.
 //!
 //! One record begins the change, and another one ends it. Roots that begin in between use both places at
-//! once. Meanwhile an engine *converts* each object: if only the old place has the value, the engine copies
+//! once. Meanwhile, an engine *converts* each object: if only the old place has the value, the engine copies
 //! it to the new one. If that engine fails, any other one can go on.
 //!
 //! - X1. The position at which a root began decides how its whole tree uses a table: as before the change,
@@ -16,9 +16,9 @@
 //!   first puts it into the cell. Otherwise, others could see the effects of the read before the value
 //!   itself.
 //! - X4. Every write is in the old place. The new place counts only for writes that the old one may not show
-//!   yet. Any other value that is in the new place alone was deleted, and the trace of the deletion may be
-//!   gone.
-//! - X5. Objects are converted once every root has ended that began before the change.
+//!   yet. Any other value that only the new place has was deleted, and garbage collection may have removed
+//!   the record or tombstone of the deletion.
+//! - X5. Objects are converted once all roots that began before the change have ended.
 //! - X6. A converted value gets into the log on two conditions: nothing was written to the object since the
 //!   engine has looked at both places, and the same change of the table is still under way.
 //! - X7. If a change is given up, nothing has to be converted back, because the old place has every write.
@@ -45,8 +45,8 @@ pub enum Converted {
     Over,
 }
 
-/// Whether every root has ended that began before `since`, the position at which a change began.
-/// `first_begun` is where the oldest unfinished root in the log began.
+/// Whether all roots that began before a change have ended. `since` is the position at which the change
+/// began. `first_begun` is where the oldest unfinished root in the log began.
 #[must_use]
 pub fn is_drained(since: SeqNum, safe_point: SeqNum, first_begun: Option<SeqNum>) -> bool {
     let has_ended = safe_point >= since && first_begun.is_none_or(|began| began >= since);
@@ -54,7 +54,7 @@ pub fn is_drained(since: SeqNum, safe_point: SeqNum, first_begun: Option<SeqNum>
 }
 
 /// Appends a change of how a table is logged. It is based on what the log says of the table up to `upto`.
-/// Returns false if another change or a deployment came after that.
+/// Returns false if another change or a deployment came after `upto`.
 pub async fn change<O: Ops>(ops: &O, upto: SeqNum, change: &Transition) -> ProtocolResult<bool, O> {
     let append = Append {
         tags: vec![tag::registry(), tag::transition(&change.table)],
@@ -75,7 +75,8 @@ pub async fn convert<O: Ops>(
     phase: Phase,
     is_open: impl Fn() -> bool,
 ) -> ProtocolResult<Converted, O> {
-    // No record is applied before `is_open` is asked, so all three answers fit together.
+    // Nothing is awaited before `is_open` is called. So `upto`, `safe_point` and its answer describe the same
+    // state of the log.
     let (upto, safe_point) = (ops.applied(), ops.safe_point());
     if !is_open() {
         return Ok(Converted::Over);
@@ -100,8 +101,8 @@ pub async fn convert<O: Ops>(
     }
 }
 
-/// The rank of a value in a cell, if the record at `seq` wrote it. The instance is 0, which tells such a
-/// write from a log-free one.
+/// The rank of a value in a cell, if the record at `seq` wrote it. The instance is 0, which distinguishes
+/// such a write from a log-free one.
 const fn rank_of(seq: SeqNum) -> WriteRank {
     WriteRank { cursor: seq, counter: 0, instance: InstanceId(0) }
 }
@@ -123,7 +124,8 @@ async fn to_cell<O: Ops>(
 ) -> ProtocolResult<Converted, O> {
     let (rank, value) = match written {
         Some(Written { seq, value }) => (rank_of(seq), value),
-        // The log has no such object. So what the cell has from before `upto` was deleted (X4).
+        // The log has no such object. So a value that the cell got before `upto` was deleted since (X4), and
+        // a tombstone replaces it.
         None if broken!(OtherPlaceCounts) => return Ok(Converted::Yes),
         None => (WriteRank { counter: 1, ..rank_of(upto) }, None),
     };
@@ -255,7 +257,7 @@ async fn newest<O: Ops>(
     };
     let Some(written) = written.filter(is_newer) else { return Ok(cell) };
 
-    // What was written before the change, every reader finds in the log.
+    // A value from before the change need not be put into the cell, because every reader finds it in the log.
     if written.seq > since && !broken!(ReadNotPut) {
         let Written { seq, value } = &written;
         ops.put_cell(object, rank_of(*seq), value.as_ref()).await.map_err(Stop::Ops)?;
@@ -269,7 +271,8 @@ pub(crate) async fn write<O: Ops>(
     object: &Object,
     value: Option<&O::Value>,
 ) -> ProtocolResult<(), O> {
-    // The attempt that made the checkpoint has written the cell before.
+    // If this write lies before the last checkpoint, the attempt that made the checkpoint has written the
+    // cell already.
     let was_put = attempt.is_before_checkpoint();
     let step = record(attempt, object, value).await?;
     if was_put || step.adopted && broken!(ReplayNotPut) {

@@ -15,7 +15,7 @@ pub enum Protocol {
     HalfmoonRead,
     /// Writes append nothing, a read is one record.
     HalfmoonWrite,
-    /// Everything is logged, as the system Boki does it.
+    /// Everything is logged, as in the system Boki.
     Boki,
     /// Nothing is logged and nothing is promised.
     Unlogged,
@@ -44,14 +44,15 @@ pub struct TableSpec {
     pub order: Order,
     /// Whether transactions use the table. Its protocol is then always `halfmoon-read`.
     pub transactional: bool,
-    /// Whether the system is to choose the protocol that leaves fewer bytes in the log, not the faster one.
+    /// Whether the system chooses the protocol that leaves fewer bytes in the log, rather than the faster
+    /// one.
     pub prefers_space: bool,
     /// Set if the table was changing its protocol when the root began. `protocol` is then the one from which
     /// the table changes, or the present one if the change is over.
     pub switching: Option<Switching>,
 }
 
-/// How far a table is with changing its protocol.
+/// The progress of a table's change of protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Switching {
     /// The change is under way. It has begun at this position.
@@ -99,13 +100,14 @@ impl Transitions {
         self.0.insert(change.table.clone(), (seq, change));
     }
 
-    /// The last change of a table, with its position. All of its phases are among `phases`.
+    /// The last change of a table, with its position. The change's `phases` include the phase that it has
+    /// begun.
     #[must_use]
     pub fn of(&self, table: &str) -> Option<(SeqNum, &Transition)> {
         self.0.get(table).map(|(seq, change)| (*seq, change))
     }
 
-    /// All last changes.
+    /// The last change of each table, with its position.
     pub fn all(&self) -> impl Iterator<Item = (SeqNum, &Transition)> {
         self.0.values().map(|(seq, change)| (*seq, change))
     }
@@ -117,13 +119,13 @@ impl Transitions {
         self.0.get(table).and_then(|(_, change)| change.phases.last()).copied()
     }
 
-    /// What was decided for a table.
+    /// What an operator has decided about the protocol of a table.
     #[must_use]
     pub fn wish(&self, table: &str) -> Wish {
         self.0.get(table).map_or(Wish::Declared, |(_, change)| change.wish)
     }
 
-    /// The table as a root uses it that began at `began` (rule X1 in `switching.rs`).
+    /// How a root that began at `began` uses the table (rule X1 in `switching.rs`).
     #[must_use]
     pub fn spec(&self, declared: TableSpec, began: SeqNum) -> TableSpec {
         let Some((_, change)) = self.0.get(&declared.name) else { return declared };
@@ -153,7 +155,8 @@ mod tests {
     fn a_root_uses_a_table_as_it_was_logged_when_the_root_began() {
         let mut all = Transitions::default();
         let declared = TableSpec::new("t", Protocol::Auto);
-        // Begins a phase of the table. Returns how roots use the table that began at four positions.
+        // Begins a phase of the table. Returns how four roots use the table. They began at the positions 4,
+        // 5, 9 and 12.
         let mut change = |seq, phase| {
             let phases = all.of("t").map_or(Vec::new(), |(_, last)| last.phases.clone());
             let (table, begins) = ("t".to_owned(), Some(phase));

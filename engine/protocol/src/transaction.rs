@@ -7,8 +7,8 @@
 //! - T1. The commit record says where the body read. So another attempt runs the body once, at that position.
 //! - T2. A transaction leaves no record if its first run buffered no writes, and no log-free write came
 //!   before it. After a conflict there is always a record, even if there is nothing to write.
-//! - T3. The record has the number of its transaction. Otherwise, a transaction that left no record could
-//!   take a later transaction's record for its own.
+//! - T3. The commit record has the number of its transaction within the instance. Otherwise, a transaction
+//!   that left no record could take a later transaction's record for its own.
 //! - T4. A run of the body that did not commit has not happened. So the next run gives its calls and its
 //!   random draws the same numbers again.
 //! - T5. A transaction runs until it commits. After a conflict, it reserves its objects (see
@@ -35,12 +35,13 @@ use crate::{
     halfmoon_read, ids,
 };
 
-/// The reads and writes of an open transaction. A caller passes them to its callee, and gets them back.
+/// The reads and writes of an open transaction, so far. A caller passes them to its callee, and gets them
+/// back.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frame<V> {
     /// The position in the log at which the body reads.
     pub cursor: SeqNum,
-    /// The objects that were read from the log, also those that do not exist.
+    /// The objects that were read from the log, including those that do not exist.
     pub reads: BTreeSet<Object>,
     /// The buffered writes. `None`: the object is deleted.
     pub writes: BTreeMap<Object, Option<V>>,
@@ -61,7 +62,8 @@ pub enum Commit {
 /// A transaction that this attempt takes part in.
 pub(crate) struct Open<V> {
     pub(crate) frame: Frame<V>,
-    /// `None`: the transaction is the caller's.
+    /// The present run of the body, if this instance has begun the transaction. `None`: the transaction is
+    /// the caller's.
     pub(crate) own: Option<Run>,
 }
 
@@ -128,6 +130,7 @@ pub(crate) async fn begin<O: Ops>(attempt: &mut Attempt<O>) -> ProtocolResult<Be
         Some(Recorded::Commit(_)) | None => {}
     }
 
+    // Each run of the body begins with the same numbers for calls and random draws (T4).
     if !broken!(IndicesRunOn) {
         (attempt.calls, attempt.draws) = (run.calls, run.draws);
     }
@@ -253,6 +256,7 @@ async fn commit<O: Ops>(
             }
         }
 
+        // A checkpoint goes before the transaction, and the body runs again after it (T7).
         if attempt.wants_checkpoint
             && attempt.checkpoint_before_transaction(run.transaction, run.cursor_moves).await?
         {
@@ -295,7 +299,7 @@ async fn loses_to_reservation<O: Ops>(
     has_changed(attempt, frame, attempt.ops.applied()).await
 }
 
-/// Whether the log has changed anything that was read, up to `end`.
+/// Whether any object that the body has read was written again, up to the position `end`.
 async fn has_changed<O: Ops>(
     attempt: &Attempt<O>,
     frame: &Frame<O::Value>,

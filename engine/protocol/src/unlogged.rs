@@ -2,7 +2,7 @@
 //! compared with this one.
 //!
 //! - U1. A second attempt does everything again.
-//! - U2. The log does not order writes, so the last one by the clocks of the engines wins.
+//! - U2. The log does not order writes, so the write with the latest time on its engine's clock wins.
 
 use halfmoon_wire::{SeqNum, WriteRank};
 

@@ -24,7 +24,7 @@ pub const COMMANDS_MAX: usize = 8 * 1024;
 /// How fresh a root's reads are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Consistency {
-    /// Reads see what this engine has applied. The lease on the log's tail limits how old that is.
+    /// Reads see what this engine has applied. The tail lease limits how far that may lag behind the log.
     #[default]
     Sequential,
     /// Reads see everything that was written before the request came.
@@ -36,7 +36,7 @@ pub enum Consistency {
 pub enum Wait {
     /// When the root has ended.
     Result,
-    /// When the root is sure to run, whatever is killed.
+    /// When the root is sure to run, even if nodes are killed.
     Accepted,
 }
 
@@ -83,9 +83,9 @@ pub struct DeployBinary {
 /// Appends of one root's tree, by kind.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Appends {
-    /// Init records that stand alone.
+    /// Inits that are records of their own, and not part of a step.
     pub init: u64,
-    /// Steps, fences left out.
+    /// Steps other than fences.
     pub steps: u64,
     /// Empty steps.
     pub fences: u64,
@@ -111,8 +111,7 @@ pub enum Invoked {
     Ended {
         /// How the root has ended.
         ended: Ended,
-        /// The root's place in the log at its end: a lower bound for requests that must see what
-        /// it wrote.
+        /// The root's cursor at its end. A request that passes this cursor sees what the root wrote.
         cursor: SeqNum,
         /// Appends before this answer, by all attempts on this engine.
         appends: Appends,
@@ -137,21 +136,21 @@ pub enum Invoked {
     },
     /// The key was used before with another input.
     KeyReused,
-    /// The log has the call with this key under another id. The gateway has to send this request instead,
-    /// which has that id.
+    /// The log has the call with this key under another id. The field is the same request with that id. The
+    /// gateway has to send it instead.
     KnownAs(Box<Invoke>),
-    /// The request asks for more of the log than there is.
+    /// The request's cursor lies beyond the end of the log.
     BeyondTail {
         /// The position that the request asks for.
         cursor: SeqNum,
         /// Where the log ends.
         tail: SeqNum,
     },
-    /// There is no such function. These have similar names.
+    /// There is no such function. The field has the names of similar ones.
     Unknown(Vec<String>),
-    /// The engine has no room. This is the reason.
+    /// The engine has no room. The text says why.
     Overloaded(String),
-    /// The engine cannot serve now. This is the reason.
+    /// The engine cannot serve now. The text says why.
     Unavailable(String),
 }
 
@@ -201,7 +200,7 @@ pub enum RootStatus {
     Ended {
         /// How the root has ended.
         ended: Ended,
-        /// The root's place in the log at its end.
+        /// The root's cursor at its end.
         cursor: SeqNum,
     },
     /// Too many attempts have failed on this engine. The root can be resumed.
@@ -213,7 +212,7 @@ pub enum RootStatus {
         /// The last attempt's error.
         error: String,
     },
-    /// The engine cannot tell now. This is the reason.
+    /// The engine cannot tell now. The text says why.
     Unavailable(String),
 }
 
@@ -308,7 +307,7 @@ pub struct ListedRoot {
     pub attempts: u32,
     /// Why the last attempt failed, what the present one waits for, or the error with which the root ended.
     pub error: Option<String>,
-    /// Time until the next attempt, in ms, if the root is tried again by itself.
+    /// Time until the next attempt, in ms, if the root is tried again automatically.
     pub next_in_ms: Option<u64>,
     /// Time until the root is parked, in ms, if time is the limit.
     pub ends_in_ms: Option<u64>,
@@ -339,7 +338,7 @@ pub enum DeployFailed {
     Unavailable(String),
 }
 
-/// A command, with where its answer goes.
+/// A command, with the channel for its answer.
 #[derive(Debug)]
 pub enum Command {
     /// Run a function.
@@ -413,7 +412,7 @@ impl Commands {
     }
 
     /// Refuses all waiting commands at once, and every later one. Call this when the engine's thread takes no
-    /// more.
+    /// more commands.
     pub fn close(&self, why: &'static str) {
         self.closed.set(why).ok();
         fence(Ordering::SeqCst);
@@ -438,7 +437,7 @@ impl Commands {
         self.queue.pop()
     }
 
-    /// Whether functions can be run. This is so once the engine has seen the log up to its tail.
+    /// Whether functions can be run. They can once the engine has seen the log up to its tail.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.ready.load(Ordering::Acquire)

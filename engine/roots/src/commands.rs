@@ -1,6 +1,6 @@
 //! Carries out the commands of the gateway, on the engine's thread. Most of them are questions or requests
-//! about one root. Such a root may have failed and been started again. The command then applies to the
-//! *newest root* of its invocation.
+//! about one root. Such a root may have failed and been started again. Each restart makes a new root, and the
+//! command applies to the *newest root* of the invocation.
 
 use std::rc::Rc;
 
@@ -83,8 +83,8 @@ fn answer_later<T: 'static>(
     engine.executor.spawn(task).map(drop).ok();
 }
 
-/// The state of the newest root that stands for `id`. If this engine does not know it, the log and the state
-/// store are asked.
+/// The state of the newest root of the invocation `id`. If this engine does not know it, the log and the
+/// state store are asked.
 pub(crate) async fn status(engine: &Rc<Engine>, id: InstanceId) -> RootStatus {
     let id = roots::newest_root(engine, id);
     let is_newest = engine.roots.borrow().contains_key(&id) || roots::is_surely_newest(engine, id);
@@ -119,6 +119,7 @@ pub(crate) async fn status(engine: &Rc<Engine>, id: InstanceId) -> RootStatus {
     if let Some(status) = status_here(engine, id) {
         return status;
     }
+
     let ops = EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()));
     let end = root::find_end(&ops, id).await;
     let is_logged = engine.log.tag_len(tag::step(id)) > 0;
@@ -160,7 +161,7 @@ fn unfinished_status(engine: &Engine, id: InstanceId) -> RootStatus {
     }
 }
 
-/// Makes the next attempt of the newest root that stands for `id`, if this engine has that root.
+/// Makes the next attempt of the newest root of the invocation `id`, if this engine has that root.
 async fn resume(engine: &Rc<Engine>, id: InstanceId, choice: Option<Choice>) -> Resumed {
     let id = match roots::newest_root_ever(engine, id).await {
         Ok(newest) => newest,
@@ -174,7 +175,7 @@ async fn resume(engine: &Rc<Engine>, id: InstanceId, choice: Option<Choice>) -> 
     }
 }
 
-/// Asks for the newest root that stands for `id` to be cancelled, if it exists and has not ended.
+/// Logs a request to cancel the newest root of the invocation `id`, if that root exists and has not ended.
 async fn cancel(engine: &Rc<Engine>, id: InstanceId) -> Cancelled {
     let id = match roots::newest_root_ever(engine, id).await {
         Ok(newest) => newest,
@@ -199,7 +200,7 @@ async fn cancel(engine: &Rc<Engine>, id: InstanceId) -> Cancelled {
     Cancelled::Asked(root.map(|root| root.note_cancel()))
 }
 
-/// The state of a root that this engine knows without the log.
+/// The state of a root, if this engine knows it without reading the log.
 fn status_here(engine: &Engine, id: InstanceId) -> Option<RootStatus> {
     let Some(root) = engine.roots.borrow().get(&id).cloned() else {
         return engine.remembered(id).map(|(ended, cursor)| RootStatus::Ended { ended, cursor });

@@ -20,12 +20,12 @@ use crate::{names, switching, tail_lease};
 
 /// How long storing a binary may take, in ns.
 const BINARY_WITHIN_NS: u64 = 60_000_000_000;
-/// How often a deployment is tried if there are others at the same time.
+/// The most tries to append a deployment. A try fails if another deployment gets into the log first.
 const DEPLOY_TRIES_MAX: u32 = 16;
 
 impl Engine {
-    /// Applies a deployment record, or a change of a table. If this engine may not know earlier ones yet, the
-    /// record waits for them.
+    /// Applies a deployment record, or a change of a table. Until this engine has read the earlier
+    /// deployments from the state store, the record is queued.
     pub(crate) fn apply_deploy(&self, record: RecordRef<'_>) {
         let (seq, payload) = (record.seq(), record.payload());
         if !Transition::is_transition(payload) {
@@ -154,8 +154,8 @@ impl Engine {
             .map_err(|error| unavailable(format!("cannot store the binary: {error}")))?;
 
         for _ in 0..DEPLOY_TRIES_MAX {
-            // The deployment is checked against the registry as of this position. So the log must take it
-            // only if no other deployment has come since.
+            // The deployment is checked against the registry as of this position. So the append is
+            // conditional: no other deployment may have come since.
             let after = self.log.applied();
             let known = self.registry.borrow().namespace(&namespace);
             let deploy = Deploy {
@@ -190,13 +190,13 @@ impl Engine {
     }
 }
 
-/// Keeps the safe point from passing a position, for as long as this lives.
+/// Keeps the safe point from passing a position, until this guard is dropped.
 ///
-/// A deployment needs this. Once the safe point has passed the position at which a binary was stored, storage
-/// nodes may delete the binary, unless it is deployed. If the safe point passes that position in spite of the
-/// hold, the log refuses the deployment.
+/// A deployment needs such a hold. Once the safe point has passed the position at which a binary was stored,
+/// storage nodes may delete the binary, unless it is deployed. If the safe point passes that position in
+/// spite of the hold, the log refuses the deployment.
 ///
-/// The conversion of a table needs this, too, because storage nodes refuse writes of cells from before the
+/// The conversion of a table needs a hold, too, because storage nodes refuse writes of cells from before the
 /// safe point.
 pub(crate) struct HeldSafePoint {
     position: SeqNum,

@@ -34,11 +34,11 @@ use crate::value::Value;
 /// The most roots that one engine may have under way. Each has a seat. When no seat is free, further requests
 /// are refused.
 const ROOTS_MAX: usize = 16 * 1024;
-/// The log limits how many places its records may have in tags. One in this many of these places is kept for
-/// roots that have begun.
+/// The log has a limited number of *places*: each record takes one for each of its tags. One in this many
+/// places is kept for roots that have begun.
 const LOG_RESERVE: u64 = 8;
-/// The most roots that may rest on an engine. Each of them takes a task. Beyond this, further requests are
-/// refused.
+/// The most roots on an engine that may be parked, or wait long for their next attempt. Each of them takes a
+/// task. Beyond this, further requests are refused.
 pub(crate) const RESTING_MAX: usize = 32 * 1024;
 /// The most ended roots that an engine remembers, to answer how they ended.
 const ENDED_MAX: usize = 1024;
@@ -89,7 +89,7 @@ pub struct Engine {
     // How much of the log the engine knows, and from where on it needs the log.
     /// Whether the engine has applied the log up to the tail that the log had when the engine started.
     pub(crate) caught_up: Cell<bool>,
-    /// Whether the log was lately applied up to its tail.
+    /// Says whether the engine has recently applied the log up to its tail.
     pub(crate) lease: TailLease,
     /// The horizons of all roots here.
     horizons: Rc<Horizons>,
@@ -99,7 +99,8 @@ pub struct Engine {
     // The roots here.
     /// The roots that have a task here.
     pub(crate) roots: RefCell<BTreeMap<InstanceId, Rc<Root>>>,
-    /// One seat for each root that is not resting.
+    /// The seats of the roots. A root gives up its seat while it is parked, or waits long for its next
+    /// attempt.
     pub(crate) seats: Seats,
     /// The number of roots that are parked, or wait long for their next attempt.
     pub(crate) resting: Cell<usize>,
@@ -132,7 +133,7 @@ pub struct Parts {
     pub state: State,
     /// Runs functions.
     pub host: Rc<dyn Host>,
-    /// Memory for large values without a worker.
+    /// Memory for large values that are read before there is a worker.
     pub scratch: Scratch,
     /// Counters of the engine.
     pub metrics: Arc<Metrics>,
@@ -218,7 +219,7 @@ impl Engine {
         self.caught_up.get()
     }
 
-    /// Whether the engine has lately applied the log up to its tail.
+    /// The tail lease, which says whether the engine has recently applied the log up to its tail.
     #[must_use]
     pub const fn lease(&self) -> &TailLease {
         &self.lease
@@ -230,7 +231,7 @@ impl Engine {
         self.heir.get()
     }
 
-    /// Begins no more roots from now on. Those that run come to their end.
+    /// Begins no more roots from now on. The roots that run already may finish.
     pub fn drain(&self) {
         self.stopping.set(true);
     }
@@ -259,27 +260,29 @@ impl Engine {
         self.resting.get()
     }
 
-    /// Whether no function runs here for a root. Roots that rest are left to other engines.
+    /// Whether no function runs here: every root is parked, or waits for its next attempt. An engine that
+    /// stops leaves such roots to other engines.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.roots.borrow().values().all(|root| root.is_resting())
     }
 
-    /// Prepares the engine's report to the sequencer. Call this in each turn, before the client's part of it.
+    /// Prepares the engine's report to the sequencer. Call this in each turn, before the turn of the log's
+    /// client (`halfmoon_client::Driver`).
     pub fn before_turn(&self) {
         self.log.set_safe_point(self.least_horizon());
     }
 
     /// Takes up roots that newly applied records have given to this engine. Call this in each turn, after the
-    /// client's part of it.
+    /// turn of the log's client.
     pub fn after_turn(self: &Rc<Self>) {
         if self.is_caught_up() && !self.is_draining() {
             self.take_up_roots();
         }
     }
 
-    /// Has the log show every applied record to this engine. The engine has a reference to the log. So the
-    /// log gets only a weak one to the engine, or neither would ever be dropped.
+    /// Subscribes this engine to the records that the log applies. The engine has a reference to the log, so
+    /// the log gets only a weak reference to the engine. Otherwise, neither would ever be dropped.
     fn follow_log(self: &Rc<Self>) {
         let weak = Rc::downgrade(self);
         self.log.on_apply(move |record| {
@@ -332,7 +335,7 @@ impl Engine {
             Ok(Intent::Finish(root)) => {
                 self.intents.borrow_mut().note_finish(root);
                 let took_ns = self.takeovers.borrow_mut().ends(root, self.executor.now_ns());
-                self.show_takeovers(took_ns);
+                self.update_takeover_metrics(took_ns);
                 if let Some(root) = self.roots.borrow().get(&root) {
                     root.note_finish();
                 }
@@ -357,7 +360,7 @@ impl Engine {
     /// Applies a record to the reservations. The claims and steps of other engines change which transaction
     /// comes next here.
     fn apply_to_reservations(&self, record: RecordRef<'_>) {
-        // Claims last for a moment only. Those that were made before this engine was up are over.
+        // Claims are short-lived. Those that were made before this engine caught up have expired.
         if !self.caught_up.get() {
             return;
         }
@@ -396,7 +399,7 @@ impl Engine {
             self.metrics.roots_taken_over_total.fetch_add(inherited, Ordering::Relaxed);
             let now_ns = self.executor.now_ns();
             let took_ns = self.takeovers.borrow_mut().begins(evict, record.seq(), &moved, now_ns);
-            self.show_takeovers(took_ns);
+            self.update_takeover_metrics(took_ns);
             for root in moved {
                 self.take_up_later(root, self.requested(root).map(|known| known.function));
             }
@@ -409,7 +412,7 @@ impl Engine {
     }
 
     /// Updates the metrics of takeovers. If a takeover is over now, `took_ns` is the time that it took.
-    fn show_takeovers(&self, took_ns: Option<u64>) {
+    fn update_takeover_metrics(&self, took_ns: Option<u64>) {
         let unfinished = self.takeovers.borrow().unfinished();
         self.metrics.roots_taken_over_unfinished.store(unfinished, Ordering::Relaxed);
         if let Some(took_ns) = took_ns {
@@ -470,7 +473,7 @@ impl Engine {
         self.log.with_cached(init, |record| root::requested(id, record.payload())).flatten()
     }
 
-    /// Holds the log from this position on, for a root.
+    /// Keeps the log from being trimmed from this position on, until the returned horizon is dropped.
     pub(crate) fn hold(&self, from: SeqNum) -> Horizon {
         self.horizons.hold(from)
     }
@@ -504,8 +507,8 @@ impl Engine {
     pub(crate) fn backoff_ns(&self, failures: u32) -> u64 {
         let factor = 1_u64 << failures.saturating_sub(1).min(16);
         let pause_ns = BACKOFF_FIRST_NS.saturating_mul(factor).min(BACKOFF_MAX_NS);
-        // The pause is between a half and the whole of this. So tasks that were in each other's way once are
-        // not so again.
+        // The pause is between half of `pause_ns` and all of it. The jitter keeps tasks that have collided
+        // once from colliding again.
         let jitter_ns = self.draw.draw() % u128::from(pause_ns / 2 + 1);
         pause_ns / 2 + u64::try_from(jitter_ns).unwrap_or(0)
     }
@@ -554,13 +557,13 @@ impl Engine {
         self.free_seat(root);
     }
 
-    /// Frees the seat of a root that rests for long.
+    /// Frees the seat of a root that is parked, or waits long for its next attempt.
     pub(crate) fn free_seat(&self, root: &Root) {
         self.resting.set(self.resting.get() + 1);
         root.seat.take();
     }
 
-    /// Gives a seat to a root whose rest is over, even if none is free.
+    /// Gives a seat back to a root that has waited without one, even if no seat is free.
     pub(crate) fn take_seat(&self, root: &Root) {
         self.resting.set(self.resting.get().saturating_sub(1));
         let function = root.function.borrow();
@@ -576,7 +579,8 @@ impl Engine {
         function: &FunctionName,
     ) -> Result<Seat, String> {
         let places = self.log.places();
-        // The last places are for roots that have begun, here or on another engine, so that these can end.
+        // The last places in the log are for roots that have begun, here or on another engine, so that these
+        // can end.
         let has_begun = || self.log.tag_len(tag::step(id)) > 0;
         let max_for_new = places.max - places.max / LOG_RESERVE;
         if places.taken >= max_for_new && !has_begun() {

@@ -1,5 +1,6 @@
-//! The horizons of the roots on an engine: the positions from which on they need the log. The engine asks for
-//! the least one in each turn. So they are kept in order, and not looked for in all roots.
+//! The horizons of the roots on an engine: the positions from which on they need the log. The engine needs
+//! the lowest horizon in each turn of its event loop. So the horizons are kept sorted, which saves a scan of
+//! all roots.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,7 +12,7 @@ use halfmoon_wire::SeqNum;
 #[derive(Default)]
 pub(crate) struct Horizons(RefCell<BTreeMap<SeqNum, usize>>);
 
-/// The horizon of one root. It counts until it is dropped.
+/// The horizon of one root. It stays among the [`Horizons`] until it is dropped.
 pub(crate) struct Horizon {
     all: Rc<Horizons>,
     at: Cell<SeqNum>,
@@ -67,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_horizon_is_that_of_the_roots_that_are_left() {
+    fn the_least_horizon_follows_horizons_that_move_or_are_dropped() {
         let horizons = Rc::<Horizons>::default();
         assert_eq!(horizons.least(), None);
         let (first, same, last) =

@@ -1,7 +1,7 @@
 //! The host of an engine: what runs its functions.
 //!
-//! A real engine runs functions in worker processes. The simulated world runs them as small programs in its
-//! own thread. Both implement [`Host`], so all other code about roots is the same for both.
+//! A real engine runs functions in worker processes. The simulator runs them as small programs in its own
+//! thread. Both implement [`Host`], so all other code about roots is the same for both.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -62,23 +62,23 @@ pub struct WorkerRequest {
 /// within a moment.
 pub const ROOM_WITHIN_NS: u64 = 2_000_000_000;
 
-/// When a process dies, any of its invocations may be to blame. Each of them is attempted again, in a process
-/// with only one in this many invocations. In the end, the one to blame is alone in its process, and all
+/// When a process dies, any of its invocations may be to blame. Each of them is attempted again in a process
+/// that runs fewer invocations, by this factor. In the end, the one to blame is alone in its process, and all
 /// others have ended.
 const FEWER_BY: usize = 8;
 
-/// The last process of an invocation died while it ran `died_together` invocations. Returns how many the next
-/// one may run.
+/// The most invocations in the next process of an invocation. Its last process died while it ran
+/// `died_together` invocations.
 #[must_use]
 pub const fn fewer_invocations(died_together: usize) -> usize {
     let fewer = died_together / FEWER_BY;
     if fewer == 0 { 1 } else { fewer }
 }
 
-/// Why no worker could be had.
+/// Why an invocation got no worker.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AcquireError {
-    /// The invocation may not even wait for a worker.
+    /// The invocation is not admitted to the queue for workers.
     #[error(transparent)]
     Refused(#[from] Refused),
     /// The processes of the function's binary end before they are ready.
@@ -92,7 +92,7 @@ pub enum AcquireError {
     Stopping,
 }
 
-/// Why an invocation may not wait for a worker.
+/// Why an invocation is not admitted to the queue for workers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refused {
     /// The queue for workers is full.
@@ -125,8 +125,8 @@ pub trait Worker {
     /// Marks a worker whose function has panicked, so that it runs nothing else.
     fn spoil(&self);
 
-    /// The memory in which large values land that the function reads. Without an arena, they land in the
-    /// engine's own memory.
+    /// The memory that the worker shares with the engine. Large values that the function reads *land* there:
+    /// storage nodes write them directly into it. Without an arena, they land in the engine's own memory.
     fn arena(&self) -> Option<Rc<dyn Arena>>;
 }
 
@@ -160,7 +160,7 @@ pub enum WorkerLost {
         /// The number of invocations that the process ran, this one included.
         invocations: usize,
     },
-    /// The worker has broken a rule.
+    /// The worker has broken a rule of its channel to the engine.
     #[error("{0}")]
     Broke(String),
 }
@@ -207,9 +207,9 @@ pub trait Arena {
 
 /// A buffer of an arena, for a value to land in.
 pub struct LentBuffer {
-    /// The place in the arena.
+    /// The buffer's offset and length in the arena.
     pub buffer: Buffer,
-    /// The region of which the arena is the memory. Peers write to it.
+    /// The region under which peers can write into the arena.
     pub region: RegionId,
     /// The memory of the arena.
     pub memory: Arc<dyn Memory>,

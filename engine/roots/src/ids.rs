@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A source of random 128-bit numbers. Each is a hash of a counter with a secret seed, so none comes twice.
+/// A source of random 128-bit numbers. Each is a hash of a counter with a secret seed, so no number is drawn
+/// twice.
 #[derive(Debug)]
 pub struct Draw {
     seed: [u8; 32],
@@ -10,7 +11,7 @@ pub struct Draw {
 }
 
 impl Draw {
-    /// Makes a source with this seed, which no other source has.
+    /// Makes a source from a seed. No other source may have the same seed.
     #[must_use]
     pub fn seeded(seed: [u8; 32]) -> Self {
         Self { seed, next: AtomicU64::new(0) }

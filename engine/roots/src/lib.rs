@@ -8,7 +8,17 @@
 //! ([`registry`]) and the unfinished roots.
 //!
 //! [`Engine`] is one incarnation of an engine, and [`carry_out`] carries out what its clients ask for. The
-//! [`host`] runs functions: `halfmoon-engine` in worker processes, the simulated world as programs.
+//! [`host`] runs functions. In `halfmoon-engine`, it runs them in worker processes. In the simulator, it runs
+//! them in the engine's own thread.
+//!
+//! # Words
+//! The glossary in `ARCHITECTURE.md` has most words. This package uses a few more:
+//!
+//! - *Here* means on this engine.
+//! - The *tail* is the end of the log.
+//! - A root *holds* the log: nothing from the root's horizon on can be trimmed.
+//! - A root *rests* while it is parked, or waits for its next attempt.
+//! - A large value *lands* when a storage node writes it directly into memory that the engine has named.
 //!
 //! # Invariants
 //! - One thread, the engine's, holds all state. Other threads reach it by [`command::Commands`].

@@ -25,8 +25,8 @@ pub(crate) fn list(engine: &Engine, filter: &Filter) -> Listing {
     let queued = intents.of(engine.me).filter(|(id, _)| !roots.contains_key(id));
     let queued = queued.map(|(id, _)| describe_queued(engine, id));
 
-    let over = unsuccessful.listed(engine.me.engine.0, now_ns);
-    let all = here.chain(queued).chain(over);
+    let ended = unsuccessful.listed(engine.me.engine.0, now_ns);
+    let all = here.chain(queued).chain(ended);
     let mut listed: Vec<ListedRoot> = all.filter(|root| passes(filter, root)).collect();
     listed.sort_by(order);
     let more = listed.len() > filter.limit;
@@ -72,12 +72,12 @@ fn describe(engine: &Engine, root: &Root, now_ns: u64) -> ListedRoot {
     } else {
         State::Running
     };
-    let here_ms = now_ns.saturating_sub(root.began_ns) / 1_000_000;
+    let age_here_ms = now_ns.saturating_sub(root.began_ns) / 1_000_000;
     ListedRoot {
         id: root.id.to_string(),
         state,
         function: root.function.borrow().clone(),
-        age_ms: in_log_ms(engine, root.id).map_or(here_ms, |ms| ms.max(here_ms)),
+        age_ms: age_in_log_ms(engine, root.id).map_or(age_here_ms, |ms| ms.max(age_here_ms)),
         attempts: root.attempts.get(),
         error: parked
             .or_else(|| retry.as_ref().map(|retry| retry.error.clone()))
@@ -94,7 +94,7 @@ fn describe_queued(engine: &Engine, id: InstanceId) -> ListedRoot {
         id: id.to_string(),
         state: State::Running,
         function: engine.requested(id).map(|known| known.function),
-        age_ms: in_log_ms(engine, id).unwrap_or(0),
+        age_ms: age_in_log_ms(engine, id).unwrap_or(0),
         attempts: 0,
         error: Some("waits until others have ended".to_owned()),
         next_in_ms: None,
@@ -105,7 +105,7 @@ fn describe_queued(engine: &Engine, id: InstanceId) -> ListedRoot {
 
 /// How long ago a root's Init was logged, in ms, if that is known here. A root that began on another engine
 /// is older than its task here.
-fn in_log_ms(engine: &Engine, id: InstanceId) -> Option<u64> {
+fn age_in_log_ms(engine: &Engine, id: InstanceId) -> Option<u64> {
     let init = engine.intents.borrow().find(id)?.init;
     let then_ns = engine.log.with_cached(init, |record| record.time_ns())?;
     (engine.clock_ns)().checked_sub(then_ns).map(|ns| ns / 1_000_000)

@@ -11,8 +11,8 @@ pub const DEPLOY_MAX_BYTES: usize = 128 * 1024;
 /// The time limit of a function that declares none, in ms.
 pub const TIMEOUT_DEFAULT_MS: u64 = 30_000;
 /// How long a root whose attempts fail is attempted again, in ms, unless its function declares a limit.
-/// Outages of what the function needs are usually shorter. And if the function has a mistake, a person learns
-/// of that within the hour.
+/// Outages of what the function needs are usually shorter. And if the function has a bug, an operator learns
+/// of it within the hour.
 pub const RETRY_FOR_DEFAULT_MS: u64 = 60 * 60 * 1000;
 /// The longest such time that a function may declare, in ms: 30 days.
 pub const RETRY_FOR_MAX_MS: u64 = 30 * 24 * 60 * 60 * 1000;
@@ -32,7 +32,7 @@ pub enum Protocol {
     HalfmoonWrite,
     /// Reads and writes append.
     Boki,
-    /// Nothing is logged, and nothing is exactly once.
+    /// Nothing is logged, so an effect may happen more than once.
     Unlogged,
 }
 
@@ -47,7 +47,7 @@ pub enum Order {
     Relaxed,
 }
 
-/// What the system saves when it chooses the protocol of a table.
+/// What the system minimizes when it chooses the protocol of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Prefer {
@@ -73,8 +73,8 @@ pub struct FunctionSpec {
     #[serde(default, deserialize_with = "null_is_zero")]
     pub max_attempts: u32,
     /// How long an unfinished root is attempted again before it is parked, in ms. 0 means
-    /// [`RETRY_FOR_DEFAULT_MS`], or any time if `max_attempts` is declared.
-    #[serde(default, deserialize_with = "null_is_zero_long")]
+    /// [`RETRY_FOR_DEFAULT_MS`], or no time limit if `max_attempts` is declared.
+    #[serde(default, deserialize_with = "null_is_zero_u64")]
     pub retry_for_ms: u64,
     /// The most invocations at once on one engine; 0 means as many as there are workers.
     #[serde(default, deserialize_with = "null_is_zero")]
@@ -104,7 +104,7 @@ pub struct TableDecl {
     /// Whether transactions use the table.
     #[serde(default)]
     pub transactional: bool,
-    /// What the system saves if it chooses the protocol.
+    /// What the system minimizes if it chooses the protocol.
     #[serde(default)]
     pub prefer: Prefer,
 }
@@ -305,7 +305,7 @@ fn null_is_zero<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or(0))
 }
 
-fn null_is_zero_long<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+fn null_is_zero_u64<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or(0))
 }
 
@@ -458,7 +458,11 @@ mod tests {
         assert_eq!(parsed, deploy);
         let functions = parsed.manifest.functions.iter();
         let runs_as: Vec<_> = functions.map(|function| function.runs_as).collect();
-        assert_eq!(runs_as, [RunsAs::Process, RunsAs::Task, RunsAs::Process], "fibre is unknown");
+        assert_eq!(
+            runs_as,
+            [RunsAs::Process, RunsAs::Task, RunsAs::Process],
+            "an unknown way to run means a process"
+        );
         assert_eq!(deploy.version.to_string().parse(), Ok(deploy.version));
         for (name, protocol) in Protocol::ALL {
             assert_eq!(serde_json::to_value(protocol).unwrap(), name);
@@ -476,6 +480,8 @@ mod tests {
             functions.iter().map(|function| function.max_attempts).collect::<Vec<_>>()
         };
         assert_eq!(limits(&deploy.to_bytes().unwrap()), [10, 3]);
+
+        // A record of an older release lacks `attempts_as_declared`.
         let older = format!(
             r#"{{"namespace":"n","version":"{version}","bytes":6,"protocol":"auto",
                 "functions":{functions},"tables":[]}}"#

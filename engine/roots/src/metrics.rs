@@ -17,7 +17,7 @@ macro_rules! counters {
         pub struct Metrics {
             $(#[doc = $help] pub $name: AtomicU64,)*
             latency: Histogram,
-            takeovers: Sum,
+            takeovers: Summary,
             traffic: Arc<TrafficGauge>,
             of_host: Option<OfHost>,
         }
@@ -107,7 +107,7 @@ const BOUNDS_US: [u64; 16] = [
     2_500_000, 30_000_000,
 ];
 
-/// How many requests have taken how long.
+/// A histogram of the latencies of requests.
 #[derive(Debug, Default)]
 struct Histogram {
     /// The number of requests up to each bound, without those in earlier buckets. The last one is for all
@@ -116,9 +116,9 @@ struct Histogram {
     sum_us: AtomicU64,
 }
 
-/// Times that are counted and added up.
+/// The number of takeovers and their total time, as a Prometheus summary.
 #[derive(Debug, Default)]
-struct Sum {
+struct Summary {
     count: AtomicU64,
     sum_us: AtomicU64,
 }
@@ -171,7 +171,7 @@ impl Histogram {
     }
 }
 
-impl Sum {
+impl Summary {
     fn print(&self, text: &mut String) {
         let name = "halfmoon_takeover_seconds";
         let help = "Time from an engine's eviction to the end of the last root inherited from it.";
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "the gauge wants any instant")]
-    fn every_lane_is_shown_with_what_it_goes_over_and_why() {
+    fn every_lane_is_shown_with_its_transport_and_the_reason_for_it() {
         let lane = |role, node, carrier| PeerLane { role, node: NodeId(node), carrier };
         let lanes = [
             lane(Role::Sequencer, 10, Some(Carrier::Rdma)),

@@ -62,7 +62,7 @@ impl fmt::Display for FunctionName {
     }
 }
 
-/// The full name of a table, as it stands in tags, records and the state store.
+/// The full name of a table, as it appears in tags, records and the state store.
 #[must_use]
 pub fn table(namespace: &str, table: &str) -> String {
     format!("{namespace}/{table}")

@@ -6,7 +6,7 @@ use crate::value::Value;
 
 /// A message of a function.
 pub enum Message {
-    /// The function asks for an operation. The answer bears the same id.
+    /// The function asks for an operation. The number is the request's id, and the answer has the same one.
     Ask(u64, Operation),
     /// The function has ended. No message follows.
     Finish(Finished),

@@ -40,11 +40,12 @@ use room::received;
 
 /// How long one operation of the state store, or the look-up of one record, may take, in ns.
 const OPERATION_WITHIN_NS: u64 = 10_000_000_000;
-/// The most objects of one tree whose puts are not acknowledged. At this limit, these puts are repeated
-/// before a new one begins. Only attempts that fail again and again leave so many.
+/// A *put* is a write of a cell. This is the most objects of one tree that may have an unacknowledged put. At
+/// the limit, these puts are repeated before a new one begins. Only attempts that fail again and again leave
+/// so many.
 const UNFINISHED_PUTS_MAX: usize = 1024;
 
-/// What the protocols of one attempt can use.
+/// The log and the state store, as one attempt uses them.
 #[derive(Clone)]
 pub(crate) struct EngineOps {
     engine: Rc<Engine>,
@@ -58,13 +59,13 @@ impl EngineOps {
         Self { engine, tree, arena: Rc::default() }
     }
 
-    /// Lets large values land in this arena from here on.
-    pub(crate) fn lands_in(&self, arena: Option<Rc<dyn Arena>>) {
+    /// Makes storage nodes write large values directly into this arena from now on.
+    pub(crate) fn land_values_in(&self, arena: Option<Rc<dyn Arena>>) {
         self.arena.replace(arena);
     }
 
-    /// Waits until a quorum has every put of the tree, also those that no attempt waits for any more. For
-    /// this, puts without an acknowledgement are made again. Nodes that have such a put already ignore it.
+    /// Waits until a quorum has every put of the tree, including those that no attempt waits for any more.
+    /// Unacknowledged puts are sent again. Nodes that have such a put already ignore it.
     pub(crate) async fn complete_puts(&self) -> Result<(), OpsError> {
         while let Some((object, Put { rank, value })) = self.tree.unfinished_put() {
             match self.put(&object, rank, value).await {
@@ -76,6 +77,8 @@ impl EngineOps {
         Ok(())
     }
 
+    /// Sends a put of a cell, and waits for a quorum. The tree then forgets the put, unless it may have to be
+    /// repeated.
     async fn put(
         &self,
         object: &Object,
@@ -99,13 +102,13 @@ impl EngineOps {
         after_put(result, value.as_ref())
     }
 
-    /// Notes how long the log or the state store has taken for an answer that has just come.
+    /// Measures the latency of an operation that began at `began_ns` and has just been answered.
     fn measure(&self, kind: WaitKind, began_ns: u64) {
         self.engine.switches.meter.waited(kind, began_ns, self.engine.executor.now_ns());
     }
 
-    /// Notes that the log or the state store is asked. The operation counts as under way until the result is
-    /// dropped.
+    /// Notes that an operation on the log or the state store begins. The operation counts as under way until
+    /// the result is dropped.
     fn begin_operation(&self) -> UnderWay {
         self.tree.begin_operation(self.engine.executor.now_ns())
     }
@@ -114,14 +117,15 @@ impl EngineOps {
         self.engine.executor.now_ns() + OPERATION_WITHIN_NS
     }
 
-    /// The records of a tag. If all of them are trimmed, there are none, even if the index still knows them.
-    /// What is left of them is in the state store, and may have been deleted there.
+    /// The positions of the records with a tag. If all of these records are trimmed, the list is empty, even
+    /// if the index still knows them. What is left of them is in the state store, and may have been deleted
+    /// there.
     fn steps(&self, tag: Tag) -> Vec<SeqNum> {
         if self.engine.log.tag_len(tag) == 0 { Vec::new() } else { self.engine.log.steps(tag) }
     }
 
-    /// Asks what is kept of a root.
-    fn kept_of(&self, root: InstanceId) -> KeptResult {
+    /// Asks the state store what it keeps of a root whose records are trimmed.
+    fn ask_for_kept(&self, root: InstanceId) -> KeptResult {
         let log = &self.engine.log;
         // The index may know records of the root that are trimmed. The node that answers must have folded
         // these, too.
@@ -303,8 +307,8 @@ impl Ops for EngineOps {
             let Some(seq) = last else { return Ok(None) };
             match self.load(seq, tag).await {
                 Ok(found) => return Ok(Some(found)),
-                // The record was trimmed a moment ago, and the index does not show it any more. So this looks
-                // again.
+                // The record was trimmed a moment ago, and the index does not show it any more. So the loop
+                // looks the tag up again.
                 Err(error) if error.is_gone() => {}
                 Err(error) => return Err(error),
             }
@@ -397,7 +401,7 @@ impl Ops for EngineOps {
     }
 
     fn kept_root(&self, root: InstanceId) -> KeptResult {
-        let own = self.kept_of(root);
+        let own = self.ask_for_kept(root);
         if self.tree.other_ids.borrow().is_empty() {
             return own;
         }
@@ -405,7 +409,7 @@ impl Ops for EngineOps {
         // All questions are on their way before the first answer is awaited.
         let mut others = Vec::new();
         for id in self.tree.other_ids.borrow().iter() {
-            others.push(self.kept_of(*id));
+            others.push(self.ask_for_kept(*id));
         }
         KeptResult::new(&self.engine, &self.tree, async move {
             let mut kept = own.await?;

@@ -5,12 +5,12 @@
 //!
 //! - G1. The version of a function at a cursor is that of the last deployment, up to the cursor, that
 //!   declares the function.
-//! - G2. A namespace keeps the protocol of its first deployment, and a table that of its first declaration.
-//!   Otherwise, data that was written under one protocol would not be found under another one. All other
-//!   settings of a table are those of its last declaration up to the cursor. But once a table is declared
-//!   `transactional`, it stays so. One application may use it in transactions, and another one may declare it
-//!   without that.
-//! - G3. A table exists from its first declaration on. A root that started before does not have the table, in
+//! - G2. A namespace keeps the protocol of its first deployment, and a table keeps the protocol of its first
+//!   declaration. Otherwise, data that was written under one protocol would not be found under another one.
+//!   All other settings of a table are those of its last declaration up to the cursor. But once a table is
+//!   declared `transactional`, it stays transactional. The reason is that one application may use the table
+//!   in transactions, while another one declares it without this setting.
+//! - G3. A table exists from its first declaration on. A root that started earlier does not see the table, in
 //!   any of its attempts. In a namespace that logs nothing, every table exists.
 //! - G4. A record that does not parse, or that breaks G2, is skipped. All engines skip the same ones.
 
@@ -62,7 +62,7 @@ pub struct Registry {
 /// Why a deployment cannot be made.
 #[derive(Debug, thiserror::Error)]
 pub enum DeployError {
-    /// The namespace has another protocol.
+    /// The deployment asks for a protocol that differs from the namespace's.
     #[error(
         "namespace {namespace:?} is logged by {current}, not {wanted}; deploy without a protocol, \
          or into another namespace"
@@ -75,7 +75,7 @@ pub enum DeployError {
         /// The protocol that was asked for.
         wanted: &'static str,
     },
-    /// The table is logged by another protocol.
+    /// The declaration asks for a protocol that differs from the table's.
     #[error(
         "table {table:?} exists with other settings: its protocol is {current}, and the new declaration asks \
          for {wanted}. Keep the declaration. An operator can switch the table: halfmoon table set \
@@ -191,8 +191,8 @@ impl Registry {
         Ok(())
     }
 
-    /// Checks whether a deployment keeps to G2 and to the limits. Engines skip the record of one that does
-    /// not.
+    /// Checks whether a deployment keeps to G2 and to the limits. Engines skip a deployment record that fails
+    /// this check.
     fn check_rules(&self, deploy: &Deploy) -> Result<(), DeployError> {
         let namespace = &deploy.namespace;
         names::check(namespace)?;
@@ -265,7 +265,7 @@ impl Registry {
         as_of(versions, cursor)
     }
 
-    /// The function in this version, whenever that was deployed.
+    /// The function in this version, no matter when the version was deployed.
     #[must_use]
     pub fn function_in(&self, name: &FunctionName, version: Version) -> Option<&Function> {
         let versions = self.functions.get(name)?;
@@ -379,8 +379,8 @@ fn as_of<T>(entries: &[(SeqNum, T)], cursor: SeqNum) -> Option<&T> {
 
 /// How a declared table is logged, in a namespace with the protocol `inherited`.
 ///
-/// Transactions need `halfmoon-read`. There are none in a namespace that is logged by `boki` or not at all,
-/// unless the table declares a protocol of its own.
+/// Transactions need `halfmoon-read`. So there are no transactions in a namespace that is logged by `boki` or
+/// not at all, unless the table declares a protocol of its own.
 fn table_spec(name: String, declared: &TableDecl, inherited: Protocol) -> TableSpec {
     let own = declared.protocol.filter(|protocol| *protocol != Protocol::Auto);
     let lacks_transactions =

@@ -1,5 +1,5 @@
-//! Roots on this engine. Each is started, and attempted until it ends or has failed too often. It can be
-//! parked, resumed and cancelled. Each caller that waits for it is answered once.
+//! Roots on this engine. Each root is started, and attempted until it ends or has failed too often. A root
+//! can be parked, resumed and cancelled. Each caller that waits for it is answered once.
 
 mod attempts;
 mod dismiss;
@@ -24,8 +24,8 @@ use root::{KeyUse, requested};
 pub(crate) use root::{Origin, Root};
 pub(crate) use unsuccessful::Unsuccessful;
 
-/// The most requests with the key of a root and another input that may wait until the log says which request
-/// the key belongs to.
+/// Requests may have the idempotency key of a root, but another input. They wait until the log says which
+/// request the key belongs to. At most this many of them may wait for one root.
 const OTHER_INPUTS_MAX: usize = 64;
 
 /// Handles a client's request. The request joins its root if that is here already. Otherwise, it begins the
@@ -64,7 +64,7 @@ fn admit(engine: &Engine, request: &Invoke) -> Result<Seat, Invoked> {
     if engine.stopping.get() {
         return Err(Invoked::Unavailable("the engine is stopping".to_owned()));
     }
-    // Before that, the engine's knowledge of this root may be long out of date.
+    // Until the engine has caught up with the log, what it knows of this root may be long out of date.
     if !engine.caught_up.get() {
         let why = "the engine has not seen the end of the log yet";
         return Err(Invoked::Unavailable(why.to_owned()));
@@ -113,8 +113,8 @@ fn wait_for_key(root: &Root, request: Invoke, reply: oneshot::Sender<Invoked>) {
 }
 
 /// Handles a root's Init, once it is in the log. The Init says which request the root's key belongs to, so
-/// requests with another input are answered now. If the Init is that of a checkpoint, the root needs less of
-/// the log from here on.
+/// requests with another input are answered now. If the Init is in a checkpoint, the root's horizon moves
+/// forward.
 pub(crate) fn note_init(engine: &Engine, root: &Root) {
     let horizon = engine.intents.borrow().find(root.id).map(|unfinished| unfinished.horizon);
     if let Some(horizon) = horizon.filter(|horizon| *horizon > root.horizon.get()) {
@@ -141,9 +141,9 @@ pub(crate) fn begin(engine: &Rc<Engine>, root: &Rc<Root>) -> bool {
     begun
 }
 
-/// Runs a root until it is no longer this engine's to end. That may take several rounds. For example, a
-/// client's request for the root is under way here, and comes to nothing. Meanwhile, this engine has
-/// inherited the root from another one, and so has to run it once more.
+/// Runs a root until this engine is no longer responsible for it. That may take several rounds. For example,
+/// a client's request for the root is under way here, and is given up. Meanwhile, this engine has inherited
+/// the root from another one, and so has to run it once more.
 async fn run(engine: &Rc<Engine>, mut root: Rc<Root>) {
     let mut rounds = 0;
     loop {

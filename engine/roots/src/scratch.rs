@@ -1,5 +1,6 @@
-//! Scratch memory: memory of the engine's own, in which large values land that are read before there is a
-//! worker. These are inputs and recorded results. The memory has room for one value at a time.
+//! Scratch memory: the engine's own memory for large values that are read before there is a worker. These are
+//! inputs and recorded results. A storage node writes such a value directly into this memory, which has room
+//! for one value at a time.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use halfmoon_client::{Executor, LentMemory};
 use halfmoon_transport::{HeapMemory, Memory, RegionId, memory};
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 
-/// The pause between two looks whether the memory is free, in ns.
+/// The pause between two checks of whether the memory is free, in ns.
 const PAUSE_NS: u64 = 1_000_000;
 
 /// The scratch memory of an engine.
@@ -29,13 +30,14 @@ pub(crate) struct Borrowed {
 }
 
 impl Scratch {
-    /// Allocates memory for the longest value. It has to be exposed to peers before [`new`](Self::new).
+    /// Allocates memory for the longest value. The memory has to be exposed to peers before it is passed to
+    /// [`new`](Self::new).
     #[must_use]
     pub fn memory() -> Arc<HeapMemory> {
         Arc::new(HeapMemory::new(VALUE_MAX_BYTES))
     }
 
-    /// Uses this memory, which peers know under this region.
+    /// Makes scratch memory of `memory`, which peers know as `region`.
     #[must_use]
     pub fn new(memory: Arc<HeapMemory>, region: RegionId) -> Self {
         Self { memory, region, hold: Rc::new(()) }
@@ -59,7 +61,7 @@ impl Borrowed {
         LentMemory { region: self.region, memory, offset: 0, capacity: self.capacity, hold }
     }
 
-    /// Copies the value that has landed.
+    /// Copies out the value of `len` bytes that a storage node has written.
     pub(crate) fn copy(&self, len: u32) -> Vec<u8> {
         let mut bytes = Vec::new();
         let copied = memory::append_out(self.memory.words(), 0, len as usize, &mut bytes);

@@ -1,5 +1,6 @@
-//! The seats of an engine. Each root that is under way has one. Functions share the seats by the rules of
-//! [`shares`](crate::shares), so that none has them all.
+//! The seats of an engine. A seat is the right to run a root, so the number of seats limits the roots that
+//! are under way. Functions share the seats by the rules of [`shares`](crate::shares), so that no function
+//! takes them all.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -1,6 +1,6 @@
-//! One attempt of a function: a worker is found, the function runs there, and its end is handed to the
-//! caller. Meanwhile, the function asks for one operation after another, which `operations` carries out. The
-//! functions that it calls run beside it, in sessions of their own (`calls`).
+//! A *session* runs one attempt of a function: it finds a worker, runs the function there, and hands the
+//! function's end to the caller. Meanwhile, the function asks for one operation after another, and the module
+//! `operations` carries them out. Each callee runs concurrently, in a session of its own (module `calls`).
 
 mod calls;
 mod operations;
@@ -29,13 +29,13 @@ use calls::{Call, Handles};
 
 /// How long a worker may take to unwind an attempt that is over, in ns.
 const UNWIND_WITHIN_NS: u64 = 2_000_000_000;
-/// An attempt may run out of time because the log or the state store has not answered. This counts as the
-/// reason if the attempt has waited for an answer for this long, in ns, or for half of its time if that is
-/// less.
+/// An attempt that runs out of time is not to blame if the log or the state store did not answer. The timeout
+/// counts as such an outage if the attempt has waited this long for an answer, in ns. For a short time limit,
+/// half of the limit is enough.
 const OUTAGE_AFTER_NS: u64 = 1_000_000_000;
-/// The shortest pause between two looks whether an attempt is late, in ns. The deadline moves on while the
+/// The shortest pause between two checks of an attempt's deadline, in ns. The deadline moves on while the
 /// attempt waits for reservations.
-const LOOK_AGAIN_NS: u64 = 10_000_000;
+const CHECK_AGAIN_NS: u64 = 10_000_000;
 
 /// Older workers do not know `Finish::Retry`. They report a result that is too long as a panic, with an error
 /// that starts like this. Every attempt would have such a result, so the error is the function's answer.
@@ -44,19 +44,19 @@ const OLD_TOO_LONG_ERROR: &str = "the result cannot be sent: a value has at most
 /// Why the protocols have stopped an attempt.
 pub(crate) type Halt = Stop<Value, OpsError>;
 
-/// Why an attempt has come to no end.
+/// Why an attempt broke off before its instance ended.
 pub(crate) enum AttemptLost {
     /// The protocols have stopped the attempt.
     Stop(Halt),
-    /// No worker could be had.
+    /// The attempt got no worker.
     NoWorker(AcquireError),
     /// The log or the state store did not answer in time. The function is attempted again, for as long as it
     /// takes.
     Outage(String),
     /// The worker or the function failed. The function is attempted again, until it has failed too often.
     Failed(String),
-    /// The worker failed, and ran this many invocations. Another one may be to blame. So the function is
-    /// attempted again in a worker with fewer others.
+    /// The worker failed while it ran this many invocations. Another invocation may be to blame. So the
+    /// function is attempted again in a worker with fewer others.
     SharedWorker { why: String, invocations: usize },
     /// The function wants another attempt, after at least `after_ns` if that is set.
     Retry { error: String, after_ns: Option<u64> },
@@ -74,7 +74,7 @@ pub(crate) struct Plan {
     pub(crate) declared_at: SeqNum,
     /// See [`WorkerRequest::invocations_max`].
     pub(crate) invocations_max: Option<usize>,
-    /// Whether the root is parked if this attempt fails. This is only known of the root's own attempts.
+    /// Whether the root is parked if this attempt fails. For a callee, this is always false.
     pub(crate) is_last: bool,
     /// The caller's span. Once the attempt runs, this is its own span. `None` if the attempt is not traced,
     /// or if the root's Init names the span above it.
@@ -92,7 +92,7 @@ struct Session {
     calls: BTreeMap<u64, Call>,
     handles: Handles,
     /// Whether the function was told to make a side effect, and has not sent the result yet.
-    makes_effect: bool,
+    awaits_effect_result: bool,
     /// The object that the function wrote last, if no read came after that write.
     last_written: Option<Tag>,
     /// When a checkpoint was last asked for, in ns; 0 if there was no need yet.
@@ -164,7 +164,8 @@ async fn run_on_worker(
     plan: Plan,
     attempt: Box<Attempt<EngineOps>>,
 ) -> Result<Ending<EngineOps>, AttemptLost> {
-    // If a caller runs out of time meanwhile, this wait is the reason, and not the caller.
+    // The wait for a worker counts as an operation under way. So a caller that runs out of time meanwhile is
+    // not blamed for it.
     let wait = tree.begin_operation(engine.executor.now_ns());
     let host = Rc::clone(&engine.host);
     let worker = host.acquire(worker_request(&plan)).await.map_err(AttemptLost::NoWorker)?;
@@ -181,13 +182,13 @@ async fn run_on_worker(
         attempt,
         calls: BTreeMap::new(),
         handles: Handles::default(),
-        makes_effect: false,
+        awaits_effect_result: false,
         last_written: None,
         checkpoint_wanted_ns: 0,
     };
 
     let mut driven = Box::pin(session.drive(limit_ms));
-    if let Some(result) = wait_until_late(engine, tree, deadline_ns, driven.as_mut()).await {
+    if let Some(result) = wait_until_deadline(engine, tree, deadline_ns, driven.as_mut()).await {
         return result;
     }
 
@@ -201,8 +202,8 @@ async fn run_on_worker(
     Err(AttemptLost::Outage(format!("{late}, {why}")))
 }
 
-/// Waits for a session until its deadline. Returns `None` if the session is late. The time in which its tree
-/// waits to reserve objects does not count, so the deadline moves on by that time.
+/// Waits for a session until its deadline. Returns `None` if the deadline passes first. The time in which its
+/// tree waits to reserve objects does not count, so the deadline moves on by that time.
 async fn wait_until_late<T>(
     engine: &Engine,
     tree: &Tree,
@@ -210,10 +211,10 @@ async fn wait_until_late<T>(
     mut session: impl Future<Output = T> + Unpin,
 ) -> Option<T> {
     let reserving_before_ns = tree.reservation_waits_ns(engine.executor.now_ns());
-    let mut look_ns = deadline_ns;
+    let mut check_ns = deadline_ns;
     loop {
-        let look = engine.executor.sleep_until(look_ns);
-        if let Either::First(done) = first_of(&mut session, look).await {
+        let check = engine.executor.sleep_until(check_ns);
+        if let Either::First(done) = first_of(&mut session, check).await {
             return Some(done);
         }
 
@@ -223,7 +224,7 @@ async fn wait_until_late<T>(
         if moved_deadline_ns <= now_ns {
             return None;
         }
-        look_ns = moved_deadline_ns.max(now_ns + LOOK_AGAIN_NS);
+        check_ns = moved_deadline_ns.max(now_ns + CHECK_AGAIN_NS);
     }
 }
 
@@ -244,7 +245,7 @@ fn worker_request(plan: &Plan) -> WorkerRequest {
 impl Session {
     /// Runs the function to its end.
     async fn drive(mut self, limit_ms: u64) -> Result<Ending<EngineOps>, AttemptLost> {
-        self.attempt.ops().lands_in(self.worker.arena());
+        self.attempt.ops().land_values_in(self.worker.arena());
         let invocation = Invocation {
             function: &self.plan.function.name,
             instance: self.attempt.identity().instance,
@@ -254,7 +255,7 @@ impl Session {
         };
         self.worker.invoke(&invocation)?;
 
-        match self.converse().await {
+        match self.serve_operations().await {
             Ok(finished) => self.finish(finished).await,
             Err(Unanswered::Worker(lost)) => Err(lost.into()),
             Err(Unanswered::Attempt(AttemptLost::Stop(stop)) | Unanswered::Stop(stop)) => {
@@ -268,7 +269,7 @@ impl Session {
     }
 
     /// Carries out operations until the function ends.
-    async fn converse(&mut self) -> Result<Finished, Unanswered> {
+    async fn serve_operations(&mut self) -> Result<Finished, Unanswered> {
         loop {
             match self.next_message().await? {
                 Message::Ask(id, operation) => {
@@ -290,9 +291,9 @@ impl Session {
         }
     }
 
-    /// Asks for a checkpoint of the root if one is due. That is so if the root has held the log at one
-    /// position for long. It is also so if the root is parked in case this attempt fails: it may then rest
-    /// for very long.
+    /// Asks for a checkpoint of the root if one is due. One is due if the root has kept the log from being
+    /// trimmed for [`HOLD_MAX_NS`]. One is also due in the last attempt before the root would be parked,
+    /// because a parked root may wait for a very long time.
     fn want_checkpoint_if_due(&mut self) {
         let now_ns = self.engine.executor.now_ns();
         let since_ns = self.tree.held_since_ns().max(self.checkpoint_wanted_ns);
@@ -354,7 +355,7 @@ impl Session {
             }
         };
 
-        // The function ends only when all of its calls have ended, also those that it did not join.
+        // The function ends only when all of its calls have ended, including those that it did not join.
         for call in std::mem::take(&mut self.calls).into_values() {
             let joined = match self.wait_for_callee(call).await {
                 Ok(outcome) => self.attempt.join_calls(vec![outcome]).await.map(drop),
@@ -380,7 +381,7 @@ impl Session {
         }
 
         let Self { attempt, worker, .. } = self;
-        // The worker is free for the next one while the end is logged.
+        // The worker is free for the next invocation while the end is logged.
         drop(worker);
         attempt.finish(result).await.map_err(AttemptLost::Stop)
     }
@@ -388,7 +389,7 @@ impl Session {
     /// Ends an attempt that the protocols have stopped. If its root is cancelled, that becomes the end of the
     /// instance.
     async fn end_stopped(mut self, stop: Halt) -> Result<Ending<EngineOps>, AttemptLost> {
-        // This ends the callees.
+        // Dropping the handles aborts the callees.
         self.handles = Handles::default();
         unwind(&self.engine, self.worker, end_reason(&stop));
         if matches!(stop, Stop::Cancelled) {
@@ -400,7 +401,7 @@ impl Session {
 }
 
 /// Waits for something in the session of a root. Meanwhile, this sends the root's Init if a callee needs
-/// that. If the Init is refused, this returns at once, because the callee would wait for nothing.
+/// that. If the Init is refused, this returns at once, because the callee would otherwise wait for ever.
 async fn wait_and_send_init<T>(
     tree: &Tree,
     attempt: &mut Attempt<EngineOps>,
@@ -441,7 +442,7 @@ async fn next_message_of(worker: &dyn Worker) -> Result<Message, WorkerLost> {
     poll_fn(|context| worker.poll_next(context)).await
 }
 
-/// The answer to a function about a refusal of the protocols.
+/// The code with which a function is told that the protocols have refused its operation.
 const fn refusal(refused: Refused) -> Refusal {
     match refused {
         Refused::ReadOnly

@@ -3,8 +3,9 @@
 //!
 //! - S1. A function gets a further place only while its number of places is less than twice the number of
 //!   free ones (`FREE_FACTOR`). So a function that is alone gets two thirds of all places. If others were
-//!   there before, it gets a part of what they have left. The last eighth of all places (`NEWCOMERS_PART`) is
-//!   for functions that have no place yet. The last half of that eighth is for namespaces that have none.
+//!   there before, the function gets a part of what they have left. The last eighth of all places
+//!   (`NEWCOMERS_PART`) is for functions that have no place yet. The last half of that eighth is for
+//!   namespaces that have none.
 //! - S2. [`DEPTH_MAX`] more places are set aside for callees, so that no call waits forever. A callee at
 //!   depth d that gets no place by S1 takes one of these, as long as fewer than d of them are taken. Suppose
 //!   that all invocations with a place wait for callees. The deepest of these callees still gets a place,
@@ -18,11 +19,11 @@ use crate::names::FunctionName;
 /// The number of free places, multiplied by this factor, limits the places of one function. A higher factor
 /// would leave less to others. A lower one would leave places idle when a function is alone.
 const FREE_FACTOR: usize = 2;
-/// One in this many places is for functions that have no place yet. On a small machine, that is enough for
-/// four functions, beside those that take all they can.
+/// One in this many places is for functions that have no place yet. On a small machine, that leaves room for
+/// four more functions when others take all they can.
 const NEWCOMERS_PART: usize = 8;
 
-/// A place, by the rule that gives it.
+/// The kind of a place: the rule under which it was given.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Place {
     /// The place is shared by rule S1.
@@ -80,7 +81,7 @@ impl Shares {
             Place::Aside => self.aside += 1,
         }
 
-        // An entry that is there already is changed without a copy of its name.
+        // `get_mut` comes first, so that the name is only cloned for a new entry.
         if let Some(count) = self.functions.get_mut(function) {
             *count += 1;
         } else {

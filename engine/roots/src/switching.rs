@@ -5,7 +5,7 @@
 //! *change* of the table. So if that engine is gone, another one can go on. The rules are in
 //! [`halfmoon_protocol::switching`].
 //!
-//! An operator can choose a table's protocol, or leave that to the system. For the latter, the engines
+//! An operator can choose a table's protocol, or leave that to the system. In the second case, the engines
 //! [measure](meter) what functions do with the table, and one engine [chooses](auto).
 
 mod auto;
@@ -37,10 +37,10 @@ pub(crate) use meter::{Meter, WaitKind};
 pub(crate) use show::describe;
 use table_state::{PhaseSince, TableState, after_switch, before_switch, table_state};
 
-/// How often an engine looks whether a table has to be switched, in ns.
-const LOOK_EVERY_NS: u64 = 250_000_000;
-/// How often an engine looks while a switch is under way, in ns.
-const LOOK_SOON_NS: u64 = 20_000_000;
+/// How often an engine checks whether a table has to be switched, in ns.
+const CHECK_EVERY_NS: u64 = 250_000_000;
+/// How often an engine checks while a switch is under way, in ns.
+const CHECK_SOON_NS: u64 = 20_000_000;
 /// The most tables that one engine works on at once.
 const AT_ONCE_MAX: usize = 4;
 /// How long a switch may wait for invocations that began before it, in ns. Meanwhile, operations on the table
@@ -54,9 +54,10 @@ const PAUSE_NS: u64 = 60_000_000_000;
 /// How long a switch may make no progress before another engine goes on with it, in ns. This time doubles
 /// with each such takeover, because the conversion of a large table takes long.
 const NO_PROGRESS_NS: u64 = 60_000_000_000;
-/// The most times that this time doubles.
+/// How often [`NO_PROGRESS_NS`] doubles at most.
 const DOUBLINGS_MAX: u32 = 10;
-/// How often an operator's decision is tried if there are deployments or other decisions at the same time.
+/// The most tries to log an operator's decision. A try fails if a deployment or another decision gets into
+/// the log first.
 const TRIES_MAX: u32 = 16;
 
 /// What an engine knows of switches, beside what the log says.
@@ -64,7 +65,7 @@ const TRIES_MAX: u32 = 16;
 pub(crate) struct Switches {
     /// The tables that this engine works on.
     busy: RefCell<BTreeSet<String>>,
-    /// The last change of each table that is not logged as it is to be.
+    /// The last change of each table that does not have its wanted protocol yet.
     last_changes: RefCell<BTreeMap<String, LastChange>>,
     /// The evicted engines, each with its last incarnation.
     evicted: RefCell<BTreeMap<NodeId, Incarnation>>,
@@ -82,7 +83,7 @@ struct LastChange {
     seen_ns: u64,
 }
 
-/// Why an operator's decision was not taken.
+/// Why an operator's decision was not logged.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SetFailed {
     /// There is no such table.
@@ -105,7 +106,7 @@ impl Switches {
         self.meter.forget(evict.engine);
     }
 
-    /// Notes what an engine has told the others of its load.
+    /// Notes an engine's report of its load.
     pub(crate) fn note_loads(&self, record: RecordRef<'_>, now_ns: u64) {
         match loads::parse(record.payload()) {
             Ok(loads) => self.meter.note_loads(record.origin().engine, loads, now_ns),
@@ -119,10 +120,11 @@ impl Switches {
     }
 }
 
-/// Begins and carries out the switches that are this engine's task, for as long as it uses the log.
+/// Begins and carries out the switches for which this engine is responsible. Runs for as long as the engine
+/// uses the log.
 pub(crate) async fn run(engine: Rc<Engine>) {
     while !engine.log.is_evicted() && !engine.log.is_broken() && !engine.log.is_behind() {
-        let pause_ns = if is_switching(&engine) { LOOK_SOON_NS } else { LOOK_EVERY_NS };
+        let pause_ns = if is_switching(&engine) { CHECK_SOON_NS } else { CHECK_EVERY_NS };
         first_of(engine.switches.wake.notified(), engine.executor.sleep(pause_ns)).await;
         let seconds = engine.switches.meter.average(engine.executor.now_ns());
         if !engine.is_caught_up() || engine.is_draining() {
@@ -158,12 +160,12 @@ fn start_advance(engine: &Rc<Engine>, table: String, chosen: Option<ChosenPhase>
     let task = async move {
         if let Err(error) = advance(&own, &name, chosen).await {
             tracing::info!(table = name, %error, "a table is not switched yet");
-            own.executor.sleep(LOOK_EVERY_NS).await;
+            own.executor.sleep(CHECK_EVERY_NS).await;
         }
         own.switches.busy.borrow_mut().remove(&name);
     };
 
-    // Without room for the task, the next look tries again.
+    // Without room for the task, the next check tries again.
     if engine.executor.spawn(task).is_err() {
         engine.switches.busy.borrow_mut().remove(&table);
     }
@@ -217,6 +219,7 @@ fn is_abandoned(engine: &Engine, change: &Transition, since_ns: u64) -> bool {
     is_evicted || was_this_engine || has_no_progress
 }
 
+/// Access to the log and the state store for work that belongs to no root.
 fn ops(engine: &Rc<Engine>) -> EngineOps {
     EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()))
 }
@@ -228,53 +231,54 @@ async fn advance(
     table: &str,
     chosen: Option<ChosenPhase>,
 ) -> Result<(), Halt> {
-    let Some(now) = table_state(engine, table) else { return Ok(()) };
-    let upto = now.upto;
+    let Some(state) = table_state(engine, table) else { return Ok(()) };
+    let upto = state.upto;
 
     if let Some(ChosenPhase { phase, why }) = chosen {
-        let next = now.begin_phase(engine, phase, &why);
+        let next = state.begin_phase(engine, phase, &why);
         return change(&ops(engine), upto, &next).await.map(drop);
     }
-    if now.is_settled() {
+    if state.is_settled() {
         return Ok(());
     }
 
     // The engine that has carried out the switch so far is gone, or has made no progress. So this engine
     // takes it over.
-    if !is_own(engine, &now.change) {
-        let mut next = now.change_by(engine);
+    if !is_own(engine, &state.change) {
+        let mut next = state.change_by(engine);
         next.takeovers += 1;
         return change(&ops(engine), upto, &next).await.map(drop);
     }
 
-    if !now.phase.is_switching() {
-        let Some(goal) = now.goal else { return Ok(()) };
-        if hindrance(engine, &now).is_some() {
+    if !state.phase.is_switching() {
+        let Some(goal) = state.goal else { return Ok(()) };
+        if hindrance(engine, &state).is_some() {
             return Ok(());
         }
         let phase = if goal == Phase::Write { Phase::ToWrite } else { Phase::ToRead };
-        let next = now.begin_phase(engine, phase, "an operator has set the protocol");
+        let next = state.begin_phase(engine, phase, "an operator has set the protocol");
         return change(&ops(engine), upto, &next).await.map(drop);
     }
 
     // A switch is under way. Meanwhile, an operator may have decided that the table goes back.
-    let is_wanted = now.goal.is_none_or(|goal| goal == after_switch(now.phase));
+    let is_wanted = state.goal.is_none_or(|goal| goal == after_switch(state.phase));
     let first_begun = engine.intents.borrow().first_begun().map(|(_, root)| root.began);
-    if is_wanted && is_drained(now.since, engine.log.safe_point(), first_begun) {
-        return convert_and_end(engine, table, now.phase_since()).await;
+    if is_wanted && is_drained(state.since, engine.log.safe_point(), first_begun) {
+        return convert_and_end(engine, table, state.phase_since()).await;
     }
 
     if is_wanted {
-        let began_ns = now.change.switches.last().map_or(0, |last| last.began_ns);
-        let within_ns = if now.is_by_system() { DRAIN_CHOSEN_WITHIN_NS } else { DRAIN_WITHIN_NS };
+        let began_ns = state.change.switches.last().map_or(0, |last| last.began_ns);
+        let within_ns = if state.is_by_system() { DRAIN_CHOSEN_WITHIN_NS } else { DRAIN_WITHIN_NS };
         if (engine.clock_ns)().saturating_sub(began_ns) < within_ns {
             return Ok(());
         }
         tracing::warn!(table, "a switch is given up: an earlier invocation has not ended");
     }
 
-    let phase_before = before_switch(now.phase);
-    let next = now.begin_phase(engine, phase_before, "");
+    // The switch is not wanted any more, or has waited too long. So the table goes back to its old protocol.
+    let phase_before = before_switch(state.phase);
+    let next = state.begin_phase(engine, phase_before, "");
     change(&ops(engine), upto, &next).await.map(drop)
 }
 
@@ -285,10 +289,10 @@ async fn convert_and_end(engine: &Rc<Engine>, table: &str, switch: PhaseSince) -
     }
 
     // An operator may have decided otherwise meanwhile.
-    let now = table_state(engine, table).filter(|now| now.phase_since() == switch);
-    let Some(now) = now else { return Ok(()) };
+    let state = table_state(engine, table).filter(|state| state.phase_since() == switch);
+    let Some(state) = state else { return Ok(()) };
     let last_phase = after_switch(switch.phase);
-    let (upto, next) = (now.upto, now.begin_phase(engine, last_phase, ""));
+    let (upto, next) = (state.upto, state.begin_phase(engine, last_phase, ""));
     if change(&ops(engine), upto, &next).await? {
         tracing::info!(table, to = show::protocol_name(last_phase), "a table is switched");
     }
@@ -296,14 +300,14 @@ async fn convert_and_end(engine: &Rc<Engine>, table: &str, switch: PhaseSince) -
 }
 
 /// The reason why a switch does not begin now, if there is one.
-fn hindrance(engine: &Engine, now: &TableState) -> Option<String> {
-    let last = now.change.switches.last().filter(|last| last.is_given_up);
+fn hindrance(engine: &Engine, state: &TableState) -> Option<String> {
+    let last = state.change.switches.last().filter(|last| last.is_given_up);
     if let Some(ended_ns) = last.and_then(|last| last.ended_ns)
         && (engine.clock_ns)().saturating_sub(ended_ns) < PAUSE_NS
     {
         return Some("the last switch was given up a moment ago".to_owned());
     }
-    if now.change.phases.len() >= PHASES_MAX {
+    if state.change.phases.len() >= PHASES_MAX {
         return Some("invocations from before many switches have not ended".to_owned());
     }
     // A switch would have to wait for the oldest invocation, and the table would be slow meanwhile. An
@@ -313,14 +317,14 @@ fn hindrance(engine: &Engine, now: &TableState) -> Option<String> {
         .then(|| format!("invocation {id} has run for long, and has not ended"))
 }
 
-/// Decides how a table is logged. Returns once the decision is in the log.
+/// Logs an operator's decision about the protocol of a table. Returns once the decision is in the log.
 pub(crate) async fn set(engine: &Rc<Engine>, table: &str, wish: Wish) -> Result<(), SetFailed> {
     let unavailable = |why: &dyn std::fmt::Display| SetFailed::Unavailable(why.to_string());
     tail_lease::renew(engine).await.map_err(|error| unavailable(&error))?;
 
     for _ in 0..TRIES_MAX {
         let declared = engine.registry.borrow().declared(table).ok_or(SetFailed::Unknown)?;
-        let Some(now) = table_state(engine, table) else { return Err(refusal(&declared)) };
+        let Some(state) = table_state(engine, table) else { return Err(refusal(&declared)) };
 
         if !engine.log.speaks(SWITCHING) {
             let why = "some nodes run an older release, or did so a moment ago; tables can be switched \
@@ -328,8 +332,8 @@ pub(crate) async fn set(engine: &Rc<Engine>, table: &str, wish: Wish) -> Result<
             return Err(unavailable(&why));
         }
 
-        let upto = now.upto;
-        let mut next = now.change_by(engine);
+        let upto = state.upto;
+        let mut next = state.change_by(engine);
         next.wish = wish;
         next.takeovers = 0;
         match change(&ops(engine), upto, &next).await {
@@ -347,20 +351,20 @@ pub(crate) async fn ready_for_transactions(
     engine: &Rc<Engine>,
     table: &str,
 ) -> Result<(), SetFailed> {
-    let is_other_by_system = |now: TableState| now.is_by_system() && now.phase != Phase::Read;
-    if !table_state(engine, table).is_some_and(is_other_by_system) {
+    let needs_switch_back = |state: TableState| state.is_by_system() && state.phase != Phase::Read;
+    if !table_state(engine, table).is_some_and(needs_switch_back) {
         return Ok(());
     }
 
     set(engine, table, Wish::Read).await?;
     let deadline_ns = engine.executor.now_ns() + DRAIN_WITHIN_NS;
-    while table_state(engine, table).is_some_and(|now| now.phase != Phase::Read) {
+    while table_state(engine, table).is_some_and(|state| state.phase != Phase::Read) {
         if engine.executor.now_ns() >= deadline_ns {
             let why =
                 format!("table {table} is still being switched to halfmoon-read; deploy again");
             return Err(SetFailed::Unavailable(why));
         }
-        engine.executor.sleep(LOOK_SOON_NS).await;
+        engine.executor.sleep(CHECK_SOON_NS).await;
     }
     Ok(())
 }

@@ -6,10 +6,11 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// Gives one value to a task that waits for it.
+/// The sending end of a one-shot channel within one thread. [`slot`] makes one.
 pub struct Give<T>(Rc<Shared<T>>);
 
-/// Waits for the value of a [`Give`]. The result is `None` if the [`Give`] is dropped without one.
+/// The receiving end of a one-shot channel: a future of the value of a [`Give`]. The result is `None` if the
+/// [`Give`] is dropped without one.
 pub struct Got<T>(Rc<Shared<T>>);
 
 /// What both ends of a slot share.
@@ -61,7 +62,7 @@ impl<T> Future for Got<T> {
     }
 }
 
-/// A flag that one task waits for. The task takes the flag, which is then not set any more.
+/// A flag that one task waits for. The task *takes* the flag, which clears it.
 #[derive(Default)]
 pub struct Notify {
     set: Cell<bool>,
@@ -92,7 +93,7 @@ impl Notify {
     }
 }
 
-/// Lets all other tasks run. A task that has much to compute calls this from time to time.
+/// Yields, so that all other tasks can run. A task that has much to compute calls this from time to time.
 pub async fn give_way() {
     let mut has_given_way = false;
     std::future::poll_fn(|context| {
@@ -106,15 +107,15 @@ pub async fn give_way() {
     .await;
 }
 
-/// The result of the first of two futures.
+/// The result of [`first_of`]: the output of the future that was ready first.
 pub enum Either<A, B> {
-    /// The first one.
+    /// The output of the future `a`.
     First(A),
-    /// The second one.
+    /// The output of the future `b`.
     Second(B),
 }
 
-/// Waits for the first of two futures, and drops the other one.
+/// Waits until one of two futures is ready, and drops the other one. If both are ready, `a` wins.
 pub async fn first_of<A, B>(
     a: impl Future<Output = A>,
     b: impl Future<Output = B>,

@@ -1,4 +1,4 @@
-//! The tail lease: a root starts only if this engine has lately seen the end of the log.
+//! The tail lease: a root starts only if this engine has recently seen the *tail*, the end of the log.
 //!
 //! An engine that is cut off from the sequencer gets no new records. To the engine, this looks like a log
 //! that does not grow. So it asks the sequencer for the tail again and again. The sequencer answers only
@@ -13,21 +13,23 @@ use halfmoon_client::LogError;
 
 use crate::engine::Engine;
 
-/// How long the lease lasts, in ns. So a root with `Consistency::Sequential` sees all that was committed this
-/// long before it began.
+/// How long the lease lasts, in ns. So a root with `Consistency::Sequential` sees all that was committed at
+/// least this long before it began.
 pub const TAIL_LEASE_NS: u64 = 1_000_000_000;
 /// The pause between two questions, in ns.
 const ASK_EVERY_NS: u64 = TAIL_LEASE_NS / 4;
 
 /// How long an engine counts as ready after it last renewed its lease, in ns. This is longer than the lease.
-/// When the lease is over, there is probably no sequencer, and requests would wait at any other engine, too.
-/// An engine that cannot reach the sequencer for this long is evicted, so requests should go to others.
+/// If the lease has only just ended, there is probably no sequencer, so requests would wait at any other
+/// engine, too. But an engine that cannot reach the sequencer for this long is evicted, so requests should
+/// then go to other engines.
 const READY_NS: u64 = 2 * TAIL_LEASE_NS;
 
 /// The tail lease of an engine.
 #[derive(Debug, Default)]
 pub struct TailLease {
-    /// When the engine asked for the last tail up to which it has applied the log, in ns of its own clock.
+    /// When the present lease began, in ns of the engine's own clock. That is when the engine asked for the
+    /// latest tail that it has reached.
     asked_ns: Cell<Option<u64>>,
 }
 

@@ -1,5 +1,5 @@
-//! Takeovers: this engine has inherited roots from evicted engines. This notes how long it takes until all of
-//! them have ended.
+//! Takeovers, in which this engine inherits roots from an evicted engine. This module measures how long it
+//! takes until all roots of a takeover have ended.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -60,8 +60,8 @@ impl Takeovers {
         if self.unfinished == 0 {
             return None;
         }
-        // Several takeovers have the root if another engine had it in between, and was evicted, too. The
-        // latest one counts.
+        // A root may be in several takeovers: another engine may have had it in between, and was evicted,
+        // too. The latest takeover counts.
         let takeover =
             self.latest.iter_mut().rev().find(|takeover| takeover.unfinished.contains(&root))?;
         takeover.unfinished.remove(&root);

@@ -24,7 +24,7 @@ use crate::operation::Message;
 use crate::value::Value;
 use crate::{Engine, Parts, Scratch, carry_out, document};
 
-/// The most rounds of the engine and its cluster that a test waits for an answer.
+/// The most rounds ([`TestEngine::round`]) for which a test waits for an answer.
 pub const ROUNDS_MAX: usize = 10_000;
 
 /// An engine and its cluster.
@@ -123,11 +123,11 @@ pub(crate) fn name(function: &str) -> FunctionName {
     FunctionName::parse(function, DEFAULT_NAMESPACE).expect("the name is correct")
 }
 
-/// Returns the next message of a function to its engine. It gets the function's input, and the number of
-/// earlier messages.
+/// A script returns the next message of a function to its engine. Its arguments are the function's input, and
+/// the number of earlier messages.
 pub type Script = fn(&Value, u64) -> Message;
 
-/// Runs all functions by one script.
+/// A host that runs the same script for all functions.
 pub struct Scripted(pub Script);
 
 /// An invocation that a script runs.

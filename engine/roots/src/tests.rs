@@ -1,4 +1,4 @@
-//! Tests of the room that an engine has for roots, and the shared helpers of the other tests. Tests with real
+//! Tests of the limits on an engine's roots, and the shared helpers of the other tests. Tests with real
 //! worker processes are in `halfmoon-engine`.
 
 mod deployments;
@@ -31,10 +31,11 @@ impl TestEngine {
         Self::new(World::new(), Rc::new(Scripted(echo)), manifest)
     }
 
-    /// An engine with these functions, in a cluster whose log had this record, which was trimmed.
+    /// An engine with the functions of `manifest`. Its cluster's log had a record with `tag` and `payload`,
+    /// which is trimmed.
     fn after_trimmed(tag: Tag, payload: &[u8], host: Rc<dyn Host>, manifest: &[u8]) -> Self {
         let prepare = |log: &mut SharedLog| {
-            // The first record opens the epoch, and the second one is this.
+            // The first record opens the epoch, and the second one is the given record.
             log.open();
             log.put(RecordKind::Data, halfmoon_wire::Origin::default(), &[tag], payload);
             log.trim(3);
@@ -99,13 +100,13 @@ fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
     // Each bug, and the test that has to fail with it.
     let bugs: [(Broken, fn()); 4] = [
-        (Broken::TooOldIsAbsent, long::an_invocation_that_reads_too_late_begins_anew),
+        (Broken::TooOldIsAbsent, long::an_invocation_whose_snapshot_is_trimmed_starts_over),
         (Broken::DeploymentTooLate, deployments::a_late_deployment_is_refused),
         (
             Broken::OldBinaryAsked,
             long::an_invocation_without_effects_does_not_hold_the_log_back_while_it_rests,
         ),
-        (Broken::UnaskedEffect, long::side_effects_made_without_a_question_are_found_again),
+        (Broken::UnaskedEffect, long::side_effects_made_without_asking_are_replayed),
     ];
     for (bug, test) in bugs {
         broken::set(Some(bug));

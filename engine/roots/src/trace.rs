@@ -1,9 +1,9 @@
 //! Spans of distributed traces: what ran for a request, on which engine, and for how long.
 //!
 //! A request has a span. Below it is one span for each attempt of its root. Below an attempt are the spans of
-//! the functions that it calls. The log has the place of each root in its trace. So any engine that runs the
-//! root goes on with the trace, even if it has inherited the root, or if a function on another engine has
-//! started it.
+//! the functions that it calls. The Init of each root has its *place* in the trace: the ids of the trace and
+//! of the span above the root. So any engine that runs the root goes on with the trace, even if it has
+//! inherited the root, or if a function on another engine has started it.
 
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +17,8 @@ use crate::engine::Engine;
 use crate::names::FunctionName;
 use crate::session::AttemptLost;
 
-/// The most spans that may wait to be sent. Further ones are lost. So nothing else suffers if the collector
-/// of traces cannot be reached.
+/// The most spans that may wait to be sent. Further ones are lost. So nothing else is slowed down if the
+/// collector of traces cannot be reached.
 pub const SPANS_MAX: usize = 8 * 1024;
 
 /// What a request says of its caller's trace.
@@ -57,11 +57,11 @@ pub struct Span {
     pub instance: InstanceId,
     /// The number of the attempt, from 1; 0 for a request.
     pub attempt: u32,
-    /// When it began, in ns since 1970.
+    /// When the span began, in ns since 1970.
     pub began_ns: u64,
-    /// When it ended, in ns since 1970.
+    /// When the span ended, in ns since 1970.
     pub ended_ns: u64,
-    /// Why it failed, if it did.
+    /// Why the attempt failed, if it did.
     pub error: Option<String>,
 }
 
@@ -69,16 +69,17 @@ pub struct Span {
 #[derive(Debug)]
 pub struct Spans {
     ended: ArrayQueue<Span>,
-    /// The number of spans that found no room, since this was last taken.
+    /// The number of spans that were dropped because the queue was full. [`Spans::take_lost`] resets it.
     lost: AtomicU64,
-    /// If the caller does not say whether a request is traced, it is traced if the lower half of its id is
-    /// below this. Ids are random, so this sets the share of such requests that are traced.
+    /// The sampling threshold for requests whose caller does not decide. Such a request is traced if the
+    /// lower 64 bits of its id are below this. Ids are random, so this sets the share of such requests that
+    /// are traced.
     traced_below: u64,
 }
 
 impl Caller {
-    /// Parses the header `traceparent`. A caller that does not keep to the standard is taken for silent, as
-    /// the standard demands.
+    /// Parses the header `traceparent`. A header that violates the W3C standard is ignored
+    /// ([`Caller::Silent`]), as the standard demands.
     #[must_use]
     pub fn parse(header: &str) -> Self {
         let mut fields = header.trim().split('-');
@@ -93,7 +94,7 @@ impl Caller {
         };
 
         let span = u64::try_from(span).unwrap_or(0);
-        // Only later versions than 0 may have further fields.
+        // Only versions after 0 may have further fields.
         let has_wrong_fields = version == 0 && fields.next().is_some();
         if version == 0xff || id == 0 || span == 0 || has_wrong_fields {
             return Self::Silent;
@@ -119,7 +120,7 @@ impl Spans {
         self.ended.pop()
     }
 
-    /// The number of spans that found no room since the last call.
+    /// The number of spans that were dropped since the last call, because the queue was full.
     pub fn take_lost(&self) -> u64 {
         self.lost.swap(0, Ordering::Relaxed)
     }
@@ -131,7 +132,7 @@ impl Spans {
     }
 
     /// The place of a request in a trace, if it is traced. A trace that begins here has the id of the
-    /// invocation, so that a person finds it.
+    /// invocation, so that an operator can find the trace by that id.
     fn place(&self, caller: Caller, root: InstanceId) -> Option<Trace> {
         match caller {
             Caller::Traced(place) => Some(place),
@@ -206,7 +207,7 @@ impl Open {
         self.span.as_ref().map(|span| span.place)
     }
 
-    /// Notes why an attempt came to no end.
+    /// Notes why an attempt broke off.
     pub(crate) fn lost(&mut self, lost: &AttemptLost) {
         self.set_error(match lost {
             AttemptLost::Stop(stop) => stop.to_string(),
@@ -249,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_traceparent_counts_only_if_it_keeps_to_the_standard() {
+    fn a_traceparent_that_violates_the_standard_is_ignored() {
         let id = "4bf92f3577b34da6a3ce929d0e0e4736";
         let place =
             Trace { id: u128::from_str_radix(id, 16).unwrap(), span: 0x00f0_67aa_0ba9_02b7 };

@@ -44,7 +44,7 @@ pub(crate) struct Tree {
 /// A write to a cell.
 #[derive(Clone)]
 pub(crate) struct Put {
-    /// The place of this write in the order of writes.
+    /// The rank of this write among all writes to the cell.
     pub(crate) rank: WriteRank,
     /// `None` if the cell is deleted.
     pub(crate) value: Option<Value>,
@@ -53,13 +53,13 @@ pub(crate) struct Put {
 /// The operations that the log or the state store has not answered.
 #[derive(Default)]
 struct Waits {
-    /// When each operation began, in ns, by a number that grows with each operation. So the oldest one comes
+    /// When each operation began, in ns. The key is the operation's serial number, so the oldest one comes
     /// first.
     since_ns: RefCell<BTreeMap<u64, u64>>,
     next_number: Cell<u64>,
 }
 
-/// An operation counts as one without an answer for as long as this lives.
+/// A guard for an operation that has no answer yet. Dropping it notes that the operation is over.
 pub(crate) struct UnderWay {
     waits: Rc<Waits>,
     number: u64,
@@ -136,7 +136,7 @@ impl Tree {
         since_ns.first_key_value().map_or(0, |(_, since)| now_ns.saturating_sub(*since))
     }
 
-    /// Notes that there may be effects which the log does not tell of.
+    /// Notes that the tree may have effects that are not in the log.
     pub(crate) fn note_effect(&self) {
         self.has_unlogged_effects.set(true);
     }
@@ -177,7 +177,7 @@ impl Tree {
         puts.first_key_value().map(|(object, put)| (object.clone(), put.clone()))
     }
 
-    /// The number of objects with such a put.
+    /// The number of objects with a put that no quorum has acknowledged.
     pub(crate) fn unfinished_puts(&self) -> usize {
         self.puts.borrow().len()
     }
@@ -193,12 +193,13 @@ impl Tree {
         self.forget_answered(&mut Context::from_waker(Waker::noop()));
     }
 
-    /// Whether every append that was kept is answered, as far as [`prune`](Self::prune) has looked.
+    /// Whether all appends from [`keep_append`](Self::keep_append) are answered, as of the last
+    /// [`prune`](Self::prune).
     pub(crate) fn is_settled(&self) -> bool {
         self.unanswered.borrow().is_empty()
     }
 
-    /// Ends when every append that was kept is answered.
+    /// Waits until all appends from [`keep_append`](Self::keep_append) are answered.
     pub(crate) async fn settled(&self) {
         std::future::poll_fn(|context| self.poll_unanswered(context)).await;
     }

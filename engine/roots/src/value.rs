@@ -20,8 +20,8 @@ use crate::host::Arena;
 pub enum Value {
     /// The value is in this process.
     Bytes(Bytes),
-    /// The value is in the engine's part of a worker's arena. A storage node has written it there. It has
-    /// this many bytes.
+    /// The value is in the engine's part of a worker's arena. A storage node has written it there. The number
+    /// is the value's length in bytes.
     Landed(Rc<LandedBuffer>, u32),
     /// The value is in the worker's part of its arena. A function has written it there.
     Lent(Rc<Loan>),
@@ -121,7 +121,7 @@ impl Value {
     }
 
     /// The value, to be sent to storage. A value that a function has written is sent from where it lies. A
-    /// value that has landed is copied first, because its buffer may be given to the worker meanwhile.
+    /// [`Value::Landed`] is copied first, because its buffer may be given to the worker meanwhile.
     pub(crate) fn to_new_value(&self) -> NewValue {
         match self {
             Self::Lent(loan) => loan.to_new_value(),
@@ -152,8 +152,8 @@ impl Value {
         let Self::Landed(landed, len) = self else { return None };
         let is_in_arena = Rc::ptr_eq(&landed.arena, arena);
         let fills_buffer = landed.buffer.len == *len;
-        // A node that was slow to answer may still write to the buffer. Then the client has a reference to
-        // it, too.
+        // A node that was slow to answer may still write to the buffer. In that case, the client of the state
+        // store still has a reference to the buffer.
         let is_unused = Rc::strong_count(landed) == 1;
         if !is_in_arena || !fills_buffer || !is_unused || landed.is_given.replace(true) {
             return None;
@@ -175,7 +175,7 @@ impl ops::Value for Value {
         record.extend_from_slice(&self.bytes());
     }
 
-    /// The value without the buffer of a worker.
+    /// A copy of the value that holds no buffer of a worker.
     fn kept(&self) -> Self {
         Self::Bytes(self.bytes())
     }

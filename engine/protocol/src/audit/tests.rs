@@ -102,8 +102,9 @@ fn a_root_that_began_before_the_log_needs_no_init() {
     let log = [step(ROOT, 1, Body::Fence), end(2)];
     assert_eq!(flaws_after(SeqNum(9), SeqNum(8), &log).0, []);
 
-    let young = flaws_after(SeqNum(9), SeqNum(10), &log).0;
-    assert!(matches!(young[..], [StepFlaw::BeforeInit { .. }, _]), "{young:?}");
+    // This root began after the start of the log, so its Init cannot have been trimmed.
+    let after_start = flaws_after(SeqNum(9), SeqNum(10), &log).0;
+    assert!(matches!(after_start[..], [StepFlaw::BeforeInit { .. }, _]), "{after_start:?}");
 }
 
 #[test]
@@ -128,7 +129,7 @@ fn each_flaw_is_reported() {
     let untagged = found(&[begin(), step(ROOT, 1, Body::Write { object, value: None })]);
     assert!(matches!(untagged[..], [StepFlaw::MissingTag { .. }]), "{untagged:?}");
 
-    // A step of another root that names the run of this one.
+    // A step of a second root that names the run of the first one.
     let other = Init { fingerprint: 10, root: InstanceId(9), ..init() };
     let mut foreign = Entry { init: Some(other.clone()), ..entry(InstanceId(9), Body::Init) };
     foreign.run = ids::run_of(&other);

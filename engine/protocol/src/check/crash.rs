@@ -13,7 +13,8 @@ use super::scenarios::{A, B, P, Q, S, U, X, Z, case, root};
 use super::stage::{Stage, When};
 use super::world::Counts;
 
-/// Lets the strands that `may_run` accepts make up to `limit` moves. Returns how many they have made.
+/// Makes up to `limit` moves, but only of the strands for which `may_run` is true. Returns the number of
+/// moves.
 fn run(stage: &Stage, limit: usize, may_run: impl Fn(usize) -> bool) -> usize {
     for made in 0..limit {
         let next = stage.moves().into_iter().find(|chosen| chosen.strand().is_some_and(&may_run));
@@ -175,7 +176,7 @@ fn two_crashes_change_no_result() {
 }
 
 /// Runs the first of these functions, and counts the records that it and its callees append. `keyed` says
-/// whether the root has an idempotency key. `change` may change the scenario before.
+/// whether the root has an idempotency key. `change` adjusts the scenario before it runs.
 fn appended(functions: &[&[Op]], keyed: bool, change: fn(Scenario) -> Scenario) -> Counts {
     let program = case("alone", functions, &[root(0, keyed, &[When::AtTail])]);
     let scenario = Rc::new(change(program.with_finish()));
@@ -186,12 +187,13 @@ fn appended(functions: &[&[Op]], keyed: bool, change: fn(Scenario) -> Scenario) 
     stage.0.borrow().world.counts
 }
 
-/// Counts the records that a function appends under Halfmoon's own protocols. It may call function 1, which
-/// reads `A`, and function 2, which writes `B`.
+/// Counts the records that a function appends under Halfmoon's own protocols. The function may call function
+/// 1, which reads `A`, and function 2, which writes `B`.
 fn appended_by(ops: &[Op]) -> Counts {
     appended(&[ops, &[Read(A)], &[Write(B, 1)]], false, |program| program)
 }
 
+/// No record of any kind.
 const NONE: Counts = Counts { init: 0, steps: 0, fences: 0, finish: 0, checkpoints: 0 };
 
 #[test]
@@ -231,7 +233,7 @@ fn halfmoon_write_appends_once_per_read_and_never_per_write() {
 }
 
 #[test]
-fn sequential_order_costs_a_fence_per_further_object_and_relaxed_none() {
+fn sequential_order_costs_a_fence_per_further_object_and_relaxed_order_costs_none() {
     let ops: &[Op] = &[Write(X, 1), Write(Z, 2), Read(A)];
     let counts = Counts { init: 1, fences: 2, finish: 1, ..NONE };
     assert_eq!(appended_by(ops), counts);
@@ -248,7 +250,7 @@ fn a_call_appends_nothing_on_the_reply_path() {
 }
 
 #[test]
-fn a_log_free_root_under_a_key_appends_init_and_finish() {
+fn a_log_free_root_with_a_key_appends_init_and_finish() {
     let counts = appended(&[&[Read(A)]], true, |program| program);
     assert_eq!(counts, Counts { init: 1, finish: 1, ..NONE });
 }

@@ -1,10 +1,12 @@
 //! Explores every interleaving of a program, and has each state judged.
 //!
-//! The search is depth first. A *path* is a list of moves from the start. The strands cannot go back, so for
-//! each new path they run again from the start. A path ends at a state that was seen before.
+//! The search is depth first. A *path* is a list of moves from the start. The strands (attempts and engines,
+//! see `check.rs`) cannot be rewound, so for each new path they run again from the start. A path ends at a
+//! state that was seen before.
 //!
-//! Some programs have too many interleavings. There, a strand that could go on is interrupted only a few
-//! times, which is enough to find nearly all mistakes.
+//! Some programs have too many interleavings. For these, the number of preemptions on a path is bounded: only
+//! a few times may another move come while the last strand could go on. That is enough to find nearly all
+//! bugs.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::rc::Rc;
@@ -46,7 +48,7 @@ struct Outcome {
 /// Judges the states of a program.
 pub(crate) struct Explorer<'a> {
     scenario: &'a Rc<Scenario>,
-    /// Whether each outcome is right that was judged before.
+    /// The outcomes that were judged before, and whether each was right.
     judged: BTreeMap<Outcome, bool>,
 }
 
@@ -111,7 +113,7 @@ pub(crate) fn explore(scenario: &Rc<Scenario>, limit: usize) -> Report {
 
         // Go on from here as long as the state is new.
         let mut last = path.last().map(|fork| fork.taken);
-        while seen.insert(scenario.state(stage.fingerprint(), last)) {
+        while seen.insert(scenario.state_hash(stage.fingerprint(), last)) {
             states += 1;
             let moves = stage.moves();
             if let Err(what) = explorer.check(&stage, moves.is_empty()) {
@@ -121,18 +123,19 @@ pub(crate) fn explore(scenario: &Rc<Scenario>, limit: usize) -> Report {
             if states >= limit {
                 return report(explorer, states, false, None);
             }
-            let mut steps = scenario.steps(moves, last);
-            steps.retain(|step| {
-                let after = stage.fingerprint_after(step.chosen);
-                seen.insert(scenario.state(after, Some(*step)))
+
+            let mut untried = scenario.next_moves(moves, last);
+            untried.retain(|next| {
+                let after = stage.fingerprint_after(next.chosen);
+                seen.insert(scenario.state_hash(after, Some(*next)))
             });
-            let Some(taken) = steps.pop() else { break };
-            path.push(Fork { taken, others: steps });
+            let Some(taken) = untried.pop() else { break };
+            path.push(Fork { taken, others: untried });
             stage.make(taken.chosen);
             last = Some(taken);
         }
 
-        // Go back to the last fork that has another way.
+        // Backtrack to the last fork with an untried move.
         loop {
             let Some(Fork { mut others, .. }) = path.pop() else {
                 return report(explorer, states, true, None);
@@ -148,38 +151,38 @@ pub(crate) fn explore(scenario: &Rc<Scenario>, limit: usize) -> Report {
 /// A place on a path where several moves were possible.
 struct Fork {
     /// The move on this path.
-    taken: Step,
+    taken: PathMove,
     /// The moves that were not tried yet.
-    others: Vec<Step>,
+    others: Vec<PathMove>,
 }
 
-/// A move on a path.
+/// A move on a path, with what is needed to bound preemptions.
 #[derive(Clone, Copy)]
-struct Step {
+struct PathMove {
     chosen: Move,
-    /// The strand that has gone on last.
+    /// The strand that has moved last.
     strand: Option<usize>,
-    /// How often a strand was interrupted up to here that could have gone on.
+    /// The number of preemptions up to here: moves that interrupted a strand which could have gone on.
     interruptions: u8,
 }
 
 impl Scenario {
     /// The moves that may come next on a path.
-    fn steps(&self, moves: Vec<Move>, last: Option<Step>) -> Vec<Step> {
+    fn next_moves(&self, moves: Vec<Move>, last: Option<PathMove>) -> Vec<PathMove> {
         let strand = last.and_then(|last| last.strand);
         let before = last.map_or(0, |last| last.interruptions);
         let can_go_on = strand.is_some() && moves.iter().any(|next| next.strand() == strand);
-        let step = |chosen: Move| {
+        let on_path = |chosen: Move| {
             let interrupts = can_go_on && chosen.strand() != strand;
             let interruptions = before.saturating_add(u8::from(interrupts));
-            Step { chosen, strand: chosen.strand().or(strand), interruptions }
+            PathMove { chosen, strand: chosen.strand().or(strand), interruptions }
         };
         let most = self.interruptions_max.unwrap_or(u8::MAX);
-        moves.into_iter().map(step).filter(|step| step.interruptions <= most).collect()
+        moves.into_iter().map(on_path).filter(|next| next.interruptions <= most).collect()
     }
 
     /// A hash of a state, and of the limits on what may follow on a path.
-    fn state(&self, fingerprint: u64, last: Option<Step>) -> u64 {
+    fn state_hash(&self, fingerprint: u64, last: Option<PathMove>) -> u64 {
         match (self.interruptions_max, last) {
             (Some(_), Some(last)) => {
                 world::hash_of(&(fingerprint, last.strand, last.interruptions))
@@ -311,9 +314,11 @@ fn agreed(root: usize, first: &Reply, replies: &[&Reply]) -> Result<Vec<Observed
     }
 }
 
-/// Checks that no two records have the same place in a tag, even if one of them is trimmed. So each run
-/// has only one Init. Some tags are exceptions, whose places begin at 0 again once all of their records
-/// are trimmed: those of objects, those of changes of tables, and those that all roots share.
+/// Checks that no two records have the same place in a tag, even if one of them is trimmed. This shows, among
+/// other things, that each run has only one Init.
+///
+/// Some tags are exempt, because their places begin at 0 again once all of their records are trimmed. These
+/// are the tags of objects, the tags of changes of tables, and the tags that all roots share.
 fn places_are_unique(scenario: &Scenario, log: &[world::Record]) -> Result<(), String> {
     let mut taken = BTreeSet::new();
     let objects = scenario.tables.iter().map(|table| tag::object(&table.name, b"k"));

@@ -1,5 +1,5 @@
-//! Tests of what is rare or wrong: two names with one tag, records that do not parse, functions that make
-//! other steps than in an earlier attempt, keys that are used with two inputs, and transactions with many
+//! Tests of what is rare or wrong: two names with one tag, records that do not parse, functions whose steps
+//! differ from those of an earlier attempt, keys that are used with two inputs, and transactions with many
 //! conflicts.
 
 use std::rc::Rc;
@@ -21,7 +21,7 @@ fn alone(ops: &[Op]) -> Rc<Scenario> {
     Rc::new(case("alone", &[ops], &[root(0, true, &[When::AtTail, When::AtTail])]))
 }
 
-/// Lets one strand make a move, if it can.
+/// Lets one strand make a move. Returns false if it has none.
 fn step(stage: &Stage, strand: usize) -> bool {
     let next = stage.moves().into_iter().find(|chosen| chosen.strand() == Some(strand));
     next.map(|chosen| stage.make(chosen)).is_some()
@@ -39,13 +39,14 @@ fn violation(stage: &Stage) -> String {
 }
 
 #[test]
-fn a_step_of_another_name_under_the_same_tag_parks_the_instance() {
+fn a_step_of_another_instance_under_the_same_tag_is_a_fault() {
     let stage = make_stage(&alone(&[Write(A, 1)]));
     assert!(step(&stage, 0), "the first attempt starts");
     let other = Entry { instance: root_id(7), run: RunId(1), init: None, body: Body::Fence };
     plant(&stage, tag::step(root_id(0)), other.encode());
     assert!(step(&stage, 0), "the attempt meets the record by a conflict");
     assert!(violation(&stage).contains("tag collision"), "{}", violation(&stage));
+
     let stage = make_stage(&alone(&[Write(A, 1)]));
     plant(&stage, tag::step(root_id(0)), other.encode());
     assert!(step(&stage, 0), "the attempt meets the record when it loads its steps");
@@ -57,11 +58,13 @@ fn a_write_of_another_object_under_the_same_tag_is_passed_over() {
     let roots = [root(0, false, &[When::AtTail]), root(1, false, &[When::AtTail])];
     let stage = make_stage(&Rc::new(case("tags", &[&[Write(A, 5)], &[Read(A)]], &roots)));
     while step(&stage, 0) {}
+
     let other = Object { table: "another".to_owned(), key: b"k".to_vec() };
     let value = Some(Stored::Inline(vec![9, 9, 9, 9]));
     let body = Body::Write { object: other, value };
     let entry = Entry { instance: root_id(7), run: RunId(1), init: None, body };
     plant(&stage, tag::object("a", b"k"), entry.encode());
+
     while step(&stage, 1) {}
     let state = stage.0.borrow();
     let observed = state.replies[1].observed.as_ref().unwrap();
@@ -76,7 +79,8 @@ fn a_step_that_does_not_parse_is_a_fault() {
     assert!(violation(&stage).contains("does not parse"), "{}", violation(&stage));
 }
 
-/// Makes a stage with the log of this one, whose roots run other functions.
+/// Makes a new stage with a copy of the log of `stage`. Its roots run `functions` instead of the scenario's
+/// own.
 fn with_functions(stage: &Stage, mut scenario: Scenario, functions: &[&[Op]]) -> Stage {
     scenario.functions = functions.iter().map(|ops| ops.to_vec()).collect();
     let other = make_stage(&Rc::new(scenario));
@@ -90,7 +94,7 @@ fn with_functions(stage: &Stage, mut scenario: Scenario, functions: &[&[Op]]) ->
 }
 
 #[test]
-fn a_function_that_does_something_else_is_told_so() {
+fn a_step_that_differs_from_the_recorded_one_is_a_fault() {
     let first = case("first", &[&[Write(A, 1)]], &[root(0, true, &[When::AtTail])]);
     let stage = make_stage(&Rc::new(first.clone()));
     while step(&stage, 0) {}
@@ -99,9 +103,10 @@ fn a_function_that_does_something_else_is_told_so() {
     assert!(violation(&stage).contains("in an earlier attempt"), "{}", violation(&stage));
 }
 
-/// A parked root can be resumed with a version that makes the same steps.
+/// A parked root can be resumed with another version of its function. That version has to make the same
+/// steps, but its log-free operations may differ.
 #[test]
-fn a_function_may_read_something_else_than_before_a_checkpoint_but_not_write_it() {
+fn a_changed_function_may_make_other_reads_before_a_checkpoint_but_not_other_steps() {
     let mut first =
         case("first", &[&[Write(A, 1), Write(B, 1)]], &[root(0, true, &[When::AtTail; 2])]);
     first.checkpoints = WantedCheckpoints { count: 1, from: 1 };
@@ -175,7 +180,7 @@ fn a_transaction_runs_until_it_commits_however_many_conflicts_it_meets() {
 
 /// Earlier releases gave up after 64 runs, and recorded that.
 #[test]
-fn a_transaction_that_was_recorded_as_given_up_stays_so() {
+fn a_transaction_that_was_recorded_as_given_up_does_not_run_again() {
     let roots = [root(0, true, &[When::AtTail, When::AtTail])];
     let scenario =
         Rc::new(case("given up", &[&[Write(A, 1), Transaction(Increment(S)), Read(S)]], &roots));

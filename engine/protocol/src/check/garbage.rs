@@ -1,5 +1,5 @@
 //! Garbage collection in the world of the exhaustive tests. The protocols rely on some rules of storage nodes
-//! and of the sequencer. This file has these rules, each with a way to break it.
+//! and of the sequencer. This file models these rules, and each has a planted bug that breaks it.
 //!
 //! One move does all that the safe point allows: it folds, deletes and trims. In a real cluster, the safe
 //! point also waits for roots without an Init. Here it does not, so that their attempts find the log trimmed.
@@ -79,7 +79,7 @@ impl Garbage {
         self.intents.first_begun().map(|(_, root)| root.began)
     }
 
-    /// The log begins after this position. What it said up to here is folded.
+    /// The log begins after this position. All records up to here are folded and trimmed.
     pub(crate) fn start(&self) -> SeqNum {
         self.safe_point.prev()
     }
@@ -129,13 +129,13 @@ impl World {
         self.garbage.safe_point = safe;
         self.fingerprints.safe = safe;
         for seq in from.0..self.garbage.start().0 {
-            let index = usize::try_from(seq).expect("it fits");
+            let index = usize::try_from(seq).expect("logs are short");
             if let Ok(entry) = Entry::decode(&self.log[index].payload) {
                 self.garbage.fold(SeqNum(seq + 1), entry);
             }
         }
 
-        // All nodes have folded the deletions, so nothing has to say any longer that an object is deleted.
+        // All nodes have folded the deletions, so the bases of deleted objects can be dropped.
         self.garbage.bases.retain(|_, (_, value)| value.is_some());
         if broken!(ResultForgotten) {
             self.garbage.kept_roots.clear();
@@ -160,7 +160,7 @@ impl World {
             named.insert((value.object, value.id));
         };
 
-        let start = usize::try_from(self.garbage.start().0).expect("it fits");
+        let start = usize::try_from(self.garbage.start().0).expect("logs are short");
         for entry in
             self.log[start..].iter().filter_map(|record| Entry::decode(&record.payload).ok())
         {
@@ -200,8 +200,8 @@ impl World {
         });
     }
 
-    /// Whether the write of a cell comes too late, after the end of its root. Its writer had applied the log
-    /// up to `at`.
+    /// Whether the write of a cell comes too late, and is refused. That is the case if the safe point has
+    /// passed `at`, the position up to which the writer had applied the log.
     pub(super) fn is_late(&self, at: SeqNum) -> bool {
         at < self.garbage.safe_point && !broken!(TombstoneForgotten)
     }

@@ -23,13 +23,13 @@ struct Node {
 enum Ordered {
     /// The operation makes a step, so it comes after everything before it.
     ByStep,
-    /// The operation is log-free, and takes effect in its place.
+    /// The operation is log-free, and takes effect in program order.
     InPlace,
     /// The operation is a log-free write that may take effect later, because the order is relaxed.
     MaybeLater,
 }
 
-/// How far a program has come.
+/// The frontier of a program in the partial order: the operations that its next one depends on.
 #[derive(Clone, Default)]
 struct Front {
     /// The operations that the next one follows.
@@ -56,7 +56,8 @@ struct PartialOrder<'a> {
 }
 
 impl PartialOrder<'_> {
-    /// Adds the operations of a function that begins at `front`. Returns how far it comes.
+    /// Adds the operations of a function that begins at `front`. Returns the front after the function's last
+    /// operation.
     fn add_function(&mut self, function: u8, mut front: Front) -> Front {
         let scenario = self.scenario;
         for (index, op) in scenario.functions[usize::from(function)].iter().enumerate() {
@@ -113,7 +114,8 @@ impl PartialOrder<'_> {
             observed.iter().filter(|one| one.object != NO_OBJECT).copied().collect();
         let Some(first) = effects.first().copied() else { return front };
 
-        // A step comes after all late writes. Any other operation comes after those to the same object.
+        // A step comes after all writes in `late`. Any other operation comes only after those that write the
+        // same object.
         let Front { after, mut late } = front;
         let mut before = after.clone();
         before.extend(late.iter().copied().filter(|node| {

@@ -1,5 +1,5 @@
 //! The mock of the log and the state store, as one strand uses them. Most operations are requests to the
-//! stage, which answers them when the explorer wants.
+//! stage. The explorer decides when each one is answered. `check.rs` explains these words.
 
 use std::cell::Cell as Slot;
 use std::collections::BTreeSet;
@@ -35,7 +35,8 @@ pub(crate) struct Posted {
     index: usize,
 }
 
-/// A reservation that is always granted. Before that, the explorer may let other strands go on.
+/// A reservation that is always granted. The explorer may let other strands go on before it grants the
+/// reservation.
 pub(crate) struct MockReservation {
     mock: Mock,
     reserved: BTreeSet<Tag>,
@@ -92,8 +93,8 @@ impl Mock {
         Question { mock: self, request: Slot::new(Some(request)) }
     }
 
-    /// Returns a value that the strand has looked up without a request. The value becomes part of the
-    /// strand's history.
+    /// Returns a value that the strand has looked up without a request. The value is hashed into the strand's
+    /// history, so that states with different values count as different.
     pub(crate) fn noted<T: std::hash::Hash>(&self, value: T) -> T {
         let strand = &mut self.stage.0.borrow_mut().strands[self.strand];
         strand.history = hash_of(&(strand.history, &value));
@@ -110,7 +111,9 @@ impl Mock {
         if let Answer::Root(root) = answer {
             return (SeqNum::ZERO, Some(root));
         }
-        let Answer::Cursor(cursor) = answer else { unreachable!("the answer fits") };
+        let Answer::Cursor(cursor) = answer else {
+            unreachable!("the answer has the kind of the request")
+        };
         (cursor, None)
     }
 
@@ -127,7 +130,7 @@ impl Mock {
         }
     }
 
-    /// Waits until every root has ended that began before a position, and applies the log to its end.
+    /// Waits until all roots that began before `since` have ended, and applies the log to its end.
     pub(crate) async fn drained(&self, since: SeqNum) {
         self.ask(Request::Drained(since)).await;
     }
@@ -140,7 +143,7 @@ impl Mock {
     /// Applies the log to its end, and returns that position.
     pub(crate) async fn catch_up(&self) -> SeqNum {
         let Answer::Cursor(tail) = self.ask(Request::CatchUp).await else {
-            unreachable!("the answer fits")
+            unreachable!("the answer has the kind of the request")
         };
         tail
     }
@@ -162,7 +165,7 @@ impl Mock {
     }
 
     /// The position up to which the local index shows the log. It is at least the start of the log, because
-    /// an engine that lags behind that makes no more attempts.
+    /// an engine that lags further behind makes no more attempts.
     pub(crate) fn known(&self) -> SeqNum {
         let state = self.stage.0.borrow();
         state.strands[self.strand].known.max(state.world.garbage.start())
@@ -218,7 +221,9 @@ impl Ops for Mock {
 
     async fn append(&self, append: Append) -> Result<AppendOutcome, Never> {
         let answer = self.ask(Request::Append(append)).await;
-        let Answer::Outcome(outcome) = answer else { unreachable!("the answer fits") };
+        let Answer::Outcome(outcome) = answer else {
+            unreachable!("the answer has the kind of the request")
+        };
         Ok(outcome)
     }
 
@@ -239,7 +244,7 @@ impl Ops for Mock {
 
     async fn first(&self, tag: Tag) -> Result<StreamRecord, Never> {
         let Answer::First(found) = self.ask(Request::First(tag)).await else {
-            unreachable!("the answer fits")
+            unreachable!("the answer has the kind of the request")
         };
         Ok(found)
     }
@@ -251,8 +256,8 @@ impl Ops for Mock {
     }
 
     fn applied(&self) -> SeqNum {
-        // The index shows no more of the log than it must. But a read that ignores its cursor should see a
-        // difference.
+        // The index shows no more of the log than it must. The planted bug `IgnoredCursor` would go unnoticed
+        // then, so with that bug, the index shows the whole log.
         match crate::broken::is(crate::broken::Broken::IgnoredCursor) {
             true => self.stage.0.borrow().world.tail(),
             false if self.collects() => self.noted(self.known()),
@@ -282,7 +287,7 @@ impl Ops for Mock {
 
     async fn get_cell(&self, object: &Object) -> Result<Option<Cell<TestValue>>, Never> {
         let Answer::Cell(cell) = self.ask(Request::GetCell(object.clone())).await else {
-            unreachable!("the answer fits")
+            unreachable!("the answer has the kind of the request")
         };
         Ok(cell)
     }
@@ -300,7 +305,7 @@ impl Ops for Mock {
 
     async fn get_value(&self, object: &Object, id: ValueId) -> Result<Option<TestValue>, Never> {
         let Answer::Value(value) = self.ask(Request::GetValue(object.clone(), id)).await else {
-            unreachable!("the answer fits")
+            unreachable!("the answer has the kind of the request")
         };
         Ok(value)
     }
@@ -320,7 +325,7 @@ impl Ops for Mock {
             return Ok(Base::Value(None));
         }
         let Answer::Base(base) = self.ask(Request::Base(object.clone(), cursor)).await else {
-            unreachable!("the answer fits")
+            unreachable!("the answer has the kind of the request")
         };
         Ok(base)
     }

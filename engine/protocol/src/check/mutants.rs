@@ -96,8 +96,8 @@ const RESERVATIONS: &[Broken] = &[
     Broken::ClaimIgnored,
 ];
 
-/// Breaks each rule in turn. Calls `tell` with each verdict, and returns all of them.
-pub fn run(mut tell: impl FnMut(&Verdict)) -> Vec<Verdict> {
+/// Breaks each rule in turn. Calls `on_verdict` with each verdict, and returns all of them.
+pub fn run(mut on_verdict: impl FnMut(&Verdict)) -> Vec<Verdict> {
     let scenarios = scenarios::all();
     let mut verdicts = Vec::new();
     for (rule, by) in MUTANTS {
@@ -106,6 +106,7 @@ pub fn run(mut tell: impl FnMut(&Verdict)) -> Vec<Verdict> {
         broken::set(Some(*rule));
         let report = explore(&scenario, STATES_MAX);
         broken::set(None);
+
         let caught = match report.violation {
             Some((what, _)) => {
                 let what: String = what.chars().take(100).collect();
@@ -114,7 +115,7 @@ pub fn run(mut tell: impl FnMut(&Verdict)) -> Vec<Verdict> {
             None => Err((*by).to_owned()),
         };
         let verdict = Verdict { rule: format!("{rule:?}"), caught };
-        tell(&verdict);
+        on_verdict(&verdict);
         verdicts.push(verdict);
     }
 
@@ -125,7 +126,7 @@ pub fn run(mut tell: impl FnMut(&Verdict)) -> Vec<Verdict> {
         broken::set(None);
         let caught = caught.map(|what| format!("the model of reservations: {what}"));
         let verdict = Verdict { rule: format!("{rule:?}"), caught };
-        tell(&verdict);
+        on_verdict(&verdict);
         verdicts.push(verdict);
     }
 
@@ -135,7 +136,7 @@ pub fn run(mut tell: impl FnMut(&Verdict)) -> Vec<Verdict> {
             None => Err("the model of a takeover".to_owned()),
         };
         let verdict = Verdict { rule: format!("takeover: {mistake:?}"), caught };
-        tell(&verdict);
+        on_verdict(&verdict);
         verdicts.push(verdict);
     }
     verdicts

@@ -7,7 +7,7 @@ use super::switching::Switcher;
 use crate::{Mode, TableSpec};
 
 /// One operation of a function. Objects and functions have numbers. What an operation writes depends on what
-/// was read last, so that a wrong read shows.
+/// was read last, so that a wrong read changes the outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Op {
     /// Reads an object.
@@ -47,8 +47,8 @@ pub(crate) enum TransactionBody {
     Increment(u8),
     /// Writes an object if it is 0, as one takes a free seat.
     TakeSeat(u8),
-    /// Writes the third object if the first two are 0. It is one of these two. If two transactions do this
-    /// for different objects, at most one of them may write.
+    /// Reads the first two objects. If both are 0, writes the third, which is one of the two. If two
+    /// transactions do this with different third objects, at most one of them may write.
     WriteSkew(u8, u8, u8),
     /// Reads two objects.
     ReadBoth(u8, u8),
@@ -67,14 +67,15 @@ pub(crate) struct Observed {
     pub(crate) function: u8,
     /// The index of the operation in the function.
     pub(crate) op: u8,
-    /// The object. [`NO_OBJECT`]: the value is of no object, but it must be the same in all attempts.
+    /// The object. [`NO_OBJECT`]: the value belongs to no object, as with a random number. It must still be
+    /// the same in all attempts.
     pub(crate) object: u8,
     /// Whether the value was written. Otherwise, it was read.
     pub(crate) is_write: bool,
     pub(crate) value: u32,
 }
 
-/// The number in [`Observed`] for a value that is of no object.
+/// The number in [`Observed`] for a value that belongs to no object.
 pub(crate) const NO_OBJECT: u8 = 255;
 
 /// A root and its attempts.
@@ -107,7 +108,7 @@ pub(crate) struct Scenario {
     pub(crate) finish: bool,
     /// Whether only the weaker promise of [`crate::Order::Relaxed`] has to be kept.
     pub(crate) relaxed: bool,
-    /// A request to cancel this root comes at any time.
+    /// The index of a root for which a request to cancel comes, at any time.
     pub(crate) cancel: Option<usize>,
     /// Whether garbage is collected, at any time.
     pub(crate) collects: bool,
@@ -127,7 +128,7 @@ pub(crate) struct Scenario {
     pub(crate) switched_object: u8,
     /// The engines that change the protocol of that table.
     pub(crate) switchers: Vec<Switcher>,
-    /// How often a strand may be interrupted that could go on. `None`: as often as possible.
+    /// The most preemptions on a path: moves that interrupt a strand which could go on. `None`: any number.
     pub(crate) interruptions_max: Option<u8>,
 }
 
@@ -141,6 +142,7 @@ pub(crate) struct WantedCheckpoints {
 
 /// The id of root number `root`.
 pub(crate) fn root_id(root: usize) -> InstanceId {
-    // The first id is in the middle, so that some of its callees come before it and some after it.
+    // The first id is in the middle of the range, so that some of its callees have lower ids and some have
+    // higher ones. Ids break ties between ranks.
     InstanceId(if root == 0 { 1 << 127 } else { u128::MAX - root as u128 })
 }

@@ -1,5 +1,9 @@
 //! The programs that are explored. The name of each says what it tests.
 //!
+//! In `case(name, functions, roots)`, each function is a list of operations. Roots and calls name a function
+//! by its index in `functions`. For example, `rivals(0)` is a root with two attempts of function 0, and
+//! `Call(2)` calls function 2.
+//!
 //! Objects are named by letters. Each is the key `k` of a table of its own:
 //!
 //! | objects | protocol of their tables |
@@ -58,7 +62,8 @@ fn tables(order: Order) -> Vec<TableSpec> {
     ]
 }
 
-/// A root with an attempt for each entry of `attempts`.
+/// A root of this function, with an attempt for each entry of `attempts`. `keyed` says whether it has an
+/// idempotency key.
 pub(crate) fn root(function: u8, keyed: bool, attempts: &[When]) -> RootSpec {
     let attempts = attempts.to_vec();
     RootSpec { function, keyed, attempts, large_input: false, inputs: Vec::new() }
@@ -83,8 +88,9 @@ fn at_tail(function: u8) -> RootSpec {
 pub(crate) fn case(name: &'static str, functions: &[&[Op]], roots: &[RootSpec]) -> Scenario {
     let mut roots = roots.to_vec();
     for root in &mut roots {
-        // If a root begins with a step, its cursor makes no difference. So one cursor is enough. A table that
-        // changes its protocol is an exception: there, the cursor decides how the root uses the table.
+        // If a root begins with a step or a write, its initial cursor makes no difference. So one cursor is
+        // enough. A table that changes its protocol is an exception: there, the cursor decides how the root
+        // uses the table.
         let first = functions[usize::from(root.function)].first();
         let is_step = match first {
             Some(Write(object, _) | Delete(object)) => *object < C,
@@ -170,7 +176,8 @@ impl Scenario {
         Self { switched_object: object, switchers: switchers.to_vec(), ..self.collected() }
     }
 
-    /// Strands that could go on are interrupted only this often. Otherwise, there are too many interleavings.
+    /// A strand that could go on is interrupted at most `times` times on a path. This is for programs with
+    /// too many interleavings.
     fn interrupted(self, times: u8) -> Self {
         Self { interruptions_max: Some(times), ..self }
     }
@@ -180,7 +187,7 @@ impl Scenario {
         Self { has_reservations: true, ..self }
     }
 
-    /// Calls and ends are logged, too, as the system Boki does it.
+    /// Calls and ends are logged, too, as in the system Boki.
     pub(crate) fn boki(self) -> Self {
         Self { mode: Mode::Boki, ..self }
     }
@@ -397,16 +404,16 @@ fn relaxed() -> Vec<Scenario> {
 
 fn boki() -> Vec<Scenario> {
     // These roots wait for their Init, so all their runs are alike. Two attempts of one run are enough.
-    let two = root(0, true, &[When::AtOnce, When::AtOnce]);
+    let twice = root(0, true, &[When::AtOnce, When::AtOnce]);
     let taken_over = root(0, false, &[When::AtOnce, When::Init(root_id(0))]);
     let single: &[&[Op]] = &[&[Read(P), Write(P, 1), Read(P)], &[Write(P, 3), Read(P)]];
     let objects: &[&[Op]] = &[&[Write(P, 1), Write(Q, 2)], &[Read(Q), Read(P)]];
     let call: &[&[Op]] = &[&[Read(P), Call(1)], &[Write(P, 1)]];
     let kinds: &[&[Op]] = &[&[Write(P, 1), Write(X, 2), Read(A)], &[Write(A, 3), Read(P)]];
     vec![
-        case("boki: rivals and another root", single, &[two.clone(), lagging(1)]),
-        case("boki: two objects", objects, &[two.clone(), lagging(1)]),
-        case("boki: start and finish", &[&[Write(P, 1)], &[Read(P)]], &[two, lagging(1)]).boki(),
+        case("boki: rivals and another root", single, &[twice.clone(), lagging(1)]),
+        case("boki: two objects", objects, &[twice.clone(), lagging(1)]),
+        case("boki: start and finish", &[&[Write(P, 1)], &[Read(P)]], &[twice, lagging(1)]).boki(),
         case("boki: a call", call, std::slice::from_ref(&taken_over)).boki(),
         case("boki: tables of all kinds", kinds, &[taken_over, lagging(1)]),
     ]
@@ -744,7 +751,8 @@ fn switching() -> Vec<Scenario> {
             names.into_iter().zip(programs).enumerate()
         {
             let program = case(name, functions, roots).switched(object, switchers);
-            all.push(if index == 5 { program.checkpoints(1, 1) } else { program });
+            let has_checkpoint = index == 5;
+            all.push(if has_checkpoint { program.checkpoints(1, 1) } else { program });
         }
     }
 

@@ -24,8 +24,8 @@ type Stopped = Stop<TestValue, Never>;
 
 /// How the session of a callee has ended.
 enum CalleeEnd {
-    /// The callee has this outcome. If it was cancelled, the second part is what it has observed. Otherwise,
-    /// that is in the result.
+    /// The callee has this outcome. If the callee was cancelled, the second field has its observations.
+    /// Otherwise, they are encoded in its result.
     Outcome(Outcome<TestValue>, Option<Vec<Observed>>),
     /// Another run of the root has won.
     RunLost,
@@ -47,7 +47,7 @@ enum Event {
 /// Where the session of a callee puts its end. The caller looks there.
 type CalleeSlot = Rc<RefCell<Option<CalleeEnd>>>;
 
-/// The run of one function in one attempt.
+/// The execution of one function in one attempt.
 struct Session<'a> {
     scenario: &'a Rc<Scenario>,
     mock: &'a Mock,
@@ -99,6 +99,7 @@ fn input(scenario: &Scenario, spec: &RootSpec, attempt: usize) -> Input<TestValu
 struct RootSession<'a> {
     scenario: &'a Rc<Scenario>,
     mock: &'a Mock,
+    /// The index of the root in the scenario.
     index: usize,
     /// The number of this attempt of the root.
     number: usize,
@@ -111,7 +112,7 @@ enum Next {
     End,
     /// The session makes another attempt.
     AttemptAgain,
-    /// The log no longer has what the attempt needs. The attempt was of this run, if it had one yet.
+    /// The log no longer has what the attempt needs. The field is the attempt's run, if it had one yet.
     Reload(Option<RunId>),
 }
 
@@ -156,7 +157,7 @@ impl RootSession<'_> {
         })
     }
 
-    /// Makes an attempt that begins at `cursor`, if the log has no Init of the root.
+    /// Makes an attempt. It begins at `cursor`, unless the log has an Init of the root.
     async fn attempt(&self, cursor: SeqNum) -> Next {
         let Self { scenario, mock, index, root, .. } = *self;
         let start = Start { root, cursor, request: self.request() };
@@ -259,6 +260,7 @@ impl RootSession<'_> {
         None
     }
 
+    /// Notes the root's reply, and ends the session.
     fn replied(&self, ended: &Ended<TestValue>, own: Option<Vec<Observed>>) -> Next {
         replied(self.mock, self.index, ended, own);
         Next::End
@@ -533,7 +535,7 @@ impl Session<'_> {
         Ok(slot)
     }
 
-    /// Waits for callees, and takes over their outcomes.
+    /// Waits for callees, and joins them.
     async fn join(
         &mut self,
         attempt: &mut Attempt<Mock>,

@@ -38,14 +38,15 @@ pub(crate) enum Request {
     Append(Append),
     First(Tag),
     GetCell(Object),
-    /// The write of a cell, with its rank. The writer has applied the log up to the position.
+    /// The write of a cell. The pair has the write's rank, and the position up to which the writer has
+    /// applied the log.
     PutCell(Object, (WriteRank, SeqNum), Option<TestValue>),
     GetValue(Object, ValueId),
     PutValue(Object, ValueId, TestValue),
     Base(Object, SeqNum),
     /// A pause, in which other strands can go on.
     Pause,
-    /// A wait until every root has ended that began before a position.
+    /// A wait until all roots that began before this position have ended.
     Drained(SeqNum),
     /// A pause, after which the engine's index shows the log to its end.
     CatchUp,
@@ -128,7 +129,8 @@ pub(super) struct Post {
 /// One thing that can happen next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Move {
-    /// The request of a strand is answered, in one of several ways.
+    /// The request of a strand is answered. If several answers are possible, such as several initial cursors,
+    /// `way` is the index of the chosen one.
     Answer { strand: usize, way: usize },
     /// An append that a strand has sent in the background is delivered.
     Post { strand: usize, post: usize },
@@ -224,7 +226,8 @@ impl Stage {
         self.0.borrow().strands.len()
     }
 
-    /// Removes a strand, like a crash. What it sent in the background is delivered or lost.
+    /// Crashes a strand. If `delivered`, the appends that it sent in the background reach the log. Otherwise,
+    /// they are lost.
     #[cfg(test)]
     pub(crate) fn crash(&self, strand: usize, delivered: bool) {
         let mut state = self.0.borrow_mut();
@@ -302,7 +305,8 @@ impl Stage {
                 state.runnable.push(strand);
             }
             Move::Answer { strand, way } => {
-                let request = state.strands[strand].request.take().expect("it waits");
+                let request =
+                    state.strands[strand].request.take().expect("the strand waits for an answer");
                 let answer = state.answer(strand, &request, way);
                 state.strands[strand].answer = Some(answer);
                 state.runnable.push(strand);
@@ -321,11 +325,13 @@ impl Stage {
             Move::Post { strand, post } => {
                 format!(
                     "strand {strand}: posted {}",
-                    shown(&state.strands[strand].posts[post].append)
+                    describe_append(&state.strands[strand].posts[post].append)
                 )
             }
             Move::Answer { strand, way } => match &state.strands[strand].request {
-                Some(Request::Append(append)) => format!("strand {strand}: {}", shown(append)),
+                Some(Request::Append(append)) => {
+                    format!("strand {strand}: {}", describe_append(append))
+                }
                 Some(request) => format!("strand {strand}: {request:?} way {way}"),
                 None => format!("strand {strand}: ?"),
             },
@@ -333,13 +339,13 @@ impl Stage {
         }
     }
 
-    /// A hash that stands for everything that can follow from this state.
+    /// A hash of the state. States with the same hash have the same possible futures.
     pub(crate) fn fingerprint(&self) -> u64 {
         let state = self.0.borrow();
         hash_of(&(state.world.fingerprint(), state.hash_of_strands()))
     }
 
-    /// A hash that stands for everything that can follow from a move. It is computed without making the move:
+    /// Like [`Stage::fingerprint`], but for the state after a move. It is computed without making the move:
     /// what a strand does until it waits again depends only on its history and on the answer.
     pub(crate) fn fingerprint_after(&self, chosen: Move) -> u64 {
         let state = self.0.borrow();
@@ -352,7 +358,8 @@ impl Stage {
                 (strand, world, history, Some(post))
             }
             Move::Answer { strand, way } => {
-                let request = state.strands[strand].request.as_ref().expect("it waits");
+                let request =
+                    state.strands[strand].request.as_ref().expect("the strand waits for an answer");
                 let world = state.world.fingerprint_after(request);
                 let answer = state.predict(request, way);
                 (strand, world, hash_of(&(state.strands[strand].history, &answer)), None)
@@ -372,7 +379,7 @@ impl Stage {
 }
 
 /// Describes an append in words.
-fn shown(append: &Append) -> String {
+fn describe_append(append: &Append) -> String {
     match crate::payload::Entry::decode(&append.payload) {
         Ok(entry) => format!(
             "append {:.4}… {}{:?} if {:?}",
@@ -452,22 +459,24 @@ impl StageState {
     /// The answer that a request would get if it was answered now.
     fn predict(&self, request: &Request, way: usize) -> Answer {
         match request {
-            Request::Start(When::Detached) => Answer::Root(self.unclaimed().expect("enabled")),
+            Request::Start(When::Detached) => {
+                Answer::Root(self.unclaimed().expect("the move is possible"))
+            }
             Request::Start(when) => Answer::Cursor(match when {
                 When::Lagging | When::Rival | When::After(_) => {
                     SeqNum(self.world.safe().0 + way as u64)
                 }
                 When::Init(root) => {
-                    SeqNum(self.world.init_of(*root).expect("enabled").0 + way as u64)
+                    SeqNum(self.world.init_of(*root).expect("the move is possible").0 + way as u64)
                 }
                 When::AtOnce => self.world.safe(),
                 When::AtTail | When::AtTailAfter(_) | When::Detached => self.world.tail(),
             }),
             Request::Append(append) => Answer::Outcome(self.world.judge(append)),
             Request::CatchUp | Request::Drained(_) => Answer::Cursor(self.world.tail()),
-            Request::First(tag) => {
-                Answer::First(self.world.stream(*tag).into_iter().next().expect("enabled"))
-            }
+            Request::First(tag) => Answer::First(
+                self.world.stream(*tag).into_iter().next().expect("the move is possible"),
+            ),
             Request::GetCell(object) => Answer::Cell(self.world.cells.get(object).cloned()),
             Request::GetValue(object, id) => {
                 Answer::Value(self.world.values.get(&(object.clone(), *id)).cloned())

@@ -104,7 +104,7 @@ impl World {
         all
     }
 
-    /// What a root that began now would read in a table that was changed.
+    /// The value of `object` for a root that begins now, in a table whose protocol was changed.
     pub(crate) fn newest(
         &self,
         table: &TableSpec,

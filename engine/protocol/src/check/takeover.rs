@@ -2,15 +2,15 @@
 //! starts the root, its heir, and the heir's heir.
 //!
 //! Engines report their unfinished roots to the sequencer, so that the log which these roots need is not
-//! trimmed. The model checks two things of a root with an Init and no Finish: some engine will end it, and
-//! the log that it reads from is still there. Both must be true whichever engines stop for ever.
+//! trimmed. The model checks two things for a root with an Init and no Finish: some engine will end the root,
+//! and the log that the root reads from is still there. Both must hold no matter which engines stop for ever.
 
 use std::collections::BTreeSet;
 
 /// A mistake in a takeover, which the model has to notice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Mistake {
-    /// The log is trimmed once the root has replied, and not only once its Finish is committed.
+    /// The log is trimmed as soon as the root has replied, before its Finish is committed.
     ReleasedAtReply,
     /// The sequencer forgets the report of an engine as soon as it evicts the engine.
     ReportDroppedAtEvict,
@@ -43,14 +43,15 @@ pub(crate) struct Exploration {
     pub(crate) violation: Option<String>,
 }
 
-/// The state of one engine. Engine 0 starts the root. Engines 0 and 1 may be evicted.
+/// The state of one engine. Engine 0 starts the root. Engines 0 and 1 may be evicted. The model's functions
+/// take an engine's number as `at`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Engine {
     /// Whether the engine has stopped for ever. The others cannot tell.
     stopped: bool,
     /// The heir that the engine's Evict record names, if that record is in the log.
     heir: Option<usize>,
-    /// For each engine that may be evicted: whether this one has looked for its roots, as its heir.
+    /// For each engine that may be evicted: whether this engine, as its heir, has looked for its roots.
     scanned: [bool; 2],
     /// For each engine that may be evicted: whether its roots are in this one's report.
     reported: [bool; 2],
@@ -102,7 +103,8 @@ pub(crate) fn explore(mistake: Option<Mistake>) -> Exploration {
 }
 
 impl State {
-    /// The engine that owns what this one has started. It is found by following the Evict records.
+    /// The engine that now owns the roots which `engine` has started. The Evict records lead there, from heir
+    /// to heir.
     fn owner(&self, mut engine: usize) -> usize {
         while let Some(heir) = self.engines[engine].heir {
             engine = heir;

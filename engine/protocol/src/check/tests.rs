@@ -6,7 +6,7 @@ use super::explore::explore;
 use super::takeover;
 use super::{mutants, scenarios};
 
-/// The most states of a program. Every program has fewer.
+/// The most states that are explored for one program. A program with more fails its test.
 const STATES_MAX: usize = 600_000;
 
 /// Explores the programs whose names begin with `prefix`, and checks that all of their states are right.
@@ -28,7 +28,7 @@ fn all_hold(prefix: &str) {
         explored += 1;
     }
 
-    assert!(explored > 0, "a program is called {prefix}");
+    assert!(explored > 0, "no program has a name that begins with {prefix}");
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
@@ -43,7 +43,7 @@ fn halfmoon_write_holds_in_every_interleaving() {
 }
 
 #[test]
-fn tables_of_both_kinds_hold_in_every_interleaving() {
+fn mixed_protocols_hold_in_every_interleaving() {
     all_hold("mixed:");
 }
 
@@ -93,14 +93,14 @@ fn tables_that_change_hold_with_more_roots_and_few_interruptions() {
 }
 
 #[test]
-fn the_rest_holds_in_every_interleaving() {
+fn keys_side_effects_first_of_detached_calls_and_cancels_hold_in_every_interleaving() {
     for prefix in ["root:", "side effect:", "first-of:", "detached:", "cancel:"] {
         all_hold(prefix);
     }
 }
 
 #[test]
-fn a_take_over_in_the_right_order_leaves_no_root_behind() {
+fn a_takeover_in_the_right_order_leaves_no_root_behind() {
     let explored = takeover::explore(None);
     assert_eq!(explored.violation, None, "after {} states", explored.states);
 }

@@ -20,7 +20,7 @@ use crate::payload::{self, Entry, Kind, Stored};
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct TestValue {
     pub(crate) bytes: Rc<[u8]>,
-    /// Whether the value says that it is too long for a record.
+    /// Whether the value pretends to be too long for a record, so that it becomes a stored value.
     pub(crate) large: bool,
 }
 
@@ -133,7 +133,7 @@ impl World {
     }
 
     /// The record at this place of a tag.
-    fn found(&self, tag: Tag, place: u64) -> Option<StreamRecord> {
+    fn record_at(&self, tag: Tag, place: u64) -> Option<StreamRecord> {
         let stream = self.streams.get(&tag)?;
         let index = usize::try_from(place.checked_sub(stream.first)?).ok()?;
         let index = *stream.records.get(index)?;
@@ -148,14 +148,14 @@ impl World {
     /// The records of a stream, in order.
     pub(crate) fn stream(&self, tag: Tag) -> Vec<StreamRecord> {
         let Some(stream) = self.streams.get(&tag) else { return Vec::new() };
-        (stream.first..stream.len()).filter_map(|place| self.found(tag, place)).collect()
+        (stream.first..stream.len()).filter_map(|place| self.record_at(tag, place)).collect()
     }
 
     /// The last record of a tag at or before `max`.
     pub(crate) fn last(&self, tag: Tag, max: SeqNum) -> Option<StreamRecord> {
         let stream = self.streams.get(&tag)?;
         let count = stream.records.partition_point(|index| (*index as u64) < max.0);
-        self.found(tag, stream.first + count.checked_sub(1)? as u64)
+        self.record_at(tag, stream.first + count.checked_sub(1)? as u64)
     }
 
     /// The answer that the sequencer would give to an append.
@@ -178,7 +178,7 @@ impl World {
                     return None;
                 }
                 if length > wanted {
-                    return Some(match self.found(tag, wanted) {
+                    return Some(match self.record_at(tag, wanted) {
                         None => AppendOutcome::RootGone,
                         winner => AppendOutcome::Conflict { condition: index, winner },
                     });
@@ -274,7 +274,7 @@ impl World {
         let entry = Entry::decode(payload);
         let is_checkpoint = |entry: Entry| matches!(entry.body, payload::Body::Checkpoint { .. });
         self.counts.checkpoints += usize::from(entry.is_ok_and(is_checkpoint));
-        // What does not parse was planted by a test.
+        // A payload that does not parse was appended by a test on purpose.
         let Some(kind) = payload::kind(payload) else { return };
         let count = match kind {
             Kind::Init => &mut self.counts.init,

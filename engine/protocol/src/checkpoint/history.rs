@@ -1,5 +1,5 @@
-//! The history in a checkpoint: what a new attempt needs of the time before. `docs/formats/payload.md`
-//! describes its bytes.
+//! The history in a checkpoint: what a new attempt needs to know of the time before the checkpoint.
+//! `docs/formats/payload.md` describes its bytes.
 
 use std::collections::BTreeMap;
 
@@ -23,12 +23,13 @@ pub(crate) enum NextOperation {
 /// [`super::Answers`].
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct History {
+    /// The operation that follows the checkpoint.
     pub(super) next: NextOperation,
     /// The number of log-free writes since the last step.
     pub(super) writes: u32,
-    /// After the checkpoint, functions of the tree are told no time before this one.
+    /// A lower bound for the times that functions of the tree are told after the checkpoint.
     pub(super) earliest_now_ns: u64,
-    /// The operations after earlier checkpoints, without those that always make a step.
+    /// The value of `next` in each earlier checkpoint of the root, unless it was [`NextOperation::Step`].
     pub(super) earlier: Vec<NextOperation>,
     /// The payloads of the steps, in order. Values that the function does not get are left out.
     pub(super) steps: Vec<Vec<u8>>,
@@ -128,7 +129,7 @@ impl History {
         Ok(history)
     }
 
-    /// About how many bytes the encoding has. Numbers are left out.
+    /// The approximate length of the encoding, in bytes. Counts, lengths and times are left out.
     pub(super) fn len_bytes(&self) -> usize {
         let payloads: usize = self.steps.iter().chain(self.calls.values()).map(Vec::len).sum();
         let mut reads = 0;
@@ -145,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_history_comes_back_as_it_was_and_no_part_of_it_parses() {
+    fn a_history_survives_encoding_and_a_truncated_one_is_refused() {
         let object = |key: &[u8]| Object { table: "t".to_owned(), key: key.to_vec() };
         let history = History {
             next: NextOperation::Call(4),

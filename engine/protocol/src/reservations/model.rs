@@ -17,7 +17,8 @@ const CLAIMER: Tag = Tag(100);
 /// One thing that can happen next.
 #[derive(Clone, Copy, Debug)]
 enum Move {
-    /// A transaction reserves its objects, or gives them up if it has done so.
+    /// The transaction with this index in [`REQUESTS`] asks for its objects. If it has asked before, it gives
+    /// them up.
     Reserve(usize),
     /// Time passes.
     Tick,
@@ -27,7 +28,7 @@ enum Move {
     Step,
 }
 
-/// The request of a transaction with these objects.
+/// The request for these objects, as an entry of [`REQUESTS`] describes it.
 fn request((objects, is_shared): (&[u64], bool)) -> Request {
     let objects = objects.iter().copied().map(Tag).collect();
     Request { steps: CLAIMER, objects, is_shared, duration_ns: DURATION_NS }
@@ -47,7 +48,7 @@ fn explore_from(all: &Reservations, now_ns: u64, moves: &mut Vec<Move>) -> Optio
 
     if moves.len() == MOVES {
         return hangs(all.clone(), now_ns)
-            .then(|| format!("a reservation never comes, after {moves:?}"));
+            .then(|| format!("a transaction waits for ever, after {moves:?}"));
     }
 
     let next_moves =
@@ -55,7 +56,7 @@ fn explore_from(all: &Reservations, now_ns: u64, moves: &mut Vec<Move>) -> Optio
     for next in next_moves {
         let (mut then, mut then_ns) = (all.clone(), now_ns);
         moves.push(next);
-        if let Some(what) = make(&mut then, &mut then_ns, next) {
+        if let Some(what) = make_move(&mut then, &mut then_ns, next) {
             return Some(format!("{what}, after {moves:?}"));
         }
         if let Some(what) = explore_from(&then, then_ns, moves) {
@@ -68,7 +69,7 @@ fn explore_from(all: &Reservations, now_ns: u64, moves: &mut Vec<Move>) -> Optio
 }
 
 /// Makes a move. Returns what is wrong, if the move itself shows that.
-fn make(all: &mut Reservations, now_ns: &mut u64, next: Move) -> Option<String> {
+fn make_move(all: &mut Reservations, now_ns: &mut u64, next: Move) -> Option<String> {
     match next {
         Move::Reserve(index) => {
             let arrival = Arrival(super::FIRST_OWN_ARRIVAL + index as u64);
@@ -82,9 +83,9 @@ fn make(all: &mut Reservations, now_ns: &mut u64, next: Move) -> Option<String> 
             all.expire(*now_ns);
         }
         Move::Claim => {
-            all.add_claim(&encode(&request((&[1, 3], false))), *now_ns).expect("it parses");
+            all.add_claim(&encode(&request((&[1, 3], false))), *now_ns).expect("the claim parses");
             if !all.has_claims() {
-                return Some("a claim is not heeded".to_owned());
+                return Some("a claim is ignored".to_owned());
             }
         }
         Move::Step => all.end_claims(CLAIMER, *now_ns),
@@ -107,7 +108,7 @@ fn flaw(all: &Reservations) -> Option<String> {
                 && !(ticket.request.is_shared && other.request.is_shared)
         };
         if is_granted(ticket) && others().any(|(_, other)| clashes(other)) {
-            return Some("two have reserved one object".to_owned());
+            return Some("two transactions have reserved the same object".to_owned());
         }
 
         // A transaction waits for those that have reserved its objects, and for older ones that want them.
@@ -116,15 +117,15 @@ fn flaw(all: &Reservations) -> Option<String> {
                 || !is_granted(other) && before < arrival && have_common_object(ticket, other)
         };
         if !is_granted(ticket) && !others().any(is_before) {
-            return Some("one waits for nothing".to_owned());
+            return Some("a transaction waits, although nothing is in its way".to_owned());
         }
     }
 
     let is_empty = all.queues.is_empty() && all.ends.is_empty();
-    (all.tickets.is_empty() && !is_empty).then(|| "something is left of the queues".to_owned())
+    (all.tickets.is_empty() && !is_empty).then(|| "a queue is left without any ticket".to_owned())
 }
 
-/// Whether a transaction waits for ever if those that have reserved objects never end.
+/// Whether a transaction would wait for ever if all holders of reservations hung.
 fn hangs(mut all: Reservations, mut now_ns: u64) -> bool {
     for _ in 0..all.tickets.len() {
         now_ns += DURATION_NS;

@@ -16,7 +16,7 @@ struct StillEngine {
     claims: Rc<RefCell<Vec<Vec<u8>>>>,
 }
 
-/// Ends when the time of an engine has reached this moment.
+/// A future that is ready once the engine's time has reached `at_ns`.
 struct Until {
     engine: StillEngine,
     at_ns: u64,
@@ -107,16 +107,17 @@ fn a_transaction_that_loses_to_another_engine_makes_that_engine_wait() {
         assert!(reserve(&mut reservation, &[A]).is_ready());
     }
 
-    let claim = engine.claims.borrow_mut().pop().expect("it claims");
-    let of_other = Rc::<RefCell<Reservations>>::default();
-    of_other.borrow_mut().add_claim(&claim, 0).expect("it parses");
-    let mut other = FairReservation::new(StillEngine::default(), Rc::clone(&of_other), Tag(101));
+    let claim = engine.claims.borrow_mut().pop().expect("the transaction has made a claim");
+    let on_other_engine = Rc::<RefCell<Reservations>>::default();
+    on_other_engine.borrow_mut().add_claim(&claim, 0).expect("the claim parses");
+    let mut other =
+        FairReservation::new(StillEngine::default(), Rc::clone(&on_other_engine), Tag(101));
     let mut wait = pin!(other.reserve(BTreeSet::from([A])));
     assert!(poll(wait.as_mut()).is_pending());
 
-    of_other.borrow_mut().end_claims(STEPS, 0);
+    on_other_engine.borrow_mut().end_claims(STEPS, 0);
     assert!(poll(wait.as_mut()).is_ready());
-    assert!(!of_other.borrow().has_claims());
+    assert!(!on_other_engine.borrow().has_claims());
 }
 
 #[test]

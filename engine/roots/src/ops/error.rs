@@ -18,8 +18,8 @@ pub(crate) enum OpsError {
 }
 
 impl OpsError {
-    /// Whether the function asked for more than the log or the store takes. Every attempt would ask for the
-    /// same.
+    /// Whether the function sent something too large for the log or the state store. Every attempt would do
+    /// the same.
     pub(crate) const fn is_refusal(self) -> bool {
         matches!(
             self,
@@ -27,8 +27,8 @@ impl OpsError {
         )
     }
 
-    /// Whether a record is trimmed. This does not happen to records that unfinished roots need, unless their
-    /// engine was silent for too long.
+    /// Whether the operation needed a record that is trimmed. This does not happen to records that unfinished
+    /// roots need, unless their engine was silent for too long.
     pub(crate) const fn is_gone(self) -> bool {
         matches!(self, Self::Log(LogError::Trimmed))
     }

@@ -23,7 +23,7 @@ pub(crate) struct KeptResult {
     answer: Option<Kept>,
     tree: Rc<Tree>,
     executor: Executor,
-    /// Set once a task waits for the answer.
+    /// Counts the question as an operation under way. This is set only once a task waits for the answer.
     under_way: Option<UnderWay>,
 }
 

@@ -15,7 +15,7 @@ use crate::tree::{Tree, UnderWay};
 /// An append that has no answer yet.
 pub(crate) struct Pending {
     pub(crate) append: PendingAppend,
-    /// Without an answer, the append counts as under way.
+    /// A guard that counts the append among the operations that its tree waits for.
     pub(crate) _under_way: UnderWay,
 }
 

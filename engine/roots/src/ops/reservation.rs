@@ -12,7 +12,7 @@ use crate::engine::Engine;
 use crate::metrics::count;
 use crate::tree::{ReservationWait, Tree};
 
-/// The surroundings of the reservations that one attempt makes.
+/// The engine, as the reservations of one attempt use it.
 pub(crate) struct ReservationShell {
     pub(super) engine: Rc<Engine>,
     pub(super) tree: Rc<Tree>,

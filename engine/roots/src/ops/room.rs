@@ -1,6 +1,7 @@
-//! Room for large values that the engine reads from the state store. A value lands in the memory of the
-//! worker whose function reads it. If there is no worker yet, the value lands in memory of the engine's own
-//! ([`Scratch`]).
+//! Room for large values that the engine reads from the state store. A storage node writes such a value
+//! directly into memory that the engine names: the value *lands* there. Usually, this is the memory of the
+//! worker whose function reads the value. If there is no worker yet, the value lands in the engine's own
+//! memory ([`Scratch`]).
 //!
 //! [`Scratch`]: crate::scratch::Scratch
 
@@ -18,7 +19,7 @@ use crate::metrics::{Metrics, count};
 use crate::scratch::Borrowed;
 use crate::value::{LandedBuffer, Value};
 
-/// The pause between two looks for room, in ns.
+/// The pause between two tries to find room, in ns.
 const ROOM_PAUSE_NS: u64 = 2_000_000;
 
 impl EngineOps {
@@ -51,8 +52,9 @@ impl EngineOps {
         Ok(Room::Arena(lent, landed))
     }
 
-    /// Reads a value. At first, `read` gets no room, because most values are short. If the value needs room,
-    /// it is read again. Returns what `read` has returned, and the room in which a long value has landed.
+    /// Reads a value. At first, `read` gets no room, because most values are short. If the value turns out to
+    /// be long, `read` is called again with room for it. Returns what `read` has returned, and the room in
+    /// which a long value has landed.
     pub(super) async fn read_with_room<T, F>(
         &self,
         read: impl Fn(Option<LentMemory>) -> F,
@@ -93,12 +95,13 @@ impl Room {
     }
 }
 
-/// Takes over a value that was read. A long value is in the room that was lent for it.
+/// Converts a value that the state store has returned into a [`Value`]. A long value is in the room that was
+/// lent for it.
 pub(super) fn received(metrics: &Metrics, value: ReadValue, room: Option<Room>) -> Value {
     match (value, room) {
         (ReadValue::Bytes(bytes), _) => bytes.into(),
         (ReadValue::Landed { len }, Some(Room::Arena(lent, landed))) => {
-            // The worker can only have the buffer if nothing else has it.
+            // The buffer can only be given to the worker if there is no other reference to it.
             drop(lent);
             count(&metrics.values_landed_total);
             Value::Landed(landed, len)

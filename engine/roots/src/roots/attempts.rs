@@ -2,8 +2,8 @@
 //! trace is given up. Any other root is parked once it has failed too often. When it is resumed, its attempts
 //! go on.
 //!
-//! Each function here that returns [`Next`] handles one way in which an attempt can come out, and says what
-//! follows from it.
+//! Each function here that returns [`Next`] handles one possible outcome of an attempt, and says what follows
+//! from it.
 
 use std::rc::Rc;
 
@@ -14,7 +14,7 @@ use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
 use halfmoon_protocol::{Attempt, Fault, Stop};
 use halfmoon_wire::{SeqNum, broken, tag};
 
-use super::dismiss::answer_of_leaving;
+use super::dismiss::answer_when_leaving;
 use super::limits::Failures;
 use super::rest::{Failure, is_cancelled, park, wait_after_failure, wait_for_forced_cancel};
 use super::{Origin, Root, newest_root_ever, note_init};
@@ -33,9 +33,8 @@ use crate::tail_lease;
 use crate::trace;
 use crate::value::Value;
 
-/// How often a root may start over without a failure, before this counts as one. A root starts over when an
-/// attempt on another engine was faster. If that happens so many times in a row, there is a mistake
-/// somewhere.
+/// How often a root may start over in a row before this counts as a failure. A root starts over when an
+/// attempt on another engine was faster. If that happens so many times in a row, there is a bug somewhere.
 const FRESH_STARTS_MAX: u32 = 64;
 /// How long callers wait until the appends of a failed attempt are answered, in ns. After that, they are told
 /// that the root goes on. This is longer than it takes to find a new sequencer.
@@ -50,11 +49,11 @@ enum Next {
     /// The function or its worker failed. After too many failures, or too long a time, the root is given up
     /// or parked.
     Failed(Failure),
-    /// The log, the store or the pool cannot serve now. This is not the function's fault, so it is not
-    /// counted.
+    /// The log, the state store or the pool of workers cannot serve now. This is not the function's fault, so
+    /// it does not count as a failure.
     Outage(String),
-    /// The attempt's worker failed, and ran this many invocations. Another one may be to blame, so this is
-    /// not counted either.
+    /// The attempt's worker failed while it ran this many invocations. Another invocation may be to blame, so
+    /// this does not count as a failure either.
     SharedWorker { why: String, invocations: usize },
     /// The queue for workers is full.
     QueueFull(String),
@@ -77,11 +76,11 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Counts that a root starts over. `init` is the position of its last Init. Returns false if this was too
-    /// often.
+    /// Counts that a root starts over. `init` is the position of its last Init. Returns false if it has
+    /// started over too often.
     ///
-    /// With each new Init, the count begins anew. An attempt on another engine makes a checkpoint now and
-    /// then, which has an Init. Each checkpoint makes the root start over here, and that is no mistake.
+    /// Each new Init resets the count. An attempt on another engine makes a checkpoint now and then, and each
+    /// checkpoint has an Init. The root then starts over here, which is normal.
     fn may_start_over(&mut self, init: Option<SeqNum>) -> bool {
         if init != self.init {
             self.init = init;
@@ -117,7 +116,7 @@ pub(super) async fn run_to_end(engine: &Rc<Engine>, root: &Rc<Root>) {
 
         root.tree.prune();
         let is_attempted_again = wait_for_next(engine, root, &mut tally, next).await;
-        if !is_attempted_again || is_needless(engine, root) {
+        if !is_attempted_again || can_be_dropped(engine, root) {
             return;
         }
     }
@@ -125,9 +124,9 @@ pub(super) async fn run_to_end(engine: &Rc<Engine>, root: &Rc<Root>) {
 
 /// Whether the root can be dropped: no caller waits for it, it has left no trace, and no append is under way
 /// that could still leave one.
-fn is_needless(engine: &Engine, root: &Root) -> bool {
+fn can_be_dropped(engine: &Engine, root: &Root) -> bool {
     root.tree.prune();
-    root.is_forgotten() && root.tree.is_settled() && !has_effects(engine, root)
+    root.is_abandoned() && root.tree.is_settled() && !has_effects(engine, root)
 }
 
 /// Waits until the next attempt is due. Returns false if there is to be none.
@@ -157,21 +156,21 @@ async fn wait_for_next(engine: &Rc<Engine>, root: &Root, tally: &mut Tally, next
                 root.answer(&Invoked::Overloaded(why));
                 return false;
             }
-            outlast(engine, root, tally, why).await;
+            pause_after_outage(engine, root, tally, why).await;
             return true;
         }
         Next::Outage(why) => {
-            outlast(engine, root, tally, why).await;
+            pause_after_outage(engine, root, tally, why).await;
             return true;
         }
         Next::SharedWorker { why, invocations } => {
             root.invocations_max.set(Some(host::fewer_invocations(invocations)));
-            outlast(engine, root, tally, why).await;
+            pause_after_outage(engine, root, tally, why).await;
             return true;
         }
         Next::Stopping => {
-            root.answer(&answer_of_leaving(engine, root, "the engine is stopping"));
-            // Until the root's appends are answered, they need what the root holds.
+            root.answer(&answer_when_leaving(engine, root, "the engine is stopping"));
+            // The root has to keep the log from being trimmed until all of its appends are answered.
             root.tree.settled().await;
             return false;
         }
@@ -184,28 +183,28 @@ async fn wait_for_next(engine: &Rc<Engine>, root: &Root, tally: &mut Tally, next
 
 /// Pauses before the next attempt, because of trouble that is not the function's fault. The root is never
 /// given up for such trouble, however often it happens.
-async fn outlast(engine: &Engine, root: &Root, tally: &mut Tally, why: String) {
+async fn pause_after_outage(engine: &Engine, root: &Root, tally: &mut Tally, why: String) {
     tally.outages += 1;
     tracing::info!(root = %root.id, outages = tally.outages, why, "an attempt was cut short");
     root.last_trouble.replace(Some(why));
     engine.executor.sleep(engine.backoff_ns(tally.outages)).await;
 }
 
-/// Waits until all appends of the root's attempts are answered. Only then it is known which of them are in
+/// Waits until all appends of the root's attempts are answered. Only then is it known which of them are in
 /// the log. If that takes long, the callers are told that the root goes on.
 pub(super) async fn settle(engine: &Engine, root: &Root) {
     let until_ns = engine.executor.now_ns() + SETTLE_WITHIN_NS;
     if engine.executor.timeout_at(until_ns, root.tree.settled()).await.is_err() {
         root.answer(&Invoked::Running);
         root.tree.settled().await;
-        // Later callers wait for a later answer.
+        // This answer is not final, so callers that come later must not get it.
         root.answered.replace(None);
     }
 }
 
 /// What a root's attempts begin with.
 struct Prepared {
-    /// What the root is to run; `None` if the log says that.
+    /// What the root is to run; `None` if the request is in the log.
     request: Option<Request<Value>>,
     /// The span of the client's request, if that is traced.
     span: Option<trace::Open>,
@@ -223,7 +222,7 @@ async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<Prepared, Invoked> 
     };
 
     let span = trace::Open::request(engine, invoke.caller, root.id, &invoke.function);
-    see_log(engine, &invoke).await?;
+    catch_up_for_request(engine, &invoke).await?;
     root.horizon.set(engine.log.applied());
     let function = find_function(engine, root, &invoke.function).await?;
 
@@ -241,7 +240,7 @@ async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<Prepared, Invoked> 
 }
 
 /// Waits until this engine has seen as much of the log as a client's request needs.
-async fn see_log(engine: &Rc<Engine>, invoke: &Invoke) -> Result<(), Invoked> {
+async fn catch_up_for_request(engine: &Rc<Engine>, invoke: &Invoke) -> Result<(), Invoked> {
     let is_linearizable = invoke.consistency == Consistency::Linearizable;
     if is_linearizable || invoke.cursor > engine.log.applied() {
         tail_lease::renew(engine).await.map_err(unavailable)?;
@@ -252,7 +251,7 @@ async fn see_log(engine: &Rc<Engine>, invoke: &Invoke) -> Result<(), Invoked> {
         tail_lease::renew(engine).await.map_err(unavailable)?;
     }
 
-    // Clients only get cursors that are in the log. So this cursor is not from this log.
+    // Clients only get cursors that are in the log. So a cursor beyond the tail must come from another log.
     if invoke.cursor > engine.log.applied() {
         return Err(Invoked::BeyondTail { cursor: invoke.cursor, tail: engine.log.applied() });
     }
@@ -315,7 +314,8 @@ async fn end_cancelled(
         Err(next) => next,
     };
 
-    // A parked root would not end, so this is tried again for as long as it takes.
+    // A cancelled root must end, so it is never parked. Any failure counts as an outage, and is retried
+    // without a limit.
     if let Next::Park(why) | Next::Failed(Failure { error: why, .. }) = next {
         return Next::Outage(why);
     }
@@ -354,7 +354,7 @@ async fn start(
 }
 
 /// Changes a request to the version of the function that is deployed at `cursor`. A root without effects may
-/// begin anew long after it was asked for. The version of that time may be gone by then.
+/// start over long after its request came. The binary of the original version may be deleted by then.
 fn as_deployed(engine: &Engine, cursor: SeqNum, request: Request<Value>) -> Request<Value> {
     let name = FunctionName::parse(&request.function, DEFAULT_NAMESPACE).ok();
     let registry = engine.registry.borrow();
@@ -433,8 +433,8 @@ async fn run(
 
 /// Chooses the version of the function that a root runs, and the position in the log as of which the root
 /// sees other functions and tables (`declared_at`). Usually, this is the version in the root's Init, and the
-/// position where the root began, whatever was deployed since. A person who resumes the root can choose what
-/// is deployed then instead.
+/// position where the root began, whatever was deployed since. An operator who resumes the root can choose
+/// the version that is deployed at that time instead.
 async fn choose_function(
     engine: &Engine,
     root: &Root,
@@ -465,8 +465,8 @@ async fn choose_function(
     function.cloned().ok_or_else(gone)
 }
 
-/// Answers the callers with an end that the log has. An earlier attempt has reached it, or one on another
-/// engine.
+/// Answers the callers with an end that the log has. An earlier attempt has reached this end, or an attempt
+/// on another engine has.
 async fn answer_with_end(engine: &Rc<Engine>, root: &Root, end: call::Ended<Value>) -> Next {
     match end_of_newest(engine, root, end).await {
         Ok(end) => {
@@ -478,8 +478,8 @@ async fn answer_with_end(engine: &Rc<Engine>, root: &Root, end: call::Ended<Valu
 }
 
 /// How the newest root of an invocation has ended. An invocation that failed may have been started again.
-/// Then its newest root stands for it, and not `root`, which has come to `end`. The error says what follows
-/// if that end cannot be had.
+/// Then the end of its newest root counts, instead of `end`, the end of `root`. The error says what follows
+/// if the newest root's end is not available.
 async fn end_of_newest(
     engine: &Rc<Engine>,
     root: &Root,
@@ -493,7 +493,8 @@ async fn end_of_newest(
         return Ok(end);
     }
 
-    // The tree of `root` would make this ask for the results under the key of `root`. So this has its own.
+    // This lookup gets a new tree. With the tree of `root`, it would also ask for results under the other ids
+    // of `root`.
     let ops = EngineOps::new(Rc::clone(engine), Rc::default());
     match root::find_end(&ops, newest).await {
         Ok(Some(end_of_newest)) => Ok(end_of_newest),
@@ -508,7 +509,7 @@ async fn end_of_newest(
     }
 }
 
-/// Answers the callers. Returns whether there was one.
+/// Answers the callers with the root's end. Returns whether any caller still waited.
 fn reply(engine: &Engine, root: &Root, end: &call::Ended<Value>) -> bool {
     let ended = client_end(end.status, &end.result);
     count(&engine.metrics.roots_finished_total);
@@ -523,8 +524,8 @@ fn reply(engine: &Engine, root: &Root, end: &call::Ended<Value>) -> bool {
     root.answer(&Invoked::Ended { ended, cursor, appends: root.tree.appends.get() })
 }
 
-/// Logs the end of a root, and tries again until that succeeds. The function is not run again, because it
-/// might end in another way than the callers were told.
+/// Logs the end of a root, and tries again until that succeeds. The function is not run again, because its
+/// end might differ from what the callers were told. `is_answered` says whether a caller has got the end.
 async fn log_end(
     engine: &Rc<Engine>,
     root: &Rc<Root>,
@@ -547,8 +548,8 @@ async fn log_end(
 
     match appended {
         Ok(()) | Err(Stop::RunLost | Stop::Ended(_)) => Next::Done,
-        // Another engine has finished the root, and its records are trimmed, or it never began. In both
-        // cases, there is nothing to start over.
+        // Either another engine has finished the root and its records are trimmed, or the root never began.
+        // In both cases, there is nothing to start over.
         Err(Stop::RootGone) => {
             let next = after_trim(engine, root).await;
             if matches!(next, Next::StartOver) { Next::Done } else { next }
@@ -589,8 +590,8 @@ fn after_error(error: &OpsError) -> Next {
     }
 }
 
-/// Describes a fault, for the person who has to look at the parked root. If the root runs another version
-/// than it began with, that is probably the cause. The text then also says what to do.
+/// Describes a fault, for the person who has to look at the parked root. If the root runs a different version
+/// from the one that it began with, that is probably the cause. The text then also says what to do.
 fn describe_fault(root: &Root, fault: &Fault) -> String {
     if root.is_version_chosen.get() && matches!(fault, Fault::NotDeterministic { .. }) {
         return format!(

@@ -3,10 +3,10 @@
 //! Whatever happens to a request, its caller gets an answer:
 //!
 //! - A request waits in the queue of commands until the engine's thread takes it. Once that thread has ended,
-//!   [`Commands::close`](crate::command::Commands::close) refuses it, and all that come later.
+//!   [`Commands::close`](crate::command::Commands::close) refuses the request, and all that come later.
 //! - For a request that was taken, the root holds the channel to the caller. The root answers when it ends,
 //!   is parked or is given up. When an engine ends, [`dismiss`] answers for its unfinished roots. If a
-//!   [`Root`] is dropped with callers that have no answer, it answers them then.
+//!   [`Root`] is dropped with callers that have no answer, its `Drop` answers them.
 //! - A request with another input under the same key is judged again when the log says which request the key
 //!   belongs to, and when the root ends.
 //! - If the invocation takes longer than the caller wants to wait, the gateway says that it goes on.
@@ -22,7 +22,7 @@ pub fn dismiss(engine: &Engine, why: &str) {
     let roots = std::mem::take(&mut *engine.roots.borrow_mut());
     for root in roots.into_values() {
         root.tree.prune();
-        root.answer(&answer_of_leaving(engine, &root, why));
+        root.answer(&answer_when_leaving(engine, &root, why));
         for (_, reply) in root.other_inputs.take() {
             let why = format!("{why}, and has not begun the invocation");
             reply.send(Invoked::Unavailable(why)).ok();
@@ -31,7 +31,7 @@ pub fn dismiss(engine: &Engine, why: &str) {
 }
 
 /// The answer to the callers of a root that this engine leaves unfinished, for the reason `why`.
-pub(super) fn answer_of_leaving(engine: &Engine, root: &Root, why: &str) -> Invoked {
+pub(super) fn answer_when_leaving(engine: &Engine, root: &Root, why: &str) -> Invoked {
     if has_init(engine, root) {
         let next = "at another engine, or here when it is started again";
         return Invoked::Unsure(format!("{why}; the invocation goes on {next}"));

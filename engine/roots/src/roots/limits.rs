@@ -1,15 +1,17 @@
-//! Decides when a root whose attempts fail is tried again, and when no more.
+//! Decides when a root whose attempts fail is tried again, and when it has failed too often.
 
 use crate::manifest::{FunctionSpec, RETRY_FOR_DEFAULT_MS};
 
 /// The first pause after a failure, in ns. It doubles with each failure.
 const PAUSE_FIRST_NS: u64 = 5_000_000;
 /// The longest pause, in ns. The end of an outage is noticed at most this late, and a function that always
-/// fails costs two processes a minute.
+/// fails costs only about two worker processes a minute.
 const PAUSE_MAX_NS: u64 = 30_000_000_000;
-/// The shortest pause that a function gets when it asks for one, in ns. So none takes a processor for itself.
+/// The shortest pause that a function gets when it asks for one, in ns. The minimum keeps a function that
+/// retries all the time from occupying a processor.
 const ASKED_MIN_NS: u64 = 10_000_000;
-/// The longest pause that a function gets, in ns: a day. A function that wants more asks again then.
+/// The longest pause that a function gets, in ns: a day. A function that wants a longer pause asks again in
+/// its next attempt.
 const ASKED_MAX_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
 
 /// How often, or for how long, a root whose attempts fail is attempted.
@@ -17,7 +19,7 @@ const ASKED_MAX_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
 pub(crate) struct Limits {
     /// The most attempts; 0 means any number.
     attempts: u32,
-    /// The longest time from the first failure on, in ns; `None` means any time.
+    /// The longest time from the first failure on, in ns; `None` means no time limit.
     time_ns: Option<u64>,
 }
 
@@ -39,7 +41,7 @@ pub(crate) enum Verdict {
 }
 
 impl Limits {
-    /// The limits of a function, or the usual ones if the function is not known.
+    /// The limits of a function, or the default limits if the function is not known.
     pub(crate) fn of(spec: Option<&FunctionSpec>) -> Self {
         let (attempts, time_ms) = match spec {
             Some(spec) => (spec.max_attempts, spec.retried_for_ms()),
@@ -79,17 +81,17 @@ impl Failures {
 
         let factor = 1_u64 << (self.count - 1).min(32);
         let pause_ns = PAUSE_FIRST_NS.saturating_mul(factor).min(PAUSE_MAX_NS);
-        // The pause is between a half and the whole of this.
+        // The pause is between half of `pause_ns` and all of it.
         let jitter_ns = u64::try_from(random % u128::from(pause_ns / 2 + 1)).unwrap_or(0);
         let at_ns = now_ns + pause_ns / 2 + jitter_ns;
-        // The last attempt is made when the time is over, not long before.
+        // No pause goes beyond the time limit, so the last attempt is made exactly at the limit.
         Verdict::Again(end_ns.map_or(at_ns, |end_ns| at_ns.min(end_ns)))
     }
 
-    /// Whether the attempt at `at_ns` is the last one if it fails, too.
+    /// Whether no further attempt follows if the attempt at `at_ns` fails, too.
     pub(crate) fn is_last(&self, at_ns: u64, limits: Limits) -> bool {
-        let is_counted_out = limits.counts_attempts() && self.count + 1 >= limits.attempts;
-        is_counted_out || self.end_ns(limits).is_some_and(|end| at_ns >= end)
+        let is_last_by_count = limits.counts_attempts() && self.count + 1 >= limits.attempts;
+        is_last_by_count || self.end_ns(limits).is_some_and(|end| at_ns >= end)
     }
 
     /// When the time limit is reached, in ns; `None` if there is no such limit, or no failure yet.
@@ -172,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_function_gets_the_pause_that_it_asks_for_within_reason() {
+    fn a_function_gets_the_pause_that_it_asks_for_within_bounds() {
         let next = |asked| Failures::default().note(0, Some(asked), limits(0, Some(1)), 9);
         assert_eq!(next(90 * SECOND), Verdict::Again(90 * SECOND));
         assert_eq!(next(0), Verdict::Again(ASKED_MIN_NS));

@@ -1,5 +1,6 @@
-//! The time between the attempts of a root. A root that has failed rests for a while, and each time for
-//! longer. If it fails too often, it is parked: it rests until a person resumes or cancels it.
+//! The time between the attempts of a root. A root that has failed *rests*: it waits for its next attempt,
+//! longer after each failure. If it fails too often, it is parked: it rests until a person resumes or cancels
+//! it.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -27,10 +28,10 @@ pub(super) const PATIENCE_NS: u64 = 5_000_000_000;
 const LONG_REST_NS: u64 = 1_000_000_000;
 /// How often a resting root checks whether the log has a request to cancel it, in ns. Another engine may have
 /// logged the request, and then failed to tell this one.
-const LOOK_EVERY_NS: u64 = 10_000_000_000;
+const CHECK_EVERY_NS: u64 = 10_000_000_000;
 /// How long a resting root may *hold* the log at one position, in ns: the log cannot be trimmed beyond the
-/// root's horizon. After that, the root's last checkpoint is made anew at the end of the log. This time is
-/// longer than for running roots, because an engine may have very many resting ones.
+/// root's horizon. After that, the root's last checkpoint is moved to the end of the log. This time is longer
+/// than for running roots, because an engine may have very many resting ones.
 const HOLD_RESTING_MAX_NS: u64 = 600_000_000_000;
 /// How long an attempt under way may take to notice that its root is cancelled, in ns. After that, its worker
 /// is killed.
@@ -56,7 +57,7 @@ pub(super) struct RetryPlan {
     pub(super) error: String,
     /// When the next attempt comes, in ns; `None` if it is under way.
     pub(super) next_ns: Option<u64>,
-    /// When the root has failed for too long, in ns; `None` if only the number of attempts is limited.
+    /// When the time limit for retries is reached, in ns; `None` if only the number of attempts is limited.
     pub(super) end_ns: Option<u64>,
     /// Whether the root is parked if the next attempt fails.
     pub(super) is_last: bool,
@@ -83,7 +84,7 @@ pub(super) async fn wait_after_failure(
         is_last: failures.is_last(next_ns, limits),
     };
 
-    // The callers wait on, because the next attempt comes soon.
+    // The next attempt comes soon, so the callers get no answer yet.
     if let Verdict::Again(at_ns) = verdict
         && failures.duration_until(at_ns) <= PATIENCE_NS
     {
@@ -99,8 +100,8 @@ pub(super) async fn wait_after_failure(
         return true;
     }
 
-    // If the root has no effects, the client can safely send its request again. So this engine gives up such
-    // a root here, unless its function declares a number of attempts.
+    // If the root has no effects, the client can safely send its request again. So such a root is given up
+    // now. If its function declares a number of attempts, it is given up only when a limit is reached.
     let has_effects = has_effects(engine, root);
     let goes_on = has_effects || limits.counts_attempts();
     match verdict {
@@ -108,7 +109,7 @@ pub(super) async fn wait_after_failure(
             root.retry_plan.replace(Some(plan_for(at_ns)));
             if let Some(retry) = root.retry(engine.executor.now_ns()) {
                 root.answer(&Invoked::Retrying(retry));
-                // Later callers wait for a later answer.
+                // This answer is not final, so callers that come later must not get it.
                 root.answered.replace(None);
             }
             pause(engine, root, tally, at_ns).await;
@@ -183,8 +184,8 @@ async fn rest(engine: &Rc<Engine>, root: &Root, until_ns: Option<u64>) {
             continue;
         }
 
-        let look_ns = now_ns + LOOK_EVERY_NS;
-        let wake_ns = until_ns.map_or(look_ns, |until| until.min(look_ns));
+        let check_ns = now_ns + CHECK_EVERY_NS;
+        let wake_ns = until_ns.map_or(check_ns, |until| until.min(check_ns));
         first_of(root.wake.notified(), engine.executor.sleep_until(wake_ns)).await;
     }
 
@@ -192,7 +193,7 @@ async fn rest(engine: &Rc<Engine>, root: &Root, until_ns: Option<u64>) {
 }
 
 /// Tries to move a resting root to the end of the log, so that more of the log can be trimmed. A root without
-/// effects begins anew there. For any other root, its last checkpoint is made anew there.
+/// effects starts over there. Any other root gets a copy of its last checkpoint there.
 async fn raise_horizon(engine: &Rc<Engine>, root: &Root) {
     root.tree.prune();
     if root.tree.is_settled() && !has_effects(engine, root) {
@@ -242,8 +243,8 @@ impl Root {
     }
 }
 
-/// Makes the next attempt of a root start now. `choice` is the version that it runs; without one, that is the
-/// version that is deployed now.
+/// Makes the next attempt of a root start now. `choice` is the version that the attempt runs. The default is
+/// the version that is deployed now.
 pub(crate) async fn resume(engine: &Rc<Engine>, root: &Root, choice: Option<Choice>) -> Resumed {
     if root.parked.borrow().is_none() && root.retry_plan.borrow().is_none() {
         return Resumed::Runs;
@@ -253,14 +254,14 @@ pub(crate) async fn resume(engine: &Rc<Engine>, root: &Root, choice: Option<Choi
         return Resumed::Unavailable(error.to_string());
     }
 
-    // The last attempt failed with the deployments that it saw. Later ones may have mended the cause.
+    // The last attempt failed with the deployments that it saw. A later deployment may have fixed the cause.
     let choice = choice.unwrap_or(Choice::Current);
-    let is_new = match choice {
+    let changes_version = match choice {
         Choice::Current => engine.last_deployment.get() > root.declared_at.get(),
         Choice::Recorded => root.is_version_chosen.get(),
     };
-    if is_new {
-        // The choice goes into the log, so that an engine that takes the root over makes the same one.
+    if changes_version {
+        // The choice goes into the log, so that an engine that takes the root over runs the same version.
         let ops = EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()));
         let is_current = choice == Choice::Current;
         if let Err(stop) = root::choose_version(&ops, root.id, is_current).await {

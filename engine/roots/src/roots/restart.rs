@@ -1,9 +1,9 @@
 //! Starts an invocation once more if it failed or was cancelled.
 //!
 //! The id of the new root is derived from that of the old one. So two requests for a restart, even to two
-//! engines, start only one new root. From then on, the newest root stands for the old one. It answers
-//! questions about the old root, and also the requests that have the old root's key. The old root stays in
-//! the log as it was.
+//! engines, start only one new root. From then on, the newest root *stands for* the old one: questions about
+//! the old root, and requests with its idempotency key, go to the newest root. The old root stays in the log
+//! as it was.
 
 use std::rc::Rc;
 
@@ -59,8 +59,8 @@ pub(crate) async fn newest_root_ever(
     Ok(newest)
 }
 
-/// Whether `id` is the newest root of its invocation for sure. `id` has to come from [`newest_root`]. If this
-/// returns false, only the state store can tell.
+/// Whether `id` is certainly the newest root of its invocation. `id` has to come from [`newest_root`]. If
+/// this returns false, only the state store can tell.
 pub(crate) fn is_surely_newest(engine: &Engine, id: InstanceId) -> bool {
     // If the log still has a root, it also has the next one, and `newest_root` would have found that.
     let is_logged = engine.log.tag_len(tag::step(id)) > 0;
@@ -76,8 +76,8 @@ pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
         Err(error) => return Restarted::Started(Invoked::Unavailable(error.to_string())),
     };
 
-    // If the invocation was started again before, this may be the same request, sent twice. So its answer is
-    // that of the root which was started then.
+    // If the invocation was started again before, this may be the same request, sent twice. So the answer
+    // describes the root that the earlier restart has started.
     let was_restarted = newest != id;
     match commands::status(engine, newest).await {
         RootStatus::Ended { ended: Ended::Failed(_) | Ended::Cancelled, .. } => {}

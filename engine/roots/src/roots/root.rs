@@ -17,16 +17,17 @@ use crate::sync::Notify;
 use crate::tree::Tree;
 use crate::value::Value;
 
-/// A wait is shown to users once it has taken this long, in ns. Usual waits are far shorter.
+/// The status of a root shows what it waits for once the wait has taken this long, in ns. Normal waits are
+/// far shorter.
 const WAITS_SHOWN_NS: u64 = 1_000_000_000;
 
 /// Where a root comes from.
 pub(crate) enum Origin {
-    /// A client's request, yet to be looked up.
+    /// A client's request. Its function has not been looked up yet.
     Client(Box<Invoke>),
     /// A function on this engine, in a namespace that logs nothing. This is the complete request.
     Request(Box<Request<Value>>),
-    /// The log, which has the request.
+    /// The log, which has the root's Init. The root was inherited, or started by a detached call.
     Log,
 }
 
@@ -36,9 +37,11 @@ pub(crate) struct Root {
     pub(crate) id: InstanceId,
     /// Where the root comes from, until its task has begun.
     pub(super) origin: RefCell<Option<Origin>>,
-    /// The name of the root's function; `None` until the log was read, if only the log has it.
+    /// The name of the root's function. Unless a client's request has begun the root, this is `None` until
+    /// the first attempt starts.
     pub(crate) function: RefCell<Option<String>>,
-    /// The function and the input; `None` until the log was read, if only the log has them.
+    /// The function, and the fingerprint of the input. Unless a client's request has begun the root, this is
+    /// `None` until the first attempt runs.
     pub(super) requested: RefCell<Option<Requested>>,
     /// The run of the present attempt, or of the last one; `None` before the first has begun.
     pub(super) run: Cell<Option<RunId>>,
@@ -65,7 +68,7 @@ pub(crate) struct Root {
     /// The most invocations in the worker of the next attempt; `None` means any number. The root gets a limit
     /// if its worker dies while that worker runs several invocations.
     pub(super) invocations_max: Cell<Option<usize>>,
-    /// Why the last attempt did not end; `None` if there was none.
+    /// Why the last attempt broke off; `None` if no attempt has.
     pub(super) last_trouble: RefCell<Option<String>>,
     /// How the root is tried again; `None` before its first failure, and once it is parked.
     pub(super) retry_plan: RefCell<Option<RetryPlan>>,
@@ -101,7 +104,7 @@ pub(crate) struct Root {
     pub(super) is_keyed: bool,
     /// Whether a client's request has begun the root here. As long as the log has nothing of such a root, the
     /// root is only needed while a client waits for it.
-    pub(super) is_of_client: bool,
+    pub(super) is_from_client: bool,
 }
 
 /// How a request relates to the root that has the same idempotency key.
@@ -110,8 +113,8 @@ pub(super) enum KeyUse {
     Same,
     /// The log says that the key belongs to another request.
     Reused,
-    /// The request has to wait. Either the log does not say yet, or the root still has to notice that the key
-    /// belongs to another request than its own.
+    /// The request has to wait. Either the log does not say yet which request the key belongs to, or the root
+    /// has yet to notice that the key does not belong to its own request.
     Unknown,
 }
 
@@ -133,7 +136,7 @@ impl Root {
 
         let declared_at = horizon.get();
         let function = requested.as_ref().map(|requested| requested.function.clone());
-        let is_of_client = matches!(origin, Origin::Client(_));
+        let is_from_client = matches!(origin, Origin::Client(_));
         Rc::new(Self {
             id,
             origin: RefCell::new(Some(origin)),
@@ -165,7 +168,7 @@ impl Root {
             answered: RefCell::default(),
             is_accepted: Cell::new(false),
             is_keyed,
-            is_of_client,
+            is_from_client,
         })
     }
 
@@ -284,12 +287,12 @@ impl Root {
         }
     }
 
-    /// Whether the root was only needed by clients that no longer wait for it.
-    pub(super) fn is_forgotten(&self) -> bool {
+    /// Whether only its clients needed the root, and none of them waits any more.
+    pub(super) fn is_abandoned(&self) -> bool {
         let waiters = self.waiters.borrow();
         !self.is_keyed
             && !self.is_accepted.get()
-            && self.is_of_client
+            && self.is_from_client
             && waiters.iter().all(|(_, reply)| reply.is_closed())
     }
 }

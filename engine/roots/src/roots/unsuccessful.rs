@@ -1,4 +1,4 @@
-//! The latest roots that failed or were cancelled, for lists.
+//! The latest roots that failed or were cancelled, so that `halfmoon invocations` can list them.
 
 use std::collections::VecDeque;
 
@@ -49,7 +49,7 @@ impl Unsuccessful {
         }
     }
 
-    /// Forgets a root, because another one stands for it now.
+    /// Forgets a root, for example because it was restarted.
     pub(super) fn forget(&mut self, id: InstanceId) {
         self.0.retain(|root| root.id != id);
     }

@@ -24,8 +24,8 @@ use crate::value::Value;
 
 /// The most attempts of a callee within one attempt of its caller.
 const CALLEE_ATTEMPTS_MAX: u32 = 4;
-/// The most calls that a function may have begun and not joined. Each takes a task, and an engine has twice
-/// as many tasks.
+/// The most calls that a function may have begun and not joined. Each takes a task, and an engine has room
+/// for twice as many tasks.
 const CALLS_MAX: usize = 32 * 1024;
 
 type CalleeHandle = JoinHandle<Result<Outcome<Value>, AttemptLost>>;
@@ -105,8 +105,8 @@ impl Session {
             return Ok(None);
         };
 
-        // Every attempt would nest its calls so deeply. So this does not end the attempt: the function can
-        // handle it.
+        // Another attempt would nest its calls just as deeply. So the attempt goes on, and the function gets
+        // an error that it can handle.
         if self.plan.callers.len() + 1 >= DEPTH_MAX {
             let text = Refused::TooDeep.to_string();
             self.refuse(id, Refusal::NotAllowed, &text)?;
@@ -124,12 +124,12 @@ impl Session {
         let name = callee.name.to_string();
         match self.attempt.begin_call(&name, input, callee.spec.read_only).await? {
             BeginCall::Recorded(outcome) => Ok(Some(Call::Ended(Box::new(outcome)))),
-            BeginCall::Run(envelope) => Ok(Some(self.run_beside(callee, *envelope)?)),
+            BeginCall::Run(envelope) => Ok(Some(self.spawn_callee(callee, *envelope)?)),
         }
     }
 
     /// Runs a callee in a task of its own.
-    fn run_beside(
+    fn spawn_callee(
         &mut self,
         callee: Function,
         envelope: Envelope<Value>,
@@ -269,7 +269,8 @@ async fn run_callee(
                 engine.executor.sleep(engine.backoff_ns(1)).await;
                 continue;
             }
-            // The caller may have begun more calls than can wait at once.
+            // The caller may have begun more calls than the queue for workers holds. This is not a failure,
+            // so the callee waits and tries again.
             Err(AttemptLost::NoWorker(AcquireError::Refused(Refused::QueueFull { .. }))) => {
                 let _wait = tree.begin_operation(engine.executor.now_ns());
                 full_queues += 1;
@@ -303,8 +304,8 @@ async fn attempt_callee(
     };
     let Ending { outcome, finish } = Box::pin(run(engine, tree, plan.clone(), attempt)).await?;
     if let Some(mut finish) = finish {
-        // The Finish only saves another run of the callee if its caller is attempted again. So nothing waits
-        // for it.
+        // The Finish of a callee only saves work if the caller is attempted again. So nothing waits for the
+        // append.
         engine.executor.spawn(async move { finish.append().await.is_ok() }).map(drop).ok();
     }
     Ok(outcome)

@@ -61,9 +61,9 @@ impl Session {
         count(&self.engine.metrics.reads_total);
         let Some(spec) = self.table(table) else { return Ok(self.refuse_undeclared(id, table)?) };
 
-        // If the function has no room for the value, it may make some and read again. So this read must not
-        // count as one of its steps.
-        let place_before = self.attempt.progress();
+        // If the function has no room for the value, it may free some buffers and read again. The attempt
+        // then goes back to here, so that the two reads count as one.
+        let progress_before = self.attempt.progress();
         let began_ns = self.engine.executor.now_ns();
         let has_room = match self.attempt.read(&spec, key).await {
             Ok(Some(value)) => {
@@ -76,14 +76,14 @@ impl Session {
                 true
             }
             Err(stop @ Stop::Ops(OpsError::ArenaFull)) => {
-                self.attempt.go_back(place_before);
+                self.attempt.go_back(progress_before);
                 return Err(stop.into());
             }
             Err(stop) => return Err(stop.into()),
         };
 
         if !has_room {
-            self.attempt.go_back(place_before);
+            self.attempt.go_back(progress_before);
         }
         Ok(())
     }
@@ -169,16 +169,17 @@ impl Session {
             }
             SideEffect::Run => {
                 self.tree.note_effect();
-                self.makes_effect = true;
+                self.awaits_effect_result = true;
                 Ok(self.worker.reply(id, &Answer::Go)?)
             }
         }
     }
 
     async fn record_side_effect(&mut self, id: u64, result: &Value) -> Result<(), Unanswered> {
-        // Right after a side effect, the function makes the next one without asking first. An earlier attempt
-        // may have recorded a result for it.
-        let was_asked = std::mem::take(&mut self.makes_effect);
+        // If two side effects follow each other directly, the function makes the second one without sending
+        // `SideEffectBegin`. So the engine begins it here. An earlier attempt may have recorded a result for
+        // it.
+        let was_asked = std::mem::take(&mut self.awaits_effect_result);
         if !was_asked && !broken!(UnaskedEffect) {
             if let SideEffect::Recorded(value) = self.attempt.begin_side_effect().await? {
                 return Ok(self.worker.reply_value(id, &value, ValueAnswer::Value).map(drop)?);

@@ -1,5 +1,6 @@
-//! Tables whose protocol is left to the system. Each engine tells the others what its functions do with such
-//! tables. Of the engines that use a table, the one with the lowest number chooses its protocol.
+//! Tables whose protocol is left to the system. Each engine reports its *load* to the others: how its
+//! functions read and write such tables. Of the engines that use a table, the one with the lowest number
+//! chooses its protocol.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -23,15 +24,15 @@ const REPORT_EVERY_NS: u64 = 500_000_000;
 /// The name of a table of the system. If no function uses cells, engines write *probes* there: cells by which
 /// they learn how long such a write takes.
 const PROBES_TABLE: &str = "halfmoon.probes";
-/// The number of cells in this table. Engines with higher numbers share them.
+/// The number of cells in the table of probes. Each engine writes the cell with its own number modulo this.
 const PROBES_MAX: u32 = 64;
 
-/// What an engine remembers between two looks at its tables.
+/// What an engine remembers between two checks of its tables.
 #[derive(Default)]
 pub(super) struct Choices {
     /// What the other protocol would have saved, for each table whose protocol this engine chooses.
     missed: RefCell<BTreeMap<String, MissedSavings>>,
-    /// When this engine may next tell of its load, in ns.
+    /// When this engine may next report its load, in ns.
     next_report_ns: Cell<u64>,
     /// The number of probes that this engine has written.
     probes: Cell<u32>,
@@ -44,7 +45,7 @@ pub(super) struct ChosenPhase {
     pub(super) why: String,
 }
 
-/// Tells the other engines of the load here, if it has changed. If no function uses cells, this also writes a
+/// Reports this engine's load to the others, if it has changed. If no function uses cells, this also writes a
 /// probe.
 pub(super) fn report_loads(engine: &Rc<Engine>) {
     let (now_ns, me) = (engine.executor.now_ns(), engine.me.engine);
@@ -55,7 +56,7 @@ pub(super) fn report_loads(engine: &Rc<Engine>) {
 
     let is_by_system =
         |table: &str| table_state(engine, table).as_ref().is_some_and(TableState::is_by_system);
-    let loads = meter.loads_to_tell(me, now_ns, is_by_system);
+    let loads = meter.loads_to_report(me, now_ns, is_by_system);
     let needs_probe = meter.is_cell_cost_old(now_ns) && !meter.chooses_for(me).is_empty();
     if loads.is_empty() && !needs_probe || !engine.log.speaks(SWITCHING) {
         return;
@@ -76,12 +77,12 @@ pub(super) fn report_loads(engine: &Rc<Engine>) {
         }
         Ok::<(), OpsError>(())
     };
-    // If this fails, the next report tells the same.
+    // If the task fails or cannot start, the next report has the same loads.
     engine.executor.spawn(task).map(drop).ok();
 }
 
-/// The tables that should be switched now, of those for which this engine chooses. `seconds` have passed
-/// since the last call.
+/// The tables that should be switched now. Only tables whose protocol this engine chooses are considered.
+/// `seconds` is the time since the last call.
 pub(super) fn tables_to_switch(engine: &Engine, seconds: f64) -> Vec<(String, ChosenPhase)> {
     let (meter, busy) = (&engine.switches.meter, engine.switches.busy.borrow());
     let tables = meter.chooses_for(engine.me.engine);
@@ -116,7 +117,7 @@ pub(super) fn tables_to_switch(engine: &Engine, seconds: f64) -> Vec<(String, Ch
 }
 
 impl Choices {
-    /// The next probe to write: its object, and its place in the order of writes.
+    /// The next probe to write: its object and its rank.
     fn probe(&self, engine: NodeId, applied: SeqNum) -> (Object, WriteRank) {
         let number = self.probes.get().wrapping_add(1);
         self.probes.set(number);

@@ -17,13 +17,14 @@ use halfmoon_wire::transition::Phase;
 const RECORD_BYTES: f64 = 150.0;
 /// A table with fewer operations per second than this is not switched, because there is nothing to gain.
 const OPERATIONS_MIN: u32 = 10;
-/// The least gain for which a table is switched: the part of the costs that the other protocol saves.
+/// The smallest *gain* for which a table is switched. The gain is the fraction of the costs that the other
+/// protocol would save.
 const GAIN_MIN: f64 = 0.03;
-/// A table is switched once it has missed savings for long enough. For this, the gain above the least one is
-/// added up over the seconds, until it is this much. A gain of 30 % takes one second, and one of 5 % takes
-/// twelve. A load for which both protocols cost the same never gets there.
+/// The threshold at which a table is switched. In each second, the gain above [`GAIN_MIN`] is added to the
+/// table's [`MissedSavings`], until they reach this. A gain of 30 % takes one second, and a gain of 5 % takes
+/// twelve. If both protocols cost the same, the threshold is never reached.
 const MISSED_MAX: f64 = 0.25;
-/// The most that counts as a gain. So no table is switched because of a single moment.
+/// The cap on the gain, so that no table is switched because of a single spike.
 const GAIN_MAX: f64 = 0.3;
 
 /// How long an engine waits for the log and the state store, on average, in ns.
@@ -90,7 +91,7 @@ pub(super) fn estimate_halfmoon_write(load: &Load, costs: &Costs, order: Order) 
     }
 }
 
-/// The part of a table's operations that these are.
+/// The fraction of a table's operations that `count` makes up.
 fn share_of(load: &Load, count: u32) -> f64 {
     f64::from(count) / f64::from(load.operations().max(1))
 }
@@ -134,7 +135,7 @@ mod tests {
 
     const COSTS: Costs = Costs { append: 400e3, get: 150e3, put: 300e3, log_read: 20e3 };
 
-    /// A load of 100 operations, of which so many are reads. Each write follows one of another object.
+    /// A load of 100 operations, of which `reads` are reads. Each write follows one of another object.
     fn load(reads: u32, value_bytes: u32) -> Load {
         Load { reads, writes: 100 - reads, after_others: 100 - reads, value_bytes }
     }
@@ -143,28 +144,28 @@ mod tests {
     #[derive(PartialEq, Debug)]
     struct Saves {
         time: bool,
-        room: bool,
+        space: bool,
     }
 
     fn halfmoon_write_saves(load: &Load, order: Order) -> Saves {
         let by_read = estimate_halfmoon_read(load, &COSTS);
         let by_write = estimate_halfmoon_write(load, &COSTS, order);
-        Saves { time: by_write.ns < by_read.ns, room: by_write.bytes < by_read.bytes }
+        Saves { time: by_write.ns < by_read.ns, space: by_write.bytes < by_read.bytes }
     }
 
     #[test]
     fn halfmoon_write_saves_most_for_tables_that_are_mostly_written() {
         let saves =
             |reads, value_bytes| halfmoon_write_saves(&load(reads, value_bytes), Order::Relaxed);
-        assert_eq!(saves(10, 100), Saves { time: true, room: true });
-        assert_eq!(saves(90, 100), Saves { time: false, room: false });
+        assert_eq!(saves(10, 100), Saves { time: true, space: true });
+        assert_eq!(saves(90, 100), Saves { time: false, space: false });
         // Under `halfmoon-read`, a long value is written twice: to the state store, and then its record.
-        assert_eq!(saves(20, 100), Saves { time: false, room: true });
-        assert_eq!(saves(20, 4096), Saves { time: true, room: true });
+        assert_eq!(saves(20, 100), Saves { time: false, space: true });
+        assert_eq!(saves(20, 4096), Saves { time: true, space: true });
 
         // With fences, `halfmoon-write` appends as often as `halfmoon-read`.
         let with_fences = halfmoon_write_saves(&load(10, 100), Order::Sequential);
-        assert_eq!(with_fences, Saves { time: false, room: true });
+        assert_eq!(with_fences, Saves { time: false, space: true });
     }
 
     #[test]
@@ -186,7 +187,7 @@ mod tests {
         let mut missed = MissedSavings::default();
         for step in 0..400 {
             let other = if step % 2 == 0 { 80.0 } else { 115.0 };
-            assert!(!missed.note(&load, compared(other), 0.1), "it is switched for noise");
+            assert!(!missed.note(&load, compared(other), 0.1), "noise must not switch the table");
         }
     }
 

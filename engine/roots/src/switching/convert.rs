@@ -20,12 +20,12 @@ use crate::sync::give_way;
 
 /// How many objects are converted at the same time.
 const OBJECTS_AT_ONCE: usize = 4;
-/// How often the conversion of an object is tried. It fails if functions change the object all the time, or
-/// if the state store does not answer.
+/// How often the conversion of an object is tried. A try fails if functions change the object all the time,
+/// or if the state store does not answer.
 const TRIES_MAX: u32 = 64;
-/// How long the state store may take to list some objects, or to give a record, in ns.
+/// How long the state store may take to list some objects, or the log to return a record, in ns.
 const LIST_WITHIN_NS: u64 = 10_000_000_000;
-/// How many records are looked at before other tasks run.
+/// How many records are scanned before other tasks may run.
 const RECORDS_AT_ONCE: u64 = 256;
 /// The most converted objects that an engine remembers. Others may be converted twice, which changes nothing.
 const REMEMBERED_MAX: usize = 100_000;
@@ -64,7 +64,7 @@ pub(super) async fn convert_table(
                 after.clone_from(last);
             }
 
-            // During the switch, functions write in the ways of both protocols. So a converted object stays
+            // During the switch, functions write both the log and the cell. So a converted object stays
             // converted.
             let keys = page.keys.into_iter().filter(|key| !converted.contains(key));
             let keys: Keys = keys.collect();
@@ -147,11 +147,11 @@ async fn convert_objects(
         under_way.push(handle);
     }
 
-    let mut goes_on = true;
+    let mut is_complete = true;
     for share in under_way {
-        goes_on &= share.await.unwrap_or(Ok(false))?;
+        is_complete &= share.await.unwrap_or(Ok(false))?;
     }
-    Ok(goes_on)
+    Ok(is_complete)
 }
 
 /// Converts an object. Returns false if the table has left the phase that `switch` names, if the engine

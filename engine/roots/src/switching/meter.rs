@@ -1,9 +1,9 @@
-//! Measures what functions do with tables (their *load*), and how long the log and the state store take for
-//! it.
+//! Measures what functions do with tables (their *load*), and how long the log and the state store take to
+//! answer.
 //!
-//! Each engine counts for itself. When its load has changed, it tells the other engines by a record in the
-//! log. So all of them know the load of the whole cluster. While the load is steady, there are hardly any
-//! such records.
+//! Each engine counts for itself. When its load has changed, it reports the load in a record of the log. So
+//! all engines know the load of the whole cluster. While the load is steady, there are hardly any such
+//! records.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -18,40 +18,41 @@ const RATES_OVER_NS: f64 = 1e9;
 /// The time over which costs are averaged, in ns. It is longer than for rates, because costs change less, and
 /// because there may be few waits by which to measure them.
 const COSTS_OVER_NS: f64 = 5e9;
-/// The most that one wait counts, as a multiple of the average. So no table is switched because a disk was
-/// slow for a moment.
+/// The cap on a single wait, as a multiple of the average. With this cap, no table is switched because a disk
+/// was slow for a moment.
 const OUTLIER_MAX: f64 = 3.0;
-/// An engine does not tell the others of a table with fewer operations per second than this.
-const TOLD_MIN: u32 = 5;
-/// The others are told again when the share of reads has changed by this many percentage points.
+/// An engine does not report a table with fewer operations per second than this.
+const REPORTED_MIN: u32 = 5;
+/// A load is reported again when the share of reads has changed by this many percentage points.
 const SHARE_PERCENT: u32 = 5;
-/// The others are told again when another figure has grown or fallen by more than this factor.
+/// A load is reported again when the rate of operations or the length of values has grown or fallen by more
+/// than this factor.
 const FACTOR: f64 = 1.5;
 /// The longest time between two reports of a steady load, in ns. Engines that have just started need these
 /// reports.
-const AGAIN_NS: u64 = 10_000_000_000;
+const REPORT_AGAIN_NS: u64 = 10_000_000_000;
 /// A cost counts as old if it was not measured for this long, in ns.
 const COST_OLD_NS: u64 = 400_000_000;
 
-/// What was measured on this engine, and what the others have told.
+/// What was measured on this engine, and what the others have reported.
 #[derive(Default)]
 pub(crate) struct Meter {
     /// The operations of this engine, by table.
     tables: RefCell<BTreeMap<String, OwnLoad>>,
     /// The waits of this engine, by kind.
     waits: [Wait; 4],
-    /// The loads that engines have told of, by table. This engine's own are among them.
-    told: RefCell<BTreeMap<String, ByEngine>>,
+    /// The loads that engines have reported, by table. This engine's own are among them.
+    reported: RefCell<BTreeMap<String, ByEngine>>,
     /// When the counts were last averaged, in ns.
     averaged_ns: Cell<u64>,
 }
 
-/// What each engine has told of a table.
-type ByEngine = BTreeMap<NodeId, ToldLoad>;
+/// The load of one table, as each engine has reported it.
+type ByEngine = BTreeMap<NodeId, ReportedLoad>;
 
-/// A load that an engine has told of.
+/// A load that an engine has reported, and when this engine learned of it.
 #[derive(Clone, Copy)]
-struct ToldLoad {
+struct ReportedLoad {
     load: Load,
     at_ns: u64,
 }
@@ -80,7 +81,7 @@ struct OwnLoad {
     value_bytes: Rate,
 }
 
-/// Something that is counted, and its average for each second.
+/// A counter, and its moving average per second.
 #[derive(Default)]
 struct Rate {
     /// The count since it was last averaged.
@@ -149,7 +150,7 @@ impl Meter {
             return 0.0;
         }
 
-        // The part of an average that the time since then makes up. Earlier times fade away.
+        // The weight of the new sample in an exponential moving average over `over_ns`.
         let weight = |over_ns: f64| 1.0 - (-passed_ns / over_ns).exp();
 
         let mut tables = self.tables.borrow_mut();
@@ -169,7 +170,8 @@ impl Meter {
         passed_ns / 1e9
     }
 
-    /// What the log and the state store take. `None` until each kind of wait was measured.
+    /// The average latencies of the log and the state store. `None` until an append, a read of a cell and a
+    /// write of a cell were measured.
     pub(crate) fn costs(&self) -> Option<Costs> {
         let average_ns = |kind: WaitKind| self.wait(kind).average_ns.get();
         let (append, get, put) =
@@ -178,15 +180,15 @@ impl Meter {
             return None;
         }
 
-        // Such a read costs most if the value is no longer in the log. So this counts as long as none was
-        // measured.
+        // Until a read under `halfmoon-read` was measured, its worst case is assumed: the value is no longer
+        // in the log, so the read costs as much as that of a cell.
         let was_measured = self.wait(WaitKind::LogRead).last_ns.get() > 0;
         let log_read = if was_measured { average_ns(WaitKind::LogRead) } else { get };
         Some(Costs { append, get, put, log_read })
     }
 
-    /// Whether the measured times of cells may not hold any more, because none was read or none written for
-    /// long.
+    /// Whether the measured latencies of cells may be out of date: no cell was read recently, or none was
+    /// written.
     pub(crate) fn is_cell_cost_old(&self, now_ns: u64) -> bool {
         let is_old = |kind: WaitKind| {
             let last_ns = self.wait(kind).last_ns.get();
@@ -195,25 +197,26 @@ impl Meter {
         is_old(WaitKind::Get) || is_old(WaitKind::Put)
     }
 
-    /// The loads of which this engine should tell the others now, for those tables that are wanted.
-    pub(crate) fn loads_to_tell(
+    /// The loads that this engine should report now. Only tables for which `is_wanted` is true are
+    /// considered.
+    pub(crate) fn loads_to_report(
         &self,
         engine: NodeId,
         now_ns: u64,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Vec<(String, Load)> {
-        let (tables, told) = (self.tables.borrow(), self.told.borrow());
+        let (tables, reported) = (self.tables.borrow(), self.reported.borrow());
         let needs_report = |table: &str, load: &Load| {
-            let is_used = load.operations() >= TOLD_MIN;
-            let last = told.get(table).and_then(|engines| engines.get(&engine));
+            let is_used = load.operations() >= REPORTED_MIN;
+            let last = reported.get(table).and_then(|engines| engines.get(&engine));
             let Some(last) = last else { return is_used };
-            let is_old = now_ns.saturating_sub(last.at_ns) >= AGAIN_NS;
+            let is_old = now_ns.saturating_sub(last.at_ns) >= REPORT_AGAIN_NS;
             differs(&last.load, load) || is_old && is_used
         };
 
         // Tables that are no longer used here have no load.
         let used = tables.iter().map(|(table, own)| (table, own.load()));
-        let unused = told.keys().filter(|table| !tables.contains_key(*table));
+        let unused = reported.keys().filter(|table| !tables.contains_key(*table));
         let unused = unused.map(|table| (table, Load::default()));
 
         let mut loads = Vec::new();
@@ -225,33 +228,33 @@ impl Meter {
         loads
     }
 
-    /// Notes what an engine has told.
+    /// Notes the loads that an engine has reported.
     pub(crate) fn note_loads(&self, engine: NodeId, loads: Vec<(String, Load)>, now_ns: u64) {
-        let mut told = self.told.borrow_mut();
+        let mut reported = self.reported.borrow_mut();
         for (table, load) in loads {
-            let engines = told.entry(table).or_default();
-            if load.operations() >= TOLD_MIN {
-                engines.insert(engine, ToldLoad { load, at_ns: now_ns });
+            let engines = reported.entry(table).or_default();
+            if load.operations() >= REPORTED_MIN {
+                engines.insert(engine, ReportedLoad { load, at_ns: now_ns });
             } else {
                 engines.remove(&engine);
             }
         }
-        told.retain(|_, engines| !engines.is_empty());
+        reported.retain(|_, engines| !engines.is_empty());
     }
 
-    /// Forgets what an evicted engine has told.
+    /// Forgets what an evicted engine has reported.
     pub(crate) fn forget(&self, engine: NodeId) {
-        self.told.borrow_mut().retain(|_, engines| {
+        self.reported.borrow_mut().retain(|_, engines| {
             engines.remove(&engine);
             !engines.is_empty()
         });
     }
 
-    /// The load of a table in the whole cluster. `None` if no engine has told of it. The table is then hardly
-    /// used, or its protocol is not left to the system.
+    /// The load of a table in the whole cluster. `None` if no engine has reported any. The table is then
+    /// hardly used, or its protocol is not left to the system.
     pub(crate) fn load(&self, table: &str) -> Option<Load> {
-        let told = self.told.borrow();
-        let loads = told.get(table)?.values().map(|told| told.load);
+        let reported = self.reported.borrow();
+        let loads = reported.get(table)?.values().map(|reported| reported.load);
         loads.reduce(Load::and)
     }
 
@@ -259,7 +262,7 @@ impl Meter {
     /// lowest number does.
     pub(crate) fn chooses_for(&self, engine: NodeId) -> Vec<String> {
         let mut tables = Vec::new();
-        for (table, engines) in self.told.borrow().iter() {
+        for (table, engines) in self.reported.borrow().iter() {
             let lowest = engines.keys().next();
             if lowest == Some(&engine) {
                 tables.push(table.clone());
@@ -306,16 +309,16 @@ impl Wait {
 }
 
 /// Whether a load has changed so much that it may matter for the choice of a protocol.
-fn differs(told: &Load, now: &Load) -> bool {
+fn differs(reported: &Load, now: &Load) -> bool {
     let read_percent =
         |load: &Load| u64::from(load.reads) * 100 / u64::from(load.operations().max(1));
     let is_far = |one: u32, other: u32| {
-        let (one, other) = (f64::from(one.max(TOLD_MIN)), f64::from(other.max(TOLD_MIN)));
+        let (one, other) = (f64::from(one.max(REPORTED_MIN)), f64::from(other.max(REPORTED_MIN)));
         one / other > FACTOR || other / one > FACTOR
     };
-    read_percent(told).abs_diff(read_percent(now)) >= u64::from(SHARE_PERCENT)
-        || is_far(told.operations(), now.operations())
-        || is_far(told.value_bytes, now.value_bytes)
+    read_percent(reported).abs_diff(read_percent(now)) >= u64::from(SHARE_PERCENT)
+        || is_far(reported.operations(), now.operations())
+        || is_far(reported.value_bytes, now.value_bytes)
 }
 
 #[cfg(test)]
@@ -341,10 +344,10 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_tells_of_a_load_when_it_changes_and_now_and_then_while_it_is_steady() {
+    fn an_engine_reports_a_load_when_it_changes_and_now_and_then_while_it_is_steady() {
         let (meter, engine) = (Meter::default(), NodeId(7));
-        let tell = |second: u64| {
-            let loads = meter.loads_to_tell(engine, second * SECOND_NS, |table| table == "t");
+        let report = |second: u64| {
+            let loads = meter.loads_to_report(engine, second * SECOND_NS, |table| table == "t");
             meter.note_loads(engine, loads.clone(), second * SECOND_NS);
             loads
         };
@@ -352,19 +355,19 @@ mod tests {
         meter.average(0);
         use_table(&meter, 1..=20, Use { reads: 80, writes: 20 });
         let load = Load { reads: 80, writes: 20, after_others: 10, value_bytes: 100 };
-        assert_eq!(tell(20), [("t".to_owned(), load)], "the load is new");
+        assert_eq!(report(20), [("t".to_owned(), load)], "the load is new");
 
         use_table(&meter, 21..=25, Use { reads: 82, writes: 19 });
-        assert_eq!(tell(25), [], "the load has hardly changed");
+        assert_eq!(report(25), [], "the load has hardly changed");
         use_table(&meter, 26..=30, Use { reads: 80, writes: 20 });
-        assert_eq!(tell(30).len(), 1, "ten seconds have passed");
+        assert_eq!(report(30).len(), 1, "ten seconds have passed");
         use_table(&meter, 31..=31, Use { reads: 20, writes: 80 });
-        assert_eq!(tell(31).len(), 1, "there are fewer reads, and more writes");
+        assert_eq!(report(31).len(), 1, "there are fewer reads, and more writes");
 
         use_table(&meter, 32..=91, Use { reads: 0, writes: 0 });
-        assert_eq!(tell(91), [("t".to_owned(), Load::default())], "the load is over");
+        assert_eq!(report(91), [("t".to_owned(), Load::default())], "the load is over");
         assert_eq!(meter.load("t"), None);
-        assert_eq!(tell(92), [], "there is nothing to tell of an unused table");
+        assert_eq!(report(92), [], "there is nothing to report of an unused table");
     }
 
     #[test]

@@ -27,11 +27,11 @@ pub(crate) fn describe(engine: &Engine, declared: &TableSpec) -> Value {
     };
     let change =
         engine.registry.borrow().transitions().of(&declared.name).map(|(_, last)| last.clone());
-    let now = TableState::new(engine.log.applied(), declared, change);
+    let state = TableState::new(engine.log.applied(), declared, change);
     let by_declaration = manifest::Protocol::from(declared.effective()).name();
     let mut table = json!({
         "name": declared.name,
-        "protocol": now.as_ref().map_or(by_declaration, |now| protocol_name(before_switch(now.phase))),
+        "protocol": state.as_ref().map_or(by_declaration, |state| protocol_name(before_switch(state.phase))),
         "order": order,
         "transactional": declared.transactional,
         "pinned": declared.transactional,
@@ -44,59 +44,59 @@ pub(crate) fn describe(engine: &Engine, declared: &TableSpec) -> Value {
         "switches": [],
     });
 
-    let Some(now) = now else { return table };
-    table["decided_by"] = match now.change.wish {
+    let Some(state) = state else { return table };
+    table["decided_by"] = match state.change.wish {
         Wish::Read | Wish::Write => "operator".into(),
         Wish::Auto | Wish::Space => "system".into(),
         Wish::Declared if declared.protocol == Protocol::Auto => "system".into(),
         Wish::Declared => "declaration".into(),
     };
 
-    if now.phase.is_switching() {
-        table["switching_to"] = protocol_name(now.phase).into();
-    } else if let Some(goal) = now.goal.filter(|_| !now.is_settled()) {
+    if state.phase.is_switching() {
+        table["switching_to"] = protocol_name(state.phase).into();
+    } else if let Some(goal) = state.goal.filter(|_| !state.is_settled()) {
         table["switching_to"] = protocol_name(goal).into();
-        table["waits_for"] = hindrance(engine, &now).into();
+        table["waits_for"] = hindrance(engine, &state).into();
     }
-    if now.is_by_system() {
-        table["prefers"] = if now.is_for_space { "space" } else { "time" }.into();
-        add_load(engine, &now, &mut table);
+    if state.is_by_system() {
+        table["prefers"] = if state.is_for_space { "space" } else { "time" }.into();
+        add_load(engine, &state, &mut table);
     }
     table["switches"] =
-        now.change.switches.iter().map(|switch| describe_switch(engine, switch)).collect();
+        state.change.switches.iter().map(|switch| describe_switch(engine, switch)).collect();
     table
 }
 
 /// Adds what functions do with a table, and what an operation costs with each protocol.
-fn add_load(engine: &Engine, now: &TableState, table: &mut Value) {
+fn add_load(engine: &Engine, state: &TableState, table: &mut Value) {
     let meter = &engine.switches.meter;
-    let Some(load) = meter.load(&now.change.table) else { return };
+    let Some(load) = meter.load(&state.change.table) else { return };
     table["load"] = json!({
         "reads_per_s": load.reads,
         "writes_per_s": load.writes,
         "value_bytes": load.value_bytes,
     });
     let Some(costs) = meter.costs() else { return };
-    let Estimates { present, other } = now.estimates(&load, &costs);
+    let Estimates { present, other } = state.estimates(&load, &costs);
     let show = |estimate: &Estimate| {
         let (us, bytes) = ((estimate.ns / 1e3).round(), estimate.bytes.round());
         json!({ "us": us, "bytes": bytes })
     };
     table["estimates"] = json!({
-        protocol_name(before_switch(now.phase)): show(&present),
-        protocol_name(towards_other(now.phase)): show(&other),
+        protocol_name(before_switch(state.phase)): show(&present),
+        protocol_name(towards_other(state.phase)): show(&other),
     });
 }
 
 /// Why the system switches a table, as a text for operators.
-pub(super) fn reason(now: &TableState, load: &Load, estimates: &Estimates) -> String {
+pub(super) fn reason(state: &TableState, load: &Load, estimates: &Estimates) -> String {
     let read_percent = f64::from(load.reads) * 100.0 / f64::from(load.operations().max(1));
-    let costs = |estimate: &Estimate| match now.is_for_space {
+    let costs = |estimate: &Estimate| match state.is_for_space {
         true => format!("leaves {:.0} bytes", estimate.bytes),
         false => format!("takes {:.0} µs", estimate.ns / 1e3),
     };
     let (from, to) =
-        (protocol_name(before_switch(now.phase)), protocol_name(towards_other(now.phase)));
+        (protocol_name(before_switch(state.phase)), protocol_name(towards_other(state.phase)));
     format!(
         "with {read_percent:.0} % reads, an operation {} by {to}, and {} by {from}",
         costs(&estimates.other),

@@ -1,4 +1,4 @@
-//! How a table is logged now, how it is to be logged, and the record of its next change.
+//! The protocol that a table has now, the protocol that it should get, and the record of its next change.
 //!
 //! A table goes through *phases*. In two of them, it is logged by one protocol: `halfmoon-read` or
 //! `halfmoon-write`. In the two others, it is being switched from one protocol to the other.
@@ -11,9 +11,9 @@ use halfmoon_wire::transition::{Phase, SWITCHES_MAX, Switch, Transition, Wish};
 use super::choose::{Costs, Estimate, Estimates, estimate_halfmoon_read, estimate_halfmoon_write};
 use crate::engine::Engine;
 
-/// How a table is logged, and how it is to be logged.
+/// The present phase of a table, and the phase that it should reach.
 pub(super) struct TableState {
-    /// The position in the log up to which this is known.
+    /// The position up to which the log was applied when this state was computed.
     pub(super) upto: SeqNum,
     /// The last change in the log.
     pub(super) change: Transition,
@@ -21,7 +21,7 @@ pub(super) struct TableState {
     pub(super) phase: Phase,
     /// The position in the log from which the phase applies.
     pub(super) since: SeqNum,
-    /// The phase in which the table is to be in the end; `None` if the system chooses.
+    /// The phase that the table should reach; `None` if the system chooses.
     pub(super) goal: Option<Phase>,
     pub(super) order: Order,
     /// Whether the system chooses by the bytes that operations leave in the log, and not by the time that
@@ -99,7 +99,7 @@ impl TableState {
         if self.is_for_space { estimate.bytes } else { estimate.ns }
     }
 
-    /// Whether the table is logged as it is to be.
+    /// Whether there is nothing to do: no switch is under way, and the table has its wanted protocol.
     pub(super) fn is_settled(&self) -> bool {
         !self.phase.is_switching() && self.goal.is_none_or(|goal| goal == self.phase)
     }

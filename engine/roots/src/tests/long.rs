@@ -1,5 +1,6 @@
-//! Invocations that take longer than the log is kept, whether they run or rest. Their functions are written
-//! down here line by line. Some lines wait at a *gate* until the test opens it.
+//! Tests of invocations that last so long that the log has to be trimmed meanwhile. They run all that time,
+//! or are parked, or wait for their next attempt. Each function is a list of [`Line`]s. Some lines wait at a
+//! *gate* until the test opens it.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -28,7 +29,7 @@ const MANIFEST: &[u8] = br#"{"functions":[{"name":"set"},{"name":"long","timeout
     {"name":"effects","timeout_ms":600000},{"name":"stuck","max_attempts":2},
     {"name":"later","max_attempts":9},{"name":"late"}],
     "tables":[{"name":"t"}]}"#;
-/// Virtual time that passes at once, in ns.
+/// How far virtual time moves in one round of [`TestEngine::pass`], in ns.
 const JUMP_NS: u64 = 500_000_000;
 
 /// A line of a function.
@@ -102,7 +103,7 @@ impl LineWorker {
                 let ask = Line::Ask(Operation::SideEffectBegin);
                 let tell = |byte| Line::Ask(Operation::SideEffectDone { result: value(byte) });
                 let effects = match self.attempt.get() {
-                    // The function makes the second side effect without asking.
+                    // The function makes the second side effect without sending `SideEffectBegin`.
                     1 => vec![ask, tell(b'x'), tell(b'y')],
                     _ => vec![ask.clone(), ask],
                 };
@@ -111,6 +112,7 @@ impl LineWorker {
             }
             "later" => vec![read("b"), Line::Later],
             "late" => vec![Line::Wait(1), read("b")],
+            // The last two arms are for the function `stuck`.
             _ if self.host.dies_at_once.get() => vec![Line::Die],
             _ => vec![write("a", value(b'1')), Line::Ask(Operation::SideEffectBegin), Line::Die],
         }
@@ -214,7 +216,7 @@ impl TestEngine {
             }
             self.round();
         }
-        panic!("it never came: {what}");
+        panic!("the test waited in vain for {what}");
     }
 
     /// Lets time pass.
@@ -227,7 +229,7 @@ impl TestEngine {
 
     /// Begins a function, and does not wait for it.
     fn begin(&mut self, function: &str) -> oneshot::Receiver<Invoked> {
-        // Under a key, an invocation goes on without a caller.
+        // With an idempotency key, an invocation goes on even if its caller stops waiting.
         let invoke = Invoke { keyed: true, ..self.request(function, b"in") };
         let (reply, answer) = oneshot::channel();
         carry_out(&self.inner, Command::Invoke(Box::new(invoke), reply), |_| {
@@ -316,7 +318,7 @@ fn an_invocation_outlasts_the_records_of_its_first_steps() {
 }
 
 #[test]
-pub(super) fn side_effects_made_without_a_question_are_found_again() {
+pub(super) fn side_effects_made_without_asking_are_replayed() {
     let host = Rc::new(Lines::default());
     let mut engine = TestEngine::new(World::new(), Rc::clone(&host) as Rc<dyn Host>, MANIFEST);
     engine.set(b"1");
@@ -354,7 +356,7 @@ fn a_parked_invocation_does_not_hold_the_log_back() {
 }
 
 #[test]
-fn the_version_that_a_resume_has_chosen_outlives_the_record_that_says_so() {
+fn the_version_chosen_by_a_resume_stays_after_its_record_is_trimmed() {
     let host = Rc::new(Lines::default());
     let mut engine = TestEngine::new(World::new(), Rc::clone(&host) as Rc<dyn Host>, MANIFEST);
     let id = engine.park("stuck");
@@ -391,7 +393,7 @@ pub(super) fn an_invocation_without_effects_does_not_hold_the_log_back_while_it_
 }
 
 #[test]
-pub(super) fn an_invocation_that_reads_too_late_begins_anew() {
+pub(super) fn an_invocation_whose_snapshot_is_trimmed_starts_over() {
     let host = Rc::new(Lines::default());
 
     // An earlier invocation has written the object that the function will read.
