@@ -29,9 +29,12 @@ pub(crate) fn describe(engine: &Engine, declared: &TableSpec) -> Value {
         engine.registry.borrow().transitions().of(&declared.name).map(|(_, last)| last.clone());
     let state = TableState::new(engine.log.applied(), declared, change);
     let by_declaration = manifest::Protocol::from(declared.effective()).name();
+    let protocol =
+        state.as_ref().map_or(by_declaration, |state| protocol_name(before_switch(state.phase)));
+
     let mut table = json!({
         "name": declared.name,
-        "protocol": state.as_ref().map_or(by_declaration, |state| protocol_name(before_switch(state.phase))),
+        "protocol": protocol,
         "order": order,
         "transactional": declared.transactional,
         "pinned": declared.transactional,
