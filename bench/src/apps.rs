@@ -1,5 +1,6 @@
-//! The applications of the demo, and what they have in common. An application makes the requests of its
-//! clients, has the functions that carry them out, and audits the state afterwards.
+//! The applications of the demo, and what they have in common. An application generates the requests of its
+//! clients, provides the functions that carry them out, and audits the state afterwards. [`crate::audit`]
+//! explains *rows* and the function `order`.
 
 pub mod bank;
 pub mod movie;
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 use crate::audit::{ClientAnswer, ClientAnswers, Findings};
 use crate::travel::Travel;
 
-/// All applications. The demo runs the first one unless said otherwise.
+/// All applications. The demo runs the first one by default.
 pub const ALL: [&dyn Application; 4] = [&Travel, &movie::Movie, &retwis::Retwis, &bank::Bank];
 
 /// The number of groups into which an application divides its objects. Without transactions, no two requests
@@ -27,8 +28,7 @@ pub(crate) const GROUPS: u32 = 80;
 /// The number of parts in which the tables are filled, with one call for each part.
 pub(crate) const PARTS: u32 = 8;
 
-/// An application whose effects can be counted, because its requests leave the traces that [`crate::audit`]
-/// describes.
+/// An application whose effects can be counted, because it follows the rules in [`crate::audit`].
 pub trait Application: Debug + Send + Sync {
     /// The name in `--app`.
     fn name(&self) -> &'static str;
@@ -39,10 +39,11 @@ pub trait Application: Debug + Send + Sync {
     /// The functions that the demo uses.
     fn functions(&self) -> Functions;
 
-    /// The request with this number in the usual mix of requests. `None`: it has to change something.
+    /// The request with this number in the application's usual mix, if that request only reads. `None`: the
+    /// mix has a change here, and [`Self::change_request`] generates it.
     fn read_request(&self, number: u64) -> Option<Value>;
 
-    /// A request with this id that changes something.
+    /// Generates a request that changes something. `id` becomes the key of its row.
     fn change_request(&self, id: &str, choice: Choice) -> Value;
 
     /// Compares the answers to clients with the state.
@@ -52,11 +53,11 @@ pub trait Application: Debug + Send + Sync {
 /// The functions of an application that the demo uses.
 #[derive(Clone, Copy, Debug)]
 pub struct Functions {
-    /// Takes all requests of clients.
+    /// The function that receives all requests of clients.
     pub entry: &'static str,
-    /// Fills one part of the tables.
+    /// The function that fills one part of the tables.
     pub populate: &'static str,
-    /// Reads the state for the audit.
+    /// The function that reads the state for the audit.
     pub inspect: &'static str,
     /// The functions that change something. Many kills aim at workers that run one of them.
     pub changes: &'static [&'static str],
@@ -65,9 +66,9 @@ pub struct Functions {
 /// How a request chooses the objects that it changes.
 #[derive(Clone, Copy, Debug)]
 pub enum Choice {
-    /// Any objects, in one transaction. This random number chooses them.
+    /// The request changes any objects, in one transaction. The random number chooses the objects.
     Any(u64),
-    /// Only objects of this group, one after the other.
+    /// The request changes only objects of this group, one after the other.
     Group(u32),
 }
 
@@ -82,7 +83,7 @@ impl Choice {
 /// The state of an application after a run.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct State {
-    /// The rows, by request.
+    /// The rows, by the id of the request that wrote them.
     pub rows: BTreeMap<String, Value>,
     /// How often the function `order` ran for each request.
     pub orders: BTreeMap<String, u32>,
@@ -107,7 +108,7 @@ impl State {
         self.rows.keys().all(|id| self.orders.contains_key(id))
     }
 
-    /// The rows, with the application's own type `R`.
+    /// Parses the rows into the application's own type `R`.
     pub fn rows<R: DeserializeOwned>(&self) -> anyhow::Result<BTreeMap<String, R>> {
         let mut rows = BTreeMap::new();
         for (id, row) in &self.rows {
@@ -127,7 +128,7 @@ impl State {
     }
 }
 
-/// The answers, whose rows get the application's own type `R`.
+/// Parses the rows in the answers into the application's own type `R`.
 pub(crate) fn with_typed_rows<R: DeserializeOwned>(
     answers: &ClientAnswers<Value>,
 ) -> anyhow::Result<ClientAnswers<R>> {
@@ -149,15 +150,15 @@ pub(crate) struct Inspect {
     /// Whether requests are transactions.
     #[serde(default)]
     pub(crate) atomic: bool,
-    /// Whether the objects that are no rows are wanted.
+    /// Whether to read the objects other than rows.
     #[serde(default)]
     pub(crate) objects: bool,
-    /// The requests whose rows are wanted.
+    /// The ids of the requests whose rows are to be read.
     #[serde(default)]
     pub(crate) ids: Vec<String>,
 }
 
-/// Objects of one kind. Their keys are the numbers from 0 on.
+/// Objects of one kind. Their keys are the numbers `0..count`.
 pub(crate) struct Objects {
     pub(crate) kind: &'static str,
     pub(crate) table: &'static str,
@@ -165,8 +166,8 @@ pub(crate) struct Objects {
 }
 
 impl Inspect {
-    /// Reads what is wanted: rows from the table `rows`, how often `order` ran for them, and all other
-    /// objects.
+    /// Reads the requested rows from the table `rows`, and how often `order` ran for each. Also reads all
+    /// objects in `others`, if they were requested.
     pub(crate) fn read(self, ctx: &mut Ctx, rows: &str, others: &[Objects]) -> Result<State> {
         let mut state = State::default();
         for id in self.ids {
@@ -190,8 +191,8 @@ impl Inspect {
     }
 }
 
-/// Spawns the function `order` for a request that has changed something. It runs once, and the request does
-/// not wait for it.
+/// Spawns the function `order` for a request that has changed something. The request does not wait for
+/// `order`, which runs once.
 pub(crate) fn spawn_order(ctx: &mut Ctx, id: &str) -> Result<()> {
     ctx.spawn("order", json!({ "id": id }).to_string()).map(drop)
 }
@@ -223,14 +224,14 @@ pub(crate) struct Feed {
     pub(crate) newest: Vec<String>,
 }
 
-/// The number of entries that a list keeps.
-const NEWEST: usize = 10;
+/// The number of entries that a [`Feed`] keeps.
+const FEED_ENTRIES_MAX: usize = 10;
 
 impl Feed {
     /// Adds an entry. Returns its number.
     pub(crate) fn add(&mut self, id: &str) -> u32 {
         self.newest.push(id.to_owned());
-        if self.newest.len() > NEWEST {
+        if self.newest.len() > FEED_ENTRIES_MAX {
             self.newest.remove(0);
         }
         self.count += 1;
@@ -264,11 +265,11 @@ mod tests {
     }
 
     #[test]
-    fn a_list_keeps_the_newest_entries_and_counts_all() {
+    fn a_feed_keeps_the_newest_entries_and_counts_all() {
         let mut feed = Feed::default();
         let numbers: Vec<u32> = (0..12).map(|entry| feed.add(&entry.to_string())).collect();
         assert_eq!(numbers, (1..=12).collect::<Vec<_>>());
-        assert_eq!((feed.newest.len(), feed.newest[0].as_str()), (NEWEST, "2"));
+        assert_eq!((feed.newest.len(), feed.newest[0].as_str()), (FEED_ENTRIES_MAX, "2"));
     }
 
     #[test]

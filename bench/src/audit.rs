@@ -1,14 +1,16 @@
 //! The audit of an application: compares the answers to clients with the state afterwards.
 //!
-//! All applications of the demo leave the same traces of their requests, so that each effect can be counted:
+//! All applications of the demo follow the same rules, so that each effect can be counted:
 //!
 //! - A request that changes something writes one *row* under its own id.
-//! - For each row, the function `order` runs once, asynchronously. It counts how often it ran.
-//! - Each object counts its changes. A row names the number that each of its changes got.
+//! - For each row, the function `order` runs once, asynchronously. The function counts how often it ran for
+//!   the row.
+//! - Each object counts its changes, and so gives each change a number. A row records the numbers of the
+//!   changes that its request made.
 //!
-//! The audit of the travel application is here, too: whatever was killed, as many rooms and seats are gone as
-//! there are rows, and each of them is sold once. `cargo xtask chaos` uses the same application and includes
-//! this file, so the file depends on no other module.
+//! The audit of the travel application is here, too. Whatever was killed, there must be one sold room and one
+//! sold seat for each row, and no room or seat may be sold twice. `cargo xtask chaos` uses the same
+//! application and includes this file, so the file depends on no other module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -19,7 +21,7 @@ use serde::{Deserialize, Serialize};
 /// of rows.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ClientAnswer<R = Row> {
-    /// The change was made, as in the row.
+    /// The change was made, and the answer had this row.
     Done(R),
     /// The request was refused and changed nothing: no room was left, or no money.
     Refused,
@@ -30,7 +32,7 @@ pub enum ClientAnswer<R = Row> {
 /// The answers to clients, by the id of the request.
 pub type ClientAnswers<R = Row> = BTreeMap<String, ClientAnswer<R>>;
 
-/// One of the changes that a row names.
+/// A change of one object, as a row records it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Change {
     /// The object that was changed.
@@ -42,7 +44,7 @@ pub(crate) struct Change {
 /// The findings of the audit.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize)]
 pub struct Findings {
-    /// Rows and processed orders in the state.
+    /// The number of rows and processed orders in the state.
     pub effects: u64,
     /// Effects that are missing, although they were acknowledged or another effect proves them.
     pub lost: u64,
@@ -74,7 +76,7 @@ impl Findings {
         self.add_example(description);
     }
 
-    /// Adds something that contradicts the rows or the answers.
+    /// Counts a contradiction between the state and the rows or the answers.
     pub(crate) fn add_contradiction(&mut self, description: String) {
         self.contradicted += 1;
         self.add_example(description);
@@ -103,6 +105,7 @@ pub(crate) fn check_rows<R: PartialEq + Debug>(
     }
 }
 
+/// Compares the answer to one request with the row that the state has for it.
 fn check_answer<R: PartialEq + Debug>(
     request: &str,
     answer: &ClientAnswer<R>,
@@ -125,6 +128,7 @@ fn check_answer<R: PartialEq + Debug>(
     }
 }
 
+/// Checks that `order` ran exactly once for a row. `processed` is how often it ran.
 fn check_order(request: &str, row: &impl Debug, processed: u32, findings: &mut Findings) {
     if processed == 0 {
         let description = format!("{request}: {row:?} is there, but its order was not processed");
@@ -139,8 +143,8 @@ fn check_order(request: &str, row: &impl Debug, processed: u32, findings: &mut F
     }
 }
 
-/// Compares the number of changes that each object has counted with the changes that the rows name. `kind` is
-/// the word for such an object.
+/// Compares each object's count of changes with the changes that the rows record. `counted` has the counts,
+/// by object. `kind` names the objects in messages, such as "hotel".
 pub(crate) fn check_changes(
     kind: &str,
     counted: &BTreeMap<u32, u32>,
@@ -170,7 +174,7 @@ pub(crate) fn check_changes(
     }
 }
 
-/// The rooms of each hotel, and the seats of each flight, at the start.
+/// The number of rooms of each hotel, and of seats of each flight, at the start.
 pub const CAPACITY: u32 = 100;
 
 /// A reservation of the travel application.
@@ -178,11 +182,11 @@ pub const CAPACITY: u32 = 100;
 pub struct Row {
     /// The hotel.
     pub hotel: u32,
-    /// The number of rooms that were left, this one included. It is also the number of the room.
+    /// The number of the room. It equals the count of free rooms just before this reservation.
     pub room: u32,
     /// The flight.
     pub flight: u32,
-    /// The number of seats that were left, this one included. It is also the number of the seat.
+    /// The number of the seat. It equals the count of free seats just before this reservation.
     pub seat: u32,
 }
 
@@ -212,7 +216,7 @@ pub fn audit(answers: &ClientAnswers, state: &Snapshot) -> Findings {
     findings
 }
 
-/// How many rooms or seats were sold, if these are left.
+/// Turns the counts of rooms or seats that are left into the counts of those that were sold.
 fn sold(left: &BTreeMap<u32, u32>) -> BTreeMap<u32, u32> {
     left.iter().map(|(object, left)| (*object, CAPACITY.saturating_sub(*left))).collect()
 }
@@ -283,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_that_is_processed_twice_is_doubled_and_one_that_never_is_lost() {
+    fn an_order_processed_twice_is_doubled_and_an_unprocessed_order_is_lost() {
         let (answers, mut state) = two_reservations();
         state.orders.insert("a".to_owned(), 2);
         state.orders.remove("b");

@@ -1,9 +1,9 @@
-//! What all benchmarks have in common. A [`Benchmark`] is one that calls functions; others only have
-//! [`Figures`].
+//! What all benchmarks have in common. All of them have [`Figures`]. Those that call functions also implement
+//! [`Benchmark`].
 //!
-//! To add a benchmark that calls functions, add a module here, and a line to each of the command's two lists:
-//! that of its subcommands, and that of `bench all`. The command starts the cluster, prints the figures and
-//! writes the report.
+//! To add a benchmark that calls functions, add a module to this package. Then add the benchmark to two lists
+//! in the command `halfmoon bench`: its subcommands, and what `bench all` runs. The command starts the
+//! cluster, prints the figures and writes the report.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub struct Name {
     pub title: &'static str,
 }
 
-/// A benchmark that calls functions. This is implemented for its options.
+/// A benchmark that calls functions. The type with the benchmark's options implements this trait.
 pub trait Benchmark {
     /// The results.
     type Figures: Figures;
@@ -41,7 +41,7 @@ pub trait Benchmark {
     ) -> impl Future<Output = anyhow::Result<Self::Figures>>;
 }
 
-/// The results of a benchmark. In JSON, they have the names of their fields.
+/// The results of a benchmark. They are serialized into the JSON report.
 pub trait Figures: Serialize {
     /// All figures, with a row for each measurement.
     fn table(&self) -> Table;
@@ -61,20 +61,20 @@ pub trait Figures: Serialize {
     fn failed(&self) -> u64;
 }
 
-/// The results of one benchmark, as reports have them.
+/// The results of one benchmark, ready for a report.
 #[derive(Debug, Serialize)]
 pub struct Results {
     /// The name of the command.
     pub name: &'static str,
     /// The title.
     pub title: &'static str,
-    /// The options of the benchmark.
+    /// The options of the benchmark, as text.
     pub load: String,
     /// What the figures say, in a few lines.
     pub summary: Vec<String>,
     /// All figures, with a row for each measurement.
     pub table: Table,
-    /// All figures, with the names of their fields.
+    /// All figures, as JSON.
     pub figures: Value,
     /// The plots, as SVG with a heading.
     #[serde(skip)]
@@ -104,7 +104,7 @@ impl Results {
     }
 }
 
-/// The functions in this program's own binary, for a deployment.
+/// Reads this program's own binary. It contains the functions that benchmarks deploy.
 pub(crate) fn own_binary() -> anyhow::Result<Bytes> {
     let program = std::env::current_exe().context("cannot tell where this program lies")?;
     let binary = std::fs::read(&program);

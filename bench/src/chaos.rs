@@ -1,10 +1,12 @@
-//! Faults of a cluster while a load runs:
+//! Injects faults into a cluster while a load runs:
 //!
 //! - Workers, engines, storage nodes and sequencers are killed.
-//! - Nodes are stopped or cut off until the others have given them up, and then go on.
+//! - Nodes are stopped (SIGSTOP) or cut off from the network until the others consider them dead. Then they
+//!   are resumed or reconnected.
 //! - Storage nodes lose their disks and are replaced.
 //!
-//! Workers are killed at regular intervals, the *steps*. All other faults are spread over these steps.
+//! The time is divided into *ticks*. One worker is killed in each tick. All other faults are spread over the
+//! ticks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,13 +28,13 @@ pub struct Plan {
     pub workers: u32,
     /// Nodes to kill.
     pub kills: Nodes,
-    /// Nodes to stop. They go on when the others have given them up.
+    /// Nodes to stop. They are resumed once the others consider them dead.
     pub stops: Nodes,
-    /// Nodes to cut off, in one direction or in both, until the others have given them up.
+    /// Nodes to cut off, in one direction or in both, until the others consider them dead.
     pub cuts: Nodes,
     /// Storage nodes that lose their disk and are replaced.
     pub replacements: u32,
-    /// The pause before each step.
+    /// The pause before each tick.
     pub pause: Duration,
 }
 
@@ -43,7 +45,7 @@ pub struct Nodes {
     pub engines: u32,
     /// Storage nodes.
     pub storage: u32,
-    /// Sequencers, each of them the active one at that time.
+    /// Sequencers. A fault always hits the sequencer that is active at that time.
     pub sequencers: u32,
 }
 
@@ -56,7 +58,7 @@ pub struct Faults {
     pub aimed: u32,
     /// Nodes that were killed.
     pub kills: Nodes,
-    /// Nodes that were stopped, and went on.
+    /// Nodes that were stopped, and then resumed.
     pub stops: Nodes,
     /// Nodes that were cut off, and then connected again.
     pub cuts: Nodes,
@@ -73,7 +75,7 @@ struct Worker {
     function: Option<String>,
 }
 
-/// The part of an engine's status that is read.
+/// The fields of an engine's status that this module needs.
 #[derive(Debug, Deserialize)]
 struct Status {
     #[serde(default)]
@@ -88,18 +90,19 @@ enum Role {
     Sequencer,
 }
 
-/// How long to wait for a worker that changes something. After that, any worker is killed.
+/// How long to wait for a worker that runs a function which changes something. After that, any worker is
+/// killed.
 const CHANGE_WITHIN: Duration = Duration::from_secs(3);
 /// How long to wait for any worker.
 const WORKER_WITHIN: Duration = Duration::from_secs(6);
-/// The pause between two looks for such a worker.
-const CHANGE_LOOK_EVERY: Duration = Duration::from_millis(2);
+/// How often the engines are polled for a worker to kill.
+const WORKER_LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// Sequencers are killed so many steps earlier than other nodes, so that not everything happens at once.
+/// Sequencers are killed this many ticks earlier than other nodes, so that not everything happens at once.
 const SEQUENCER_KILLS_EARLIER: u32 = 2;
-/// Nodes are stopped so many steps earlier than others are killed.
+/// Stops come this many ticks earlier than kills.
 const STOPS_EARLIER: u32 = 1;
-/// Nodes are cut off so many steps later than others are killed.
+/// Cuts come this many ticks later than kills.
 const CUTS_LATER: u32 = 1;
 
 /// The number of the first engine and of the first storage node to be stopped. Kills begin with number 0, so
@@ -116,7 +119,7 @@ const STORAGE_NODES: usize = 3;
 const SPARE_WITHIN: Duration = Duration::from_secs(60);
 /// How long a new member may take to copy the state.
 const COPIED_WITHIN: Duration = Duration::from_secs(120);
-/// The pause between two looks at a spare or a new member.
+/// How often the cluster is polled while a storage node is replaced.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 impl Role {
@@ -131,9 +134,9 @@ impl Role {
         }
     }
 
-    /// How long a node is stopped or cut off: longer than the others take to give the node up. For an engine,
-    /// that depends on its lease. For a storage node, it depends on the timeout of requests to the state
-    /// store, and for a sequencer on the silence that it is allowed.
+    /// How long a node is stopped or cut off: longer than the others take to consider it dead. For an engine,
+    /// that time depends on its lease. For a storage node, it depends on the timeout of requests to the state
+    /// store. For a sequencer, it depends on how long standbys tolerate its silence.
     const fn time_away(self) -> Duration {
         match self {
             Self::Engine | Self::Storage => Duration::from_secs(3),
@@ -173,7 +176,7 @@ impl Faults {
         self.workers + self.kills.total()
     }
 
-    /// Describes the faults to a person.
+    /// Describes the faults in one line.
     #[must_use]
     pub fn described(&self) -> String {
         let Self { workers, aimed, kills, stops, cuts, replaced } = *self;
@@ -197,8 +200,8 @@ impl Faults {
     }
 }
 
-/// Carries out the plan. `changes` are the functions that change something. `progress` gets all faults so
-/// far, and `watch` each engine that dies.
+/// Carries out the plan. `changes` has the names of the functions that change something. `progress` is called
+/// with all faults so far. `watch` is told about each node before it is killed, stopped or cut off.
 ///
 /// # Errors
 /// A storage node could not be replaced.
@@ -210,15 +213,15 @@ pub async fn carry_out(
     watch: &mut Watch,
 ) -> anyhow::Result<Faults> {
     let cluster = Arc::clone(gateways.cluster());
-    let steps = plan.workers.max(1);
+    let ticks = plan.workers.max(1);
     let mut done = Faults::default();
     let mut cuts_tried = 0;
 
-    for step in 0..steps {
+    for tick in 0..ticks {
         tokio::time::sleep(plan.pause).await;
         if plan.workers > 0 {
-            let target = if step.is_multiple_of(2) { Target::InChange } else { Target::Any };
-            kill_worker(&gateways, &changes, target, step as usize, &mut done).await;
+            let target = if tick.is_multiple_of(2) { Target::InChange } else { Target::Any };
+            kill_worker(&gateways, &changes, target, tick as usize, &mut done).await;
             progress(&done);
         }
 
@@ -228,7 +231,7 @@ pub async fn carry_out(
                 Role::Engine | Role::Storage => 0,
             };
             let killed = done.kills.of_mut(role);
-            if is_due(step + earlier, steps, plan.kills.of(role), *killed) {
+            if is_due(tick + earlier, ticks, plan.kills.of(role), *killed) {
                 let part = role.part(*killed, &*cluster);
                 watch.dies(part).await;
                 *killed += u32::from(kill(&*cluster, part));
@@ -237,7 +240,7 @@ pub async fn carry_out(
 
         for role in Role::ALL {
             let stopped = done.stops.of_mut(role);
-            if is_due(step + STOPS_EARLIER, steps, plan.stops.of(role), *stopped) {
+            if is_due(tick + STOPS_EARLIER, ticks, plan.stops.of(role), *stopped) {
                 let part = role.part(FIRST_STOPPED + *stopped, &*cluster);
                 watch.dies(part).await;
                 *stopped += u32::from(stop(&cluster, part, role.time_away()).await);
@@ -246,7 +249,7 @@ pub async fn carry_out(
 
         for role in Role::ALL {
             let cut_off = done.cuts.of_mut(role);
-            if step >= CUTS_LATER && is_due(step - CUTS_LATER, steps, plan.cuts.of(role), *cut_off)
+            if tick >= CUTS_LATER && is_due(tick - CUTS_LATER, ticks, plan.cuts.of(role), *cut_off)
             {
                 let part = role.part(FIRST_CUT_OFF + *cut_off, &*cluster);
                 watch.dies(part).await;
@@ -256,7 +259,7 @@ pub async fn carry_out(
             }
         }
 
-        if is_due(step, steps, plan.replacements, done.replaced) {
+        if is_due(tick, ticks, plan.replacements, done.replaced) {
             let index = (FIRST_REPLACED + done.replaced) as usize % STORAGE_NODES;
             replace(&*cluster, index).await?;
             done.replaced += 1;
@@ -266,10 +269,10 @@ pub async fn carry_out(
     Ok(done)
 }
 
-/// Whether another fault is due after this step, if `done` of the `wanted` faults have happened. The faults
-/// are spread evenly over all steps.
-const fn is_due(step: u32, steps: u32, wanted: u32, done: u32) -> bool {
-    done < wanted && (step + 1) * (wanted + 1) >= (done + 1) * steps
+/// Whether another fault is due in this tick, if `done` of the `wanted` faults have happened. The faults are
+/// spread evenly over all ticks.
+const fn is_due(tick: u32, ticks: u32, wanted: u32, done: u32) -> bool {
+    done < wanted && (tick + 1) * (wanted + 1) >= (done + 1) * ticks
 }
 
 /// Kills a node. Returns whether that was possible.
@@ -283,7 +286,7 @@ fn kill(cluster: &dyn Cluster, part: Part) -> bool {
     }
 }
 
-/// A process that is stopped. Dropping this lets the process go on.
+/// A process that is stopped. Dropping this resumes the process.
 struct Stopped {
     cluster: Arc<dyn Cluster>,
     pid: u32,
@@ -368,14 +371,14 @@ async fn replace(cluster: &dyn Cluster, index: usize) -> anyhow::Result<()> {
 /// The worker that is to be killed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Target {
-    /// One that runs a function which changes something. The kill waits for such a worker.
+    /// A worker that runs a function which changes something. The kill waits for such a worker.
     InChange,
     /// Any worker.
     Any,
 }
 
-/// Kills a worker, and counts it in `done`. It is one of the engine with this number if possible, and
-/// otherwise one of the next engine that has a suitable worker.
+/// Kills a worker, and counts it in `done`. The engines are searched for a suitable worker in turn, beginning
+/// with `first_engine`.
 async fn kill_worker(
     gateways: &Gateways,
     changes: &[String],
@@ -409,7 +412,7 @@ async fn kill_worker(
                 return;
             }
         }
-        tokio::time::sleep(CHANGE_LOOK_EVERY).await;
+        tokio::time::sleep(WORKER_LOOK_EVERY).await;
     }
     tracing::warn!("no worker was found to kill");
 }
@@ -425,7 +428,7 @@ pub(crate) async fn kill_any_worker(gateways: &Gateways) -> bool {
     false
 }
 
-/// Lists the workers of an engine. There are none if it does not answer.
+/// Lists the workers of an engine. The list is empty if the engine does not answer.
 async fn workers(gateways: &Gateways, engine: usize) -> Vec<Worker> {
     let Some(client) = gateways.client(engine) else { return Vec::new() };
     let call = Call {
@@ -445,18 +448,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_are_spread_evenly_over_all_steps() {
-        let steps_with_a_fault = |faults: u32| {
-            let (mut steps, mut done) = (Vec::new(), 0);
-            for step in 0..20 {
-                if is_due(step, 20, faults, done) {
-                    steps.push(step);
+    fn faults_are_spread_evenly_over_all_ticks() {
+        let ticks_with_a_fault = |faults: u32| {
+            let (mut ticks, mut done) = (Vec::new(), 0);
+            for tick in 0..20 {
+                if is_due(tick, 20, faults, done) {
+                    ticks.push(tick);
                     done += 1;
                 }
             }
-            steps
+            ticks
         };
-        assert_eq!(steps_with_a_fault(1), [9]);
-        assert_eq!(steps_with_a_fault(2), [6, 13]);
+        assert_eq!(ticks_with_a_fault(1), [9]);
+        assert_eq!(ticks_with_a_fault(2), [6, 13]);
     }
 }

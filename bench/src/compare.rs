@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::page::{Table, digits};
 
-/// A figure without a spread counts as changed if it differs by more than this factor.
-const NOISE: f64 = 1.1;
+/// A figure without a range of rounds counts as changed if it differs by more than this factor.
+const NOISE_FACTOR: f64 = 1.1;
 
-/// The report of a run, as far as it is compared.
+/// The parts of a run's report that are compared.
 #[derive(Debug, Deserialize)]
 pub struct Run {
     benchmarks: Vec<Benchmark>,
@@ -35,13 +35,14 @@ pub struct Change {
     pub before: f64,
     /// The value in the second run.
     pub after: f64,
-    /// Whether the difference is more than the spread of the rounds, or more than a tenth if there is none.
+    /// Whether the difference is more than noise: the ranges of the two runs do not overlap. If the figure
+    /// has no range, the values must differ by more than a tenth.
     pub is_clear: bool,
 }
 
-/// What a figure is about.
+/// The key by which the figures of two runs are matched.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Subject {
+struct FigureKey {
     benchmark: String,
     /// What was measured.
     measured: String,
@@ -53,7 +54,7 @@ struct Subject {
 #[derive(Clone, Copy, Debug)]
 struct Value {
     median: f64,
-    /// The lowest and the highest round, if the report has them.
+    /// The lowest and the highest value of any round, if the report has them.
     range: Option<[f64; 2]>,
 }
 
@@ -62,9 +63,9 @@ struct Value {
 pub fn compare(before: &Run, after: &Run) -> Vec<Change> {
     let after = figures(after);
     let mut changes = Vec::new();
-    for (subject, before) in figures(before) {
-        let Some(after) = after.get(&subject) else { continue };
-        let Subject { benchmark, measured, figure } = subject;
+    for (key, before) in figures(before) {
+        let Some(after) = after.get(&key) else { continue };
+        let FigureKey { benchmark, measured, figure } = key;
         changes.push(Change {
             benchmark,
             measured,
@@ -97,7 +98,7 @@ pub fn table<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Table {
 }
 
 impl Change {
-    /// Whether the second run is `better` or `worse`, or nothing if the change is not clear.
+    /// Says whether the second run is `better` or `worse`. The text is empty if the change is only noise.
     fn verdict(&self) -> &'static str {
         if !self.is_clear {
             return "";
@@ -109,9 +110,9 @@ impl Change {
     }
 }
 
-/// Collects the figures in the tables of a run. If the column after a figure is called `range`, it has the
-/// lowest and the highest round.
-fn figures(run: &Run) -> BTreeMap<Subject, Value> {
+/// Collects the figures in the tables of a run. A column named `range` belongs to the figure before it, and
+/// has the lowest and the highest value of any round.
+fn figures(run: &Run) -> BTreeMap<FigureKey, Value> {
     let mut figures = BTreeMap::new();
     for Benchmark { name, table } in &run.benchmarks {
         for row in &table.rows {
@@ -121,33 +122,34 @@ fn figures(run: &Run) -> BTreeMap<Subject, Value> {
 
             while let Some((column, cell)) = cells.next() {
                 let range_cell = cells.next_if(|(next_column, _)| *next_column == "range");
-                // Columns that begin with `asked` describe the load, and other cells may have a text.
+                // Cells with text are not figures. Neither are columns that begin with `asked`: they describe
+                // the load.
                 let Ok(median) = cell.parse() else { continue };
                 if column.starts_with("asked") {
                     continue;
                 }
 
-                let subject = Subject {
+                let key = FigureKey {
                     benchmark: name.clone(),
                     measured: keys.join(", "),
                     figure: column.to_owned(),
                 };
                 let range = range_cell.and_then(|(_, cell)| parse_range(cell));
-                figures.insert(subject, Value { median, range });
+                figures.insert(key, Value { median, range });
             }
         }
     }
     figures
 }
 
-/// Parses the lowest and the highest round, such as `90–110`.
+/// Parses a range, such as `90–110`.
 fn parse_range(text: &str) -> Option<[f64; 2]> {
     let (low, high) = text.split_once('–')?;
     Some([low.parse().ok()?, high.parse().ok()?])
 }
 
 /// Whether a change is more than noise: the ranges do not overlap. Without ranges, the values must differ by
-/// more than [`NOISE`].
+/// more than [`NOISE_FACTOR`].
 fn is_clear(before: Value, after: Value) -> bool {
     if let (Some([before_low, before_high]), Some([after_low, after_high])) =
         (before.range, after.range)
@@ -156,7 +158,7 @@ fn is_clear(before: Value, after: Value) -> bool {
     }
     let lower = before.median.min(after.median);
     let higher = before.median.max(after.median);
-    higher > lower * NOISE
+    higher > lower * NOISE_FACTOR
 }
 
 #[cfg(test)]

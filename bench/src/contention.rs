@@ -26,17 +26,17 @@ const NAMESPACE: &str = "contention";
 const UP_WITHIN: Duration = Duration::from_secs(60);
 /// How long a call may take before it counts as failed. With 256 clients, each call waits for 255 others.
 const CALL_WITHIN: Duration = Duration::from_secs(60);
-/// How long the number of dispatched orders may stand still before the missing ones count as lost.
+/// How long the number of dispatched orders may stay the same before the missing ones count as lost.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
-/// The pause between two looks at this number.
+/// How often the number of dispatched orders is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How often two numbers of clients are compared. The speed of a machine changes, so the median counts.
+/// How often one client is compared with many. The speed of a machine varies, so the median is used.
 const PAIRS: u32 = 5;
 /// The item that is in all orders.
 const BEST_SELLER: &str = "best-seller";
 /// The number of other items in an order.
 const OTHER_ITEMS: u64 = 4;
-/// The number of items from which these are chosen.
+/// The number of items from which the other items are chosen.
 const ITEMS: u64 = 1000;
 
 /// Options of the benchmark.
@@ -134,7 +134,7 @@ pub async fn run(
     warm_up(&gateways).await?;
 
     let mut rounds = Vec::new();
-    // The totals of all rounds before.
+    // The totals of all earlier rounds.
     let (mut sold_before, mut dispatched_before) = (0, 0);
     for (number, clients) in options.clients.iter().copied().enumerate() {
         let counter_name = format!("round-{number}");
@@ -171,7 +171,7 @@ pub async fn compare(
     Ok(pairs)
 }
 
-/// Lets clients add one to the counter of this name, again and again. Then reads the counter.
+/// Runs clients that keep adding one to the counter `name`. Then reads the counter.
 async fn load_counter(
     gateways: &Arc<Gateways>,
     clients: u32,
@@ -204,7 +204,7 @@ fn order(round: usize, client: u32, call: u64) -> Order {
 }
 
 /// Runs clients that each send the next call when they have the answer to the last one. `next_call` returns
-/// the function to call and its input. It gets the number of the client and that of its call.
+/// the function to call and its input. Its arguments are the number of the client and the number of the call.
 async fn load(
     gateways: &Arc<Gateways>,
     clients: u32,
@@ -249,6 +249,7 @@ async fn invoke(
         body: Bytes::from(input.to_string()),
         timeout: CALL_WITHIN,
     };
+
     let reply = client.send(call).await?;
     let text = String::from_utf8_lossy(&reply.body);
     anyhow::ensure!(reply.status == 200, "{function} answered {}: {text}", reply.status);
@@ -261,7 +262,7 @@ async fn count(gateways: &Gateways, function: &str, input: &str) -> anyhow::Resu
     count.as_u64().with_context(|| format!("{function} answered {count}"))
 }
 
-/// Waits until this many orders are dispatched, or until their number stands still. Returns the number.
+/// Waits until this many orders are dispatched, or until their number stops growing. Returns the number.
 async fn wait_for_dispatched(gateways: &Gateways, expected: u64) -> anyhow::Result<u64> {
     let mut last_count = 0;
     let mut last_progress = Instant::now();

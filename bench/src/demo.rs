@@ -1,8 +1,8 @@
 //! The demo: an application that runs under each protocol in turn.
 //!
-//! First it measures the latency of the *mix*, the usual requests of the application. Then clients send only
-//! requests that change something, while parts of the cluster are killed. An audit checks all changes, also
-//! those of the mix.
+//! First the demo measures the latency of the *mix*: the application's usual blend of requests, most of which
+//! only read. Then clients send only requests that change something, while parts of the cluster are killed.
+//! An audit checks all changes, including those of the mix.
 
 mod requests;
 
@@ -21,7 +21,8 @@ use crate::chaos::{Faults, Plan, carry_out};
 use crate::load::Calls;
 use crate::takeover::Watch;
 pub(crate) use requests::{
-    ChangingClient, SharedAnswers, appends_of, audit, deploy, fresh_seed, populate, send_of_mix,
+    ChangingClient, SharedAnswers, appends_of, audit, deploy, fresh_seed, populate,
+    send_mix_request,
 };
 use requests::{MeasuredMix, measure_mix};
 
@@ -35,7 +36,7 @@ pub enum Protocol {
     HalfmoonWrite,
     /// Everything is logged.
     Boki,
-    /// Nothing is logged. This shows what retries do without logging.
+    /// Nothing is logged. This protocol shows the damage that retries do without a log.
     Unlogged,
     /// The system chooses between `halfmoon-read` and `halfmoon-write`.
     Auto,
@@ -46,7 +47,8 @@ pub enum Protocol {
 pub struct Options {
     /// The application.
     pub app: &'static dyn Application,
-    /// The protocols. The mix is measured in slices of time, in which they take turns in this order.
+    /// The protocols. The mix is measured in slices of time. The protocols take turns in this order, one
+    /// slice each.
     pub protocols: Vec<Protocol>,
     /// The number of slices for each protocol.
     pub slices: u32,
@@ -57,9 +59,9 @@ pub struct Options {
     /// The number of clients that send changes while parts of the cluster are killed. Each sends its next
     /// request when it has the answer to the last one.
     pub clients: u32,
-    /// The least number of these changes, for each protocol.
+    /// The minimum number of changes that these clients send under each protocol.
     pub changes: u32,
-    /// These changes per second, for all clients together.
+    /// The number of changes per second that these clients send together.
     pub changes_per_s: f64,
     /// What happens to the cluster under each protocol.
     pub faults: Plan,
@@ -72,7 +74,8 @@ pub struct Outcome {
     pub protocol: Protocol,
     /// The requests of the mix, by slice.
     pub slices: Vec<Calls>,
-    /// The number of all requests.
+    /// The number of requests: the successful ones of the mix, and all changes that were sent during the
+    /// faults.
     pub requests: u64,
     /// The number of records that requests of the mix have appended.
     pub appends: u64,
@@ -84,12 +87,12 @@ pub struct Outcome {
     pub takeovers_ms: Vec<f64>,
     /// The findings of the audit.
     pub findings: Findings,
-    /// The answers to all changes, also to those of the mix.
+    /// The answers to all changes, including those of the mix.
     answers: SharedAnswers,
 }
 
 impl Protocol {
-    /// All protocols that the system does not choose by itself, the baselines last.
+    /// All protocols except `Auto`. The baselines, `boki` and `unlogged`, come last.
     pub const ALL: [Self; 4] =
         [Self::HalfmoonRead, Self::HalfmoonWrite, Self::Boki, Self::Unlogged];
 
@@ -106,8 +109,8 @@ impl Protocol {
     }
 
     /// Whether a change is one transaction. The baselines, `boki` and `unlogged`, have no transactions.
-    /// There, objects are changed one after the other, and no two requests change the same ones at the same
-    /// time.
+    /// Under them, objects are changed one after the other, and no two requests change the same ones at the
+    /// same time.
     #[must_use]
     pub const fn has_transactions(self) -> bool {
         matches!(self, Self::HalfmoonRead | Self::HalfmoonWrite | Self::Auto)
@@ -183,7 +186,7 @@ async fn measure_latencies(
     }
 }
 
-/// Says how much each transport has carried so far, if that is known.
+/// Prints how many bytes each transport has carried so far, if the cluster knows.
 fn say_lane_traffic(gateways: &Gateways, say: Say<'_>) {
     if let Some(traffic) = gateways.cluster().lane_traffic() {
         say(traffic.described());
@@ -224,7 +227,7 @@ impl Outcome {
     }
 }
 
-/// Kills parts of the cluster while clients change something. Then audits all changes.
+/// Injects the planned faults while clients send changes. Then audits all changes.
 async fn change_during_faults(
     gateways: &Arc<Gateways>,
     options: &Options,
@@ -247,8 +250,8 @@ async fn change_during_faults(
             clients: options.clients,
             seed,
             answers: answers.clone(),
-            least_changes: options.changes.div_ceil(options.clients),
-            goes_on: Arc::clone(&faults_go_on),
+            changes_min: options.changes.div_ceil(options.clients),
+            keeps_sending: Arc::clone(&faults_go_on),
             interval: Duration::from_secs_f64(f64::from(options.clients) / options.changes_per_s),
         };
         clients.spawn(client.run());
@@ -263,6 +266,7 @@ async fn change_during_faults(
     for function in options.app.functions().changes {
         changing_functions.push(format!("{}.{function}", protocol.name()));
     }
+
     let mut watch = Watch::new(Arc::clone(gateways));
     let faults =
         carry_out(options.faults, Arc::clone(gateways), changing_functions, progress, &mut watch)
@@ -282,6 +286,7 @@ async fn change_during_faults(
     Ok(())
 }
 
+/// Prints how long the takeovers took, and the findings of the audit.
 fn say_results(outcome: &Outcome, say: Say<'_>) {
     if !outcome.takeovers_ms.is_empty() {
         let times: Vec<String> =

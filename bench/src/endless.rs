@@ -1,5 +1,6 @@
-//! The benchmark `endless`: a mixed load that goes on for long, while parts of the cluster are killed. It
-//! shows whether disks, memory and latency stay level, and checks that each call takes effect exactly once.
+//! The benchmark `endless`: a mixed load that runs for a long time, while parts of the cluster are killed. It
+//! shows whether disk usage, memory and latency stay level, and checks that each call takes effect exactly
+//! once.
 
 mod figures;
 mod functions;
@@ -30,16 +31,16 @@ const NAMESPACE: &str = "endless";
 const CARTS_NAMESPACE: &str = "endless-carts";
 /// How long the cluster may take to come up.
 const UP_WITHIN: Duration = Duration::from_secs(60);
-/// How long the sum of all counters may stand still before the missing calls count as lost.
+/// How long the sum of all counters may stay the same before the missing calls count as lost.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
-/// The pause between two looks at this sum.
+/// How often the sum of all counters is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The most samples of a load. Each one covers at least a second.
 const SAMPLES_MAX: u32 = 240;
 /// The pause between two kills.
 const KILL_EVERY: Duration = Duration::from_secs(15);
 /// What is killed, in turn. The last engine and the last storage node are never killed, because only a
-/// process that runs for long shows whether its memory grows.
+/// long-running process shows whether its memory grows.
 const VICTIMS: [Victim; 5] = [
     Victim::Part(Part::Engine(0)),
     Victim::Worker,
@@ -53,15 +54,15 @@ enum Victim {
     Part(Part),
     /// A process that runs functions.
     Worker,
-    /// The active sequencer. It is only killed in the first half of the load, because its successor has to
-    /// run for long.
+    /// The active sequencer. It is only killed in the first half of the load, so that its successor runs long
+    /// enough to show whether its memory grows.
     Sequencer,
 }
 
 /// Options of the benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Clients that each send the next call when they have the answer to the last one.
+    /// The number of clients. Each sends its next call when it has the answer to the last one.
     pub clients: u32,
     /// How long the load lasts.
     pub lasting: Duration,
@@ -69,10 +70,10 @@ pub struct Options {
     pub kills: bool,
 }
 
-/// The figures of a part of the load.
+/// The figures of one interval of the load.
 #[derive(Clone, Debug, Serialize)]
 pub struct Sample {
-    /// The end of this part, in seconds since the load began.
+    /// The end of this interval, in seconds since the load began.
     pub seconds: f64,
     /// Successful calls per second.
     pub rate_per_s: f64,
@@ -80,7 +81,7 @@ pub struct Sample {
     pub p50_ms: f64,
     /// The time within which 99 of 100 calls ended.
     pub p99_ms: f64,
-    /// The disks and the memory of all nodes at the end of this part.
+    /// The disk and memory usage of all nodes at the end of this interval.
     pub nodes: Vec<Usage>,
 }
 
@@ -114,8 +115,8 @@ impl Outcome {
     }
 }
 
-/// Adds the functions of this benchmark to those of another application, which must have those of
-/// [`crate::contention`].
+/// Adds the functions of this benchmark to an application. The application must also have the functions of
+/// [`crate::contention`], because this benchmark uses its counters.
 #[must_use]
 pub fn add_to(app: App) -> App {
     functions::add_to(app)
@@ -137,12 +138,13 @@ pub async fn run(
         let settings = format!("namespace={namespace}&protocol={protocol}");
         gateways.deploy(&settings, binary.clone()).await?;
     }
-
     drop(binary);
+
     load::fill(&gateways, options.clients).await?;
 
     let clients = Clients::start(&gateways, options.clients);
     let killer = tokio::spawn(kill(Arc::clone(&gateways), options));
+
     let sample_every = (options.lasting / SAMPLES_MAX).max(Duration::from_secs(1));
     let begin = Instant::now();
     let mut last_sample = begin;
@@ -201,7 +203,7 @@ async fn kill(gateways: Arc<Gateways>, options: Options) -> u32 {
 async fn sum_of_counters(gateways: &Gateways) -> anyhow::Result<u64> {
     let mut sum = 0;
     for counter in load::counters() {
-        // The count must have all calls that were answered before.
+        // The read is linearizable, so that the count includes all calls that were answered before it.
         let headers = [("halfmoon-consistency", "linearizable")];
         let function = format!("{NAMESPACE}.tally");
         let count = gateways.invoke(&function, &json!(counter), &headers, UP_WITHIN).await?;
@@ -210,7 +212,7 @@ async fn sum_of_counters(gateways: &Gateways) -> anyhow::Result<u64> {
     Ok(sum)
 }
 
-/// Waits until the counters have reached this sum, or until their sum stands still. Returns their sum.
+/// Waits until the counters have reached this sum, or until their sum stops growing. Returns their sum.
 async fn wait_for_sum(gateways: &Gateways, expected: u64) -> anyhow::Result<u64> {
     let mut last_sum = 0;
     let mut last_progress = Instant::now();

@@ -1,5 +1,5 @@
-//! The benchmark `failover`: how long appends stand still when a node dies or hangs under load. Afterwards,
-//! each append must be in the log once.
+//! The benchmark `failover`: how long appends stall when a node dies or hangs under load. Afterwards, each
+//! append must be in the log exactly once.
 //!
 //! This file measures the deaths of sequencers and storage nodes. `engine.rs` measures those of engines, and
 //! `replace.rs` the replacement of a storage node that has lost its disk.
@@ -32,21 +32,21 @@ pub use replace::{Phase, ReplaceOptions, Replaced, TABLE, run as replace};
 pub use verify::{Findings, verify};
 
 /// How long the load runs before a node dies. That is enough for a standby to learn the log.
-const BEFORE: Duration = Duration::from_millis(1500);
+const LOAD_BEFORE: Duration = Duration::from_millis(1500);
 /// How long the load runs after the death of a sequencer, or after a storage node is back.
-const AFTER: Duration = Duration::from_millis(1500);
+const LOAD_AFTER: Duration = Duration::from_millis(1500);
 /// How long a storage node is down.
-const DOWN: Duration = Duration::from_millis(1500);
+const STORAGE_DOWN_FOR: Duration = Duration::from_millis(1500);
 /// How long a node that was killed may take to come back.
 const BACK_WITHIN: Duration = Duration::from_secs(20);
 /// The pause after a node is back, in which it catches up.
 const CATCH_UP: Duration = Duration::from_millis(1500);
 /// How long the last answers of a run may take.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(30);
-/// The bytes after the number in a payload. The first append of a client, which only tests the log, has other
-/// ones.
+/// The byte that fills a payload after the append's number. A client's first append only tests the log, and
+/// is filled with zeros instead.
 pub(crate) const FILLER: u8 = 7;
-/// The pause in ns before something is tried again that was not possible yet.
+/// The pause in ns before a refused append is retried, or a condition is checked again.
 const BUSY_PAUSE_NS: u64 = 1_000_000;
 
 /// The node that dies.
@@ -63,7 +63,7 @@ pub enum Victim {
 pub enum Death {
     /// SIGKILL. A sequencer is started again at once, and a storage node after a while.
     Kill,
-    /// SIGSTOP. The node goes on before the load ends, as if nothing had happened.
+    /// SIGSTOP. The node is resumed before the load ends.
     Stop,
 }
 
@@ -93,10 +93,11 @@ pub struct Run {
     /// Appends flow again when one is acknowledged that was due after the death. If a sequencer died, only
     /// its successor can have ordered that append.
     pub gap_ms: f64,
-    /// The longest time between two acknowledgements later on, when appends flow again. It shows gaps of the
-    /// machine itself, and those of the node's restart.
+    /// The longest time between two acknowledgements later on, when appends flow again. It shows the stalls
+    /// that the machine itself causes, and those that the node's restart causes.
     pub gap_after_ms: f64,
-    /// The longest time between two acknowledgements before the death. It shows gaps of the machine itself.
+    /// The longest time between two acknowledgements before the death. It shows the stalls that the machine
+    /// itself causes.
     pub gap_before_ms: f64,
     /// The longest latency of an append. All latencies count from the scheduled start.
     pub latency_max_ms: f64,
@@ -152,7 +153,7 @@ impl Append {
     }
 }
 
-/// The appends of a run, which several tasks change.
+/// The appends of a run, shared by the tasks that make them.
 type SharedAppends = Rc<RefCell<Vec<Append>>>;
 
 /// The time in which a node was dead.
@@ -163,8 +164,8 @@ struct Outage {
     back: Instant,
 }
 
-/// Lets a node die under load, and measures the appends. Adds them to `appends`, which has those of all runs.
-/// `number` is that of the run, from 0 on.
+/// Does one run: kills or stops a node under load, and measures the appends. Adds them to `appends`, which
+/// collects the appends of all runs. `number` is the number of the run, counted from 0.
 pub fn run(
     client: &mut LogClient,
     cluster: &Arc<dyn Cluster>,
@@ -178,26 +179,26 @@ pub fn run(
 
     let epochs_before = client.driver.metrics().epochs;
     let begin = client.begin + Duration::from_nanos(client.driver.executor().now_ns());
-    let death = plan_death(Arc::clone(cluster), options, number, begin + BEFORE)?;
+    let death = schedule_death(Arc::clone(cluster), options, number, begin + LOAD_BEFORE)?;
 
-    let of_run = SharedAppends::default();
-    let load = load(client, *options, appends.len() as u64, Rc::clone(&of_run));
+    let run_appends = SharedAppends::default();
+    let load = load(client, *options, appends.len() as u64, Rc::clone(&run_appends));
     client.run(options.lasting() + ANSWERS_WITHIN, load)??;
-    let of_run = of_run.take();
+    let run_appends = run_appends.take();
 
     let Outage { died, back } =
         death.join().map_err(|_| anyhow::anyhow!("the thread for kills has panicked"))??;
     let (died_ns, back_ns) = (nanos(died - client.begin), nanos(back - client.begin));
     let epochs = client.driver.metrics().epochs - epochs_before;
-    let mut measured = measure(&of_run, died_ns, epochs)?;
+    let mut measured = measure(&run_appends, died_ns, epochs)?;
     if options.victim == Victim::Storage {
         let lanes_lost_ns = client.lanes_lost_ns.iter().copied();
         let noticed_ns = lanes_lost_ns.filter(|at_ns| (died_ns..back_ns).contains(at_ns)).min();
         let moments = phases::Moments { died_ns, back_ns, noticed_ns };
-        measured.phases = Some(phases::measure(&of_run, moments));
+        measured.phases = Some(phases::measure(&run_appends, moments));
     }
 
-    appends.extend(of_run);
+    appends.extend(run_appends);
     Ok(measured)
 }
 
@@ -205,14 +206,14 @@ impl Options {
     /// How long the load of a run lasts.
     fn lasting(&self) -> Duration {
         match self.victim {
-            Victim::Sequencer => BEFORE + AFTER,
-            Victim::Storage => BEFORE + DOWN + AFTER,
+            Victim::Sequencer => LOAD_BEFORE + LOAD_AFTER,
+            Victim::Storage => LOAD_BEFORE + STORAGE_DOWN_FOR + LOAD_AFTER,
         }
     }
 }
 
-/// Starts a thread that lets a node die at the moment `at`.
-fn plan_death(
+/// Starts a thread that kills or stops a node at the moment `at`.
+fn schedule_death(
     cluster: Arc<dyn Cluster>,
     options: &Options,
     number: u32,
@@ -220,8 +221,8 @@ fn plan_death(
 ) -> anyhow::Result<thread::JoinHandle<anyhow::Result<Outage>>> {
     let (part, down) = match (options.victim, options.death) {
         (Victim::Sequencer, Death::Kill) => (Part::Sequencer, Duration::ZERO),
-        (Victim::Sequencer, Death::Stop) => (Part::Sequencer, AFTER / 2),
-        (Victim::Storage, _) => (Part::Storage(number as usize % 3), DOWN),
+        (Victim::Sequencer, Death::Stop) => (Part::Sequencer, LOAD_AFTER / 2),
+        (Victim::Storage, _) => (Part::Storage(number as usize % 3), STORAGE_DOWN_FOR),
     };
 
     let death = options.death;
@@ -249,11 +250,11 @@ fn plan_death(
 fn wait_for_standbys(client: &mut LogClient, standbys: u32) -> anyhow::Result<()> {
     let (log, executor) = (client.driver.log(), client.driver.executor());
     let all_stand_by = async move {
-        let standbys_there = |log: &Log| {
+        let count_standbys = |log: &Log| {
             let lanes = log.sequencers();
             lanes.iter().filter(|lane| lane.is_up && !lane.is_active).count()
         };
-        while standbys_there(&log) < standbys as usize {
+        while count_standbys(&log) < standbys as usize {
             executor.sleep(BUSY_PAUSE_NS).await;
         }
         executor.sleep(nanos(CATCH_UP)).await;
@@ -322,6 +323,7 @@ async fn append(log: &Log, executor: &Executor, payload: &[u8]) -> anyhow::Resul
     }
 }
 
+/// Computes the results of a run from its appends, and from the time at which the node died.
 fn measure(appends: &[Append], died_ns: u64, epochs: u64) -> anyhow::Result<Run> {
     let due_after_death = appends.iter().filter(|append| append.due_ns > died_ns);
     let resumed_ns = due_after_death.filter_map(Append::answered_ns).min();
@@ -346,14 +348,14 @@ fn measure(appends: &[Append], died_ns: u64, epochs: u64) -> anyhow::Result<Run>
     })
 }
 
-/// The times of all acknowledgements, in order.
+/// The times of all acknowledgements, sorted.
 fn answers_ns(appends: &[Append]) -> Vec<u64> {
     let mut answers: Vec<u64> = appends.iter().filter_map(Append::answered_ns).collect();
     answers.sort_unstable();
     answers
 }
 
-/// The latencies of the appends that were due in this time, the lowest first.
+/// The latencies of the appends that were due within `due_ns`, sorted.
 fn latencies_ns(appends: &[Append], due_ns: Range<u64>) -> Vec<u64> {
     let due = appends.iter().filter(|append| due_ns.contains(&append.due_ns));
     let mut latencies: Vec<u64> = due.filter_map(Append::latency_ns).collect();
@@ -361,13 +363,13 @@ fn latencies_ns(appends: &[Append], due_ns: Range<u64>) -> Vec<u64> {
     latencies
 }
 
-/// The longest time between two acknowledgements, the second of which came in this time.
+/// The longest gap between two consecutive acknowledgements. Only gaps that end within `end_ns` count.
 fn longest_gap_ns(answers_ns: &[u64], end_ns: Range<u64>) -> u64 {
     let pairs = answers_ns.windows(2).filter(|pair| end_ns.contains(&pair[1]));
     pairs.map(|pair| pair[1] - pair[0]).max().unwrap_or(0)
 }
 
-/// The value that this many of 100 values do not exceed, or 0 if there are none.
+/// A percentile of sorted values, or 0 if there are none.
 fn percentile(sorted: &[u64], percent: usize) -> u64 {
     sorted.get(sorted.len().saturating_sub(1) * percent / 100).copied().unwrap_or(0)
 }

@@ -18,8 +18,8 @@ const WRITERS: usize = 3;
 pub struct Floors {
     /// The time of a small message in one direction.
     pub d_us: f64,
-    /// The time of a flush. Three writers write 4 KiB each, and the time ends when the second of them is
-    /// ready.
+    /// The time of a flush. Three writers write 4 KiB each. The time ends when the second of them has
+    /// finished, as with a quorum.
     pub f_us: f64,
 }
 
@@ -31,7 +31,7 @@ impl Floors {
     }
 
     /// The mean of two measurements. The speed of a machine changes, so floors are measured before and after
-    /// what is compared with them.
+    /// the load that is compared with them.
     #[must_use]
     pub fn between(self, other: Self) -> Self {
         Self {
@@ -41,9 +41,9 @@ impl Floors {
     }
 }
 
-/// Measures the floors on an idle machine, with threads that wait and talk as nodes with these settings do.
-/// `directory` is on the disk that is measured. A measurement begins after each `interval`, or as soon as the
-/// one before has ended if that is zero.
+/// Measures the floors on an idle machine, with threads that poll and communicate like nodes with these
+/// settings. `directory` is on the disk that is measured. Measurements begin `interval` apart. If `interval`
+/// is zero, they run back to back.
 pub fn floors(
     directory: &Path,
     interval: Duration,

@@ -27,7 +27,8 @@ pub(crate) const WORK: [Work; 3] = [
         appends: 1,
         input: |seed| json!(seed),
     },
-    // Before the first step, the call waits for the record that begins it.
+    // There is one append more than there are steps: before the first step, the call waits for its Init
+    // record.
     Work { name: "10 recorded steps", function: "steps", appends: 11, input: |_| json!(10) },
 ];
 
@@ -112,7 +113,8 @@ impl Benchmark for Options {
     }
 }
 
-/// Lets clients call the function for one kind of work. The number of the round makes the inputs differ.
+/// Runs clients that call the function for one kind of work. `round` goes into the seeds, so each round has
+/// different inputs.
 pub(crate) async fn load(
     deployed: &Arc<Deployed>,
     work: Work,
@@ -136,7 +138,7 @@ impl Measured {
         self.loads.iter().filter(move |load| load.kind.work.name == work.name)
     }
 
-    /// Plots one of the medians by the number of clients.
+    /// Plots one figure against the number of clients. `point` selects the figure.
     fn plot(&self, title: &str, unit: &str, point: fn(&Medians, f64) -> Point) -> String {
         let mut lines = Vec::new();
         for work in WORK {

@@ -3,10 +3,10 @@
 //! - The demo: `demo`, with its applications in `apps` and `travel`. `chaos` kills parts of the cluster
 //!   meanwhile, `audit` checks the effects, and `report` prints the results.
 //! - The benchmarks have a module each, with the name of the command: `halfmoon bench log` is in `log`. But
-//!   `ops` is in `operations`, and `travel` is in `sweep`.
+//!   `halfmoon bench ops` is in `operations`, and `halfmoon bench travel` is in `sweep`.
 //! - Loads: `load` makes calls, `log_client` makes appends, and `work` has the functions that are called.
-//!   `rounds` repeats loads, `floors` measures what the machine allows, and `takeover` measures how soon an
-//!   engine is replaced.
+//!   `rounds` repeats loads, `floors` measures the least latency that the machine allows, and `takeover`
+//!   measures how soon other engines finish the work of a dead one.
 //! - Reports of benchmarks: `benchmark` has what all of them need, `page` and `plot` draw their figures, and
 //!   `compare` compares two reports.
 
@@ -43,7 +43,7 @@ pub mod transport;
 pub mod travel;
 mod work;
 
-/// The functions in the binary of the command itself: those of the demo and of the benchmarks.
+/// The functions that are built into the `halfmoon` command: those of the demo and of the benchmarks.
 #[must_use]
 pub fn app() -> halfmoon::App {
     let mut app = travel::app();

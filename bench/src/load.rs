@@ -24,7 +24,7 @@ const LATENCY_MAX_US: u64 = 120_000_000;
 pub struct Schedule {
     /// The number of calls that start in a second.
     pub rate_per_s: f64,
-    /// The number of all calls.
+    /// The total number of calls.
     pub count: u64,
 }
 
@@ -47,7 +47,7 @@ pub struct Calls {
 pub(crate) struct EndedCall {
     /// The scheduled start.
     pub(crate) due: Instant,
-    /// How long the call took from then on.
+    /// The time from the scheduled start to the end of the call.
     pub(crate) latency: Duration,
     pub(crate) result: anyhow::Result<()>,
 }
@@ -96,7 +96,7 @@ impl Calls {
         self.failure = self.failure.take().or_else(|| other.failure.clone());
     }
 
-    /// Notes one call.
+    /// Records the latency of a successful call, or counts a failed one.
     pub fn note(&mut self, latency: Duration, result: anyhow::Result<()>) {
         match result {
             Ok(()) => {
@@ -132,19 +132,19 @@ impl Default for Calls {
     }
 }
 
-/// The histogram for all latencies: in µs, with three digits.
+/// An empty histogram for latencies: in µs, with three significant digits.
 #[must_use]
 pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_MAX_US, 3).expect("constant, valid bounds")
 }
 
-/// The latency in ms that this share of calls does not exceed.
+/// A quantile of the latencies, in ms.
 #[must_use]
 pub fn quantile_ms(latency_us: &Histogram<u64>, quantile: f64) -> f64 {
     Duration::from_micros(latency_us.value_at_quantile(quantile)).as_secs_f64() * 1e3
 }
 
-/// Runs an open loop. `call` gets the number of each call, from 0 on.
+/// Runs an open loop. `call` gets the number of each call, counted from 0.
 pub async fn open_loop<F, R>(schedule: Schedule, call: F) -> Calls
 where
     F: Fn(u64) -> R,
@@ -180,6 +180,7 @@ where
             drop(slot);
             EndedCall { due, latency: due.elapsed(), result }
         });
+
         while let Some(Ok(ended)) = running.try_join_next() {
             note(ended);
         }
@@ -195,8 +196,8 @@ where
     begin.elapsed()
 }
 
-/// Runs a closed loop for the time `lasting`. `call` gets the number of the client and that of its call, both
-/// from 0 on.
+/// Runs a closed loop for the time `lasting`. `call` gets the number of the client and the number of the
+/// call, both counted from 0.
 pub async fn closed_loop<F, R>(clients: u32, lasting: Duration, call: F) -> Calls
 where
     F: Fn(u32, u64) -> R + Clone + Send + 'static,

@@ -1,8 +1,8 @@
 //! The results of the benchmark `log`: how long one durable append takes, and how many appends the log
 //! accepts in a second.
 //!
-//! Beside each latency stands its *floor*, the least that an append can take with this network and this disk.
-//! See [`crate::floors`].
+//! The latency of single appends is shown next to its *floor*: the least time that an append can take with
+//! this network and this disk. See [`crate::floors`].
 
 use serde::Serialize;
 
@@ -43,7 +43,7 @@ pub struct Single {
 /// The results of the benchmark `log`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Measured {
-    /// Appends on a slow schedule, so that everything is asleep before each of them.
+    /// Appends on a slow schedule, so that all threads of the cluster are asleep before each append.
     pub idle: Single,
     /// Appends without pauses. Each is made as soon as the one before is acknowledged.
     pub back_to_back: Single,
@@ -95,11 +95,11 @@ impl Figures for Measured {
 
     #[expect(clippy::cast_precision_loss, reason = "latencies and depths, for drawing")]
     fn plots(&self) -> String {
-        let bar = |name: &str, value: f64, is_own| Bar {
+        let bar = |name: &str, value: f64, is_highlighted| Bar {
             name: name.to_owned(),
             value,
             range: [value; 2],
-            is_own,
+            is_highlighted,
         };
         let mut bars = Vec::new();
         for (name, single) in self.singles() {
@@ -107,7 +107,7 @@ impl Figures for Measured {
             bars.push(bar("its floor", single.floors.append_us(), false));
         }
         let title = "One append at a time: median latency in µs";
-        let singles = Bars { title, bars, reaches: 0.0 }.svg();
+        let singles = Bars { title, bars, extends_to: 0.0 }.svg();
 
         let mut lines = Vec::new();
         for loads in self.points.chunk_by(|one, next| one.size_bytes == next.size_bytes) {

@@ -14,22 +14,23 @@ use halfmoon_wire::{NodeId, Role, SeqNum, Tag};
 
 use crate::load::{Calls, histogram};
 
-/// The time from one idle append to the next. It is long enough for everything to fall asleep.
+/// The time from one idle append to the next. It is long enough for all threads of the cluster to go to
+/// sleep.
 pub const IDLE_EVERY: Duration = Duration::from_millis(4);
 /// The tag of all records that benchmarks append.
 pub(crate) const TAG: Tag = Tag(0xbe4c);
-/// The most losses of lanes that are noted.
+/// The maximum number of entries in `LogClient::lanes_lost_ns`.
 const LANES_LOST_MAX: usize = 100_000;
 /// How long the log may take to come up.
 const UP_WITHIN: Duration = Duration::from_secs(30);
-/// How long the client sleeps at most before it looks at its tasks again.
+/// How long the client sleeps if none of its tasks has a timer.
 const SLEEP_MAX: Duration = Duration::from_millis(100);
 
 /// A client of a cluster's log. The thread that calls it also does its I/O.
 pub struct LogClient {
     reactor: SharedReactor,
     pub(crate) driver: Driver<Tcp, MetaDirectory>,
-    /// The client counts its time from here.
+    /// The origin of the client's clock. All its times in ns count from this moment.
     pub(crate) begin: Instant,
     /// The times in ns at which lanes went down.
     pub(crate) lanes_lost_ns: Vec<u64>,
@@ -81,6 +82,7 @@ impl LogClient {
         };
 
         self.driver.executor().spawn(task).map_err(|_| anyhow::anyhow!("too many tasks"))?;
+
         let deadline = Instant::now() + within;
         loop {
             let lost_before = self.driver.metrics().lanes_lost;
@@ -115,8 +117,8 @@ impl LogClient {
             let mut due_ns = first_ns;
             while due_ns < end_ns {
                 executor.sleep_until(due_ns).await;
-                // If the sleep ends late, that is the fault of the timer, and not of the log. So the time
-                // begins now, and not when the append was due.
+                // If the sleep ends late, the timer is to blame, not the log. So the latency counts from now,
+                // and not from when the append was due.
                 let start_ns = due_ns.max(nanos(begin.elapsed()));
                 append(&log, &payload).await?;
                 latency_us.saturating_record((nanos(begin.elapsed()) - start_ns) / 1000);

@@ -54,15 +54,15 @@ pub struct Latency {
 }
 
 /// The measurements so far of one operation under one protocol.
-struct Measuring {
+struct Measurements {
     protocol: Protocol,
     operation: Operation,
     latency_ns: Histogram<u64>,
     /// The number of records that all calls with operations have appended.
     appends: u64,
-    /// The number of records that all calls without operations have appended. There are as many of these
-    /// calls as of the others.
-    appends_without: u64,
+    /// The number of records that all calls without operations have appended. These calls are the baseline:
+    /// there is one for each call with operations.
+    baseline_appends: u64,
 }
 
 impl Benchmark for Options {
@@ -79,29 +79,29 @@ impl Benchmark for Options {
         let mut all = Vec::new();
         for operation in OPERATIONS {
             for protocol in Protocol::ALL {
-                all.push(Measuring::new(protocol, operation));
+                all.push(Measurements::new(protocol, operation));
             }
         }
 
         for round in 0..self.rounds {
-            for measuring in &mut all {
-                measuring.round(&deployed, deployed.seed ^ u64::from(round) << 32).await?;
+            for measurements in &mut all {
+                measurements.round(&deployed, deployed.seed ^ u64::from(round) << 32).await?;
             }
             if (round + 1).is_multiple_of(10) {
                 say(format!("round {} of {}", round + 1, self.rounds));
             }
         }
 
-        let operations = all.iter().map(|measuring| measuring.result(self.rounds)).collect();
+        let operations = all.iter().map(|measurements| measurements.result(self.rounds)).collect();
         Ok(Measured { operations })
     }
 }
 
-impl Measuring {
+impl Measurements {
     fn new(protocol: Protocol, operation: Operation) -> Self {
         let latency_ns =
             Histogram::new_with_bounds(1, LATENCY_MAX_NS, 3).expect("constant, valid bounds");
-        Self { protocol, operation, latency_ns, appends: 0, appends_without: 0 }
+        Self { protocol, operation, latency_ns, appends: 0, baseline_appends: 0 }
     }
 
     /// Makes one call without operations, and one with them.
@@ -109,7 +109,7 @@ impl Measuring {
         let operation = self.operation;
         let without = json!(Timed { seed, operation, times: 0 });
         let reply = deployed.call(self.protocol, "timed", &without).await?;
-        self.appends_without += appends(&reply);
+        self.baseline_appends += appends(&reply);
 
         let with = json!(Timed { seed, operation, times: OPERATIONS_PER_CALL });
         let reply = deployed.call(self.protocol, "timed", &with).await?;
@@ -126,7 +126,7 @@ impl Measuring {
     #[expect(clippy::cast_precision_loss, reason = "counts and times far below 2^53")]
     fn result(&self, rounds: u32) -> Latency {
         let quantile_us = |share| self.latency_ns.value_at_quantile(share) as f64 / 1e3;
-        let appends = self.appends.saturating_sub(self.appends_without) as f64;
+        let appends = self.appends.saturating_sub(self.baseline_appends) as f64;
         Latency {
             protocol: self.protocol,
             operation: self.operation.name(),
@@ -165,12 +165,15 @@ impl Figures for Measured {
             name: latency.protocol.name().to_owned(),
             value: latency.p50_us,
             range: [latency.p50_us; 2],
-            is_own: matches!(latency.protocol, Protocol::HalfmoonRead | Protocol::HalfmoonWrite),
+            is_highlighted: matches!(
+                latency.protocol,
+                Protocol::HalfmoonRead | Protocol::HalfmoonWrite
+            ),
         };
         let plot = |operation: Operation| {
             let title = format!("{}: median latency in µs", operation.name());
             let bars = self.of(operation).map(bar).collect();
-            Bars { title: &title, bars, reaches: slowest }.svg()
+            Bars { title: &title, bars, extends_to: slowest }.svg()
         };
         OPERATIONS.map(plot).concat()
     }

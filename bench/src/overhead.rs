@@ -1,6 +1,6 @@
 //! The benchmark `overhead`: what each protocol costs, from functions that mostly write to functions that
-//! mostly read. The *store* is the place of the values: the cluster's own one, or a slow one outside, which
-//! is imitated.
+//! mostly read. The *store* is where the values are kept: the cluster's own state store, or a slow external
+//! store. A pause in each operation simulates the external store.
 
 mod published;
 
@@ -121,7 +121,7 @@ impl Options {
 }
 
 impl Measured {
-    /// All stores that were measured, in µs.
+    /// The added latency of each store that was measured, in µs.
     fn stores(&self) -> Vec<u64> {
         let mut stores: Vec<u64> = self.loads.iter().map(|load| load.kind.store_us).collect();
         stores.dedup();
@@ -140,8 +140,8 @@ impl Measured {
         points
     }
 
-    /// The highest latency with a slow store, measured here or published. All plots with slow stores reach
-    /// it, so that they can be compared.
+    /// The highest latency with a slow store, measured here or published. The y axis of every plot with a
+    /// slow store goes up to this latency, so that the plots can be compared.
     fn highest_with_slow_store(&self) -> f64 {
         let with_slow_store = self.loads.iter().filter(|load| load.kind.store_us > 0);
         let measured = with_slow_store.map(|load| load.medians.p50_range_ms[1]);
@@ -165,7 +165,7 @@ impl Measured {
         let mut lines = vec![format!(
             "{}. With {} % reads, the better of Halfmoon's two protocols takes {} times as long as \
              unlogged, and {} % less than boki.",
-            described(store_us),
+            describe_store(store_us),
             shares.join(", "),
             times_unlogged.join(", "),
             less_than_boki.join(", ")
@@ -178,7 +178,7 @@ impl Measured {
 }
 
 /// Describes a store by how much longer its operations take.
-fn described(store_us: u64) -> String {
+fn describe_store(store_us: u64) -> String {
     if store_us == 0 {
         return "The cluster's own store".to_owned();
     }
@@ -186,7 +186,7 @@ fn described(store_us: u64) -> String {
     format!("A store that takes {ms} ms longer")
 }
 
-/// The x at which the first line gets below the second one. Both have points at the same values of x.
+/// The x at which the first line falls below the second one. Both have points at the same values of x.
 fn crossing(first: &[Point], second: &[Point]) -> Option<f64> {
     let count = first.len().min(second.len());
     for index in 1..count {
@@ -200,10 +200,10 @@ fn crossing(first: &[Point], second: &[Point]) -> Option<f64> {
     None
 }
 
-/// Plots latencies by the share of reads. The y axis reaches at least `highest_ms`.
+/// Plots latencies by the share of reads. The y axis goes up to at least `highest_ms`.
 fn plot(title: &str, lines: Vec<Line>, width: Width, highest_ms: f64) -> String {
     let x = Axis::linear("reads, in % of all operations");
-    let y = Axis { reaches: highest_ms, ..Axis::linear("median latency of a call, ms") };
+    let y = Axis { extends_to: highest_ms, ..Axis::linear("median latency of a call, ms") };
     Plot { title, x, y, lines, width }.svg()
 }
 
@@ -228,7 +228,7 @@ impl Figures for Measured {
                 0 => (Width::Full, 0.0),
                 _ => (Width::Half, self.highest_with_slow_store()),
             };
-            plots += &plot(&described(store_us), lines.into(), width, highest_ms);
+            plots += &plot(&describe_store(store_us), lines.into(), width, highest_ms);
         }
 
         if self.stores().iter().any(|store_us| *store_us > 0) {

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::benchmark::Results;
 
-/// The style of all pages.
+/// The CSS of all pages.
 pub(crate) const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:60rem;margin:2rem auto;\
 padding:0 1rem;color:#1c2733}table{border-collapse:collapse;width:100%;font-variant-numeric:tabular-nums}\
 th,td{padding:.3rem .6rem;border-bottom:1px solid #d8dee6;text-align:right}\
@@ -19,11 +19,12 @@ svg{width:100%;height:auto}text{font:12px system-ui,sans-serif;fill:#3d4a58}smal
 /// Figures in rows and columns. The first columns are *keys*: they say what was measured.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
-    /// The names of the columns. `range` is the spread of the column before it.
+    /// The names of the columns. A column named `range` has the lowest and the highest value of the figure
+    /// before it.
     pub columns: Vec<String>,
-    /// The number of keys.
+    /// The number of columns that are keys.
     pub keys: usize,
-    /// A text for each column.
+    /// The rows. Each has a text for each column.
     pub rows: Vec<Vec<String>>,
 }
 
@@ -75,7 +76,7 @@ impl Table {
         text
     }
 
-    /// The table in the format CSV.
+    /// The table as CSV.
     #[must_use]
     pub fn csv(&self) -> String {
         let quoted = |cell: &String| match cell.contains([',', '"', '\n']) {
@@ -166,13 +167,13 @@ impl Provenance {
     }
 }
 
-/// Makes a text harmless in HTML.
+/// Escapes a text for HTML.
 pub(crate) fn escape(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     text.replace('"', "&quot;").replace('\'', "&#39;")
 }
 
-/// A number with at most three decimal places, and fewer if it is larger: `0.214`, `4.52`, `35700`.
+/// Formats a number with at most three decimal places. Larger numbers get fewer: `0.214`, `4.52`, `35700`.
 pub(crate) fn digits(value: f64) -> String {
     let places = match value.abs() {
         size if size >= 100.0 || size == 0.0 => 0,

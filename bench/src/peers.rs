@@ -1,5 +1,6 @@
-//! The benchmark `peers`: durable appends and calls of functions, beside those of the other systems that this
-//! machine has. All systems get the same loads in turn.
+//! The benchmark `peers`: compares Halfmoon's durable appends and calls of functions with those of other
+//! systems that are installed on this machine. A *peer* is such a system. All systems get the same loads in
+//! turn.
 
 mod connection;
 mod restate;
@@ -34,11 +35,11 @@ use server::Server;
 pub const NAME: Name = Name { command: "peers", title: "Beside other systems" };
 /// The name of this system in the figures.
 const HALFMOON: &str = "Halfmoon";
-/// A load that other systems do not get.
+/// An extra load of many small records. Only Halfmoon gets it.
 const SMALL_RECORDS: Kind =
     Kind { work: Request::Append { bytes: 256 }, clients: 128, system: HALFMOON };
 
-/// How long the first round lasts, which does not count.
+/// How long each load lasts in the warm-up round, whose results are discarded.
 const WARM_UP: Duration = Duration::from_millis(500);
 /// How long the cluster may take to come up.
 const UP_WITHIN: Duration = Duration::from_secs(60);
@@ -80,7 +81,7 @@ pub enum Peer {
     Restate,
 }
 
-/// What a system is for.
+/// The kind of a system, which decides what is compared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Subject {
     /// The system keeps records. Appends are compared.
@@ -94,7 +95,7 @@ pub enum Subject {
 pub struct Measured {
     /// All loads.
     pub loads: Vec<Load>,
-    /// The least that an append can take here, in ms. See [`crate::floors`].
+    /// The least time that an append can take on this machine, in ms. See [`crate::floors`].
     pub floor_ms: Option<f64>,
     /// Systems that were not measured, and why.
     pub missing: Vec<String>,
@@ -129,7 +130,7 @@ enum Request {
 /// A round of all loads.
 #[derive(Clone, Copy)]
 struct Round {
-    /// Round 0 does not count.
+    /// The number of the round. Round 0 is the warm-up.
     number: u32,
     /// How long each load lasts.
     lasting: Duration,
@@ -138,7 +139,7 @@ struct Round {
 impl Peer {
     const ALL: [Self; 5] = [Self::Redis, Self::Postgres, Self::Etcd, Self::Nats, Self::Restate];
 
-    /// The name of the system, for people.
+    /// The name of the system in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -151,7 +152,7 @@ impl Peer {
     }
 
     /// The command that installs the system.
-    const fn installed_by(self) -> &'static str {
+    const fn install_command(self) -> &'static str {
         match self {
             Self::Redis => "apt install redis-server",
             Self::Postgres => "apt install postgresql",
@@ -178,7 +179,7 @@ impl Options {
         self.peer.is_empty() || self.peer.iter().any(|peer| peer.subject() == subject)
     }
 
-    /// All loads with these requests: for each number of clients, first that of Halfmoon and then those of
+    /// Lists the loads: one for each request, each number of clients and each system. Halfmoon comes before
     /// the other systems.
     fn loads(&self, requests: &[Request], servers: &Servers) -> Vec<Kind> {
         let mut loads = Vec::new();
@@ -209,8 +210,8 @@ impl Serialize for Request {
     }
 }
 
-/// Measures durable appends. `settings` are those of the cluster's nodes. The data of the other systems goes
-/// into `directory`. `say` gets a line of progress now and then.
+/// Measures durable appends. `settings` are the settings of the cluster's nodes. The data of the other
+/// systems goes into `directory`. `say` gets a line of progress now and then.
 pub fn appends(
     options: &Options,
     settings: &NodeSettings,
@@ -235,7 +236,7 @@ pub fn appends(
     Ok(measured)
 }
 
-/// Measures calls of functions, as [`appends`] does.
+/// Measures calls of functions. The other arguments mean the same as for [`appends`].
 pub fn calls(
     options: &Options,
     settings: &NodeSettings,
@@ -271,12 +272,12 @@ fn runtime() -> anyhow::Result<Runtime> {
 /// The other systems.
 struct Servers {
     running: Vec<Server>,
-    /// Why the others do not run.
+    /// For each system that could not be started, the reason.
     missing: Vec<String>,
 }
 
 impl Servers {
-    /// Starts all wanted systems of this subject that this machine has.
+    /// Starts the systems of this subject that the options select, if they are installed.
     fn start(
         options: &Options,
         subject: Subject,
@@ -296,7 +297,7 @@ impl Servers {
             match runtime.block_on(Server::start(peer, &directory.join(name))) {
                 Ok(server) => running.push(server),
                 Err(why) => {
-                    let command = peer.installed_by();
+                    let command = peer.install_command();
                     let line = format!("{name} is not measured: {why:#}. To install it: {command}");
                     say(line.clone());
                     missing.push(line);
@@ -307,7 +308,7 @@ impl Servers {
     }
 }
 
-/// Measures all loads in turn, in several rounds. `load_halfmoon` makes the loads of this system.
+/// Measures all loads in turn, in several rounds. `load_halfmoon` runs a load on Halfmoon.
 fn measure(
     options: &Options,
     loads: Vec<Kind>,
@@ -347,7 +348,7 @@ fn measure(
     Ok(Measured { loads, floor_ms: None, missing, latencies })
 }
 
-/// Makes a load on another system. Each client has a connection of its own.
+/// Runs a load on another system. Each client has a connection of its own.
 async fn load_other(server: &Server, load: Kind, lasting: Duration) -> anyhow::Result<Calls> {
     let mut connections = Vec::new();
     for _ in 0..load.clients {
@@ -386,8 +387,9 @@ impl Measured {
         self
     }
 
-    /// The least time in ms that a request can take here, if there is one at a time. A call takes at least as
-    /// long as an empty call and its appends. An empty call has no floor.
+    /// The floor of a load with one client: the least time in ms that a request can take on this machine. The
+    /// floor of a call is the latency of an empty call plus the floors of its appends. An empty call has no
+    /// floor.
     fn floor_of(&self, load: Kind) -> Option<f64> {
         let append_ms = self.floor_ms?;
         if load.clients != 1 {
@@ -413,8 +415,7 @@ impl Measured {
         None
     }
 
-    /// The loads that are compared with each other: those of all systems, for each request and number of
-    /// clients.
+    /// Groups the loads that are compared with each other. The loads in a group differ only in the system.
     fn compared(&self) -> impl Iterator<Item = &[Load]> {
         self.loads.chunk_by(|one, next| {
             one.kind.clients == next.kind.clients && one.kind.work.name() == next.kind.work.name()
@@ -430,24 +431,29 @@ impl Measured {
                 1 => (medians.p50_ms, medians.p50_range_ms),
                 _ => (medians.rate_per_s, medians.rate_range_per_s),
             };
-            let is_own = kind.system == HALFMOON;
-            bars.push(Bar { name: kind.system.to_owned(), value, range, is_own });
+            let is_highlighted = kind.system == HALFMOON;
+            bars.push(Bar { name: kind.system.to_owned(), value, range, is_highlighted });
         }
         if let Some(floor_ms) = self.floor_of(loads[0].kind) {
             let range = [floor_ms; 2];
-            bars.push(Bar { name: "floor".to_owned(), value: floor_ms, range, is_own: false });
+            bars.push(Bar {
+                name: "floor".to_owned(),
+                value: floor_ms,
+                range,
+                is_highlighted: false,
+            });
         }
 
         let title = match clients {
             1 => format!("{}, one at a time, in ms", work.name()),
             _ => format!("{}, {clients} at once, per second", work.name()),
         };
-        Bars { title: &title, bars, reaches: 0.0 }.svg()
+        Bars { title: &title, bars, extends_to: 0.0 }.svg()
     }
 }
 
 /// Compares Halfmoon with the best other system: by latency if there is one client, and by rate otherwise.
-fn beside_best(loads: &[Load]) -> Option<String> {
+fn compare_with_best(loads: &[Load]) -> Option<String> {
     let (own, others) = loads.split_first()?;
     let (work, clients) = (own.kind.work.name(), own.kind.clients);
     let own = &own.medians;
@@ -501,7 +507,7 @@ impl Figures for Measured {
     }
 
     fn summary(&self) -> Vec<String> {
-        let mut lines: Vec<String> = self.compared().filter_map(beside_best).collect();
+        let mut lines: Vec<String> = self.compared().filter_map(compare_with_best).collect();
         if let Some(floor_ms) = self.floor_ms {
             lines.push(format!(
                 "Halfmoon keeps three copies of each record, and the others one. The floor is the least that \

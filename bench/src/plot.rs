@@ -1,7 +1,7 @@
 //! Plots as SVG: lines between two axes, and horizontal bars.
 //!
-//! They are readable without colours: lines also differ in brightness and dashes, and each one has its name
-//! beside it.
+//! The plots are readable without colours: lines also differ in brightness and dashes, and each line is
+//! labelled. All lengths are in pixels.
 
 use hdrhistogram::Histogram;
 
@@ -26,23 +26,24 @@ const LINE_STYLES: [LineStyle; 8] = [
     LineStyle { colour: "#4d7c0f", dashes: "6 3 1 3" },
 ];
 
-/// The colour of a bar that stands out, and that of all others.
-const OWN_BAR: &str = "#6b9bf2";
-const OTHER_BAR: &str = "#cdd6e1";
+/// The colour of a highlighted bar.
+const HIGHLIGHTED_BAR_COLOUR: &str = "#6b9bf2";
+/// The colour of all other bars.
+const BAR_COLOUR: &str = "#cdd6e1";
 
 /// The height of a plot with lines.
 const HEIGHT: f64 = 320.0;
-/// The space left of the y axis, for its marks and its name.
-const LEFT: f64 = 66.0;
-/// The space below the x axis, for its marks and its name.
-const BELOW: f64 = 50.0;
+/// The space left of the y axis, for its ticks and its name.
+const MARGIN_LEFT: f64 = 66.0;
+/// The space below the x axis, for its ticks and its name.
+const MARGIN_BOTTOM: f64 = 50.0;
 /// The space above the lines.
-const ABOVE: f64 = 14.0;
+const MARGIN_TOP: f64 = 14.0;
 /// The height of a label.
 const LABEL_HEIGHT: f64 = 15.0;
 /// The width that a letter takes.
 const LETTER_WIDTH: f64 = 7.0;
-/// The most points of a line that are drawn as large dots. More dots would hide the line.
+/// A line with more points than this gets small dots, because large ones would hide it.
 const LARGE_DOTS_MAX: usize = 48;
 /// The height of a bar with the space below it.
 const BAR_HEIGHT: f64 = 24.0;
@@ -52,7 +53,7 @@ const BAR_VALUE_WIDTH: f64 = 64.0;
 /// The most steps, or powers of ten, that are marked on an axis.
 const ROUND_NUMBERS_MAX: u32 = 32;
 
-/// A share of all calls that a distribution shows.
+/// A quantile that the plot of a distribution shows.
 struct Quantile {
     share: f64,
     name: &'static str,
@@ -93,24 +94,24 @@ pub(crate) struct Plot<'a> {
 pub(crate) struct Axis<'a> {
     /// What the axis shows, with its unit.
     pub(crate) name: &'a str,
-    /// Whether equal steps are equal factors.
+    /// Whether the scale is logarithmic, and not linear.
     pub(crate) is_logarithmic: bool,
-    /// The marks of an x axis. If there are none, round numbers are marked.
-    pub(crate) marks: &'a [Mark],
-    /// The axis reaches at least this value, so that plots can be compared.
-    pub(crate) reaches: f64,
+    /// The ticks of an x axis. If this is empty, the plot chooses them.
+    pub(crate) ticks: &'a [Tick],
+    /// The axis extends at least to this value, so that plots can be compared.
+    pub(crate) extends_to: f64,
 }
 
-/// A value that is marked on an axis, with its text.
+/// A value that is marked on an axis, with its label.
 #[derive(Clone, Debug)]
-pub(crate) struct Mark {
+pub(crate) struct Tick {
     value: f64,
     text: String,
 }
 
 pub(crate) struct Line {
     name: String,
-    /// In the order of x.
+    /// The points, sorted by x.
     points: Vec<Point>,
 }
 
@@ -122,12 +123,12 @@ pub(crate) struct Point {
     pub(crate) range: [f64; 2],
 }
 
-/// A part of the x axis that has a name.
-pub(crate) struct Stretch {
+/// A named range of the x axis.
+pub(crate) struct Band {
     pub(crate) from: f64,
     pub(crate) to: f64,
     pub(crate) name: String,
-    /// Whether the stretch is shaded. Otherwise a line marks its beginning.
+    /// Whether the band is shaded. Otherwise a line marks its beginning.
     pub(crate) is_shaded: bool,
 }
 
@@ -136,8 +137,8 @@ pub(crate) struct Bars<'a> {
     /// What the bars show, with the unit.
     pub(crate) title: &'a str,
     pub(crate) bars: Vec<Bar>,
-    /// The bars have room for at least this value, so that plots can be compared.
-    pub(crate) reaches: f64,
+    /// The scale extends at least to this value, so that plots can be compared.
+    pub(crate) extends_to: f64,
 }
 
 pub(crate) struct Bar {
@@ -145,17 +146,17 @@ pub(crate) struct Bar {
     pub(crate) value: f64,
     /// The lowest and the highest value that was measured.
     pub(crate) range: [f64; 2],
-    /// Whether the bar stands out.
-    pub(crate) is_own: bool,
+    /// Whether the bar has a stronger colour and a bold name.
+    pub(crate) is_highlighted: bool,
 }
 
 impl<'a> Axis<'a> {
     pub(crate) const fn linear(name: &'a str) -> Self {
-        Self { name, is_logarithmic: false, marks: &[], reaches: 0.0 }
+        Self { name, is_logarithmic: false, ticks: &[], extends_to: 0.0 }
     }
 
     pub(crate) const fn logarithmic(name: &'a str) -> Self {
-        Self { name, is_logarithmic: true, marks: &[], reaches: 0.0 }
+        Self { name, is_logarithmic: true, ticks: &[], extends_to: 0.0 }
     }
 }
 
@@ -174,7 +175,7 @@ impl Point {
     }
 }
 
-/// The first and the last value of an axis, and the values between them.
+/// The range of an axis. It maps values to positions on the axis.
 struct Scale {
     is_logarithmic: bool,
     first: f64,
@@ -183,7 +184,7 @@ struct Scale {
 
 impl Scale {
     /// Where a value lies on the axis: 0 is the beginning, and 1 is the end.
-    fn share(&self, value: f64) -> f64 {
+    fn fraction(&self, value: f64) -> f64 {
         let scaled = |value: f64| match self.is_logarithmic {
             true => value.max(f64::MIN_POSITIVE).ln(),
             false => value,
@@ -197,7 +198,7 @@ impl Scale {
         if self.is_logarithmic { self.round_factors() } else { self.round_steps() }
     }
 
-    /// About five numbers with equal distances, such as 0, 20, 40 and so on.
+    /// About five evenly spaced numbers, such as 0, 20, 40 and so on.
     fn round_steps(&self) -> Vec<f64> {
         let step = round_up((self.last - self.first) / 5.0);
         let first = (self.first / step).ceil();
@@ -217,7 +218,7 @@ impl Scale {
     fn round_factors(&self) -> Vec<f64> {
         let is_long = self.last / self.first > 1e4;
         let factors = if is_long { &[1.0][..] } else { &[1.0, 2.0, 5.0] };
-        // The factors make up for rounding errors.
+        // The range is widened a little, to allow for rounding errors.
         let (first, last) = (self.first * 0.999, self.last * 1.001);
 
         let first_power = self.first.log10().floor();
@@ -240,40 +241,40 @@ struct Area {
 }
 
 impl Area {
-    /// The horizontal place of a value of the x axis.
-    fn place_x(&self, value: f64) -> f64 {
-        LEFT + self.x.share(value) * (self.right - LEFT)
+    /// The horizontal position of an x value.
+    fn pixel_x(&self, value: f64) -> f64 {
+        MARGIN_LEFT + self.x.fraction(value) * (self.right - MARGIN_LEFT)
     }
 
-    /// The vertical place of a value of the y axis, from above.
-    fn place_y(&self, value: f64) -> f64 {
-        HEIGHT - BELOW - self.y.share(value) * (HEIGHT - ABOVE - BELOW)
+    /// The vertical position of a y value, from the top.
+    fn pixel_y(&self, value: f64) -> f64 {
+        HEIGHT - MARGIN_BOTTOM - self.y.fraction(value) * (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM)
     }
 }
 
 impl Plot<'_> {
-    /// The plot below its title.
+    /// Renders the plot, with its title above it.
     pub(crate) fn svg(&self) -> String {
         self.svg_with(&[])
     }
 
-    /// The plot with some stretches of the x axis behind the lines.
-    pub(crate) fn svg_with(&self, stretches: &[Stretch]) -> String {
+    /// Renders the plot, with bands behind the lines.
+    pub(crate) fn svg_with(&self, bands: &[Band]) -> String {
         let longest_name = self.lines.iter().map(|line| line.name.chars().count()).max();
         let names_width = text_width(longest_name.unwrap_or(0)) + 22.0;
         let area =
             Area { x: self.x_scale(), y: self.y_scale(), right: self.width.pixels() - names_width };
 
-        let mut svg = y_marks_svg(&area);
-        svg += &x_marks_svg(&self.x_marks(&area.x), &area);
-        svg += &stretches_svg(stretches, &area);
+        let mut svg = y_ticks_svg(&area);
+        svg += &x_ticks_svg(&self.x_ticks(&area.x), &area);
+        svg += &bands_svg(bands, &area);
         svg += &self.axis_names_svg(&area);
 
         let line_ends = self.lines.iter().map(|line| {
             let last = line.points.last().map_or(0.0, |point| point.y);
-            area.place_y(last) + 4.0
+            area.pixel_y(last) + 4.0
         });
-        let labels = label_places(&line_ends.collect::<Vec<_>>());
+        let labels = label_positions(&line_ends.collect::<Vec<_>>());
         for (index, line) in self.lines.iter().enumerate() {
             let style = &LINE_STYLES[index % LINE_STYLES.len()];
             svg += &line_svg(line, style, &area, labels[index]);
@@ -287,13 +288,13 @@ impl Plot<'_> {
 
     fn x_scale(&self) -> Scale {
         let first = self.points().map(|point| point.x).fold(f64::INFINITY, f64::min);
-        let last = self.points().map(|point| point.x).fold(self.x.reaches, f64::max);
+        let last = self.points().map(|point| point.x).fold(self.x.extends_to, f64::max);
         let first = if first.is_finite() { first } else { last };
         Scale { is_logarithmic: self.x.is_logarithmic, first, last }
     }
 
     fn y_scale(&self) -> Scale {
-        let highest = self.points().map(|point| point.range[1]).fold(self.y.reaches, f64::max);
+        let highest = self.points().map(|point| point.range[1]).fold(self.y.extends_to, f64::max);
         if !self.y.is_logarithmic {
             let step = round_up(highest / 5.0);
             let last = step * (highest / step).ceil().max(1.0);
@@ -308,21 +309,22 @@ impl Plot<'_> {
         Scale { is_logarithmic: true, first: round_down(lowest), last }
     }
 
-    /// The marks of the x axis: those that the plot names, or the values of all points if they are few, or
-    /// round numbers.
-    fn x_marks(&self, scale: &Scale) -> Vec<Mark> {
-        if !self.x.marks.is_empty() {
-            return self.x.marks.to_vec();
+    /// The ticks of the x axis. If the axis specifies none, they are the x values of the points. If there are
+    /// too many of those, they are round numbers.
+    fn x_ticks(&self, scale: &Scale) -> Vec<Tick> {
+        if !self.x.ticks.is_empty() {
+            return self.x.ticks.to_vec();
         }
         let mut values: Vec<f64> = self.points().map(|point| point.x).collect();
         values.sort_unstable_by(f64::total_cmp);
         values.dedup();
         let values = if values.len() <= 11 { values } else { scale.round_numbers() };
-        values.into_iter().map(|value| Mark { value, text: short(value) }).collect()
+        values.into_iter().map(|value| Tick { value, text: format_number(value) }).collect()
     }
 
     fn axis_names_svg(&self, area: &Area) -> String {
-        let (centre, bottom, middle) = (LEFT.midpoint(area.right), HEIGHT - 10.0, HEIGHT / 2.0);
+        let (centre, bottom, middle) =
+            (MARGIN_LEFT.midpoint(area.right), HEIGHT - 10.0, HEIGHT / 2.0);
         let (x, y) = (escape(self.x.name), escape(self.y.name));
         format!(
             "<text x='{centre}' y='{bottom}' text-anchor='middle'>{x}</text>\
@@ -331,28 +333,28 @@ impl Plot<'_> {
     }
 }
 
-/// The marks of the y axis, each with a thin line through the area.
-fn y_marks_svg(area: &Area) -> String {
+/// Renders the ticks of the y axis, each with a grid line.
+fn y_ticks_svg(area: &Area) -> String {
     let mut svg = String::new();
     let right = area.right;
     for value in area.y.round_numbers() {
-        let (y, text) = (area.place_y(value), short(value));
-        let (text_right, baseline) = (LEFT - 8.0, y + 4.0);
+        let (y, text) = (area.pixel_y(value), format_number(value));
+        let (text_right, baseline) = (MARGIN_LEFT - 8.0, y + 4.0);
         svg += &format!(
-            "<line x1='{LEFT}' x2='{right}' y1='{y:.1}' y2='{y:.1}' stroke='#d8dee6'/>\
+            "<line x1='{MARGIN_LEFT}' x2='{right}' y1='{y:.1}' y2='{y:.1}' stroke='#d8dee6'/>\
              <text x='{text_right}' y='{baseline:.1}' text-anchor='end'>{text}</text>"
         );
     }
     svg
 }
 
-/// The marks of the x axis. One that would cover the mark before it is left out.
-fn x_marks_svg(marks: &[Mark], area: &Area) -> String {
+/// Renders the ticks of the x axis. A tick is left out if its label would overlap the one before.
+fn x_ticks_svg(ticks: &[Tick], area: &Area) -> String {
     let mut svg = String::new();
-    let baseline = HEIGHT - BELOW + 18.0;
+    let baseline = HEIGHT - MARGIN_BOTTOM + 18.0;
     let mut free_from = 0.0;
-    for Mark { value, text } in marks {
-        let x = area.place_x(*value);
+    for Tick { value, text } in ticks {
+        let x = area.pixel_x(*value);
         let half_width = text_width(text.chars().count()) / 2.0;
         if x - half_width >= free_from {
             let text = escape(text);
@@ -363,25 +365,25 @@ fn x_marks_svg(marks: &[Mark], area: &Area) -> String {
     svg
 }
 
-/// Stretches of the x axis with their names. The names of shaded ones are in a row below the others.
-fn stretches_svg(stretches: &[Stretch], area: &Area) -> String {
+/// Renders bands with their names. The names of shaded bands are in a second row.
+fn bands_svg(bands: &[Band], area: &Area) -> String {
     // Shades are drawn first, so that they cover nothing.
     let (mut shades, mut others) = (String::new(), String::new());
     // Where the next name may begin in each row.
     let mut free_from = [0.0; 2];
 
-    for Stretch { from, to, name, is_shaded } in stretches {
-        let (from, to) = (area.place_x(*from), area.place_x(*to));
-        let height = HEIGHT - BELOW - ABOVE;
+    for Band { from, to, name, is_shaded } in bands {
+        let (from, to) = (area.pixel_x(*from), area.pixel_x(*to));
+        let height = HEIGHT - MARGIN_BOTTOM - MARGIN_TOP;
         if *is_shaded {
-            // A short stretch must be visible, too.
+            // A narrow band must be visible, too.
             let width = f64::max(to - from, 3.0);
             shades += &format!(
-                "<rect x='{from:.1}' y='{ABOVE}' width='{width:.1}' height='{height}' fill='#fde68a'/>"
+                "<rect x='{from:.1}' y='{MARGIN_TOP}' width='{width:.1}' height='{height}' fill='#fde68a'/>"
             );
         } else {
             others += &format!(
-                "<rect x='{from:.1}' y='{ABOVE}' width='1.0' height='{height}' fill='#9ca3af'/>"
+                "<rect x='{from:.1}' y='{MARGIN_TOP}' width='1.0' height='{height}' fill='#9ca3af'/>"
             );
         }
 
@@ -389,7 +391,7 @@ fn stretches_svg(stretches: &[Stretch], area: &Area) -> String {
         let row = usize::from(*is_shaded);
         if from >= free_from[row] {
             let x = from + 4.0;
-            let baseline = ABOVE + if *is_shaded { 2.0 * LABEL_HEIGHT } else { LABEL_HEIGHT };
+            let baseline = MARGIN_TOP + if *is_shaded { 2.0 * LABEL_HEIGHT } else { LABEL_HEIGHT };
             others += &format!("<text x='{x:.1}' y='{baseline}'>{}</text>", escape(name));
             free_from[row] = x + text_width(name.chars().count());
         }
@@ -397,41 +399,41 @@ fn stretches_svg(stretches: &[Stretch], area: &Area) -> String {
     shades + &others
 }
 
-/// Places the names of lines, from above. Each is as near as possible to the wanted place, which is the end
-/// of its line, but no name covers another.
-fn label_places(wanted: &[f64]) -> Vec<f64> {
-    let mut from_above: Vec<usize> = (0..wanted.len()).collect();
-    from_above.sort_by(|one, other| wanted[*one].total_cmp(&wanted[*other]));
+/// Chooses the vertical position of each line's name. `wanted` has the positions at which the lines end. Each
+/// name is as close as possible to the end of its line, but no two names overlap.
+fn label_positions(wanted: &[f64]) -> Vec<f64> {
+    let mut top_to_bottom: Vec<usize> = (0..wanted.len()).collect();
+    top_to_bottom.sort_by(|one, other| wanted[*one].total_cmp(&wanted[*other]));
 
     // Each name pushes the next one down.
     let mut places = wanted.to_vec();
     let mut highest = 0.0;
-    for index in &from_above {
+    for index in &top_to_bottom {
         places[*index] = f64::max(places[*index], highest);
         highest = places[*index] + LABEL_HEIGHT;
     }
 
     // Names that were pushed out of the plot move up again, and push the others up.
-    let mut lowest = HEIGHT - BELOW + 4.0;
-    for index in from_above.iter().rev() {
+    let mut lowest = HEIGHT - MARGIN_BOTTOM + 4.0;
+    for index in top_to_bottom.iter().rev() {
         places[*index] = f64::min(places[*index], lowest);
         lowest = places[*index] - LABEL_HEIGHT;
     }
     places
 }
 
-/// A line with its points, the range of each, and its name at the height of `label`.
+/// Renders a line, its points with their ranges, and its name. `label` is the vertical position of the name.
 fn line_svg(line: &Line, style: &LineStyle, area: &Area, label: f64) -> String {
     let LineStyle { colour, dashes } = style;
     let mut svg = String::new();
     let mut path = Vec::new();
     let radius = if line.points.len() > LARGE_DOTS_MAX { 0.8 } else { 2.5 };
     for Point { x, y, range } in &line.points {
-        let (x, y) = (area.place_x(*x), area.place_y(*y));
+        let (x, y) = (area.pixel_x(*x), area.pixel_y(*y));
         path.push(format!("{x:.1},{y:.1}"));
         svg += &format!("<circle cx='{x:.1}' cy='{y:.1}' r='{radius}' fill='{colour}'/>");
 
-        let [low, high] = range.map(|value| area.place_y(value));
+        let [low, high] = range.map(|value| area.pixel_y(value));
         if low - high > 1.0 {
             svg += &format!(
                 "<line x1='{x:.1}' x2='{x:.1}' y1='{low:.1}' y2='{high:.1}' stroke='{colour}' \
@@ -447,9 +449,9 @@ fn line_svg(line: &Line, style: &LineStyle, area: &Area, label: f64) -> String {
          style='fill:{colour};font-weight:600'>{name}</text>"
     );
 
-    // If the line ends somewhere else, a thin line joins its end to its name.
+    // If the line does not end next to its name, a thin line joins its end to its name.
     if let Some(last) = line.points.last() {
-        let (x, y) = (area.place_x(last.x), area.place_y(last.y));
+        let (x, y) = (area.pixel_x(last.x), area.pixel_y(last.y));
         let (name_x, name_y) = (area.right + 11.0, label - 4.0);
         if area.right - x > 4.0 || (name_y - y).abs() > 4.0 {
             svg += &format!(
@@ -462,23 +464,25 @@ fn line_svg(line: &Line, style: &LineStyle, area: &Area, label: f64) -> String {
 }
 
 impl Bars<'_> {
-    /// The bars below their title.
+    /// Renders the bars, with their title above them.
     pub(crate) fn svg(&self) -> String {
         let longest_name = self.bars.iter().map(|bar| bar.name.chars().count()).max();
         let left = text_width(longest_name.unwrap_or(0)) + 12.0;
         let length_max = Width::Half.pixels() - BAR_VALUE_WIDTH - left;
-        let highest = self.bars.iter().map(|bar| bar.range[1]).fold(self.reaches, f64::max);
+        let highest = self.bars.iter().map(|bar| bar.range[1]).fold(self.extends_to, f64::max);
         let length = |value: f64| if highest > 0.0 { value / highest * length_max } else { 0.0 };
 
         let mut svg = String::new();
         let mut top = 4.0;
-        for Bar { name, value, range, is_own } in &self.bars {
-            let (colour, weight) = if *is_own { (OWN_BAR, 600) } else { (OTHER_BAR, 400) };
+        for Bar { name, value, range, is_highlighted } in &self.bars {
+            let (colour, weight) =
+                if *is_highlighted { (HIGHLIGHTED_BAR_COLOUR, 600) } else { (BAR_COLOUR, 400) };
             let [low, high] = range.map(|value| left + length(value));
             let (middle, baseline) = (top + 9.0, top + 13.0);
             let (name, name_right) = (escape(name), left - 8.0);
             let bar_length = length(*value);
-            let (value, value_left) = (short(*value), f64::max(high, left + bar_length) + 6.0);
+            let (value, value_left) =
+                (format_number(*value), f64::max(high, left + bar_length) + 6.0);
             svg += &format!(
                 "<text x='{name_right:.1}' y='{baseline}' text-anchor='end' \
                  font-weight='{weight}'>{name}</text>\
@@ -492,17 +496,17 @@ impl Bars<'_> {
     }
 }
 
-/// The latencies of several loads, from the fastest to the slowest calls.
+/// Plots the latency distributions of several loads. Each load comes with its name.
 #[expect(clippy::cast_precision_loss, reason = "latencies in µs, far below 2^53")]
 pub(crate) fn distribution<'a>(
     title: &str,
     loads: impl IntoIterator<Item = (String, &'a Histogram<u64>)>,
 ) -> String {
-    // The quantiles have equal distances on the x axis.
+    // The quantiles are evenly spaced on the x axis.
     let places = [0.0, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0];
-    let mut marks = Vec::new();
+    let mut ticks = Vec::new();
     for (place, quantile) in places.into_iter().zip(&QUANTILES) {
-        marks.push(Mark { value: place, text: quantile.name.to_owned() });
+        ticks.push(Tick { value: place, text: quantile.name.to_owned() });
     }
 
     let mut lines = Vec::new();
@@ -515,7 +519,7 @@ pub(crate) fn distribution<'a>(
 
     Plot {
         title,
-        x: Axis { marks: &marks, ..Axis::linear("share of calls that were at least as fast") },
+        x: Axis { ticks: &ticks, ..Axis::linear("share of calls that were at least as fast") },
         y: Axis::logarithmic("ms"),
         lines,
         width: Width::Full,
@@ -531,7 +535,7 @@ impl Width {
         }
     }
 
-    /// The class in the style of the page.
+    /// The CSS class for this width.
     const fn class(self) -> &'static str {
         match self {
             Self::Full => "full",
@@ -540,7 +544,7 @@ impl Width {
     }
 }
 
-/// A drawing of this height, below its title.
+/// Wraps SVG elements in an HTML figure with a title.
 fn figure(title: &str, width: Width, height: f64, svg: &str) -> String {
     let (title, class, width) = (escape(title), width.class(), width.pixels());
     format!(
@@ -561,7 +565,7 @@ fn round_up(value: f64) -> f64 {
     }
     let power_of_ten = 10f64.powf(value.log10().floor());
     for factor in [1.0, 2.0, 5.0] {
-        // The last factor makes up for rounding errors.
+        // The value is lowered a little, to allow for rounding errors.
         if power_of_ten * factor >= value * 0.999_999 {
             return power_of_ten * factor;
         }
@@ -573,7 +577,7 @@ fn round_up(value: f64) -> f64 {
 fn round_down(value: f64) -> f64 {
     let power_of_ten = 10f64.powf(value.log10().floor());
     for factor in [5.0, 2.0] {
-        // The last factor makes up for rounding errors.
+        // The value is raised a little, to allow for rounding errors.
         if power_of_ten * factor <= value * 1.000_001 {
             return power_of_ten * factor;
         }
@@ -581,8 +585,8 @@ fn round_down(value: f64) -> f64 {
     power_of_ten
 }
 
-/// A number with the digits that a reader needs: `0.214`, `4.52`, `35,700`.
-fn short(value: f64) -> String {
+/// Formats a number with thousands separators, and without trailing zeros: `0.214`, `4.52`, `35,700`.
+fn format_number(value: f64) -> String {
     let text = digits(value);
     let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
     let fraction = fraction.trim_end_matches('0');
@@ -601,7 +605,8 @@ fn short(value: f64) -> String {
 pub(crate) mod tests {
     use super::*;
 
-    /// Checks that each element ends, and that each attribute has its quotes: browsers would guess otherwise.
+    /// Checks that each element is closed, and that each attribute is quoted. Browsers would hide such
+    /// mistakes.
     pub(crate) fn assert_well_formed(svg: &str) {
         let mut open = Vec::new();
         for tag in svg.split('<').skip(1).map(|rest| rest.split_once('>').unwrap().0) {
@@ -641,14 +646,15 @@ pub(crate) mod tests {
 
     #[test]
     fn bars_are_well_formed_and_as_long_as_their_values() {
-        let bar = |value| Bar { name: "<".into(), value, range: [value, value], is_own: true };
+        let bar =
+            |value| Bar { name: "<".into(), value, range: [value, value], is_highlighted: true };
         for bars in [vec![], vec![bar(0.0)], vec![bar(2.0), bar(1.0)]] {
-            let svg = Bars { title: "calls/s", bars, reaches: 0.0 }.svg();
+            let svg = Bars { title: "calls/s", bars, extends_to: 0.0 }.svg();
             assert_well_formed(&svg);
             assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");
         }
 
-        let svg = Bars { title: "", bars: vec![bar(2.0), bar(1.0)], reaches: 4.0 }.svg();
+        let svg = Bars { title: "", bars: vec![bar(2.0), bar(1.0)], extends_to: 4.0 }.svg();
         let width = |text: &str| text.split_once('\'').unwrap().0.parse::<f64>().unwrap();
         let widths: Vec<f64> = svg.split(" width='").skip(1).map(width).collect();
         assert!((widths[0] - 2.0 * widths[1]).abs() < 0.2, "{widths:?}");
@@ -657,21 +663,21 @@ pub(crate) mod tests {
     #[test]
     fn labels_of_equal_lines_do_not_cover_each_other_and_stay_in_the_plot() {
         for end in [0.0, 150.0, HEIGHT] {
-            let labels = label_places(&[end, end]);
+            let labels = label_positions(&[end, end]);
             assert!((labels[0] - labels[1]).abs() >= LABEL_HEIGHT, "{labels:?}");
             assert!(labels.iter().all(|label| (0.0..HEIGHT - 30.0).contains(label)), "{labels:?}");
         }
     }
 
     #[test]
-    fn the_marks_of_an_axis_are_round_numbers() {
-        let marks = |is_logarithmic, first, last| -> Vec<String> {
+    fn the_ticks_of_an_axis_are_round_numbers() {
+        let ticks = |is_logarithmic, first, last| -> Vec<String> {
             let scale = Scale { is_logarithmic, first, last };
-            scale.round_numbers().into_iter().map(short).collect()
+            scale.round_numbers().into_iter().map(format_number).collect()
         };
-        assert_eq!(marks(false, 0.0, 2500.0), ["0", "500", "1,000", "1,500", "2,000", "2,500"]);
-        assert_eq!(marks(true, 0.2, 10.0), ["0.2", "0.5", "1", "2", "5", "10"]);
-        assert_eq!(marks(true, 1.0, 1e6).len(), 7, "only powers of ten");
+        assert_eq!(ticks(false, 0.0, 2500.0), ["0", "500", "1,000", "1,500", "2,000", "2,500"]);
+        assert_eq!(ticks(true, 0.2, 10.0), ["0.2", "0.5", "1", "2", "5", "10"]);
+        assert_eq!(ticks(true, 1.0, 1e6).len(), 7, "only powers of ten");
 
         assert!((round_down(0.07) - 0.05).abs() < 1e-9);
         assert!((round_up(0.07) - 0.1).abs() < 1e-9);

@@ -1,4 +1,4 @@
-//! The benchmark `recovery`: how long a call takes if its function crashes on the way.
+//! The benchmark `recovery`: how long a call takes if its function crashes partway through.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub struct Options {
     pub rounds: u32,
 }
 
-/// After which share of all operations the crash comes, in %.
+/// The points at which a call crashes, in % of its operations.
 const CRASHES_PERCENT: [u32; 5] = [0, 25, 50, 75, 100];
 
 /// The results: one for each protocol and each moment of the crash.
@@ -44,12 +44,12 @@ pub type Measured = rounds::Measured<Kind>;
 
 type Load = rounds::Load<Kind>;
 
-/// How some calls differ from the others.
+/// The kind of a call: its protocol, and when it crashes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Kind {
     /// The protocol.
     pub protocol: Protocol,
-    /// The number of operations after which the first attempt crashes. `None`: it does not.
+    /// The number of operations after which the first attempt crashes. `None`: there is no crash.
     pub crashes_after: Option<u32>,
 }
 
@@ -67,7 +67,7 @@ impl Benchmark for Options {
         let deployed = Deployed::new(gateways, &Protocol::ALL, Values::USUAL, say).await?;
         let mut crashes = vec![None];
         crashes.extend(CRASHES_PERCENT.map(|percent| Some(self.operations * percent / 100)));
-        // With few operations, some shares are the same number.
+        // With few operations, several percentages round to the same number.
         crashes.dedup();
 
         let mut loads = Vec::new();
@@ -123,13 +123,13 @@ impl Kind {
 }
 
 impl Measured {
-    /// The median latency of some calls.
+    /// The median latency of the calls of one kind.
     fn p50_ms(&self, protocol: Protocol, crashes_after: Option<u32>) -> Option<f64> {
         let kind = Kind { protocol, crashes_after };
         Some(self.loads.iter().find(|load| load.kind == kind)?.medians.p50_ms)
     }
 
-    /// How much longer a call takes if it crashes after so many operations, in ms.
+    /// How much longer a call takes if it crashes after this many operations, in ms.
     fn cost_ms(&self, protocol: Protocol, crashes_after: u32) -> Option<f64> {
         Some(self.p50_ms(protocol, Some(crashes_after))? - self.p50_ms(protocol, None)?)
     }
@@ -155,7 +155,7 @@ impl Figures for Measured {
     fn plots(&self) -> String {
         let line = |protocol: Protocol| {
             let points = self.crashes().into_iter().filter_map(|crashes_after| {
-                // On a busy machine, a call with a crash may be the faster one.
+                // On a busy machine, a call with a crash may be faster than one without.
                 let cost_ms = self.cost_ms(protocol, crashes_after)?.max(0.0);
                 Some(Point::new(f64::from(crashes_after), cost_ms))
             });

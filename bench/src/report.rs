@@ -12,7 +12,7 @@ use crate::demo::Outcome;
 use crate::page::{Provenance, STYLE};
 use crate::plot::distribution;
 
-/// The damage under all protocols that log, and beside it that without logging.
+/// The total damage under all protocols that log. For comparison, also the damage under `unlogged`.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
 pub struct Verdict {
     /// Lost effects.
@@ -57,14 +57,14 @@ impl Verdict {
         self.lost == 0 && self.doubled == 0 && self.contradicted == 0
     }
 
-    /// Whether many kills did no damage under `unlogged`. Then they were no test for the other protocols
-    /// either.
+    /// Whether many kills did no damage under `unlogged`. In that case, the kills did not test the other
+    /// protocols either.
     #[must_use]
     pub fn proves_nothing(&self) -> bool {
         self.unlogged_damage == Some(0) && self.unlogged_kills >= KILLS_THAT_DAMAGE
     }
 
-    /// Whether the run shows what it is meant to show.
+    /// Whether the protocols that log have no damage, and the kills were a real test of them.
     #[must_use]
     pub fn passes(&self) -> bool {
         self.is_sound() && !self.proves_nothing()
@@ -119,7 +119,7 @@ fn kills_by_role(outcome: &Outcome) -> Value {
     })
 }
 
-/// The faults that are no kills, with one line for each protocol that had any.
+/// Describes the faults other than kills, with one line for each protocol that had any.
 #[must_use]
 pub fn other_faults(outcomes: &[Outcome]) -> Vec<String> {
     let in_words = |Nodes { engines, storage, sequencers }: Nodes| {

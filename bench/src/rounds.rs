@@ -1,7 +1,7 @@
 //! Loads that are measured in several rounds.
 //!
 //! The speed of a machine changes from minute to minute. So each round measures all loads that are to be
-//! compared, one after the other, and the median of all rounds counts.
+//! compared, one after the other, and the result is the median of all rounds.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -86,7 +86,7 @@ pub(crate) struct Rounds<Kind> {
     calls: Vec<Calls>,
 }
 
-/// The latencies of a load in one round. Logs of latencies call this an interval.
+/// The latencies of a load in one round. The log format of `HdrHistogram` calls this an interval.
 #[derive(Clone, Debug)]
 pub struct Interval {
     /// The name of the load.
@@ -135,7 +135,7 @@ impl<Kind> Rounds<Kind> {
         }
     }
 
-    /// For each round, the latency in ms that this share of calls does not exceed.
+    /// A quantile of the latencies in each round, in ms.
     pub(crate) fn quantiles_ms(&self, share: f64) -> impl Iterator<Item = f64> + Clone {
         self.calls.iter().map(move |calls| quantile_ms(&calls.latency_us, share))
     }
@@ -211,7 +211,7 @@ pub(crate) fn first_failure<'a>(all: impl IntoIterator<Item = &'a Medians>) -> O
     Some(format!("the first failure: {failure}"))
 }
 
-/// The latencies of all rounds of each load, by its name.
+/// Merges the latencies of all rounds of each load. The key is the name of the load.
 pub(crate) fn merged(all: &[Interval]) -> BTreeMap<&str, Histogram<u64>> {
     let mut merged: BTreeMap<&str, Histogram<u64>> = BTreeMap::new();
     for interval in all {
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_medians_of_the_rounds_and_ranges_are_the_least_and_the_greatest() {
+    fn figures_are_medians_of_the_rounds_and_ranges_span_all_rounds() {
         let mut rounds = Rounds::new((), "load".to_owned());
         rounds.add(calls(9, 10));
         rounds.add(calls(1, 30));

@@ -10,7 +10,7 @@ use crate::benchmark::{Figures, Name};
 use crate::page::{Table, digits};
 use crate::plot::{Axis, Line, Plot, Point, Width};
 pub use costs::{Cluster, Costs, measure};
-use model::Remedy;
+use model::LimitInWords;
 pub use model::{Capacity, Limit, Size, capacity};
 
 /// The names of the benchmark.
@@ -76,7 +76,7 @@ impl Simulated {
 impl Figures for Simulated {
     fn table(&self) -> Table {
         let row = |(size, capacity): &(Size, Capacity)| {
-            let Remedy { limit, help } = capacity.limit.described();
+            let LimitInWords { limit, remedy } = capacity.limit.described();
             vec![
                 size.engines.to_string(),
                 size.logs.to_string(),
@@ -84,7 +84,7 @@ impl Figures for Simulated {
                 digits(capacity.p50_us),
                 digits(capacity.p99_us),
                 limit.to_owned(),
-                help.to_owned(),
+                remedy.to_owned(),
             ]
         };
         let figures = ["appends/s", "p50 µs", "p99 µs", "first limit", "what would help"];
@@ -129,10 +129,10 @@ impl Figures for Simulated {
                 .max_by(|(_, one), (_, other)| one.highest_per_s.total_cmp(&other.highest_per_s));
             let Some((size, capacity)) = best else { continue };
             let logs = if size.logs == 1 { "one log" } else { &format!("{} logs", size.logs) };
-            let Remedy { limit, help } = capacity.limit.described();
+            let LimitInWords { limit, remedy } = capacity.limit.described();
             lines.push(format!(
                 "With {logs}, {} engines make the most appends: {} a second. The first limit there: {limit}. \
-                 What would help: {help}.",
+                 What would help: {remedy}.",
                 size.engines,
                 digits(capacity.highest_per_s)
             ));

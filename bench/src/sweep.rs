@@ -7,14 +7,14 @@ use halfmoon_cluster::Gateways;
 use serde::Serialize;
 
 use crate::benchmark::{Benchmark, Figures, Name, own_binary};
-use crate::demo::{Protocol, appends_of, deploy, fresh_seed, populate, send_of_mix};
+use crate::demo::{Protocol, appends_of, deploy, fresh_seed, populate, send_mix_request};
 use crate::load::{Calls, Schedule, closed_loop, open_loop};
 use crate::page::{Table, digits};
 use crate::plot::{Axis, Line, Plot, Point, Width};
 use crate::rounds::{self, COLUMNS, Interval, Medians, Repeats, Rounds, first_failure, median};
 use crate::travel::Travel;
 
-/// The number of clients that find the highest rate.
+/// The number of clients with which the highest rate is measured.
 const CLIENTS: u32 = 64;
 /// A load is *steady* if p99 is at most this many times as long as p50.
 const STEADY_FACTOR: f64 = 10.0;
@@ -92,8 +92,8 @@ impl Benchmark for Options {
 }
 
 impl Options {
-    /// Measures the highest rate under each protocol, in requests per second. It is that of many clients
-    /// which never pause.
+    /// Measures the highest rate under each protocol, in requests per second. This is the rate that
+    /// [`CLIENTS`] clients reach in a closed loop.
     async fn highest_rates(&self, gateways: &Arc<Gateways>) -> Vec<(Protocol, f64)> {
         let mut rates = Protocol::ALL.map(|protocol| (protocol, Vec::new()));
         // Round 0 warms everything up.
@@ -110,8 +110,8 @@ impl Options {
     }
 }
 
-/// Returns a function that sends a request of the application's usual mix. It gets the number of the client
-/// and that of its request.
+/// Returns a function that sends a request of the application's usual mix. Its arguments are the number of
+/// the client and the number of the request.
 fn requests(
     gateways: &Arc<Gateways>,
     protocol: Protocol,
@@ -121,7 +121,7 @@ fn requests(
         let gateways = Arc::clone(&gateways);
         let number = u64::from(client) << 32 | number;
         Box::pin(async move {
-            let sent = send_of_mix(&gateways, &Travel, protocol, seed, number).await;
+            let sent = send_mix_request(&gateways, &Travel, protocol, seed, number).await;
             appends_of(sent.reply).map(drop)
         })
     }
@@ -135,7 +135,7 @@ impl Measured {
         self.loads.iter().filter(move |load| load.kind.protocol == protocol)
     }
 
-    /// The load in % up to which all loads are steady. `None`: even the lowest one is not.
+    /// The load in % up to which all loads are steady. `None`: even the lowest load is not steady.
     fn steady_percent(&self, protocol: Protocol) -> Option<u32> {
         let is_steady = |load: &&Load| load.medians.p99_ms <= STEADY_FACTOR * load.medians.p50_ms;
         self.of(protocol).take_while(is_steady).last().map(|load| load.kind.load_percent)

@@ -28,19 +28,19 @@ use flips::Flips;
 
 /// The protocols that are compared. Under the last one, the system chooses.
 const PROTOCOLS: [Protocol; 3] = [Protocol::HalfmoonRead, Protocol::HalfmoonWrite, Protocol::Auto];
-/// The largest value that is kept in the log. Of larger ones, the log only has the ids.
+/// The size of the largest value that is kept in the log. For a larger value, the log has only an id.
 const LOGGED_MAX_BYTES: u32 = 2048;
-/// The usual size of a value if the system is to save time. Such values are not in the log. Then each
-/// protocol is the faster one for some shares of reads.
+/// The default size of a value with `--prefer time`. Such values are kept outside the log. At this size, the
+/// share of reads decides which protocol is faster.
 const VALUE_BYTES_FOR_TIME: u32 = 4096;
-/// The usual size of a value if the system is to save bytes in the log.
+/// The default size of a value with `--prefer space`.
 const VALUE_BYTES_FOR_SPACE: u32 = 256;
-/// The system has made its choice if it leaves a table alone for this long. Before a switch, it waits for at
-/// most about 12 s, namely if the other protocol is only 5 % better.
+/// The system has made its choice if it leaves a table alone for this long. The system waits about 12 s at
+/// most before a switch. It waits that long if the other protocol is only 5 % better.
 const SETTLED_AFTER: Duration = Duration::from_secs(13);
 /// How long the system may take to make its choice.
 const SETTLED_WITHIN: Duration = Duration::from_secs(90);
-/// How often the engine is asked about a table until then.
+/// How often the table is polled until the system has made its choice.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Options of the benchmark.
@@ -185,7 +185,7 @@ impl Load<'_> {
         open_loop(schedule, |_| self.call(protocol, reads_percent)).await
     }
 
-    /// Makes calls until the system leaves its table as it is.
+    /// Makes calls until the system has stopped switching the table, for at most [`SETTLED_WITHIN`].
     async fn settle(&self, reads_percent: u32) -> anyhow::Result<()> {
         let begin = Instant::now();
         let mut last_change = begin;

@@ -1,7 +1,7 @@
-//! Measures how long it takes until everything that ran on a dead engine has ended on another one.
+//! Measures how long it takes until another engine has finished all roots of a dead engine.
 //!
-//! An engine that is gone is *evicted*: it is taken out of the log. Another engine, its *heir*, then goes on
-//! with the unfinished roots, and reports when all of them have ended.
+//! An engine that is gone is *evicted*: a record in the log excludes it. Another engine, its *heir*, then
+//! goes on with the unfinished roots, and reports when all of them have ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use serde::Deserialize;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// The pause between two looks at the engines. The measurement is accurate to within that.
+/// How often the engines are polled. This interval limits the accuracy of the measurement.
 const LOOK_EVERY: Duration = Duration::from_millis(3);
 /// How long an engine may take to answer.
 const STATUS_WITHIN: Duration = Duration::from_secs(1);
@@ -43,11 +43,11 @@ pub(crate) struct Takeover {
     incarnation: u64,
     /// The number of roots that were unfinished when the engine was evicted.
     pub(crate) roots: u64,
-    /// The time from then to the end of the last of these roots, in µs. `None`: not all have ended.
+    /// The time from the eviction to the end of the last of these roots, in µs. `None`: not all have ended.
     pub(crate) took_us: Option<u64>,
 }
 
-/// The part of an engine's status that is read.
+/// The fields of an engine's status that this module needs.
 #[derive(Debug, Deserialize)]
 struct Status {
     #[serde(flatten)]
@@ -62,7 +62,8 @@ pub(crate) async fn work_of(gateways: &Gateways, engine: usize) -> Option<Engine
     Some(EngineWork { incarnation, unfinished_roots })
 }
 
-/// Waits until another engine has ended all roots of an incarnation. `None`: that did not happen in time.
+/// Waits until another engine has finished all roots of the incarnation `dead`. `None`: that did not happen
+/// in time.
 pub(crate) async fn until_taken_over(
     gateways: &Gateways,
     dead: Incarnation,
@@ -91,9 +92,9 @@ pub struct Watch {
     watched: JoinSet<Option<Ended>>,
 }
 
-/// The end of everything that ran on a dead engine.
+/// A takeover that is complete.
 struct Ended {
-    /// The number of roots that another engine had to end.
+    /// The number of roots that another engine had to finish.
     roots: u64,
     /// The time from the engine's death to the end of the last of them.
     took: Duration,
@@ -103,13 +104,13 @@ struct Ended {
 const WATCHED_FOR: Duration = Duration::from_secs(30);
 
 impl Watch {
-    /// Starts without any dead engine.
+    /// Makes a watch that has no engine to watch yet.
     #[must_use]
     pub fn new(gateways: Arc<Gateways>) -> Self {
         Self { gateways, watched: JoinSet::new() }
     }
 
-    /// Notes that a part is about to be killed, or stopped for long. Only engines are watched.
+    /// Notes that a node is about to be killed, stopped or cut off. Only engines are watched.
     pub async fn dies(&mut self, part: Part) {
         let Part::Engine(engine) = part else { return };
         let Some(work) = work_of(&self.gateways, engine).await else { return };

@@ -1,10 +1,10 @@
-//! The benchmark `transport`: what lanes take by themselves. It measures the delay in one direction, the
-//! number of small messages in a second, and the bandwidth, over each transport and with each way to wait.
-//! The same run measures plain sockets.
+//! The benchmark `transport`: the cost of lanes alone, without the rest of a cluster. It measures the delay
+//! in one direction, the number of small messages in a second, and the bandwidth, over each transport and
+//! with each polling mode. For comparison, the same run measures plain sockets.
 //!
 //! The two ends of a lane are two processes, as nodes are. Over `local`, they are two threads of one process.
-//! The other end stops after one measurement: if it spun on, it would take time of a processor from the next
-//! one.
+//! The other end stops after one measurement: if it kept spinning, it would take processor time away from the
+//! next measurement.
 
 mod end;
 pub mod perftest;
@@ -29,7 +29,7 @@ pub use end::MESSAGE_MAX_BYTES;
 const DELAY_MAX_NS: u64 = 10_000_000_000;
 /// The number of small messages in a round, whose rate is measured.
 const RATE_MESSAGES: usize = 50_000;
-/// The size of each of them.
+/// The size of each of these small messages.
 pub const RATE_BYTES: usize = SMALL_BYTES;
 /// The number of large writes in a round, whose bandwidth is measured.
 const LARGE_WRITES: usize = 64;
@@ -70,7 +70,7 @@ impl TransportKind {
 pub struct Plan {
     /// Sizes of messages whose delay is measured, in bytes; at most [`MESSAGE_MAX_BYTES`].
     pub sizes: Vec<usize>,
-    /// How often a message of each size goes there and back in a round.
+    /// The number of round trips for each size, in each round.
     pub pings: usize,
 }
 
@@ -78,13 +78,13 @@ pub struct Plan {
 pub struct Delays {
     /// The size of a message.
     pub bytes: usize,
-    /// Half of the time that each message took there and back, in ns.
+    /// Half of the round-trip time of each message, in ns.
     pub all_ns: Histogram<u64>,
     /// The median of each round, in ns.
     pub medians_ns: Vec<u64>,
 }
 
-/// The figures of one transport with one way to wait, over all rounds.
+/// The figures of one transport with one polling mode, over all rounds.
 #[derive(Default)]
 pub struct Measured {
     /// The delays for each size of the plan.
@@ -129,7 +129,7 @@ impl Measured {
         &mut self.delays[index]
     }
 
-    /// Adds a round over plain sockets. At the address, [`raw::serve`] has to run.
+    /// Adds a round over plain sockets. [`raw::serve`] must be listening at `address`.
     ///
     /// # Errors
     /// The other end cannot be reached, or goes away.
@@ -141,7 +141,7 @@ impl Measured {
         Ok(())
     }
 
-    /// Adds a round over TCP or RDMA. At the address, [`serve`] has to run.
+    /// Adds a round over TCP or RDMA. [`serve`] must be listening at `address`.
     ///
     /// # Errors
     /// The other end cannot be reached over this transport, or goes away.
@@ -267,7 +267,8 @@ mod tests {
         assert_eq!(measured.bandwidths_per_s.len(), rounds);
     }
 
-    /// Runs the other end on a thread. It gets a function to announce its address, which this returns.
+    /// Runs the other end on a thread. `serve` gets a function with which it announces its address. Returns
+    /// the thread and that address.
     fn start_other_end(
         serve: impl FnOnce(&dyn Fn(&str)) -> anyhow::Result<()> + Send + 'static,
     ) -> (std::thread::JoinHandle<anyhow::Result<()>>, String) {

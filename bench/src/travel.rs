@@ -1,10 +1,10 @@
-//! Travel reservations, like the application in the published evaluation of the protocols. The application
-//! has eleven functions. Two more prepare the data, and show it to the audit.
+//! Travel reservations, like the application in the evaluation of the Halfmoon paper (SOSP '23). The
+//! application has eleven functions. Two more functions fill the tables, and read them for the audit.
 //!
 //! ```text
-//! frontend ─┬─ search ─┬─ geo          one value: where the hotels are
-//!           │          ├─ rate         one value for each hotel
-//!           │          └─ profile      one value for each hotel
+//! frontend ─┬─ search ─┬─ geo          reads one value: where the hotels are
+//!           │          ├─ rate         reads one value for each hotel
+//!           │          └─ profile      reads one value for each hotel
 //!           ├─ recommendation ─ profile
 //!           ├─ user                    checks a password
 //!           └─ reserve ─┬─ hotel       only without transactions: takes a room
@@ -14,7 +14,7 @@
 //!
 //! A reservation takes a room and a seat, and writes its own row, in one transaction. Under the protocols
 //! `boki` and `unlogged`, there are no transactions: `hotel` takes a room, then `flight` takes a seat, and
-//! then the row is written. No two clients share a hotel or a flight there.
+//! then the row is written. Under these protocols, no two clients share a hotel or a flight.
 
 mod data;
 mod functions;
@@ -106,7 +106,7 @@ impl Application for Travel {
         let request = match pick(random, 1000) {
             0..900 => {
                 let Place { lat, lon, .. } = data::place(pick(random >> 12, HOTELS));
-                // Clients send no more digits than make sense.
+                // The coordinates are rounded to three decimals, as a real client would send them.
                 let rounded = |degrees: f64| (degrees * 1000.0).round() / 1000.0;
                 Request::Search { lat: rounded(lat + 0.001), lon: rounded(lon - 0.001) }
             }

@@ -1,4 +1,4 @@
-//! Functions that do a given amount of work, and the calls of them that benchmarks make.
+//! Functions that do a given amount of work for benchmarks, and [`Deployed`], which deploys and calls them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,7 +36,7 @@ const CALL_WITHIN: Duration = Duration::from_secs(30);
 pub(crate) struct Values {
     /// Whether the values are in the table with `Order::Relaxed`.
     pub(crate) is_relaxed: bool,
-    /// Bytes of a value.
+    /// The size of each value.
     pub(crate) bytes: usize,
 }
 
@@ -60,7 +60,7 @@ struct Fill {
     values: Values,
 }
 
-/// The input of `fragile`: operations among which the first attempt may crash.
+/// The input of `fragile`, a function whose first attempt can be told to crash.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Fragile {
     pub(crate) seed: u64,
@@ -72,7 +72,7 @@ pub(crate) struct Fragile {
     pub(crate) crashes_after: Option<u32>,
 }
 
-/// An operation of functions.
+/// An operation that a function can do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Operation {
@@ -139,7 +139,7 @@ async fn read_and_write(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
     ctx.write(VALUES, key(random_from(!seed)), [7; VALUE_BYTES]).await
 }
 
-/// Reads and writes values in turn.
+/// Does a sequence of reads and writes, with the given share of reads.
 fn mix(ctx: &mut Ctx, work: ReadsAndWrites) -> Result<()> {
     let table = work.values.table();
     // The reads are spread evenly over a cycle of 100 operations. Each call begins at a random place in the
@@ -165,7 +165,7 @@ fn mix(ctx: &mut Ctx, work: ReadsAndWrites) -> Result<()> {
     Ok(())
 }
 
-/// Makes side effects, and records their results.
+/// Runs `count` side effects. The result of each is recorded as a step.
 async fn steps(ctx: &mut AsyncCtx, count: u32) -> Result<()> {
     for number in 0..count {
         ctx.side_effect(async { number.to_le_bytes().to_vec() }).await?;
@@ -173,7 +173,8 @@ async fn steps(ctx: &mut AsyncCtx, count: u32) -> Result<()> {
     Ok(())
 }
 
-/// Does operations that ask a service. In the first attempt, the process may end among them.
+/// Does operations that each read, write, and ask a simulated service. In the first attempt, the process
+/// exits after `crashes_after` operations, if that is set.
 fn fragile(ctx: &mut Ctx, work: Fragile) -> Result<()> {
     let crash_if_due = |ctx: &Ctx, done: u32| {
         if ctx.attempt() == 1 && work.crashes_after == Some(done) {
@@ -213,7 +214,7 @@ fn timed(ctx: &mut Ctx, work: Timed) -> Result<Vec<u64>> {
     Ok(times_ns)
 }
 
-/// Writes some values, from the first one on.
+/// Writes [`VALUES_PER_FILL`] values, beginning with number `first`.
 fn fill(ctx: &mut Ctx, Fill { first, values }: Fill) -> Result<()> {
     for number in first..first + VALUES_PER_FILL {
         ctx.write(values.table(), key(number), vec![7; values.bytes])?;

@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 use crate::rdma;
 use crate::run::{announce, cargo, succeeds, target};
 
-/// The programs that checks run as users build them. They are built together. If each was built alone, most
-/// packages would have other features each time, and would be built anew.
+/// The programs that checks run in the release profile, as cargo arguments. They are built together. If each
+/// were built alone, most packages would get different features each time, and would be rebuilt.
 const RELEASED: &[&str] = &[
     "--package=halfmoon-cli",
     "--package=halfmoon-sim",
@@ -17,12 +17,14 @@ const RELEASED: &[&str] = &[
     "--example=large_values",
 ];
 
-/// Builds the program with the profile of the tests. Once the tests are built, the program is there already.
+/// Builds `halfmoon` with the test profile, and returns its path. There is nothing to do if the tests are
+/// built already.
 pub(crate) fn program() -> anyhow::Result<PathBuf> {
     build(&[])
 }
 
-/// Builds the program with a reactor that never flushes, and copies it to a name of its own.
+/// Builds `halfmoon` with a planted bug: its reactor never flushes. Returns the path of a copy with a
+/// different name.
 pub(crate) fn without_flushes() -> anyhow::Result<PathBuf> {
     let program = build(&["--features", "halfmoon-reactor/planted-no-flush"])?;
     let copy = target().join("debug/halfmoon-without-flushes");
@@ -30,8 +32,8 @@ pub(crate) fn without_flushes() -> anyhow::Result<PathBuf> {
     Ok(copy)
 }
 
-/// Builds the tests that use the program, and the program with them. `cargo build` would choose other
-/// features of most packages than the tests have, and build these packages anew.
+/// Builds `halfmoon` by building the tests that use it. `cargo build` would enable different features than
+/// the tests do, and so would rebuild most packages.
 fn build(features: &[&str]) -> anyhow::Result<PathBuf> {
     let mut command = cargo();
     command.args(["test", "--quiet", "--no-run", "--workspace", "--test", "cluster"]);
@@ -39,14 +41,14 @@ fn build(features: &[&str]) -> anyhow::Result<PathBuf> {
     Ok(target().join("debug/halfmoon"))
 }
 
-/// Builds the programs with the profile of releases, and with RDMA if this machine has its headers. Returns
-/// their folder.
+/// Builds the programs with the release profile, and with RDMA if this machine has its headers. Returns their
+/// folder.
 pub(crate) fn released() -> anyhow::Result<PathBuf> {
     anyhow::ensure!(succeeds(add_release_arguments(&mut cargo()))?, "the programs do not build");
     Ok(target().join("release"))
 }
 
-/// A build that goes on beside other checks. It is killed when this is dropped.
+/// A build that runs in the background during other checks. It is killed when this is dropped.
 pub(crate) struct Background(Child);
 
 impl Drop for Background {
@@ -57,8 +59,8 @@ impl Drop for Background {
     }
 }
 
-/// Begins the build of [`released`], with the processor time that other checks leave over. A later call of
-/// [`released`] waits for its end.
+/// Starts the build of [`released`] at the lowest priority, so that it does not slow other checks down. A
+/// later call of [`released`] waits for this build to end.
 pub(crate) fn release_in_background() -> anyhow::Result<Background> {
     let mut command = Command::new("nice");
     command.arg("-n19").arg(cargo().get_program());
@@ -66,7 +68,7 @@ pub(crate) fn release_in_background() -> anyhow::Result<Background> {
     Ok(Background(command.stdin(Stdio::null()).spawn()?))
 }
 
-/// Adds the arguments of the build with the profile of releases to a command that runs cargo.
+/// Adds the arguments of the release build to a command that runs cargo.
 fn add_release_arguments(cargo: &mut Command) -> &mut Command {
     cargo.args(["build", "--quiet", "--release"]).args(RELEASED);
     cargo.args(rdma::has_headers().then_some("--features=halfmoon-cli/rdma"))

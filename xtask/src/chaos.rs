@@ -89,7 +89,7 @@ pub(crate) fn short() -> anyhow::Result<Tally> {
     in_namespaces(&Options { seconds: SECONDS_AMONG_TESTS, seed, meta, etcd_outage })
 }
 
-/// Starts the run in a network and a mount namespace of its own. They disappear when it ends.
+/// Starts the run in its own network namespace and mount namespace. They disappear when it ends.
 fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
     if let Some(why) = missing(options) {
         return Ok(Tally::skip("chaos", why));
@@ -110,16 +110,16 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
 
     let status = command.stdin(Stdio::null()).status().context("cannot run unshare")?;
     let mut tally = Tally::of(&format!("chaos, seed {seed}"), status.success());
-    tally.skipped = abilities(options.uses_etcd()).skipped;
+    tally.skipped = machine_support(options.uses_etcd()).skipped;
     Ok(tally)
 }
 
-/// A seed that hardly any earlier run had.
+/// A new seed: the current time in seconds.
 fn new_seed() -> anyhow::Result<u64> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())
 }
 
-/// Why this machine cannot run `chaos`.
+/// Why this machine cannot run `chaos`. `None` if it can.
 fn missing(options: &Options) -> Option<String> {
     if !is_root() {
         return Some("network namespaces and mounts need root".to_owned());
@@ -158,24 +158,25 @@ impl Options {
     }
 }
 
-/// What this machine can do.
-struct Abilities {
+/// Which faults this machine supports.
+struct MachineSupport {
     /// The kinds of faults that depend on the machine, and whether it can make them.
     capabilities: Capabilities,
-    /// The disks that storage nodes get. `None`: they have none of their own.
+    /// The disks that storage nodes get. `None`: the nodes get no separate disks.
     disk_kind: Option<VolumeKind>,
     /// The faults that the machine cannot make, and why.
     skipped: Vec<String>,
 }
 
-fn abilities(etcd: bool) -> Abilities {
+/// Finds out which faults this machine supports. `etcd` says whether the run uses etcd.
+fn machine_support(etcd: bool) -> MachineSupport {
     let mut skipped = Vec::new();
     if !etcd && !has_etcd() {
         skipped.push("chaos, metadata out of reach: no etcd here; install etcd-server".to_owned());
     }
 
-    let disk_kind = match (VolumeKind::Rated.missing(), VolumeKind::FileSystem.missing()) {
-        (None, _) => Some(VolumeKind::Rated),
+    let disk_kind = match (VolumeKind::RateLimited.missing(), VolumeKind::FileSystem.missing()) {
+        (None, _) => Some(VolumeKind::RateLimited),
         (Some(why), None) => {
             skipped.push(format!("chaos, slow disks: {why}"));
             Some(VolumeKind::FileSystem)
@@ -192,7 +193,7 @@ fn abilities(etcd: bool) -> Abilities {
     }
 
     let full_disk = disk_kind.is_some() && has("fallocate");
-    let slow_disk = disk_kind == Some(VolumeKind::Rated);
+    let slow_disk = disk_kind == Some(VolumeKind::RateLimited);
     let capabilities = Capabilities { etcd, full_disk, slow_disk, clock_step };
-    Abilities { capabilities, disk_kind, skipped }
+    MachineSupport { capabilities, disk_kind, skipped }
 }

@@ -20,7 +20,7 @@ pub(crate) struct Arguments {
 
 /// Runs everything, the quick checks first. Returns whether everything passed.
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    // This takes minutes, so it runs beside the checks.
+    // Preparing the hosts takes minutes, so it runs in the background during the checks.
     hosts::prepare_in_background();
 
     let mut tally = Tally::of("cargo fmt", succeeds(cargo().args(["fmt", "--all", "--check"]))?);
@@ -60,7 +60,8 @@ fn endless() -> anyhow::Result<bool> {
     succeeds(&mut command)
 }
 
-/// Plants every bug that the simulator does not have to find. Returns whether every bug was caught.
+/// Plants the bugs that tests have to find, and returns whether every bug was caught.
+/// (`cargo xtask sim --mutants` plants those that the simulator has to find.)
 ///
 /// The program `mutants` plants the bugs of the protocols, and prints which test has caught each. The tests
 /// named `each_planted_bug_is_found` plant those of other packages. `cargo xtask test` does both, too.

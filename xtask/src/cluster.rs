@@ -21,30 +21,31 @@ use crate::http;
 const UP_MAX: Duration = Duration::from_secs(60);
 /// The pause between two checks of a condition.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// How long the clients may take until they have enough answers for a crash.
+/// How long the clients may take to collect the answers that are required before a crash. Also how long one
+/// call may take.
 const ANSWERS_MAX: Duration = Duration::from_secs(120);
-/// The status of an answer that says "not yet".
+/// The HTTP status with which a gateway says that a call is still running.
 const STILL_RUNNING: u16 = 202;
 /// The number of clients.
 const CLIENTS: usize = 4;
-/// Hotels and flights of the travel application.
+/// The number of hotels in the travel application. It has as many flights.
 const HOTELS: usize = 80;
 /// The number of parts in which the application's tables are filled.
 const POPULATE_PARTS: usize = 8;
-/// One of this many reservations has a long input.
+/// One in this many reservations has a long input.
 const LONG_EVERY: usize = 7;
-/// The spaces after the JSON of a long input. They do not fit into a record, so storage nodes keep the input
-/// as a value of many pages.
+/// The number of spaces that pad the JSON of a long input. Such an input does not fit into a record, so
+/// storage nodes keep it as a stored value that spans many pages.
 const LONG_BYTES: usize = 300_000;
 /// The number of reservations that are looked up at once.
 const LOOKED_UP_AT_ONCE: usize = 100;
 
-/// A running program. It is killed with all its children when this is dropped.
-pub(crate) struct Victim {
+/// A running program with all its descendants. They are killed when this is dropped.
+pub(crate) struct ProcessTree {
     child: Child,
 }
 
-impl Victim {
+impl ProcessTree {
     pub(crate) fn start(command: &mut Command) -> anyhow::Result<Self> {
         let child = command.stdin(Stdio::null()).spawn()?;
         Ok(Self { child })
@@ -55,25 +56,25 @@ impl Victim {
         self.child.stdout.take()
     }
 
-    /// The process and all its descendants, including those with a process group of their own.
-    pub(crate) fn family(&self) -> Vec<String> {
-        let mut family = vec![self.child.id().to_string()];
+    /// The ids of the process and of all its descendants, including those with a process group of their own.
+    pub(crate) fn process_ids(&self) -> Vec<String> {
+        let mut process_ids = vec![self.child.id().to_string()];
         let mut next = 0;
-        while let Some(parent) = family.get(next) {
-            family.extend(children(parent));
+        while let Some(parent) = process_ids.get(next) {
+            process_ids.extend(children(parent));
             next += 1;
         }
-        family
+        process_ids
     }
 }
 
-impl Drop for Victim {
+impl Drop for ProcessTree {
     fn drop(&mut self) {
-        // The process itself comes first, because it would restart the others.
-        let family = self.family();
+        // The parent is killed first, because otherwise it would restart its children.
+        let process_ids = self.process_ids();
         let mut kill = Command::new("kill");
         // If the processes have ended by themselves, there is nothing to kill.
-        let _gone = kill.arg("-KILL").args(family).stderr(Stdio::null()).status();
+        let _gone = kill.arg("-KILL").args(process_ids).stderr(Stdio::null()).status();
         let _status = self.child.wait();
     }
 }
@@ -91,7 +92,7 @@ fn children(pid: &str) -> Vec<String> {
 
 /// A running cluster.
 pub(crate) struct Cluster {
-    victim: Victim,
+    processes: ProcessTree,
     gateways: Vec<SocketAddr>,
 }
 
@@ -102,8 +103,8 @@ impl Cluster {
         command.args(["dev", "--port", "0", "--segment-mib", "4", "--data-dir"]).arg(data);
         // After a loss of power, the nodes log many warnings.
         command.stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut victim = Victim::start(&mut command)?;
-        let lines = read_lines(victim.output().context("no output")?);
+        let mut processes = ProcessTree::start(&mut command)?;
+        let lines = read_lines(processes.output().context("no output")?);
 
         let began = Instant::now();
         let mut gateways = Vec::new();
@@ -123,7 +124,7 @@ impl Cluster {
             // This line comes after the last gateway.
             if line.trim_start().starts_with("state:") {
                 anyhow::ensure!(!gateways.is_empty(), "the cluster names no gateway");
-                return Ok(Self { victim, gateways });
+                return Ok(Self { processes, gateways });
             }
         }
     }
@@ -211,7 +212,8 @@ impl Client<'_> {
         }
     }
 
-    /// Makes a reservation, or asks again for one that was made. The same number always means the same one.
+    /// Makes a reservation, or asks again for one that was made. The same number always means the same
+    /// reservation.
     fn reserve(self, number: usize) -> anyhow::Result<Value> {
         let id = id(number);
         let (hotel, flight) = (number % HOTELS, (number / 7) % HOTELS);
@@ -245,14 +247,15 @@ impl Acknowledged {
         self.replies.len()
     }
 
-    /// Lets clients make reservations. Once they have this many answers, this calls `crash` while they go on.
+    /// Runs clients that make reservations. Once they have `answers` answers, calls `crash` with the
+    /// cluster's processes. The clients keep sending during the crash.
     pub(crate) fn reserve_until_crash(
         &mut self,
         cluster: Cluster,
         answers: usize,
-        crash: impl FnOnce(Victim) -> anyhow::Result<()>,
+        crash: impl FnOnce(ProcessTree) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let Cluster { victim, gateways } = cluster;
+        let Cluster { processes, gateways } = cluster;
         let next = AtomicUsize::new(self.next);
         let has_crashed = AtomicBool::new(false);
         let replies = Mutex::new(BTreeMap::new());
@@ -275,12 +278,14 @@ impl Acknowledged {
             for _ in 0..CLIENTS {
                 scope.spawn(run_client);
             }
+
             let began = Instant::now();
             while count() < answers && began.elapsed() < ANSWERS_MAX {
                 std::thread::sleep(Duration::from_millis(1));
             }
+
             let is_enough = count() >= answers;
-            let result = crash(victim);
+            let result = crash(processes);
             has_crashed.store(true, Ordering::SeqCst);
             anyhow::ensure!(is_enough, "{} answers in {} s", count(), ANSWERS_MAX.as_secs());
             result
@@ -297,7 +302,7 @@ impl Acknowledged {
         let numbers: Vec<usize> = self.replies.keys().copied().collect();
         let mut missing = BTreeSet::new();
 
-        // All of them have to be in the state.
+        // Every acknowledged reservation has to be in the state.
         for (index, numbers) in numbers.chunks(LOOKED_UP_AT_ONCE).enumerate() {
             let ids: Vec<String> = numbers.iter().copied().map(id).collect();
             let key = format!("inspect-{}-{index}", self.next);
@@ -310,7 +315,7 @@ impl Acknowledged {
             }
         }
 
-        // The last ones are asked for again, and have to get the same answers.
+        // The latest reservations are sent again, and have to get the same answers.
         for number in numbers.iter().rev().take(LOOKED_UP_AT_ONCE) {
             let reply = client.reserve(*number)?;
             if self.replies.get(number) != Some(&reply) {

@@ -1,5 +1,5 @@
-//! `cargo xtask cost`: counts instructions, and compares them with the counts that are written down. Unlike
-//! times, they do not depend on how busy a machine is.
+//! `cargo xtask cost`: counts instructions, and compares them with the counts that are recorded in the
+//! repository. Unlike times, instruction counts do not depend on how busy a machine is.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use crate::build;
 use crate::run::{Tally, announce, has, root};
 
-/// What is counted, with what it stands for.
+/// The operations whose instructions are counted: the name and a description of each.
 const COUNTED: [(&str, &str); 4] = [
     ("append", "an append through engine, sequencer and storage node, without I/O"),
     ("read", "a read of the latest record of a tag"),
@@ -20,7 +20,7 @@ const COUNTED: [(&str, &str); 4] = [
 /// How often an operation is repeated in the first run, and in the second. The difference between the runs is
 /// counted, so the start of the program does not matter.
 const REPETITIONS: [u64; 2] = [1000, 3000];
-/// How far a count may be from the one that is written down, in percent.
+/// How far a count may be from the recorded one, in percent.
 const MAY_DIFFER_PERCENT: f64 = 3.0;
 /// The file with the counts, and with the compiler and processor that they are for.
 const FILE: &str = "bench/cost/counts.json";
@@ -34,11 +34,13 @@ pub(crate) struct Arguments {
     write: bool,
 }
 
-/// Counts, and writes the counts down or compares them.
+/// Counts the instructions. Records the counts with `--write`, and otherwise compares them with the recorded
+/// ones.
 pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     if !arguments.write {
         return run();
     }
+
     let mut counts: BTreeMap<&str, serde_json::Value> = BTreeMap::new();
     counts.insert(MACHINE_KEY, machine()?.into());
     for (name, instructions) in count()? {
@@ -48,11 +50,12 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     Ok(Tally::default())
 }
 
-/// Compares the counts with those that are written down.
+/// Compares the counts with the recorded ones.
 pub(crate) fn run() -> anyhow::Result<Tally> {
     if !has("valgrind") {
         return Ok(Tally::skip("cost", "valgrind is not here"));
     }
+
     let text = std::fs::read_to_string(root().join(FILE)).context(FILE)?;
     let known: serde_json::Value = serde_json::from_str(&text).context(FILE)?;
     let machine = machine()?;
@@ -66,6 +69,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
         let before = known[name].as_f64().with_context(|| format!("{FILE} lacks {name}"))?;
         let percent = 100.0 * (instructions as f64 / before - 1.0);
         println!("cost of {name}: {instructions} instructions, {percent:+.1} %");
+
         let is_same = percent.abs() <= MAY_DIFFER_PERCENT;
         if !is_same {
             println!(
@@ -77,8 +81,8 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
     Ok(tally)
 }
 
-/// The compiler's version and the processor. Counts differ by both, because libraries choose instructions by
-/// processor.
+/// The compiler's version and the processor. The counts depend on both: libraries choose their instructions
+/// according to the processor.
 fn machine() -> anyhow::Result<String> {
     let output = Command::new("rustc").arg("--version").current_dir(root()).output()?;
     let compiler = String::from_utf8_lossy(&output.stdout).trim().to_owned();
@@ -110,6 +114,7 @@ fn instructions(program: &Path, name: &str, times: u64) -> anyhow::Result<u64> {
     let output = command.stdin(Stdio::null()).output().context("cannot run valgrind")?;
     let text = String::from_utf8_lossy(&output.stderr);
     anyhow::ensure!(output.status.success(), "{text}");
+
     let collected = text.lines().find_map(|line| line.split_once("Collected : "));
     let (_, count) = collected.with_context(|| format!("callgrind has not counted: {text}"))?;
     Ok(count.trim().parse()?)

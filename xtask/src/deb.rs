@@ -1,7 +1,7 @@
 //! `cargo xtask deb`: packages for Debian and Ubuntu, and an archive for other systems.
 //!
-//! The package `halfmoon` has the program and what an operator needs, and `halfmoon-dev` what functions in C
-//! need. The archive has all of it.
+//! The package `halfmoon` has the program and what an operator needs, and `halfmoon-dev` has what functions
+//! in C need. The archive has all of it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::Context as _;
 
 use crate::run::{cargo, has, root, succeeds, target};
-use crate::volume::call;
+use crate::volume::must_run;
 
 /// Programs that are needed, and the packages that have them on Debian.
 const PROGRAMS: &[(&str, &str)] = &[
@@ -40,6 +40,7 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
     if let Some((what, package)) = missing() {
         anyhow::bail!("{what} is missing (package {package})");
     }
+
     let mut build = cargo();
     build.args(["build", "--release", "--quiet", "--package", "halfmoon-cli"]);
     build.args(["--package", "halfmoon-c", "--features", "halfmoon-cli/rdma"]);
@@ -73,7 +74,7 @@ pub(crate) struct Packages {
 }
 
 impl Packages {
-    /// Empties the folder. A playbook takes the package that it finds there.
+    /// Starts with an empty folder, because a playbook installs whichever package it finds there.
     pub(crate) fn new(folder: &Path, version: String) -> anyhow::Result<Self> {
         if folder.exists() {
             fs::remove_dir_all(folder)?;
@@ -87,14 +88,14 @@ impl Packages {
         let tree = self.folder.join("halfmoon");
         let installed = tree.join("usr/bin/halfmoon");
         install("755", program, &installed)?;
-        call(Command::new("strip").arg("--strip-debug").arg(&installed))?;
+        must_run(Command::new("strip").arg("--strip-debug").arg(&installed))?;
 
         let source = root().join("deploy/package");
         let unit = tree.join("usr/lib/systemd/system/halfmoon@.service");
         install("644", &source.join("halfmoon@.service"), &unit)?;
         let users = tree.join("usr/lib/sysusers.d/halfmoon.conf");
         install("644", &source.join("sysusers.conf"), &users)?;
-        call(Command::new("install").args(["-d", "-m", "755"]).arg(tree.join("etc/halfmoon")))?;
+        must_run(Command::new("install").args(["-d", "-m", "755"]).arg(tree.join("etc/halfmoon")))?;
         self.add_manual(program, &tree)?;
 
         let depends = fs::read(&installed).map(|bytes| needed_packages(&bytes))?;
@@ -110,14 +111,15 @@ impl Packages {
     /// Adds man pages and completions, which the program writes itself.
     fn add_manual(&self, program: &Path, tree: &Path) -> anyhow::Result<()> {
         let generated = self.folder.join("generated");
-        call(Command::new(program).arg("generate").arg(&generated))?;
+        must_run(Command::new(program).arg("generate").arg(&generated))?;
         let share = tree.join("usr/share");
         for page in fs::read_dir(generated.join("man1"))? {
             let page = page?;
             let to = share.join("man/man1").join(page.file_name());
             install("644", &page.path(), &to)?;
-            call(Command::new("gzip").args(["-9", "--no-name"]).arg(to))?;
+            must_run(Command::new("gzip").args(["-9", "--no-name"]).arg(to))?;
         }
+
         for (from, to) in [
             ("bash/halfmoon.bash", "bash-completion/completions/halfmoon"),
             ("zsh/_halfmoon", "zsh/vendor-completions/_halfmoon"),
@@ -146,8 +148,8 @@ impl Packages {
         self.pack_tree("halfmoon-dev", &fields, &[])
     }
 
-    /// Packs the tree `name` in the folder as a package for Debian. `fields` and `scripts` are for the
-    /// package manager.
+    /// Packs the tree `name` in the folder as a package for Debian. `fields` are further lines of its control
+    /// file, and `scripts` are the names of its maintainer scripts.
     fn pack_tree(&self, name: &str, fields: &str, scripts: &[&str]) -> anyhow::Result<PathBuf> {
         let Self { folder, version } = self;
         let tree = folder.join(name);
@@ -171,12 +173,12 @@ impl Packages {
         let package = folder.join(format!("{name}_{version}_{architecture}.deb"));
         let mut pack = Command::new("dpkg-deb");
         pack.args(["--root-owner-group", "-Zgzip", "--build"]).arg(&tree).arg(&package);
-        call(&mut pack)?;
+        must_run(&mut pack)?;
         fs::remove_dir_all(control)?;
         Ok(package)
     }
 
-    /// Packs the trees of both packages for `/usr/local` of any system.
+    /// Packs the files of both packages into one archive, to be unpacked in `/usr/local` on any system.
     fn pack_archive(&self) -> anyhow::Result<PathBuf> {
         let Self { folder, version } = self;
         let name = format!("halfmoon-{version}-{}", std::env::consts::ARCH);
@@ -189,13 +191,13 @@ impl Packages {
         tar.args(["--create", "--gzip", "--owner=0", "--group=0", "--sort=name"]);
         tar.arg(format!("--transform=s,^[^/]*/usr,{name},")).arg("--file").arg(&archive);
         tar.arg("--directory").arg(folder).args(["halfmoon/usr", "halfmoon-dev/usr"]);
-        call(&mut tar)?;
+        must_run(&mut tar)?;
         Ok(archive)
     }
 }
 
-/// The lane versions that a program speaks, each as the name of a package. A playbook compares them before an
-/// upgrade.
+/// The lane versions that a program speaks, each as the name of a virtual package. A playbook compares them
+/// before an upgrade.
 fn lane_versions(program: &Path) -> anyhow::Result<String> {
     let output = Command::new(program).arg("--version").output()?;
     let text = String::from_utf8(output.stdout)?;
@@ -209,7 +211,7 @@ fn lane_versions(program: &Path) -> anyhow::Result<String> {
 
 /// Copies a file, and makes its folders. The permissions do not depend on those of the source tree.
 fn install(mode: &str, from: &Path, to: &Path) -> anyhow::Result<()> {
-    call(Command::new("install").args(["-D", "-m", mode]).arg(from).arg(to))
+    must_run(Command::new("install").args(["-D", "-m", mode]).arg(from).arg(to))
 }
 
 /// This machine's architecture, as Debian names it.
@@ -227,7 +229,7 @@ fn needed_packages(program: &[u8]) -> String {
     format!("libc6 (>= {major}.{minor}), libgcc-s1")
 }
 
-/// The oldest version of the C library that has everything which a program uses, as its two numbers. For each
+/// The oldest version of glibc that has every symbol which a program uses, as (major, minor). For each
 /// symbol, the program names the version that has introduced it, such as `GLIBC_2.34`.
 fn glibc(program: &[u8]) -> (u32, u32) {
     const PREFIX: &[u8] = b"GLIBC_";
@@ -249,8 +251,8 @@ fn parse_version(bytes: &[u8]) -> Option<(u32, u32)> {
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-/// The version of a package that is made from the source as it is now. If this is no release, the version has
-/// a `~`. Debian then takes it for older than the release.
+/// The version of a package that is made from the source as it is now. Unless the source is a tagged release,
+/// the version has a `~`. Debian then sorts it before the release.
 fn version_of_source() -> anyhow::Result<String> {
     let program = env!("CARGO_PKG_VERSION");
     let git = |arguments: &[&str]| -> Option<String> {
@@ -285,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_version_of_the_c_library_is_needed() {
+    fn a_program_needs_the_newest_glibc_version_that_it_names() {
         let program = b"\0GLIBC_2.34\0memcpy\0GLIBC_2.2.5\0GLIBC_2.9\0GLIBC_PRIVATE\0GLIBC_";
         assert_eq!(glibc(program), (2, 34));
         assert_eq!(needed_packages(program), "libc6 (>= 2.34), libgcc-s1");

@@ -20,7 +20,7 @@ use crate::build;
 use crate::deb::Packages;
 use crate::rdma::{self, Image};
 use crate::run::{Tally, cargo, has, root, succeeds, target};
-use crate::volume::{call, is_root};
+use crate::volume::{is_root, must_run};
 use guard::Guard;
 
 /// Programs that are needed, and the packages that have them on Debian.
@@ -87,10 +87,12 @@ pub(crate) fn run_short() -> anyhow::Result<Tally> {
     in_namespaces(&Options::default())
 }
 
-/// Begins to make the system that hosts start from. That takes minutes, in which other checks can run.
+/// Starts to build the hosts' base system in the background. The build takes minutes, and other checks can
+/// run meanwhile.
 pub(crate) fn prepare_in_background() {
     if missing_requirement().is_none() {
-        // The run of the hosts tries it again, and reports what is wrong.
+        // An error is ignored here: the run of the hosts prepares the system again, and reports the error
+        // then.
         std::thread::spawn(|| base::prepare(&folder()).map(drop));
     }
 }
@@ -106,7 +108,8 @@ pub(crate) fn lint() -> anyhow::Result<Tally> {
     Ok(Tally::of("ansible-lint", ok))
 }
 
-/// Prepares what needs this machine's network, and starts the run in namespaces of its own.
+/// Prepares everything that needs this machine's network. Then starts the run in its own namespaces, which
+/// have no access to that network.
 fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
     if let Some(why) = missing_requirement() {
         return Ok(Tally::skip("hosts", why));
@@ -129,6 +132,7 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
     let name = format!("halfmoon-hosts-{}", std::process::id());
     let run_folder = folder.join(&name);
     let _guard = Guard::start(&name, &run_folder)?;
+
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
     command.arg(std::env::current_exe()?).args(["hosts", "inside", "--name", &name]);
@@ -146,7 +150,7 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
         command.arg("--incompatible").arg(incompatible);
     }
 
-    // The run ends when its input does. So it does not outlive this process.
+    // The run ends when its standard input is closed. So it does not outlive this process.
     let mut child = command.stdin(Stdio::piped()).spawn().context("cannot run unshare")?;
     let alive = child.stdin.take();
     if options.keep {
@@ -172,9 +176,9 @@ fn functions() -> anyhow::Result<PathBuf> {
 /// Packages that all contain the same program, but pretend to be different releases.
 struct Releases {
     first: PathBuf,
-    /// The release to upgrade to. Only a run of all steps needs it.
+    /// The release to upgrade to. Only `--all` needs it.
     next: Option<PathBuf>,
-    /// A release whose nodes cannot talk with those of the others.
+    /// A release whose nodes cannot talk with the nodes of the other releases.
     incompatible: Option<PathBuf>,
 }
 
@@ -207,7 +211,7 @@ rm -r "$0/tree"
     let target = folder.join("third");
     let name = package.file_name().context("no name")?.to_string_lossy();
     let incompatible = target.join(name.replace("second", "third"));
-    call(Command::new("sh").args(["-c", SCRIPT]).args([&target, package, &incompatible]))?;
+    must_run(Command::new("sh").args(["-c", SCRIPT]).args([&target, package, &incompatible]))?;
     Ok(incompatible)
 }
 
@@ -216,7 +220,7 @@ fn folder() -> PathBuf {
     target().join("hosts")
 }
 
-/// Why this machine cannot run hosts.
+/// Why this machine cannot run `hosts`. `None` if it can.
 fn missing_requirement() -> Option<String> {
     if !is_root() {
         return Some("containers and network namespaces need root".to_owned());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-/// How long an answer may take by default. A gateway answers earlier in any case, if only with "still
+/// How long an answer may take by default. A gateway always answers sooner, even if it only says "still
 /// running".
 const ANSWER_MAX: Duration = Duration::from_secs(40);
 
@@ -17,8 +17,8 @@ pub(crate) struct Request<'a> {
     /// Headers in addition to those of every request.
     pub(crate) headers: &'a [(&'a str, &'a str)],
     pub(crate) body: &'a [u8],
-    /// How long each step of the exchange may take.
-    pub(crate) patience: Duration,
+    /// The timeout for connecting, and for each read and each write.
+    pub(crate) timeout: Duration,
 }
 
 pub(crate) struct Reply {
@@ -35,15 +35,15 @@ impl Reply {
 /// Sends a POST request with an idempotency key.
 pub(crate) fn post(to: SocketAddr, path: &str, key: &str, body: &[u8]) -> anyhow::Result<Reply> {
     let headers = [("idempotency-key", key)];
-    send(to, &Request { method: "POST", path, headers: &headers, body, patience: ANSWER_MAX })
+    send(to, &Request { method: "POST", path, headers: &headers, body, timeout: ANSWER_MAX })
 }
 
 /// Sends a request on a new connection.
 pub(crate) fn send(to: SocketAddr, request: &Request<'_>) -> anyhow::Result<Reply> {
-    let Request { method, path, headers, body, patience } = request;
-    let mut stream = TcpStream::connect_timeout(&to, *patience)?;
-    stream.set_read_timeout(Some(*patience))?;
-    stream.set_write_timeout(Some(*patience))?;
+    let Request { method, path, headers, body, timeout } = request;
+    let mut stream = TcpStream::connect_timeout(&to, *timeout)?;
+    stream.set_read_timeout(Some(*timeout))?;
+    stream.set_write_timeout(Some(*timeout))?;
 
     let len = body.len();
     let mut head = format!(
@@ -69,6 +69,7 @@ fn parse(bytes: &[u8]) -> anyhow::Result<Reply> {
     let head_end = head_end.context("no whole answer")?;
     let (head, body) = (&bytes[..head_end], &bytes[head_end + 4..]);
     let head = std::str::from_utf8(head)?.to_ascii_lowercase();
+
     let status = head.split(' ').nth(1).context("no status")?.parse()?;
     let mut headers = head.lines().filter_map(|line| line.split_once(':'));
     let (_, len) = headers.find(|(name, _)| *name == "content-length").context("no length")?;

@@ -54,7 +54,8 @@ enum Command {
     Power(power::Arguments),
     /// Run the tests of the RDMA transport over Soft-RoCE, in an emulated machine
     Rdma(rdma::Arguments),
-    /// Count the instructions of an append, a read and a message, and compare them with the known ones
+    /// Count the instructions of an append, a read, a message and a call, and compare them with the known
+    /// ones
     Cost(cost::Arguments),
     /// Have a Prometheus watch a small cluster, with the alerts and the dashboard of `deploy/monitoring`
     Monitoring,

@@ -32,7 +32,7 @@ const NODES: [(&str, u32); 6] = [
     ("engine", 21),
 ];
 /// The alerts that have to fire when one of the storage nodes is killed.
-const EXPECTED: [&str; 2] = ["HalfmoonNodeDown", "HalfmoonQuorumAtRisk"];
+const EXPECTED_ALERTS: [&str; 2] = ["HalfmoonNodeDown", "HalfmoonQuorumAtRisk"];
 /// The alert that may fire because this machine's own disk is nearly full.
 const DISK_ALERT: &str = "HalfmoonDiskFillsUp";
 /// The prefix of the metrics that only nodes with certificates have.
@@ -41,7 +41,7 @@ const CERTIFICATE_METRICS: &str = "halfmoon_certificate_";
 const STEP_MAX: Duration = Duration::from_secs(60);
 /// The pause between two checks of a condition.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The texts after which a node logs the address of its metrics.
+/// A node logs the address of its metrics right after one of these texts.
 const ADDRESS_TEXTS: [&str; 2] = ["metrics are served address=", "engine started http="];
 
 /// The folder with the files that an operator installs.
@@ -86,6 +86,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
     Ok(tally)
 }
 
+/// Starts the cluster and Prometheus in `folder`, and runs the checks that the top of this file lists.
 fn watch(folder: &Path) -> anyhow::Result<()> {
     let program = build::program()?;
     let meta = folder.join("meta");
@@ -115,7 +116,7 @@ fn watch(folder: &Path) -> anyhow::Result<()> {
     // Dropping a node kills it.
     let killed = NODES.iter().rposition(|(role, _)| *role == "storage").context("no storage")?;
     drop(nodes.remove(killed));
-    for alert in EXPECTED {
+    for alert in EXPECTED_ALERTS {
         prometheus.wait_for(&format!("ALERTS{{alertname=\"{alert}\",alertstate=\"firing\"}}"))?;
     }
     Ok(())
@@ -123,14 +124,14 @@ fn watch(folder: &Path) -> anyhow::Result<()> {
 
 /// Sends a request that belongs to a trace. The trace must have a span for the request, one for its attempt,
 /// and one for each further function. The request and its attempt both have the name of the first function,
-/// `frontend`. The parent of each span must be what has started it.
+/// `frontend`. The parent of each span must be the span that started it.
 fn check_trace(engine: SocketAddr, collector: &Collector) -> anyhow::Result<()> {
     let trace = format!("{:032x}", u64::from(std::process::id()));
     let headers = [("traceparent", &*format!("00-{trace}-00000000000000aa-01"))];
     let body = br#"{"op":"reserve","id":"traced","hotel":1,"flight":1,"atomic":true}"#;
     let path = "/v1/functions/halfmoon-read.frontend/invoke";
-    let patience = STEP_MAX;
-    let request = Request { method: "POST", path, headers: &headers, body, patience };
+    let timeout = STEP_MAX;
+    let request = Request { method: "POST", path, headers: &headers, body, timeout };
     let reply = http::send(engine, &request)?;
     anyhow::ensure!(reply.status == 200, "the traced request: {}", reply.text());
 
@@ -190,7 +191,7 @@ impl Process {
             .arg("--meta")
             .arg(folder.join("meta"))
             .env("OTEL_EXPORTER_OTLP_ENDPOINT", collector)
-            // Only requests whose callers want it are traced.
+            // No sampling: a request is traced only if its caller asks for a trace.
             .env("OTEL_TRACES_SAMPLER_ARG", "0");
         Self::start(command, folder, &name)
     }

@@ -1,9 +1,9 @@
 //! `cargo xtask power`: cuts the power in the middle of writes, and kills processes whose writes are still
 //! under way on a slow disk.
 //!
-//! If a process is killed, nothing is lost that it wrote, because the system's page cache outlives the
-//! process. So durability is tested on devices that forget what was not flushed ([`VolumeKind`]). First, a
-//! small writer shows that each device does so, and keeps what was flushed.
+//! Killing a process loses nothing that it wrote, because the system's page cache outlives the process. So
+//! durability is tested on devices that forget what was not flushed ([`VolumeKind`]). First, a small writer
+//! shows that each device really forgets unflushed writes, and keeps flushed ones.
 
 mod throttle;
 mod writer;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use crate::build;
-use crate::cluster::{Acknowledged, Cluster, Victim};
+use crate::cluster::{Acknowledged, Cluster, ProcessTree};
 use crate::run::Tally;
 use crate::volume::{Volume, VolumeKind};
 use throttle::{Throttle, UNLIMITED_BYTES_PER_S};
@@ -57,7 +57,7 @@ pub(crate) fn command(arguments: Arguments) -> anyhow::Result<Tally> {
     }
 }
 
-/// What has to become of a writer's acknowledged blocks.
+/// What must happen to a writer's acknowledged blocks when the power is cut.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fate {
     /// All blocks are there.
@@ -66,9 +66,9 @@ enum Fate {
     Lost,
 }
 
-/// What a loss of power on each kind of volume has to do to each kind of write. If a file system is shut
-/// down, direct writes to existing blocks are kept even if they were not flushed. So a device with a cache is
-/// tested, too.
+/// The expected effect of a loss of power, for each kind of volume and each kind of write. If a file system
+/// is shut down, direct writes to existing blocks are kept even if they were not flushed. So a device with a
+/// cache is tested, too.
 const EXPECTED: &[(VolumeKind, Mode, Fate)] = &[
     (VolumeKind::FileSystem, Mode::BufferedSync, Fate::Kept),
     (VolumeKind::FileSystem, Mode::Buffered, Fate::Lost),
@@ -91,13 +91,13 @@ const SLOW_BEFORE_KILL: Duration = Duration::from_millis(800);
 /// How long the old writes stay slow after the kill. The next processes read their logs meanwhile.
 const SLOW_AFTER_KILL: Duration = Duration::from_secs(3);
 /// A cluster that does not flush has to lose something within this many losses of power.
-const LOSSES_UNFLUSHED: u32 = 10;
+const LOSSES_WITHOUT_FLUSHES: u32 = 10;
 
 /// Runs every check that this machine can run.
 pub(crate) fn run(losses: u32, kills: u32) -> anyhow::Result<Tally> {
     println!("$ power");
-    let mut tally = devices()?;
-    tally.add(clusters(losses)?);
+    let mut tally = check_devices()?;
+    tally.add(check_clusters(losses)?);
     let name = "kill -9 on a slow disk, and a start at once";
     tally.add(match VolumeKind::FileSystem.missing().or_else(Throttle::missing) {
         Some(why) => Tally::skip(name, why),
@@ -116,11 +116,11 @@ fn kill_cluster(program: &Path, kills: u32) -> anyhow::Result<String> {
 
     let throttle = Throttle::new(&volume.data())?;
     for round in 1..=kills {
-        acknowledged.reserve_until_crash(cluster, 20, |victim| {
+        acknowledged.reserve_until_crash(cluster, 20, |processes| {
             throttle.set(SLOW_BYTES_PER_S)?;
-            victim.family().iter().for_each(|process| throttle.add(process));
+            processes.process_ids().iter().for_each(|process| throttle.add(process));
             std::thread::sleep(SLOW_BEFORE_KILL);
-            drop(victim);
+            drop(processes);
             Ok(())
         })?;
 
@@ -158,7 +158,7 @@ fn verify(program: &Path, data: &Path, cluster: Cluster) -> anyhow::Result<()> {
 }
 
 /// Checks that a whole cluster keeps what it has acknowledged, and that a loss would be noticed.
-fn clusters(losses: u32) -> anyhow::Result<Tally> {
+fn check_clusters(losses: u32) -> anyhow::Result<Tally> {
     let mut tally = Tally::default();
     let mut kinds = Vec::new();
     for kind in [VolumeKind::FileSystem, VolumeKind::Device] {
@@ -174,8 +174,8 @@ fn clusters(losses: u32) -> anyhow::Result<Tally> {
         return Ok(tally);
     }
 
-    // The program with the planted bug is built first. Both builds write to the same place, and the right one
-    // has to be left there.
+    // The program with the planted bug is built first. Both builds write to the same path, and the correct
+    // program has to remain there.
     let unflushed = build::without_flushes()?;
     let program = build::program()?;
 
@@ -185,14 +185,14 @@ fn clusters(losses: u32) -> anyhow::Result<Tally> {
         tally.add(report(&name, audit.and_then(expect_nothing_missing)));
         if kind == VolumeKind::Device {
             let name = format!("power loss by {kind}, a cluster that does not flush");
-            let audit = cut_cluster_power(kind, &unflushed, LOSSES_UNFLUSHED);
+            let audit = cut_cluster_power(kind, &unflushed, LOSSES_WITHOUT_FLUSHES);
             tally.add(report(&name, audit.and_then(expect_loss)));
         }
     }
     Ok(tally)
 }
 
-/// What has become of a cluster's acknowledged reservations.
+/// What happened to a cluster's acknowledged reservations.
 #[derive(Default)]
 struct Audit {
     /// How often the cluster has lost power.
@@ -249,9 +249,10 @@ fn cut_cluster_power(kind: VolumeKind, program: &Path, losses: u32) -> anyhow::R
 
     let mut audit = Audit::default();
     for round in 1..=losses {
-        // The number of answers differs each time, so the power is cut at different places.
+        // The number of answers differs each time, so the power is cut at different points of the load.
         let answers = 20 + 13 * (round as usize % 7);
-        acknowledged.reserve_until_crash(cluster, answers, |victim| volume.lose_power(victim))?;
+        acknowledged
+            .reserve_until_crash(cluster, answers, |processes| volume.lose_power(processes))?;
         volume.restore()?;
         (audit.losses, audit.acknowledged) = (round, acknowledged.len());
 
@@ -273,7 +274,7 @@ fn cut_cluster_power(kind: VolumeKind, program: &Path, losses: u32) -> anyhow::R
 }
 
 /// Checks that the devices themselves behave as expected.
-fn devices() -> anyhow::Result<Tally> {
+fn check_devices() -> anyhow::Result<Tally> {
     let mut tally = Tally::default();
     for (kind, mode, fate) in EXPECTED {
         let name = format!("power loss by {kind}, {mode} writes");
@@ -300,8 +301,8 @@ fn cut_writer_power(kind: VolumeKind, mode: Mode) -> anyhow::Result<usize> {
     // The writer complains when its device is gone.
     command.stderr(Stdio::null());
 
-    let mut victim = Victim::start(&mut command)?;
-    let output = victim.output().context("the writer has no output")?;
+    let mut processes = ProcessTree::start(&mut command)?;
+    let output = processes.output().context("the writer has no output")?;
     let mut lines = BufReader::new(output).lines();
     let mut acknowledged = 0;
     while acknowledged < BLOCKS_BEFORE_CUT {
@@ -309,7 +310,7 @@ fn cut_writer_power(kind: VolumeKind, mode: Mode) -> anyhow::Result<usize> {
         acknowledged += usize::from(line == "acknowledged");
     }
 
-    volume.lose_power(victim)?;
+    volume.lose_power(processes)?;
     // Blocks that the writer has acknowledged just before it died count, too, because the system had reported
     // them as written.
     acknowledged += lines.map_while(Result::ok).filter(|line| line == "acknowledged").count();

@@ -1,9 +1,9 @@
 //! `cargo xtask rdma`: the RDMA transport with real verbs, on a machine that has no adapter.
 //!
-//! A kernel with Soft-RoCE runs in a machine that qemu emulates. This needs no virtualization by the
-//! hardware, so it also works in virtual machines and containers. The emulated machine can read this
-//! machine's files, so it can run programs that were built here. These tests show whether verbs are used
-//! correctly. They say nothing about the speed.
+//! A kernel with Soft-RoCE runs in a machine that qemu emulates. This needs no hardware virtualization, so it
+//! also works in virtual machines and containers. The emulated machine can read this machine's files, so it
+//! can run programs that were built here. These tests show whether verbs are used correctly. They say nothing
+//! about the speed.
 
 mod cluster;
 mod image;
@@ -19,7 +19,7 @@ use crate::run::{Tally, cargo, has, target};
 use crate::test;
 pub(crate) use cluster::program;
 pub(crate) use image::Image;
-pub(crate) use machine::with_system;
+pub(crate) use machine::command_with_own_system;
 use machine::{Machine, Outcome};
 
 #[derive(clap::Args)]
@@ -162,7 +162,7 @@ fn build_tests() -> anyhow::Result<Vec<PathBuf>> {
 
 /// Returns a shell script that makes a device and runs the programs on it.
 fn test_script(programs: &[PathBuf], filter: Option<&str>) -> String {
-    let mut script = format!("{DEVICE}\nstatus=0\n");
+    let mut script = format!("{MAKE_DEVICE}\nstatus=0\n");
     for program in programs {
         let filter = filter.unwrap_or_default();
         script += &format!(
@@ -173,9 +173,9 @@ fn test_script(programs: &[PathBuf], filter: Option<&str>) -> String {
     script + "exit $status\n"
 }
 
-/// Shell commands that make a Soft-RoCE device on an address of the machine. The link also gives itself an
-/// address, and the pause gives the kernel time to find out that this one is unique.
-const DEVICE: &str = "set -e
+/// Shell commands that make a Soft-RoCE device on an address of the machine. The link also gets an IPv6
+/// link-local address. The pause lets the kernel finish duplicate address detection for it.
+const MAKE_DEVICE: &str = "set -e
 ip link add v0 type veth peer name v1
 ip addr add 10.9.0.1/24 dev v0
 ip link set v0 up
@@ -190,6 +190,7 @@ fn output_of(command: &mut std::process::Command) -> anyhow::Result<Result<Strin
     // Some of the programs are in folders that only an administrator's `PATH` has.
     let path = std::env::var("PATH").unwrap_or_default();
     command.env("PATH", format!("{path}:/usr/sbin:/sbin"));
+
     let output = command.output().with_context(|| format!("cannot run {program}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() {

@@ -10,7 +10,8 @@ use anyhow::Context as _;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) passed: u64,
-    /// The names of failed checks. What is known of the cause follows, on the same line or on indented ones.
+    /// The names of failed checks. Each name may be followed by the cause, on the same line or on indented
+    /// lines.
     pub(crate) failed: Vec<String>,
     /// Checks that could not run on this machine, and why: `name: why`.
     pub(crate) skipped: Vec<String>,
@@ -22,7 +23,7 @@ impl Tally {
         if ok { Self { passed: 1, ..Self::default() } } else { Self::failure(name) }
     }
 
-    /// One check with its verdict. What is wrong is also printed at once.
+    /// One check with its verdict. A failure is also printed at once.
     pub(crate) fn judged(name: &str, verdict: Result<(), impl std::fmt::Display>) -> Self {
         let Err(why) = verdict else { return Self::of(name, true) };
         let failure = format!("{name}: {why:#}");
@@ -30,7 +31,7 @@ impl Tally {
         Self::failure(failure)
     }
 
-    /// One check that failed. `name` may go on with the cause.
+    /// One check that failed. `name` may include the cause.
     pub(crate) fn failure(name: impl Into<String>) -> Self {
         Self { failed: vec![name.into()], ..Self::default() }
     }
@@ -91,7 +92,7 @@ pub(crate) fn succeeds(command: &mut Command) -> anyhow::Result<bool> {
     Ok(status.with_context(|| format!("cannot run {program}"))?.success())
 }
 
-/// The output of a program whose lines are wanted.
+/// Which output of a program [`tee`] collects.
 #[derive(Clone, Copy)]
 pub(crate) enum Output {
     Stdout,
@@ -107,6 +108,7 @@ pub(crate) fn tee(command: &mut Command, output: Output) -> anyhow::Result<(bool
         Output::Stdout => command.stdout(Stdio::piped()),
         Output::Stderr => command.stderr(Stdio::piped()),
     };
+
     let mut child = command.spawn().with_context(|| format!("cannot run {program}"))?;
     let lines = match output {
         Output::Stdout => child.stdout.take().map(pass_through).transpose()?,
@@ -115,6 +117,7 @@ pub(crate) fn tee(command: &mut Command, output: Output) -> anyhow::Result<(bool
     Ok((child.wait()?.success(), lines.unwrap_or_default()))
 }
 
+/// Prints each line that is read, and returns all lines.
 fn pass_through(from: impl Read) -> anyhow::Result<Vec<String>> {
     let mut reader = BufReader::new(from);
     let mut lines = Vec::new();
@@ -128,7 +131,7 @@ fn pass_through(from: impl Read) -> anyhow::Result<Vec<String>> {
     Ok(lines)
 }
 
-/// Whether a program is on the path.
+/// Whether a program is in `PATH` or in `/usr/sbin`.
 pub(crate) fn has(program: &str) -> bool {
     std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()))

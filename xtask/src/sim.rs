@@ -11,8 +11,11 @@ use crate::run::{announce, cargo};
 const CI_SEEDS: u64 = 300;
 
 /// An environment variable that makes glibc map each large allocation separately, such as the ring of a lane.
-/// Only such memory comes zeroed from the kernel. So the unused part of a ring is never touched.
-const MALLOC: (&str, &str) = ("MALLOC_MMAP_THRESHOLD_", "131072");
+/// Such memory comes zeroed from the kernel, so glibc need not clear it. The unused part of a ring is then
+/// never touched.
+const MMAP_THRESHOLD_VARIABLE: &str = "MALLOC_MMAP_THRESHOLD_";
+/// The size from which an allocation counts as large.
+const MMAP_THRESHOLD_BYTES: &str = "131072";
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -61,33 +64,38 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         }
     }
 
-    succeeds(&mut command, !arguments.json)
+    // With `--json`, the standard output must have nothing but the JSON.
+    if !arguments.json {
+        announce(&command);
+    }
+    succeeds(&mut command)
 }
 
-/// Plants every bug in the list. Returns whether each was found.
+/// Plants every bug that the simulator has to find. Returns whether each was found.
 fn mutants() -> anyhow::Result<bool> {
     let mut command = simulator(&["--features", "mutants"]);
     command.arg("--mutants");
-    succeeds(&mut command, true)
+    announce(&command);
+    succeeds(&mut command)
 }
 
 /// Runs the seeds that have to pass before a change lands.
 pub(crate) fn short() -> anyhow::Result<bool> {
     let mut command = Command::new(build::released()?.join("halfmoon-sim"));
     command.args(["--seeds".to_owned(), CI_SEEDS.to_string(), "--jobs".to_owned(), "2".to_owned()]);
-    succeeds(command.env(MALLOC.0, MALLOC.1), true)
+    command.env(MMAP_THRESHOLD_VARIABLE, MMAP_THRESHOLD_BYTES);
+    announce(&command);
+    succeeds(&mut command)
 }
 
 fn simulator(features: &[&str]) -> Command {
     let mut command = cargo();
     command.args(["run", "--release", "--quiet", "--package", "halfmoon-sim"]);
-    command.args(features).arg("--").env(MALLOC.0, MALLOC.1);
+    command.args(features).arg("--").env(MMAP_THRESHOLD_VARIABLE, MMAP_THRESHOLD_BYTES);
     command
 }
 
-fn succeeds(command: &mut Command, say: bool) -> anyhow::Result<bool> {
-    if say {
-        announce(command);
-    }
+/// Runs the simulator. Returns whether it succeeded.
+fn succeeds(command: &mut Command) -> anyhow::Result<bool> {
     Ok(command.status().context("cannot run the simulator")?.success())
 }

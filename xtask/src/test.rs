@@ -37,11 +37,12 @@ impl Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
-    let is_whole = arguments.filter.is_none() && arguments.package.is_none() && !arguments.rdma;
+    let runs_all_layers =
+        arguments.filter.is_none() && arguments.package.is_none() && !arguments.rdma;
     // Tests often wait for disks, processes and timeouts. Meanwhile, the programs for the emulated machine
     // are built.
-    let is_emulated = is_whole && rdma::missing().is_none();
-    let _build = is_emulated.then(build::release_in_background).transpose()?;
+    let runs_emulated_machine = runs_all_layers && rdma::missing().is_none();
+    let _build = runs_emulated_machine.then(build::release_in_background).transpose()?;
 
     let mut tally = cargo_tests(arguments)?;
     if arguments.rdma {
@@ -50,7 +51,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     if arguments.filter.is_none() {
         tally.add(doc_tests(arguments)?);
     }
-    if is_whole {
+    if runs_all_layers {
         tally.add(power::run(power::LOSSES, power::KILLS)?);
         tally.add(chaos::short()?);
         tally.add(monitoring::run()?);
@@ -111,6 +112,7 @@ fn doc_tests(arguments: &Arguments) -> anyhow::Result<Tally> {
     {
         return Ok(Tally::default());
     }
+
     let (ok, lines) = tee(&mut command, Output::Stdout)?;
     let mut tally = cargo_tally(&lines);
     if !ok && tally.failed.is_empty() {
@@ -166,7 +168,7 @@ fn nextest_result(line: &str) -> Option<(&str, &str)> {
     Some((status.trim(), name))
 }
 
-/// Adds a line of a failed test's output to its name, unless the output is long already.
+/// Adds a line of output to the entry of a failed test, unless the entry is too long already.
 fn append_detail(failed: &mut String, line: &str) {
     if !line.trim().is_empty() && failed.lines().count() <= DETAIL_LINES_MAX {
         failed.push('\n');
@@ -180,8 +182,8 @@ fn first_words(part: &str) -> Option<(u64, &str)> {
     Some((words.next()?.parse().ok()?, words.next()?))
 }
 
-/// Adds up libtest's lines, `test result: ok. 13 passed; 0 failed; 1 ignored; …`. Before them, it lists what
-/// failed, each name on an indented line.
+/// Adds up libtest's lines, `test result: ok. 13 passed; 0 failed; 1 ignored; …`. Before such a line, libtest
+/// lists the failed tests, each on an indented line.
 pub(crate) fn cargo_tally(lines: &[String]) -> Tally {
     let mut tally = Tally::default();
     let mut is_list = false;
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nextest_prints_is_understood() {
+    fn the_summary_of_nextest_gives_the_passed_count_and_the_failures() {
         let output = lines(
             "        FAIL [   0.143s] (2/5) halfmoon-log trims
      Summary [   1.2s] 5 tests run: 3 passed (1 slow), 1 failed, 1 timed out, 2 skipped
@@ -232,7 +234,7 @@ error: test run failed",
     }
 
     #[test]
-    fn what_libtest_prints_is_understood() {
+    fn the_results_of_libtest_give_the_passed_count_and_the_failures() {
         let output = lines(
             "failures:
 

@@ -1,5 +1,5 @@
-//! Makes file systems that can lose power, become slow or become full. Each is in a file, and has a disk of
-//! its own.
+//! Makes file systems that can lose power, become slow or become full. Such a file system is a *volume*. Each
+//! volume is stored in an image file, and has its own virtual disk.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -10,32 +10,33 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use crate::cluster::Victim;
+use crate::cluster::ProcessTree;
 use crate::run::{has, target};
 
 /// The size in bytes of a volume that is filled up on purpose.
-const VOLUME_BYTES: u64 = 1 << 30;
+const SMALL_VOLUME_BYTES: u64 = 1 << 30;
 /// The size in bytes of a volume that must not fill up in a long run. Only what is written takes room.
-const LARGE_BYTES: u64 = 16 << 30;
+const LARGE_VOLUME_BYTES: u64 = 16 << 30;
 /// The file that sets the rate of a disk. It is beside the disk's image.
 const RATE_FILE: &str = "rate";
 /// The rate of a disk without a limit, in bits per second. No disk is that fast.
 const RATE_UNLIMITED: u64 = 1 << 40;
 /// The most bytes that a disk with a limited rate moves at a time. It notices a new rate only after that.
-const RATED_BYTES: u32 = 64 * 1024;
+const RATE_LIMITED_REQUEST_BYTES: u32 = 64 * 1024;
 /// How long a device may take to appear or to go.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// What a volume can do. This also decides how it loses power.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VolumeKind {
-    /// To lose power, the file system is shut down. It then lacks what it had not written yet. This cannot
-    /// reveal that a flush of direct writes to existing blocks is missing.
+    /// To lose power, the file system is shut down. It loses what it had not written yet. Direct writes to
+    /// existing blocks survive, so this kind cannot reveal a missing flush of such writes.
     FileSystem,
-    /// The disk has a cache. To lose power, the disk is killed. It then lacks what was not flushed.
+    /// The disk has a cache. To lose power, the process that serves the disk is killed. The disk loses what
+    /// was not flushed.
     Device,
     /// The disk has no cache, and its rate can be limited.
-    Rated,
+    RateLimited,
 }
 
 impl fmt::Display for VolumeKind {
@@ -43,7 +44,7 @@ impl fmt::Display for VolumeKind {
         f.write_str(match self {
             Self::FileSystem => "file system shutdown",
             Self::Device => "device with a write-back cache",
-            Self::Rated => "device with a limited rate",
+            Self::RateLimited => "device with a limited rate",
         })
     }
 }
@@ -55,7 +56,7 @@ impl VolumeKind {
             Self::FileSystem => {
                 (&["mkfs.ext4", "mount", "python3"], "e2fsprogs, mount and python3-minimal")
             }
-            Self::Device | Self::Rated => (
+            Self::Device | Self::RateLimited => (
                 &["mkfs.ext4", "mount", "nbdkit", "nbdfuse"],
                 "e2fsprogs, mount, nbdkit, libnbd-bin and fuse3",
             ),
@@ -70,7 +71,7 @@ impl VolumeKind {
 
         let devices: &[&str] = match self {
             Self::FileSystem => &["/dev/loop-control"],
-            Self::Device | Self::Rated => &["/dev/loop-control", "/dev/fuse"],
+            Self::Device | Self::RateLimited => &["/dev/loop-control", "/dev/fuse"],
         };
         let device = devices.iter().find(|device| !Path::new(device).exists())?;
         Some(format!("no {device} here; the kernel or the container lacks it"))
@@ -101,9 +102,9 @@ pub(crate) struct Volume {
 
 /// The processes that serve a disk.
 struct Disk {
-    /// Has the content of the disk, and its cache.
+    /// The `nbdkit` process, which has the content of the disk and its cache.
     server: Child,
-    /// Shows the disk as a file.
+    /// The `nbdfuse` process, which exposes the disk as a file.
     fuse: Child,
     /// The folder in which that file is.
     mount: PathBuf,
@@ -125,7 +126,7 @@ impl Volume {
             disk: None,
             losses: 0,
         };
-        volume.make(LARGE_BYTES)
+        volume.make(LARGE_VOLUME_BYTES)
     }
 
     /// Makes an empty file system in `folder`, and mounts it at `mount`. The folder stays.
@@ -143,7 +144,7 @@ impl Volume {
             disk: None,
             losses: 0,
         };
-        volume.make(VOLUME_BYTES)
+        volume.make(SMALL_VOLUME_BYTES)
     }
 
     /// Makes the file system in a file of this size, and mounts it.
@@ -153,7 +154,7 @@ impl Volume {
         File::create(self.image())?.set_len(bytes)?;
         // No blocks are reserved for root. Otherwise, a full disk would not be full for nodes that run as
         // root.
-        call(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(self.image()))?;
+        must_run(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(self.image()))?;
         self.restore()?;
         Ok(self)
     }
@@ -173,24 +174,25 @@ impl Volume {
         self.folder.join("image")
     }
 
-    /// Cuts the power of the volume first, and then of the process that writes to it. Answers that the victim
-    /// got in between are valid.
-    pub(crate) fn lose_power(&mut self, victim: Victim) -> anyhow::Result<()> {
+    /// Cuts the power of the volume first, and then kills the processes that write to it. Any write that
+    /// succeeds for them in between counts as acknowledged.
+    pub(crate) fn lose_power(&mut self, writers: ProcessTree) -> anyhow::Result<()> {
         self.losses += 1;
         match self.kind {
             VolumeKind::FileSystem if self.losses.is_multiple_of(2) => {
                 shut_down(&self.data(), None)?
             }
-            // The seed alone does not repeat a loss: the load has to be the same, too.
+            // Every other time, random dirty pages are written first. The seed alone does not reproduce the
+            // damage: the load has to be the same, too.
             VolumeKind::FileSystem => shut_down(&self.data(), Some(self.losses))?,
-            VolumeKind::Device | VolumeKind::Rated => {
+            VolumeKind::Device | VolumeKind::RateLimited => {
                 if let Some(disk) = &mut self.disk {
                     disk.server.kill()?;
                     disk.server.wait()?;
                 }
             }
         }
-        drop(victim);
+        drop(writers);
         self.unmount()
     }
 
@@ -198,23 +200,23 @@ impl Volume {
     pub(crate) fn restore(&mut self) -> anyhow::Result<()> {
         let device = match self.kind {
             VolumeKind::FileSystem => self.image(),
-            VolumeKind::Device | VolumeKind::Rated => {
+            VolumeKind::Device | VolumeKind::RateLimited => {
                 let disk = Disk::start(self.kind, &self.folder, &self.image())?;
                 let device = disk.mount.join("disk");
                 self.disk = Some(disk);
                 device
             }
         };
-        call(Command::new("mount").args(["-o", "loop"]).arg(device).arg(self.data()))?;
+        must_run(Command::new("mount").args(["-o", "loop"]).arg(device).arg(self.data()))?;
         self.is_mounted = true;
         Ok(())
     }
 
     /// Limits the disk to this many bits per second; `None` removes the limit. This works only for
-    /// [`VolumeKind::Rated`].
+    /// [`VolumeKind::RateLimited`].
     pub(crate) fn set_rate(&self, bits_per_s: Option<u64>) -> anyhow::Result<()> {
-        anyhow::ensure!(self.kind == VolumeKind::Rated, "a {} has no rate", self.kind);
-        // The disk never reads half of the file.
+        anyhow::ensure!(self.kind == VolumeKind::RateLimited, "a {} has no rate", self.kind);
+        // The file is replaced by a rename, so that `nbdkit` never reads half of it.
         let new = self.folder.join("rate-new");
         fs::write(&new, bits_per_s.unwrap_or(RATE_UNLIMITED).to_string())?;
         Ok(fs::rename(new, self.folder.join(RATE_FILE))?)
@@ -224,7 +226,7 @@ impl Volume {
         if self.is_mounted {
             // The children of a killed process may still be dying, with files open.
             wait_until("no process uses the volume", || {
-                call(Command::new("umount").arg(self.data())).is_ok()
+                must_run(Command::new("umount").arg(self.data())).is_ok()
             })?;
             self.is_mounted = false;
         }
@@ -244,8 +246,8 @@ impl Drop for Volume {
 }
 
 impl Disk {
-    /// Starts the processes in process groups of their own. If a signal ended them while the file system is
-    /// mounted, it would hang.
+    /// Starts the processes in process groups of their own. So Ctrl-C does not reach them. The file system
+    /// would hang if they ended while it is mounted.
     fn start(kind: VolumeKind, folder: &Path, image: &Path) -> anyhow::Result<Self> {
         use std::os::unix::process::CommandExt as _;
         let socket = folder.join("socket");
@@ -254,14 +256,17 @@ impl Disk {
         // An earlier server may have left its socket.
         fs::remove_file(&socket).ok();
 
-        let (filters, settings) = if kind == VolumeKind::Rated {
+        let (filters, settings) = if kind == VolumeKind::RateLimited {
             let rate_file = folder.join(RATE_FILE);
-            let settings =
-                [format!("maxdata={RATED_BYTES}"), format!("rate-file={}", rate_file.display())];
+            let settings = [
+                format!("maxdata={RATE_LIMITED_REQUEST_BYTES}"),
+                format!("rate-file={}", rate_file.display()),
+            ];
             (vec!["--filter=blocksize", "--filter=rate"], settings.to_vec())
         } else {
             (vec!["--filter=cache"], vec!["cache=writeback".to_owned()])
         };
+
         let mut server = Command::new("nbdkit");
         server.args(["--foreground", "--exit-with-parent", "--unix"]).arg(&socket);
         server.args(filters).arg("file").arg(image).args(settings);
@@ -287,7 +292,7 @@ impl Disk {
     }
 
     fn stop(mut self) -> anyhow::Result<()> {
-        call(Command::new("umount").arg("--lazy").arg(&self.mount))?;
+        must_run(Command::new("umount").arg("--lazy").arg(&self.mount))?;
         for child in [&mut self.fuse, &mut self.server] {
             // The child may have ended by itself.
             child.kill().ok();
@@ -297,16 +302,16 @@ impl Disk {
     }
 }
 
-/// Shuts a file system down. Without a seed, nothing is written before that. With one, some of the dirty
-/// pages are written first, and then the journal, because a kernel may write pages at any time and in any
-/// order.
+/// Shuts a file system down. Without a seed, nothing is written first. With a seed, a random part of the
+/// dirty pages is written first, and then the journal. This imitates the kernel, which may write pages at any
+/// time and in any order.
 ///
-/// This is a script in Python, because Rust's standard library has no `ioctl`, and this package has no unsafe
+/// A Python script does this, because Rust's standard library has no `ioctl`, and this package has no unsafe
 /// code.
 fn shut_down(mount: &Path, seed: Option<u32>) -> anyhow::Result<()> {
     let mut python = Command::new("python3");
     python.arg("-c").arg(SHUT_DOWN).arg(mount);
-    call(python.arg(seed.map_or_else(String::new, |seed| seed.to_string())))
+    must_run(python.arg(seed.map_or_else(String::new, |seed| seed.to_string())))
 }
 
 const SHUT_DOWN: &str = r#"
@@ -337,7 +342,7 @@ fcntl.ioctl(at, FS_IOC_SHUTDOWN, struct.pack('I', LOGFLUSH if seed else NOLOGFLU
 "#;
 
 /// Runs a program that must succeed.
-pub(crate) fn call(command: &mut Command) -> anyhow::Result<()> {
+pub(crate) fn must_run(command: &mut Command) -> anyhow::Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.stdin(Stdio::null()).output();
     let output = output.with_context(|| format!("cannot run {program}"))?;

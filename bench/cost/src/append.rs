@@ -19,12 +19,12 @@ const CONFIG: LogConfig = LogConfig {
     tail_bytes: 1 << 20,
 };
 
-/// The time stands still.
+/// The time that all parts are given. It never advances.
 const NOW_NS: u64 = 1;
 /// The size of the sequencer's memory for records.
 const WINDOW_BYTES: usize = 16 << 20;
 const PAYLOAD_BYTES: usize = 256;
-/// The number of different tags. Each record has one of them.
+/// The number of different tags. Each record has one tag.
 const TAGS: u64 = 64;
 /// The number of records that are appended before the first read.
 const RECORDS_TO_READ: u64 = 1000;
@@ -41,7 +41,7 @@ pub(crate) struct Log {
     window: Window,
     /// The log of the storage node.
     storage: halfmoon_log::Log,
-    /// The memory in which the storage node lays out a write.
+    /// The buffer in which the storage node assembles a write.
     write_buffer: Vec<u8>,
     /// The number of appends so far.
     appended: u64,
@@ -123,7 +123,7 @@ impl Log {
         Ok(())
     }
 
-    /// Completes all writes of the storage node, in place of its disk.
+    /// Stands in for the disk: marks all pending writes of the storage node as completed.
     fn complete_writes(&mut self) {
         let all_segments = SegmentId(u64::MAX);
         while let Some(write) = self.storage.next_write(all_segments, &mut self.write_buffer) {
@@ -131,7 +131,7 @@ impl Log {
         }
     }
 
-    /// Reads the latest record of a tag, and then that of the next tag, and so on.
+    /// Reads the latest record of a tag, `times` times. The tags take turns.
     pub(crate) fn read(&self, times: u64) -> anyhow::Result<()> {
         let last = self.view.applied();
         for number in 0..times {

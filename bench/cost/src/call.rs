@@ -1,5 +1,5 @@
 //! Calls of a function that reads an object and writes it. The engine is the real one, without processes and
-//! HTTP. Its log and its storage nodes are those of the engine's tests.
+//! HTTP. Its log and its storage nodes are the fakes that the engine's tests use.
 
 use std::rc::Rc;
 
@@ -15,8 +15,9 @@ const VALUE_BYTES: usize = 256;
 /// The number of objects that the calls use.
 const OBJECTS: u64 = 64;
 
-/// The function, as a script: returns the message that the function sends to its engine after `sent` others.
-/// The function reads the object whose key is its input, writes the object, and ends.
+/// A script that stands in for the function. The function reads the object whose key is its input, writes the
+/// object, and ends. Returns the function's next message to its engine, when it has sent `sent` messages so
+/// far.
 fn read_and_write(input: &Value, sent: u64) -> Message {
     let (table, key) = ("t".to_owned(), input.bytes().to_vec());
     match sent {

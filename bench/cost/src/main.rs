@@ -1,7 +1,7 @@
 //! Repeats one operation: `halfmoon-cost append 1000` appends 1000 records.
 //!
-//! `cargo xtask cost` counts the instructions of this program twice, with two numbers of repetitions. The
-//! difference is the cost of the repetitions alone, without the start of the program.
+//! `cargo xtask cost` counts the instructions of this program twice, once with few repetitions and once with
+//! many. The difference is the cost of the extra repetitions alone, without the program's startup.
 
 #![forbid(unsafe_code)]
 

@@ -26,7 +26,7 @@ const ACCOUNTS: u32 = 1000;
 const START_CENTS: i64 = 1_000_000;
 /// The most that one transfer moves, in cents.
 const TRANSFER_MAX_CENTS: u32 = 5000;
-/// In the usual mix, one of this many requests is a transfer.
+/// In the usual mix, one in this many requests is a transfer.
 const TRANSFER_EVERY: u64 = 5;
 
 const ACCOUNTS_TABLE: &str = "bank_accounts";
@@ -63,7 +63,8 @@ struct Account {
 impl Account {
     const START: Self = Self { cents: START_CENTS, changes: 0 };
 
-    /// Adds the cents, which may be negative. Returns the number of this change.
+    /// Adds the cents, which may be negative. Returns the account's new count of changes, which is the number
+    /// of this change.
     fn change(&mut self, cents: i64) -> u32 {
         self.cents += cents;
         self.changes += 1;
@@ -77,7 +78,7 @@ struct Row {
     from: u32,
     to: u32,
     cents: i64,
-    /// The number that the change of `from` got, and that of `to`.
+    /// Which change of each account this transfer was: first of `from`, then of `to`.
     numbers: [u32; 2],
 }
 
@@ -105,17 +106,17 @@ fn balance(ctx: &mut Ctx, account: u32) -> Result<Option<i64>> {
     Ok(account.map(|account| account.cents))
 }
 
-/// Makes a transfer, and answers with its row. If the first account has too little, there is no row.
-fn transfer(ctx: &mut Ctx, wanted: Transfer) -> Result<Value> {
-    let row = if wanted.atomic { in_transaction(ctx, &wanted)? } else { one_by_one(ctx, &wanted)? };
+/// Makes a transfer, and answers with its row. If the payer has too little money, there is no row.
+fn transfer(ctx: &mut Ctx, input: Transfer) -> Result<Value> {
+    let row = if input.atomic { in_transaction(ctx, &input)? } else { one_by_one(ctx, &input)? };
     if row.is_some() {
-        spawn_order(ctx, &wanted.id)?;
+        spawn_order(ctx, &input.id)?;
     }
     Ok(json!({ "row": row }))
 }
 
-fn in_transaction(ctx: &mut Ctx, wanted: &Transfer) -> Result<Option<Row>> {
-    let Transfer { id, from, to, cents, .. } = wanted;
+fn in_transaction(ctx: &mut Ctx, input: &Transfer) -> Result<Option<Row>> {
+    let Transfer { id, from, to, cents, .. } = input;
     let (first, second) = (from.to_string(), to.to_string());
     ctx.transaction(|txn| {
         let payer: Option<Account> = txn.read_json(ACCOUNTS_TABLE, &first)?;
@@ -135,13 +136,13 @@ fn in_transaction(ctx: &mut Ctx, wanted: &Transfer) -> Result<Option<Row>> {
 }
 
 /// Takes the money from one account, and then gives it to the other, as programs without transactions do.
-fn one_by_one(ctx: &mut Ctx, wanted: &Transfer) -> Result<Option<Row>> {
-    let Transfer { id, from, to, cents, .. } = wanted;
+fn one_by_one(ctx: &mut Ctx, input: &Transfer) -> Result<Option<Row>> {
+    let Transfer { id, from, to, cents, .. } = input;
     let taken: Option<u32> =
         ctx.call_json("bank_change", &AccountChange { account: *from, cents: -cents })?;
     let Some(taken) = taken else { return Ok(None) };
 
-    // The pause gives a kill the time to come between the two changes.
+    // The pause makes it likely that a kill hits between the two changes.
     std::thread::sleep(PAUSE_IN_CHANGE);
 
     let given: Option<u32> =
@@ -160,30 +161,30 @@ struct AccountChange {
     cents: i64,
 }
 
-/// Changes one account. Returns the number of the change, or `None` if the account has too little.
-fn change(ctx: &mut Ctx, wanted: AccountChange) -> Result<Option<u32>> {
-    let key = wanted.account.to_string();
+/// Changes one account. Returns the number of the change, or `None` if the account has too little money.
+fn change(ctx: &mut Ctx, input: AccountChange) -> Result<Option<u32>> {
+    let key = input.account.to_string();
     let account: Option<Account> = ctx.read_json(ACCOUNTS_TABLE, &key)?;
     let Some(mut account) = account else { return Ok(None) };
-    if account.cents + wanted.cents < 0 {
+    if account.cents + input.cents < 0 {
         return Ok(None);
     }
 
-    let number = account.change(wanted.cents);
+    let number = account.change(input.cents);
     ctx.write_json(ACCOUNTS_TABLE, &key, &account)?;
     Ok(Some(number))
 }
 
-fn populate(ctx: &mut Ctx, wanted: Populate) -> Result<()> {
-    for account in wanted.objects(ACCOUNTS) {
+fn populate(ctx: &mut Ctx, input: Populate) -> Result<()> {
+    for account in input.objects(ACCOUNTS) {
         ctx.write_json(ACCOUNTS_TABLE, account.to_string(), &Account::START)?;
     }
     Ok(())
 }
 
-fn inspect(ctx: &mut Ctx, wanted: Inspect) -> Result<State> {
+fn inspect(ctx: &mut Ctx, input: Inspect) -> Result<State> {
     let accounts = Objects { kind: "accounts", table: ACCOUNTS_TABLE, count: ACCOUNTS };
-    wanted.read(ctx, TRANSFERS_TABLE, &[accounts])
+    input.read(ctx, TRANSFERS_TABLE, &[accounts])
 }
 
 impl Application for Bank {
@@ -216,7 +217,7 @@ impl Application for Bank {
         let (from, to, cents) = match choice {
             Choice::Any(random) => {
                 let from = pick(random, ACCOUNTS);
-                // This is never a multiple of `ACCOUNTS`, so the accounts differ.
+                // The distance is never a multiple of `ACCOUNTS`, so the two accounts differ.
                 let distance = 1 + pick(random >> 20, ACCOUNTS - 1);
                 (from, (from + distance) % ACCOUNTS, 1 + pick(random >> 40, TRANSFER_MAX_CENTS))
             }
@@ -232,6 +233,7 @@ impl Application for Bank {
     }
 }
 
+/// Checks the rows and the changes of each account, and that the sum of all accounts is unchanged.
 fn audit(
     answers: &ClientAnswers<Row>,
     rows: &BTreeMap<String, Row>,
@@ -240,6 +242,7 @@ fn audit(
 ) -> Findings {
     let mut findings = Findings::default();
     check_rows(answers, rows, orders, &mut findings);
+
     let counted = accounts.iter().map(|(number, account)| (*number, account.changes)).collect();
     let changes = rows.values().flat_map(|row| {
         let [in_from, in_to] = row.numbers;
@@ -290,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_has_two_accounts_and_moves_something() {
+    fn a_transfer_moves_a_positive_amount_between_two_different_accounts() {
         for number in 0..5000 {
             let Request::Transfer(transfer) =
                 serde_json::from_value(Bank.change_request("id", Choice::Any(random_from(number))))

@@ -1,7 +1,7 @@
-//! Movie reviews, in fourteen functions, as in the published evaluation of the protocols.
+//! Movie reviews, in fourteen functions, as in the evaluation of the Halfmoon paper (SOSP '23).
 //!
 //! ```text
-//! movie ─┬─ movie_page ─┬─ movie_find       the number of a title
+//! movie ─┬─ movie_page ─┬─ movie_find       the number of the movie with a title
 //!        │              ├─ movie_info, movie_plot, movie_cast
 //!        │              └─ movie_reviews    the newest reviews, and the average
 //!        ├─ movie_mine                      the newest reviews of a user
@@ -30,22 +30,22 @@ const MOVIES: u32 = GROUPS;
 const USERS: u32 = 4 * GROUPS;
 /// The length to which reviews are cut, in characters.
 const TEXT_MAX: usize = 2000;
-/// The numbers of a review that is in no list yet.
+/// The value of `Row::numbers` for a review that is in no list yet.
 const NOT_LISTED: [u32; 2] = [0; 2];
-/// In the usual mix, one of this many requests writes a review.
+/// In the usual mix, one in this many requests writes a review.
 const REVIEW_EVERY: u64 = 10;
 
-/// The numbers of the movies, by title.
+/// The table with the number of each movie, by title.
 const TITLES: &str = "movie_titles";
-/// What is known about each movie.
+/// The table with the info, the plot and the cast of each movie.
 const ABOUT: &str = "movie_about";
-/// The numbers of the users, by name.
+/// The table with the number of each user, by name.
 const USER_NAMES: &str = "movie_users";
-/// The list of reviews of each movie.
+/// The table with each movie's list of reviews.
 const MOVIE_REVIEWS: &str = "movie_boards";
-/// The list of reviews of each user.
+/// The table with each user's list of reviews.
 const USER_REVIEWS: &str = "movie_users_boards";
-/// The reviews, by id.
+/// The table of reviews, by id.
 const REVIEWS: &str = "movie_reviews";
 
 /// The application.
@@ -87,11 +87,11 @@ struct Row {
     stars: u32,
     text: String,
     stamp: Stamp,
-    /// The number of the review in the list of the movie, and that in the list of the user.
+    /// The review's number in the movie's list, and its number in the user's list.
     numbers: [u32; 2],
 }
 
-/// The identity and the time of a review.
+/// The unique id and the time of a review.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Stamp {
     uuid: String,
@@ -196,8 +196,8 @@ fn stamp(ctx: &mut Ctx, (): ()) -> Result<Stamp> {
 }
 
 /// Writes a review, and answers with its row. If there is no such movie or user, there is no row.
-fn review(ctx: &mut Ctx, wanted: Review) -> Result<Value> {
-    let Review { id, title, user, text, stars, atomic } = wanted;
+fn review(ctx: &mut Ctx, input: Review) -> Result<Value> {
+    let Review { id, title, user, text, stars, atomic } = input;
     let inputs = [
         ("movie_find", json!(title)),
         ("movie_user", json!(user)),
@@ -206,8 +206,8 @@ fn review(ctx: &mut Ctx, wanted: Review) -> Result<Value> {
     ];
 
     let mut pending = Vec::with_capacity(inputs.len());
-    for (function, input) in inputs {
-        pending.push(ctx.begin_call(function, input.to_string())?);
+    for (function, argument) in inputs {
+        pending.push(ctx.begin_call(function, argument.to_string())?);
     }
 
     let answers = ctx.join_all(pending)?.into_iter().collect::<Result<Vec<_>>>()?;
@@ -248,7 +248,7 @@ fn one_by_one(ctx: &mut Ctx, id: &str, mut row: Row) -> Result<Row> {
     let Row { movie, user, stars, .. } = row;
     let in_movie =
         ctx.call_json("movie_list", &Entry { id: id.to_owned(), number: movie, stars })?;
-    // The pause gives a kill the time to come between the two changes.
+    // The pause makes it likely that a kill hits between the two changes.
     std::thread::sleep(PAUSE_IN_CHANGE);
     let in_user =
         ctx.call_json("movie_list_mine", &Entry { id: id.to_owned(), number: user, stars })?;
@@ -262,12 +262,12 @@ fn one_by_one(ctx: &mut Ctx, id: &str, mut row: Row) -> Result<Row> {
 #[derive(Debug, Serialize, Deserialize)]
 struct Entry {
     id: String,
-    /// The number of the movie or the user whose list it is.
+    /// The number of the movie or the user that owns the list.
     number: u32,
     stars: u32,
 }
 
-/// Adds a review to the list of a movie. Returns its number there.
+/// Adds a review to the list of a movie. Returns the review's number in that list.
 fn list(ctx: &mut Ctx, entry: Entry) -> Result<u32> {
     let movie = entry.number.to_string();
     let mut reviews: MovieReviews = ctx.read_json(MOVIE_REVIEWS, &movie)?.unwrap_or_default();
@@ -277,7 +277,7 @@ fn list(ctx: &mut Ctx, entry: Entry) -> Result<u32> {
     Ok(number)
 }
 
-/// Adds a review to the list of a user. Returns its number there.
+/// Adds a review to the list of a user. Returns the review's number in that list.
 fn list_mine(ctx: &mut Ctx, entry: Entry) -> Result<u32> {
     let user = entry.number.to_string();
     let mut reviews: Feed = ctx.read_json(USER_REVIEWS, &user)?.unwrap_or_default();
@@ -294,8 +294,8 @@ fn name(user: u32) -> String {
     format!("viewer-{user}")
 }
 
-fn populate(ctx: &mut Ctx, wanted: Populate) -> Result<()> {
-    for movie in wanted.objects(MOVIES) {
+fn populate(ctx: &mut Ctx, input: Populate) -> Result<()> {
+    for movie in input.objects(MOVIES) {
         let info =
             json!({ "title": title(movie), "year": 1960 + movie % 60, "minutes": 80 + movie });
         let plot = "A ferry leaves at dawn, and somebody on board has sold the last seat twice. ";
@@ -306,19 +306,20 @@ fn populate(ctx: &mut Ctx, wanted: Populate) -> Result<()> {
         ctx.write_json(ABOUT, format!("cast-{movie}"), &cast)?;
         ctx.write_json(MOVIE_REVIEWS, movie.to_string(), &MovieReviews::default())?;
     }
-    for user in wanted.objects(USERS) {
+
+    for user in input.objects(USERS) {
         ctx.write_json(USER_NAMES, name(user), &user)?;
         ctx.write_json(USER_REVIEWS, user.to_string(), &Feed::default())?;
     }
     Ok(())
 }
 
-fn inspect(ctx: &mut Ctx, wanted: Inspect) -> Result<State> {
+fn inspect(ctx: &mut Ctx, input: Inspect) -> Result<State> {
     let lists = [
         Objects { kind: "movies", table: MOVIE_REVIEWS, count: MOVIES },
         Objects { kind: "users", table: USER_REVIEWS, count: USERS },
     ];
-    wanted.read(ctx, REVIEWS, &lists)
+    input.read(ctx, REVIEWS, &lists)
 }
 
 impl Application for Movie {
@@ -371,6 +372,7 @@ impl Application for Movie {
     }
 }
 
+/// Checks the rows and both kinds of lists, and that each movie has as many stars as its reviews give it.
 fn audit(
     answers: &ClientAnswers<Row>,
     rows: &BTreeMap<String, Row>,

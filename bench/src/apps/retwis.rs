@@ -1,4 +1,4 @@
-//! Retwis, a small copy of Twitter: short messages that users write and their followers read.
+//! Retwis, a small clone of Twitter: short messages that users write and their followers read.
 //!
 //! ```text
 //! retwis ─┬─ retwis_login
@@ -29,11 +29,11 @@ const CIRCLE: u32 = 4;
 /// The number of users. Each group has one circle.
 const USERS: u32 = CIRCLE * GROUPS;
 
-/// The passwords of the users.
+/// The table with the password of each user.
 const PASSWORDS: &str = "retwis_users";
-/// The list of messages that each user gets.
+/// The table with the feed of each user: the messages that the user gets.
 const FEEDS: &str = "retwis_feeds";
-/// The messages, by id.
+/// The table of messages, by id.
 const POSTS: &str = "retwis_posts";
 
 /// The application.
@@ -111,21 +111,21 @@ fn timeline(ctx: &mut Ctx, user: u32) -> Result<Vec<Row>> {
     Ok(messages)
 }
 
-/// The users who get the messages of a user: all of the circle.
+/// The users who get this user's messages: the whole circle, including the user.
 fn circle(user: u32) -> std::ops::Range<u32> {
     let first = user / CIRCLE * CIRCLE;
     first..first + CIRCLE
 }
 
 /// Sends a message, and answers with its row.
-fn post(ctx: &mut Ctx, wanted: Post) -> Result<Value> {
-    let row = if wanted.atomic { in_transaction(ctx, &wanted)? } else { one_by_one(ctx, &wanted)? };
-    spawn_order(ctx, &wanted.id)?;
+fn post(ctx: &mut Ctx, input: Post) -> Result<Value> {
+    let row = if input.atomic { in_transaction(ctx, &input)? } else { one_by_one(ctx, &input)? };
+    spawn_order(ctx, &input.id)?;
     Ok(json!({ "row": row }))
 }
 
-fn in_transaction(ctx: &mut Ctx, wanted: &Post) -> Result<Row> {
-    let Post { id, user, text, .. } = wanted;
+fn in_transaction(ctx: &mut Ctx, input: &Post) -> Result<Row> {
+    let Post { id, user, text, .. } = input;
     ctx.transaction(|txn| {
         let mut numbers = Vec::new();
         for reader in circle(*user) {
@@ -141,12 +141,12 @@ fn in_transaction(ctx: &mut Ctx, wanted: &Post) -> Result<Row> {
 }
 
 /// Delivers the message to one reader after the other, as programs without transactions do.
-fn one_by_one(ctx: &mut Ctx, wanted: &Post) -> Result<Row> {
-    let Post { id, user, text, .. } = wanted;
+fn one_by_one(ctx: &mut Ctx, input: &Post) -> Result<Row> {
+    let Post { id, user, text, .. } = input;
     let mut numbers = Vec::new();
     for reader in circle(*user) {
         numbers.push(ctx.call_json("retwis_deliver", &(reader, id))?);
-        // The pause gives a kill the time to come between two deliveries.
+        // The pause makes it likely that a kill hits between two deliveries.
         std::thread::sleep(PAUSE_IN_CHANGE);
     }
 
@@ -155,7 +155,7 @@ fn one_by_one(ctx: &mut Ctx, wanted: &Post) -> Result<Row> {
     Ok(row)
 }
 
-/// Adds a message to the feed of a reader. Returns its number there.
+/// Adds a message to the feed of a reader. Returns the message's number in that feed.
 fn deliver(ctx: &mut Ctx, (reader, id): (u32, String)) -> Result<u32> {
     let reader = reader.to_string();
     let mut feed: Feed = ctx.read_json(FEEDS, &reader)?.unwrap_or_default();
@@ -168,17 +168,17 @@ fn password(user: u32) -> String {
     format!("pass-{}", random_from(u64::from(user)) % 100_000)
 }
 
-fn populate(ctx: &mut Ctx, wanted: Populate) -> Result<()> {
-    for user in wanted.objects(USERS) {
+fn populate(ctx: &mut Ctx, input: Populate) -> Result<()> {
+    for user in input.objects(USERS) {
         ctx.write_json(PASSWORDS, user.to_string(), &password(user))?;
         ctx.write_json(FEEDS, user.to_string(), &Feed::default())?;
     }
     Ok(())
 }
 
-fn inspect(ctx: &mut Ctx, wanted: Inspect) -> Result<State> {
+fn inspect(ctx: &mut Ctx, input: Inspect) -> Result<State> {
     let feeds = Objects { kind: "feeds", table: FEEDS, count: USERS };
-    wanted.read(ctx, POSTS, &[feeds])
+    input.read(ctx, POSTS, &[feeds])
 }
 
 impl Application for Retwis {
@@ -230,6 +230,7 @@ impl Application for Retwis {
     }
 }
 
+/// Checks the rows, and that each feed has got each message of its circle once.
 fn audit(
     answers: &ClientAnswers<Row>,
     rows: &BTreeMap<String, Row>,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The table of counters, by name.
 const COUNTERS: &str = "tallies";
-/// The table with the number of pieces that were taken of each item.
+/// The table that counts, for each item, how many units were taken from stock.
 const TAKEN: &str = "taken";
 /// The table of orders, by id.
 const ORDERS: &str = "contended_orders";
@@ -16,7 +16,7 @@ const ORDER_TAKEN: &str = "taken";
 /// The state of an order that was sent out.
 const ORDER_DISPATCHED: &str = "dispatched";
 
-/// An order: one piece of each item.
+/// An order: one unit of each item.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) id: String,
@@ -46,7 +46,7 @@ fn bump(ctx: &mut Ctx, name: String) -> Result<u64> {
     Ok(number(Some(&count)))
 }
 
-/// Takes one piece of each item in one transaction. Then spawns the function that dispatches the order.
+/// Takes one unit of each item in one transaction. Then spawns the function that dispatches the order.
 fn purchase(ctx: &mut Ctx, order: Order) -> Result<()> {
     ctx.transaction(|txn| {
         for item in &order.items {
@@ -75,7 +75,7 @@ fn tally(ctx: &mut Ctx, name: String) -> Result<u64> {
     Ok(number(ctx.read(COUNTERS, name)?.as_deref()))
 }
 
-/// Returns how many pieces of an item were taken.
+/// Returns how many units of an item were taken.
 fn taken(ctx: &mut Ctx, item: String) -> Result<u64> {
     Ok(number(ctx.read(TAKEN, item)?.as_deref()))
 }

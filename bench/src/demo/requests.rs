@@ -1,4 +1,5 @@
-//! The requests of clients, and the answers to them.
+//! Sends the demo's requests: deployments, the mix, changes, and the reads of the audit. Collects the answers
+//! to changes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,14 +28,14 @@ const ATTEMPT_WITHIN: Duration = Duration::from_secs(15);
 const MIX_WITHIN: Duration = Duration::from_secs(30);
 /// How long the audit waits for asynchronous orders.
 const ORDERS_WITHIN: Duration = Duration::from_secs(45);
-/// The pause before the audit looks at the orders again.
+/// The pause before the audit reads the orders again.
 const ORDERS_PAUSE: Duration = Duration::from_millis(500);
-/// How long one inspection of the state, or one part of the tables, may take.
+/// How long one call may take that reads a part of the state, or that fills a part of the tables.
 const PART_WITHIN: Duration = Duration::from_secs(60);
 /// The most requests whose rows one inspection reads.
 const INSPECT_MAX: usize = 100;
 
-/// The answers to clients so far. All clients add theirs.
+/// The answers to clients so far. All clients share this collection.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct SharedAnswers(Arc<Mutex<ClientAnswers<Value>>>);
 
@@ -57,6 +58,7 @@ impl SharedAnswers {
     }
 }
 
+/// Deploys the functions in `binary` under a protocol, in the namespace that has the protocol's name.
 pub(crate) async fn deploy(
     gateways: &Gateways,
     protocol: Protocol,
@@ -69,6 +71,7 @@ pub(crate) async fn deploy(
     gateways.deploy(&settings, binary).await
 }
 
+/// Fills the tables of an application, in the namespace of this protocol.
 pub(crate) async fn populate(
     gateways: &Gateways,
     app: &dyn Application,
@@ -92,7 +95,7 @@ pub(crate) async fn populate(
 /// The requests of the mix in a slice.
 pub(super) struct MeasuredMix {
     pub(super) calls: Calls,
-    /// The number of records that they have appended.
+    /// The number of records that these requests have appended.
     pub(super) appends: u64,
 }
 
@@ -111,9 +114,9 @@ pub(super) async fn measure_mix(
         let appends = Arc::clone(&appends);
         async move {
             let MixReply { change, reply } =
-                send_of_mix(&gateways, app, protocol, seed, index).await;
+                send_mix_request(&gateways, app, protocol, seed, index).await;
             if let Some(id) = change {
-                answers.add(id, reply.as_ref().map_or(ClientAnswer::Unknown, answer_in));
+                answers.add(id, reply.as_ref().map_or(ClientAnswer::Unknown, parse_answer));
             }
             appends.fetch_add(appends_of(reply)?, Ordering::Relaxed);
             Ok(())
@@ -131,7 +134,7 @@ pub(crate) struct MixReply {
 }
 
 /// Sends the request with this index in the mix. `seed` differs between runs.
-pub(crate) async fn send_of_mix(
+pub(crate) async fn send_mix_request(
     gateways: &Gateways,
     app: &dyn Application,
     protocol: Protocol,
@@ -170,12 +173,12 @@ fn choice(protocol: Protocol, number: u64, group: u32) -> Choice {
     }
 }
 
-/// The path that takes the requests of clients.
+/// The HTTP path of the application's entry function.
 fn path(app: &dyn Application, protocol: Protocol) -> String {
     format!("/v1/functions/{}.{}/invoke", protocol.name(), app.functions().entry)
 }
 
-/// The number of records that a request of the mix has appended. An error if the request has failed.
+/// The number of records that a request of the mix has appended. Returns an error if the request has failed.
 pub(crate) fn appends_of(reply: Result<Reply, RequestError>) -> anyhow::Result<u64> {
     let reply = reply.inspect_err(|error| tracing::warn!(%error, "mix"))?;
     if reply.status != 200 {
@@ -191,8 +194,8 @@ pub(crate) fn fresh_seed() -> u64 {
     now.map_or(0, |now| u64::try_from(now.as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// The answer of an application, as its HTTP reply has it.
-fn answer_in(reply: &Reply) -> ClientAnswer<Value> {
+/// Parses the HTTP reply to a change.
+fn parse_answer(reply: &Reply) -> ClientAnswer<Value> {
     #[derive(Deserialize)]
     struct Body {
         #[serde(default)]
@@ -215,24 +218,24 @@ pub(crate) struct ChangingClient {
     pub(crate) gateways: Arc<Gateways>,
     pub(crate) app: &'static dyn Application,
     pub(crate) protocol: Protocol,
-    /// The number of this client, from 0 on.
+    /// The number of this client, counted from 0.
     pub(crate) number: u32,
     /// The number of all clients, at most [`GROUPS`].
     pub(crate) clients: u32,
     pub(crate) seed: u64,
     pub(crate) answers: SharedAnswers,
-    /// The client sends at least so many changes.
-    pub(crate) least_changes: u32,
-    /// The client does not end while this is set.
-    pub(crate) goes_on: Arc<AtomicBool>,
-    /// The least time from the start of one request to that of the next.
+    /// The client sends at least this many changes.
+    pub(crate) changes_min: u32,
+    /// The client keeps sending while this flag is set.
+    pub(crate) keeps_sending: Arc<AtomicBool>,
+    /// The minimum time between the starts of two requests.
     pub(crate) interval: Duration,
 }
 
 impl ChangingClient {
     pub(crate) async fn run(self) {
         let mut index = 0;
-        while index < self.least_changes || self.goes_on.load(Ordering::Acquire) {
+        while index < self.changes_min || self.keeps_sending.load(Ordering::Acquire) {
             let start = tokio::time::Instant::now();
             let id = format!("r{:x}-{}-{index}", self.seed, self.number);
             let answer = self.send(&id, index).await;
@@ -243,7 +246,7 @@ impl ChangingClient {
     }
 
     async fn send(&self, id: &str, index: u32) -> ClientAnswer<Value> {
-        // Each client has groups of its own.
+        // Each client has its own groups of objects, so clients without transactions never conflict.
         let own_groups = GROUPS / self.clients;
         let group = self.number * own_groups + index % own_groups;
         let random = u64::from(index) << 32 | u64::from(self.number);
@@ -258,13 +261,13 @@ impl ChangingClient {
             timeout: ATTEMPT_WITHIN,
         };
         match self.gateways.until_answered(call, ANSWER_WITHIN).await {
-            Some(reply) => answer_in(&reply),
+            Some(reply) => parse_answer(&reply),
             None => ClientAnswer::Unknown,
         }
     }
 }
 
-/// Waits until the orders of all rows are processed, but not for ever. Then audits the state.
+/// Waits until the orders of all rows are processed, for at most [`ORDERS_WITHIN`]. Then audits the state.
 pub(crate) async fn audit(
     gateways: &Gateways,
     app: &dyn Application,
@@ -281,7 +284,7 @@ pub(crate) async fn audit(
     }
 }
 
-/// Reads all objects, and the rows of all answered requests.
+/// Reads all objects, and the rows of all requests in `answers`.
 async fn read_state(
     gateways: &Gateways,
     app: &dyn Application,

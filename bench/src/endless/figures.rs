@@ -11,21 +11,22 @@ use super::{Outcome, Sample};
 /// A trend leaves out the beginning of the load: this much time, or a third of the load's duration if that is
 /// less.
 const SETTLED_AFTER: Duration = Duration::from_secs(300);
-/// A figure is level if it grows by no more than this share of its median, or by no more than its noise.
+/// A figure is level if it grows by no more than this share of its median, or by no more than its noise. The
+/// noise is how much the figure varies without a leak.
 const GROWTH_SHARE: f64 = 0.1;
-/// The noise of a disk. A log grows and shrinks by whole files.
+/// The noise of disk usage. A log grows and shrinks by whole files.
 const DISK_NOISE_MIB: f64 = 256.0;
 /// The noise of the memory of sequencers and storage nodes.
 const MEMORY_NOISE_MIB: f64 = 32.0;
 /// The noise of an engine's memory. An engine keeps the newest 64 MiB of the log in memory, with an index,
-/// and a slow machine needs minutes to write so much.
+/// and a slow machine needs minutes to write that much.
 const ENGINE_NOISE_MIB: f64 = 96.0;
 /// The disk space of a storage node that does not depend on the objects. It holds the segments that are
 /// prepared or not full, the embedded database's journal and deleted values, and the reserve for a full disk.
 const DISK_FIXED_MIB: f64 = 1229.0;
 /// The space that a storage node may take for objects, as a multiple of their size.
 const DISK_FACTOR: f64 = 2.0;
-/// The most bars of a plot.
+/// The maximum number of bars in a plot.
 const BARS_MAX: usize = 48;
 /// The bars of a plot, the lowest first.
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
@@ -39,8 +40,8 @@ pub struct Figure {
     pub unit: &'static str,
     /// The trend of the figure, without the first minutes.
     pub trend: Option<Trend>,
-    /// Whether the figure stays level. `None`: other programs on the machine change the figure, so a reader
-    /// has to judge it.
+    /// Whether the figure stays level. `None`: the figure is not judged, because other programs on the
+    /// machine affect it.
     pub is_level: Option<bool>,
     #[serde(skip)]
     measurements: Vec<Measurement>,
@@ -54,7 +55,7 @@ impl Figure {
         Self { is_level: Some(is_level), ..figure }
     }
 
-    /// A figure that a reader has to judge.
+    /// A figure whose growth is only reported, and not judged.
     fn new(name: &str, unit: &'static str, measurements: Vec<Measurement>) -> Self {
         let end_s = measurements.last().map_or(0.0, |last| last.seconds);
         let settled_s = SETTLED_AFTER.as_secs_f64().min(end_s / 3.0);
@@ -113,24 +114,24 @@ pub fn latency(outcome: &Outcome) -> Latency {
     Latency { p50_ms: median_of(|sample| sample.p50_ms), p99_ms: median_of(|sample| sample.p99_ms) }
 }
 
-/// The space on a storage node, beside the most that it may take, in MiB.
+/// The disk space that a storage node has used, and its limit, in MiB.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Space {
-    /// The most that the fullest node has taken.
+    /// The peak usage of the fullest node.
     pub taken_mib: f64,
-    /// The most that a node may take: twice the size of the objects that exist, and a fixed part.
+    /// The limit for a node: twice the size of the objects that exist, plus a fixed amount.
     pub allowed_mib: f64,
 }
 
 impl Space {
-    /// Whether the node took no more than it may.
+    /// Whether the usage stayed within the limit.
     #[must_use]
     pub fn is_within_limit(&self) -> bool {
         self.taken_mib <= self.allowed_mib
     }
 }
 
-/// The space that the load took.
+/// The disk space that was used during the load.
 #[must_use]
 pub fn space(outcome: &Outcome) -> Space {
     Space {

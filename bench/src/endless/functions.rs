@@ -8,16 +8,16 @@ use crate::random::random_from;
 
 /// A small object for each customer.
 const PROFILES: &str = "endless_profiles";
-/// An even smaller object for each customer. They are in a namespace where writes are not logged.
+/// An even smaller object for each customer. This table is used in a namespace where writes are not logged.
 const CARTS: &str = "endless_carts";
-/// A large object for some customers. Storage nodes keep them outside the log.
+/// A large object for some customers. Storage nodes keep these objects outside the log.
 const PHOTOS: &str = "endless_photos";
-/// Objects that are deleted right after they are written. Each has a new name.
+/// Objects that are deleted right after they are written. Each has a new key.
 const SESSIONS: &str = "endless_sessions";
 
 /// The number of customers.
 pub(super) const CUSTOMERS: u64 = 16_384;
-/// The number of customers with a photo. They are the first ones.
+/// The number of customers with a photo. These are the customers with the lowest numbers.
 pub(super) const CUSTOMERS_WITH_PHOTO: u64 = 1024;
 
 const PROFILE_BYTES: usize = 1024;
@@ -30,7 +30,7 @@ pub(super) struct Customer {
     pub(super) number: u64,
 }
 
-/// The size of the values of all objects, once each was written.
+/// The total size of all values, after each object has been written once.
 pub(super) const fn live_bytes() -> u64 {
     CUSTOMERS * (PROFILE_BYTES + CART_BYTES) as u64 + CUSTOMERS_WITH_PHOTO * PHOTO_BYTES as u64
 }
@@ -50,7 +50,7 @@ pub(super) fn add_to(app: App) -> App {
         .function_with(Function::new("read_cart", handler(read_cart)).read_only())
 }
 
-/// A random value of this size. No compression makes it smaller.
+/// A random value of this size. It cannot be compressed.
 fn random_value(ctx: &mut Ctx, bytes: usize) -> Result<Vec<u8>> {
     let seed = ctx.random()?;
     let numbers = (0..).map(|index| random_from(seed.wrapping_add(index)));

@@ -27,7 +27,7 @@ pub(super) struct Clients {
     shared: Arc<Shared>,
 }
 
-/// What all clients share: the order to stop, and the figures of their calls so far.
+/// What all clients share: the flag that stops them, and the figures of their calls so far.
 struct Shared {
     is_stopping: AtomicBool,
     /// The latencies since the last sample, in µs.
@@ -65,7 +65,7 @@ pub(super) fn counters() -> impl Iterator<Item = String> {
     (0..COUNTERS).map(|number| format!("counter-{number}"))
 }
 
-/// The call with this number that a client makes. The functions take turns, in a cycle of twenty calls.
+/// Generates a client's call with this number. The functions take turns, in a cycle of twenty calls.
 fn call(client: u32, number: u64) -> Call {
     let random = random_from(u64::from(client) << 32 | number);
     let customer = |customers: u64| json!(Customer { number: random % customers });
@@ -135,8 +135,8 @@ impl Clients {
         Self { running, shared }
     }
 
-    /// The figures since the last sample. `at` is the time since the load began, and `elapsed` that since the
-    /// last sample.
+    /// The figures since the last sample. `at` is the time since the load began, and `elapsed` is the time
+    /// since the last sample.
     pub(super) fn sample(&self, at: Duration, elapsed: Duration, nodes: Vec<Usage>) -> Sample {
         let mut latency_us = self.shared.latency_us.lock().unwrap_or_else(PoisonError::into_inner);
         #[expect(clippy::cast_precision_loss, reason = "a count of calls, far below 2^53")]
@@ -152,7 +152,7 @@ impl Clients {
         sample
     }
 
-    /// Stops the clients. Each ends its last call.
+    /// Stops the clients. Each finishes the call that it has begun.
     pub(super) async fn stop(mut self) -> anyhow::Result<AllCalls> {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
         while let Some(ended) = self.running.join_next().await {

@@ -22,9 +22,9 @@ pub struct Trend {
 }
 
 impl Trend {
-    /// Finds the line that fits the measurements, which are in the order of time. Its slope is the median of
-    /// the slopes between all pairs of measurements, so a few outliers do not change it. `None`: all are of
-    /// the same moment.
+    /// Fits a line to the measurements, which must be sorted by time. Its slope is the median of the slopes
+    /// between all pairs of measurements, so a few outliers do not change it (the Theil-Sen estimator).
+    /// `None`: no two measurements have different times.
     pub(super) fn of(measurements: &[Measurement]) -> Option<Self> {
         let mut slopes = Vec::new();
         for (index, earlier) in measurements.iter().enumerate() {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_that_does_not_grow_is_level_also_if_it_falls() {
+    fn a_steady_figure_and_a_falling_figure_are_both_level() {
         let steady = hour(|minute| 100.0 + f64::from(minute % 5));
         assert!(Trend::of(&steady).unwrap().is_level(0.02, 0.0));
         let falling = hour(|minute| 500.0 - f64::from(minute));

@@ -1,5 +1,5 @@
 //! Kills or stops engines while functions run on them. Measures how long it takes until other engines have
-//! ended everything that ran there, and checks that each effect has happened once.
+//! finished all roots of the dead one, and checks that each effect has happened once.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use halfmoon_cluster::{Gateways, Part, wait_until_up};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::{BEFORE, CATCH_UP, Death};
+use super::{CATCH_UP, Death, LOAD_BEFORE};
 use crate::audit::{ClientAnswer, Findings};
 use crate::demo::{self, ChangingClient, Protocol, SharedAnswers};
 use crate::takeover::{EngineWork, Incarnation, until_taken_over, work_of};
@@ -23,9 +23,9 @@ use crate::travel::Travel;
 const CLIENTS: u32 = 32;
 /// An engine is killed when it has at least this many unfinished roots.
 const ROOTS_WANTED: u64 = 4;
-/// How long to wait for such a moment. After that, the engine is killed anyway.
+/// How long to wait until the engine has that many roots. After that, the engine is killed anyway.
 const ROOTS_WITHIN: Duration = Duration::from_secs(2);
-/// The pause between two looks at an engine's roots.
+/// How often an engine's roots are polled.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// How long a takeover may take.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ const UP_WITHIN: Duration = Duration::from_secs(60);
 pub struct EngineOptions {
     /// How often an engine dies.
     pub runs: u32,
-    /// Reservations per second, at most, all clients together.
+    /// The maximum number of reservations per second, for all clients together.
     pub rate_per_s: u32,
     /// The way in which an engine dies.
     pub death: Death,
@@ -46,7 +46,7 @@ pub struct EngineOptions {
 /// The results for one death of an engine.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct EngineRun {
-    /// The number of roots that another engine had to end.
+    /// The number of roots that another engine had to finish.
     pub roots: u64,
     /// The time from the death until the engine was evicted, as its heir saw it.
     pub evicted_ms: f64,
@@ -59,7 +59,7 @@ pub struct EngineRun {
 pub struct EngineOutcome {
     /// The results for each death.
     pub runs: Vec<EngineRun>,
-    /// Reservations that were acknowledged.
+    /// Reservations that were answered, including those that were sold out.
     pub acknowledged: u64,
     /// Reservations without an answer.
     pub unknown: u64,
@@ -93,8 +93,8 @@ pub async fn run(
             clients: CLIENTS,
             seed,
             answers: answers.clone(),
-            least_changes: 0,
-            goes_on: Arc::clone(&load_goes_on),
+            changes_min: 0,
+            keeps_sending: Arc::clone(&load_goes_on),
             interval: Duration::from_secs_f64(f64::from(CLIENTS) / f64::from(options.rate_per_s)),
         };
         clients.spawn(client.run());
@@ -102,9 +102,9 @@ pub async fn run(
 
     let mut runs = Vec::new();
     for number in 1..=options.runs {
-        tokio::time::sleep(BEFORE).await;
+        tokio::time::sleep(LOAD_BEFORE).await;
         let engine = number as usize % gateways.cluster().engines();
-        let run = let_engine_die(&gateways, engine, options.death).await;
+        let run = fail_engine(&gateways, engine, options.death).await;
         let run = run.with_context(|| format!("run {number}"))?;
         say(number, &run);
         runs.push(run);
@@ -127,7 +127,7 @@ pub async fn run(
 }
 
 /// Kills or stops an engine in the middle of its work, and waits until other engines have finished that work.
-async fn let_engine_die(
+async fn fail_engine(
     gateways: &Gateways,
     engine: usize,
     death: Death,
@@ -161,7 +161,8 @@ async fn let_engine_die(
     })
 }
 
-/// Waits until many roots are unfinished on an engine, but not for long. Returns its incarnation.
+/// Waits until an engine has [`ROOTS_WANTED`] unfinished roots, or until [`ROOTS_WITHIN`] has passed. Returns
+/// the engine's incarnation.
 async fn busy_incarnation(gateways: &Gateways, engine: usize) -> anyhow::Result<Incarnation> {
     let deadline = Instant::now() + ROOTS_WITHIN;
     loop {

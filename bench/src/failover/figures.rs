@@ -11,12 +11,12 @@ use crate::rounds::{median, range};
 /// The names of the benchmark.
 pub const NAME: Name = Name { command: "failover", title: "The sequencer is killed under load" };
 
-/// All deaths.
+/// The results for all deaths of sequencers.
 #[derive(Debug, Serialize)]
 pub struct Deaths {
     /// One result for each death.
     pub runs: Vec<Run>,
-    /// The findings in the log afterwards.
+    /// What the check of the log has found afterwards.
     pub findings: Findings,
 }
 
@@ -37,9 +37,14 @@ impl Figures for Deaths {
     }
 
     fn plots(&self) -> String {
-        let bar = |name: &str, gap_ms: fn(&Run) -> f64, is_own| {
+        let bar = |name: &str, gap_ms: fn(&Run) -> f64, is_highlighted| {
             let gaps = self.runs.iter().map(gap_ms);
-            Bar { name: name.to_owned(), value: median(gaps.clone()), range: range(gaps), is_own }
+            Bar {
+                name: name.to_owned(),
+                value: median(gaps.clone()),
+                range: range(gaps),
+                is_highlighted,
+            }
         };
         let bars = vec![
             bar("before", |run| run.gap_before_ms, false),
@@ -47,7 +52,7 @@ impl Figures for Deaths {
             bar("afterwards", |run| run.gap_after_ms, false),
         ];
         let title = "Longest time without an acknowledgement, in ms";
-        Bars { title, bars, reaches: 0.0 }.svg()
+        Bars { title, bars, extends_to: 0.0 }.svg()
     }
 
     fn summary(&self) -> Vec<String> {

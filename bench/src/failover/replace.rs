@@ -23,18 +23,19 @@ use crate::log_client::{LogClient, nanos};
 use crate::random::random_from;
 
 /// How long the load runs before the loss, and after the copy.
-const AROUND: Duration = Duration::from_secs(5);
+const LOAD_BEFORE_AND_AFTER: Duration = Duration::from_secs(5);
 /// How long the node is gone before it is replaced.
-const GONE: Duration = Duration::from_secs(3);
-/// How long a spare, an epoch or the copy of one GiB may take.
-const PATIENCE: Duration = Duration::from_secs(600);
-/// The pause between two looks at the progress.
+const GONE_FOR: Duration = Duration::from_secs(3);
+/// The timeout of each long wait: for a spare, for the new epoch, for the copy of the state, and for writing
+/// or reading all values.
+const WAIT_MAX: Duration = Duration::from_secs(600);
+/// How often the progress of the replacement is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// The most appends without an answer. Further ones wait before they are made.
 const UNANSWERED_MAX: u64 = 32_768;
-/// The size of a value of the state.
+/// The size of each value in the state store.
 const VALUE_BYTES: u64 = 64 << 10;
-/// The table of the state.
+/// The table that holds the values.
 pub const TABLE: &str = "bench/replace";
 /// The number of values that are written or read at once.
 const VALUES_AT_ONCE: u64 = 32;
@@ -65,7 +66,7 @@ pub struct Phase {
     pub p99_ms: f64,
     /// The longest latency of these appends.
     pub latency_max_ms: f64,
-    /// The longest time between two acknowledgements, the second of which came in this phase.
+    /// The longest gap between two consecutive acknowledgements, of all gaps that ended in this phase.
     pub gap_ms: f64,
 }
 
@@ -76,7 +77,7 @@ pub struct Replaced {
     pub old: u32,
     /// The node that has replaced it.
     pub new: u32,
-    /// The number of values of the state.
+    /// The number of values that were written to the state store.
     pub values: u64,
     /// The number of values that were gone or different afterwards.
     pub values_damaged: u64,
@@ -84,8 +85,8 @@ pub struct Replaced {
     pub phases: Vec<Phase>,
 }
 
-/// How the replacement went.
-struct Course {
+/// The nodes of a replacement, and when each of its phases ended.
+struct Timeline {
     /// The node that lost its disk.
     old: u32,
     /// The node that has replaced it.
@@ -103,7 +104,7 @@ struct PhaseEnd {
 /// `say` gets lines of progress.
 ///
 /// # Errors
-/// The node could not be replaced. Damage is no error, but a result.
+/// The node could not be replaced. Damaged values are not an error: they are counted in the result.
 pub fn run(
     client: &mut LogClient,
     cluster: &Arc<dyn Cluster>,
@@ -116,48 +117,48 @@ pub fn run(
     for_each_value(client, values, put)?;
 
     let begin_ns = client.driver.executor().now_ns();
-    let of_run = SharedAppends::default();
+    let run_appends = SharedAppends::default();
     let client_begin = client.begin;
     let is_over = Arc::new(AtomicBool::new(false));
-    let load = load(client, *options, Rc::clone(&of_run), Arc::clone(&is_over));
-    let course = thread::scope(|scope| {
+    let load = load(client, *options, Rc::clone(&run_appends), Arc::clone(&is_over));
+    let timeline = thread::scope(|scope| {
         let cluster = Arc::clone(cluster);
-        let course = scope.spawn(move || {
-            let course = lose_and_replace(&*cluster, client_begin, say);
+        let timeline = scope.spawn(move || {
+            let timeline = lose_and_replace(&*cluster, client_begin, say);
             is_over.store(true, Ordering::Release);
-            course
+            timeline
         });
-        client.run(3 * PATIENCE + ANSWERS_WITHIN, load)??;
-        course.join().map_err(|_| anyhow::anyhow!("the thread for replacements has panicked"))?
+        client.run(3 * WAIT_MAX + ANSWERS_WITHIN, load)??;
+        timeline.join().map_err(|_| anyhow::anyhow!("the thread for replacements has panicked"))?
     })?;
 
-    let Course { old, new, phase_ends } = course;
-    let phases = measure(&of_run.borrow(), begin_ns, &phase_ends);
-    appends.extend(of_run.take());
+    let Timeline { old, new, phase_ends } = timeline;
+    let phases = measure(&run_appends.borrow(), begin_ns, &phase_ends);
+    appends.extend(run_appends.take());
 
     say("reading the state back …".to_owned());
     let values_damaged = for_each_value(client, values, is_damaged)?;
     Ok(Replaced { old, new, values, values_damaged, phases })
 }
 
-/// Takes the cluster through all phases. A thread of its own does this during the load. `client_begin` is the
+/// Takes the cluster through all phases. This runs on its own thread during the load. `client_begin` is the
 /// moment from which the client counts its time.
 fn lose_and_replace(
     cluster: &dyn Cluster,
     client_begin: Instant,
     say: &(dyn Fn(String) + Sync),
-) -> anyhow::Result<Course> {
+) -> anyhow::Result<Timeline> {
     let mut phase_ends = Vec::new();
     let mut end_phase = |phase| {
         phase_ends.push(PhaseEnd { phase, end_ns: nanos(client_begin.elapsed()) });
     };
 
-    thread::sleep(AROUND);
+    thread::sleep(LOAD_BEFORE_AND_AFTER);
     let old = cluster.lose_storage(1)?;
     end_phase("before");
     say(format!("storage node {old} has lost its disk …"));
 
-    thread::sleep(GONE);
+    thread::sleep(GONE_FOR);
     let new = wait_for("a spare", || cluster.replace_storage(old).ok())?;
     end_phase("gone");
 
@@ -175,19 +176,19 @@ fn lose_and_replace(
     end_phase("copy");
     say(format!("storage node {new} is whole …"));
 
-    thread::sleep(AROUND);
+    thread::sleep(LOAD_BEFORE_AND_AFTER);
     end_phase("after");
-    Ok(Course { old, new, phase_ends })
+    Ok(Timeline { old, new, phase_ends })
 }
 
-/// Looks again and again until there is a result. `what` names it in the error.
+/// Polls `look` until it returns a result. `what` names the awaited result in the error.
 fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_MAX;
     loop {
         if let Some(result) = look() {
             return Ok(result);
         }
-        anyhow::ensure!(Instant::now() < deadline, "{what} did not come within {PATIENCE:?}");
+        anyhow::ensure!(Instant::now() < deadline, "{what} did not come within {WAIT_MAX:?}");
         thread::sleep(LOOK_EVERY);
     }
 }
@@ -263,8 +264,8 @@ fn measure(appends: &[Append], begin_ns: u64, phase_ends: &[PhaseEnd]) -> Vec<Ph
     phases
 }
 
-/// Calls a function with the number of each value, several at once. Returns how many of the results were
-/// `true`.
+/// Calls `function` with the number of each value. Several calls run at once. Returns how many of them
+/// returned `true`.
 fn for_each_value<F>(
     client: &mut LogClient,
     values: u64,
@@ -295,7 +296,7 @@ where
         }
         anyhow::Ok(count)
     };
-    client.run(PATIENCE, count)?
+    client.run(WAIT_MAX, count)?
 }
 
 /// The value with this number. It repeats one word, which depends on the number.
@@ -308,7 +309,8 @@ const fn value_id(number: u64) -> ValueId {
     ValueId(number as u128 + 1)
 }
 
-/// Writes a value. The result is always `false`, because no results are counted.
+/// Writes a value. Always returns `false`, because [`for_each_value`] needs a result and there is nothing to
+/// count.
 async fn put(state: State, executor: Executor, number: u64) -> anyhow::Result<bool> {
     let key = number.to_be_bytes();
     loop {

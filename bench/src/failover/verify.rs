@@ -22,19 +22,19 @@ const READ_WITHIN: Duration = Duration::from_secs(300);
 pub struct Findings {
     /// The number of appends that were acknowledged.
     pub acknowledged: u64,
-    /// The number of them that are not in the log at the position in the answer.
+    /// The number of acknowledged appends that are not in the log at the position that their answer named.
     pub lost: u64,
     /// The number of appends that are in the log more than once, whether acknowledged or not.
     pub doubled: u64,
     /// The number of appends without an answer.
     pub unknown: u64,
-    /// The number of them that are in the log.
+    /// The number of appends without an answer that are in the log.
     pub unknown_present: u64,
     /// The number of records of all kinds in the log.
     pub records: u64,
 }
 
-/// The records of one append.
+/// The records that the log has of one append. There should be at most one.
 #[derive(Clone, Copy)]
 struct InLog {
     /// The number of records.
@@ -71,11 +71,11 @@ pub fn verify(
     Ok(Findings { records: records.get(), ..findings })
 }
 
-/// Notes a record, if it belongs to an append.
+/// Counts a record in `in_log`, if it comes from one of the benchmark's appends.
 fn note(in_log: &mut AllInLog, record: &RecordRef<'_>) {
     let is_of_benchmark =
         record.kind() == RecordKind::Data && record.tags().any(|at| at.tag() == TAG);
-    // Clients also make a first append without a number. It lacks the filler.
+    // Each client first tests the log with an append that has no number. That append lacks the filler.
     if !is_of_benchmark || record.payload().get(8) != Some(&FILLER) {
         return;
     }

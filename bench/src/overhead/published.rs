@@ -1,9 +1,10 @@
-//! What the authors of the protocols have measured. Reports show it beside new figures.
+//! The latencies that the authors of the Halfmoon paper have published. Reports show them next to the
+//! measured ones.
 
 use crate::demo::Protocol;
 use crate::plot::Point;
 
-/// The title of their plot.
+/// The title of the plot with the published latencies.
 pub(super) const TITLE: &str = "Published: 15 machines on AWS, state in DynamoDB";
 
 /// The shares of reads, in % of all operations.
@@ -17,8 +18,8 @@ pub(super) struct Latencies {
 }
 
 /// The latencies of calls with ten operations of 256 bytes, at 100 calls per second. They come from the files
-/// `lat_boki_0.txt` and `lat_2.txt` in the experiments of github.com/pkusys/Halfmoon-bench. The 50 ms for
-/// which each function sleeps are subtracted.
+/// `lat_boki_0.txt` and `lat_2.txt` in the experiments of github.com/pkusys/Halfmoon-bench. Each function
+/// there sleeps for 50 ms, which are subtracted here.
 pub(super) const LATENCIES: [Latencies; 3] = [
     Latencies { protocol: Protocol::HalfmoonRead, p50_ms: [56.46, 50.58, 41.57, 36.05, 29.84] },
     Latencies { protocol: Protocol::HalfmoonWrite, p50_ms: [40.62, 40.24, 37.51, 36.0, 33.59] },

@@ -105,7 +105,7 @@ impl Connection {
         })
     }
 
-    /// Calls the function that does the same work as this one of Halfmoon.
+    /// Calls the Restate handler that does the same work as Halfmoon's `function`.
     pub(super) async fn call(&mut self, function: &str, seed: u64) -> anyhow::Result<()> {
         let Self::Restate(socket) = self else { anyhow::bail!("it runs no functions") };
         let path = match function {
@@ -133,7 +133,7 @@ impl Connection {
                 socket.piece(length).await.map(drop)
             }
             Self::Postgres(socket) => {
-                // The text of a `bytea` in hexadecimal digits.
+                // A `bytea` literal consists of hexadecimal digits.
                 let digits: String = record.iter().map(|byte| format!("{byte:02x}")).collect();
                 socket.query(&format!("EXECUTE append('\\x{digits}')")).await
             }
@@ -174,7 +174,7 @@ impl Socket {
         Ok(Self(BufReader::new(stream)))
     }
 
-    /// Sends JSON over HTTP, and waits for the answer. One with an error code is an error.
+    /// Sends JSON over HTTP, and waits for the answer. Fails unless its status is 2xx.
     pub(super) async fn post(&mut self, path: &str, body: &str) -> anyhow::Result<()> {
         let length = body.len();
         let request = format!(
@@ -207,7 +207,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Reads the next line. Returns it without its end.
+    /// Reads the next line. Returns it without the line break.
     async fn line(&mut self) -> anyhow::Result<String> {
         let mut line = String::new();
         let read = self.0.read_line(&mut line).await?;

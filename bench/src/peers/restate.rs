@@ -1,7 +1,8 @@
 //! Starts Restate, with *handlers* for this benchmark. Handlers are what Restate calls its functions.
 //!
-//! At each start, Restate asks GitHub for its newest release, and no setting prevents that. So it runs in a
-//! network namespace of its own, which leads nowhere. Clients reach it through a socket in its directory.
+//! At each start, Restate asks GitHub for its newest release, and no setting prevents that. So Restate runs
+//! in its own network namespace, which has no route to the outside. Clients reach it through a socket in its
+//! directory.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use super::server::find_program;
 const HANDLERS: &str = include_str!("restate.mjs");
 /// The oldest version of Node.js that runs Restate's library for handlers.
 const NODE_VERSION_MIN: u32 = 22;
-/// Starts the handlers with Node.js (`$1`), and then becomes the server (`$2`). The handlers end with the
+/// Starts the handlers with Node.js (`$1`), and then executes the server (`$2`). The handlers end with the
 /// server.
 const SCRIPT: &str = r#"
 PATH="$PATH:/usr/sbin:/sbin" ip link set lo up || exit 1
@@ -28,6 +29,7 @@ exec "$2" --node-name bench --base-dir data --bind-ip 127.0.0.1 --advertised-hos
 pub(super) fn command(directory: &Path) -> anyhow::Result<Command> {
     let modules = modules().context("it is not installed")?;
     let node = find_program("node").context("Node.js is not installed")?;
+
     let version = Command::new(&node).arg("--version").output()?.stdout;
     let version = String::from_utf8_lossy(&version).trim().to_owned();
     let major =
@@ -40,6 +42,7 @@ pub(super) fn command(directory: &Path) -> anyhow::Result<Command> {
 
     std::fs::write(directory.join("handlers.mjs"), HANDLERS)?;
     symlink(&modules, directory.join("node_modules"))?;
+
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "unshare", "--net"]);
     if !rustix::process::geteuid().is_root() {
@@ -58,13 +61,13 @@ pub(super) fn ingress(directory: &Path) -> Address {
 /// Tells the server where the handlers are.
 pub(super) async fn register(directory: &Path) -> anyhow::Result<()> {
     let admin = Address::File(directory.join("data/bench/admin.sock"));
-    // With `force`, this can be repeated.
+    // With `force`, the registration can be repeated.
     let handlers = json!({ "uri": "http://127.0.0.1:9080", "force": true }).to_string();
     Socket::connect(&admin).await?.post("/deployments", &handlers).await
 }
 
-/// The directory in which npm has installed the server and the library for handlers. It is in the working
-/// directory, or beside a directory of programs.
+/// The directory in which npm has installed the server and the library for handlers. It is `node_modules` in
+/// the working directory, or `../lib/node_modules` relative to a directory in `PATH`.
 fn modules() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut candidates = vec![std::env::current_dir().ok()?.join("node_modules")];

@@ -13,10 +13,10 @@ use super::{Peer, restate};
 
 /// How long a system may take to come up.
 const UP_WITHIN: Duration = Duration::from_secs(30);
-/// Where Debian has the programs of `PostgreSQL`, with a directory for each version. They are not on the
-/// path.
+/// Where Debian has the programs of `PostgreSQL`, with a directory for each version. These directories are
+/// not in `PATH`.
 const POSTGRES_VERSIONS: &str = "/usr/lib/postgresql";
-/// The user as which `PostgreSQL` runs if this process runs as root. It refuses to run as root itself.
+/// The user as which `PostgreSQL` runs if this process runs as root. `PostgreSQL` refuses to run as root.
 const POSTGRES_USER: &str = "postgres";
 
 /// A running system. It ends when this value is dropped, or when this process ends.
@@ -102,7 +102,7 @@ fn free_address() -> anyhow::Result<SocketAddr> {
     Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?)
 }
 
-/// The command for a program of this machine. The program ends with this process.
+/// The command that runs an installed program. The program is killed when this process ends.
 fn program(name: &str) -> anyhow::Result<Command> {
     let program = find_program(name).context("it is not installed")?;
     let mut command = Command::new("setpriv");

@@ -1,5 +1,4 @@
-//! Measures what one append costs each node of a cluster under load, as the time that it takes of a
-//! processor.
+//! Measures how much processor time one append costs each node of a cluster under load.
 //!
 //! The load comes from one client, which stands for an engine. A second measurement has *followers*: further
 //! clients that only follow the log, as all engines do.
@@ -24,7 +23,7 @@ use crate::log_client::LogClient;
 const DEPTH: usize = 128;
 const PAYLOAD_BYTES: usize = 256;
 /// The number of nodes that get each record without followers: the client and three storage nodes.
-const COPIES: f64 = 4.0;
+const RECEIVERS: f64 = 4.0;
 const FOLLOWERS: u32 = 4;
 /// The id of the client that appends.
 const CLIENT: NodeId = NodeId(99);
@@ -32,12 +31,12 @@ const CLIENT: NodeId = NodeId(99);
 const FIRST_FOLLOWER: u32 = 80;
 /// How long followers may take to come up.
 const UP_WITHIN: Duration = Duration::from_secs(30);
-/// How often followers look whether the load has ended, in ns.
+/// How often followers check whether the load has ended, in ns.
 const LOOK_EVERY_NS: u64 = 50_000_000;
-/// The unit of processor times in `/proc`, in ns. It is the same on all machines with Linux.
+/// The unit of processor times in `/proc`, in ns. It is the same on all Linux machines.
 const TICK_NS: f64 = 1e7;
 
-/// The costs of one append. Those in ns are times of a processor.
+/// The costs of one append. The fields in ns are processor time.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Costs {
     /// What it costs the sequencer to order the record.
@@ -70,29 +69,31 @@ pub struct Cluster<'a> {
     pub directory: &'a Path,
 }
 
-/// Processor times.
+/// The processor time of the nodes and of the client.
 #[derive(Clone, Copy)]
 struct ProcessorTimes {
     sequencer_ns: f64,
     /// The time of all storage nodes together.
     storage_ns: f64,
-    /// The time of this thread.
+    /// The time of the client, which runs on this thread.
     client_ns: f64,
 }
 
-/// Some appends.
+/// The results of one load.
 #[derive(Clone, Copy)]
 struct Load {
+    /// The number of appends.
     appends: f64,
-    /// The processor times for each append.
+    /// The processor times per append.
     times: ProcessorTimes,
 }
 
-/// What followers share.
+/// The state that the threads of the followers share.
 #[derive(Default)]
 struct Followers {
     /// The number of followers that have come up.
     up: AtomicU32,
+    /// Whether the load has ended.
     is_over: AtomicBool,
 }
 
@@ -110,7 +111,7 @@ pub fn measure(cluster: &Cluster<'_>, lasting: Duration) -> anyhow::Result<Costs
     let additional_ns = with_followers.sequencer_ns - alone.sequencer_ns;
     let copy_ns = (additional_ns / f64::from(FOLLOWERS)).max(0.0);
     Ok(Costs {
-        order_ns: (alone.sequencer_ns - COPIES * copy_ns).max(0.0),
+        order_ns: (alone.sequencer_ns - RECEIVERS * copy_ns).max(0.0),
         copy_ns,
         store_ns: alone.storage_ns / 3.0,
         append_ns: alone.client_ns,
@@ -121,7 +122,7 @@ pub fn measure(cluster: &Cluster<'_>, lasting: Duration) -> anyhow::Result<Costs
     })
 }
 
-/// Appends for a while.
+/// Appends for the time `lasting`, and measures the processor times.
 fn load(cluster: &Cluster<'_>, log: &mut LogClient, lasting: Duration) -> anyhow::Result<Load> {
     let before = processor_times(cluster)?;
     let calls = log.peak(DEPTH, PAYLOAD_BYTES, lasting)?;
@@ -136,8 +137,8 @@ fn load(cluster: &Cluster<'_>, log: &mut LogClient, lasting: Duration) -> anyhow
     Ok(Load { appends, times })
 }
 
-/// Appends for a while, with followers. Returns the processor times for each append, and also that of a
-/// follower.
+/// Like [`load`], but with followers. Returns the processor times per append, and the time in ns that one
+/// follower spends per append.
 fn load_with_followers(
     cluster: &Cluster<'_>,
     log: &mut LogClient,
@@ -187,7 +188,7 @@ impl Followers {
     }
 }
 
-/// The processor times that the nodes and this thread have had so far.
+/// The processor times that the nodes and this thread have used so far.
 fn processor_times(cluster: &Cluster<'_>) -> anyhow::Result<ProcessorTimes> {
     let client_ns = processor_ns("thread-self")?;
     let mut times = ProcessorTimes { sequencer_ns: 0.0, storage_ns: 0.0, client_ns };
@@ -202,7 +203,7 @@ fn processor_times(cluster: &Cluster<'_>) -> anyhow::Result<ProcessorTimes> {
     Ok(times)
 }
 
-/// The processor time that a process has had, in ns. `thread-self` is the current thread.
+/// The processor time that a process has used, in ns. `thread-self` is the current thread.
 fn processor_ns(process: &str) -> anyhow::Result<f64> {
     let path = format!("/proc/{process}/stat");
     let text = std::fs::read_to_string(&path)?;
@@ -210,8 +211,8 @@ fn processor_ns(process: &str) -> anyhow::Result<f64> {
     Ok(ticks * TICK_NS)
 }
 
-/// The sum of the fields `utime` and `stime` in a file `stat` of `/proc`. The name of the process stands
-/// before them in brackets, and may have spaces and brackets itself.
+/// The sum of the fields `utime` and `stime` in `/proc/PID/stat`. The name of the process comes before them
+/// in parentheses, and may itself contain spaces and parentheses.
 fn ticks(stat: &str) -> Option<f64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace().skip(11).map(str::parse::<f64>);
@@ -223,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_processor_time_is_found_after_any_name() {
+    fn the_processor_time_is_parsed_whatever_the_name_of_the_process() {
         let stat = "12 (a) b) S 1 12 12 0 -1 4194560 300 0 0 0 250 31 0 0 20 0 4 0 100 1000 20";
         assert_eq!(ticks(stat), Some(281.0));
         assert_eq!(ticks("12 (a"), None);

@@ -1,5 +1,5 @@
-//! Simulates the way of appends through a cluster of any size, as a chain of *stages*, each with a queue. The
-//! same costs and the same seed give the same figures.
+//! Simulates the path of appends through a cluster of any size, as a chain of *stages*, each with a queue.
+//! The same costs and the same seed give the same figures.
 //!
 //! ```text
 //! engine ─ sequencer ─ its network ─ storage node ─ disk ─ network of an engine ─ engine
@@ -18,14 +18,14 @@ use crate::rounds::median;
 const STORAGE_NODES: f64 = 3.0;
 /// The time that is simulated, in s.
 const SIMULATED_S: f64 = 0.05;
-/// The least number of records that are simulated, however long that takes.
+/// The minimum number of records that are simulated, even if they take longer than [`SIMULATED_S`].
 const RECORDS_MIN: u32 = 2000;
 /// The most records that are simulated.
 const RECORDS_MAX: u32 = 50_000;
 /// A cluster is overloaded if the last records take longer than the earlier ones by this factor.
 const OVERLOAD_FACTOR: f64 = 1.5;
 
-/// A cluster.
+/// The size of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Size {
     /// The number of engines. Each one follows all logs.
@@ -47,7 +47,7 @@ pub struct Capacity {
     pub p99_us: f64,
 }
 
-/// What limits the rate of a cluster: some work for which a processor or a network has no more time.
+/// The bottleneck of a cluster: the work that first saturates a processor or a network.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Limit {
@@ -68,15 +68,15 @@ pub enum Limit {
 }
 
 /// A limit in words, and what would help against it.
-pub(super) struct Remedy {
+pub(super) struct LimitInWords {
     pub(super) limit: &'static str,
-    pub(super) help: &'static str,
+    pub(super) remedy: &'static str,
 }
 
 impl Limit {
-    pub(super) const fn described(self) -> Remedy {
+    pub(super) const fn described(self) -> LimitInWords {
         const FOLLOW_LESS: &str = "engines that follow fewer records";
-        let (limit, help) = match self {
+        let (limit, remedy) = match self {
             Self::Ordering => ("sequencer: ordering", "more logs"),
             Self::Copying => ("sequencer: copies for engines", FOLLOW_LESS),
             Self::Sending => ("network of the sequencer", FOLLOW_LESS),
@@ -85,11 +85,11 @@ impl Limit {
             Self::Following => ("engines: appends of others", FOLLOW_LESS),
             Self::Receiving => ("network of engines", FOLLOW_LESS),
         };
-        Remedy { limit, help }
+        LimitInWords { limit, remedy }
     }
 }
 
-/// A stage on the way of a record, with its queue.
+/// A stage on the path of a record, with its queue.
 #[derive(Clone, Copy)]
 struct Stage {
     /// The time for each record.
@@ -108,7 +108,7 @@ impl Stage {
     }
 }
 
-/// The stages on the way of a record, in order. The network of each node has `gbit_per_s`.
+/// The stages on the path of a record, in order. `gbit_per_s` is the bandwidth of each node's network.
 fn stages(costs: &Costs, size: Size, gbit_per_s: f64) -> [Stage; 6] {
     let (engines, logs) = (f64::from(size.engines), f64::from(size.logs));
     let copies = STORAGE_NODES + engines;
@@ -135,7 +135,7 @@ fn stages(costs: &Costs, size: Size, gbit_per_s: f64) -> [Stage; 6] {
     ]
 }
 
-/// Finds the highest rate of a cluster, and its latency at half of that.
+/// Finds the highest rate of a cluster, and its latency at half that rate.
 #[must_use]
 pub fn capacity(costs: &Costs, size: Size, gbit_per_s: f64, seed: u64) -> Capacity {
     let stages = stages(costs, size, gbit_per_s);
@@ -146,8 +146,8 @@ pub fn capacity(costs: &Costs, size: Size, gbit_per_s: f64, seed: u64) -> Capaci
         }
     }
 
-    // No rate can be higher than that of the slowest stage. Close to it, queues grow now and then although
-    // the average load fits. So lower rates are tried until one is steady.
+    // No rate can be higher than that of the slowest stage. Close to that bound, bursts make queues grow,
+    // even though the stage could handle the average load. So lower rates are tried until one is steady.
     let bound_per_s = 1e9 / slowest.record_ns;
     let mut log_per_s = bound_per_s / 2.0;
     for percent in (50..=100_u32).rev() {
@@ -197,8 +197,8 @@ fn latencies(costs: &Costs, stages: &[Stage], rate_per_s: f64, seed: u64) -> Vec
 }
 
 impl Stage {
-    /// Lets records pass this stage. Their times are those of their arrival, in order. They are replaced by
-    /// the times at which the records reach the next stage.
+    /// Passes records through this stage. `times_ns` has their arrival times, sorted. Each time is replaced
+    /// by the time at which the record reaches the next stage.
     fn pass(&self, times_ns: &mut [f64]) {
         let mut free_ns = 0.0;
         let mut first = 0;
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!(capacity_of(1, 1).limit, Limit::Appending);
         // Each record goes to 103 nodes: 10.3 µs of the processor, and 9.9 µs of the network.
         assert_eq!(capacity_of(100, 1).limit, Limit::Copying);
-        // Each engine handles 64 records for each one of a log.
+        // Each engine follows all 64 logs, so it handles 64 times as many records as one sequencer.
         assert_eq!(capacity_of(100, 64).limit, Limit::Following);
 
         let slow_ordering = Costs { order_ns: 50_000.0, ..COSTS };

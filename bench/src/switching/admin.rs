@@ -1,4 +1,5 @@
-//! What the benchmark asks engines, besides calls of functions: how a table is logged, and how the log grows.
+//! The benchmark's requests to the admin API of engines: they set and read the protocol of a table, and read
+//! how much the log has grown.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ use crate::work::RELAXED;
 
 /// How long an engine may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// How long engines may refuse to let the system choose. They refuse for a moment after the nodes were
-/// upgraded to a new release.
+/// How long engines may refuse to set a table's protocol to `auto`. They refuse for a moment after the nodes
+/// were upgraded to a new release.
 const ACCEPTED_WITHIN: Duration = Duration::from_secs(60);
 /// The pause before an engine is asked again.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -11,8 +11,8 @@ use crate::page::{Table, digits};
 use crate::plot::{Axis, Line, Plot, Point, Width};
 use crate::rounds::{COLUMNS, Interval, Medians, Rounds, first_failure, median, range};
 
-/// The pause after a load. By then, the log also has the records that are appended after the answers to
-/// calls.
+/// The pause after a load, before the size of the log is read. Some records of a call are appended only after
+/// its answer.
 const LAST_RECORDS_WITHIN: Duration = Duration::from_millis(200);
 
 /// The results for all loads.
@@ -28,7 +28,7 @@ pub(super) struct Choice {
 struct SteadyLoad {
     reads_percent: u32,
     protocol: Protocol,
-    /// The protocols that the table had after a round. If the system chooses, there may be two.
+    /// The protocols that the table had at the ends of the rounds. Under `auto`, there may be two.
     logged_by: BTreeSet<String>,
     #[serde(flatten)]
     medians: Medians,
@@ -43,7 +43,7 @@ struct SteadyLoad {
 }
 
 /// The rounds so far of one share of reads under one protocol.
-struct Measuring {
+struct Measurements {
     reads_percent: u32,
     rounds: Rounds<Protocol>,
     log_bytes: Vec<f64>,
@@ -56,24 +56,24 @@ pub(super) async fn measure(load: &Load<'_>) -> anyhow::Result<(Choice, Vec<Inte
     let (mut loads, mut latencies) = (Vec::new(), Vec::new());
     for reads_percent in reads {
         load.settle(*reads_percent).await?;
-        let mut all = PROTOCOLS.map(|protocol| Measuring::new(*reads_percent, protocol));
+        let mut all = PROTOCOLS.map(|protocol| Measurements::new(*reads_percent, protocol));
         for _ in 0..repeats.rounds {
-            for measuring in &mut all {
-                measuring.round(load).await?;
+            for measurements in &mut all {
+                measurements.round(load).await?;
             }
             // In the next round, the protocols come in another order.
             all.rotate_left(1);
         }
-        all.sort_by_key(|measuring| {
-            PROTOCOLS.iter().position(|protocol| *protocol == measuring.rounds.kind)
+        all.sort_by_key(|measurements| {
+            PROTOCOLS.iter().position(|protocol| *protocol == measurements.rounds.kind)
         });
-        loads.extend(all.iter().map(|measuring| measuring.result(*prefer)));
-        latencies.extend(all.iter().flat_map(|measuring| measuring.rounds.intervals()));
+        loads.extend(all.iter().map(|measurements| measurements.result(*prefer)));
+        latencies.extend(all.iter().flat_map(|measurements| measurements.rounds.intervals()));
     }
     Ok((Choice { prefer: *prefer, loads }, latencies))
 }
 
-impl Measuring {
+impl Measurements {
     fn new(reads_percent: u32, protocol: Protocol) -> Self {
         let name = format!("{}, {reads_percent} % reads", protocol.name());
         let rounds = Rounds::new(protocol, name);
@@ -87,6 +87,7 @@ impl Measuring {
         let calls = load.run(protocol, self.reads_percent, load.options.repeats.lasting()).await;
         tokio::time::sleep(LAST_RECORDS_WITHIN).await;
         let growth = admin::log_bytes(&load.gateways).await?.saturating_sub(bytes_before);
+
         self.log_bytes.push(growth as f64 / calls.succeeded().max(1) as f64);
         self.logged_by.insert(admin::table(&load.gateways, protocol).await?.protocol);
         self.rounds.add(calls);
@@ -214,10 +215,10 @@ mod tests {
 
     /// A load whose calls cost this much in one round, and twice as much in two others.
     fn steady(reads_percent: u32, protocol: Protocol, cost: f64, logged_by: &str) -> SteadyLoad {
-        let mut measuring = Measuring::new(reads_percent, protocol);
-        measuring.logged_by.insert(logged_by.to_owned());
-        measuring.log_bytes = vec![cost, 2.0 * cost, 2.0 * cost];
-        measuring.result(Prefer::Space)
+        let mut measurements = Measurements::new(reads_percent, protocol);
+        measurements.logged_by.insert(logged_by.to_owned());
+        measurements.log_bytes = vec![cost, 2.0 * cost, 2.0 * cost];
+        measurements.result(Prefer::Space)
     }
 
     /// With 10 % reads, `halfmoon-write` is the better protocol, and with 90 % reads `halfmoon-read`.

@@ -14,20 +14,20 @@ use super::{Load, Options};
 use crate::demo::Protocol;
 use crate::load::{Calls, EndedCall, Schedule, open_loop_with};
 use crate::page::digits;
-use crate::plot::{Axis, Line, Plot, Point, Stretch, Width};
+use crate::plot::{Axis, Band, Line, Plot, Point, Width};
 use crate::rounds::{Interval, median};
 
 /// The shares of reads, in turn.
 const READS_PERCENT: [u32; 2] = [80, 20];
 /// How often the engine is asked about the table.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// How long the last switch may go on after the load. Engines give a switch up after 60 s.
+/// How long the last switch may go on after the load. Engines abandon a switch after 60 s.
 const ENDED_WITHIN: Duration = Duration::from_secs(70);
-/// Engines say how long ago a switch began, and their answers take time. If the beginnings in two answers are
-/// less than this apart, both are about the same switch.
+/// Engines say how long ago a switch began, and their answers take time. So the computed start of a switch
+/// varies. Two starts that are less than this apart belong to the same switch.
 const SAME_WITHIN_S: f64 = 0.5;
-/// A switch slows calls down if one during the switch takes more than this many times as long as the slowest
-/// one before and after it.
+/// A switch counts as slowing calls down if a call during the switch is slower, by more than this factor,
+/// than every call before and after the switch.
 const SLOWER_FACTOR: f64 = 2.0;
 /// The most points of a line in the report's plot.
 const POINTS_MAX: usize = 240;
@@ -54,7 +54,7 @@ pub(super) struct Flips {
 struct Call {
     /// The scheduled start, in seconds since the load began.
     due_s: f64,
-    /// How long the call took from then on.
+    /// The time from the scheduled start to the end of the call.
     took_ms: f64,
 }
 
@@ -69,7 +69,7 @@ struct Switch {
     began_s: f64,
     /// How long the switch took. `None`: it has not ended.
     took_ms: Option<u64>,
-    /// Whether the engine has given the switch up.
+    /// Whether the engine has abandoned the switch.
     given_up: bool,
     #[serde(flatten)]
     slowest: Slowest,
@@ -78,7 +78,7 @@ struct Switch {
 /// The latency of the slowest calls around a switch. `None`: there was no call in this time.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize)]
 struct Slowest {
-    /// The slowest call between the switch before and this one.
+    /// The slowest call between the previous switch and this one.
     before_ms: Option<f64>,
     /// The slowest call that was under way during the switch.
     during_ms: Option<f64>,
@@ -91,7 +91,7 @@ struct Watch<'a> {
     gateways: &'a Gateways,
     /// The time at which the load began.
     begin: Instant,
-    /// The present protocol of the table.
+    /// The current protocol of the table.
     protocol: String,
     switches: Vec<Switch>,
 }
@@ -99,7 +99,7 @@ struct Watch<'a> {
 /// Runs the load.
 pub(super) async fn measure(load: &Load<'_>) -> anyhow::Result<(Flips, Interval)> {
     let Options { flips, flip_every, rate, .. } = *load.options;
-    // Before the first flip, the system has made its choice.
+    // The system must have settled on a protocol before the first flip.
     load.settle(READS_PERCENT[0]).await?;
 
     let lasting = Duration::from_secs(u64::from(flip_every) * (u64::from(flips) + 1));
@@ -125,7 +125,7 @@ pub(super) async fn measure(load: &Load<'_>) -> anyhow::Result<(Flips, Interval)
         Watch { gateways: &load.gateways, begin, protocol: String::new(), switches: Vec::new() };
     let elapsed = tokio::select! {
         elapsed = open_loop_with(schedule, call, note) => elapsed,
-        never = watch.look_for_ever() => match never {},
+        never = watch.poll_for_ever() => match never {},
     };
     calls.elapsed = elapsed;
 
@@ -150,17 +150,18 @@ pub(super) async fn measure(load: &Load<'_>) -> anyhow::Result<(Flips, Interval)
 
 impl Watch<'_> {
     /// Asks an engine about the table.
-    async fn look(&mut self) -> anyhow::Result<()> {
+    async fn poll(&mut self) -> anyhow::Result<()> {
         let table = admin::table(self.gateways, Protocol::Auto).await?;
         add_reported(&mut self.switches, self.begin.elapsed(), table.switches);
         self.protocol = table.protocol;
         Ok(())
     }
 
-    async fn look_for_ever(&mut self) -> Infallible {
+    async fn poll_for_ever(&mut self) -> Infallible {
         loop {
-            // An engine that does not answer in time is asked again. It only has to answer after the load.
-            self.look().await.ok();
+            // An engine that does not answer in time is asked again. A missing answer is an error only after
+            // the load.
+            self.poll().await.ok();
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
@@ -169,7 +170,7 @@ impl Watch<'_> {
     async fn wait_for_last_switch(&mut self, load_took: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + ENDED_WITHIN;
         loop {
-            self.look().await?;
+            self.poll().await?;
             self.switches.retain(|switch| switch.began_s <= load_took.as_secs_f64());
             let have_ended = self.switches.iter().all(|switch| switch.took_ms.is_some());
             if have_ended || Instant::now() >= deadline {
@@ -192,7 +193,8 @@ fn add_reported(switches: &mut Vec<Switch>, now: Duration, reported: Vec<Reporte
             |known: &&mut Switch| known.to == to && (known.began_s - began_s).abs() < SAME_WITHIN_S;
         match switches.iter_mut().find(is_same) {
             Some(known) => {
-                // If an answer takes long, the switch seems to have begun later than it has.
+                // A slow answer makes the start of the switch seem later than it was. So the earliest
+                // estimate is kept.
                 known.began_s = known.began_s.min(began_s);
                 (known.took_ms, known.given_up) = (took_ms, given_up);
             }
@@ -210,31 +212,32 @@ fn find_slowest(switches: &mut [Switch], calls: &[Call]) {
         *slowest_ms = Some(slowest_ms.map_or(ms, |known_ms| known_ms.max(ms)));
     };
 
-    // The slowest call of each pause: before the first switch, between two switches, and after the last one.
-    let mut in_pauses = vec![None; switches.len() + 1];
+    // The slowest call in each period without a switch: before the first switch, between two switches, and
+    // after the last one.
+    let mut between_switches = vec![None; switches.len() + 1];
     for Call { due_s, took_ms } in calls {
         let ended_s = due_s + took_ms / 1e3;
-        let mut is_in_pause = true;
+        let mut is_between_switches = true;
         for switch in switches.iter_mut() {
             if *due_s <= switch.ended_s() && ended_s >= switch.began_s {
                 add(&mut switch.slowest.during_ms, *took_ms);
-                is_in_pause = false;
+                is_between_switches = false;
             }
         }
-        if is_in_pause {
+        if is_between_switches {
             let switches_before = switches.iter().filter(|switch| switch.ended_s() < *due_s);
-            add(&mut in_pauses[switches_before.count()], *took_ms);
+            add(&mut between_switches[switches_before.count()], *took_ms);
         }
     }
 
     for (index, switch) in switches.iter_mut().enumerate() {
-        switch.slowest.before_ms = in_pauses[index];
-        switch.slowest.after_ms = in_pauses[index + 1];
+        switch.slowest.before_ms = between_switches[index];
+        switch.slowest.after_ms = between_switches[index + 1];
     }
 }
 
 impl Switch {
-    /// The end of the switch, in seconds since the load began. One that has not ended goes on for ever.
+    /// The end of the switch, in seconds since the load began. It is infinite if the switch has not ended.
     fn ended_s(&self) -> f64 {
         match self.took_ms {
             Some(ms) => self.began_s + Duration::from_millis(ms).as_secs_f64(),
@@ -326,29 +329,29 @@ impl Flips {
 
         let every_s = f64::from(self.flip_every_s);
         let end_s = f64::from(self.flips + 1) * every_s;
-        let mut stretches = Vec::new();
+        let mut bands = Vec::new();
         for number in 0..=self.flips {
             let from = f64::from(number) * every_s;
             let name = format!("{} % reads", READS_PERCENT[number as usize % 2]);
-            stretches.push(Stretch { from, to: from + every_s, name, is_shaded: false });
+            bands.push(Band { from, to: from + every_s, name, is_shaded: false });
         }
         for switch in &self.switches {
             let (from, to) = (switch.began_s, switch.ended_s().min(end_s));
-            stretches.push(Stretch { from, to, name: switch.to.clone(), is_shaded: true });
+            bands.push(Band { from, to, name: switch.to.clone(), is_shaded: true });
         }
 
         Plot {
             title: "Calls while the share of reads flips. Shaded: switches, and the protocol from then on",
-            x: Axis { reaches: end_s, ..Axis::linear("seconds") },
-            // The names of the stretches need room.
+            x: Axis { extends_to: end_s, ..Axis::linear("seconds") },
+            // The names of the bands need room above the lines.
             y: Axis {
-                reaches: slowest_ms(&self.calls) * 2.0,
+                extends_to: slowest_ms(&self.calls) * 2.0,
                 ..Axis::logarithmic("ms, from the scheduled start")
             },
             lines: vec![line("slowest", slowest_ms), line("median", median_ms)],
             width: Width::Full,
         }
-        .svg_with(&stretches)
+        .svg_with(&bands)
     }
 }
 
@@ -437,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_slows_calls_down_if_one_takes_more_than_twice_as_long() {
+    fn a_switch_slows_calls_down_if_a_call_during_it_takes_more_than_twice_as_long() {
         let is_slower = |before_ms, during_ms, after_ms| {
             Slowest { before_ms, during_ms, after_ms }.is_slower_during()
         };

@@ -15,14 +15,14 @@ use halfmoon_transport::{
 pub const MESSAGE_MAX_BYTES: usize = 1 << 20;
 /// The size of a small message.
 pub(super) const SMALL_BYTES: usize = 64;
-/// The size of each end's ring. It has room for some of the longest messages.
+/// The size of each end's ring. It has room for several messages of the maximum size.
 const RING_BYTES: usize = 8 << 20;
 /// The size of a large write.
 const LARGE_BYTES: usize = 1 << 20;
 /// The most large writes that are on their way at once.
 const LARGE_IN_FLIGHT_MAX: usize = 8;
 /// How long the other end may take to answer.
-const PATIENCE: Duration = Duration::from_secs(20);
+const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
 /// The first byte of a message that the other end has to send back.
 const ECHO: u8 = 0;
@@ -41,7 +41,7 @@ pub(super) struct End<T> {
     region: RegionId,
 }
 
-/// Something that has arrived.
+/// An event on the lane.
 #[derive(Debug, PartialEq, Eq)]
 enum Arrival {
     /// The lane is up. The other end takes large writes in this region.
@@ -129,7 +129,7 @@ impl<T: Transport> End<T> {
         }
     }
 
-    /// Measures `pings` times how long a message takes there and back. Returns half of each time, in ns.
+    /// Measures the round-trip time of a message, `pings` times. Returns half of each time, in ns.
     pub(super) fn delays(&mut self, bytes: usize, pings: usize) -> anyhow::Result<Vec<u64>> {
         let lane = self.lane.context("no lane")?;
         let message = vec![ECHO; bytes];
@@ -149,7 +149,7 @@ impl<T: Transport> End<T> {
         let lane = self.lane.context("no lane")?;
         let mut left = messages;
         while left > 0 {
-            // The last message is sent back. When it is here again, all others have arrived.
+            // The last message is sent back. When its echo arrives, the other end has received all messages.
             let message = [if left == 1 { ECHO } else { NO_ECHO }; SMALL_BYTES];
             match self.endpoint.send(lane, &[&message]) {
                 Ok(()) => left -= 1,
@@ -177,6 +177,7 @@ impl<T: Transport> End<T> {
                 }
             }
             self.endpoint.flush();
+
             let arrivals = self.turn()?;
             anyhow::ensure!(!arrivals.contains(&Arrival::Down), "the other end went away");
             done += arrivals.iter().filter(|arrival| **arrival == Arrival::Written).count();
@@ -194,7 +195,7 @@ impl<T: Transport> End<T> {
 
     /// Waits for an arrival that is wanted, and skips all others.
     fn next(&mut self, is_wanted: &dyn Fn(&Arrival) -> bool) -> anyhow::Result<Arrival> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + ANSWER_WITHIN;
         while Instant::now() < deadline {
             for arrival in self.turn()? {
                 if is_wanted(&arrival) {
@@ -206,7 +207,8 @@ impl<T: Transport> End<T> {
         bail!("the other end did not answer in time")
     }
 
-    /// Returns everything that has arrived. If that is nothing, waits for something first.
+    /// Polls the lane once, and returns what has arrived. If nothing has, waits for activity and returns an
+    /// empty list.
     fn turn(&mut self) -> anyhow::Result<Vec<Arrival>> {
         let mut arrivals = Vec::new();
         let turn = self.endpoint.poll(&mut |event| match event {
@@ -223,7 +225,7 @@ impl<T: Transport> End<T> {
             Event::Down { .. } => arrivals.push(Arrival::Down),
         });
         if arrivals.is_empty() && !turn.more {
-            self.reactor.borrow_mut().wait(PATIENCE)?;
+            self.reactor.borrow_mut().wait(ANSWER_WITHIN)?;
         }
         Ok(arrivals)
     }

@@ -22,7 +22,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 struct Column {
     /// The number of the column, from 0.
     index: usize,
-    /// The least number of columns in a row of the table. A shorter line is no row.
+    /// The least number of columns in a row of the table. Shorter lines are ignored.
     columns: usize,
 }
 
@@ -43,7 +43,7 @@ pub struct Perftest {
 /// Runs perftest on a device, between two processes of this machine.
 ///
 /// # Errors
-/// The reason why it did not run, for people.
+/// Perftest could not run. The error is a message for the report.
 pub fn run(device: &str, address: IpAddr) -> Result<Perftest, String> {
     let not_understood = || "its output is not understood".to_owned();
     let small_writes = Writes { bytes: "64", count: "1000" };

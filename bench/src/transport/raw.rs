@@ -1,5 +1,5 @@
-//! Messages there and back on plain TCP connections. Lanes are compared with them. The ends spin if the
-//! polling is busy, and sleep otherwise.
+//! Round trips over plain TCP connections, as a baseline for lanes. Both ends spin with `Polling::Busy`, and
+//! block otherwise.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -39,7 +39,7 @@ pub fn serve(
     Ok(())
 }
 
-/// Measures `pings` times how long a message takes there and back. Returns half of each time, in ns.
+/// Measures the round-trip time of a message, `pings` times. Returns half of each time, in ns.
 ///
 /// # Errors
 /// The other end cannot be reached, or goes away.
@@ -64,13 +64,14 @@ pub(super) fn delays(
     Ok(times)
 }
 
-/// Sets a connection to send each message at once, and its reads and writes to spin or to sleep.
+/// Turns off Nagle's algorithm, and makes the connection non-blocking if the ends spin.
 fn set_up(stream: &TcpStream, polling: Polling) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     stream.set_nonblocking(polling == Polling::Busy)
 }
 
-/// Receives a whole message. Returns `false` if the other end has closed the connection before it.
+/// Receives a whole message. Returns `false` if the other end has closed the connection instead of sending
+/// one.
 fn receive(stream: &mut TcpStream, message: &mut [u8]) -> anyhow::Result<bool> {
     let mut done = 0;
     while done < message.len() {

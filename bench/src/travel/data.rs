@@ -48,7 +48,7 @@ pub(super) struct Candidate {
     pub(super) stars: u32,
 }
 
-/// The hotels stand in rows of ten.
+/// The location of a hotel. The hotels form a grid with ten in each row.
 pub(super) fn place(hotel: u32) -> Place {
     let (row, column) = (f64::from(hotel / 10), f64::from(hotel % 10));
     Place { hotel, lat: 37.7 + row * 0.02, lon: -122.5 + column * 0.02 }

@@ -12,10 +12,10 @@ use super::{Criterion, Request};
 use crate::apps::{self, Inspect, Objects, Populate, State};
 use crate::audit::{CAPACITY, Row};
 
-/// The number of hotels that a search or a recommendation names.
-const HOTELS_NAMED: usize = 5;
-/// The pause in the middle of a reservation, as if a card issuer was asked. The other applications pause for
-/// as long in their changes, so that kills come in the middle of changes.
+/// The number of hotels that a search or a recommendation returns.
+const HOTELS_IN_RESULT: usize = 5;
+/// The pause in the middle of a reservation, as if it waited for a card payment. The other applications make
+/// the same pause, so that kills are likely to hit in the middle of a change.
 pub(crate) const PAUSE_IN_CHANGE: Duration = Duration::from_millis(2);
 
 /// The tables that a reservation writes.
@@ -51,6 +51,7 @@ pub fn app() -> App {
     for table in [PLAIN.rooms, PLAIN.seats, PLAIN.reservations] {
         app = app.table(Table::new(table));
     }
+
     app.function("frontend", handler(frontend))
         .function_with(Function::new("search", handler(search)).read_only())
         .function_with(Function::new("geo", handler(geo)).read_only())
@@ -100,7 +101,7 @@ fn geo(ctx: &mut Ctx, Location { lat, lon }: Location) -> Result<Vec<u32>> {
     let mut places: Vec<Place> = ctx.read_json("places", "all")?.unwrap_or_default();
     let distance_squared = |place: &Place| (place.lat - lat).powi(2) + (place.lon - lon).powi(2);
     places.sort_by(|one, other| distance_squared(one).total_cmp(&distance_squared(other)));
-    Ok(places.iter().take(HOTELS_NAMED).map(|place| place.hotel).collect())
+    Ok(places.iter().take(HOTELS_IN_RESULT).map(|place| place.hotel).collect())
 }
 
 /// Reads what a table has about some hotels.
@@ -125,9 +126,9 @@ struct Recommendation {
     by: Criterion,
 }
 
-fn recommendation(ctx: &mut Ctx, wanted: Recommendation) -> Result<Value> {
+fn recommendation(ctx: &mut Ctx, input: Recommendation) -> Result<Value> {
     let candidates: Vec<Candidate> = ctx.read_json("places", "candidates")?.unwrap_or_default();
-    let best = wanted.by.best(candidates, HOTELS_NAMED);
+    let best = input.by.best(candidates, HOTELS_IN_RESULT);
     let profiles: Vec<Profile> = ctx.call_json("profile", &json!(best))?;
     Ok(json!({ "hotels": profiles }))
 }
@@ -154,56 +155,59 @@ struct Reservation {
 }
 
 /// Makes a reservation, and answers with its row. If no room or no seat is left, there is no row.
-fn reserve(ctx: &mut Ctx, wanted: Reservation) -> Result<Value> {
-    let row = if wanted.atomic { in_transaction(ctx, &wanted)? } else { one_by_one(ctx, &wanted)? };
+fn reserve(ctx: &mut Ctx, input: Reservation) -> Result<Value> {
+    let row = if input.atomic { in_transaction(ctx, &input)? } else { one_by_one(ctx, &input)? };
     if row.is_some() {
-        apps::spawn_order(ctx, &wanted.id)?;
+        apps::spawn_order(ctx, &input.id)?;
     }
     Ok(json!({ "row": row }))
 }
 
 /// Takes the room and the seat, and writes the row, in one transaction.
-fn in_transaction(ctx: &mut Ctx, wanted: &Reservation) -> Result<Option<Row>> {
+fn in_transaction(ctx: &mut Ctx, input: &Reservation) -> Result<Option<Row>> {
     std::thread::sleep(PAUSE_IN_CHANGE);
-    let (hotel, flight) = (wanted.hotel.to_string(), wanted.flight.to_string());
+    let (hotel, flight) = (input.hotel.to_string(), input.flight.to_string());
     ctx.transaction(|txn| {
         let room: u32 = txn.read_json(ATOMIC.rooms, &hotel)?.unwrap_or(0);
         let seat: u32 = txn.read_json(ATOMIC.seats, &flight)?.unwrap_or(0);
         if room == 0 || seat == 0 {
             return Ok(None);
         }
+
         txn.write_json(ATOMIC.rooms, &hotel, &(room - 1))?;
         txn.write_json(ATOMIC.seats, &flight, &(seat - 1))?;
-        let row = Row { hotel: wanted.hotel, room, flight: wanted.flight, seat };
-        txn.write_json(ATOMIC.reservations, &wanted.id, &row)?;
+        let row = Row { hotel: input.hotel, room, flight: input.flight, seat };
+        txn.write_json(ATOMIC.reservations, &input.id, &row)?;
         Ok(Some(row))
     })
 }
 
 /// Takes the room, then takes the seat, and then writes the row, as programs without transactions do.
-fn one_by_one(ctx: &mut Ctx, wanted: &Reservation) -> Result<Option<Row>> {
-    let room: u32 = ctx.call_json("hotel", &json!({ "item": wanted.hotel }))?;
+fn one_by_one(ctx: &mut Ctx, input: &Reservation) -> Result<Option<Row>> {
+    let room: u32 = ctx.call_json("hotel", &json!({ "item": input.hotel }))?;
     if room == 0 {
         return Ok(None);
     }
+
     std::thread::sleep(PAUSE_IN_CHANGE);
-    let seat: u32 = ctx.call_json("flight", &json!({ "item": wanted.flight }))?;
+    let seat: u32 = ctx.call_json("flight", &json!({ "item": input.flight }))?;
     if seat == 0 {
         return Ok(None);
     }
-    let row = Row { hotel: wanted.hotel, room, flight: wanted.flight, seat };
-    ctx.write_json(PLAIN.reservations, &wanted.id, &row)?;
+
+    let row = Row { hotel: input.hotel, room, flight: input.flight, seat };
+    ctx.write_json(PLAIN.reservations, &input.id, &row)?;
     Ok(Some(row))
 }
 
-/// The hotel or flight of which a place is taken.
+/// The input of `hotel` and `flight`: the number of the hotel or the flight.
 #[derive(Deserialize)]
 struct Item {
     item: u32,
 }
 
-/// Takes one place. Returns its number, or 0 if none is left.
-fn take_place(ctx: &mut Ctx, table: &str, item: u32) -> Result<u32> {
+/// Takes one room or seat. Returns its number, or 0 if none is left.
+fn take_room_or_seat(ctx: &mut Ctx, table: &str, item: u32) -> Result<u32> {
     let left: u32 = ctx.read_json(table, item.to_string())?.unwrap_or(0);
     if left > 0 {
         ctx.write_json(table, item.to_string(), &(left - 1))?;
@@ -212,11 +216,11 @@ fn take_place(ctx: &mut Ctx, table: &str, item: u32) -> Result<u32> {
 }
 
 fn hotel(ctx: &mut Ctx, Item { item }: Item) -> Result<u32> {
-    take_place(ctx, PLAIN.rooms, item)
+    take_room_or_seat(ctx, PLAIN.rooms, item)
 }
 
 fn flight(ctx: &mut Ctx, Item { item }: Item) -> Result<u32> {
-    take_place(ctx, PLAIN.seats, item)
+    take_room_or_seat(ctx, PLAIN.seats, item)
 }
 
 #[derive(Deserialize)]
@@ -232,34 +236,35 @@ fn order(ctx: &mut Ctx, order: Order) -> Result<u32> {
 }
 
 /// Writes one part of every table.
-fn populate(ctx: &mut Ctx, wanted: Populate) -> Result<u32> {
-    if wanted.part == 0 {
+fn populate(ctx: &mut Ctx, input: Populate) -> Result<u32> {
+    if input.part == 0 {
         ctx.write_json("places", "all", &data::places())?;
         ctx.write_json("places", "candidates", &data::candidates())?;
     }
-    let tables = tables(wanted.atomic);
-    for hotel in wanted.objects(HOTELS) {
+
+    let tables = tables(input.atomic);
+    for hotel in input.objects(HOTELS) {
         let key = hotel.to_string();
         ctx.write_json("rates", &key, &data::rate(hotel))?;
         ctx.write_json("profiles", &key, &data::profile(hotel))?;
         ctx.write_json(tables.rooms, &key, &CAPACITY)?;
     }
-    for flight in wanted.objects(FLIGHTS) {
+    for flight in input.objects(FLIGHTS) {
         ctx.write_json(tables.seats, flight.to_string(), &CAPACITY)?;
     }
-    for user in wanted.objects(USERS) {
+    for user in input.objects(USERS) {
         let digest = data::digest(user, &data::password(user));
         ctx.write_json("users", user.to_string(), &digest)?;
     }
-    Ok(wanted.part)
+    Ok(input.part)
 }
 
 /// Reads the state for the audit: the rooms and seats that are left, or the rows and orders of some requests.
-fn inspect(ctx: &mut Ctx, wanted: Inspect) -> Result<State> {
-    let tables = tables(wanted.atomic);
+fn inspect(ctx: &mut Ctx, input: Inspect) -> Result<State> {
+    let tables = tables(input.atomic);
     let objects = [
         Objects { kind: "rooms_left", table: tables.rooms, count: HOTELS },
         Objects { kind: "seats_left", table: tables.seats, count: FLIGHTS },
     ];
-    wanted.read(ctx, tables.reservations, &objects)
+    input.read(ctx, tables.reservations, &objects)
 }

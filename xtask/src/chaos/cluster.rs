@@ -13,10 +13,12 @@ use super::guard::Guard;
 use super::net::{self, PORT};
 use super::plan::{ETCD, Node, STORAGE};
 use crate::run::target;
-use crate::volume::{Volume, VolumeKind, call, wait_until};
+use crate::volume::{Volume, VolumeKind, must_run, wait_until};
 
 /// Pause before a node that has ended is restarted.
-const PAUSE: Duration = Duration::from_millis(500);
+const RESTART_PAUSE: Duration = Duration::from_millis(500);
+/// The timeout of each attempt to connect to etcd.
+const CONNECT_WITHIN: Duration = Duration::from_millis(500);
 /// How long the first start may take, on a slow machine.
 const FOUNDED_WITHIN: Duration = Duration::from_secs(90);
 /// How long a node may take to end when it is asked to.
@@ -24,13 +26,13 @@ const STOP_WITHIN: Duration = Duration::from_secs(20);
 /// Size of a segment in MiB. It is small, so that nodes often need a new segment, and then notice a full
 /// disk.
 const SEGMENT_MIB: &str = "1";
-/// Sizes of the files that fill a disk, in KiB. Small ones take the room that is left by large ones.
+/// Sizes of the files that fill a disk, in KiB. The small files fill the space that the large ones leave.
 const BALLAST_KIB: [u32; 6] = [1 << 18, 1 << 14, 1 << 10, 1 << 6, 1 << 2, 1];
 /// Where Debian's libfaketime is, below the library folder.
 const FAKETIME: &str = "faketime/libfaketime.so.1";
 
-/// The files of a run, and what this machine has.
-pub(super) struct Place {
+/// The setup of a run: where its files are, and which optional tools it uses.
+pub(super) struct Setup {
     /// The folder of this run.
     pub(super) folder: PathBuf,
     /// The program under test.
@@ -39,10 +41,11 @@ pub(super) struct Place {
     pub(super) disk_kind: Option<VolumeKind>,
     /// The library that shifts a process's clock.
     pub(super) faketime: Option<PathBuf>,
+    /// Whether the metadata is in etcd, and not in a directory.
     pub(super) etcd: bool,
 }
 
-impl Place {
+impl Setup {
     /// The cluster's data directory.
     pub(super) fn data(&self) -> PathBuf {
         self.folder.join("data")
@@ -82,7 +85,7 @@ struct Process {
 
 /// All processes, and the disks of the storage nodes.
 pub(super) struct Cluster {
-    place: Place,
+    setup: Setup,
     processes: Vec<Process>,
     disks: Vec<(Node, Volume)>,
     /// Nodes that ended without being killed, and their exit status.
@@ -93,44 +96,45 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Makes the disks and the metadata store, and creates a cluster on them. The nodes do not run yet.
-    pub(super) fn create(place: Place, nodes: &[Node]) -> anyhow::Result<Self> {
+    pub(super) fn create(setup: Setup, nodes: &[Node]) -> anyhow::Result<Self> {
         let mut disks = Vec::new();
-        if let Some(kind) = place.disk_kind {
+        if let Some(kind) = setup.disk_kind {
             for node in STORAGE {
-                let folder = place.folder.join(format!("disk-{node}"));
-                let mount = place.data().join(node.to_string());
+                let folder = setup.folder.join(format!("disk-{node}"));
+                let mount = setup.data().join(node.to_string());
                 disks.push((node, Volume::create_at(kind, folder, mount)?));
             }
         }
 
-        fs::create_dir_all(place.data())?;
+        fs::create_dir_all(setup.data())?;
         let mounts: Vec<PathBuf> = disks.iter().flat_map(|(_, disk)| disk.mounts()).collect();
         let guard = Guard::start(&mounts)?;
 
         let ended = Instant::now();
         let process = |node: &Node| Process { node: *node, child: None, ended, kept_down_by: 0 };
         let processes = nodes.iter().map(process).collect();
-        let mut cluster = Self { place, processes, disks, _guard: guard, ended: Vec::new() };
+        let mut cluster = Self { setup, processes, disks, _guard: guard, ended: Vec::new() };
 
-        if cluster.place.etcd {
+        if cluster.setup.etcd {
             cluster.start(ETCD)?;
             wait_until("etcd takes connections", || {
-                std::net::TcpStream::connect_timeout(&net::gateway(ETCD), PAUSE).is_ok()
+                std::net::TcpStream::connect_timeout(&net::gateway(ETCD), CONNECT_WITHIN).is_ok()
             })?;
         }
         cluster.create_with_dev()?;
         Ok(cluster)
     }
 
-    /// Creates the cluster with `halfmoon dev`, whose nodes have the same names.
+    /// Creates the cluster's files by running `halfmoon dev` once. Its nodes have the same names as the nodes
+    /// of this run.
     fn create_with_dev(&self) -> anyhow::Result<()> {
-        let log = File::create(self.place.folder.join("founding.log"))?;
-        let output = self.place.folder.join("founding.out");
-        let mut dev = Command::new(&self.place.program);
+        let log = File::create(self.setup.folder.join("founding.log"))?;
+        let output = self.setup.folder.join("founding.out");
+        let mut dev = Command::new(&self.setup.program);
         dev.args(["dev", "--port", "0", "--segment-mib", SEGMENT_MIB, "--data-dir"]);
-        dev.arg(self.place.data());
-        if self.place.etcd {
-            dev.args(["--meta", &self.place.meta()]);
+        dev.arg(self.setup.data());
+        if self.setup.etcd {
+            dev.args(["--meta", &self.setup.meta()]);
         }
 
         let mut dev =
@@ -150,8 +154,8 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn place(&self) -> &Place {
-        &self.place
+    pub(super) fn setup(&self) -> &Setup {
+        &self.setup
     }
 
     fn process(&mut self, node: Node) -> anyhow::Result<&mut Process> {
@@ -171,28 +175,28 @@ impl Cluster {
 
     /// Opens the file to which a node logs.
     fn log(&self, node: Node) -> anyhow::Result<File> {
-        let path = self.place.folder.join(format!("{node}.log"));
+        let path = self.setup.folder.join(format!("{node}.log"));
         Ok(File::options().create(true).append(true).open(path)?)
     }
 
     fn halfmoon_command(&self, node: Node) -> anyhow::Result<Command> {
-        let (place, address) = (&self.place, net::address(node));
-        let data = place.data().join(node.to_string());
+        let (setup, address) = (&self.setup, net::address(node));
+        let data = setup.data().join(node.to_string());
         let mut command = net::inside(node);
         command
-            .arg(&place.program)
+            .arg(&setup.program)
             .args(["run", "--until-stdin-ends", "--role", node.role()])
             .args(["--node", &node.id().to_string(), "--segment-mib", SEGMENT_MIB])
             .args(["--listen", &format!("{address}:0"), "--http", &format!("{address}:{PORT}")])
-            .args(["--meta", &place.meta(), "--data-dir"])
+            .args(["--meta", &setup.meta(), "--data-dir"])
             .arg(data)
             // The node ends when this pipe closes. So it never outlives this process, even after a kill.
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(self.log(node)?);
 
-        if let Some(faketime) = &place.faketime {
-            let clock = place.clock(node);
+        if let Some(faketime) = &setup.faketime {
+            let clock = setup.clock(node);
             if !clock.exists() {
                 fs::write(&clock, "+0\n")?;
             }
@@ -215,7 +219,7 @@ impl Cluster {
             .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
             .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
             .args(["--initial-cluster", &format!("one={peer_url}"), "--data-dir"])
-            .arg(self.place.folder.join("etcd"))
+            .arg(self.setup.folder.join("etcd"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(self.log(ETCD)?);
@@ -249,7 +253,7 @@ impl Cluster {
         Ok(pid)
     }
 
-    /// Lets a stopped node go on, if it is still the same process.
+    /// Resumes a stopped node, if it is still the process with the id `stopped`.
     pub(super) fn resume(&mut self, node: Node, stopped: Option<u32>) -> anyhow::Result<()> {
         let current = self.process(node)?.child.as_ref().map(Child::id);
         if let Some(pid) = current
@@ -277,7 +281,7 @@ impl Cluster {
             let size = format!("{kib}KiB");
             for number in 0.. {
                 let file = folder.join(format!("{kib}-{number}"));
-                if call(Command::new("fallocate").args(["-l", &size]).arg(file)).is_err() {
+                if must_run(Command::new("fallocate").args(["-l", &size]).arg(file)).is_err() {
                     break;
                 }
             }
@@ -288,7 +292,7 @@ impl Cluster {
     /// Makes room again on a file system that [`Self::fill`] has filled.
     pub(super) fn make_room(&self, node: Node) -> anyhow::Result<()> {
         match fs::remove_dir_all(self.disk(node)?.data().join("ballast")) {
-            // Another fault of this kind has ended before.
+            // An overlapping fault of this kind has already removed the files.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             other => Ok(other?),
         }
@@ -296,7 +300,7 @@ impl Cluster {
 
     /// Changes a byte in the middle of the newest journal of a node's state store. The node must not run.
     pub(super) fn damage(&self, node: Node) -> anyhow::Result<()> {
-        let store = self.place.data().join(node.to_string()).join("store");
+        let store = self.setup.data().join(node.to_string()).join("store");
         let mut journals = Vec::new();
         for entry in fs::read_dir(store)? {
             let path = entry?.path();
@@ -305,12 +309,13 @@ impl Cluster {
             }
         }
 
-        // Journals are numbered, so the newest one has the longest name, or the last one of that length.
+        // Journals are numbered, so the newest one has the longest name, and among those the name that sorts
+        // last.
         let newest = journals.into_iter().max_by_key(|path| (path.as_os_str().len(), path.clone()));
         let Some(newest) = newest else { return Ok(()) };
 
         let bytes = fs::read(&newest)?;
-        // The rest of the file is zeros.
+        // The file is padded with zeros. Only the part before them is in use.
         let Some(last) = bytes.iter().rposition(|byte| *byte != 0) else { return Ok(()) };
         let file = File::options().write(true).open(&newest)?;
         Ok(file.write_all_at(&[bytes[last / 2] ^ 1], (last / 2) as u64)?)
@@ -319,13 +324,13 @@ impl Cluster {
     /// Sets a node's wall clock ahead or back.
     pub(super) fn set_clock(&self, node: Node, by_s: i64) -> anyhow::Result<()> {
         // The file is replaced by a rename, so that the node never reads half of it.
-        let new = self.place.folder.join("clock-new");
+        let new = self.setup.folder.join("clock-new");
         fs::write(&new, format!("{by_s:+}\n"))?;
-        Ok(fs::rename(new, self.place.clock(node))?)
+        Ok(fs::rename(new, self.setup.clock(node))?)
     }
 
-    /// Restarts nodes that have ended by themselves, after a pause. Returns one that has ended since the last
-    /// call.
+    /// Restarts nodes that have ended by themselves, after a pause. Returns a node that has ended since the
+    /// last call, if there is one.
     pub(super) fn restart_ended(&mut self) -> anyhow::Result<Option<(Node, ExitStatus)>> {
         let mut newly_ended = None;
         let mut due = Vec::new();
@@ -336,7 +341,7 @@ impl Cluster {
             {
                 (process.child, process.ended) = (None, Instant::now());
                 newly_ended = Some((process.node, status));
-            } else if process.child.is_none() && process.ended.elapsed() > PAUSE {
+            } else if process.child.is_none() && process.ended.elapsed() > RESTART_PAUSE {
                 due.push(process.node);
             }
         }
@@ -370,17 +375,17 @@ impl Cluster {
         Ok(killed)
     }
 
-    /// Checks the nodes' disks with `halfmoon verify`. The inner result has its output, and is an error if
-    /// the check has found a flaw.
+    /// Checks the nodes' disks with `halfmoon verify`. The inner result has the command's output: `Ok` if the
+    /// disks are sound, and `Err` if it has found a flaw.
     pub(super) fn verify(&self) -> anyhow::Result<Result<String, String>> {
-        let output = Command::new(&self.place.program)
+        let output = Command::new(&self.setup.program)
             .args(["verify", "--data-dir"])
-            .arg(self.place.data())
+            .arg(self.setup.data())
             .stdin(Stdio::null())
             .output()?;
         let report = String::from_utf8_lossy(&output.stdout).into_owned();
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
-        fs::write(self.place.folder.join("verify.out"), format!("{report}{error}"))?;
+        fs::write(self.setup.folder.join("verify.out"), format!("{report}{error}"))?;
         Ok(if output.status.success() { Ok(report) } else { Err(report + &error) })
     }
 }
@@ -391,7 +396,7 @@ impl Drop for Cluster {
             if let Some(child) = &mut process.child {
                 // The process may have ended by itself.
                 child.kill().ok();
-                // This does not wait, because the process may wait for its disk.
+                // Do not wait for the process: it may be blocked on its disk.
                 child.try_wait().ok();
             }
         }

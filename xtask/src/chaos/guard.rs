@@ -1,8 +1,8 @@
 //! A process that unmounts the disks in order when the run is killed.
 //!
-//! Otherwise, the kernel would unmount them when the last process of the mount namespace ends. That could be
-//! the FUSE process that serves a disk. The file system on this disk would then lose its device while it is
-//! unmounted, and the kernel would wait for ever.
+//! Otherwise, the kernel would unmount them when the last process of the mount namespace ends. That last
+//! process could be the FUSE process that serves a disk. The file system on this disk would then lose its
+//! device while it is unmounted, and the kernel would wait for ever.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;

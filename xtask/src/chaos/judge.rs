@@ -6,25 +6,25 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::audit::ClientAnswer;
-use super::load::Event;
+use super::load::Reservation;
 
-/// A place that was sold: a room, or a seat.
+/// The sale of a *place*: a room or a seat.
 struct Sale<'a> {
     /// Places are numbered by how many are left, so the highest one is sold first.
     place: u32,
-    event: &'a Event,
+    reservation: &'a Reservation,
 }
 
-/// Finds places that were sold in an impossible order: one reservation was answered with a lower place. Then
-/// another one began, and got a higher place.
-pub(super) fn out_of_order(events: &[Event]) -> Vec<String> {
+/// Finds places that were sold in an impossible order: a reservation got a higher place than one that was
+/// answered before it began. Returns a message for each.
+pub(super) fn out_of_order(reservations: &[Reservation]) -> Vec<String> {
     let mut hotels: BTreeMap<u32, Vec<Sale<'_>>> = BTreeMap::new();
     let mut flights: BTreeMap<u32, Vec<Sale<'_>>> = BTreeMap::new();
-    for event in events {
-        if let ClientAnswer::Done(row) = &event.told {
-            let room = Sale { place: row.room, event };
+    for reservation in reservations {
+        if let ClientAnswer::Done(row) = &reservation.answer {
+            let room = Sale { place: row.room, reservation };
             hotels.entry(row.hotel).or_default().push(room);
-            let seat = Sale { place: row.seat, event };
+            let seat = Sale { place: row.seat, reservation };
             flights.entry(row.flight).or_default().push(seat);
         }
     }
@@ -44,18 +44,18 @@ fn judge_sales(what: &str, mut sales: Vec<Sale<'_>>) -> Vec<String> {
     let mut wrong = Vec::new();
     sales.sort_by_key(|sale| Reverse(sale.place));
 
-    // Among the reservations that got higher places, the one that was asked for last: when, and its number.
+    // The start time and the number of the reservation that began last, among those with higher places.
     let mut last_asked = (Duration::ZERO, 0);
-    for Sale { place, event } in sales {
+    for Sale { place, reservation } in sales {
         let (asked, other) = last_asked;
-        if event.ended.is_some_and(|ended| ended < asked) {
+        if reservation.ended.is_some_and(|ended| ended < asked) {
             wrong.push(format!(
                 "{what}: reservation {} got place {place}. Reservation {other} was asked for after that, but \
                  got a higher place",
-                event.number
+                reservation.number
             ));
         }
-        last_asked = last_asked.max((event.began, event.number));
+        last_asked = last_asked.max((reservation.began, reservation.number));
     }
 
     wrong
@@ -67,28 +67,29 @@ mod tests {
     use crate::chaos::audit::Row;
 
     /// A reservation that has got this room of one hotel. The times are in ms.
-    fn event(number: usize, began: u64, ended: u64, room: u32) -> Event {
+    fn reservation(number: usize, began: u64, ended: u64, room: u32) -> Reservation {
         // Each reservation is on a flight of its own.
         let flight = u32::try_from(number).unwrap();
-        let told = ClientAnswer::Done(Row { hotel: 1, room, flight, seat: 100 });
+        let answer = ClientAnswer::Done(Row { hotel: 1, room, flight, seat: 100 });
         let [began, ended] = [began, ended].map(Duration::from_millis);
-        Event { number, began, ended: Some(ended), told, refused: None }
+        Reservation { number, began, ended: Some(ended), answer, rejection: None }
     }
 
     #[test]
-    fn a_reservation_after_the_end_of_another_one_gets_a_later_place() {
-        let right = [event(0, 0, 10, 100), event(1, 20, 30, 99), event(2, 25, 40, 98)];
+    fn a_reservation_that_begins_after_another_has_ended_must_get_a_lower_place() {
+        let right =
+            [reservation(0, 0, 10, 100), reservation(1, 20, 30, 99), reservation(2, 25, 40, 98)];
         assert!(out_of_order(&right).is_empty());
-        let overlapping = [event(0, 0, 10, 99), event(1, 5, 30, 100)];
+        let overlapping = [reservation(0, 0, 10, 99), reservation(1, 5, 30, 100)];
         assert!(out_of_order(&overlapping).is_empty(), "either may be first");
-        let wrong = [event(0, 0, 10, 99), event(1, 20, 30, 100)];
+        let wrong = [reservation(0, 0, 10, 99), reservation(1, 20, 30, 100)];
         assert_eq!(out_of_order(&wrong).len(), 1);
     }
 
     #[test]
     fn a_reservation_without_an_answer_may_have_got_any_place() {
-        let mut unknown = event(0, 0, 10, 99);
+        let mut unknown = reservation(0, 0, 10, 99);
         unknown.ended = None;
-        assert!(out_of_order(&[unknown, event(1, 20, 30, 100)]).is_empty());
+        assert!(out_of_order(&[unknown, reservation(1, 20, 30, 100)]).is_empty());
     }
 }

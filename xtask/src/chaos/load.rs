@@ -1,5 +1,5 @@
-//! Clients that make reservations through all gateways. A history has the answer to each reservation, and its
-//! time.
+//! Clients that make reservations through all gateways. A [`History`] records when each reservation began and
+//! ended, and its answer.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,24 +20,24 @@ pub(super) const CLIENTS: usize = 6;
 /// Pause of a client between two reservations.
 const RESERVE_PAUSE: Duration = Duration::from_millis(60);
 /// How long one gateway may take to answer. After that, another one is asked.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// The deadline that the gateway gets, in ms. It is a little shorter than [`PATIENCE`], so that the client
-/// still gets the answer that the deadline has passed.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// The deadline that the gateway gets, in ms. It is a little shorter than [`ANSWER_WITHIN`], so that the
+/// client still gets the answer that the deadline has passed.
 const DEADLINE_MS: &str = "2500";
 /// Pause before another gateway is asked.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a client tries to make one reservation while faults happen. Then it gives up on the answer.
-const GIVE_UP: Duration = Duration::from_secs(4);
-/// The longest filler of a request, in bytes. Fillers make logs grow.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(4);
+/// The maximum padding of a request, in bytes. The padding makes the log grow faster.
 const FILLER_MAX: u64 = 30_000;
-/// Hotels and flights of the travel application.
+/// The number of hotels in the travel application. It has as many flights.
 const HOTELS: usize = 80;
 /// The number of parts in which the application's tables are filled.
 const POPULATE_PARTS: usize = 8;
 /// The number of reservations that are looked up at once.
 const LOOKED_UP_AT_ONCE: usize = 100;
 
-/// The gateways of a cluster. Requests go to one after the other.
+/// The gateways of a cluster. Requests go to them in turn.
 pub(super) struct Gateways {
     addresses: Vec<SocketAddr>,
     /// The number of requests so far.
@@ -51,7 +51,7 @@ enum Answer {
     /// No answer, or none that is final.
     NotYet,
     /// A final answer that is not a result.
-    Refused(String),
+    Rejected(String),
 }
 
 impl Gateways {
@@ -65,7 +65,8 @@ impl Gateways {
 
     /// Sends a GET request to every gateway. Returns the answer of each, or `None` if it has not answered.
     pub(super) fn each(&self, path: &str) -> Vec<Option<Reply>> {
-        let request = Request { method: "GET", path, headers: &[], body: b"", patience: PATIENCE };
+        let request =
+            Request { method: "GET", path, headers: &[], body: b"", timeout: ANSWER_WITHIN };
         self.addresses.iter().map(|to| send(*to, &request).ok()).collect()
     }
 
@@ -79,7 +80,7 @@ impl Gateways {
             path: &path,
             headers: &headers,
             body: body.as_bytes(),
-            patience: PATIENCE,
+            timeout: ANSWER_WITHIN,
         };
 
         // Without an answer, the request may or may not have had an effect.
@@ -89,7 +90,7 @@ impl Gateways {
             // A call that was parked, or given up after too many attempts, is answered with 5xx. Faults can
             // cause both.
             202 | 408 | 429 | 500.. => Answer::NotYet,
-            status => Answer::Refused(format!("{function}: {status}: {}", reply.text())),
+            status => Answer::Rejected(format!("{function}: {status}: {}", reply.text())),
         }
     }
 
@@ -106,7 +107,7 @@ impl Gateways {
             match self.once(function, headers, input) {
                 Answer::Result(value) => return Ok(value),
                 Answer::NotYet => std::thread::sleep(RETRY_PAUSE),
-                Answer::Refused(why) => anyhow::bail!(why),
+                Answer::Rejected(why) => anyhow::bail!(why),
             }
         }
         anyhow::bail!("{function} did not end within {} s", within.as_secs())
@@ -120,7 +121,7 @@ impl Gateways {
             path: "/v1/deploy?namespace=travel&protocol=halfmoon-read",
             headers: &[],
             body: &binary,
-            patience: within,
+            timeout: within,
         };
         let reply = send(self.next(), &request).context("not deployed")?;
         anyhow::ensure!(reply.status == 200, "not deployed: {}", reply.text());
@@ -144,7 +145,7 @@ impl Gateways {
             seats_left: take_map(&mut objects, "seats_left")?,
             ..Snapshot::default()
         };
-        // The audit would not miss an object that it does not get.
+        // The audit checks only the objects that it gets, so it would not notice a missing one.
         let (hotels, flights) = (snapshot.rooms_left.len(), snapshot.seats_left.len());
         anyhow::ensure!(
             hotels == HOTELS && flights == HOTELS,
@@ -167,21 +168,21 @@ fn take_map<M: DeserializeOwned>(result: &mut Value, name: &str) -> anyhow::Resu
 
 /// One reservation, as its client saw it.
 #[derive(Clone, Debug)]
-pub(super) struct Event {
+pub(super) struct Reservation {
     pub(super) number: usize,
-    /// When the client asked for it first, since the start of the load.
+    /// When the client first sent the request, counted from the start of the load.
     pub(super) began: Duration,
     /// When the client got an answer.
     pub(super) ended: Option<Duration>,
-    pub(super) told: ClientAnswer,
-    /// A final answer that is not a result. No request of this load may get one.
-    pub(super) refused: Option<String>,
+    pub(super) answer: ClientAnswer,
+    /// The text of a final answer that is not a result. Any such answer fails the run.
+    pub(super) rejection: Option<String>,
 }
 
 /// All reservations.
 #[derive(Default)]
 pub(super) struct History {
-    pub(super) events: Vec<Event>,
+    pub(super) reservations: Vec<Reservation>,
 }
 
 /// The load, which all clients share.
@@ -200,9 +201,9 @@ pub(super) fn id(number: usize) -> String {
     format!("reservation-{number}")
 }
 
-/// What the result of a request tells its client.
-fn told(mut answer: Value) -> ClientAnswer {
-    match serde_json::from_value(answer["row"].take()) {
+/// Parses the result of a reservation.
+fn parse_answer(mut result: Value) -> ClientAnswer {
+    match serde_json::from_value(result["row"].take()) {
         Ok(Some(row)) => ClientAnswer::Done(row),
         Ok(None) => ClientAnswer::Refused,
         Err(_) => ClientAnswer::Unknown,
@@ -235,35 +236,40 @@ impl<'a> Load<'a> {
     pub(super) fn run(&self) {
         while !self.is_over.load(Ordering::Acquire) {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
-            let event = self.reserve(number);
+            let reservation = self.reserve(number);
             let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
-            history.events.push(event);
+            history.reservations.push(reservation);
             drop(history);
             std::thread::sleep(RESERVE_PAUSE);
         }
     }
 
     /// Makes a reservation, or gives up on the answer after a while.
-    fn reserve(&self, number: usize) -> Event {
+    fn reserve(&self, number: usize) -> Reservation {
         let began = self.began.elapsed();
         let (key, input) = (id(number), input(number));
-        let mut event =
-            Event { number, began, ended: None, told: ClientAnswer::Unknown, refused: None };
-        while self.began.elapsed() < began + GIVE_UP {
+        let mut reservation = Reservation {
+            number,
+            began,
+            ended: None,
+            answer: ClientAnswer::Unknown,
+            rejection: None,
+        };
+        while self.began.elapsed() < began + GIVE_UP_AFTER {
             match self.gateways.once("frontend", &[("idempotency-key", &key)], &input) {
                 Answer::Result(value) => {
-                    event.ended = Some(self.began.elapsed());
-                    event.told = told(value);
+                    reservation.ended = Some(self.began.elapsed());
+                    reservation.answer = parse_answer(value);
                     break;
                 }
                 Answer::NotYet => std::thread::sleep(RETRY_PAUSE),
-                Answer::Refused(why) => {
-                    event.refused = Some(why);
+                Answer::Rejected(why) => {
+                    reservation.rejection = Some(why);
                     break;
                 }
             }
         }
-        event
+        reservation
     }
 }
 
@@ -274,5 +280,7 @@ pub(super) fn ask_again(
     within: Duration,
 ) -> anyhow::Result<ClientAnswer> {
     let key = id(number);
-    gateways.invoke("frontend", &[("idempotency-key", &key)], &input(number), within).map(told)
+    gateways
+        .invoke("frontend", &[("idempotency-key", &key)], &input(number), within)
+        .map(parse_answer)
 }

@@ -1,9 +1,9 @@
 //! The network of the cluster: a network namespace for each node, a bridge that joins them, and partitions.
 //!
-//! Each node has a permanent entry with the hardware address of each other node. If the entry of node A for
-//! node B names an address that no node has, everything is lost that A sends to B. No error is reported, and
-//! existing connections are hit as well as new ones. B still reaches A. This needs only iproute2, and no
-//! packet filter.
+//! Each node has a permanent ARP entry for each other node. To cut the direction from node A to node B, A's
+//! entry for B is set to a MAC address that no node has. Then everything that A sends to B is lost. No error
+//! is reported, and existing connections are hit as well as new ones. B still reaches A. This needs only
+//! iproute2, and no packet filter.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -15,16 +15,16 @@ use std::process::{Command, Stdio};
 use anyhow::Context as _;
 
 use super::plan::Node;
-use crate::volume::call;
+use crate::volume::must_run;
 
 /// The folder in which `ip` keeps the names of network namespaces. It is a file system that only this run
 /// sees.
-const NAMES: &str = "/run/netns";
+const NETNS_FOLDER: &str = "/run/netns";
 /// The port of an engine's gateway, and of etcd. Each node has an address of its own, so both can use this
 /// port.
 pub(super) const PORT: u16 = 8080;
-/// A hardware address that no node has.
-const NO_NODE: &str = "02:00:00:00:ff:ff";
+/// A MAC address that no node has.
+const UNUSED_MAC_ADDRESS: &str = "02:00:00:00:ff:ff";
 
 /// The network of a cluster. It disappears with the namespaces of this process.
 pub(super) struct Net {
@@ -37,8 +37,9 @@ impl Net {
     /// Makes a bridge, and a namespace for each node. This process must be in a network namespace and a mount
     /// namespace of its own.
     pub(super) fn make(nodes: &[Node]) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(NAMES).with_context(|| format!("cannot make {NAMES}"))?;
-        call(Command::new("mount").args(["-t", "tmpfs", "none", NAMES]))?;
+        std::fs::create_dir_all(NETNS_FOLDER)
+            .with_context(|| format!("cannot make {NETNS_FOLDER}"))?;
+        must_run(Command::new("mount").args(["-t", "tmpfs", "none", NETNS_FOLDER]))?;
 
         let mut script = String::from(
             "link set lo up\nlink add bridge type bridge\nlink set bridge up\n\
@@ -46,11 +47,11 @@ impl Net {
         );
         for node in nodes {
             let (name, port) = (node.to_string(), node.0);
-            call(Command::new("ip").args(["netns", "add", &name]))?;
-            let hardware = hardware(*node);
+            must_run(Command::new("ip").args(["netns", "add", &name]))?;
+            let mac_address = mac_address(*node);
             writeln!(
                 script,
-                "link add v{port} type veth peer name eth0 netns {name} address {hardware}\n\
+                "link add v{port} type veth peer name eth0 netns {name} address {mac_address}\n\
                  link set v{port} master bridge up"
             )?;
         }
@@ -62,7 +63,7 @@ impl Net {
             let mut script =
                 format!("link set lo up\nlink set eth0 up\naddress add {own}/24 dev eth0\n");
             for other in nodes.iter().filter(|other| *other != node) {
-                script += &neighbour(*other, &hardware(*other));
+                script += &neighbour(*other, &mac_address(*other));
             }
             batch(Some(*node), &script)?;
         }
@@ -75,9 +76,10 @@ impl Net {
             let mut script = String::new();
             for (from, to) in self.cut.symmetric_difference(&cut) {
                 if from == node {
-                    let hardware = hardware(*to);
+                    let mac_address = mac_address(*to);
                     let is_cut = cut.contains(&(*from, *to));
-                    script += &neighbour(*to, if is_cut { NO_NODE } else { &hardware });
+                    script +=
+                        &neighbour(*to, if is_cut { UNUSED_MAC_ADDRESS } else { &mac_address });
                 }
             }
             if !script.is_empty() {
@@ -92,12 +94,12 @@ impl Net {
 /// A command that runs a program in a node's network.
 pub(super) fn inside(node: Node) -> Command {
     let mut command = Command::new("nsenter");
-    let name = PathBuf::from(NAMES).join(node.to_string());
+    let name = PathBuf::from(NETNS_FOLDER).join(node.to_string());
     command.arg(format!("--net={}", name.display()));
     command
 }
 
-/// The address at which an engine takes requests, or etcd.
+/// The address at which an engine or etcd takes requests.
 pub(super) fn gateway(node: Node) -> SocketAddr {
     SocketAddr::from((address(node), PORT))
 }
@@ -107,17 +109,17 @@ pub(super) fn address(node: Node) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, last.saturating_add(100))
 }
 
-fn hardware(node: Node) -> String {
+fn mac_address(node: Node) -> String {
     format!("02:00:00:00:00:{:02x}", node.0)
 }
 
-/// The command that sets the hardware address to which packets for a node go.
-fn neighbour(to: Node, hardware: &str) -> String {
-    format!("neighbour replace {} lladdr {hardware} dev eth0 nud permanent\n", address(to))
+/// The command that sets the MAC address to which packets for a node go.
+fn neighbour(to: Node, mac_address: &str) -> String {
+    format!("neighbour replace {} lladdr {mac_address} dev eth0 nud permanent\n", address(to))
 }
 
-/// Runs `ip` with the commands in `script`, one a line. It runs in the node's namespace, or in that of this
-/// process.
+/// Runs `ip` with the commands in `script`, one per line. They apply to the namespace of `node`, or to the
+/// namespace of this process if `node` is `None`.
 fn batch(node: Option<Node>, script: &str) -> anyhow::Result<()> {
     let mut command = Command::new("ip");
     if let Some(node) = node {

@@ -13,7 +13,7 @@ pub(super) struct NodeOptions {
     pub(super) id: u32,
 }
 
-/// All nodes. etcd, which has the metadata, counts as one, because it can be killed and cut off, too.
+/// All nodes. etcd, which has the metadata, counts as a node here, because it can be killed and cut off, too.
 pub(super) const NODES: [NodeOptions; 8] = [
     NodeOptions { role: "storage", id: 1 },
     NodeOptions { role: "storage", id: 2 },
@@ -105,7 +105,8 @@ pub(super) enum Fault {
     FullDisk(Node),
     /// The node is killed, and a byte in its state store changes.
     Damage(Node),
-    /// The node's wall clock steps by this many seconds, forward or back. It stays so after the fault.
+    /// The node's wall clock steps by this many seconds, forward or back. The step is not undone when the
+    /// fault ends.
     ClockStep(Node, i64),
 }
 
@@ -180,7 +181,8 @@ impl fmt::Display for Fault {
     }
 }
 
-/// What this machine can do besides signals and partitions.
+/// Whether etcd is used, and which optional faults this machine can make. Signals and partitions are always
+/// possible.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Capabilities {
     pub(super) etcd: bool,
@@ -190,11 +192,11 @@ pub(super) struct Capabilities {
 }
 
 /// Mean time from one fault to the next.
-const EVERY: Duration = Duration::from_millis(3300);
+const FAULT_EVERY: Duration = Duration::from_millis(3300);
 /// How long a fault lasts. Most faults last long enough for the other nodes to notice a silent one. They are
 /// also short enough for the cluster to do something between two faults.
 const LASTS_MS: std::ops::Range<u64> = 300..4500;
-/// Rates of a slow disk. A small durable write then takes some milliseconds, or some hundred.
+/// Rates of a slow disk. A small durable write then takes from a few milliseconds to a few hundred.
 const SLOW_BITS_PER_S: [u64; 3] = [500_000, 2_000_000, 10_000_000];
 /// The most seconds that a clock is set ahead or back.
 const STEP_MAX_S: u64 = 3600;
@@ -217,7 +219,7 @@ const DECK: [(Kind, usize); 9] = [
 pub(super) fn draw(seed: u64, lasting: Duration, capabilities: Capabilities) -> Vec<PlannedFault> {
     let mut random = Random(seed);
     let all: Vec<Node> = Node::all(capabilities.etcd).collect();
-    let count = u32::try_from(lasting.as_millis() / EVERY.as_millis()).unwrap_or(u32::MAX);
+    let count = u32::try_from(lasting.as_millis() / FAULT_EVERY.as_millis()).unwrap_or(u32::MAX);
 
     let mut deck: Vec<Kind> = Vec::new();
     let mut faults = Vec::new();
@@ -227,7 +229,7 @@ pub(super) fn draw(seed: u64, lasting: Duration, capabilities: Capabilities) -> 
         }
         let Some(kind) = deck.pop() else { break };
 
-        let delay = Duration::from_millis(random.below(EVERY.as_millis() as u64));
+        let delay = Duration::from_millis(random.below(FAULT_EVERY.as_millis() as u64));
         let mut lasting =
             Duration::from_millis(LASTS_MS.start + random.below(LASTS_MS.end - LASTS_MS.start));
         if kind == Kind::FullDisk {
@@ -236,7 +238,7 @@ pub(super) fn draw(seed: u64, lasting: Duration, capabilities: Capabilities) -> 
         }
 
         let fault = choose_target(&mut random, kind, &all);
-        faults.push(PlannedFault { at: EVERY * number + delay, lasting, fault });
+        faults.push(PlannedFault { at: FAULT_EVERY * number + delay, lasting, fault });
     }
 
     faults.sort_by_key(|fault| fault.at);
@@ -310,7 +312,8 @@ fn choose_target(random: &mut Random, kind: Kind, all: &[Node]) -> Fault {
             Fault::SlowDisk(storage, SLOW_BITS_PER_S[random.index(SLOW_BITS_PER_S.len())])
         }
         Kind::FullDisk => Fault::FullDisk(storage),
-        // This is always the same node. If two of three nodes lost the same data, it could not be restored.
+        // Damage always hits the same node. If two of three nodes lost the same data, it could not be
+        // restored.
         Kind::Damage => Fault::Damage(STORAGE[2]),
         Kind::ClockStep => {
             let is_forward = random.below(2) == 0;

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use serde_json::Value;
 
-use super::cluster::{self, Cluster, Place};
+use super::cluster::{self, Cluster, Setup};
 use super::load::{CLIENTS, Gateways, History, Load};
 use super::net::{self, Net};
 use super::plan::{self, ENGINES, Node, PlannedFault};
-use super::{Abilities, Options, abilities};
+use super::{MachineSupport, Options, machine_support};
 use crate::http::Reply;
 use crate::run::target;
 use driver::{Driver, PastFault};
@@ -28,15 +28,15 @@ const UP_WITHIN: Duration = Duration::from_secs(60);
 /// Pause between two checks of a condition.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// The most characters that are shown of a node's last line.
-const LAST_WORDS_MAX: usize = 120;
+const LAST_LINE_MAX_CHARS: usize = 120;
 /// How long the load goes on after the last fault of an outage of etcd, which is the death of the active
 /// sequencer. A standby takes over within this time.
 const AFTER_OUTAGE: Duration = Duration::from_secs(8);
 
 /// Prints what happens, with the time since the start of the run.
-pub(super) struct Clock(Instant);
+pub(super) struct Progress(Instant);
 
-impl Clock {
+impl Progress {
     fn print(&self, what: &str) {
         println!("[{:>6.2} s] {what}", self.0.elapsed().as_secs_f64());
     }
@@ -45,10 +45,10 @@ impl Clock {
 /// Runs everything, in the namespaces of this process. Returns whether nothing was wrong.
 pub(super) fn run(options: &Options) -> anyhow::Result<bool> {
     let seed = options.seed.context("the seed was drawn outside")?;
-    let clock = Clock(Instant::now());
+    let progress = Progress(Instant::now());
     let etcd = options.uses_etcd();
     let nodes: Vec<Node> = Node::all(etcd).collect();
-    let Abilities { capabilities, disk_kind, .. } = abilities(etcd);
+    let MachineSupport { capabilities, disk_kind, .. } = machine_support(etcd);
 
     let (faults, lasting) = match options.etcd_outage.map(Duration::from_secs) {
         Some(outage) => {
@@ -70,12 +70,12 @@ pub(super) fn run(options: &Options) -> anyhow::Result<bool> {
     let folder = cluster::folder(seed);
     fs::create_dir_all(&folder)?;
     let net = Net::make(&nodes)?;
-    let program = own_copy(&folder)?;
+    let program = copy_program(&folder)?;
     let faketime = cluster::find_faketime();
-    let place = Place { folder: folder.clone(), program, disk_kind, faketime, etcd };
-    let run = Run { nodes, faults, lasting, clock, is_outage: options.etcd_outage.is_some() };
+    let setup = Setup { folder: folder.clone(), program, disk_kind, faketime, etcd };
+    let run = Run { nodes, faults, lasting, progress, is_outage: options.etcd_outage.is_some() };
 
-    let result = Cluster::create(place, &run.nodes).and_then(|cluster| run.carry_out(cluster, net));
+    let result = Cluster::create(setup, &run.nodes).and_then(|cluster| run.carry_out(cluster, net));
     let findings = match result {
         Ok(findings) => findings,
         Err(error) => vec![format!("{error:#}")],
@@ -102,8 +102,8 @@ pub(super) fn run(options: &Options) -> anyhow::Result<bool> {
     Ok(false)
 }
 
-/// A copy of the program, so that no build replaces it during the run.
-fn own_copy(folder: &Path) -> anyhow::Result<PathBuf> {
+/// Copies `halfmoon` into the folder of the run, so that no build replaces it meanwhile.
+fn copy_program(folder: &Path) -> anyhow::Result<PathBuf> {
     let program = folder.join("halfmoon");
     fs::copy(target().join("debug/halfmoon"), &program).context("halfmoon is not built")?;
     Ok(program)
@@ -115,8 +115,8 @@ struct Run {
     faults: Vec<PlannedFault>,
     /// How long clients make reservations.
     lasting: Duration,
-    clock: Clock,
-    /// Whether the run has no faults but an outage of etcd.
+    progress: Progress,
+    /// Whether the run tests an outage of etcd, instead of faults from a seed.
     is_outage: bool,
 }
 
@@ -125,7 +125,7 @@ struct Events {
     history: History,
     /// When each fault began and ended.
     faults: Vec<PastFault>,
-    /// The epoch in which the last sequencer was killed.
+    /// The epoch at the time of the latest kill of the active sequencer.
     epoch_of_kill: Option<u64>,
 }
 
@@ -137,12 +137,12 @@ impl Run {
             cluster.start(*node)?;
         }
         wait_until_up(&mut cluster, &gateways)?;
-        gateways.deploy(&cluster.place().program, UP_WITHIN)?;
-        self.clock.print("the cluster is up, and has the travel application");
+        gateways.deploy(&cluster.setup().program, UP_WITHIN)?;
+        self.progress.print("the cluster is up, and has the travel application");
 
         let (is_over, history) = (AtomicBool::new(false), Mutex::new(History::default()));
         let load = Load::new(&gateways, &is_over, &history);
-        let mut driver = Driver::new(&mut cluster, net, &gateways, &self.clock, &self.nodes);
+        let mut driver = Driver::new(&mut cluster, net, &gateways, &self.progress, &self.nodes);
 
         std::thread::scope(|scope| {
             for _ in 0..CLIENTS {
@@ -155,7 +155,7 @@ impl Run {
 
         let (faults, epoch_of_kill) = (driver.past, driver.epoch_of_kill);
         let history = history.into_inner().unwrap_or_else(PoisonError::into_inner);
-        self.clock.print("no more faults, no more requests");
+        self.progress.print("no more faults, no more requests");
         verdict::judge(self, cluster, &gateways, Events { history, faults, epoch_of_kill })
     }
 }
@@ -190,13 +190,13 @@ fn epoch(statuses: &[Option<Value>]) -> Option<u64> {
 }
 
 /// Describes how a node has ended, with the last line of its log.
-fn last_words(cluster: &Cluster, node: Node, status: ExitStatus) -> String {
-    let file = cluster.place().folder.join(format!("{node}.log"));
+fn describe_exit(cluster: &Cluster, node: Node, status: ExitStatus) -> String {
+    let file = cluster.setup().folder.join(format!("{node}.log"));
     let bytes = fs::read(file).unwrap_or_default();
     let log = String::from_utf8_lossy(&bytes);
     let mut last = log.lines().last().unwrap_or("its log is empty").to_owned();
-    if last.chars().count() > LAST_WORDS_MAX {
-        last = last.chars().take(LAST_WORDS_MAX).chain(['…']).collect();
+    if last.chars().count() > LAST_LINE_MAX_CHARS {
+        last = last.chars().take(LAST_LINE_MAX_CHARS).chain(['…']).collect();
     }
     format!("{node} has ended by itself ({status}): {last}")
 }

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::Context as _;
 
 use crate::run::{announce, root};
-use crate::volume::call;
+use crate::volume::must_run;
 
 /// The packages that a provider's image has.
 const PACKAGES: &str = "systemd,systemd-sysv,dbus,libpam-systemd,openssh-server,sudo,python3,python3-apt,\
@@ -32,10 +32,10 @@ apt-get install -qy --no-install-recommends --download-only CACHED
 END
 "#;
 
-/// The system in a folder. It stays as it is until this is dropped.
+/// The system in a folder. No other run changes it until this is dropped.
 pub(super) struct Base {
     pub(super) folder: PathBuf,
-    /// The lock keeps other runs from making the system anew.
+    /// The lock keeps other runs from rebuilding the system.
     _lock: File,
 }
 
@@ -44,29 +44,32 @@ pub(super) fn prepare(folder: &Path) -> anyhow::Result<Result<Base, String>> {
     fs::create_dir_all(folder)?;
     let base = folder.join("base");
     let script = SCRIPT.replace("USER", USER).replace("CACHED", CACHED);
-    // If the recipe changes, the system is made anew.
+    // If the recipe changes, the system is rebuilt.
     let recipe = format!("{PACKAGES}\n{script}");
     let recipe_file = folder.join("base-made-from");
     let is_made = || fs::read_to_string(&recipe_file).is_ok_and(|text| text == recipe);
 
-    // Another run may be making the system, or its hosts may be using it.
+    // Another run may be building the system, or its hosts may be using it. Using it takes a shared lock, and
+    // building it takes an exclusive one.
     let lock = File::create(folder.join("lock"))?;
     lock.lock_shared()?;
     if is_made() {
         return Ok(Ok(Base { folder: base, _lock: lock }));
     }
+
     lock.lock()?;
     if is_made() {
         lock.lock_shared()?;
         return Ok(Ok(Base { folder: base, _lock: lock }));
     }
 
-    let Some((mirror, release)) = source()? else {
+    let Some((mirror, release)) = mirror_and_release()? else {
         return Ok(Err("apt has no source of a Debian release; run `apt-get update`".to_owned()));
     };
+
     let (key, finish) = (folder.join("key"), folder.join("finish"));
     for old in [&base, &key] {
-        call(Command::new("rm").arg("-rf").arg(old))?;
+        must_run(Command::new("rm").arg("-rf").arg(old))?;
     }
     fs::write(&finish, script)?;
     fs::set_permissions(&finish, fs::Permissions::from_mode(0o755))?;
@@ -78,29 +81,34 @@ pub(super) fn prepare(folder: &Path) -> anyhow::Result<Result<Base, String>> {
     make.arg(format!("--customize-hook={}", finish.display()));
     make.arg(release).arg(&base).arg(mirror);
     announce(&make);
-    if let Err(error) = call(&mut make) {
+    if let Err(error) = must_run(&mut make) {
         return Ok(Err(format!("no base system can be made: {error:#}")));
     }
 
-    call(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key))?;
+    must_run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key))?;
     let keys = base.join("home").join(USER).join(".ssh/authorized_keys");
-    call(Command::new("install").args(["-D", "-m", "644"]).arg(folder.join("key.pub")).arg(keys))?;
+    must_run(
+        Command::new("install").args(["-D", "-m", "644"]).arg(folder.join("key.pub")).arg(keys),
+    )?;
     fs::write(&recipe_file, &recipe)?;
     lock.lock_shared()?;
     Ok(Ok(Base { folder: base, _lock: lock }))
 }
 
-/// The mirror and the release of this machine's own Debian.
-fn source() -> anyhow::Result<Option<(String, String)>> {
+/// The URL of the mirror and the name of the release, of this machine's own Debian. `None`: apt has no such
+/// source.
+fn mirror_and_release() -> anyhow::Result<Option<(String, String)>> {
     let system = fs::read_to_string("/etc/os-release").context("cannot read /etc/os-release")?;
     let Some(release) = system.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="))
     else {
         return Ok(None);
     };
+
     let mut targets = Command::new("apt-get");
     targets.args(["indextargets", "--format", "$(RELEASE) $(COMPONENT) $(REPO_URI)"]);
     let output = targets.current_dir(root()).output().context("cannot run apt-get")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
+
     let wanted = format!("{release} main ");
     let mirror = text.lines().find_map(|line| line.strip_prefix(&wanted));
     Ok(mirror.map(|mirror| (mirror.to_owned(), release.to_owned())))

@@ -4,8 +4,9 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// Waits for the end of its input, which comes with the end of this process. Then it removes the control
-/// groups and the folder. A group can be removed once all processes in it have ended.
+/// The guard's script. It waits until its input is closed, which happens at the latest when `xtask` ends.
+/// Then it removes the control groups and the folder. A group can be removed once all processes in it have
+/// ended.
 const SCRIPT: &str = r#"cat > /dev/null
 for turn in $(seq 300); do
     groups=$(find /sys/fs/cgroup -maxdepth 2 -name "$0" -type d)

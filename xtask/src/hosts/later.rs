@@ -1,4 +1,4 @@
-//! The further steps of `hosts --all`: what an operator does with a cluster over the years. There are
+//! The further steps of `hosts --all`: what an operator does with a cluster over the years. The steps cover
 //! upgrades, new certificates, lost hosts and a backup.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use super::machines::{Machines, address};
 use super::operator::Operator;
 use super::playbook::Playbooks;
 use super::run::{Arguments, COUNTING, HOSTS, Steps, check_unchanged, open_ports};
-use crate::volume::call;
+use crate::volume::must_run;
 
 /// The host that is lost.
 const LOST: u8 = 3;
@@ -25,7 +25,7 @@ const RESTORED: [u8; 3] = [6, 7, 8];
 
 /// The commands of `docs/operating/install.md` that install a storage node without Ansible. The files that
 /// they need are in `/srv`.
-const INSTALL: &str = "set -e
+const INSTALL_SCRIPT: &str = "set -e
 apt-get install --yes /srv/halfmoon_*.deb
 cp /srv/storage.toml /etc/halfmoon/storage.toml
 mkdir --parents /etc/halfmoon/tls
@@ -35,7 +35,7 @@ install --group=halfmoon --mode=640 /srv/tokens /etc/halfmoon/tokens
 systemctl enable --now halfmoon@storage
 ";
 
-/// Runs all steps.
+/// Runs the further steps. `next` is the package to upgrade to.
 pub(super) fn run_all(
     arguments: &Arguments,
     next: &Path,
@@ -68,10 +68,10 @@ pub(super) fn run_all(
     steps.take("site.yml locks out a stolen certificate", || {
         let authority = operator.credentials("").display().to_string();
         operator.run(&["cert", "issue", &authority, ALICE])?;
-        anyhow::ensure!(operator.is_let_in(ALICE)?, "a new certificate is refused");
+        anyhow::ensure!(operator.is_accepted(ALICE)?, "a new certificate is refused");
         operator.run(&["cert", "revoke", &authority, ALICE])?;
         playbooks.must_play("site.yml", &[])?;
-        anyhow::ensure!(!operator.is_let_in(ALICE)?, "a revoked certificate is accepted");
+        anyhow::ensure!(!operator.is_accepted(ALICE)?, "a revoked certificate is accepted");
         Ok(())
     })?;
 
@@ -140,9 +140,9 @@ fn install_by_hand(
     let shared = machines.shared();
     let mut copy = Command::new("cp");
     copy.arg("-r").args([package, &operator.credentials("tokens")]).arg(&shared);
-    call(&mut copy)?;
+    must_run(&mut copy)?;
     let certificate = operator.credentials(&name);
-    call(Command::new("cp").arg("-r").arg(certificate).arg(shared.join("storage")))?;
+    must_run(Command::new("cp").arg("-r").arg(certificate).arg(shared.join("storage")))?;
 
     let [(_, meta), ..] = &operator.environment()[..] else { anyhow::bail!("no metadata") };
     let settings = format!(
@@ -151,7 +151,7 @@ fn install_by_hand(
          listen = \"{address}:7101\"\nhttp = \"{address}:7111\"\nsegment_mib = 4\n"
     );
     fs::write(shared.join("storage.toml"), settings)?;
-    fs::write(shared.join("install"), INSTALL)?;
+    fs::write(shared.join("install"), INSTALL_SCRIPT)?;
 
     machines.run_on(BY_HAND, "sh /srv/install")?;
     operator.check_spare(BY_HAND)

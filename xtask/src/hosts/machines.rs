@@ -11,26 +11,26 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use super::base::USER;
-use crate::cluster::Victim;
-use crate::rdma::{Image, with_system};
-use crate::volume::call;
+use crate::cluster::ProcessTree;
+use crate::rdma::{Image, command_with_own_system};
+use crate::volume::must_run;
 
 /// The folder in which `ip` keeps the names of network namespaces. It is a file system that only this run
 /// sees.
-pub(super) const NAMES: &str = "/run/netns";
+pub(super) const NETNS_FOLDER: &str = "/run/netns";
 /// Where control groups are.
-const GROUPS: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// How long a host may take to boot. An emulated one is slow.
 const BOOT_MAX: Duration = Duration::from_secs(300);
 /// The system calls of Landlock.
-const LANDLOCK: &str = "landlock_create_ruleset landlock_add_rule landlock_restrict_self";
+const LANDLOCK_SYSCALLS: &str = "landlock_create_ruleset landlock_add_rule landlock_restrict_self";
 /// The pause between two attempts to reach a host.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Moves the process to the control groups of its host, and then runs the container in it.
 ///
-/// `$0` is [`GROUPS`], and `$1` the name of the host's group. The other arguments are the command of the
-/// container. In version 1 of control groups, each hierarchy has a folder of its own in [`GROUPS`].
-const ENTER: &str = r#"for group in "$0"/*/"$1" "$0/$1"; do
+/// `$0` is [`CGROUP_ROOT`], and `$1` the name of the host's group. The other arguments are the command of the
+/// container. In version 1 of control groups, each hierarchy has a folder of its own in [`CGROUP_ROOT`].
+const ENTER_CGROUPS: &str = r#"for group in "$0"/*/"$1" "$0/$1"; do
     [ -d "$group" ] && echo $$ > "$group/cgroup.procs"
 done
 shift
@@ -45,18 +45,19 @@ pub(super) struct Machines {
     /// The name of the hosts' control groups.
     name: String,
     /// The process of each host. A host ends when its process is dropped.
-    running: BTreeMap<u8, Victim>,
+    running: BTreeMap<u8, ProcessTree>,
 }
 
 impl Machines {
-    /// Makes the bridge, on which this process is the operator's machine.
+    /// Makes the bridge that joins the hosts. This process plays the operator's machine, at 10.0.0.254.
     pub(super) fn new(folder: &Path, base: &Path, name: &str) -> anyhow::Result<Self> {
-        fs::create_dir_all(NAMES)?;
-        call(Command::new("mount").args(["-t", "tmpfs", "none", NAMES]))?;
+        fs::create_dir_all(NETNS_FOLDER)?;
+        must_run(Command::new("mount").args(["-t", "tmpfs", "none", NETNS_FOLDER]))?;
         ip("link set lo up")?;
         ip("link add bridge type bridge")?;
         ip("address add 10.0.0.254/24 dev bridge")?;
         ip("link set bridge up")?;
+
         let (folder, base, name) = (folder.to_owned(), base.to_owned(), name.to_owned());
         let machines = Self { folder, base, name, running: BTreeMap::new() };
         fs::create_dir_all(machines.shared())?;
@@ -85,7 +86,7 @@ impl Machines {
         ip(&format!("link set {tap} master bridge up"))?;
         let system = self.make_system(number)?;
         let disk = self.folder.join(name(number)).join("disk");
-        let mut command = with_system(image, &system, &disk, address(number), &tap)?;
+        let mut command = command_with_own_system(image, &system, &disk, address(number), &tap)?;
         let host = self.run(number, &mut command)?;
         self.running.insert(number, host);
         self.wait_for(number)
@@ -96,7 +97,7 @@ impl Machines {
         self.running.remove(&number);
     }
 
-    /// Makes a host's network. Its hardware address is always the same, because other hosts remember it.
+    /// Makes a host's network. The host's MAC address is always the same, because other hosts cache it.
     fn connect(&self, number: u8) -> anyhow::Result<()> {
         let (name, own) = (name(number), address(number));
         ip(&format!("netns add {name}"))?;
@@ -109,7 +110,8 @@ impl Machines {
         ip(&format!("-n {name} link set eth0 up"))
     }
 
-    /// Makes the file system of a host. It shows the base system, and keeps the host's changes elsewhere.
+    /// Mounts the file system of a host: an overlay on the base system, which keeps the host's changes in a
+    /// separate folder. Returns the mount point.
     fn make_system(&self, number: u8) -> anyhow::Result<PathBuf> {
         let name = name(number);
         let folder = self.folder.join(&name);
@@ -119,8 +121,8 @@ impl Machines {
         }
         fs::write(upper.join("etc/hostname"), &name)?;
         fs::write(upper.join("etc/hosts"), format!("127.0.0.1 localhost\n127.0.1.1 {name}\n"))?;
-        // With this file, apt has just asked its mirror. It does not ask again, and the host could not reach
-        // it.
+        // This file makes apt's lists look freshly updated. So they are not updated from the mirror, which
+        // the host cannot reach.
         fs::write(upper.join("var/lib/apt/periodic/update-success-stamp"), "")?;
 
         let layers = format!(
@@ -129,12 +131,14 @@ impl Machines {
             upper.display(),
             work.display()
         );
-        call(Command::new("mount").args(["-t", "overlay", "overlay", "-o", &layers]).arg(&system))?;
+        must_run(
+            Command::new("mount").args(["-t", "overlay", "overlay", "-o", &layers]).arg(&system),
+        )?;
         Ok(system)
     }
 
     /// Starts the container of a host.
-    fn start(&self, number: u8) -> anyhow::Result<Victim> {
+    fn start(&self, number: u8) -> anyhow::Result<ProcessTree> {
         let name = name(number);
         let system = self.make_system(number)?;
         let group = format!("{}/{name}", self.name);
@@ -142,25 +146,32 @@ impl Machines {
 
         let mut command = Command::new("sh");
         // The container gets its network from its process, so that its `/sys` shows the same network.
-        command.args(["-c", ENTER, GROUPS, &group, "nsenter", &format!("--net={NAMES}/{name}")]);
+        command.args([
+            "-c",
+            ENTER_CGROUPS,
+            CGROUP_ROOT,
+            &group,
+            "nsenter",
+            &format!("--net={NETNS_FOLDER}/{name}"),
+        ]);
         command.args(["systemd-nspawn", "--quiet", "--boot"]);
         command.args(["--register=no", "--keep-unit", "--console=pipe", "--resolv-conf=off"]);
         command.args(["--link-journal=no", &format!("--machine={name}")]);
 
         // A real host has Landlock, which confines functions. Containers have to be allowed to use it.
-        command.arg(format!("--system-call-filter={LANDLOCK}"));
+        command.arg(format!("--system-call-filter={LANDLOCK_SYSCALLS}"));
         command.arg(format!("--bind={}:/srv", self.shared().display()));
         command.arg("--directory").arg(system);
         self.run(number, &mut command)
     }
 
     /// Runs the process that is a host. Its output is the host's console.
-    fn run(&self, number: u8, command: &mut Command) -> anyhow::Result<Victim> {
+    fn run(&self, number: u8, command: &mut Command) -> anyhow::Result<ProcessTree> {
         let log = File::create(self.folder.join(name(number)).join("console"))?;
-        Victim::start(command.stdout(log.try_clone()?).stderr(log))
+        ProcessTree::start(command.stdout(log.try_clone()?).stderr(log))
     }
 
-    /// Waits until a host's SSH server greets.
+    /// Waits until a host's SSH server sends its greeting.
     fn wait_for(&self, number: u8) -> anyhow::Result<()> {
         let began = Instant::now();
         let server = SocketAddr::from((address(number), 22));
@@ -221,14 +232,15 @@ pub(super) fn address(number: u8) -> Ipv4Addr {
 }
 
 fn ip(arguments: &str) -> anyhow::Result<()> {
-    call(Command::new("ip").args(arguments.split(' '))).with_context(|| format!("ip {arguments}"))
+    must_run(Command::new("ip").args(arguments.split(' ')))
+        .with_context(|| format!("ip {arguments}"))
 }
 
 /// Makes a control group, with its parent, in every hierarchy that this machine has.
 fn make_groups(parent: &str, group: &str) -> anyhow::Result<()> {
-    let mut hierarchies = vec![PathBuf::from(GROUPS)];
-    if !Path::new(GROUPS).join("cgroup.controllers").exists() {
-        let entries = fs::read_dir(GROUPS)?.collect::<Result<Vec<_>, _>>()?;
+    let mut hierarchies = vec![PathBuf::from(CGROUP_ROOT)];
+    if !Path::new(CGROUP_ROOT).join("cgroup.controllers").exists() {
+        let entries = fs::read_dir(CGROUP_ROOT)?.collect::<Result<Vec<_>, _>>()?;
         hierarchies = entries.iter().map(fs::DirEntry::path).collect();
     }
 

@@ -1,5 +1,5 @@
-//! The operator, who has the program, and the certificates and tokens that playbooks have made. The operator
-//! runs commands and demos, and checks the results.
+//! Acts as the operator of the cluster: runs commands and demos, and checks the results. The operator has the
+//! `halfmoon` command, and the certificates and tokens that the playbooks have made.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use super::machines::address;
-use crate::cluster::Victim;
+use crate::cluster::ProcessTree;
 use crate::run::root;
-use crate::volume::call;
+use crate::volume::must_run;
 
-/// The options of a demo of some seconds.
+/// The options of a demo that takes a few seconds.
 const SHORT_DEMO: &str = "--quick";
 /// The options of a demo for an emulated host, which is slow.
 const SLOW_DEMO: &str = "--quick --rate 5";
@@ -62,7 +62,7 @@ impl Demo {
         Ok(Self { process, output, text: String::new() })
     }
 
-    /// Waits until the demo begins to send requests. Before that, it needs all engines.
+    /// Waits until the demo begins to send requests. Until then, the demo needs all engines to be up.
     fn wait_for_requests(mut self) -> anyhow::Result<Self> {
         while !self.text.contains(DEMO_BEGINS) {
             if self.output.read_line(&mut self.text)? == 0 {
@@ -109,7 +109,8 @@ impl<'a> Operator<'a> {
         ]
     }
 
-    /// A command with the administrator's environment, except for one variable.
+    /// A `halfmoon` command with the administrator's environment. The variable `without` is left out; an
+    /// empty name leaves out none.
     fn command(&self, without: &str) -> Command {
         let mut command = Command::new(self.program);
         command.env_clear().env("HOME", self.folder).current_dir(self.folder).stdin(Stdio::null());
@@ -141,7 +142,8 @@ impl<'a> Operator<'a> {
         self.start_demo(SLOW_DEMO)?.finish()
     }
 
-    /// Waits until `halfmoon status` shows that an engine has lanes over one transport only.
+    /// Waits until `halfmoon status` shows that an engine has lanes over the transport `used`, and none over
+    /// `unused`.
     pub(super) fn wait_for_lanes(&self, used: &str, unused: &str) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
@@ -159,7 +161,7 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Starts a demo that goes on while a host is replaced. It has begun to send requests.
+    /// Starts a demo that goes on while a host is replaced. Returns once the demo has begun to send requests.
     pub(super) fn long_demo(&self) -> anyhow::Result<Demo> {
         self.start_demo(LONG_DEMO)?.wait_for_requests()
     }
@@ -196,8 +198,8 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    /// Whether a holder of this certificate can ask the cluster.
-    pub(super) fn is_let_in(&self, certificate: &str) -> anyhow::Result<bool> {
+    /// Whether the cluster accepts a command with this certificate.
+    pub(super) fn is_accepted(&self, certificate: &str) -> anyhow::Result<bool> {
         let mut list = self.command("HALFMOON_TLS_DIR");
         list.env("HALFMOON_TLS_DIR", self.credentials(certificate)).args(["node", "list"]);
         Ok(list.output()?.status.success())
@@ -236,7 +238,7 @@ impl<'a> Operator<'a> {
     /// all nodes.
     pub(super) fn check_prometheus(&self) -> anyhow::Result<()> {
         let folder = self.folder.join("prometheus");
-        call(Command::new("cp").arg("-r").arg(root().join("deploy/monitoring")).arg(&folder))?;
+        must_run(Command::new("cp").arg("-r").arg(root().join("deploy/monitoring")).arg(&folder))?;
         for file in ["ca.pem", "prometheus.token"] {
             fs::copy(self.credentials(file), folder.join(file))?;
         }
@@ -247,7 +249,8 @@ impl<'a> Operator<'a> {
         command.current_dir(&folder).arg("--config.file=prometheus.yml");
         command.arg("--storage.tsdb.path=data").arg(format!("--web.listen-address={PROMETHEUS}"));
         let log = fs::File::create(folder.join("log"))?;
-        let _process = Victim::start(command.stdout(log.try_clone()?).stderr(log))?;
+        let _process = ProcessTree::start(command.stdout(log.try_clone()?).stderr(log))?;
+
         let ask = |query: &str| -> anyhow::Result<String> {
             let mut promtool = Command::new("promtool");
             promtool.args(["query", "instant", &format!("http://{PROMETHEUS}"), query]);
@@ -280,6 +283,7 @@ impl<'a> Operator<'a> {
         text.push_str(&format!("export PATH='{programs}':\"$PATH\"\n"));
         text.push_str(&format!("cd '{}'\n", root().join("deploy").display()));
         text.push_str("[ \"$#\" -gt 0 ] || set -- bash\nexec \"$@\"\n");
+
         let file = self.folder.join("operator");
         fs::write(&file, text)?;
         fs::set_permissions(&file, fs::Permissions::from_mode(0o755))?;

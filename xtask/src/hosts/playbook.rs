@@ -8,11 +8,11 @@ use std::process::{Command, Stdio};
 use anyhow::Context as _;
 
 use super::base::USER;
-use super::machines::{NAMES, SSH_OPTIONS};
+use super::machines::{NETNS_FOLDER, SSH_OPTIONS};
 use crate::run::root;
-use crate::volume::call;
+use crate::volume::must_run;
 
-/// The number of lines of a failed run that are shown.
+/// How many of its last lines are shown when a playbook fails.
 const SHOWN_MAX: usize = 60;
 
 /// The file of the inventory with the hosts.
@@ -35,17 +35,20 @@ pub(super) struct PlaybookResult {
 }
 
 impl Playbooks {
-    /// Copies the playbooks and their example inventory into `folder`. So they do not change while they run.
+    /// Copies the playbooks and their example inventory into `folder`, so that edits in the source tree do
+    /// not affect the run.
     pub(super) fn new(
         folder: &Path,
         key: &Path,
         program: &Path,
         package: &Path,
     ) -> anyhow::Result<Self> {
-        call(Command::new("cp").arg("-r").arg(root().join("deploy")).arg(folder.join("deploy")))?;
+        must_run(
+            Command::new("cp").arg("-r").arg(root().join("deploy")).arg(folder.join("deploy")),
+        )?;
         fs::rename(folder.join("deploy/inventories/three-hosts"), folder.join("inventory"))?;
         let playbooks = Self { folder: folder.to_owned(), key: key.to_owned() };
-        // Small segments save the disk of this machine.
+        // Small segments save disk space on this machine.
         let settings = format!(
             "halfmoon_settings: {{segment_mib: 4}}\nhalfmoon_command: {}",
             program.display()
@@ -98,8 +101,8 @@ impl Playbooks {
             ("ANSIBLE_PRIVATE_KEY_FILE", self.key.display().to_string()),
             ("ANSIBLE_HOST_KEY_CHECKING", "False".to_owned()),
             ("ANSIBLE_SSH_ARGS", options),
-            // The path of a socket must not be long.
-            ("ANSIBLE_SSH_CONTROL_PATH_DIR", format!("{NAMES}/ssh")),
+            // The path of a Unix socket has a length limit, so this folder has a short one.
+            ("ANSIBLE_SSH_CONTROL_PATH_DIR", format!("{NETNS_FOLDER}/ssh")),
             // An emulated host takes its time to answer.
             ("ANSIBLE_TIMEOUT", "60".to_owned()),
             ("ANSIBLE_NOCOWS", "1".to_owned()),
@@ -126,7 +129,7 @@ impl Playbooks {
         for line in BufReader::new(child.stdout.take().context("no output")?).lines() {
             let line = line?;
             writeln!(log, "{line}")?;
-            // If the hosts of a play come one after the other, Ansible names the play for each of them.
+            // If a play runs on one host at a time, Ansible prints its name for each host. It is shown once.
             if line.starts_with("PLAY [") && line != last_play {
                 println!("  {}", line.trim_end_matches('*').trim_end());
                 last_play.clone_from(&line);

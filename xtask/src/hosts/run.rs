@@ -21,11 +21,11 @@ const EMULATED: u8 = 1;
 /// The ports that are open on a host of this inventory: SSH, etcd, the nodes, and their metrics.
 /// `docs/operating/install.md` lists them.
 const PORTS: [u16; 8] = [22, 2379, 2380, 7100, 7101, 7110, 7111, 8080];
-/// The example whose function looks for files of its cluster.
+/// The example program whose function tries to read the files of its cluster.
 pub(super) const PRYING: &str = "prying";
-/// The example with a function that counts.
+/// The example program that has the function `count`.
 pub(super) const COUNTING: &str = "each_kind";
-/// The highest exposure of a unit, as `systemd-analyze security` judges it.
+/// The limit for a unit's exposure score, as `systemd-analyze security` reports it.
 const EXPOSURE_MAX: f64 = 2.0;
 
 #[derive(clap::Args)]
@@ -91,7 +91,8 @@ impl Steps {
 
 /// Runs all steps. Returns whether they succeeded.
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    // This process is the first one of its namespace, so all others end with it.
+    // Exit when the standard input is closed. This process is PID 1 of its namespace, so all others end with
+    // it.
     std::thread::spawn(|| {
         std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
         std::process::exit(1);
@@ -102,6 +103,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let mut machines = Machines::new(folder, base, name)?;
     let mut steps = Steps::default();
     let result = take_steps(arguments, &mut machines, &mut steps);
+
     steps.print();
     if let Err(error) = &result {
         println!("hosts: FAILED: {error:#}");
@@ -162,6 +164,7 @@ fn take_rdma_steps(
     steps: &mut Steps,
 ) -> anyhow::Result<()> {
     steps.take("an emulated host boots", || machines.emulate(EMULATED, image))?;
+
     playbooks.edit(
         playbook::HOSTS,
         &[
@@ -170,9 +173,10 @@ fn take_rdma_steps(
             ("    host3: {address: 10.0.0.3, host_id: 3}\n", ""),
         ],
     )?;
-    // Without the setting, nodes do not use devices made of software.
+    // Nodes use a software device such as Soft-RoCE only with the setting `transport: rdma`.
     let settings = "halfmoon_rdma: true\nhalfmoon_settings: {transport: rdma, ";
     playbooks.edit(playbook::VARIABLES, &[("halfmoon_settings: {", settings)])?;
+
     steps.take("site.yml", || playbooks.must_play("site.yml", &[]))?;
     steps.take("the demo runs from outside", || operator.slow_demo())?;
     steps.take("nodes talk over RDMA", || operator.wait_for_lanes("rdma", "tcp"))?;
@@ -186,8 +190,8 @@ pub(super) fn check_unchanged(playbooks: &Playbooks) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that two mistakes are refused, which would do harm later: two hosts with one number, and a port
-/// that another program uses.
+/// Checks that `site.yml` refuses two mistakes that would do harm later: two hosts with the same `host_id`,
+/// and a port that another program uses.
 fn check_mistakes(machines: &Machines, playbooks: &Playbooks) -> anyhow::Result<()> {
     let expect_refusal = |why: &str| {
         let result = playbooks.play("site.yml", &[])?;
@@ -195,6 +199,7 @@ fn check_mistakes(machines: &Machines, playbooks: &Playbooks) -> anyhow::Result<
         anyhow::ensure!(is_refused, "not refused with `{why}`: {}", result.output);
         anyhow::Ok(())
     };
+
     playbooks.edit(playbook::HOSTS, &[("host_id: 3", "host_id: 2")])?;
     expect_refusal("host3 has the same host_id as host2")?;
     playbooks.edit(playbook::HOSTS, &[("10.0.0.3, host_id: 2", "10.0.0.3, host_id: 3")])?;
@@ -204,7 +209,7 @@ fn check_mistakes(machines: &Machines, playbooks: &Playbooks) -> anyhow::Result<
     machines.run_on(HOSTS[0], "systemctl stop other").map(drop)
 }
 
-/// The ports of a host that others reach.
+/// The TCP ports on which a host listens, except those on loopback addresses.
 pub(super) fn open_ports(machines: &Machines, number: u8) -> anyhow::Result<BTreeSet<u16>> {
     let mut ports = BTreeSet::new();
     for line in machines.run_on(number, "ss -Hltn")?.lines() {
@@ -225,6 +230,7 @@ fn check_exposure(machines: &Machines) -> anyhow::Result<()> {
         let open = open_ports(machines, number)?;
         anyhow::ensure!(open == BTreeSet::from(PORTS), "open ports: {open:?}");
     }
+
     for role in ["storage", "sequencer", "engine"] {
         let command = format!("systemd-analyze security --no-pager halfmoon@{role}");
         let report = machines.run_on(HOSTS[0], &command)?;

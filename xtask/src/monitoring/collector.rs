@@ -20,7 +20,7 @@ impl Collector {
         let received = Arc::clone(&spans);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                // If a message was cut off, the engine sends it again. If it does not, the check of the trace
+                // If a message was cut off, the engine sends it again. Otherwise, the check of the trace
                 // fails because spans are missing.
                 if let Ok(message) = receive(stream) {
                     let mut received = received.lock().unwrap_or_else(PoisonError::into_inner);
@@ -53,8 +53,10 @@ fn receive(stream: TcpStream) -> anyhow::Result<Value> {
         }
         line.clear();
     }
+
     let mut body = vec![0; len];
     reader.read_exact(&mut body)?;
+
     let answer = b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 2\r\n\r\n{}";
     reader.get_mut().write_all(answer)?;
     Ok(serde_json::from_slice(&body)?)

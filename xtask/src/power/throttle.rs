@@ -1,7 +1,7 @@
-//! Limits how fast some processes write to a device. The limit still applies to their writes after they have
-//! ended.
+//! Limits how fast some processes write to a device. The limit still applies to their pending writes after
+//! the processes were killed.
 //!
-//! A slow device would not do, because it also delays reads, and the writes of other processes.
+//! A slow device is no alternative, because it also delays reads, and the writes of other processes.
 
 use std::fs;
 use std::os::linux::fs::MetadataExt as _;
@@ -63,7 +63,7 @@ impl Throttle {
     /// Makes a control group. Returns its directory, and the name of the file that takes the limit.
     fn make_group(name: &str) -> anyhow::Result<(PathBuf, &'static str)> {
         // Groups of version 2 have such limits only if their parent turns them on. On a machine with version
-        // 1, this fails.
+        // 1, this write fails, which does no harm.
         fs::write("/sys/fs/cgroup/cgroup.subtree_control", "+io").ok();
         for (root, file) in VERSIONS {
             let group = Path::new(root).join(name);
@@ -81,7 +81,7 @@ impl Throttle {
 impl Drop for Throttle {
     fn drop(&mut self) {
         // A process cannot end before its writes have ended, and the group can only be removed without
-        // processes. So the limit goes first.
+        // processes. So the limit is lifted first.
         self.set(UNLIMITED_BYTES_PER_S).ok();
         wait_until("no process is held back", || fs::remove_dir(&self.group).is_ok()).ok();
     }

@@ -14,7 +14,7 @@ pub(super) const FILE: &str = "blocks";
 
 /// The size of a block. A direct write consists of whole blocks.
 const BLOCK_BYTES: usize = 4096;
-/// The number of blocks in the file. The writer cannot write as many before the power is cut.
+/// The number of blocks in the file. The power is cut long before the writer has written them all.
 const BLOCKS: usize = 20_000;
 
 #[cfg(any(target_arch = "x86_64", target_arch = "riscv64"))]
@@ -26,9 +26,9 @@ const O_DSYNC: i32 = 0x1000;
 /// How a block is written.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Mode {
-    /// Past the page cache, onto stable storage.
+    /// Bypassing the page cache, onto stable storage.
     DirectSync,
-    /// Past the page cache, into the device's cache.
+    /// Bypassing the page cache, into the device's cache.
     Direct,
     /// Through the page cache, then flushed.
     BufferedSync,
@@ -56,7 +56,7 @@ pub(super) struct Arguments {
 }
 
 /// Fills the file with zeros and flushes it. Then it writes block after block, and acknowledges each with a
-/// line. At the end it waits to be killed.
+/// line. At the end it waits until its standard input is closed.
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let path = &arguments.file;
     let mut file = File::create(path).with_context(|| format!("cannot make {}", path.display()))?;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use super::machine::{Machine, Outcome};
-use super::{DEVICE, output_of};
+use super::{MAKE_DEVICE, output_of};
 use crate::build;
 use crate::run::{Tally, target};
 
@@ -33,6 +33,7 @@ pub(super) fn run(machine: &Machine) -> anyhow::Result<Tally> {
     fs::copy(&program, machine.share().join("halfmoon"))?;
     let functions = stripped("examples/large_values")?;
     fs::copy(&functions, machine.share().join("large_values"))?;
+
     let mut tally = check(machine, "whole", WHOLE, judge_whole)?;
     tally.add(check(machine, "removed", REMOVED, judge_removed)?);
     tally.add(check(machine, "values", VALUES, judge_values)?);
@@ -65,7 +66,7 @@ fn check(
 ) -> anyhow::Result<Tally> {
     println!("$ rdma: {name}");
     let file = machine.share().join(format!("{name}.sh"));
-    fs::write(&file, format!("{DEVICE}\n{}", script.replace("DEMO", DEMO)))?;
+    fs::write(&file, format!("{MAKE_DEVICE}\n{}", script.replace("DEMO", DEMO)))?;
     let Outcome { status, lines } = machine.run(&file, &[], TIME_MAX)?;
     let verdict = match status {
         Some(0) => judge(&lines),
@@ -84,18 +85,24 @@ const REMOVED: &str = include_str!("removed.sh");
 /// Runs a function that writes values of 1 MiB, and another one that reads them.
 const VALUES: &str = include_str!("values.sh");
 
-/// The bytes that nodes have written over RDMA and over TCP, according to the last line with `label`.
-pub(super) fn bytes_written(lines: &[String], label: &str) -> Result<(u64, u64), String> {
+/// The bytes that nodes have written over each transport.
+pub(super) struct Traffic {
+    pub(super) rdma: u64,
+    pub(super) tcp: u64,
+}
+
+/// Finds the last line with `label`, and parses how many bytes nodes have written.
+pub(super) fn bytes_written(lines: &[String], label: &str) -> Result<Traffic, String> {
     let bytes = lines.iter().rev().find_map(|line| {
         let rest = line.split_once(label)?.1.strip_prefix(": ")?;
         let (rdma, rest) = rest.split_once(" bytes over RDMA, ")?;
         let tcp = rest.strip_suffix(" bytes over TCP")?;
-        Some((rdma.parse().ok()?, tcp.parse().ok()?))
+        Some(Traffic { rdma: rdma.parse().ok()?, tcp: tcp.parse().ok()? })
     });
     bytes.ok_or_else(|| format!("no line says how many bytes went over RDMA and TCP {label}"))
 }
 
-/// The last line with these words has the bytes that nodes have written until the end.
+/// The label of the lines that say how many bytes nodes have written. The last such line has the total.
 const UNTIL_END: &str = "between nodes";
 
 /// Checks that the demo's audit has found nothing wrong.
@@ -111,21 +118,28 @@ fn judge_whole(lines: &[String]) -> Result<(), String> {
 
 fn check_only_rdma(lines: &[String]) -> Result<(), String> {
     match bytes_written(lines, UNTIL_END)? {
-        (0, _) => Err("nothing went over RDMA".to_owned()),
-        (_, 0) => Ok(()),
-        (_, tcp) => Err(format!("{tcp} bytes went over TCP, and there was a device")),
+        Traffic { rdma: 0, .. } => Err("nothing went over RDMA".to_owned()),
+        Traffic { tcp: 0, .. } => Ok(()),
+        Traffic { tcp, .. } => Err(format!("{tcp} bytes went over TCP, and there was a device")),
     }
 }
 
 /// Before the removal, everything must go over RDMA. Afterwards, something must go over TCP.
 fn judge_removed(lines: &[String]) -> Result<(), String> {
     check_audit(lines)?;
-    match (bytes_written(lines, BEFORE_REMOVAL)?, bytes_written(lines, UNTIL_END)?) {
-        ((0, _), _) => Err("nothing went over RDMA".to_owned()),
-        ((_, 0), (_, 0)) => Err("nothing went over TCP when the device was gone".to_owned()),
-        ((_, 0), _) => Ok(()),
-        ((_, tcp), _) => Err(format!("{tcp} bytes went over TCP before the device was gone")),
+    let before = bytes_written(lines, BEFORE_REMOVAL)?;
+    let at_end = bytes_written(lines, UNTIL_END)?;
+
+    if before.rdma == 0 {
+        return Err("nothing went over RDMA".to_owned());
     }
+    if before.tcp > 0 {
+        return Err(format!("{} bytes went over TCP before the device was gone", before.tcp));
+    }
+    if at_end.tcp == 0 {
+        return Err("nothing went over TCP when the device was gone".to_owned());
+    }
+    Ok(())
 }
 
 /// The number after `label`, in the last line that has both.
@@ -135,7 +149,8 @@ fn number(lines: &[String], label: &str) -> Result<u64, String> {
 }
 
 /// Checks that values go over RDMA and are not copied. The transport may copy the first value, because an
-/// engine registers its memory only when that value comes in. So only its copies of the last value count.
+/// engine registers its memory only when that value comes in. So for the transport, only copies of the last
+/// value count.
 fn judge_values(lines: &[String]) -> Result<(), String> {
     if number(lines, "values in place")? == 0 {
         return Err("no value was written straight into a function's memory".to_owned());
@@ -162,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_over_tcp_while_there_is_a_device_fail_a_run_and_so_do_none_over_rdma() {
+    fn a_run_with_a_device_must_use_rdma_and_no_tcp() {
         let judge = |rdma: u64, tcp: u64| {
             judge_whole(&lines(&format!(
                 "[ 1.0 s] between nodes: 1 bytes over RDMA, 1 bytes over TCP\n\
@@ -176,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn one_copy_of_a_large_value_fails_a_run_and_so_does_a_value_that_is_not_in_place() {
+    fn large_values_must_arrive_in_place_and_without_any_copy() {
         let judge = |[landed, inwards, outwards, last]: [u64; 4]| {
             judge_values(&lines(&format!(
                 "values in place: {landed}\n\
@@ -195,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_is_followed_by_bytes_over_tcp_and_preceded_by_none() {
+    fn tcp_must_be_used_after_the_device_is_removed_and_not_before() {
         let judge = |before: u64, after: u64, audit: &str| {
             judge_removed(&lines(&format!(
                 "before the removal: 5 bytes over RDMA, {before} bytes over TCP\n\

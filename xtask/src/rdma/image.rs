@@ -1,4 +1,4 @@
-//! The kernel of the emulated machine, and the small file system that it starts from.
+//! The kernel of the emulated machine, and its initramfs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -73,7 +73,8 @@ pub(super) fn prepare(folder: &Path) -> anyhow::Result<Result<Image, String>> {
             return Ok(Err(why));
         }
         let from = only_entry(&tree.join("boot"), "vmlinuz-")?;
-        // This comes last. So if this run is interrupted, the next one starts from the beginning.
+        // The kernel is copied last. So if this run is interrupted, the next one finds no kernel and starts
+        // over.
         fs::copy(from, &kernel)?;
     }
     let image = Image { kernel, initramfs };

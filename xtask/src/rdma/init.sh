@@ -30,7 +30,7 @@ if [ "$address" ]; then
     mount -t ext4 /dev/vda /newroot
     ip address add "$address/24" dev eth0
     ip link set eth0 up
-    # The link also gives itself an address. The kernel needs time to find out that this one is unique.
+    # The link also gets an IPv6 link-local address. The kernel needs time for duplicate address detection.
     sleep 2
     chroot /newroot rdma link add rxe0 type rxe netdev eth0
     for folder in proc sys dev run; do

@@ -25,7 +25,7 @@ const DISK_SIZE: &str = "4G";
 /// too.
 const PROCESSOR: &str = "max,-erms,-fsrm";
 
-/// The beginning of the kernel's command line. Words for the machine's first program follow.
+/// The beginning of the kernel's command line. Arguments for the machine's first program, `init.sh`, follow.
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet panic=-1 mitigations=off nokaslr tsc=reliable";
 
 /// The machine's first program prints this, and then the script's exit status.
@@ -152,7 +152,7 @@ impl Machine {
 /// Returns the command that starts a machine with its own system. The system is a copy of the folder `system`
 /// on the new disk `disk`. The machine's network card is connected to this machine's interface `tap`, and has
 /// a Soft-RoCE device.
-pub(crate) fn with_system(
+pub(crate) fn command_with_own_system(
     image: &Image,
     system: &Path,
     disk: &Path,

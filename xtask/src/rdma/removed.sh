@@ -1,7 +1,7 @@
 # The demo over RDMA. The device is removed after the second slice of the load. The removal ends only when all
 # nodes have closed the device.
 cd /srv
-# The word in capitals stands for the command `demo` with its options.
+# cluster.rs replaces the word in capitals by the subcommand `demo` with its options.
 /mnt/halfmoon DEMO --output /srv/removed >output 2>&1 &
 demo=$!
 tail -f output --pid $demo &

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use super::cluster::{bytes_written, check_audit, program};
+use super::cluster::{Traffic, bytes_written, check_audit, program};
 use super::machine::{Machine, Outcome};
 use super::{Image, image};
 use crate::run::{Tally, has, target};
@@ -21,7 +21,8 @@ const PREFIXES: [&str; 2] = ["a: ", "b: "];
 /// The beginning of both scripts.
 const COMMON: &str = include_str!("wire.sh");
 
-/// Both machines have this folder. Each script makes files in it, so that the other one knows how far it is.
+/// Both machines have this folder. Each script makes files in it, the *cues*, to tell the other script how
+/// far it has got.
 const CUES: &str = "cues";
 
 /// Runs the cluster.
@@ -70,7 +71,7 @@ fn run_machines(image: &Image, folder: &Path) -> anyhow::Result<Tally> {
             let run = move || machine.run(file, &["-netdev", &wire, "-device", &card], TIME_MAX);
             scope.spawn(run)
         });
-        // Both machines must run before this waits for the first one.
+        // Collecting starts both threads before the first one is joined.
         let threads: Vec<_> = threads.collect();
         threads.into_iter().map(|thread| thread.join().ok()).collect::<Vec<_>>()
     });
@@ -85,11 +86,12 @@ fn judge(outcomes: &[Outcome]) -> Result<(), String> {
             return Err(format!("the script of {name} ended with {:?}", outcome.status));
         }
         match bytes_written(&outcome.lines, &format!("machine {name}"))? {
-            (0, _) => return Err(format!("nothing went over RDMA on {name}")),
-            (_, 0) => {}
-            (_, tcp) => return Err(format!("{tcp} bytes went over TCP on {name}")),
+            Traffic { rdma: 0, .. } => return Err(format!("nothing went over RDMA on {name}")),
+            Traffic { tcp: 0, .. } => {}
+            Traffic { tcp, .. } => return Err(format!("{tcp} bytes went over TCP on {name}")),
         }
     }
+
     check_audit(&first.lines)?;
     let is_sound = first.lines.iter().any(|line| line == "flaws 0");
     is_sound.then_some(()).ok_or_else(|| "the disks are not sound".to_owned())
@@ -104,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn both_machines_have_to_use_rdma_only_and_the_audit_and_the_disks_to_be_clean() {
+    fn a_run_needs_only_rdma_on_both_machines_a_clean_audit_and_sound_disks() {
         let verdict = |tcp: u64, flaws: u64, lost: u64| {
             let a = format!(
                 "lost {lost}, doubled 0\nmachine a: 7 bytes over RDMA, 0 bytes over TCP\nflaws {flaws}"

@@ -3,13 +3,13 @@ META=etcd://10.9.0.1:2379
 HALFMOON=/mnt/halfmoon
 CUES=/mnt/cues
 
-# Makes a Soft-RoCE device on the wire. The link also gives itself an address, and the pause gives the kernel
-# time to find out that this one is unique.
+# Makes a Soft-RoCE device on the wire. The link also gets an IPv6 link-local address. The pause lets the
+# kernel finish duplicate address detection for it.
 device() {
     ip addr add "$1/24" dev eth0 && ip link set eth0 up && sleep 2 && rdma link add rxe0 type rxe netdev eth0
 }
 
-# Gives the other machine a cue.
+# Gives the other machine a cue: makes a file in the folder that both share.
 cue() { touch "$CUES/$1"; }
 
 # The other machine must not go on waiting when this script has ended, for whatever reason.
@@ -29,8 +29,8 @@ written() {
         END { printf "%d %d\n", rdma, tcp }'
 }
 
-# Prints the difference between two such results, for a machine. Commands such as `node list` must not run in
-# between, because they talk to nodes over TCP.
+# Prints the difference between two results of `written`, $2 and $3, for the machine named $1. Commands such
+# as `node list` must not run in between, because they talk to nodes over TCP.
 print_bytes() {
     echo "$2 $3" | awk -v name="$1" '
         { printf "machine %s: %d bytes over RDMA, %d bytes over TCP\n", name, $3 - $1, $4 - $2 }'

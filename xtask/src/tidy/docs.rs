@@ -55,7 +55,7 @@ pub(super) fn check(metadata: &Value, files: &[TextFile]) -> anyhow::Result<Vec<
     Ok(violations)
 }
 
-/// Finds dependencies without a line on the page, and lines without a dependency.
+/// Finds dependencies that the page does not list, and listed ones that no package uses.
 fn check_dependencies(metadata: &Value, page: &TextFile) -> anyhow::Result<Vec<Violation>> {
     let own_packages: BTreeSet<&str> =
         members(metadata)?.filter_map(|p| p["name"].as_str()).collect();
@@ -146,10 +146,12 @@ fn check_header(header: &TextFile, files: &[TextFile]) -> Vec<Violation> {
         .iter()
         .filter(|file| file.path.starts_with("ffi/c/src/") && file.path.ends_with(".rs"));
     let exported: Vec<String> = sources.flat_map(|file| exported_functions(&file.text)).collect();
+
     let missing = exported
         .iter()
         .filter(|name| !header.text.contains(&format!("{name}(")))
         .map(|name| Violation::new(HEADER, 0, format!("{name} is exported and not in it")));
+
     let not_exported = declared_functions(&header.text)
         .into_iter()
         .filter(|(_, name)| !exported.contains(name))

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::Violation;
 
-/// Licences that require no more than to pass on their text and a notice.
+/// Licences that only require passing on their text and a notice.
 const ALLOWED: &[&str] = &[
     "0BSD",
     "Apache-2.0",
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expression_is_allowed_when_the_list_can_meet_it() {
+    fn an_expression_is_allowed_if_the_allowed_licences_satisfy_it() {
         for good in [
             "MIT",
             "MIT/Apache-2.0",

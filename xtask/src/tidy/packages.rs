@@ -14,7 +14,7 @@ enum Kind {
     /// No I/O, no clock, no lock, no unsafe code.
     Pure,
     /// I/O, but no unsafe code.
-    Shell,
+    Impure,
     /// I/O, and unsafe code in at most this many files.
     Unsafe { files: usize },
 }
@@ -24,7 +24,7 @@ struct Package {
     kind: Kind,
     /// The packages of this workspace that this one may depend on. They come before it in [`PACKAGES`].
     may_use: &'static [&'static str],
-    /// Whether it may also depend on all packages in [`NODE_PACKAGES`].
+    /// Whether the package may also depend on all packages in [`NODE_PACKAGES`].
     is_node: bool,
 }
 
@@ -40,12 +40,12 @@ const fn package(name: &'static str, kind: Kind, may_use: &'static [&'static str
 
 /// A package with code of a node. It uses the transports and the metadata store.
 const fn node(name: &'static str, may_use: &'static [&'static str]) -> Package {
-    Package { name, kind: Shell, may_use, is_node: true }
+    Package { name, kind: Impure, may_use, is_node: true }
 }
 
-use Kind::{Pure, Shell, Unsafe};
+use Kind::{Impure, Pure, Unsafe};
 
-/// The packages, lowest first.
+/// All packages of the workspace. Each comes after those that it may depend on.
 const PACKAGES: &[Package] = &[
     package("halfmoon-wire", Pure, &[]),
     package("halfmoon-order", Pure, &["halfmoon-wire"]),
@@ -53,13 +53,13 @@ const PACKAGES: &[Package] = &[
     package("halfmoon-fold", Pure, &["halfmoon-wire"]),
     package("halfmoon-index", Pure, &["halfmoon-wire"]),
     package("halfmoon-protocol", Pure, &["halfmoon-wire"]),
-    package("halfmoon-transport", Shell, &["halfmoon-wire"]),
+    package("halfmoon-transport", Impure, &["halfmoon-wire"]),
     package("halfmoon-reactor", Unsafe { files: 2 }, &["halfmoon-transport"]),
-    package("halfmoon-tls", Shell, &["halfmoon-wire"]),
-    package("halfmoon-meta", Shell, &["halfmoon-wire", "halfmoon-tls"]),
+    package("halfmoon-tls", Impure, &["halfmoon-wire"]),
+    package("halfmoon-meta", Impure, &["halfmoon-wire", "halfmoon-tls"]),
     package(
         "halfmoon-tcp",
-        Shell,
+        Impure,
         &[
             "halfmoon-wire",
             "halfmoon-transport",
@@ -74,7 +74,7 @@ const PACKAGES: &[Package] = &[
         &["halfmoon-wire", "halfmoon-transport", "halfmoon-reactor", "halfmoon-tcp"],
     ),
     package("halfmoon-channel", Unsafe { files: 2 }, &["halfmoon-wire", "halfmoon-transport"]),
-    package("halfmoon", Shell, &["halfmoon-channel"]),
+    package("halfmoon", Impure, &["halfmoon-channel"]),
     package("halfmoon-c", Unsafe { files: 3 }, &["halfmoon", "halfmoon-channel"]),
     node("halfmoon-sequencer", &["halfmoon-order"]),
     node("halfmoon-storage", &["halfmoon-log", "halfmoon-fold"]),
@@ -83,7 +83,7 @@ const PACKAGES: &[Package] = &[
     node("halfmoon-client", &["halfmoon-index"]),
     package(
         "halfmoon-roots",
-        Shell,
+        Impure,
         &[
             "halfmoon-wire",
             "halfmoon-transport",
@@ -133,7 +133,7 @@ const PACKAGES: &[Package] = &[
     ),
     package(
         "halfmoon-cost",
-        Shell,
+        Impure,
         &[
             "halfmoon-wire",
             "halfmoon-order",
@@ -148,7 +148,7 @@ const PACKAGES: &[Package] = &[
             "halfmoon-roots",
         ],
     ),
-    package("xtask", Shell, &[]),
+    package("xtask", Impure, &[]),
 ];
 
 /// The packages that nodes of all roles use.
@@ -238,6 +238,7 @@ fn check_unsafe_code(
     let folder = manifest.strip_suffix("Cargo.toml").unwrap_or(manifest);
     let is_in_src =
         |path: &str| path.strip_prefix(folder).is_some_and(|rest| rest.starts_with("src/"));
+
     if let Unsafe { files: files_max } = package.kind {
         let unsafe_files: Vec<&str> = files
             .iter()
@@ -287,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_points_down_only() {
+    fn a_package_may_use_only_earlier_ones_and_a_pure_one_only_pure_ones() {
         for (index, package) in PACKAGES.iter().enumerate() {
             for used in package.may_use {
                 let position = PACKAGES.iter().position(|other| other.name == *used);
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dependency_that_points_up_is_a_violation() {
+    fn a_dependency_that_the_table_does_not_allow_is_a_violation() {
         let wire = PACKAGES.first().unwrap();
         let member = serde_json::json!({"dependencies": [
             {"name": "halfmoon-order", "kind": null},

@@ -32,7 +32,7 @@ pub(super) fn check(file: &TextFile) -> Vec<Violation> {
 
 /// Whether the code has the keyword `unsafe`.
 pub(super) fn has_unsafe_code(text: &str) -> bool {
-    words(&blank(text)).any(|word| word == "unsafe")
+    words(&blank_comments_and_literals(text)).any(|word| word == "unsafe")
 }
 
 /// All identifiers and keywords.
@@ -41,7 +41,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Replaces all comments and literals by spaces. The breaks between lines stay where they are.
-fn blank(text: &str) -> String {
+fn blank_comments_and_literals(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
@@ -130,7 +130,7 @@ mod tests {
             ("m('{', '\\'', b'}') <'a>", "m(..., ...., ....) <'a>"),
             ("for b in b\"x\" {}", "for b in .... {}"),
         ] {
-            assert_eq!(blank(source), expected.replace('.', " "));
+            assert_eq!(blank_comments_and_literals(source), expected.replace('.', " "));
         }
     }
 
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn unsafe_in_a_comment_or_an_attribute_is_none() {
+    fn only_the_keyword_unsafe_counts_as_unsafe_code() {
         assert!(!has_unsafe_code("#![forbid(unsafe_code)]\n// unsafe\nlet x = \"unsafe\";"));
         assert!(has_unsafe_code("#[unsafe(no_mangle)] fn a() {}"));
         assert!(has_unsafe_code("unsafe { b() }"));

@@ -56,15 +56,15 @@ const BANNED: &[Banned] = &[
     banned(("static.crates", ".io"), Scope::All, OUTSIDE),
 ];
 
-/// A line with this text may have a banned text. It belongs to a test that only other tests start, as a
-/// separate process.
+/// A line that contains this text is exempt from the bans. Such a line is the `ignore` attribute of a test
+/// that only other tests start, as a separate process.
 const RUN_BY_TESTS: &str = "= \"run by other tests";
 
 /// Files that were not written for this project.
-const FOREIGN_FILES: &[&str] = &["Cargo.lock", "LICENSE-APACHE", "LICENSE-MIT"];
+const EXEMPT_FILES: &[&str] = &["Cargo.lock", "LICENSE-APACHE", "LICENSE-MIT"];
 
 pub(super) fn check(file: &TextFile) -> Vec<Violation> {
-    if FOREIGN_FILES.contains(&file.path.as_str()) {
+    if EXEMPT_FILES.contains(&file.path.as_str()) {
         return vec![];
     }
     let mut violations = Vec::new();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::{Clock, LOOK_EVERY, epoch, last_words, statuses};
+use super::{LOOK_EVERY, Progress, describe_exit, epoch, statuses};
 use crate::chaos::cluster::Cluster;
 use crate::chaos::load::Gateways;
 use crate::chaos::net::Net;
@@ -32,11 +32,11 @@ pub(super) struct Driver<'a> {
     cluster: &'a mut Cluster,
     net: Net,
     gateways: &'a Gateways,
-    clock: &'a Clock,
+    progress: &'a Progress,
     nodes: &'a [Node],
     active: Vec<ActiveFault>,
     pub(super) past: Vec<PastFault>,
-    /// The epoch in which the last active sequencer was killed.
+    /// The epoch at the time of the latest kill of the active sequencer.
     pub(super) epoch_of_kill: Option<u64>,
 }
 
@@ -45,11 +45,11 @@ impl<'a> Driver<'a> {
         cluster: &'a mut Cluster,
         net: Net,
         gateways: &'a Gateways,
-        clock: &'a Clock,
+        progress: &'a Progress,
         nodes: &'a [Node],
     ) -> Self {
         let (active, past, epoch_of_kill) = (Vec::new(), Vec::new(), None);
-        Self { cluster, net, gateways, clock, nodes, active, past, epoch_of_kill }
+        Self { cluster, net, gateways, progress, nodes, active, past, epoch_of_kill }
     }
 
     /// Carries out all faults. Their times count from `start`. When `lasting` has passed, all faults end.
@@ -77,7 +77,7 @@ impl<'a> Driver<'a> {
                 return Ok(());
             }
             if let Some((node, status)) = self.cluster.restart_ended()? {
-                self.clock.print(&last_words(self.cluster, node, status));
+                self.progress.print(&describe_exit(self.cluster, node, status));
             }
             std::thread::sleep(LOOK_EVERY);
         }
@@ -109,7 +109,7 @@ impl<'a> Driver<'a> {
             self.cluster.damage(*node)?;
         }
 
-        self.clock.print(&format!("{text}, for {:.1} s", planned.lasting.as_secs_f64()));
+        self.progress.print(&format!("{text}, for {:.1} s", planned.lasting.as_secs_f64()));
         let (fault, ends) = (planned.fault.clone(), now + planned.lasting);
         self.active.push(ActiveFault { fault, began: now, ends, down, stopped });
         self.update_cuts()
@@ -136,14 +136,14 @@ impl<'a> Driver<'a> {
         self.update_cuts()
     }
 
-    /// Cuts what the partitions under way cut, and nothing else.
+    /// Updates the network, so that exactly the active partitions are in effect.
     fn update_cuts(&mut self) -> anyhow::Result<()> {
         let cuts = self.active.iter().flat_map(|active| active.fault.cuts(self.nodes));
         self.net.set_cuts(cuts.collect::<BTreeSet<_>>())
     }
 
-    /// The active sequencer, according to the engine that knows the latest epoch. If no engine knows it, this
-    /// is the first sequencer.
+    /// The active sequencer, according to the engine that knows the latest epoch. If no engine names an
+    /// active sequencer, returns the first sequencer. Also sets `epoch_of_kill`.
     fn active_sequencer(&mut self) -> Node {
         let statuses = statuses(self.gateways);
         self.epoch_of_kill = epoch(&statuses);

@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use super::driver::PastFault;
-use super::{Events, LOOK_EVERY, Run, epoch, last_words, statuses};
+use super::{Events, LOOK_EVERY, Run, describe_exit, epoch, statuses};
 use crate::chaos::audit::{ClientAnswer, Findings, Snapshot, audit};
 use crate::chaos::cluster::Cluster;
 use crate::chaos::judge::out_of_order;
-use crate::chaos::load::{Event, Gateways, History, ask_again, id};
+use crate::chaos::load::{Gateways, History, Reservation, ask_again, id};
 use crate::chaos::plan::{ETCD, Fault, Kind};
 
-/// How long everything may take to end after the faults. This is long, because machines are slow and the
-/// pauses between attempts grow. What hangs does not end within any time.
+/// How long everything may take to end after the faults. The limit is generous, because machines can be slow
+/// and the pauses between attempts grow. A real hang exceeds any limit.
 const END_WITHIN: Duration = Duration::from_secs(120);
-/// One in this many reservations without an answer is asked for again.
-const ASKED_AGAIN: usize = 2;
+/// Of the reservations without an answer, one in this many is sent again.
+const ASK_AGAIN_EVERY: usize = 2;
 /// The most findings of one kind that are printed.
 const PRINTED_MAX: usize = 5;
 
@@ -32,19 +32,23 @@ pub(super) fn judge(
     gateways: &Gateways,
     mut events: Events,
 ) -> anyhow::Result<Vec<String>> {
-    let folder = cluster.place().folder.clone();
+    let folder = cluster.setup().folder.clone();
     print_counts(run, &events, &cluster);
-    let mut wrong: Vec<String> =
-        events.history.events.iter().filter_map(|event| event.refused.clone()).collect();
+    let mut wrong: Vec<String> = events
+        .history
+        .reservations
+        .iter()
+        .filter_map(|reservation| reservation.rejection.clone())
+        .collect();
 
     let began = Instant::now();
     let end = began + END_WITHIN;
-    let answered = ask_all_again(&mut cluster, gateways, &mut events.history, end);
+    let answered = ask_some_again(&mut cluster, gateways, &mut events.history, end);
     write_history(&folder, &events.history)?;
     match answered.and_then(|()| wait_until_all_ended(&mut cluster, gateways, end)) {
         Ok(()) => {
             let after = began.elapsed().as_secs_f64();
-            run.clock.print(&format!("everything has ended, {after:.1} s after the faults"));
+            run.progress.print(&format!("everything has ended, {after:.1} s after the faults"));
         }
         Err(error) => wrong.push(format!("{error:#}")),
     }
@@ -64,7 +68,7 @@ pub(super) fn judge(
 /// Compares the state with what clients were told.
 fn judge_effects(gateways: &Gateways, history: &History) -> Vec<String> {
     let mut wrong = Vec::new();
-    let order = out_of_order(&history.events);
+    let order = out_of_order(&history.reservations);
     match audit_state(gateways, history) {
         Ok(findings) => {
             let Findings { effects, lost, doubled, contradicted, .. } = findings;
@@ -83,7 +87,7 @@ fn judge_effects(gateways: &Gateways, history: &History) -> Vec<String> {
     wrong
 }
 
-/// Has `halfmoon verify` check the disks.
+/// Checks the disks with `halfmoon verify`. Returns its findings if there are flaws.
 fn judge_disks(cluster: &Cluster) -> anyhow::Result<Option<String>> {
     let report = match cluster.verify()? {
         Ok(report) => {
@@ -97,7 +101,7 @@ fn judge_disks(cluster: &Cluster) -> anyhow::Result<Option<String>> {
     let last = report.lines().last().unwrap_or_default();
     let flaws = report.lines().filter(|line| line.contains("FLAW")).take(PRINTED_MAX);
     let flaws = flaws.collect::<Vec<_>>().join("\n  ");
-    let file = cluster.place().folder.join("verify.out");
+    let file = cluster.setup().folder.join("verify.out");
     let file = file.display();
     Ok(Some(format!("halfmoon verify reports flaws ({file}):\n  {flaws}\n  …\n  {last}")))
 }
@@ -112,9 +116,10 @@ fn print_counts(run: &Run, events: &Events, cluster: &Cluster) {
     println!("faults: {}", kinds.join(", "));
     println!("nodes that ended by themselves: {}", cluster.ended.len());
 
-    let requests = &events.history.events;
-    let count =
-        |wanted: &ClientAnswer| requests.iter().filter(|event| event.told == *wanted).count();
+    let requests = &events.history.reservations;
+    let count = |wanted: &ClientAnswer| {
+        requests.iter().filter(|reservation| reservation.answer == *wanted).count()
+    };
     let unknown = count(&ClientAnswer::Unknown);
     println!(
         "requests: {} acknowledged ({} sold out), {unknown} unknown; longest time without an \
@@ -126,27 +131,31 @@ fn print_counts(run: &Run, events: &Events, cluster: &Cluster) {
 }
 
 /// The longest time in which no request was answered.
-fn longest_gap(events: &[Event], lasting: Duration) -> Duration {
-    let mut answers: Vec<Duration> = events.iter().filter_map(|event| event.ended).collect();
+fn longest_gap(reservations: &[Reservation], lasting: Duration) -> Duration {
+    let mut answers: Vec<Duration> =
+        reservations.iter().filter_map(|reservation| reservation.ended).collect();
     answers.extend([Duration::ZERO, lasting]);
     answers.sort_unstable();
     answers.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
-/// Asks again for some of the reservations without an answer. The others stay without one.
-fn ask_all_again(
+/// Sends some of the unanswered reservations again, until they are answered. The others stay unanswered.
+fn ask_some_again(
     cluster: &mut Cluster,
     gateways: &Gateways,
     history: &mut History,
     end: Instant,
 ) -> anyhow::Result<()> {
-    let unknown = history.events.iter_mut().filter(|event| event.told == ClientAnswer::Unknown);
-    for event in unknown.filter(|event| event.number % ASKED_AGAIN == 0) {
+    let unknown = history
+        .reservations
+        .iter_mut()
+        .filter(|reservation| reservation.answer == ClientAnswer::Unknown);
+    for reservation in unknown.filter(|reservation| reservation.number % ASK_AGAIN_EVERY == 0) {
         loop {
             restart_nodes(cluster)?;
             // Each try is short, because nodes that have ended in the meantime have to be restarted.
-            match ask_again(gateways, event.number, LOOK_EVERY) {
-                Ok(told) => break event.told = told,
+            match ask_again(gateways, reservation.number, LOOK_EVERY) {
+                Ok(answer) => break reservation.answer = answer,
                 Err(error) if Instant::now() > end => return Err(error),
                 Err(_) => {}
             }
@@ -158,7 +167,7 @@ fn ask_all_again(
 /// Restarts nodes that have ended by themselves, and prints why they have ended.
 fn restart_nodes(cluster: &mut Cluster) -> anyhow::Result<()> {
     if let Some((node, status)) = cluster.restart_ended()? {
-        println!("{}", last_words(cluster, node, status));
+        println!("{}", describe_exit(cluster, node, status));
     }
     Ok(())
 }
@@ -196,11 +205,14 @@ fn wait_until_all_ended(
 
 /// Runs the audit of the application, on the state as it is now.
 fn audit_state(gateways: &Gateways, history: &History) -> anyhow::Result<Findings> {
-    let told: BTreeMap<String, ClientAnswer> =
-        history.events.iter().map(|event| (id(event.number), event.told.clone())).collect();
-    let ids: Vec<String> = told.keys().cloned().collect();
+    let answers: BTreeMap<String, ClientAnswer> = history
+        .reservations
+        .iter()
+        .map(|reservation| (id(reservation.number), reservation.answer.clone()))
+        .collect();
+    let ids: Vec<String> = answers.keys().cloned().collect();
     let state: Snapshot = gateways.inspect(&ids, END_WITHIN).context("no audit")?;
-    Ok(audit(&told, &state))
+    Ok(audit(&answers, &state))
 }
 
 /// Checks that requests went on without etcd, and that a standby took over once etcd was back.
@@ -213,7 +225,8 @@ fn judge_outage(events: &Events, epoch_now: Option<u64>) -> Vec<String> {
 
     let (began, ended) = (*began, *ended);
     let answers_since = |from: Duration| {
-        let answers = events.history.events.iter().filter_map(|event| event.ended);
+        let answers =
+            events.history.reservations.iter().filter_map(|reservation| reservation.ended);
         answers.filter(|at| (from..ended).contains(at)).count()
     };
     let last_quarter = began + (ended - began) * 3 / 4;
@@ -239,10 +252,10 @@ fn judge_outage(events: &Events, epoch_now: Option<u64>) -> Vec<String> {
 /// Writes a line for each reservation to a file: what its client was told, and when.
 fn write_history(folder: &Path, history: &History) -> anyhow::Result<()> {
     let mut file = fs::File::create(folder.join("history"))?;
-    for event in &history.events {
-        let ended = event.ended.map_or("-".to_owned(), |at| at.as_millis().to_string());
-        let (id, began) = (id(event.number), event.began.as_millis());
-        writeln!(file, "{id} {began} ms to {ended} ms: {:?}", event.told)?;
+    for reservation in &history.reservations {
+        let ended = reservation.ended.map_or("-".to_owned(), |at| at.as_millis().to_string());
+        let (id, began) = (id(reservation.number), reservation.began.as_millis());
+        writeln!(file, "{id} {began} ms to {ended} ms: {:?}", reservation.answer)?;
     }
     Ok(())
 }
