@@ -204,7 +204,7 @@ async fn run_on_worker(
 
 /// Waits for a session until its deadline. Returns `None` if the deadline passes first. The time in which its
 /// tree waits to reserve objects does not count, so the deadline moves on by that time.
-async fn wait_until_late<T>(
+async fn wait_until_deadline<T>(
     engine: &Engine,
     tree: &Tree,
     deadline_ns: u64,
