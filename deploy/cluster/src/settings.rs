@@ -370,11 +370,13 @@ impl Transport {
         }
     }
 
-    /// What lanes use between the nodes of a benchmark's own cluster, which listen on loopback addresses.
-    pub const fn on_loopback(self) -> &'static str {
+    /// What lanes use between the nodes of a benchmark's own cluster. With [`Self::Rdma`], these nodes listen
+    /// on an adapter's address, and do not start without one. Otherwise, they listen on the loopback address.
+    pub const fn on_one_machine(self) -> &'static str {
         match self {
             Self::Auto => "unix",
-            Self::Tcp | Self::Rdma => "tcp",
+            Self::Tcp => "tcp",
+            Self::Rdma => "rdma",
         }
     }
 }

@@ -104,7 +104,7 @@ fn show(options: &BenchContention, ratio: Option<f64>, is_exact: bool) {
     }
     print(&format!(
         "durability: flush; transport: {}; two engines; all roles on this machine",
-        options.settings.transport.on_loopback()
+        options.settings.transport.on_one_machine()
     ));
     print(match is_exact {
         true => "every call happened exactly once",
@@ -124,6 +124,6 @@ fn as_json(
         "exact": is_exact,
         "engines": 2,
         "durability": "flush",
-        "transport": options.settings.transport.on_loopback(),
+        "transport": options.settings.transport.on_one_machine(),
     })
 }

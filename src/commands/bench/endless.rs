@@ -166,7 +166,7 @@ fn show(options: &BenchEndless, results: &RunResults) {
     print(&format!("disks of {} storage nodes: flaws {}", report.replicas.len(), report.flaws));
     print(&format!(
         "durability: flush; transport: {}; two engines; all roles on this machine",
-        options.settings.transport.on_loopback()
+        options.settings.transport.on_one_machine()
     ));
 }
 
@@ -181,6 +181,6 @@ fn as_json(options: &BenchEndless, results: &RunResults) -> serde_json::Value {
         "well": results.has_passed(),
         "engines": 2,
         "durability": "flush",
-        "transport": options.settings.transport.on_loopback(),
+        "transport": options.settings.transport.on_one_machine(),
     })
 }

@@ -236,7 +236,7 @@ fn as_json(options: &BenchFailover, runs: &[Run], findings: &Findings) -> serde_
         "doubled": findings.doubled,
         "runs": runs,
         "durability": "flush",
-        "transport": options.settings.transport.on_loopback(),
+        "transport": options.settings.transport.on_one_machine(),
     });
 
     if options.role == VictimName::Storage {

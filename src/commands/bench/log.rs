@@ -145,7 +145,7 @@ fn as_json(options: &BenchLog, measured: &Measured) -> serde_json::Value {
         "points": points,
         "standbys": options.standbys,
         "durability": options.durability.name(),
-        "transport": options.settings.transport.on_loopback(),
+        "transport": options.settings.transport.on_one_machine(),
     })
 }
 
@@ -176,7 +176,7 @@ fn show(options: &BenchLog, measured: &Measured) {
     print(&format!(
         "durability: {}; transport: {}; standbys: {}; all roles on this machine",
         options.durability.name(),
-        options.settings.transport.on_loopback(),
+        options.settings.transport.on_one_machine(),
         options.standbys
     ));
 }

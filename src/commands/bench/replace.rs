@@ -176,6 +176,6 @@ fn as_json(options: &BenchFailover, results: &RunResults) -> serde_json::Value {
         "doubled": findings.doubled,
         "flaws_on_disks": report.flaws,
         "durability": "flush",
-        "transport": options.settings.transport.on_loopback(),
+        "transport": options.settings.transport.on_one_machine(),
     })
 }

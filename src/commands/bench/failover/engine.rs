@@ -131,6 +131,32 @@ fn as_json(options: &BenchFailover, outcome: &EngineOutcome) -> serde_json::Valu
         "contradicted": findings.contradicted,
         "runs": runs,
         "durability": "flush",
-        "transport": "tcp",
+        "transport": options.settings.transport.on_one_machine(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use halfmoon_bench::audit::Findings;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Arguments {
+        #[command(flatten)]
+        options: BenchFailover,
+    }
+
+    #[test]
+    fn the_result_names_the_transport_between_the_nodes() {
+        let runs = Vec::new();
+        let outcome =
+            EngineOutcome { runs, acknowledged: 0, unknown: 0, findings: Findings::default() };
+
+        for (chosen, used) in [("auto", "unix"), ("tcp", "tcp"), ("rdma", "rdma")] {
+            let options = Arguments::parse_from(["failover", "--transport", chosen]).options;
+            assert_eq!(as_json(&options, &outcome)["transport"], used);
+        }
+    }
 }
