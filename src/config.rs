@@ -367,6 +367,15 @@ mod tests {
     }
 
     #[test]
+    fn the_help_does_not_show_the_token_of_a_file_as_a_default() {
+        let values = Values::from([("token".to_owned(), "hm_secret".to_owned())]);
+        let mut command = with_defaults(Cli::command(), &values);
+
+        let help = command.find_subcommand_mut("invoke").unwrap().render_long_help().to_string();
+        assert!(help.contains("--token") && !help.contains("hm_secret"), "{help}");
+    }
+
+    #[test]
     fn a_file_may_set_each_setting_to_its_default() {
         for setting in settings().get_arguments() {
             if let [default] = setting.get_default_values() {

@@ -75,8 +75,9 @@ fn a_token_is_never_shown_among_the_settings() {
     let file = scratch.path("config.toml");
     std::fs::write(&file, format!("token = \"{secret}\"\n")).unwrap();
     let file = file.to_str().unwrap();
-    for arguments in [["config", "--config", file], ["invoke", "--help", file]] {
-        let output = halfmoon(&arguments);
+    for arguments in [&["config", "--config", file][..], &["invoke", "--config", file, "--help"]] {
+        let output = halfmoon(arguments);
+        assert!(output.status.success(), "{}", text(&output.stderr));
         let output = text(&output.stdout) + &text(&output.stderr);
         assert!(!output.contains(secret), "{output}");
     }
