@@ -202,8 +202,8 @@ pub(crate) struct LocalCluster {
         value_parser = clap::value_parser!(u32).range(SPARES))]
     pub(crate) spares: u32,
 
-    /// When effects are acknowledged: once they are flushed on two of three disks, or once they are in the
-    /// memory of two of three nodes (faster, but lost if the power fails). This cannot be changed after the
+    /// When effects are acknowledged: once a majority of the storage nodes has flushed them, or once a
+    /// majority has them in memory (faster, but lost if the power fails). This cannot be changed after the
     /// first start.
     #[arg(long, value_enum, ignore_case = true, default_value_t = Durability::Flush,
         env = "HALFMOON_DURABILITY")]
@@ -239,9 +239,9 @@ pub(crate) struct Verify {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Durability {
-    /// On two of three disks.
+    /// On the disks of a majority of the storage nodes.
     Flush,
-    /// In the memory of two of three nodes.
+    /// In the memory of a majority of the storage nodes.
     MemoryQuorum,
 }
 

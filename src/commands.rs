@@ -25,6 +25,7 @@ use std::process::ExitCode;
 
 pub(crate) use halfmoon_cluster::output::print;
 use halfmoon_cluster::roles;
+use halfmoon_meta::MemberSet;
 use halfmoon_tls::{Certificates, Content};
 
 use crate::cli::{Cli, Command};
@@ -71,4 +72,12 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
 /// Whether a certificate is for a node, not for a user.
 fn names_node(content: &Content) -> bool {
     content.names.iter().any(halfmoon_tls::Name::is_node)
+}
+
+/// Says how many of the members are a quorum, such as "two of three".
+fn quorum_text(members: &MemberSet) -> String {
+    const WORDS: [&str; 8] = ["none", "one", "two", "three", "four", "five", "six", "seven"];
+    let word =
+        |count: usize| WORDS.get(count).map_or_else(|| count.to_string(), |&word| word.to_owned());
+    format!("{} of {}", word(members.quorum()), word(members.nodes().len()))
 }

@@ -125,7 +125,7 @@ fn run_on_existing_cluster(meta: &str, arguments: &Demo) -> anyhow::Result<ExitC
 
     let cluster = Remote::open(meta, arguments.trust.credentials()?)?;
     say(format!("the cluster at {meta} has the engines {}", cluster.names()));
-    let durability = cluster.durability()?.to_owned();
+    let durability = cluster.durability()?;
     say(BASELINES.into());
 
     let gateways = Arc::new(Gateways::new(Arc::new(cluster)));

@@ -13,7 +13,7 @@ use crate::cli::Deploy;
 use crate::client::{percent_encode, send};
 use crate::commands::{print, status::error_text};
 
-/// How long a deployment may take: the binary is stored on two of three nodes and run once.
+/// How long a deployment may take: the binary is stored on a quorum of the members and run once.
 const DEPLOY_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {

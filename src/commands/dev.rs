@@ -11,7 +11,7 @@ use halfmoon_cluster::{
 use halfmoon_meta::cluster;
 
 use crate::cli::{Common, Dev, Durability};
-use crate::commands::print;
+use crate::commands::{print, quorum_text};
 
 /// How long the cluster may take to come up before `dev` says where to look for the reason.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -120,12 +120,13 @@ async fn serve(
     }
 
     // The durability is that of the founded cluster, whatever the options say now.
+    let quorum = quorum_text(&founded.members);
     let durability = match founded.durability {
         halfmoon_meta::Durability::Flush => {
-            "flushed on two of three disks before it is acknowledged"
+            format!("flushed on {quorum} disks before it is acknowledged")
         }
         halfmoon_meta::Durability::MemoryQuorum => {
-            "acknowledged from the memory of two of three nodes"
+            format!("acknowledged from the memory of {quorum} nodes")
         }
     };
 

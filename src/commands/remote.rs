@@ -11,6 +11,8 @@ use halfmoon_cluster::{Cluster, Joining, LaneTraffic, Part, cluster_nodes};
 use halfmoon_meta::{MetaStore, NodeEntry, cluster, nodes};
 use halfmoon_wire::{NodeId, Role};
 
+use crate::commands::quorum_text;
+
 /// A cluster that this command did not start.
 pub(crate) struct Remote {
     meta: Arc<dyn MetaStore>,
@@ -46,10 +48,14 @@ impl Remote {
     }
 
     /// Describes what an acknowledgement means in the cluster.
-    pub(crate) fn durability(&self) -> anyhow::Result<&'static str> {
-        Ok(match cluster::read(&*self.meta)?.durability {
-            halfmoon_meta::Durability::Flush => "flush: two of three before an acknowledgement",
-            halfmoon_meta::Durability::MemoryQuorum => "memory of two of three",
+    pub(crate) fn durability(&self) -> anyhow::Result<String> {
+        let info = cluster::read(&*self.meta)?;
+        let quorum = quorum_text(&info.members);
+        Ok(match info.durability {
+            halfmoon_meta::Durability::Flush => {
+                format!("flush: {quorum} before an acknowledgement")
+            }
+            halfmoon_meta::Durability::MemoryQuorum => format!("memory of {quorum}"),
         })
     }
 
@@ -154,6 +160,17 @@ mod tests {
         assert_eq!(engines(), [NodeId(21)]);
         answer.join().unwrap();
         assert_eq!(engines(), [NodeId(21), NodeId(22)]);
+    }
+
+    #[test]
+    fn the_durability_names_the_quorum_of_the_members() {
+        let folder = tempfile::tempdir().unwrap();
+        let meta = halfmoon_meta::open(&folder.path().join("meta").display().to_string()).unwrap();
+        let members = [1, 2, 3, 4, 5].map(NodeId);
+        cluster::create(&*meta, 7, halfmoon_meta::Durability::Flush, &members).unwrap();
+
+        let remote = Remote { meta, engines: Vec::new(), credentials: Credentials::default() };
+        assert_eq!(remote.durability().unwrap(), "flush: three of five before an acknowledgement");
     }
 
     #[test]

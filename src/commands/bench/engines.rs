@@ -87,7 +87,7 @@ where
         host: format!("the engines {}; clients on {}", cluster.names(), machine()),
         transport: "as the nodes are set".to_owned(),
         carried: None,
-        durability: cluster.durability()?.to_owned(),
+        durability: cluster.durability()?,
         load: "in turn".to_owned(),
     };
     Ok((measure(Arc::new(cluster), arguments)?, provenance))
