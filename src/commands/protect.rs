@@ -18,7 +18,8 @@ pub(crate) fn run(options: &Protect) -> anyhow::Result<ExitCode> {
         let running = running(&seen);
         anyhow::ensure!(
             running.is_empty(),
-            "{} runs; stop all nodes first, because those with certificates do not talk to others",
+            "still running: {}; stop all nodes first, because nodes with certificates do not talk to \
+             nodes without them",
             running.join(", ")
         );
         cluster::require_authentication(&*meta)?;
