@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use hdrhistogram::Histogram;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
 /// The most calls of an open loop that are under way at once. Further calls wait, and their latency includes
@@ -170,6 +170,16 @@ where
     let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     let mut running = JoinSet::new();
     let begin = Instant::now();
+
+    // A call that has panicked counts as failed.
+    let mut note_joined = |joined: Result<EndedCall, JoinError>| {
+        note(joined.unwrap_or_else(|panic| EndedCall {
+            due: begin,
+            latency: Duration::ZERO,
+            result: Err(panic.into()),
+        }));
+    };
+
     for index in 0..schedule.count {
         let due = begin + schedule.start_of(index);
         tokio::time::sleep_until(due).await;
@@ -181,17 +191,13 @@ where
             EndedCall { due, latency: due.elapsed(), result }
         });
 
-        while let Some(Ok(ended)) = running.try_join_next() {
-            note(ended);
+        while let Some(joined) = running.try_join_next() {
+            note_joined(joined);
         }
     }
 
-    while let Some(ended) = running.join_next().await {
-        note(ended.unwrap_or_else(|panic| EndedCall {
-            due: begin,
-            latency: Duration::ZERO,
-            result: Err(panic.into()),
-        }));
+    while let Some(joined) = running.join_next().await {
+        note_joined(joined);
     }
     begin.elapsed()
 }
@@ -231,4 +237,25 @@ where
 
     all.elapsed = begin.elapsed();
     all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A call that panics without printing a message.
+    async fn panicking_call(_number: u64) -> anyhow::Result<()> {
+        std::panic::resume_unwind(Box::new("a bug"))
+    }
+
+    #[test]
+    fn every_call_that_panics_counts_as_failed() {
+        // The last call has to wait for a slot, so another call ends while the loop still starts calls.
+        let count = u64::try_from(IN_FLIGHT_MAX).unwrap() + 1;
+        let schedule = Schedule { rate_per_s: 1e9, count };
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let calls = runtime.block_on(open_loop(schedule, panicking_call));
+        assert_eq!((calls.failed, calls.succeeded()), (count, 0));
+    }
 }
