@@ -62,6 +62,15 @@ pub enum BackupError {
         "the log was trimmed faster than it was read; make the backup again when there is less load"
     )]
     Trimmed,
+    /// No storage node has sent an intact copy of a record.
+    #[error(
+        "no storage node has sent record {position} of the log intact; check their disks with \
+         `halfmoon verify`"
+    )]
+    DamagedRecord {
+        /// The position of the record.
+        position: u64,
+    },
     /// A storage node sent an invalid page of its state.
     #[error("a storage node sent something that is not understood: {0}")]
     Page(#[from] PageError),

@@ -25,7 +25,7 @@ pub const VIEWS_RETRY: Duration = Duration::from_millis(200);
 pub const AHEAD_MIN: u64 = 16;
 /// How far beyond the end of the log any attempt takes its views at most, in records.
 pub const AHEAD_MAX: u64 = 1 << 16;
-/// How many times in a row storage nodes are asked for records that they do not have.
+/// How many times in a row storage nodes are asked for records that they lack, or send damaged.
 pub const LOG_ATTEMPTS_MAX: usize = 100;
 /// The pause before storage nodes are asked again for something that they did not have.
 pub const LOG_RETRY: Duration = Duration::from_millis(50);

@@ -129,7 +129,8 @@ fn try_to_save(meta: &dyn MetaStore, output: &mut Output<'_>) -> Result<Manifest
     let views = take_views(&mut nodes, &info, &missing)?;
     (output.progress)(Progress::Cut { position: views.cut });
 
-    let log = read_log(&mut nodes, &views, output)?;
+    let ask = |lane, epoch, from| ask_for_records(&mut nodes, lane, epoch, from);
+    let log = read_log(&views, output, ask)?;
     let state = read_state(&mut nodes, &views, output)?;
     // The state has to be folded at least up to the start of the log. Otherwise, the backup would lack the
     // records in between.
@@ -302,9 +303,13 @@ fn is_committed(
     Ok(false)
 }
 
-/// Reads the log up to the cut. One node is asked until it does not answer or has no more records. Then the
-/// next node is asked.
-fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result<Log, BackupError> {
+/// Reads the log up to the cut. One node is asked until it does not answer, has no more records, or sends a
+/// damaged one. Then the next node is asked. `ask` works like [`ask_for_records`].
+fn read_log(
+    views: &Views,
+    output: &mut Output<'_>,
+    mut ask: impl FnMut(LaneId, Epoch, SeqNum) -> Result<Option<Vec<u8>>, BackupError>,
+) -> Result<Log, BackupError> {
     let mut writer = PartWriter::new("log", output.target.clone());
     // There must be no gap between the folded state and the log. The state is merged from the first views in
     // `views.all`. So the backup's log begins where the first node's log began when that node took its view.
@@ -319,7 +324,7 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
     let mut failed_attempts = 0;
     while next <= views.cut {
         let lane = views.all[nodes_tried % views.all.len()].lane;
-        let Some(answer) = ask_for_records(nodes, lane, epoch, next)? else {
+        let Some(answer) = ask(lane, epoch, next)? else {
             nodes_tried += 1;
             failed_attempts += 1;
             if failed_attempts > views.all.len() {
@@ -334,19 +339,7 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
             continue;
         };
 
-        if records.is_empty() {
-            // The node is in another epoch, or has not flushed so much yet.
-            epoch = epoch.max(epoch_of_node);
-            nodes_tried += 1;
-            failed_attempts += 1;
-            if failed_attempts > LOG_ATTEMPTS_MAX {
-                return Err(BackupError::Gone);
-            }
-            std::thread::sleep(LOG_RETRY);
-            continue;
-        }
-
-        if first != next {
+        if !records.is_empty() && first != next {
             return Err(BackupError::Trimmed);
         }
 
@@ -359,6 +352,19 @@ fn read_log(nodes: &mut Nodes, views: &Views, output: &mut Output<'_>) -> Result
             len += record.bytes().len();
             next = next.next();
             last = Some((record.epoch(), record.time_ns()));
+        }
+
+        if len == 0 {
+            // The node is in another epoch, has not flushed so much yet, or has sent a damaged record.
+            epoch = epoch.max(epoch_of_node);
+            nodes_tried += 1;
+            failed_attempts += 1;
+            if failed_attempts > LOG_ATTEMPTS_MAX {
+                let damaged = BackupError::DamagedRecord { position: next.0 };
+                return Err(if records.is_empty() { BackupError::Gone } else { damaged });
+            }
+            std::thread::sleep(LOG_RETRY);
+            continue;
         }
 
         writer = writer.write(&[&records[..len]])?;
@@ -492,5 +498,67 @@ impl Output<'_> {
         let least_seconds = self.bytes as f64 / self.max_bytes_per_second as f64;
         let pause = Duration::from_secs_f64(least_seconds).saturating_sub(self.began.elapsed());
         std::thread::sleep(pause);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use halfmoon_wire::{EpochStart, NewRecord, Origin, RecordKind};
+
+    use super::*;
+
+    fn record(seq: u64) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        NewRecord {
+            seq: SeqNum(seq),
+            epoch: Epoch(1),
+            time_ns: 7,
+            origin: Origin::default(),
+            horizon: SeqNum::ZERO,
+            kind: RecordKind::Data,
+            tags: &[],
+            payload: b"payload",
+        }
+        .encode(&mut bytes);
+        bytes
+    }
+
+    /// The view of a node whose log has one record.
+    fn view_of(node: u32) -> NodeView {
+        let view = StateView {
+            epoch: Epoch(1),
+            end: SeqNum(1),
+            latest: SeqNum(1),
+            start: SeqNum::ZERO,
+            begins: EpochStart::default(),
+            folded: SeqNum::ZERO,
+        };
+        NodeView { node: NodeId(node), lane: LaneId::new(node, 0), view }
+    }
+
+    #[test]
+    fn the_next_node_is_asked_for_a_record_that_is_damaged_or_has_the_wrong_position() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut progress = |_: Progress| {};
+        let mut output = Output {
+            target: Target::open(directory.path().to_str().unwrap()).unwrap(),
+            progress: &mut progress,
+            began: Instant::now(),
+            bytes: 0,
+            max_bytes_per_second: u64::MAX,
+        };
+        let views = Views { cut: SeqNum(1), all: (0..3).map(view_of).collect(), needed: 2 };
+
+        // Each node answers only once.
+        let mut answers = [Some(b"damaged".to_vec()), Some(record(2)), Some(record(1))];
+        let log = read_log(&views, &mut output, |lane, epoch, first| {
+            let records = answers[lane.slot()].take().expect("no node is asked twice");
+            let chunk =
+                Message::LogChunk { token: 1, epoch, first, end: SeqNum(1), records: &records };
+            Ok(Some(chunk.to_bytes()))
+        })
+        .unwrap();
+
+        assert_eq!(parts::read(&output.target, &log.parts[0]).unwrap(), record(1));
     }
 }
