@@ -40,8 +40,7 @@ pub fn restore(
 ) -> Result<NewCluster, BackupError> {
     let Backup { manifest, target } = backup;
     if let Some((node, _)) = directories.iter().find(|(node, _)| !members.contains(node)) {
-        let members = members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        return Err(BackupError::NoMember { node: node.0, members });
+        return Err(no_member(*node, members));
     }
     let info = restored::create(meta, &manifest.origin(), members)?;
 
@@ -49,8 +48,9 @@ pub fn restore(
     let mut filled = Vec::new();
     for (node, path) in directories {
         let node = *node;
-        let no_member = || BackupError::NoMember { node: node.0, members: "others".to_owned() };
-        let directory = restored::directory(meta, node)?.ok_or_else(no_member)?;
+        // An earlier call may have founded the cluster with other members.
+        let directory = restored::directory(meta, node)?
+            .ok_or_else(|| no_member(node, &info.members.nodes()))?;
         let config = RoleConfig::new(path.clone(), node, info.id());
         // A node gets only one restored directory. It is an error if a different one was filled before.
         if directory.is_whole && !FilledDirectory::exists(&config) {
@@ -74,6 +74,12 @@ pub fn restore(
         publish(meta, node, complete)?;
     }
     Ok(NewCluster { info, has_filled_any })
+}
+
+/// The error for a node that is not among `members`.
+fn no_member(node: NodeId, members: &[NodeId]) -> BackupError {
+    let members = members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    BackupError::NoMember { node: node.0, members }
 }
 
 /// Writes the whole backup to each of these directories.
@@ -155,5 +161,51 @@ impl Manifest {
             epoch_start: EpochStart { epoch: Epoch(epoch), first: SeqNum(first) },
             promised: Epoch(self.epoch),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use halfmoon_meta::{Authentication, Durability, FileStore};
+    use halfmoon_wire::Versions;
+
+    use super::*;
+
+    /// The manifest of a backup without files.
+    fn manifest() -> Manifest {
+        Manifest {
+            format: Manifest::FORMAT,
+            cluster: "0".repeat(32),
+            members: 3,
+            durability: Durability::Flush,
+            authentication: Authentication::NotRequired,
+            lane_version: Versions::OURS.newest(),
+            cut_ns: 1,
+            cut: 1,
+            start: 0,
+            start_epoch: [1, 1],
+            folded: 0,
+            epoch: 1,
+            sequencer: 10,
+            incarnations: BTreeMap::new(),
+            log: Vec::new(),
+            state: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_restore_with_other_members_names_those_of_the_founded_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let meta = FileStore::open(directory.path()).unwrap();
+        let target = Target::open(directory.path().to_str().unwrap()).unwrap();
+        let backup = Backup { manifest: manifest(), target };
+        let founders = [NodeId(1), NodeId(2), NodeId(3)];
+        restore(&backup, &meta, &founders, &[], |_| {}).unwrap();
+
+        let directories = [(NodeId(4), directory.path().join("storage-4"))];
+        let error = restore(&backup, &meta, &[NodeId(4)], &directories, |_| {}).err().unwrap();
+        assert_eq!(error.to_string(), no_member(NodeId(4), &founders).to_string());
     }
 }
