@@ -145,11 +145,15 @@ fn the_log_of_the_first_release_is_folded_and_trimmed_whole() {
     let metrics = node.role.metrics();
     run_until(&mut [&mut node], &mut [], |_, _| metrics.snapshot().log_start == upto);
     contents.check(&mut node, upto);
+
+    // The trim is durable once a later record is.
+    sequencer.stream(1);
+    sequencer.wait_until_durable(&mut node);
     drop((node, sequencer));
 
     let mut node = Node::try_open(config, dir.path()).unwrap();
     let sequencer = Sequencer::open(epoch + 1, &mut node);
-    assert_eq!(metrics.snapshot().log_start, upto);
+    assert_eq!(node.role.metrics().snapshot().log_start, upto);
     assert!(sequencer.end > upto);
     contents.check(&mut node, upto);
 }
