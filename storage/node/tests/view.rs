@@ -109,8 +109,12 @@ fn a_view_has_what_was_accepted_before_it_and_nothing_later() {
     assert_eq!((view.epoch, view.end, view.latest), (Epoch(1), SeqNum(end), SeqNum(end)));
     let expected = BTreeMap::from([(1, 4), (2, 5)]);
     assert_eq!(read_view(&mut backup, &mut node), expected);
+
+    // The test has not taken the answers to the four writes before this one yet.
     send_put(&mut engine, 1, 9, end);
-    wait_for_answer(&mut engine, &mut node);
+    for _ in 0..5 {
+        wait_for_answer(&mut engine, &mut node);
+    }
     assert_eq!(read_view(&mut backup, &mut node), expected, "the view must not change");
 }
 
