@@ -204,8 +204,9 @@ pub enum NodeError {
     },
     /// The embedded database has lost entries that the state log has already trimmed.
     #[error(
-        "the state store lacks entries {found} to {expected} of the state log, which were acknowledged; the \
-         node copies the state from the other members by itself"
+        "the state store lacks entries {} to {expected} of the state log, which were acknowledged; the \
+         node copies the state from the other members by itself",
+        found.saturating_add(1)
     )]
     StoreBehind {
         /// The last entry that the database has.
