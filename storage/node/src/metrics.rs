@@ -16,7 +16,7 @@ halfmoon_transport::define_metrics! {
     log_reads_disk: counter "Reads of the log that were answered from disk.";
     state_requests: counter "Requests to the state store.";
     state_memory_hits: counter "Reads of the state store that were answered from memory.";
-    state_overlay_bytes: gauge "Bytes of state that are durable in the state log, but not in the tables yet.";
+    state_overlay_bytes: gauge "Bytes of accepted writes, flushed or not, that the database lacks so far.";
     log_start: gauge "The log on this node begins after this position.";
     log_segments: gauge "Segment files of the log, with the one that is prepared.";
     log_bytes: gauge "Bytes of the log's segment files.";
