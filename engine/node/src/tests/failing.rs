@@ -279,6 +279,27 @@ fn a_failed_call_can_be_started_again_under_the_same_key() {
 }
 
 #[test]
+fn a_failed_call_is_started_again_at_most_64_times() {
+    let app = App::new().table("t").function("f", |ctx, input| {
+        ctx.write("t", "k", input)?;
+        Err("a bad release".into())
+    });
+    let mut engine = TestEngine::new(app);
+    let request = || keyed("f", "key", b"in");
+
+    for restarts in 0..=64 {
+        let outcome = engine.call(request());
+        assert!(matches!(&outcome, Invoked::Ended { ended: Ended::Failed(_), .. }), "{outcome:?}");
+
+        let (reply, answer) = oneshot::channel();
+        engine.carry_out(Command::Restart(request().id, reply));
+        let expected =
+            if restarts < 64 { Restarted::Started(Invoked::Accepted) } else { Restarted::Gone };
+        assert_eq!(engine.answer(answer), expected, "after {restarts} restarts");
+    }
+}
+
+#[test]
 fn a_function_that_returns_inside_a_transaction_fails_at_its_first_attempt() {
     let table = halfmoon::Table::new("t").transactional();
     let app = App::new().table(table).function("f", |ctx, _| {

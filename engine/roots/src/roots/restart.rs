@@ -69,6 +69,12 @@ pub(crate) fn is_surely_newest(engine: &Engine, id: InstanceId) -> bool {
     is_logged || has_returned
 }
 
+/// Whether fewer than [`RESTARTS_MAX`] restarts have led from `id` to `newest`.
+fn has_restarts_left(id: InstanceId, newest: InstanceId) -> bool {
+    let roots = std::iter::successors(Some(id), |root| Some(next_root(*root)));
+    roots.take(RESTARTS_MAX).any(|root| root == newest)
+}
+
 /// Starts the newest root of an invocation once more, if it failed or was cancelled.
 pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
     let newest = match newest_root_ever(engine, id).await {
@@ -103,7 +109,7 @@ pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
     }
 
     // The invocation was started again as often as it may be.
-    if newest_root(engine, newest) != newest {
+    if !has_restarts_left(id, newest) {
         return Restarted::Gone;
     }
 
