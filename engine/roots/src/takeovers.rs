@@ -42,36 +42,44 @@ impl Takeovers {
         now_ns: u64,
     ) -> Option<u64> {
         while self.latest.len() >= SHOWN_MAX {
-            let forgotten = self.latest.pop_front();
-            self.unfinished -= forgotten.map_or(0, |takeover| takeover.unfinished.len() as u64);
+            self.latest.pop_front();
         }
 
         let unfinished: BTreeSet<InstanceId> = roots.iter().copied().collect();
-        self.unfinished += unfinished.len() as u64;
         let took_ns = unfinished.is_empty().then_some(0);
         let roots = roots.len();
         self.latest.push_back(Takeover { evict, at, roots, unfinished, began_ns: now_ns, took_ns });
+
+        // A root counts once, even if it is in several takeovers.
+        let distinct: BTreeSet<&InstanceId> =
+            self.latest.iter().flat_map(|takeover| &takeover.unfinished).collect();
+        self.unfinished = distinct.len() as u64;
         took_ns
     }
 
     /// Notes that the log has the end of a root, on whichever engine it ended. If this was the last root of a
-    /// takeover, returns the time that the takeover took.
+    /// takeover, returns the time that the takeover took. Of several such takeovers, the latest counts.
     pub(crate) fn ends(&mut self, root: InstanceId, now_ns: u64) -> Option<u64> {
         if self.unfinished == 0 {
             return None;
         }
+
         // A root may be in several takeovers: another engine may have had it in between, and was evicted,
-        // too. The latest takeover counts.
-        let takeover =
-            self.latest.iter_mut().rev().find(|takeover| takeover.unfinished.contains(&root))?;
-        takeover.unfinished.remove(&root);
-        self.unfinished -= 1;
-        if !takeover.unfinished.is_empty() {
-            return None;
+        // too.
+        let (mut was_inherited, mut took_ns) = (false, None);
+        for takeover in &mut self.latest {
+            if !takeover.unfinished.remove(&root) {
+                continue;
+            }
+            was_inherited = true;
+            if takeover.unfinished.is_empty() {
+                takeover.took_ns = Some(now_ns.saturating_sub(takeover.began_ns));
+                took_ns = takeover.took_ns;
+            }
         }
 
-        takeover.took_ns = Some(now_ns.saturating_sub(takeover.began_ns));
-        takeover.took_ns
+        self.unfinished -= u64::from(was_inherited);
+        took_ns
     }
 
     /// The number of inherited roots that have not ended.
@@ -143,5 +151,18 @@ mod tests {
         assert_eq!(takeovers.unfinished(), SHOWN_MAX as u64);
         assert_eq!(takeovers.ends(InstanceId(0), 1), None, "the first takeover is forgotten");
         assert_eq!(takeovers.ends(InstanceId(39), 1), Some(1));
+    }
+
+    #[test]
+    fn a_root_in_two_takeovers_counts_once_and_ends_both() {
+        let mut takeovers = Takeovers::default();
+        takeovers.begins(evict(1), SeqNum(50), &roots(&[1]), 1_000);
+        takeovers.begins(evict(2), SeqNum(60), &roots(&[1]), 3_000);
+        assert_eq!(takeovers.unfinished(), 1);
+
+        assert_eq!(takeovers.ends(InstanceId(1), 7_000), Some(4_000));
+        assert_eq!(takeovers.unfinished(), 0);
+        let shown = takeovers.show();
+        assert_eq!((&shown[0]["took_us"], &shown[1]["took_us"]), (&json!(6), &json!(4)));
     }
 }
