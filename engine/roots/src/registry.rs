@@ -347,10 +347,12 @@ impl Registry {
         // The name may be right, and only the namespace wrong.
         for name in self.functions.keys() {
             if name.name() == wanted.name() && similar.len() < names::SUGGESTIONS_MAX {
-                similar.push(name.to_string());
+                let name = name.to_string();
+                if !similar.contains(&name) {
+                    similar.push(name);
+                }
             }
         }
-        similar.dedup();
         similar
     }
 
@@ -622,5 +624,14 @@ mod tests {
         registry.apply(SeqNum(1), &deploy("travel", "v1", Protocol::Auto, manifest)).unwrap();
         assert_eq!(registry.similar_names(&name("travel.serach")), ["travel.search"]);
         assert_eq!(registry.similar_names(&name("reserve")), ["travel.reserve"]);
+    }
+
+    #[test]
+    fn no_name_is_suggested_twice() {
+        let mut registry = Registry::default();
+        let manifest = r#"{"functions":[{"name":"search"},{"name":"searches"}]}"#;
+        registry.apply(SeqNum(1), &deploy("travel", "v1", Protocol::Auto, manifest)).unwrap();
+        let similar = registry.similar_names(&name("travl.search"));
+        assert_eq!(similar, ["travel.search", "travel.searches"]);
     }
 }
