@@ -60,7 +60,7 @@ counters! {
     requests_refused_total: "counter" "Requests refused for want of room.";
     roots_finished_total: "counter" "Roots that ended with a result or an error of the function.";
     roots_failed_total: "counter" "Roots that ended with an error of the function.";
-    roots_parked_total: "counter" "Roots given up after too many attempts.";
+    roots_parked_total: "counter" "Roots that were parked because they failed too often.";
     parked: "gauge" "Roots that are parked here, and wait to be resumed or cancelled.";
     roots_taken_over_total: "counter" "Roots inherited from evicted engines.";
     roots_taken_over_unfinished: "gauge" "Roots inherited from evicted engines that have not ended.";
