@@ -72,7 +72,7 @@ counters! {
     appends_fence_total: "counter" "Fences appended.";
     appends_finish_total: "counter" "Finish records appended.";
     appends_conflict_total: "counter" "Appends that lost to another record.";
-    turns_total: "counter" "Waits for objects that other transactions have reserved.";
+    turns_total: "counter" "Requests of transactions to reserve or claim objects, with or without a wait.";
     turns_claimed_total: "counter" "Reservations that the other engines were asked to keep.";
     reads_total: "counter" "Reads of objects by functions.";
     writes_total: "counter" "Writes of objects by functions.";
