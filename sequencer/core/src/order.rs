@@ -57,14 +57,18 @@ pub enum ReplayError {
         found: SeqNum,
     },
     /// A record's epoch is 0, is lower than that of the record before it, or is not lower than the new epoch.
-    #[error("record {seq} is of epoch {found}, after one of epoch {before}")]
+    #[error(
+        "record {seq} is of epoch {found}, but its epoch must be at least {least} and below {new}"
+    )]
     EpochWentBack {
         /// The record.
         seq: SeqNum,
         /// The epoch of the record.
         found: Epoch,
-        /// The epoch of the record before.
-        before: Epoch,
+        /// The lowest epoch that the record may have.
+        least: Epoch,
+        /// The new epoch.
+        new: Epoch,
     },
     /// A record that the sequencer itself has written does not parse.
     #[error("the payload of record {seq} does not parse")]
@@ -378,9 +382,9 @@ impl Order {
             return Err(ReplayError::NotContiguous { expected: self.next, found: seq });
         }
 
-        let (found, before) = (record.epoch(), self.last_epoch);
-        if found < before || found == Epoch(0) || found >= self.epoch {
-            return Err(ReplayError::EpochWentBack { seq, found, before });
+        let (found, least) = (record.epoch(), self.last_epoch.max(Epoch(1)));
+        if found < least || found >= self.epoch {
+            return Err(ReplayError::EpochWentBack { seq, found, least, new: self.epoch });
         }
 
         let is_damaged = |source| ReplayError::Payload { seq, source };
