@@ -3,7 +3,8 @@
 use halfmoon_order::SealedLog;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{
-    AppendView, Epoch, Incarnation, Message, NodeId, Role as WireRole, SeqNum, append_view,
+    AppendView, DecodeError, Epoch, Incarnation, Message, NodeId, Role as WireRole, SeqNum,
+    append_view,
 };
 
 use super::{Core, Stage, Violation};
@@ -83,9 +84,14 @@ impl Core {
     /// Sends the stream to a peer from now on, beginning with the record `from`.
     fn follow(&mut self, lane: LaneId, from: SeqNum) -> Result<(), Violation> {
         let Stage::Open(open) = &self.stage else { return Ok(()) };
-        if from > open.window.next() || from == SeqNum::ZERO {
+        if from == SeqNum::ZERO {
+            let what = "the position from which it asked for the stream";
+            return Err(DecodeError::Value { what, value: 0 }.into());
+        }
+        if from > open.window.next() {
             return Err(Violation::BeyondTheEnd { from });
         }
+
         if let Some(peer) = self.peers.find_mut(lane) {
             peer.next_record = Some(from);
         }
