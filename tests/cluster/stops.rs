@@ -23,6 +23,16 @@ fn ask(dev: &Dev, request: &str) -> String {
     answer
 }
 
+/// Asks the first engine for its health until it is not healthy. Returns that answer.
+fn until_unhealthy(dev: &Dev) -> String {
+    loop {
+        let health = ask(dev, "GET /healthz");
+        if !health.starts_with("HTTP/1.1 200") {
+            return health;
+        }
+    }
+}
+
 #[test]
 fn a_stopping_engine_finishes_running_calls_and_refuses_new_ones() {
     let scratch = Scratch::new();
@@ -37,12 +47,7 @@ fn a_stopping_engine_finishes_running_calls_and_refuses_new_ones() {
 
     block_on(until_exists(&marker));
     kill_process(dev.pid(), Signal::TERM).unwrap();
-    let health = loop {
-        let health = ask(&dev, "GET /healthz");
-        if !health.starts_with("HTTP/1.1 200") {
-            break health;
-        }
-    };
+    let health = until_unhealthy(&dev);
 
     assert!(health.starts_with("HTTP/1.1 503"), "{health}");
     let refused = ask(&dev, "POST /v1/functions/count/invoke");
@@ -51,6 +56,34 @@ fn a_stopping_engine_finishes_running_calls_and_refuses_new_ones() {
     std::fs::remove_file(marker).unwrap();
     let output = call.wait_with_output().unwrap();
     assert_eq!(text(&output.stdout), "waited\n");
+    assert!(dev.wait_for_success());
+}
+
+#[test]
+fn running_calls_still_have_the_log_while_a_cluster_in_one_process_stops() {
+    let scratch = Scratch::new();
+    let dev = Dev::start_with(&scratch.path("data"), &["--in-process", "--drain-s", "600"]);
+    dev.deploy(&example("unruly"));
+    let marker = scratch.path("marker");
+    let call = Command::new(HALFMOON)
+        .args(["invoke", "linger", marker.to_str().unwrap(), "--server", &dev.server()])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+
+    let gates = [scratch.path("marker.1"), scratch.path("marker.2")];
+    block_on(until_exists(&gates[0]));
+    kill_process(dev.pid(), Signal::TERM).unwrap();
+    until_unhealthy(&dev);
+
+    // After each gate, the function counts. That needs the sequencer and the storage nodes.
+    for gate in gates {
+        block_on(until_exists(&gate));
+        std::fs::remove_file(gate).unwrap();
+    }
+
+    let output = call.wait_with_output().unwrap();
+    assert_eq!(text(&output.stdout).trim(), "1 2 3");
     assert!(dev.wait_for_success());
 }
 

@@ -23,11 +23,18 @@ use crate::{Cluster, Joining, LaneTraffic, Part, lanes};
 
 /// All nodes of a cluster as threads of this process.
 pub struct InProcess {
+    engines: Group,
+    /// The sequencer and the storage nodes.
+    others: Group,
+    cluster: Arc<ThreadCluster>,
+}
+
+/// Nodes that end together.
+#[derive(Default)]
+struct Group {
     /// Whether the nodes were asked to end.
     stop: Arc<AtomicBool>,
-    /// The threads of all nodes. Engines come first, so [`Self::stop`] waits for them first.
     threads: Vec<JoinHandle<anyhow::Result<()>>>,
-    cluster: Arc<ThreadCluster>,
 }
 
 /// The cluster, as benchmarks see it.
@@ -44,8 +51,8 @@ impl InProcess {
         let Options { settings, ports, spares, .. } = options;
         let listen = listen(None, settings.transport)?;
         choose_class(settings);
-        let stop = Arc::new(AtomicBool::new(false));
-        let (mut threads, mut directories) = (Vec::new(), Vec::new());
+        let (mut engines, mut others) = (Group::default(), Group::default());
+        let mut directories = Vec::new();
 
         let mut start = |role: RoleName, name: &str, node: NodeId, http: Option<SocketAddr>| {
             let data_dir = layout.node(name, node);
@@ -70,12 +77,14 @@ impl InProcess {
                 is_supervised: false,
             };
 
-            let stop = Arc::clone(&stop);
+            let group = if matches!(role, RoleName::Engine) { &mut engines } else { &mut others };
+            let stop = Arc::clone(&group.stop);
             let run = move || {
                 run_role(role, options, meta, stop)
                     .with_context(|| format!("the {role:?} ended").to_lowercase())
             };
-            threads.push(std::thread::Builder::new().name(format!("{name}-{node}")).spawn(run)?);
+            let thread = std::thread::Builder::new().name(format!("{name}-{node}")).spawn(run)?;
+            group.threads.push(thread);
             anyhow::Ok(())
         };
 
@@ -89,8 +98,8 @@ impl InProcess {
         }
 
         Ok(Self {
-            stop,
-            threads,
+            engines,
+            others,
             cluster: Arc::new(ThreadCluster {
                 opened,
                 engines: ports.engines().count(),
@@ -106,6 +115,16 @@ impl InProcess {
 
     /// Ends all nodes. Returns the error of the first one that has failed.
     pub fn stop(self) -> anyhow::Result<()> {
+        // Engines end first, because the functions that still run need the log and the state store.
+        let engines = self.engines.end();
+        let others = self.others.end();
+        engines.and(others)
+    }
+}
+
+impl Group {
+    /// Asks the nodes to end, and waits for them. Returns the error of the first one that has failed.
+    fn end(self) -> anyhow::Result<()> {
         self.stop.store(true, Ordering::Release);
         let mut first_failure = Ok(());
         for thread in self.threads {
