@@ -114,7 +114,7 @@ fn check_answer<R: PartialEq + Debug>(
 ) {
     match (answer, row) {
         (ClientAnswer::Done(_), None) => {
-            findings.add_lost(1, format!("{request}: acknowledged, but its row is not there"));
+            findings.add_lost(1, format!("{request}: acknowledged, but its row is missing"));
         }
         (ClientAnswer::Done(answered), Some(row)) if answered != row => {
             findings.add_contradiction(format!(
@@ -122,7 +122,7 @@ fn check_answer<R: PartialEq + Debug>(
             ));
         }
         (ClientAnswer::Refused, Some(row)) => {
-            findings.add_contradiction(format!("{request}: refused, but there is {row:?}"));
+            findings.add_contradiction(format!("{request}: refused, but the row {row:?} exists"));
         }
         (ClientAnswer::Done(_), Some(_)) | (ClientAnswer::Refused | ClientAnswer::Unknown, _) => {}
     }
@@ -131,7 +131,7 @@ fn check_answer<R: PartialEq + Debug>(
 /// Checks that `order` ran exactly once for a row. `processed` is how often it ran.
 fn check_order(request: &str, row: &impl Debug, processed: u32, findings: &mut Findings) {
     if processed == 0 {
-        let description = format!("{request}: {row:?} is there, but its order was not processed");
+        let description = format!("{request}: {row:?} exists, but its order was not processed");
         findings.add_lost(1, description);
         return;
     }

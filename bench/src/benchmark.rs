@@ -106,7 +106,7 @@ impl Results {
 
 /// Reads this program's own binary. It contains the functions that benchmarks deploy.
 pub(crate) fn own_binary() -> anyhow::Result<Bytes> {
-    let program = std::env::current_exe().context("cannot tell where this program lies")?;
+    let program = std::env::current_exe().context("cannot find the path of this program")?;
     let binary = std::fs::read(&program);
     Ok(Bytes::from(binary.with_context(|| format!("cannot read {}", program.display()))?))
 }

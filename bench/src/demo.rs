@@ -291,7 +291,7 @@ fn say_results(outcome: &Outcome, say: Say<'_>) {
     if !outcome.takeovers_ms.is_empty() {
         let times: Vec<String> =
             outcome.takeovers_ms.iter().map(|ms| format!("{ms:.0} ms")).collect();
-        say(format!("what ran on an engine that died had ended after {}", times.join(", ")));
+        say(format!("the calls of dead engines ended after {}", times.join(", ")));
     }
 
     say(format!(

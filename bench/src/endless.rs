@@ -207,7 +207,7 @@ async fn sum_of_counters(gateways: &Gateways) -> anyhow::Result<u64> {
         let headers = [("halfmoon-consistency", "linearizable")];
         let function = format!("{NAMESPACE}.tally");
         let count = gateways.invoke(&function, &json!(counter), &headers, UP_WITHIN).await?;
-        sum += count.as_u64().with_context(|| format!("a counter is {count}"))?;
+        sum += count.as_u64().with_context(|| format!("a counter is not a number: {count}"))?;
     }
     Ok(sum)
 }

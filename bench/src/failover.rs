@@ -187,7 +187,7 @@ pub fn run(
     let run_appends = run_appends.take();
 
     let Outage { died, back } =
-        death.join().map_err(|_| anyhow::anyhow!("the thread for kills has panicked"))??;
+        death.join().map_err(|_| anyhow::anyhow!("the thread that kills nodes panicked"))??;
     let (died_ns, back_ns) = (nanos(died - client.begin), nanos(back - client.begin));
     let epochs = client.driver.metrics().epochs - epochs_before;
     let mut measured = measure(&run_appends, died_ns, epochs)?;
@@ -259,7 +259,7 @@ fn wait_for_standbys(client: &mut LogClient, standbys: u32) -> anyhow::Result<()
         }
         executor.sleep(nanos(CATCH_UP)).await;
     };
-    client.run(BACK_WITHIN, all_stand_by).context("no sequencer stands by")
+    client.run(BACK_WITHIN, all_stand_by).context("there is no standby sequencer")
 }
 
 /// Makes appends on the schedule, and waits for all answers. `first` is the number of the first append.

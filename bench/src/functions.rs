@@ -53,7 +53,7 @@ impl Serialize for Work {
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Clients at once; may be given several times.
+    /// Number of concurrent clients; may be given several times.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64],
         value_parser = clap::value_parser!(u32).range(1..=4096))]
     pub clients: Vec<u32>,
@@ -181,7 +181,7 @@ impl Figures for Measured {
             let many = self.with_work(work).max_by_key(|load| load.kind.clients);
             let (Some(few), Some(many)) = (few, many) else { continue };
             lines.push(format!(
-                "A call that does {} takes {} ms with {} at once. With {} at once, there are {} a second.",
+                "A call that does {} takes {} ms with {} at once. With {} at once, the rate is {} a second.",
                 work.name,
                 digits(few.medians.p50_ms),
                 few.kind.clients,

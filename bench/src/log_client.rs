@@ -42,7 +42,7 @@ impl LogClient {
         let mut client = Self::dial(meta, node, Role::Engine, polling)?;
         let log = client.driver.log();
         let first_append = async move { append(&log, &[0; 16]).await };
-        client.run(UP_WITHIN, first_append)?.context("the log did not take a first append")?;
+        client.run(UP_WITHIN, first_append)?.context("the log did not accept the first append")?;
         Ok(client)
     }
 
@@ -95,7 +95,10 @@ impl LogClient {
             if let Some(value) = result.borrow_mut().take() {
                 return Ok(value);
             }
-            anyhow::ensure!(Instant::now() < deadline, "no end within {within:?}: is the log up?");
+            anyhow::ensure!(
+                Instant::now() < deadline,
+                "timed out after {within:?}: is the log up?"
+            );
 
             let until_next_task = pace.wake_at_ns.map_or(SLEEP_MAX, |at_ns| {
                 Duration::from_nanos(at_ns.saturating_sub(self.now_ns()))

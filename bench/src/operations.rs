@@ -26,7 +26,7 @@ const OPERATIONS: [Operation; 4] =
 /// Options of the benchmark.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Options {
-    /// Rounds. Each does every operation 20 times under each protocol, in turn.
+    /// Number of rounds. Each round runs every operation 20 times under each protocol.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rounds: u32,
 }

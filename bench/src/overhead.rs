@@ -21,12 +21,12 @@ use crate::work::{Deployed, ReadsAndWrites, Values};
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// How many of 100 operations are reads; may be given several times.
+    /// Percentage of operations that are reads; may be given several times.
     #[arg(long, value_delimiter = ',', default_values_t = [10, 30, 50, 70, 90],
         value_parser = clap::value_parser!(u32).range(0..=100))]
     pub reads: Vec<u32>,
 
-    /// Microseconds that each read and write takes longer, as with a slow store outside the cluster; may be
+    /// Delay in microseconds that is added to each read and write, as with a slow external store; may be
     /// given several times. The published figures are from a store that takes about 2500.
     #[arg(long, value_name = "MICROSECONDS", value_delimiter = ',', default_values_t = [0, 2500],
         value_parser = clap::value_parser!(u64).range(0..=1_000_000))]
@@ -171,7 +171,7 @@ impl Measured {
             less_than_boki.join(", ")
         )];
         if let Some(share) = crossing(&read, &write) {
-            lines.push(format!("From {share:.0} % reads on, halfmoon-read is the faster one."));
+            lines.push(format!("With {share:.0} % reads or more, halfmoon-read is faster."));
         }
         lines
     }

@@ -32,7 +32,7 @@ use connection::Connection;
 use server::Server;
 
 /// The names of the benchmark.
-pub const NAME: Name = Name { command: "peers", title: "Beside other systems" };
+pub const NAME: Name = Name { command: "peers", title: "Compared with other systems" };
 /// The name of this system in the figures.
 const HALFMOON: &str = "Halfmoon";
 /// An extra load of many small records. Only Halfmoon gets it.
@@ -47,16 +47,16 @@ const UP_WITHIN: Duration = Duration::from_secs(60);
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Other systems; may be given several times [default: all that this machine has].
+    /// Systems to compare with; may be given several times [default: all that this machine has].
     #[arg(long, value_enum, value_delimiter = ',')]
     pub peer: Vec<Peer>,
 
-    /// Clients at once; may be given several times.
+    /// Number of concurrent clients; may be given several times.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64],
         value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub clients: Vec<u32>,
 
-    /// Bytes of a record.
+    /// Size of a record in bytes.
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub size: u32,
 
@@ -227,7 +227,9 @@ pub fn appends(
     let mut loads = options.loads(&[Request::Append { bytes: options.size }], &servers);
     loads.push(SMALL_RECORDS);
     let mut measured = measure(options, loads, servers, &runtime, say, |load, round| {
-        let Request::Append { bytes } = load.work else { anyhow::bail!("a log runs no functions") };
+        let Request::Append { bytes } = load.work else {
+            anyhow::bail!("the benchmark of appends cannot call functions")
+        };
         log.peak(load.clients as usize, bytes as usize, round.lasting)
     })?;
 
@@ -255,7 +257,9 @@ pub fn calls(
 
     let floors_before = floors(directory, Duration::ZERO, settings)?;
     let mut measured = measure(options, loads, servers, &runtime, say, |load, round| {
-        let Request::Call(work) = load.work else { anyhow::bail!("a function is no record") };
+        let Request::Call(work) = load.work else {
+            anyhow::bail!("the benchmark of calls cannot append records")
+        };
         let calls = functions::load(&deployed, work, load.clients, round.lasting, round.number);
         Ok(runtime.block_on(calls))
     })?;
@@ -467,19 +471,19 @@ fn compare_with_best(loads: &[Load]) -> Option<String> {
 
     let (figures, times_as_fast) = if clients == 1 {
         let (own_ms, best_ms) = (digits(own.p50_ms), digits(best.p50_ms));
-        let figures = format!("one at a time: {own_ms} ms, and {system} {best_ms} ms");
+        let figures = format!("one at a time: Halfmoon {own_ms} ms, {system} {best_ms} ms");
         (figures, best.p50_ms / own.p50_ms)
     } else {
         let (own_rate, best_rate) = (digits(own.rate_per_s), digits(best.rate_per_s));
         let figures =
-            format!("{clients} at once, per second: {own_rate}, and {system} {best_rate}");
+            format!("{clients} at once, per second: Halfmoon {own_rate}, {system} {best_rate}");
         (figures, own.rate_per_s / best.rate_per_s)
     };
 
     let verdict = if times_as_fast < 1.0 {
         format!("{system} is {} times as fast", digits(1.0 / times_as_fast))
     } else {
-        format!("{} times as fast", digits(times_as_fast))
+        format!("Halfmoon is {} times as fast", digits(times_as_fast))
     };
     Some(format!("{work}, {figures}. {verdict}."))
 }

@@ -18,7 +18,7 @@ use crate::work::{Deployed, Fragile, Values};
 /// Options of the benchmark.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Options {
-    /// Operations of a call. Each one reads a value, writes one, and records the answer of a service.
+    /// Operations in each call. Each one reads a value, writes one, and records the answer of a service.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub operations: u32,
 
@@ -31,7 +31,7 @@ pub struct Options {
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub calls: u64,
 
-    /// Rounds. Each one makes all kinds of calls in turn: with a crash at each place, under each protocol.
+    /// Number of rounds. Each round measures a crash at each place, under each protocol.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: u32,
 }
@@ -57,7 +57,7 @@ impl Benchmark for Options {
     type Figures = Measured;
 
     const NAME: Name =
-        Name { command: "recovery", title: "Calls whose function crashes on the way" };
+        Name { command: "recovery", title: "Calls whose function crashes partway through" };
 
     async fn run(
         &self,
@@ -162,7 +162,7 @@ impl Figures for Measured {
             Line::new(protocol.name(), points)
         };
         Plot {
-            title: "How much longer a call takes that crashes once",
+            title: "How much longer a call takes if it crashes once",
             x: Axis::linear("operations before the crash"),
             y: Axis::linear("ms more than without a crash"),
             lines: Protocol::ALL.map(line).into(),

@@ -131,7 +131,7 @@ pub fn other_faults(outcomes: &[Outcome]) -> Vec<String> {
         let Faults { stops, cuts, replaced, .. } = *faults;
         if stops.total() + cuts.total() + replaced > 0 {
             lines.push(format!(
-                "{}: stopped for seconds, and resumed, {}; cut off from the others for seconds, {}; disks \
+                "{}: paused for some seconds: {}; cut off from the others for some seconds: {}; disks \
                  lost, and their nodes replaced: {replaced}",
                 protocol.name(),
                 in_words(stops),

@@ -19,11 +19,11 @@ use crate::plot::Point;
 /// How often and for how long loads are measured.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Repeats {
-    /// Rounds. Each measures everything once, in turn.
+    /// Number of rounds. Each round measures every load once.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: u32,
 
-    /// Seconds that a load lasts.
+    /// Duration of each load in seconds.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub seconds: u64,
 }

@@ -101,7 +101,7 @@ impl Figures for Simulated {
             Line::new(name, points)
         };
         Plot {
-            title: "Most appends per second, for all engines together",
+            title: "Peak appends per second, for all engines together",
             x: Axis::logarithmic("engines"),
             y: Axis::logarithmic("appends/s"),
             lines: self.by_logs().map(line).collect(),
@@ -114,7 +114,7 @@ impl Figures for Simulated {
         let Costs { order_ns, copy_ns, store_ns, append_ns, follow_ns, .. } = self.costs;
         let us = |ns: f64| digits(ns / 1e3);
         let mut lines = vec![format!(
-            "One append takes the processors {} µs in its engine, {} µs in the sequencer and {} µs more for \
+            "Processor time of one append: {} µs in its engine, {} µs in the sequencer and {} µs more for \
              each node that gets it, {} µs in a storage node, and {} µs in each other engine.",
             us(append_ns),
             us(order_ns),

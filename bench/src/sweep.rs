@@ -172,7 +172,7 @@ impl Figures for Measured {
         };
 
         plot("Median latency", Medians::p50_at)
-            + &plot("Latency that 99 of 100 requests do not exceed", Medians::p99_at)
+            + &plot("99th percentile of latency", Medians::p99_at)
     }
 
     fn summary(&self) -> Vec<String> {
@@ -185,9 +185,7 @@ impl Figures for Measured {
                     format!("Up to {percent} % of that, p99 is at most {STEADY_FACTOR} times p50.")
                 }
                 None => {
-                    format!(
-                        "Already at the lowest load, p99 is more than {STEADY_FACTOR} times p50."
-                    )
+                    format!("Even at the lowest load, p99 is more than {STEADY_FACTOR} times p50.")
                 }
             };
             let name = protocol.name();

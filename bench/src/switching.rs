@@ -55,7 +55,7 @@ pub struct Options {
         value_parser = clap::value_parser!(u32).range(1..=3600))]
     pub flip_every: u32,
 
-    /// How many of 100 operations are reads when the protocols are compared; may be given several times.
+    /// Percentage of operations that are reads when the protocols are compared; may be given several times.
     #[arg(long, value_delimiter = ',', default_values_t = [10, 30, 50, 70, 90],
         value_parser = clap::value_parser!(u32).range(0..=100))]
     pub reads: Vec<u32>,
@@ -65,7 +65,7 @@ pub struct Options {
     #[arg(long, value_enum, ignore_case = true, default_value_t = Prefer::Time)]
     pub prefer: Prefer,
 
-    /// Bytes of a value. Those of more than 2048 are kept outside the log [default: 4096; with
+    /// Size of a value in bytes. Values of more than 2048 bytes are kept outside the log [default: 4096; with
     /// --prefer space: 256].
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub value_bytes: Option<u32>,
@@ -87,9 +87,9 @@ pub struct Options {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Prefer {
-    /// The time of calls.
+    /// Low latency of calls.
     Time,
-    /// Bytes in the log.
+    /// Few bytes in the log.
     Space,
 }
 
@@ -127,8 +127,8 @@ impl Benchmark for Options {
         let (prefer, values) = (self.prefer, self.values());
         anyhow::ensure!(
             prefer == Prefer::Time || values.bytes <= LOGGED_MAX_BYTES as usize,
-            "values of more than {LOGGED_MAX_BYTES} bytes are not in the log, whose bytes --prefer space \
-             compares; choose a smaller --value-bytes"
+            "--prefer space compares the growth of the log, but values of more than {LOGGED_MAX_BYTES} bytes \
+             are kept outside it; choose a smaller --value-bytes"
         );
 
         let deployed = Deployed::new(Arc::clone(&gateways), &PROTOCOLS, values, say).await?;
@@ -193,8 +193,7 @@ impl Load<'_> {
         while last_change.elapsed() < SETTLED_AFTER {
             if begin.elapsed() >= SETTLED_WITHIN {
                 (self.say)(format!(
-                    "{reads_percent} % reads: the system goes on switching the table, which is measured \
-                     as it is"
+                    "{reads_percent} % reads: the system keeps switching the table; measuring anyway"
                 ));
                 return Ok(());
             }

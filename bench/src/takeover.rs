@@ -130,7 +130,7 @@ impl Watch {
                 Ok(Some(Ended { roots: 0, .. })) => {}
                 Ok(Some(Ended { took, .. })) => times_ms.push(took.as_secs_f64() * 1e3),
                 Ok(None) => tracing::warn!("no engine reports the end of a dead engine's roots"),
-                Err(error) => tracing::warn!(%error, "a takeover was not watched"),
+                Err(error) => tracing::warn!(%error, "the task that watches a takeover failed"),
             }
         }
         times_ms

@@ -74,7 +74,7 @@ fn without_collection(settings: &NodeSettings) -> NodeSettings {
 
 /// The path of this program, which is also a binary with the functions of the benchmarks.
 fn function_binary() -> anyhow::Result<PathBuf> {
-    std::env::current_exe().context("cannot tell where this program lies")
+    std::env::current_exe().context("cannot find the path of this program")
 }
 
 /// A hint for error messages that says where the nodes' log files are.

@@ -64,7 +64,7 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
     let gateways = Arc::new(Gateways::new(supervisor.cluster()));
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let binary = std::env::current_exe().context("cannot tell where this program lies")?;
+    let binary = std::env::current_exe().context("cannot find the path of this program")?;
     let outcomes = runtime.block_on(async {
         tokio::select! {
             outcomes = async {

@@ -150,7 +150,7 @@ fn build_tests() -> anyhow::Result<Vec<PathBuf>> {
     let output = command.stderr(std::process::Stdio::inherit()).output()?;
     anyhow::ensure!(output.status.success(), "the tests of halfmoon-rdma do not build");
 
-    let text = String::from_utf8(output.stdout).context("cargo's messages are no text")?;
+    let text = String::from_utf8(output.stdout).context("cargo's messages are not valid UTF-8")?;
     let mut programs = Vec::new();
     for line in text.lines() {
         let message: serde_json::Value = serde_json::from_str(line)?;

@@ -146,5 +146,6 @@ pub(crate) fn metadata() -> anyhow::Result<serde_json::Value> {
         "cargo metadata: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    serde_json::from_slice(&output.stdout).context("cargo metadata is no JSON")
+    serde_json::from_slice(&output.stdout)
+        .context("the output of `cargo metadata` is not valid JSON")
 }

@@ -91,7 +91,7 @@ impl Log {
             self.submissions.submit(self.appended, &append)?;
             let message =
                 self.submissions.next_to_send(NOW_NS).context("the engine sends nothing")?;
-            let (_, append) = append_view(message).context("the message is no append")??;
+            let (_, append) = append_view(message).context("the message is not an append")??;
             let verdict = self.order.append(NOW_NS, ENGINE, INCARNATION, &append, &mut self.window);
             self.submissions.sent(NOW_NS);
             let Verdict::Ordered(seq) = verdict else {
@@ -138,7 +138,7 @@ impl Log {
             let latest = self.view.tags().read_prev(Tag(number % TAGS), last)?;
             let latest = latest.context("a tag has no record")?;
             let record = self.view.record(latest).context("a record is not in memory")?;
-            ensure!(record.payload().len() == PAYLOAD_BYTES, "a record has another length");
+            ensure!(record.payload().len() == PAYLOAD_BYTES, "a record has the wrong length");
         }
         Ok(())
     }

@@ -254,7 +254,7 @@ fn audit(
     let sum_at_start = i64::from(ACCOUNTS) * START_CENTS;
     if sum != sum_at_start {
         findings.add_contradiction(format!(
-            "all accounts have {sum} cents together, and had {sum_at_start}"
+            "the accounts total {sum} cents, but began with {sum_at_start}"
         ));
     }
     findings

@@ -396,7 +396,7 @@ fn audit(
         let stars: u32 = of_movie.map(|row| row.stars).sum();
         if reviews.stars != stars {
             findings.add_contradiction(format!(
-                "movie {movie} has {} stars, and its reviews have {stars}",
+                "movie {movie} has {} stars, but its reviews have {stars}",
                 reviews.stars
             ));
         }

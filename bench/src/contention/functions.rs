@@ -62,7 +62,7 @@ fn purchase(ctx: &mut Ctx, order: Order) -> Result<()> {
 fn dispatch(ctx: &mut Ctx, id: String) -> Result<()> {
     ctx.transaction(|txn| {
         if txn.read(ORDERS, &id)?.as_deref() != Some(ORDER_TAKEN.as_bytes()) {
-            return Err("this order does not exist, or is dispatched already".into());
+            return Err("this order does not exist, or has already been dispatched".into());
         }
         txn.write(ORDERS, &id, ORDER_DISPATCHED)?;
         let count = number(txn.read(COUNTERS, DISPATCHED)?.as_deref());

@@ -59,7 +59,7 @@ impl Figures for Deaths {
         let gap = median(self.runs.iter().map(|run| run.gap_ms));
         let Findings { acknowledged, lost, doubled, .. } = self.findings;
         vec![format!(
-            "When a sequencer dies, appends stand still for {} ms (the median of {} deaths). Of \
+            "When a sequencer dies, appends stall for {} ms (the median of {} deaths). Of \
              {acknowledged} appends, {lost} were lost and {doubled} doubled.",
             digits(gap),
             self.runs.len()

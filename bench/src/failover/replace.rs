@@ -129,7 +129,7 @@ pub fn run(
             timeline
         });
         client.run(3 * WAIT_MAX + ANSWERS_WITHIN, load)??;
-        timeline.join().map_err(|_| anyhow::anyhow!("the thread for replacements has panicked"))?
+        timeline.join().map_err(|_| anyhow::anyhow!("the thread that replaces nodes panicked"))?
     })?;
 
     let Timeline { old, new, phase_ends } = timeline;
@@ -163,18 +163,18 @@ fn lose_and_replace(
     end_phase("gone");
 
     let wait_for_stage = |wanted: Joining| {
-        wait_for("the change", || match cluster.joining(new) {
+        wait_for("the change of members", || match cluster.joining(new) {
             Ok(stage) if stage == wanted || stage == Joining::Whole => Some(()),
             Ok(_) | Err(_) => None,
         })
     };
     wait_for_stage(Joining::Copying)?;
     end_phase("change");
-    say(format!("storage node {new} is a member and copies the state …"));
+    say(format!("storage node {new} is a member and is copying the state …"));
 
     wait_for_stage(Joining::Whole)?;
     end_phase("copy");
-    say(format!("storage node {new} is whole …"));
+    say(format!("storage node {new} has copied the state …"));
 
     thread::sleep(LOAD_BEFORE_AND_AFTER);
     end_phase("after");
@@ -188,7 +188,7 @@ fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> anyhow::Resul
         if let Some(result) = look() {
             return Ok(result);
         }
-        anyhow::ensure!(Instant::now() < deadline, "{what} did not come within {WAIT_MAX:?}");
+        anyhow::ensure!(Instant::now() < deadline, "gave up waiting for {what} after {WAIT_MAX:?}");
         thread::sleep(LOOK_EVERY);
     }
 }

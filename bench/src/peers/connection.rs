@@ -107,7 +107,9 @@ impl Connection {
 
     /// Calls the Restate handler that does the same work as Halfmoon's `function`.
     pub(super) async fn call(&mut self, function: &str, seed: u64) -> anyhow::Result<()> {
-        let Self::Restate(socket) = self else { anyhow::bail!("it runs no functions") };
+        let Self::Restate(socket) = self else {
+            anyhow::bail!("this system does not run functions")
+        };
         let path = match function {
             "nothing" => "/bench/nothing".to_owned(),
             "read_and_write" => format!("/values/{}/readAndWrite", seed % OBJECTS),
@@ -156,7 +158,7 @@ impl Connection {
                 anyhow::ensure!(!answer.contains("\"error\""), "{answer}");
                 Ok(())
             }
-            Self::Restate(_) => anyhow::bail!("it keeps no records"),
+            Self::Restate(_) => anyhow::bail!("this system does not store records"),
         }
     }
 }
@@ -192,7 +194,7 @@ impl Socket {
             }
             anyhow::ensure!(
                 !header.starts_with("transfer-encoding"),
-                "answers in chunks are not supported"
+                "chunked responses are not supported"
             );
             if let Some(text) = header.strip_prefix("content-length:") {
                 length = text.trim().parse()?;

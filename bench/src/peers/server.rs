@@ -47,14 +47,16 @@ impl Server {
         let log = directory.join("log");
         let output = std::fs::File::create(&log)?;
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let process = command.spawn().context("it does not start")?;
+        let process = command.spawn().context("it could not be started")?;
 
         let mut server = Self { peer, address, process };
         if let Err(error) = server.wait_until_up(directory).await {
             let output = std::fs::read_to_string(&log).unwrap_or_default();
             let last_line =
                 output.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("nothing");
-            return Err(error.context(format!("it did not come up, and said last: {last_line}")));
+            return Err(
+                error.context(format!("it did not come up; its last output was: {last_line}"))
+            );
         }
         Ok(server)
     }
@@ -62,7 +64,7 @@ impl Server {
     async fn wait_until_up(&mut self, directory: &Path) -> anyhow::Result<()> {
         let deadline = Instant::now() + UP_WITHIN;
         while let Err(error) = Socket::connect(&self.address).await {
-            anyhow::ensure!(self.process.try_wait()?.is_none(), "it has ended");
+            anyhow::ensure!(self.process.try_wait()?.is_none(), "it has exited");
             anyhow::ensure!(
                 Instant::now() < deadline,
                 "nothing listens at {:?}: {error}",

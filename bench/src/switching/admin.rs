@@ -118,7 +118,8 @@ pub(super) async fn table(gateways: &Gateways, protocol: Protocol) -> anyhow::Re
 
     let path = "/v1/tables";
     let body = body_of(path, ask(gateways, Method::GET, path).await?)?;
-    let Answer { tables } = serde_json::from_slice(&body).context("the list of tables")?;
+    let Answer { tables } =
+        serde_json::from_slice(&body).context("cannot parse the list of tables")?;
 
     let name = format!("{}/{RELAXED}", protocol.name());
     let table = tables.into_iter().find(|table| table.name == name);

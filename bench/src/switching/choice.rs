@@ -164,7 +164,7 @@ impl Choice {
         };
         let (title, y) = match self.prefer {
             Prefer::Time => ("Median latency by the share of reads", "ms"),
-            Prefer::Space => ("Growth of the log by the share of reads", "bytes for each call"),
+            Prefer::Space => ("Growth of the log by the share of reads", "bytes per call"),
         };
         Plot {
             title,

@@ -87,7 +87,9 @@ impl<T: Transport> End<T> {
         let mut end = Self::new(reactor, transport)?;
         end.endpoint.dial(address)?;
         let arrival = end.next(&|arrival| matches!(arrival, Arrival::Up(..)))?;
-        let Arrival::Up(lane, region) = arrival else { bail!("{arrival:?} in place of a lane") };
+        let Arrival::Up(lane, region) = arrival else {
+            bail!("expected a new lane, but got {arrival:?}")
+        };
         end.lane = Some(lane);
         end.region = region;
         Ok(end)
@@ -131,7 +133,7 @@ impl<T: Transport> End<T> {
 
     /// Measures the round-trip time of a message, `pings` times. Returns half of each time, in ns.
     pub(super) fn delays(&mut self, bytes: usize, pings: usize) -> anyhow::Result<Vec<u64>> {
-        let lane = self.lane.context("no lane")?;
+        let lane = self.lane.context("there is no lane to the other end")?;
         let message = vec![ECHO; bytes];
         let mut times = Vec::with_capacity(pings);
         for _ in 0..pings {
@@ -146,7 +148,7 @@ impl<T: Transport> End<T> {
 
     /// Sends small messages as fast as there is room for them. Returns when all have arrived.
     pub(super) fn send_small(&mut self, messages: usize) -> anyhow::Result<()> {
-        let lane = self.lane.context("no lane")?;
+        let lane = self.lane.context("there is no lane to the other end")?;
         let mut left = messages;
         while left > 0 {
             // The last message is sent back. When its echo arrives, the other end has received all messages.
@@ -163,7 +165,7 @@ impl<T: Transport> End<T> {
 
     /// Makes large writes, several at once. Returns their total size when all are in place.
     pub(super) fn write_large(&mut self, writes: usize) -> anyhow::Result<usize> {
-        let lane = self.lane.context("no lane")?;
+        let lane = self.lane.context("there is no lane to the other end")?;
         let memory = Arc::new(HeapMemory::new(LARGE_BYTES));
         let target = RemoteSpan { region: self.region, offset: 0 };
         let (mut posted, mut done) = (0, 0);
@@ -187,7 +189,7 @@ impl<T: Transport> End<T> {
 
     /// Closes the lane. The other end stops then.
     pub(super) fn close(&mut self) -> anyhow::Result<()> {
-        let lane = self.lane.context("no lane")?;
+        let lane = self.lane.context("there is no lane to the other end")?;
         self.endpoint.close(lane);
         self.endpoint.flush();
         self.next(&|arrival| *arrival == Arrival::Down).map(drop)

@@ -45,7 +45,7 @@ pub struct Perftest {
 /// # Errors
 /// Perftest could not run. The error is a message for the report.
 pub fn run(device: &str, address: IpAddr) -> Result<Perftest, String> {
-    let not_understood = || "its output is not understood".to_owned();
+    let not_understood = || "cannot parse its output".to_owned();
     let small_writes = Writes { bytes: "64", count: "1000" };
     let output = run_pair("ib_write_lat", small_writes, device, address)?;
     let delay_us = figure(&output, &DELAY).ok_or_else(not_understood)?;

@@ -123,7 +123,7 @@ impl Kind {
 impl Supervisor {
     /// Starts all nodes. They find each other through the metadata store.
     pub fn start(layout: Layout, opened: OpenCluster, options: Options) -> anyhow::Result<Self> {
-        let binary = std::env::current_exe().context("cannot tell where this program lies")?;
+        let binary = std::env::current_exe().context("cannot find the path of this program")?;
         let storage = layout.storage_nodes(&*opened.meta, options.spares)?;
         let mut by_id: BTreeMap<_, _> =
             storage.into_iter().map(|id| (id, Node::new(Kind::Storage, id, ANY))).collect();
