@@ -80,7 +80,7 @@ pub struct Metrics {
     pub state_calls: u64,
     /// Requests that were sent again, or to another node.
     pub state_retries: u64,
-    /// Reads of cells for which two nodes had different values.
+    /// Reads of cells for which the nodes had different values.
     pub write_backs: u64,
     /// Lanes that went down.
     pub lanes_lost: u64,

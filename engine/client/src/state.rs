@@ -3,11 +3,11 @@
 //!
 //! - A write is complete once a quorum has it. A node that already has a newer value counts towards this
 //!   quorum, too.
-//! - A cell is read from one node, and its place in the order of writes (its *rank*) from a second one. If
-//!   the two differ, the newer cell is written back to a quorum before it is returned. Otherwise, a later
-//!   reader could get the older one.
+//! - A cell is read from one node, and its place in the order of writes (its *rank*) from the rest of a
+//!   quorum. If the ranks differ, the newest cell is written back to a quorum before it is returned.
+//!   Otherwise, a later reader could get an older one.
 //! - A stored value never changes, so it is read from any one node that has it. But it counts as absent only
-//!   if two nodes say that they lack it.
+//!   if the nodes of a quorum say that they lack it.
 //! - All answers that make a quorum must come from the members of one epoch.
 //! - A base is read from any one node that has folded the log up to the start of the reader's index.
 
@@ -28,7 +28,7 @@ use crate::core::{Backoff, Core, Ended, bump};
 use crate::requests::{Bytes, ReadCell, ReadValue, Reply};
 use crate::value::{Base, BaseAnswer, Cell, LentMemory, NewValue, Value};
 pub use quorum::INLINE_PUT_BYTES;
-use quorum::{EpochNodes, NodeReply, Put, PutKind};
+use quorum::{EpochNodes, NodeReply, Put, PutKind, quorum_of};
 
 /// How long a node may take to list objects, in ns. This is longer than for other reads, because the node
 /// reads a page of the table.
@@ -136,7 +136,7 @@ impl State {
         Ok(())
     }
 
-    /// A stored value. `None` if two nodes do not have it.
+    /// A stored value. `None` if a quorum of nodes lacks it.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unknown`.
@@ -270,8 +270,8 @@ impl State {
         self.write_until(deadline_ns, self.on_quorum(put_on_node)).await
     }
 
-    /// A function's binary, from any node that has all of it. `None` if two nodes do not have it. The caller
-    /// has to check the hash.
+    /// A function's binary, from any node that has all of it. `None` if a quorum of nodes lacks it. The
+    /// caller has to check the hash.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unknown`.
@@ -310,7 +310,7 @@ impl State {
         loop {
             let nodes = self.nodes_to_ask().await?;
             let epoch = self.0.epoch();
-            let quorum = nodes.len() / 2 + 1;
+            let quorum = quorum_of(nodes.len());
 
             let mut pages = Vec::new();
             for node in nodes {
@@ -328,7 +328,7 @@ impl State {
         }
     }
 
-    /// Reads a cell from two nodes, and returns the newer one. If they differ, the newer cell is first
+    /// Reads a cell from a quorum, and returns the newest one. If the nodes differ, the newest cell is first
     /// written back to a quorum.
     async fn settled_cell(
         &self,
@@ -338,7 +338,8 @@ impl State {
         let mut backoff = Backoff::new();
         loop {
             let applied = self.0.applied();
-            let Some(CellOnTwo { cell, second }) = self.cell_on_two(object, lent).await? else {
+            let Some(CellOnQuorum { cell, second }) = self.cell_on_quorum(object, lent).await?
+            else {
                 continue;
             };
 
@@ -347,7 +348,7 @@ impl State {
             let newer_on = match second {
                 Some(second) if second.rank > rank => Some(second.node),
                 Some(second) if second.rank < rank => None,
-                // Both nodes have the same cell, or there is only one node.
+                // All nodes of the quorum have the same cell.
                 Some(_) | None => return Ok(cell.map(cell_out)),
             };
 
@@ -372,15 +373,21 @@ impl State {
         }
     }
 
-    /// Reads a cell from one node, and its rank from a second one, both at once. Returns `None` if another
-    /// epoch has begun meanwhile.
-    async fn cell_on_two(
+    /// Reads a cell from one node, and its rank from the rest of a quorum, all at once. Returns `None` if
+    /// another epoch has begun meanwhile.
+    async fn cell_on_quorum(
         &self,
         object: ObjectKey<'_>,
         lent: Option<&LentMemory>,
-    ) -> Result<Option<CellOnTwo>, StateError> {
+    ) -> Result<Option<CellOnQuorum>, StateError> {
         let nodes = self.nodes_to_ask().await?;
         let epoch = self.0.epoch();
+        if quorum_of(nodes.len()) > 2 && !broken!(CellFromOne) {
+            // The box keeps the future small for the usual three members.
+            let nodes = EpochNodes { epoch, nodes: &nodes };
+            return Box::pin(self.cell_on_large_quorum(nodes, object, lent)).await;
+        }
+
         let request = get_cell(object, lent);
         let cell =
             self.first_answer(EpochNodes { epoch, nodes: &nodes }, &request, lent, |reply| {
@@ -393,16 +400,92 @@ impl State {
         };
 
         if nodes.len() == 1 || broken!(CellFromOne) {
-            return Ok(Some(CellOnTwo { cell, second: None }));
+            return Ok(Some(CellOnQuorum { cell, second: None }));
         }
         if second.as_ref().is_some_and(|second| second.node != first) {
-            return Ok(Some(CellOnTwo { cell, second }));
+            return Ok(Some(CellOnQuorum { cell, second }));
         }
 
         // Both answers came from one node, so another one has to be asked.
         let others: Vec<_> = nodes.iter().copied().filter(|node| *node != first).collect();
         let second = self.rank_on_one(EpochNodes { epoch, nodes: &others }, object).await?;
-        Ok(second.map(|second| CellOnTwo { cell, second: Some(second) }))
+        Ok(second.map(|second| CellOnQuorum { cell, second: Some(second) }))
+    }
+
+    /// Like [`cell_on_quorum`](Self::cell_on_quorum), for a quorum of more than two nodes. Such a read needs
+    /// lists of requests and answers, whose cost smaller clusters are spared.
+    async fn cell_on_large_quorum(
+        &self,
+        members: EpochNodes<'_>,
+        object: ObjectKey<'_>,
+        lent: Option<&LentMemory>,
+    ) -> Result<Option<CellOnQuorum>, StateError> {
+        let request = get_cell(object, lent);
+        let cell = self.first_answer(members, &request, lent, |reply| {
+            if let Reply::Cell(cell) = reply { Some(cell) } else { None }
+        });
+
+        // The first node is asked last for the rank, because the cell itself is probably read from there.
+        let EpochNodes { epoch, nodes } = members;
+        let mut others = nodes.to_vec();
+        others.rotate_left(1);
+        let needed = quorum_of(nodes.len()) - 1;
+        let ranks = self.ranks_on(EpochNodes { epoch, nodes: &others }, object, needed);
+        let (Some((first, cell)), Some(mut ranks)) = quorum::both(cell, ranks).await? else {
+            return Ok(None);
+        };
+
+        // If one node has sent both the cell and a rank, another one has to be asked.
+        ranks.retain(|other| other.node != first);
+        if ranks.len() < needed {
+            others.retain(|node| *node != first && ranks.iter().all(|other| other.node != *node));
+            let last = self.rank_on_one(EpochNodes { epoch, nodes: &others }, object).await?;
+            let Some(last) = last else { return Ok(None) };
+            ranks.push(last);
+        }
+
+        let rank = cell.as_ref().map(|cell| cell.rank);
+        let differing = ranks.into_iter().filter(|other| other.rank != rank);
+        Ok(Some(CellOnQuorum { cell, second: differing.max_by_key(|other| other.rank) }))
+    }
+
+    /// The ranks of a cell on `needed` of these nodes. As many nodes are asked at once as ranks are missing.
+    /// Returns `None` if another epoch has begun.
+    async fn ranks_on(
+        &self,
+        EpochNodes { epoch, nodes }: EpochNodes<'_>,
+        object: ObjectKey<'_>,
+        needed: usize,
+    ) -> Result<Option<Vec<RankOnNode>>, StateError> {
+        let request = StateRequest::GetRank { object };
+        let mut ranks = Vec::new();
+        let (mut unasked, mut failed) = (nodes.to_vec(), Vec::new());
+        let mut backoff = Backoff::new();
+
+        while ranks.len() < needed {
+            if unasked.is_empty() {
+                self.0.executor.sleep(backoff.next_ns(&self.0)).await;
+                unasked.append(&mut failed);
+            }
+            if self.0.epoch() != epoch {
+                return Ok(None);
+            }
+
+            let at_once = unasked.len().min(needed - ranks.len());
+            let asked: Vec<NodeId> = unasked.drain(..at_once).collect();
+            let reads = asked.iter().map(|node| self.ask_node(*node, &request, None));
+            let replies = quorum::all(reads).await?;
+            for (node, reply) in asked.into_iter().zip(replies) {
+                if let NodeReply::Reply(Reply::Rank(rank)) = reply {
+                    ranks.push(RankOnNode { node, rank });
+                } else {
+                    bump(&self.0.counts.state_retries);
+                    failed.push(node);
+                }
+            }
+        }
+
+        Ok(Some(ranks))
     }
 
     /// The rank of a cell, from one of these nodes. The first node is asked last, because the cell itself is
@@ -605,10 +688,11 @@ enum Piece {
     Failed,
 }
 
-/// A cell as one node has it, compared with a second node.
-struct CellOnTwo {
+/// A cell as one node has it, compared with the rest of a quorum.
+struct CellOnQuorum {
     cell: Option<ReadCell>,
-    /// `None` if there is only one node.
+    /// The node that decides the comparison. Among several other nodes, it is the one with the highest rank
+    /// that differs from the cell's. `None` only if no other node differs.
     second: Option<RankOnNode>,
 }
 
@@ -640,7 +724,7 @@ impl LackingNodes {
 
     /// Whether these nodes are enough to conclude that the value or binary does not exist.
     fn are_enough(&self, members: usize) -> bool {
-        self.nodes.len() >= 2.min(members)
+        self.nodes.len() >= quorum_of(members)
     }
 }
 

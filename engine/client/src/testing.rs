@@ -23,7 +23,7 @@ pub const INCARNATION: Incarnation = Incarnation(1);
 const FIRST: NodeId = NodeId(100);
 /// The standby.
 pub const SECOND: NodeId = NodeId(101);
-/// The storage nodes that are members at first.
+/// The storage nodes that are members at first, unless a test asks for another number of them.
 pub const MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// A storage node that replaces one of these.
 pub const NEW: NodeId = NodeId(4);

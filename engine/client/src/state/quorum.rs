@@ -215,8 +215,9 @@ impl State {
         let forget = async move {
             let object = ObjectKey { table: &table, key: &key };
             let until_ns = state.0.executor.now_ns().saturating_add(FORGET_TIMEOUT_NS);
-            let all =
-                |members: usize| if broken!(TombstoneOnQuorum) { members / 2 + 1 } else { members };
+            let all = |members: usize| {
+                if broken!(TombstoneOnQuorum) { quorum_of(members) } else { members }
+            };
 
             for kind in [PutKind::Cell { rank, at: SeqNum::MAX }, PutKind::Forget { rank }] {
                 let put = Put { object, kind, value: None };
@@ -241,7 +242,7 @@ impl State {
         &self,
         write: impl Fn(NodeId) -> F,
     ) -> Result<(), StateError> {
-        self.on_members(|members| members / 2 + 1, write).await
+        self.on_members(quorum_of, write).await
     }
 
     /// Like [`on_quorum`](Self::on_quorum), but `needed` says how many members must have the write. It gets
@@ -443,6 +444,37 @@ impl State {
             self.0.outboxes_changed(changes_seen).await;
         }
     }
+}
+
+/// The number of nodes in a quorum: more than half of the members.
+pub(super) const fn quorum_of(members: usize) -> usize {
+    members / 2 + 1
+}
+
+/// Runs futures at once. Returns their results in the order of the futures, or the first error.
+pub(super) async fn all<T, E, F: Future<Output = Result<T, E>>>(
+    futures: impl Iterator<Item = F>,
+) -> Result<Vec<T>, E> {
+    let mut running: Vec<(Pin<Box<F>>, Option<T>)> =
+        futures.map(|future| (Box::pin(future), None)).collect();
+    poll_fn(|context| {
+        for (future, value) in &mut running {
+            if value.is_none()
+                && let Poll::Ready(result) = future.as_mut().poll(context)
+            {
+                match result {
+                    Ok(ready) => *value = Some(ready),
+                    Err(error) => return Poll::Ready(Err(error)),
+                }
+            }
+        }
+
+        if running.iter().any(|(_, value)| value.is_none()) {
+            return Poll::Pending;
+        }
+        Poll::Ready(Ok(running.drain(..).filter_map(|(_, value)| value).collect()))
+    })
+    .await
 }
 
 /// Runs two futures at once. Returns both results, or the first error.

@@ -35,8 +35,8 @@ pub struct SharedLog {
     pub forgotten: u64,
     /// The records of each tag. A tag begins anew once all of its records are trimmed.
     tags: BTreeMap<Tag, Vec<SeqNum>>,
-    /// The members, if they are not [`MEMBERS`] any more.
-    pub members: Option<[NodeId; 3]>,
+    /// The members, if they are not [`MEMBERS`].
+    pub members: Option<Vec<NodeId>>,
     /// The most places that the records of the log may have in tags; `None` if there is no limit.
     pub places_max: Option<u64>,
 }
@@ -202,12 +202,17 @@ impl SharedLog {
         }
     }
 
+    /// The storage nodes that are members now.
+    pub(super) fn present_members(&self) -> Vec<NodeId> {
+        self.members.clone().unwrap_or_else(|| MEMBERS.to_vec())
+    }
+
     /// Opens the next epoch.
     pub fn open(&mut self) {
         self.epoch += 1;
         let first = SeqNum(self.records.len() as u64 + 1);
         self.history.push(EpochStart { epoch: Epoch(self.epoch), first });
-        let payload = Open { members: MEMBERS.to_vec() }.to_bytes();
+        let payload = Open { members: self.present_members() }.to_bytes();
         self.put(RecordKind::Open, Origin::default(), &[], &payload);
     }
 

@@ -7,9 +7,9 @@ use halfmoon_tcp::Tcp;
 use halfmoon_transport::{Endpoint, EndpointOptions, LaneId};
 use halfmoon_wire::*;
 
+use super::CLUSTER;
 use super::lane_event::LaneEvent;
 use super::log::LogHandle;
-use super::{CLUSTER, MEMBERS};
 
 /// What an engine has reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -159,7 +159,7 @@ impl Sequencer {
                 .collect(),
             window_start: SeqNum(log.window_start),
             tail: SeqNum(log.records.len() as u64),
-            members: log.members.unwrap_or(MEMBERS).to_vec(),
+            members: log.present_members(),
             lease_ms: 300,
             places_max: log.places_max.unwrap_or(u64::MAX),
         };

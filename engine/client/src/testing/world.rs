@@ -45,6 +45,11 @@ impl Directory for TestDirectory {
     }
 }
 
+/// The number of the storage node with this index. [`MEMBERS`] and [`NEW`] are the first four.
+fn storage_node(index: usize) -> NodeId {
+    NodeId(u32::try_from(index + 1).unwrap())
+}
+
 /// Starts a client.
 fn start_client(
     reactor: &SharedReactor,
@@ -101,14 +106,21 @@ impl World {
         Self::with(|_| {}, Limits::default())
     }
 
+    /// A world with this many members. [`World::replace_third`] works only with three.
+    pub fn with_members(count: usize) -> Self {
+        let members: Vec<_> = (0..count).map(storage_node).collect();
+        Self::with(|log| log.members = Some(members), Limits::default())
+    }
+
     /// A world whose log was prepared before the first epoch began.
     pub fn with(prepare: impl FnOnce(&mut SharedLog), limits: Limits) -> Self {
         let reactor = Reactor::shared(ReactorOptions::default()).unwrap();
         let log = LogHandle::default();
         prepare(&mut log.borrow_mut());
         log.borrow_mut().open();
+        let members = log.borrow().present_members();
         let storage: Vec<_> =
-            MEMBERS.iter().map(|node| Some(Storage::new(&reactor, *node, &log))).collect();
+            members.iter().map(|node| Some(Storage::new(&reactor, *node, &log))).collect();
 
         let directory = SharedDirectory::default();
         let asked = Rc::<Cell<usize>>::default();
@@ -150,7 +162,7 @@ impl World {
             }
         }
 
-        let nodes = MEMBERS.into_iter().chain([NEW]);
+        let nodes = (0..self.storage.len()).map(storage_node);
         let storage = nodes.zip(&self.storage).map(|(node, storage)| {
             let address = storage.as_ref().map(|storage| storage.address.clone());
             (node, address)
@@ -202,7 +214,7 @@ impl World {
     }
 
     pub fn start_storage(&mut self, index: usize) {
-        self.storage[index] = Some(Storage::new(&self.reactor, MEMBERS[index], &self.log));
+        self.storage[index] = Some(Storage::new(&self.reactor, storage_node(index), &self.log));
         self.publish();
     }
 
@@ -211,7 +223,7 @@ impl World {
         self.kill_sequencer();
         self.storage.push(Some(Storage::new(&self.reactor, NEW, &self.log)));
         let [first, second, _] = MEMBERS;
-        self.log.borrow_mut().members = Some([first, second, NEW]);
+        self.log.borrow_mut().members = Some(vec![first, second, NEW]);
         self.start_sequencer();
         let epochs = self.driver.metrics().epochs;
         self.until("the new members", |world| world.driver.metrics().epochs > epochs);

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use halfmoon_client::StateError;
 use halfmoon_client::testing::World;
 use halfmoon_wire::SeqNum;
 
@@ -68,4 +69,24 @@ fn if_a_node_dies_another_one_sends_the_rest_of_a_binary() {
     world.until("the rest", |_| got.borrow().is_some());
     assert_eq!(got.take(), Some(Ok(Some(binary))));
     assert!(!pieces(&mut world).contains(&0), "no other node was asked for the beginning");
+}
+
+#[test]
+fn a_binary_is_absent_only_if_three_of_five_members_say_so() {
+    let mut world = World::with_members(5);
+    world.ready();
+    for node in 2..5 {
+        world.node(node).store.binaries.insert([1; 32], b"binary".to_vec());
+        world.node(node).failing = true;
+    }
+
+    let get = |world: &mut World, hash: [u8; 32], ms: u64| {
+        let (state, deadline) = (world.driver.state(), world.deadline(ms));
+        world.run(async move { state.get_binary(hash, deadline).await })
+    };
+    assert_eq!(get(&mut world, [1; 32], 1_000), Err(StateError::Unavailable));
+
+    world.node(4).failing = false;
+    assert_eq!(get(&mut world, [1; 32], 10_000), Ok(Some(b"binary".to_vec())));
+    assert_eq!(get(&mut world, [2; 32], 10_000), Ok(None));
 }

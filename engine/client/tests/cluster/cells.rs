@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use halfmoon_client::testing::World;
-use halfmoon_client::{Cell, LentMemory, Value};
+use halfmoon_client::{Cell, LentMemory, StateError, Value};
 use halfmoon_transport::{HeapMemory, Memory, memory};
 
 use super::{bytes, key, rank};
@@ -163,5 +163,67 @@ fn a_silent_node_does_not_keep_a_read_waiting() {
         let (state, deadline) = (world.driver.state(), world.deadline(400));
         let cell = world.run(async move { state.get_cell("t", b"k", None, deadline).await });
         assert!(cell.unwrap().is_some());
+    }
+}
+
+/// Gives a node the cell that was written at this cursor.
+fn set_cell(world: &mut World, node: usize, cursor: u64) {
+    world.node(node).store.cells.insert(key(), (rank(cursor), Some(b"v".to_vec())));
+}
+
+/// Reads the cell within `ms` milliseconds. Returns the cursor at which it was written.
+fn read_cursor(world: &mut World, ms: u64) -> Result<Option<u64>, StateError> {
+    let (state, deadline) = (world.driver.state(), world.deadline(ms));
+    let cell = world.run(async move { state.get_cell("t", b"k", None, deadline).await })?;
+    Ok(cell.map(|cell| cell.rank.cursor.0))
+}
+
+#[test]
+fn a_read_does_not_miss_a_cell_that_three_of_five_members_have() {
+    let mut world = World::with_members(5);
+    world.ready();
+    for node in 0..5 {
+        set_cell(&mut world, node, if node < 2 { 4 } else { 9 });
+        world.node(node).failing = node >= 2;
+    }
+    assert_eq!(read_cursor(&mut world, 1_000), Err(StateError::Unavailable));
+
+    world.node(4).failing = false;
+    assert_eq!(read_cursor(&mut world, 10_000), Ok(Some(9)));
+}
+
+#[test]
+fn the_newest_cell_is_on_three_of_four_or_five_members_before_it_is_returned() {
+    for members in [4, 5] {
+        let mut world = World::with_members(members);
+        world.ready();
+        (3..members).for_each(|node| world.node(node).failing = true);
+
+        // Each read begins with a random node, so each case is read several times.
+        for cursors in [[9, 9, 4], [9, 4, 4], [4, 6, 9]].repeat(10) {
+            for (node, cursor) in cursors.into_iter().enumerate() {
+                set_cell(&mut world, node, cursor);
+            }
+
+            assert_eq!(read_cursor(&mut world, 10_000), Ok(Some(9)), "{members}: {cursors:?}");
+            for node in 0..3 {
+                let found = world.node(node).store.cells[&key()].0;
+                assert_eq!(found, rank(9), "{members}: {cursors:?}, node {node}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_cell_that_all_members_agree_on_takes_one_request_to_each_node_of_a_quorum() {
+    for members in 1..=7 {
+        let mut world = World::with_members(members);
+        world.ready();
+        (0..members).for_each(|node| set_cell(&mut world, node, 9));
+
+        assert_eq!(read_cursor(&mut world, 10_000), Ok(Some(9)));
+        let mut requests: Vec<_> = (0..members).map(|node| world.node(node).requests).collect();
+        requests.retain(|count| *count > 0);
+        assert_eq!(requests, vec![1; members / 2 + 1], "{members} members");
     }
 }

@@ -36,6 +36,26 @@ fn a_stored_value_is_absent_only_if_two_nodes_say_so() {
 }
 
 #[test]
+fn a_stored_value_is_absent_only_if_three_of_five_members_say_so() {
+    let mut world = World::with_members(5);
+    world.ready();
+    for node in 2..5 {
+        world.node(node).store.values.insert((key(), ValueId(7)), b"v".to_vec());
+        world.node(node).failing = true;
+    }
+
+    let get = |world: &mut World, id: ValueId, ms: u64| {
+        let (state, deadline) = (world.driver.state(), world.deadline(ms));
+        world.run(async move { state.get_value("t", b"k", id, None, deadline).await })
+    };
+    assert_eq!(get(&mut world, ValueId(7), 1_000), Err(StateError::Unavailable));
+
+    world.node(4).failing = false;
+    assert_eq!(get(&mut world, ValueId(7), 10_000), Ok(Some(Value::Bytes(b"v".to_vec()))));
+    assert_eq!(get(&mut world, ValueId(8), 10_000), Ok(None));
+}
+
+#[test]
 fn a_write_needs_two_nodes_and_waits_for_them() {
     let mut world = World::new();
     world.ready();
