@@ -2,6 +2,7 @@
 //! find it. A panic also counts as finding the bug. Each bug is run in a process of its own, so that a panic
 //! does not end the others.
 
+use std::io;
 use std::process::{Command, ExitCode, Stdio};
 
 use halfmoon_protocol::broken::Broken as ProtocolRule;
@@ -10,6 +11,10 @@ use halfmoon_wire::broken::Broken as Rule;
 
 /// The number of seeds within which a planted bug has to be found.
 const SEEDS_MAX: u64 = 2000;
+
+/// The exit code of a run that could not begin, for example because its rule is unknown. `clap` uses the same
+/// code for wrong arguments.
+const CANNOT_RUN: u8 = 2;
 
 /// The bugs in the protocols that the simulator has to find. The exhaustive tests of the protocols find all
 /// of their bugs, not just these.
@@ -74,7 +79,7 @@ pub(crate) fn plant_all() -> ExitCode {
             }
             Err(error) => {
                 eprintln!("cannot run the simulator: {error}");
-                return ExitCode::from(2);
+                return ExitCode::from(CANNOT_RUN);
             }
         }
     }
@@ -84,18 +89,25 @@ pub(crate) fn plant_all() -> ExitCode {
 }
 
 /// Runs this program with one planted bug. Returns what has found the bug, or `None` if nothing has.
-fn run_with_bug(name: &str) -> std::io::Result<Option<String>> {
+fn run_with_bug(name: &str) -> io::Result<Option<String>> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--mutant", name]).stderr(Stdio::null());
     let output = command.output()?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let last_line = text.lines().last().unwrap_or_default().to_owned();
-    // `plant_one` succeeds if nothing has found the bug. A panic has another exit code.
-    Ok(match output.status.code() {
-        Some(0) => None,
-        Some(1) => Some(last_line),
-        _ => Some(format!("{last_line}, which ends in a panic")),
-    })
+    finding_of(name, output.status.code(), text.lines().last().unwrap_or_default())
+}
+
+/// What has found a bug, according to the exit code and the last line of the process that has planted it.
+fn finding_of(name: &str, code: Option<i32>, last_line: &str) -> io::Result<Option<String>> {
+    // `plant_one` succeeds if nothing has found the bug. A panic has an exit code of its own.
+    match code {
+        Some(0) => Ok(None),
+        Some(1) => Ok(Some(last_line.to_owned())),
+        Some(code) if code == i32::from(CANNOT_RUN) => {
+            Err(io::Error::other(format!("it has refused to plant {name}")))
+        }
+        _ => Ok(Some(format!("{last_line}, which ends in a panic"))),
+    }
 }
 
 /// Plants one bug, and runs seeds until one finds it. Succeeds if none does.
@@ -104,7 +116,7 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
     let protocol = PROTOCOL_RULES.iter().find(|rule| format!("{rule:?}") == name).copied();
     if rule.is_none() && protocol.is_none() {
         eprintln!("there is no rule {name}");
-        return ExitCode::from(2);
+        return ExitCode::from(CANNOT_RUN);
     }
 
     halfmoon_wire::broken::set(rule);
@@ -118,4 +130,16 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
     }
 
     ExitCode::SUCCESS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::finding_of;
+
+    #[test]
+    fn a_bug_that_could_not_be_planted_does_not_count_as_found() {
+        assert!(finding_of("Unknown", Some(2), "").is_err());
+        let after_panic = finding_of("PutOnOne", Some(101), "seed 3").unwrap();
+        assert_eq!(after_panic.as_deref(), Some("seed 3, which ends in a panic"));
+    }
 }
