@@ -54,7 +54,7 @@ impl Report {
         .ok();
         writeln!(
             text,
-            "records {}, epochs {}, evictions {}, storage nodes replaced {}, function instances {}",
+            "records {}, epochs {}, evictions {}, storage nodes replaced {}, roots with a reply {}",
             total.records, total.epochs, total.log.evictions, total.replaced, total.instances
         )
         .ok();
