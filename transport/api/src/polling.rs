@@ -7,8 +7,8 @@
 //!   it may poll. Long waits use the credit up. So an idle thread sleeps, and no thread polls in vain for
 //!   longer than its short waits took.
 //! - **It yields its processor after each check.** So nodes can share a processor, and all of them poll.
-//! - **It stops for a while if a yield takes long.** Then another thread has real work for the processor. A
-//!   thread that sleeps gets the processor back sooner, and finds more work at once when it wakes.
+//! - **It stops for a while if yields often take long.** Then other threads have real work for the processor.
+//!   A thread that sleeps gets the processor back sooner, and finds more work at once when it wakes.
 
 use std::time::{Duration, Instant};
 
@@ -23,20 +23,23 @@ const CREDIT_MAX: Duration = Duration::from_millis(4);
 /// A yield that takes longer than this shows that the processor is needed for other work.
 const YIELD_MAX: Duration = Duration::from_micros(500);
 
-/// After such a yield, a thread pauses its polling. The pause is this many times as long as the yield. So the
-/// thread loses only a small part of its time to such yields.
-const PAUSE_FACTOR: u32 = 20;
+/// Such a yield adds this many times its length to the thread's *debt*, which shrinks again as time passes.
+/// So in the long run, the thread loses at most one part in this many of its time to such yields.
+const DEBT_FACTOR: u32 = 20;
 
-/// The longest of these pauses. The limit is needed because a yield also takes long if the whole process is
-/// stopped.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A thread with more debt than this does not poll. Less is allowed, so that a short burst of background
+/// work, such as a fold, does not stop the polling.
+const DEBT_ALLOWED: Duration = Duration::from_millis(200);
+
+/// The most debt. The limit is needed because a yield also takes long if the whole process is stopped.
+const DEBT_MAX: Duration = Duration::from_secs(1);
 
 /// Decides when one thread polls.
 #[derive(Debug, Default)]
 pub struct Poller {
     credit: Duration,
-    /// The time until which the thread does not poll, because its processor is needed for other work.
-    paused_until: Option<Instant>,
+    /// The time at which the debt from long yields will have shrunk to nothing.
+    debt_ends: Option<Instant>,
 }
 
 impl Poller {
@@ -75,13 +78,18 @@ impl Poller {
     }
 
     fn may_poll(&self, now: Instant) -> bool {
-        self.credit >= POLL_MAX && self.paused_until.is_none_or(|until| now >= until)
+        self.credit >= POLL_MAX && self.debt(now) <= DEBT_ALLOWED
+    }
+
+    fn debt(&self, now: Instant) -> Duration {
+        self.debt_ends.map_or(Duration::ZERO, |end| end.saturating_duration_since(now))
     }
 
     fn note_yield(&mut self, before: Instant, after: Instant) {
         let took = after.saturating_duration_since(before);
         if took > YIELD_MAX {
-            self.paused_until = Some(after + (took * PAUSE_FACTOR).min(PAUSE_MAX));
+            let debt = self.debt(after) + took * DEBT_FACTOR;
+            self.debt_ends = Some(after + debt.min(DEBT_MAX));
         }
     }
 }
@@ -145,17 +153,42 @@ mod tests {
     }
 
     #[test]
-    fn a_long_yield_makes_a_thread_pause_in_proportion() {
-        let day = Duration::from_secs(24 * 3600);
-        for (took, pause) in [(LONG, LONG * PAUSE_FACTOR), (day, PAUSE_MAX)] {
+    fn a_very_long_yield_makes_a_thread_pause_in_proportion() {
+        let (took, day) = (3 * LONG, Duration::from_secs(24 * 3600));
+        for (took, debt) in [(took, took * DEBT_FACTOR), (day, DEBT_MAX)] {
             let (mut poller, before) = (under_load(), Instant::now());
-            poller.note_yield(before, before + YIELD_MAX);
-            assert!(poller.may_poll(before + YIELD_MAX));
-
             let after = before + took;
             poller.note_yield(before, after);
+
+            let pause = debt - DEBT_ALLOWED;
             assert!(!poller.may_poll(after + pause - SHORT));
             assert!(poller.may_poll(after + pause));
+        }
+    }
+
+    /// Lets a yield of this length begin every 40 ms, for four seconds. Returns whether the thread pauses.
+    fn pauses_if_yields_take(took: Duration) -> bool {
+        let (mut poller, start) = (under_load(), Instant::now());
+        (0..100).any(|count| {
+            let before = start + count * Duration::from_millis(40);
+            poller.note_yield(before, before + took);
+            !poller.may_poll(before + took)
+        })
+    }
+
+    #[test]
+    fn a_thread_pauses_only_if_long_yields_take_more_than_a_twentieth_of_its_time() {
+        assert!(!pauses_if_yields_take(Duration::from_millis(2)));
+        assert!(pauses_if_yields_take(Duration::from_millis(3)));
+    }
+
+    #[test]
+    fn short_yields_never_make_a_thread_pause() {
+        let (mut poller, mut now) = (under_load(), Instant::now());
+        for _ in 0..1000 {
+            poller.note_yield(now, now + YIELD_MAX);
+            now += YIELD_MAX;
+            assert!(poller.may_poll(now));
         }
     }
 }
