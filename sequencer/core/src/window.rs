@@ -15,6 +15,10 @@ pub const CHUNK_BYTES: usize = 1024 * 1024;
 /// The fewest chunks that a window has, whatever is configured.
 const CHUNKS_MIN: usize = 4;
 
+/// The most dropped chunks that are kept for later use. A busy log is trimmed by many chunks at once. Fresh
+/// memory in their place would cost a page fault for every few records.
+const SPARE_CHUNKS_MAX: usize = 32;
+
 const _: () = assert!(CHUNK_BYTES >= RECORD_MAX_BYTES);
 
 /// The newest records, back to back, in chunks. Once the window has reached its size, each new chunk replaces
@@ -23,8 +27,8 @@ const _: () = assert!(CHUNK_BYTES >= RECORD_MAX_BYTES);
 #[derive(Debug)]
 pub struct Window {
     chunks: VecDeque<Chunk>,
-    /// The chunk that was dropped last. Its memory is used again for the next one.
-    spare: Option<Chunk>,
+    /// Dropped chunks, whose memory is used again.
+    spare: Vec<Chunk>,
     chunks_max: usize,
     next: SeqNum,
     /// Records before this position may be dropped.
@@ -56,7 +60,7 @@ impl Window {
     #[must_use]
     pub fn new(bytes_max: usize, next: SeqNum) -> Self {
         let chunks_max = (bytes_max / CHUNK_BYTES).max(CHUNKS_MIN);
-        Self { chunks: VecDeque::new(), spare: None, chunks_max, next, needed_from: next }
+        Self { chunks: VecDeque::new(), spare: Vec::new(), chunks_max, next, needed_from: next }
     }
 
     /// The position of the oldest record, or of the next one if the window is empty.
@@ -95,7 +99,7 @@ impl Window {
     pub fn drop_up_to(&mut self, seq: SeqNum) {
         let first_kept = seq.next().min(self.needed_from);
         while self.chunks.get(1).is_some_and(|second| second.first <= first_kept) {
-            self.spare = self.chunks.pop_front();
+            self.drop_oldest();
         }
     }
 
@@ -118,9 +122,7 @@ impl Window {
 
     /// Removes the records after `seq`. Other records will take their positions.
     pub fn truncate_after(&mut self, seq: SeqNum) {
-        while self.chunks.back().is_some_and(|chunk| chunk.first > seq) {
-            self.spare = self.chunks.pop_back();
-        }
+        self.chunks.truncate(self.chunks.partition_point(|chunk| chunk.first <= seq));
 
         if let Some(chunk) = self.chunks.back_mut() {
             let last_kept = usize::try_from(seq.0 - chunk.first.0).unwrap_or(usize::MAX);
@@ -156,14 +158,21 @@ impl Window {
         second.is_some_and(|second| second.first <= self.needed_from)
     }
 
+    fn drop_oldest(&mut self) {
+        let oldest = self.chunks.pop_front();
+        if self.spare.len() < SPARE_CHUNKS_MAX {
+            self.spare.extend(oldest);
+        }
+    }
+
     /// Returns the chunk for the next `len` bytes. If all records are needed, the window grows beyond its
     /// limit. Callers that may refuse a record ask `has_room` first.
     fn chunk_for(&mut self, len: usize) -> &mut Chunk {
         if self.chunks.back().is_none_or(|chunk| chunk.bytes.len() + len > CHUNK_BYTES) {
             while self.chunks.len() >= self.chunks_max && self.oldest_is_droppable() {
-                self.spare = self.chunks.pop_front();
+                self.drop_oldest();
             }
-            let mut chunk = self.spare.take().unwrap_or_else(Chunk::new);
+            let mut chunk = self.spare.pop().unwrap_or_else(Chunk::new);
             chunk.first = self.next;
             chunk.bytes.clear();
             chunk.ends.clear();
@@ -253,6 +262,25 @@ mod tests {
             }
             assert_eq!(next, SeqNum(20_001));
         }
+    }
+
+    #[test]
+    fn only_so_many_dropped_chunks_are_kept_and_they_are_used_again() {
+        let payload = vec![7; 200 * 1024];
+        let mut window = Window::new(WINDOW_BYTES_DEFAULT, SeqNum(1));
+        let fill = |window: &mut Window, chunks: usize| {
+            while window.chunks.len() < chunks {
+                window.push(&record(window.next(), &payload));
+            }
+        };
+
+        fill(&mut window, 2 * SPARE_CHUNKS_MAX);
+        window.release(window.next());
+        window.drop_up_to(window.next().prev());
+        assert_eq!((window.chunks.len(), window.spare.len()), (1, SPARE_CHUNKS_MAX));
+
+        fill(&mut window, 1 + SPARE_CHUNKS_MAX);
+        assert!(window.spare.is_empty());
     }
 
     #[test]
