@@ -116,7 +116,11 @@ impl NewValue {
             Self::Shared(bytes) => Ok((**bytes).as_ref().to_vec()),
             Self::Memory { memory, offset, len, crc, .. } => {
                 let copy = copy_of(&**memory, *offset, *len)?;
-                if ::crc32c::crc32c(&copy) == *crc { Ok(copy) } else { Err(StateError::Changed) }
+                if halfmoon_wire::crc32c(&copy) == *crc {
+                    Ok(copy)
+                } else {
+                    Err(StateError::Changed)
+                }
             }
         }
     }
@@ -124,8 +128,8 @@ impl NewValue {
     /// The CRC32C that nodes compare with the bytes that they get.
     pub(crate) fn crc(&self) -> u32 {
         match self {
-            Self::Bytes(bytes) => ::crc32c::crc32c(bytes),
-            Self::Shared(bytes) => ::crc32c::crc32c((**bytes).as_ref()),
+            Self::Bytes(bytes) => halfmoon_wire::crc32c(bytes),
+            Self::Shared(bytes) => halfmoon_wire::crc32c((**bytes).as_ref()),
             Self::Memory { crc, .. } => *crc,
         }
     }

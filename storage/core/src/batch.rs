@@ -6,7 +6,7 @@
 //! bytes.
 
 use bytemuck::{Pod, Zeroable};
-use halfmoon_wire::{Epoch, SeqNum, broken};
+use halfmoon_wire::{Crc32c, Epoch, SeqNum, broken};
 
 use crate::limits::BLOCK_BYTES;
 
@@ -241,9 +241,7 @@ impl BatchKind {
 fn checksum(header: &[u8], body: &[u8]) -> u32 {
     const CRC_START: usize = std::mem::offset_of!(Header, crc);
     const CRC_END: usize = CRC_START + size_of::<u32>();
-    let crc = crc32c::crc32c(&header[..CRC_START]);
-    let crc = crc32c::crc32c_append(crc, &header[CRC_END..]);
-    crc32c::crc32c_append(crc, body)
+    Crc32c::default().add(&header[..CRC_START]).add(&header[CRC_END..]).add(body).value()
 }
 
 #[cfg(test)]

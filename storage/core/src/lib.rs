@@ -40,3 +40,4 @@ pub use log::{Contents, Durable, Log, LogConfig, Ticket, Write};
 pub use recover::{CorruptError, Recovered, Scan};
 pub use replica::{Replica, WatermarkRule};
 pub use summary::{Checked, FollowError, LogSummary};
+pub use tail::SharedRecords;

@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::BytesMut;
 use halfmoon_wire::{Epoch, EpochStart, SafePoint, SeqNum, broken};
 
 use crate::batch::{
@@ -23,7 +24,7 @@ use crate::limits::{
 use crate::recover::Recovered;
 use crate::safe_points::SafePoints;
 use crate::summary::{Checked, LogSummary};
-use crate::tail::Tail;
+use crate::tail::{SharedRecords, Tail};
 
 /// The contents of a log's batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -136,7 +137,7 @@ struct Change {
     /// What the records add to the log.
     checked: Checked,
     /// The records.
-    body: Vec<u8>,
+    body: BytesMut,
 }
 
 /// A write that the shell was told to do.
@@ -263,6 +264,7 @@ impl Log {
         self.safe_points.extend(&checked.safe_points);
         self.queued_bytes += bytes.len();
         let body_max = self.body_max();
+        let body = self.tail.copy_in(bytes);
 
         if let Some(last) = self.queue.back_mut()
             && last.info.kind == BatchKind::Records
@@ -272,13 +274,11 @@ impl Log {
             last.info.last = checked.last;
             last.checked.last = checked.last;
             last.checked.starts.extend(checked.starts);
-            last.body.extend_from_slice(bytes);
+            last.body.unsplit(body);
             return self.last_ticket;
         }
 
         let info = BatchInfo { kind: BatchKind::Records, epoch, first, last: checked.last };
-        let mut body = self.tail.buffer();
-        body.extend_from_slice(bytes);
         self.enqueue(Change { info, checked, body })
     }
 
@@ -406,17 +406,12 @@ impl Log {
         self.safe_points.find(upto)
     }
 
-    /// Copies the records from `from` to `upto` from memory to `out`. At least one is copied, and further
-    /// ones as long as `out` has at most `max_bytes`. Returns the last position that was copied, or `None` if
-    /// the record at `from` has to be read from disk.
-    pub fn read_tail(
-        &self,
-        from: SeqNum,
-        upto: SeqNum,
-        max_bytes: usize,
-        out: &mut Vec<u8>,
-    ) -> Option<SeqNum> {
-        self.tail.read(from, upto, max_bytes, out)
+    /// Returns the records from `from` to `upto` from memory, without copying them: at least one, and further
+    /// ones as long as all of them have at most `max_bytes`. `None` if the record at `from` has to be read
+    /// from disk.
+    #[must_use]
+    pub fn read_tail(&self, from: SeqNum, upto: SeqNum, max_bytes: usize) -> Option<SharedRecords> {
+        self.tail.read(from, upto, max_bytes)
     }
 
     /// Finds the place of a record on disk, if it is laid out. The run may go on with later records, up to a
@@ -469,7 +464,7 @@ impl Log {
         if let Some(last) = info.last_kept() {
             self.safe_points.cut(last);
         }
-        self.enqueue(Change { info, checked: Checked::default(), body: Vec::new() })
+        self.enqueue(Change { info, checked: Checked::default(), body: BytesMut::new() })
     }
 
     fn enqueue(&mut self, change: Change) -> Ticket {
@@ -531,7 +526,7 @@ impl Log {
             self.index.add(Run { first, last, segment, offset, bytes: len as u64 });
         }
 
-        self.tail.add(info.first, info.last, body);
+        self.tail.add(info.first, info.last, body.freeze());
         len
     }
 

@@ -366,9 +366,12 @@ impl Replica {
         let oldest = self.log.first().map_or(log_begin, |oldest| oldest.min(log_begin));
         let first = if from < oldest || from == SeqNum::ZERO { log_begin } else { from };
 
-        let is_ready = first > end
-            || self.log.read_tail(first, end, max_bytes, out).is_some()
-            || self.log.find(first, 0).is_none();
+        let in_memory = self.log.read_tail(first, end, max_bytes.saturating_sub(out.len()));
+        for part in in_memory.iter().flat_map(|records| &records.parts) {
+            out.extend_from_slice(part);
+        }
+
+        let is_ready = first > end || in_memory.is_some() || self.log.find(first, 0).is_none();
         let plan = if is_ready { ReadPlan::Ready } else { ReadPlan::Disk };
         ReadAnswer { first, end, plan }
     }

@@ -442,7 +442,6 @@ fn reads_from_memory_do_not_skip_records_that_a_cut_has_removed_from_memory() {
     fixture.cut(2);
     fixture.append(1, 50);
     fixture.complete_everything();
-    let mut out = Vec::new();
-    assert_eq!(fixture.log.read_tail(SeqNum(1), SeqNum(3), 1 << 20, &mut out), None);
-    assert_eq!(fixture.log.read_tail(SeqNum(3), SeqNum(3), 1 << 20, &mut out), Some(SeqNum(3)));
+    assert_eq!(fixture.log.read_tail(SeqNum(1), SeqNum(3), 1 << 20), None);
+    assert_eq!(fixture.log.read_tail(SeqNum(3), SeqNum(3), 1 << 20).unwrap().last, SeqNum(3));
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use halfmoon_wire::payload::{Body, End, Entry, Init, KeptRoot, Stored};
 use halfmoon_wire::registry::{Deployment, PART_BYTES, Part};
 use halfmoon_wire::{
@@ -17,8 +18,9 @@ use crate::{Outcome, StoreContents, TaskResult, Writes};
 /// A task that folds records.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fold {
-    /// Whole records, back to back. They follow the records that are folded already.
-    pub records: Vec<u8>,
+    /// Whole records, back to back in each part. They follow the records that are folded already. Their
+    /// checksums were verified when they came from the network or from disk.
+    pub records: Vec<Bytes>,
     /// The position of the last record.
     pub upto: SeqNum,
     /// How long results are kept, in ns.
@@ -71,7 +73,7 @@ struct Changes {
 impl Fold {
     pub(crate) fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
         let (mut contents, mut latest_ns) = (Contents::default(), 0);
-        for record in Records::new(&self.records).flatten() {
+        for record in self.records.iter().flat_map(|part| Records::again(part)).flatten() {
             contents.add(&record, self.keep_results_ns);
             latest_ns = latest_ns.max(record.time_ns());
         }

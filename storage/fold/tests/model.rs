@@ -63,7 +63,7 @@ impl Store {
 
     /// Folds records, of which the last one is at `upto`.
     fn fold(&mut self, records: &[Vec<u8>], upto: u64) {
-        let (records, upto) = (records.concat(), SeqNum(upto));
+        let (records, upto) = (records.iter().cloned().map(Into::into).collect(), SeqNum(upto));
         self.run(Task::Fold(Fold { records, upto, keep_results_ns: KEEP_RESULTS_NS }));
     }
 

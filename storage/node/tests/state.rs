@@ -262,7 +262,7 @@ fn a_large_value_is_written_through_the_staging_region_and_read_into_the_landing
         object: object(b"big"),
         id: ValueId(5),
         at: SeqNum::ZERO,
-        value: ValueSource::Staged { offset: 640, len, crc: crc32c::crc32c(&value) },
+        value: ValueSource::Staged { offset: 640, len, crc: crc32c(&value) },
     };
     peer.request(&mut node, put, assert_done);
 
@@ -305,7 +305,7 @@ fn a_staged_value_that_is_not_the_one_announced_is_refused_and_its_lane_stays() 
     let value = vec![7; 100_000];
     let to = RemoteSpan { region: halfmoon_transport::RegionId(region), offset: 64 };
     peer.endpoint.write(peer.lane, to, Source::bytes(&value), None).unwrap();
-    let (len, crc) = (100_000, crc32c::crc32c(&value));
+    let (len, crc) = (100_000, crc32c(&value));
     let put = |crc| StateRequest::PutCell {
         object: object(b"k"),
         rank: rank(1),

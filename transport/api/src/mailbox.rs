@@ -34,6 +34,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use halfmoon_wire::Crc32c;
 use thiserror::Error;
 
 use crate::memory::{self, WORD};
@@ -91,14 +92,20 @@ struct Header {
 }
 
 impl Header {
-    /// CRC of the fields, to be continued over the payload.
-    fn crc(self) -> u32 {
+    /// The CRC of these fields, and of the parts of the payload.
+    fn crc(self, payload: &[&[u8]]) -> u32 {
         let mut bytes = [0; 20];
         bytes[..8].copy_from_slice(&self.position.to_le_bytes());
         bytes[8..12].copy_from_slice(&self.len.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.kind.to_le_bytes());
         bytes[16..].copy_from_slice(&self.ring_id.to_le_bytes());
-        crc32c::crc32c(&bytes)
+
+        let mut crc = Crc32c::default();
+        crc.add(&bytes);
+        for part in payload {
+            crc.add(part);
+        }
+        crc.value()
     }
 
     fn encode(self, crc: u32) -> [u8; HEADER_BYTES] {
@@ -230,12 +237,11 @@ impl RingWriter {
         let payload_len = u32::try_from(len).map_err(|_| too_long)?;
         let header =
             Header { position: start, len: payload_len, kind: MESSAGE, ring_id: self.ring_id };
-        let crc = parts.iter().fold(header.crc(), |crc, part| crc32c::crc32c_append(crc, part));
 
         Ok(Placement {
             pad: self.pad_before(start),
             offset: start % self.size,
-            header: header.encode(crc),
+            header: header.encode(header.crc(parts)),
             fill: len.next_multiple_of(WORD) - len,
             next: start + entry_bytes(len) as u64,
         })
@@ -272,7 +278,7 @@ impl RingWriter {
         // This is less than MAX_RING_BYTES, so it fits into a u32.
         let len = u32::try_from(payload_bytes).unwrap_or(u32::MAX);
         let header = Header { position: self.position, len, kind: PAD, ring_id: self.ring_id };
-        Some((self.position % self.size, header.encode(header.crc())))
+        Some((self.position % self.size, header.encode(header.crc(&[]))))
     }
 }
 
@@ -388,12 +394,12 @@ impl RingReader {
         }
 
         match kind {
-            PAD if header.crc() == crc && next == end_of_lap => Entry::Pad { next },
+            PAD if header.crc(&[]) == crc && next == end_of_lap => Entry::Pad { next },
             MESSAGE if len as usize <= self.max_message => {
                 self.copy.resize(len as usize, 0);
                 let payload = offset + HEADER_BYTES as u64;
                 let is_whole = memory::copy_out(words, payload, &mut self.copy).is_ok()
-                    && crc32c::crc32c_append(header.crc(), &self.copy) == crc;
+                    && header.crc(&[&self.copy]) == crc;
                 if is_whole { Entry::Message { next } } else { Entry::Corrupt }
             }
             _ => Entry::Corrupt,

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use halfmoon_wire::Crc32c;
 use thiserror::Error;
 
 /// A range of memory made of whole words.
@@ -149,14 +150,14 @@ pub fn append_out(
 pub fn crc32c(words: &[AtomicU64], offset: u64, len: usize) -> Result<u32, OutOfBounds> {
     check(words, offset, len)?;
     let mut piece = [0; CRC_PIECE_BYTES];
-    let (mut crc, mut done) = (0, 0);
+    let (mut crc, mut done) = (Crc32c::default(), 0);
     while done < len {
         let piece = &mut piece[..CRC_PIECE_BYTES.min(len - done)];
         copy_out(words, offset + done as u64, piece)?;
-        crc = ::crc32c::crc32c_append(crc, piece);
+        crc.add(piece);
         done += piece.len();
     }
-    Ok(crc)
+    Ok(crc.value())
 }
 
 /// Replaces some bytes of one word, beginning with the byte at index `first`.
@@ -201,7 +202,7 @@ mod tests {
                 prop_assert_eq!(crc.is_ok(), copied.is_ok());
                 if copied.is_ok() {
                     prop_assert_eq!(&copy[..], &model[start..start + len]);
-                    prop_assert_eq!(crc, Ok(::crc32c::crc32c(&copy)));
+                    prop_assert_eq!(crc, Ok(halfmoon_wire::crc32c(&copy)));
                 }
             }
         }
@@ -212,7 +213,7 @@ mod tests {
         let memory = HeapMemory::new(3 * CRC_PIECE_BYTES);
         let bytes: Vec<u8> = (0..=250).cycle().take(2 * CRC_PIECE_BYTES + 77).collect();
         copy_in(memory.words(), 5, &bytes).unwrap();
-        assert_eq!(crc32c(memory.words(), 5, bytes.len()), Ok(::crc32c::crc32c(&bytes)));
+        assert_eq!(crc32c(memory.words(), 5, bytes.len()), Ok(halfmoon_wire::crc32c(&bytes)));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 mod append;
 pub mod broken;
+mod checksum;
 mod codec;
 mod hello;
 mod ids;
@@ -22,6 +23,7 @@ pub mod transition;
 pub mod version;
 
 pub use append::{Append, AppendParts, AppendView, Condition, Refusal};
+pub use checksum::{Crc32c, crc32c};
 pub use codec::{DecodeError, Reader, Writer};
 pub use hello::{HELLO_VERSION, Hello, Role};
 pub use ids::{

@@ -13,8 +13,8 @@ use bytemuck::{Pod, Zeroable};
 
 use crate::limits::{HEIRS_MAX, RECORD_MAX_BYTES, TAGS_MAX};
 use crate::{
-    DecodeError, Epoch, Incarnation, InstanceId, LocalId, NodeId, Origin, Reader, SeqNum, Tag,
-    Writer,
+    Crc32c, DecodeError, Epoch, Incarnation, InstanceId, LocalId, NodeId, Origin, Reader, SeqNum,
+    Tag, Writer,
 };
 
 /// Bytes of a record before its tags.
@@ -98,6 +98,7 @@ pub struct RecordRef<'a> {
 #[derive(Clone, Debug)]
 pub struct Records<'a> {
     rest: &'a [u8],
+    verifies_checksums: bool,
 }
 
 /// The payload of an epoch's opening record.
@@ -140,7 +141,7 @@ pub const fn encoded_len(tags: usize, payload: usize) -> usize {
 /// The checksum of a record's bytes. It leaves out the field that holds the checksum.
 fn checksum(bytes: &[u8]) -> u32 {
     let (head, tail) = (bytes.get(..4).unwrap_or(&[]), bytes.get(8..).unwrap_or(&[]));
-    crc32c::crc32c_append(crc32c::crc32c(head), tail)
+    Crc32c::default().add(head).add(tail).value()
 }
 
 impl TagPlace {
@@ -304,7 +305,13 @@ impl<'a> Records<'a> {
     /// Iterates over the records in `bytes`.
     #[must_use]
     pub const fn new(bytes: &'a [u8]) -> Self {
-        Self { rest: bytes }
+        Self { rest: bytes, verifies_checksums: true }
+    }
+
+    /// Iterates over records that were parsed before, as [`RecordRef::parse_again`] does.
+    #[must_use]
+    pub const fn again(bytes: &'a [u8]) -> Self {
+        Self { rest: bytes, verifies_checksums: false }
     }
 }
 
@@ -315,7 +322,12 @@ impl<'a> Iterator for Records<'a> {
         if self.rest.is_empty() {
             return None;
         }
-        let record = RecordRef::parse(self.rest);
+
+        let record = if self.verifies_checksums {
+            RecordRef::parse(self.rest)
+        } else {
+            RecordRef::parse_again(self.rest)
+        };
         self.rest = match &record {
             Ok(record) => &self.rest[record.bytes.len()..],
             Err(_) => &[],

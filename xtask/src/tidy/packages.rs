@@ -162,9 +162,9 @@ const NODE_PACKAGES: [&str; 7] = [
     "halfmoon-tls",
 ];
 
-/// Crates that a pure package may depend on: codecs, hashes, error types.
+/// Crates that a pure package may depend on: buffers, codecs, hashes, error types.
 const PURE_MAY_USE: &[&str] =
-    &["blake3", "bytemuck", "crc32c", "rustc-hash", "thiserror", "xxhash-rust"];
+    &["blake3", "bytemuck", "bytes", "crc-fast", "rustc-hash", "thiserror", "xxhash-rust"];
 
 pub(super) fn check(metadata: &Value, files: &[TextFile]) -> anyhow::Result<Vec<Violation>> {
     let mut violations = Vec::new();

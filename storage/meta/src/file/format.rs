@@ -58,7 +58,7 @@ pub(super) fn encode(state: &State) -> serde_json::Result<Vec<u8>> {
         entries: state.entries.iter().map(|(key, entry)| (key.clone(), to_stored(entry))).collect(),
     };
     let body = serde_json::to_string_pretty(&stored)?;
-    let crc = crc32c::crc32c(body.as_bytes());
+    let crc = halfmoon_wire::crc32c(body.as_bytes());
     Ok(format!("{MAGIC} {VERSION} {crc:08x}\n{body}").into_bytes())
 }
 
@@ -73,7 +73,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<State, String> {
         return Err(format!("it has format {version}; this program reads {VERSION}"));
     }
 
-    let found = format!("{:08x}", crc32c::crc32c(body.as_bytes()));
+    let found = format!("{:08x}", halfmoon_wire::crc32c(body.as_bytes()));
     if found != crc {
         return Err(format!("its checksum is {found}, the first line says {crc}"));
     }

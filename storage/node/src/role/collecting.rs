@@ -41,6 +41,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use halfmoon_fold::key::Kind;
 use halfmoon_fold::{Delete, Fold, Key, RangeEnds, Sweep, Task, TaskResult};
 use halfmoon_log::LogState;
@@ -96,7 +97,9 @@ struct Cycle {
     /// The position up to which this cycle folds.
     goal: SeqNum,
     /// The records that are folded next.
-    records: Vec<u8>,
+    records: Vec<Bytes>,
+    /// The total size of these records.
+    record_bytes: usize,
     /// The last position of these records.
     read_upto: SeqNum,
     /// Whether further records are being read from disk.
@@ -140,6 +143,16 @@ struct TombstoneRound {
     /// Set once all members have folded that record. This is the last entry that the state log had accepted
     /// by then.
     last_entry: Option<u64>,
+}
+
+impl Cycle {
+    /// Adds records to those that are folded next.
+    fn add_part(&mut self, part: Bytes) {
+        if !part.is_empty() {
+            self.record_bytes += part.len();
+            self.records.push(part);
+        }
+    }
 }
 
 impl Collecting {
@@ -225,12 +238,14 @@ impl Collecting {
 
     /// Adds records that were read from disk.
     fn add_records(&mut self, records: &[u8]) {
+        let mut part = Vec::with_capacity(records.len());
         for record in Records::new(records).flatten() {
             if record.seq() == self.cycle.read_upto.next() && record.seq() <= self.cycle.goal {
-                self.cycle.records.extend_from_slice(record.bytes());
+                part.extend_from_slice(record.bytes());
                 self.cycle.read_upto = record.seq();
             }
         }
+        self.cycle.add_part(part.into());
     }
 
     /// Returns the task that deletes what is due. `last_trimmed` is the last entry that the state log has
@@ -443,7 +458,7 @@ impl<D: Disk> Core<D> {
     /// Folds the next records, or reads them first. Returns whether there is more to do without waiting.
     fn fold(&mut self) -> bool {
         let cycle = &mut self.collecting.cycle;
-        let is_full = cycle.records.len() >= FOLD_PIECE_BYTES;
+        let is_full = cycle.record_bytes >= FOLD_PIECE_BYTES;
         if cycle.read_upto == cycle.goal || (is_full && !cycle.is_reading) {
             self.fold_records();
             return false;
@@ -459,10 +474,10 @@ impl<D: Disk> Core<D> {
         }
 
         // Most records are still in memory.
-        let (from, max_bytes) = (cycle.read_upto.next(), cycle.records.len() + FOLD_TURN_BYTES);
-        let log = self.replica.log();
-        if let Some(last) = log.read_tail(from, cycle.goal, max_bytes, &mut cycle.records) {
-            cycle.read_upto = last;
+        let from = cycle.read_upto.next();
+        if let Some(found) = self.replica.log().read_tail(from, cycle.goal, FOLD_TURN_BYTES) {
+            found.parts.into_iter().for_each(|part| cycle.add_part(part));
+            cycle.read_upto = found.last;
             return true;
         }
 
@@ -483,6 +498,7 @@ impl<D: Disk> Core<D> {
     fn fold_records(&mut self) {
         let cycle = &mut self.collecting.cycle;
         let (records, upto) = (std::mem::take(&mut cycle.records), cycle.read_upto);
+        cycle.record_bytes = 0;
         cycle.unsynced_folds += 1;
         let must_sync = cycle.unsynced_folds == FOLD_SYNC_PIECES;
         if must_sync {

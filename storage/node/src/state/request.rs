@@ -108,7 +108,7 @@ fn append_value(
             memory::append_out(words, offset, value.len(), &mut stored)
                 .map_err(|_| RequestError::OutsideStaging)?;
             // The peer can change the region at any time. So the copy is checked, and not the region.
-            if crc32c::crc32c(&stored[head_len..]) != crc {
+            if halfmoon_wire::crc32c(&stored[head_len..]) != crc {
                 return Err(RequestError::Changed);
             }
         }

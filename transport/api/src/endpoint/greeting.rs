@@ -79,7 +79,7 @@ pub(crate) fn encode(
     bytes.extend(ring_id.to_le_bytes());
     bytes.extend((ring_bytes as u64).to_le_bytes());
     bytes.extend(hello);
-    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+    bytes.extend(halfmoon_wire::crc32c(&bytes).to_le_bytes());
     bytes
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn parse(bytes: &[u8], ours: Versions) -> Result<Greeting<'_>, DownRe
 /// Parses a greeting whose versions were compared. `None` if it is damaged.
 fn parse_fields(bytes: &[u8], version: u16) -> Option<Greeting<'_>> {
     let (body, crc) = bytes.split_last_chunk()?;
-    if u32::from_le_bytes(*crc) != crc32c::crc32c(body) {
+    if u32::from_le_bytes(*crc) != halfmoon_wire::crc32c(body) {
         return None;
     }
 
