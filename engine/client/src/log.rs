@@ -198,7 +198,7 @@ impl Log {
     /// Whether all nodes speak this lane version ([`halfmoon_wire::version`]), as far as it is known here. If
     /// not, the directory is asked again, so a later call may have another result.
     #[must_use]
-    pub fn speaks(&self, version: u16) -> bool {
+    pub fn is_version_active(&self, version: u16) -> bool {
         let is_known = self.0.lane_version.get() >= version;
         if !is_known {
             self.0.needs_look_up.set(true);
@@ -390,7 +390,7 @@ impl Log {
     }
 
     /// The length of a tag in the applied log, as conditions count it: one more than the place of the tag's
-    /// last record. Once all records of the tag are trimmed, the length is 0. [`steps`](Self::steps) may
+    /// last record. Once all records of the tag are trimmed, the length is 0. [`Self::tag_positions`] may
     /// still know them.
     #[must_use]
     pub fn tag_len(&self, tag: Tag) -> u64 {
@@ -405,7 +405,7 @@ impl Log {
 
     /// Whether a record of the tag is known. It may be trimmed.
     #[must_use]
-    pub fn knows(&self, tag: Tag) -> bool {
+    pub fn has_tag(&self, tag: Tag) -> bool {
         !self.0.view.borrow().tags().seqs(tag).is_empty()
     }
 
@@ -413,7 +413,7 @@ impl Log {
     /// A tag begins anew if it gets a record after all earlier ones were trimmed. The earlier ones are then
     /// left out.
     #[must_use]
-    pub fn steps(&self, tag: Tag) -> Vec<SeqNum> {
+    pub fn tag_positions(&self, tag: Tag) -> Vec<SeqNum> {
         self.0.view.borrow().tags().seqs(tag).to_vec()
     }
 

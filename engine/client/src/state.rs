@@ -231,7 +231,7 @@ impl State {
     ///
     /// # Errors
     /// See [`StateError`]; never `Unknown`.
-    pub async fn past(
+    pub async fn kept_root(
         &self,
         root: InstanceId,
         min_folded: SeqNum,

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use halfmoon_roots::command::Commands;
-use halfmoon_roots::ids::Draw;
+use halfmoon_roots::ids::RandomSource;
 use halfmoon_roots::metrics::Metrics;
 use halfmoon_tls::Certificates;
 use tokio::net::TcpListener;
@@ -66,7 +66,7 @@ pub struct Context {
     /// The metrics of the engine.
     pub metrics: Arc<Metrics>,
     /// The source of random ids for invocations.
-    pub draw: Arc<Draw>,
+    pub random: Arc<RandomSource>,
     /// The directory for binaries while their manifests are read.
     pub scratch: PathBuf,
     /// Gets the manifests of binaries.

@@ -59,7 +59,7 @@ pub(crate) trait Spawner {
     fn poll(&self) -> Option<Event>;
 
     /// Whether the sandbox limits which files workers can use.
-    fn closes_files(&self) -> bool;
+    fn restricts_files(&self) -> bool;
 }
 
 /// What a [`Spawner`] reports.
@@ -90,7 +90,7 @@ pub(crate) struct ThreadedSpawner {
     /// Wakes the thread after an order.
     bell: Arc<OwnedFd>,
     events: Receiver<Event>,
-    closes_files: bool,
+    restricts_files: bool,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -132,7 +132,7 @@ impl ThreadedSpawner {
         let bell = Arc::new(rustix::event::eventfd(0, flags)?);
         let (order_sender, order_receiver) = channel();
         let (event_sender, event_receiver) = channel();
-        let closes_files = sandbox.closes_files();
+        let restricts_files = sandbox.restricts_files();
         let thread_state = SpawnerThread {
             orders: order_receiver,
             bell: Arc::clone(&bell),
@@ -153,7 +153,7 @@ impl ThreadedSpawner {
             orders: order_sender,
             bell,
             events: event_receiver,
-            closes_files,
+            restricts_files,
             thread: Some(thread),
         })
     }
@@ -189,8 +189,8 @@ impl Spawner for ThreadedSpawner {
         self.events.try_recv().ok()
     }
 
-    fn closes_files(&self) -> bool {
-        self.closes_files
+    fn restricts_files(&self) -> bool {
+        self.restricts_files
     }
 }
 

@@ -40,7 +40,7 @@ use halfmoon_roots::command::{
     Resumed, RootStatus, Wait,
 };
 use halfmoon_roots::host::Host;
-use halfmoon_roots::ids::Draw;
+use halfmoon_roots::ids::RandomSource;
 use halfmoon_roots::manifest::{Manifest, Protocol, Version};
 use halfmoon_roots::metrics::Metrics;
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
@@ -161,7 +161,7 @@ impl Spawner for ThreadWorkers {
         self.events.try_recv().ok()
     }
 
-    fn closes_files(&self) -> bool {
+    fn restricts_files(&self) -> bool {
         false
     }
 }
@@ -263,7 +263,7 @@ impl TestEngine {
             host: Rc::clone(&workers) as Rc<dyn Host>,
             scratch: Scratch::new(memory, region),
             metrics,
-            draw: Arc::new(Draw::seeded([7; 32])),
+            random: Arc::new(RandomSource::seeded([7; 32])),
             clock_ns: Box::new(|| 0),
             spans: None,
         });

@@ -36,7 +36,7 @@ use halfmoon_roots::manifest::Version;
 use halfmoon_roots::metrics::Metrics;
 use halfmoon_roots::names::FunctionName;
 use halfmoon_roots::operation::Message;
-use halfmoon_roots::sync::Give;
+use halfmoon_roots::sync::SlotSender;
 use halfmoon_transport::{ExposeError, Memory, RegionId};
 use halfmoon_wire::InstanceId;
 
@@ -74,7 +74,7 @@ pub(crate) struct WorkerStatus {
 struct PendingRequest {
     version: Version,
     is_root: bool,
-    answer: Give<Result<WorkerId, AcquireError>>,
+    answer: SlotSender<Result<WorkerId, AcquireError>>,
 }
 
 /// Which invocations get workers.
@@ -276,7 +276,7 @@ impl Workers {
         match self.requests.borrow_mut().remove(&ticket) {
             Some(request) => {
                 self.assigned.borrow_mut().insert(ticket, id);
-                request.answer.give(Ok(id));
+                request.answer.send(Ok(id));
             }
             None => self.note_left(id, ticket),
         }
@@ -287,7 +287,7 @@ impl Workers {
         let request = self.requests.borrow_mut().remove(&ticket);
         let Some(PendingRequest { version, answer, .. }) = request else { return };
         let why = self.start_errors.borrow().get(&version).cloned();
-        answer.give(Err(why.unwrap_or_else(|| AcquireError::DoesNotStart(String::new()))));
+        answer.send(Err(why.unwrap_or_else(|| AcquireError::DoesNotStart(String::new()))));
     }
 
     fn update_metrics(&self) {
@@ -365,7 +365,7 @@ impl Workers {
         message: &Message,
     ) {
         if let Some(error) = message::missed_file(message)
-            && self.spawner.closes_files()
+            && self.spawner.restricts_files()
             && self.missed_files.borrow_mut().insert(version)
         {
             tracing::warn!(

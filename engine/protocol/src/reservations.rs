@@ -71,9 +71,9 @@ pub trait Reservation {
     fn lose(&mut self);
 }
 
-/// What a [`FairReservation`] needs of its engine: a clock, and a way to append claims. The engine is the
-/// *shell* that does the I/O around this pure code.
-pub trait Shell {
+/// What a [`FairReservation`] needs of its engine: a clock, and a way to append claims. The engine does the
+/// I/O for this pure code.
+pub trait ReservationIo {
     /// A guard that lives while a transaction waits. The engine does not count that time against the
     /// function's time limit.
     type Pause;
@@ -409,8 +409,8 @@ pub(crate) fn check_claim(claim: &[u8]) -> Result<(), DecodeError> {
 }
 
 /// The reservation of one transaction on its engine.
-pub struct FairReservation<S: Shell> {
-    shell: S,
+pub struct FairReservation<S: ReservationIo> {
+    io: S,
     /// All reservations of the engine.
     all: Rc<RefCell<Reservations>>,
     /// The tag of the steps of the transaction's instance.
@@ -426,15 +426,15 @@ pub struct FairReservation<S: Shell> {
     losses: u32,
 }
 
-impl<S: Shell> FairReservation<S> {
+impl<S: ReservationIo> FairReservation<S> {
     /// Makes a reservation without objects, for the instance whose steps have the tag `steps`.
-    pub const fn new(shell: S, all: Rc<RefCell<Reservations>>, steps: Tag) -> Self {
-        Self { shell, all, steps, arrival: None, begun_ns: 0, longest_ns: 0, losses: 0 }
+    pub const fn new(io: S, all: Rc<RefCell<Reservations>>, steps: Tag) -> Self {
+        Self { io, all, steps, arrival: None, begun_ns: 0, longest_ns: 0, losses: 0 }
     }
 
     /// Reserves these objects, and waits until they are free.
     async fn wait(&mut self, objects: BTreeSet<Tag>, is_shared: bool) {
-        let since_ns = self.shell.now_ns();
+        let since_ns = self.io.now_ns();
         self.longest_ns = self.longest_ns.max(since_ns.saturating_sub(self.begun_ns));
         let duration_ns = RESERVATION_MIN_NS.saturating_add(self.longest_ns.saturating_mul(2));
         let arrival = {
@@ -445,22 +445,22 @@ impl<S: Shell> FairReservation<S> {
             arrival
         };
 
-        let pause = self.shell.pause();
+        let pause = self.io.pause();
         self.wait_until_granted(arrival).await;
         drop(pause);
-        self.begun_ns += self.shell.now_ns().saturating_sub(since_ns);
+        self.begun_ns += self.io.now_ns().saturating_sub(since_ns);
     }
 
     /// Waits until this transaction has its reservation. A holder may hang, so this also wakes up when the
     /// next reservation expires.
     async fn wait_until_granted(&self, arrival: Arrival) {
         loop {
-            let now_ns = self.shell.now_ns();
+            let now_ns = self.io.now_ns();
             let next_end_ns = self.all.borrow().next_end_ns();
             let wake_ns = next_end_ns.unwrap_or(now_ns + RESERVATION_MIN_NS);
-            let mut sleep = pin!(self.shell.sleep_until(wake_ns.max(now_ns + CHECK_EVERY_MIN_NS)));
+            let mut sleep = pin!(self.io.sleep_until(wake_ns.max(now_ns + CHECK_EVERY_MIN_NS)));
             let is_granted = std::future::poll_fn(|context| {
-                let now_ns = self.shell.now_ns();
+                let now_ns = self.io.now_ns();
                 if self.all.borrow_mut().poll(arrival, now_ns, context.waker()).is_ready() {
                     return Poll::Ready(true);
                 }
@@ -480,16 +480,16 @@ impl<S: Shell> FairReservation<S> {
             all.tickets.get(&arrival).map(|ticket| encode(&ticket.request))
         });
         if let Some(claim) = claim {
-            let pause = self.shell.pause();
-            self.shell.claim(claim).await;
+            let pause = self.io.pause();
+            self.io.claim(claim).await;
             drop(pause);
         }
     }
 }
 
-impl<S: Shell> Reservation for FairReservation<S> {
+impl<S: ReservationIo> Reservation for FairReservation<S> {
     fn begin_run(&mut self) {
-        self.begun_ns = self.shell.now_ns();
+        self.begun_ns = self.io.now_ns();
     }
 
     fn is_contended(&self, object: Tag) -> bool {
@@ -507,7 +507,7 @@ impl<S: Shell> Reservation for FairReservation<S> {
     }
 
     async fn reserve_shared(&mut self, object: Tag) {
-        self.begun_ns = self.shell.now_ns();
+        self.begun_ns = self.io.now_ns();
         let is_shared = true;
         self.wait(BTreeSet::from([object]), is_shared).await;
     }
@@ -519,10 +519,10 @@ impl<S: Shell> Reservation for FairReservation<S> {
     }
 }
 
-impl<S: Shell> Drop for FairReservation<S> {
+impl<S: ReservationIo> Drop for FairReservation<S> {
     fn drop(&mut self) {
         if let Some(arrival) = self.arrival {
-            self.all.borrow_mut().give_up(arrival, self.shell.now_ns());
+            self.all.borrow_mut().give_up(arrival, self.io.now_ns());
         }
     }
 }

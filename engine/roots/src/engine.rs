@@ -18,7 +18,7 @@ use halfmoon_wire::{Evict, InstanceId, NodeId, RecordKind, RecordRef, SeqNum, ta
 use crate::command::Ended;
 use crate::horizons::{Horizon, Horizons};
 use crate::host::Host;
-use crate::ids::Draw;
+use crate::ids::RandomSource;
 use crate::metrics::{Metrics, count};
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::registry::Registry;
@@ -70,7 +70,7 @@ pub struct Engine {
     pub(crate) clock_ns: Box<dyn Fn() -> u64>,
     pub(crate) spans: Option<Arc<Spans>>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) draw: Arc<Draw>,
+    pub(crate) random: Arc<RandomSource>,
 
     // What the applied log says.
     pub(crate) registry: RefCell<Registry>,
@@ -138,7 +138,7 @@ pub struct Parts {
     /// Counters of the engine.
     pub metrics: Arc<Metrics>,
     /// Random numbers.
-    pub draw: Arc<Draw>,
+    pub random: Arc<RandomSource>,
     /// The machine's clock, in ns since 1970.
     pub clock_ns: Box<dyn Fn() -> u64>,
     /// Where spans go, if invocations are traced.
@@ -149,7 +149,7 @@ impl Engine {
     /// Starts an engine. It takes requests once it has seen the end of the log.
     #[must_use]
     pub fn new(parts: Parts) -> Rc<Self> {
-        let Parts { me, executor, log, state, host, scratch, metrics, draw, clock_ns, spans } =
+        let Parts { me, executor, log, state, host, scratch, metrics, random, clock_ns, spans } =
             parts;
         let engine = Rc::new(Self {
             me,
@@ -169,7 +169,7 @@ impl Engine {
             seats: Seats::new(ROOTS_MAX),
             resting: Cell::new(0),
             metrics,
-            draw,
+            random,
             last_deployment: Cell::new(SeqNum::ZERO),
             stopping: Cell::new(false),
             heir: Cell::new(None),
@@ -509,7 +509,7 @@ impl Engine {
         let pause_ns = BACKOFF_FIRST_NS.saturating_mul(factor).min(BACKOFF_MAX_NS);
         // The pause is between half of `pause_ns` and all of it. The jitter keeps tasks that have collided
         // once from colliding again.
-        let jitter_ns = self.draw.draw() % u128::from(pause_ns / 2 + 1);
+        let jitter_ns = self.random.draw() % u128::from(pause_ns / 2 + 1);
         pause_ns / 2 + u64::try_from(jitter_ns).unwrap_or(0)
     }
 

@@ -123,7 +123,7 @@ pub trait Worker {
     fn reply_value(&self, id: u64, value: &Value, kind: ValueAnswer) -> Result<bool, WorkerLost>;
 
     /// Marks a worker whose function has panicked, so that it runs nothing else.
-    fn spoil(&self);
+    fn mark_panicked(&self);
 
     /// The memory that the worker shares with the engine. Large values that the function reads *land* there:
     /// storage nodes write them directly into it. Without an arena, they land in the engine's own memory.

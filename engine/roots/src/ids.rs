@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// A source of random 128-bit numbers. Each is a hash of a counter with a secret seed, so no number is drawn
 /// twice.
 #[derive(Debug)]
-pub struct Draw {
+pub struct RandomSource {
     seed: [u8; 32],
     next: AtomicU64,
 }
 
-impl Draw {
+impl RandomSource {
     /// Makes a source from a seed. No other source may have the same seed.
     #[must_use]
     pub fn seeded(seed: [u8; 32]) -> Self {
@@ -40,8 +40,8 @@ mod tests {
 
     #[test]
     fn no_number_is_drawn_twice() {
-        let draw = Draw::seeded([7; 32]);
-        let drawn: std::collections::BTreeSet<u128> = (0..1000).map(|_| draw.draw()).collect();
+        let random = RandomSource::seeded([7; 32]);
+        let drawn: std::collections::BTreeSet<u128> = (0..1000).map(|_| random.draw()).collect();
         assert_eq!(drawn.len(), 1000);
     }
 }

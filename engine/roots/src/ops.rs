@@ -35,7 +35,7 @@ pub(crate) use error::OpsError;
 use kept::KeptResult;
 pub(crate) use posted::Pending;
 use posted::Posted;
-use reservation::ReservationShell;
+use reservation::EngineReservationIo;
 use room::received;
 
 /// How long one operation of the state store, or the look-up of one record, may take, in ns.
@@ -121,7 +121,11 @@ impl EngineOps {
     /// if the index still knows them. What is left of them is in the state store, and may have been deleted
     /// there.
     fn steps(&self, tag: Tag) -> Vec<SeqNum> {
-        if self.engine.log.tag_len(tag) == 0 { Vec::new() } else { self.engine.log.steps(tag) }
+        if self.engine.log.tag_len(tag) == 0 {
+            Vec::new()
+        } else {
+            self.engine.log.tag_positions(tag)
+        }
     }
 
     /// Asks the state store what it keeps of a root whose records are trimmed.
@@ -129,7 +133,7 @@ impl EngineOps {
         let log = &self.engine.log;
         // The index may know records of the root that are trimmed. The node that answers must have folded
         // these, too.
-        let last = log.steps(tag::step(root)).last().copied();
+        let last = log.tag_positions(tag::step(root)).last().copied();
         let last_trimmed = last.filter(|last| *last <= log.start()).unwrap_or(SeqNum::ZERO);
         let min_folded = log.index_start().max(last_trimmed);
 
@@ -139,7 +143,7 @@ impl EngineOps {
             if min_folded == SeqNum::ZERO {
                 return Ok(None);
             }
-            Ok(state.past(root, min_folded, deadline_ns).await?)
+            Ok(state.kept_root(root, min_folded, deadline_ns).await?)
         })
     }
 
@@ -259,7 +263,7 @@ impl Ops for EngineOps {
     type Error = OpsError;
     type Posted = Posted;
     type KeptRoot = KeptResult;
-    type Reservation = FairReservation<ReservationShell>;
+    type Reservation = FairReservation<EngineReservationIo>;
 
     async fn append(&self, append: Append) -> Result<AppendOutcome, OpsError> {
         let began_ns = self.engine.executor.now_ns();
@@ -421,10 +425,10 @@ impl Ops for EngineOps {
         })
     }
 
-    fn reservation(&self, steps: Tag) -> FairReservation<ReservationShell> {
-        let shell =
-            ReservationShell { engine: Rc::clone(&self.engine), tree: Rc::clone(&self.tree) };
-        FairReservation::new(shell, Rc::clone(&self.engine.reservations), steps)
+    fn reservation(&self, steps: Tag) -> FairReservation<EngineReservationIo> {
+        let io =
+            EngineReservationIo { engine: Rc::clone(&self.engine), tree: Rc::clone(&self.tree) };
+        FairReservation::new(io, Rc::clone(&self.engine.reservations), steps)
     }
 
     fn inline(&self, bytes: &[u8]) -> Value {
@@ -439,7 +443,7 @@ impl Ops for EngineOps {
     }
 
     fn nonce(&self) -> u128 {
-        self.engine.draw.draw()
+        self.engine.random.draw()
     }
 
     fn clock_ns(&self) -> u64 {

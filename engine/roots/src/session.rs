@@ -350,7 +350,7 @@ impl Session {
                 Err(Value::Bytes(text.into_bytes().into()))
             }
             Finished::Crashed(text) => {
-                self.worker.spoil();
+                self.worker.mark_panicked();
                 return Err(AttemptLost::Failed(format!("the function panicked: {text}")));
             }
         };

@@ -326,7 +326,7 @@ pub(crate) async fn set(engine: &Rc<Engine>, table: &str, wish: Wish) -> Result<
         let declared = engine.registry.borrow().declared(table).ok_or(SetFailed::Unknown)?;
         let Some(state) = table_state(engine, table) else { return Err(refusal(&declared)) };
 
-        if !engine.log.speaks(SWITCHING) {
+        if !engine.log.is_version_active(SWITCHING) {
             let why = "some nodes run an older release, or did so a moment ago; tables can be switched \
                 once all of them run this one";
             return Err(unavailable(&why));

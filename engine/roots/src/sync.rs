@@ -7,38 +7,38 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 /// The sending end of a one-shot channel within one thread. [`slot`] makes one.
-pub struct Give<T>(Rc<Shared<T>>);
+pub struct SlotSender<T>(Rc<Shared<T>>);
 
-/// The receiving end of a one-shot channel: a future of the value of a [`Give`]. The result is `None` if the
-/// [`Give`] is dropped without one.
-pub struct Got<T>(Rc<Shared<T>>);
+/// The receiving end of a one-shot channel: a future of the value of a [`SlotSender`]. The result is `None` if the
+/// [`SlotSender`] is dropped without one.
+pub struct SlotReceiver<T>(Rc<Shared<T>>);
 
 /// What both ends of a slot share.
 struct Shared<T> {
     value: RefCell<Option<T>>,
     waker: RefCell<Option<Waker>>,
-    /// Whether the [`Give`] is gone.
+    /// Whether the [`SlotSender`] is gone.
     closed: Cell<bool>,
 }
 
-/// Makes a slot for one value. One task gives the value, and another one gets it.
-pub fn slot<T>() -> (Give<T>, Got<T>) {
+/// Makes a slot for one value. One task sends the value, and another one receives it.
+pub fn slot<T>() -> (SlotSender<T>, SlotReceiver<T>) {
     let shared = Rc::new(Shared {
         value: RefCell::new(None),
         waker: RefCell::new(None),
         closed: Cell::new(false),
     });
-    (Give(Rc::clone(&shared)), Got(shared))
+    (SlotSender(Rc::clone(&shared)), SlotReceiver(shared))
 }
 
-impl<T> Give<T> {
-    /// Gives the value.
-    pub fn give(self, value: T) {
+impl<T> SlotSender<T> {
+    /// Sends the value.
+    pub fn send(self, value: T) {
         *self.0.value.borrow_mut() = Some(value);
     }
 }
 
-impl<T> Drop for Give<T> {
+impl<T> Drop for SlotSender<T> {
     fn drop(&mut self) {
         self.0.closed.set(true);
         if let Some(waker) = self.0.waker.borrow_mut().take() {
@@ -47,7 +47,7 @@ impl<T> Drop for Give<T> {
     }
 }
 
-impl<T> Future for Got<T> {
+impl<T> Future for SlotReceiver<T> {
     type Output = Option<T>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
@@ -142,15 +142,15 @@ mod tests {
 
     #[test]
     fn a_task_gets_the_value_or_learns_that_none_will_come() {
-        let (give, got) = slot::<u32>();
-        let mut got = pin!(got);
-        assert!(poll(got.as_mut()).is_pending());
-        give.give(7);
-        assert_eq!(poll(got.as_mut()), Poll::Ready(Some(7)));
+        let (sender, receiver) = slot::<u32>();
+        let mut receiver = pin!(receiver);
+        assert!(poll(receiver.as_mut()).is_pending());
+        sender.send(7);
+        assert_eq!(poll(receiver.as_mut()), Poll::Ready(Some(7)));
 
-        let (give, got) = slot::<u32>();
-        drop(give);
-        assert_eq!(poll(pin!(got)), Poll::Ready(None));
+        let (sender, receiver) = slot::<u32>();
+        drop(sender);
+        assert_eq!(poll(pin!(receiver)), Poll::Ready(None));
     }
 
     #[test]

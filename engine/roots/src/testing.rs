@@ -17,7 +17,7 @@ use crate::command::{Command, Consistency, DeployBinary, Deployed, Invoke, Wait}
 use crate::host::{
     Acquiring, Arena, Host, Invocation, ValueAnswer, Worker, WorkerLost, WorkerRequest,
 };
-use crate::ids::Draw;
+use crate::ids::RandomSource;
 use crate::manifest::{Manifest, Version};
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::operation::Message;
@@ -52,7 +52,7 @@ impl TestEngine {
             host,
             scratch: Scratch::new(memory, region),
             metrics: Arc::default(),
-            draw: Arc::new(Draw::seeded([7; 32])),
+            random: Arc::new(RandomSource::seeded([7; 32])),
             clock_ns: Box::new(|| 0),
             spans: None,
         });
@@ -171,7 +171,7 @@ impl Worker for ScriptedWorker {
         Ok(true)
     }
 
-    fn spoil(&self) {}
+    fn mark_panicked(&self) {}
 
     fn arena(&self) -> Option<Rc<dyn Arena>> {
         None

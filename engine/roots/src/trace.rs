@@ -184,7 +184,7 @@ impl Open {
 
     fn begin(engine: &Rc<Engine>, above: Trace, kind: Kind, subject: &Subject<'_>) -> Self {
         // 0 stands for no span.
-        let id = u64::try_from(engine.draw.draw() >> 64).unwrap_or(0).max(1);
+        let id = u64::try_from(engine.random.draw() >> 64).unwrap_or(0).max(1);
         let began_ns = (engine.clock_ns)();
 
         let span = Span {

@@ -15,7 +15,7 @@ use rustix::process::{Gid, Resource, Rlimit, Uid};
 use rustix::thread::UnshareFlags;
 
 use crate::calls;
-use crate::view::{Access, OLD_ROOT, Step, View};
+use crate::view::{Access, FileSystemView, OLD_ROOT, Step};
 
 /// Where the new root directory is mounted at first.
 const NEW_ROOT: &CStr = c"/tmp";
@@ -27,7 +27,7 @@ const OLD_ROOT_IN_NEW: &CStr = c"/tmp/.host";
 pub(crate) struct Restrictions {
     pub(crate) limits: Vec<(Resource, u64)>,
     /// The root directory that the process gets.
-    pub(crate) view: Option<View>,
+    pub(crate) view: Option<FileSystemView>,
     /// The user that the process becomes. Only root can change its user.
     pub(crate) user: Option<u32>,
     /// Whether the process starts as root. If it does not become another user, it drops its capabilities.
@@ -109,7 +109,7 @@ fn become_user(user: u32) -> Result<(), Errno> {
     rustix::thread::set_thread_res_uid(uid, uid, uid)
 }
 
-impl View {
+impl FileSystemView {
     /// Gives this process a mount namespace of its own, with the files of this view and no others.
     fn enter(&self) -> Result<(), Failure> {
         let mut namespaces = UnshareFlags::NEWNS | UnshareFlags::NEWIPC;

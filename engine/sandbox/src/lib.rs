@@ -47,7 +47,7 @@ use crate::enter::{Restrictions, Stage};
 use crate::program::{OutputPipes, Program};
 use crate::rules::AllowedFiles;
 use crate::temporary::TemporaryDirectory;
-use crate::view::View;
+use crate::view::FileSystemView;
 
 /// The most descriptors that the functions of a worker may have open. Each of thousands of async functions
 /// may wait for another service.
@@ -127,7 +127,7 @@ pub struct Sandbox {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Part {
     /// Functions have a root directory of their own.
-    View,
+    FileSystemView,
     /// That directory has a `/proc` with the functions' own processes only.
     OwnProcesses,
     /// Functions run as another user than the engine.
@@ -140,7 +140,7 @@ enum Part {
 /// How files outside the sandbox are protected.
 enum FileProtection {
     /// Functions have a root directory without these files.
-    ByView(View),
+    ByView(FileSystemView),
     /// Landlock refuses access to all files but these.
     ByRules(AllowedFiles),
     /// Functions can use all files of the user that runs them.
@@ -188,7 +188,7 @@ fn wait(pid: Pid) -> io::Result<ExitStatus> {
 impl Sandbox {
     /// Whether the sandbox keeps functions from reading the files of the engine's user.
     #[must_use]
-    pub const fn closes_files(&self) -> bool {
+    pub const fn restricts_files(&self) -> bool {
         !matches!(self.files, FileProtection::None)
     }
 

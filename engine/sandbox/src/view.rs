@@ -64,7 +64,7 @@ impl Step {
 
 /// The root directory of one process.
 #[derive(Clone)]
-pub(crate) struct View {
+pub(crate) struct FileSystemView {
     /// Files that map the users and groups of a new user namespace, with their contents. `None` means that
     /// the process needs no such namespace.
     pub(crate) id_maps: Option<[(&'static CStr, CString); 3]>,
@@ -119,7 +119,7 @@ struct ShownPath {
 }
 
 /// The view of all functions, without a program.
-pub(crate) fn make_view(options: &ViewOptions<'_>) -> io::Result<View> {
+pub(crate) fn make_view(options: &ViewOptions<'_>) -> io::Result<FileSystemView> {
     let mut plan = Plan::default();
     for path in places::PROGRAMS {
         plan.show_or_link(Path::new(path))?;
@@ -149,7 +149,7 @@ pub(crate) fn make_view(options: &ViewOptions<'_>) -> io::Result<View> {
     });
 
     let start_directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
-    Ok(View {
+    Ok(FileSystemView {
         id_maps,
         steps: plan.steps.into(),
         program_steps: Vec::new(),
@@ -158,7 +158,7 @@ pub(crate) fn make_view(options: &ViewOptions<'_>) -> io::Result<View> {
     })
 }
 
-impl View {
+impl FileSystemView {
     /// Adds one file to the view: the program that is run.
     pub(crate) fn with_program(&self, program: &Path) -> io::Result<Self> {
         let mut plan = Plan::default();

@@ -12,7 +12,7 @@ use halfmoon_roots::command::{
     Command, Consistency, DeployFailed, Deployed, Ended, Filter, Invoke, Invoked, RootStatus,
     State, Wait,
 };
-use halfmoon_roots::ids::Draw;
+use halfmoon_roots::ids::RandomSource;
 use halfmoon_roots::{Engine, Parts, Scratch, SetFailed, carry_out, document};
 use halfmoon_wire::transition::Wish;
 use halfmoon_wire::{InstanceId, SeqNum};
@@ -517,7 +517,7 @@ impl Work for FunctionWork {
             host: workers,
             scratch,
             metrics: Arc::default(),
-            draw: Arc::new(Draw::seeded(seed)),
+            random: Arc::new(RandomSource::seeded(seed)),
             clock_ns: Box::new(move || shared.now()),
             spans: None,
         });

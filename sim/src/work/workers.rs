@@ -187,7 +187,7 @@ impl Worker for SimWorker {
         Ok(true)
     }
 
-    fn spoil(&self) {}
+    fn mark_panicked(&self) {}
 
     fn arena(&self) -> Option<Rc<dyn Arena>> {
         None

@@ -151,7 +151,7 @@ impl SharedLog {
     }
 
     /// What is kept of a root.
-    pub(super) fn past(&self, root: InstanceId) -> Option<payload::KeptRoot> {
+    pub(super) fn kept_root(&self, root: InstanceId) -> Option<payload::KeptRoot> {
         let (mut init, mut end) = (None, None);
         let entries = self.entries(tag::step(root));
         for (_, entry) in entries.filter(|(seq, _)| seq.0 > self.forgotten) {

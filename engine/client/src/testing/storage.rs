@@ -319,11 +319,12 @@ impl Storage {
                 });
             }
             StateRequest::GetResult { root, landing, .. } => {
-                let past = self.log.borrow().past(root).map(|past| past.encode());
-                let Some(past) = past else {
+                let kept_root =
+                    self.log.borrow().kept_root(root).map(|kept_root| kept_root.encode());
+                let Some(kept_root) = kept_root else {
                     return self.answer(lane, token, StateReply::Value(None));
                 };
-                self.answer_with_value(lane, token, landing, Some(&past), |value| {
+                self.answer_with_value(lane, token, landing, Some(&kept_root), |value| {
                     StateReply::Value(Some((SeqNum(0), value)))
                 });
             }

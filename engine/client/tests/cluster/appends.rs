@@ -28,7 +28,7 @@ fn an_append_is_answered_once_two_nodes_have_flushed_it() {
     world.until("the answer", |_| answer.borrow().is_some());
     assert_eq!(*answer.borrow(), Some(Ok(Appended::At(SeqNum(2)))));
     assert_eq!(world.driver.log().tag_len(TAG), 1);
-    assert_eq!(world.driver.log().steps(TAG), [SeqNum(2)]);
+    assert_eq!(world.driver.log().tag_positions(TAG), [SeqNum(2)]);
 }
 
 #[test]

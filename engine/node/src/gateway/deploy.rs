@@ -162,7 +162,7 @@ async fn receive(body_memory: &BodyMemory, request: Request) -> Result<ReceivedB
 }
 
 async fn read_manifest(context: &Context, binary: Arc<[u8]>) -> Result<Manifest, Problem> {
-    let path = context.scratch.join(format!("deploy-{:032x}", context.draw.draw()));
+    let path = context.scratch.join(format!("deploy-{:032x}", context.random.draw()));
     let reader = Arc::clone(&context.manifest_reader);
     let read = tokio::task::spawn_blocking(move || {
         let file = TemporaryBinary::write(path, &binary)?;

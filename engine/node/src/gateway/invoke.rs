@@ -149,7 +149,7 @@ async fn parse(
     let id_of = |key: &[u8]| halfmoon_protocol::ids::root(&full_name, key);
     let (id, known_ids) = match &key {
         Some(key) => (id_of(&key.text), key.forms().iter().map(|form| id_of(form)).collect()),
-        None => (InstanceId(context.draw.draw()), Vec::new()),
+        None => (InstanceId(context.random.draw()), Vec::new()),
     };
 
     let ReceivedBody { bytes: input, reserved } = input::read(request, body_memory).await?;

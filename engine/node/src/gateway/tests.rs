@@ -154,7 +154,7 @@ fn context(commands: Arc<Commands>, scratch: &Path) -> Context {
     Context {
         commands,
         metrics: Arc::new(Metrics::default()),
-        draw: Arc::new(Draw::seeded([1; 32])),
+        random: Arc::new(RandomSource::seeded([1; 32])),
         scratch: scratch.to_owned(),
         manifest_reader: Arc::new(FakeManifestReader),
         peers: Peers::default(),

@@ -15,7 +15,7 @@ use halfmoon_rdma::wire;
 use halfmoon_reactor::{Reactor, SharedReactor};
 use halfmoon_roots::command::Commands;
 use halfmoon_roots::host::Host;
-use halfmoon_roots::ids::Draw;
+use halfmoon_roots::ids::RandomSource;
 use halfmoon_roots::metrics::Metrics;
 use halfmoon_roots::{Engine, Parts, Scratch};
 use halfmoon_sandbox::Sandbox;
@@ -63,14 +63,14 @@ impl Node {
         let binaries = Binaries::open(&config.data_dir)?;
         let (traffic, more) = (Arc::clone(&config.traffic), Arc::clone(&config.more_metrics));
         let metrics = Arc::new(Metrics::of(traffic, more));
-        let draw = Arc::new(seeded_draw().map_err(system("read random numbers"))?);
+        let random = Arc::new(seeded_random_source().map_err(system("read random numbers"))?);
 
         let mut driver = make_lanes(&config, &reactor, cluster.id(), incarnation)?;
         let scratch_memory = Scratch::memory();
         let scratch_region = driver.expose(scratch_memory.clone())?;
 
         let doorbell = Doorbell::new().map_err(system("make the workers' doorbell"))?;
-        let spawner = start_spawner(&config, &sandbox, &binaries, draw.draw(), waker.clone())?;
+        let spawner = start_spawner(&config, &sandbox, &binaries, random.draw(), waker.clone())?;
         let workers = Workers::new(
             config.pool,
             Box::new(spawner),
@@ -87,7 +87,7 @@ impl Node {
             host: Rc::clone(&workers) as Rc<dyn Host>,
             scratch: Scratch::new(scratch_memory, scratch_region),
             metrics: Arc::clone(&metrics),
-            draw: Arc::clone(&draw),
+            random: Arc::clone(&random),
             clock_ns: Box::new(unix_time_ns),
             spans: config.spans.clone(),
         });
@@ -98,7 +98,7 @@ impl Node {
         let context = Context {
             commands: Arc::clone(&commands),
             metrics,
-            draw,
+            random,
             scratch: binaries.scratch().to_owned(),
             manifest_reader: Arc::new(SandboxedManifestReader(Arc::clone(&sandbox))),
             peers: Peers::new(Arc::clone(&config.meta), cluster.id(), config.node)
@@ -168,10 +168,10 @@ fn start_spawner(
 }
 
 /// A source of random numbers, seeded by the operating system.
-fn seeded_draw() -> std::io::Result<Draw> {
+fn seeded_random_source() -> std::io::Result<RandomSource> {
     let mut seed = [0; 32];
     File::open("/dev/urandom")?.read_exact(&mut seed)?;
-    Ok(Draw::seeded(seed))
+    Ok(RandomSource::seeded(seed))
 }
 
 /// The machine's clock, in ns since 1970.

@@ -312,7 +312,7 @@ impl Worker for AcquiredWorker {
         Ok(has_room)
     }
 
-    fn spoil(&self) {
+    fn mark_panicked(&self) {
         self.has_panicked.set(true);
     }
 

@@ -30,7 +30,7 @@ impl Future for Until {
     }
 }
 
-impl Shell for StillEngine {
+impl ReservationIo for StillEngine {
     type Pause = ();
 
     fn now_ns(&self) -> u64 {

@@ -13,12 +13,12 @@ use crate::metrics::count;
 use crate::tree::{ReservationWait, Tree};
 
 /// The engine, as the reservations of one attempt use it.
-pub(crate) struct ReservationShell {
+pub(crate) struct EngineReservationIo {
     pub(super) engine: Rc<Engine>,
     pub(super) tree: Rc<Tree>,
 }
 
-impl reservations::Shell for ReservationShell {
+impl reservations::ReservationIo for EngineReservationIo {
     type Pause = ReservationWait;
 
     fn now_ns(&self) -> u64 {

@@ -72,7 +72,7 @@ pub(super) async fn wait_after_failure(
 ) -> bool {
     let Failure { error, after_ns } = failure;
     let (now_ns, limits) = (engine.executor.now_ns(), limits_of(engine, root));
-    let verdict = tally.failures.note(now_ns, after_ns, limits, engine.draw.draw());
+    let verdict = tally.failures.note(now_ns, after_ns, limits, engine.random.draw());
     tracing::info!(root = %root.id, failures = tally.failures.count(), error, "an attempt failed");
     root.last_trouble.replace(Some(error.clone()));
 

@@ -58,7 +58,7 @@ pub(super) fn report_loads(engine: &Rc<Engine>) {
         |table: &str| table_state(engine, table).as_ref().is_some_and(TableState::is_by_system);
     let loads = meter.loads_to_report(me, now_ns, is_by_system);
     let needs_probe = meter.is_cell_cost_old(now_ns) && !meter.chooses_for(me).is_empty();
-    if loads.is_empty() && !needs_probe || !engine.log.speaks(SWITCHING) {
+    if loads.is_empty() && !needs_probe || !engine.log.is_version_active(SWITCHING) {
         return;
     }
 

@@ -200,7 +200,7 @@ impl Worker for LineWorker {
         Ok(true)
     }
 
-    fn spoil(&self) {}
+    fn mark_panicked(&self) {}
 
     fn arena(&self) -> Option<Rc<dyn Arena>> {
         None
