@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use halfmoon_cluster::http::Call;
-use halfmoon_cluster::partition::Way;
+use halfmoon_cluster::partition::CutDirection;
 use halfmoon_cluster::{Cluster, Gateways, Joining, Part};
 use hyper::Method;
 use serde::{Deserialize, Serialize};
@@ -253,9 +253,9 @@ pub async fn carry_out(
             {
                 let part = role.part(FIRST_CUT_OFF + *cut_off, &*cluster);
                 watch.dies(part).await;
-                let way = Way::by_turn(cuts_tried);
+                let direction = CutDirection::by_turn(cuts_tried);
                 cuts_tried += 1;
-                *cut_off += u32::from(cut(&cluster, part, way, role.time_away()).await);
+                *cut_off += u32::from(cut(&cluster, part, direction, role.time_away()).await);
             }
         }
 
@@ -321,13 +321,18 @@ struct CutOff(Arc<dyn Cluster>);
 
 impl Drop for CutOff {
     fn drop(&mut self) {
-        self.0.mend();
+        self.0.heal();
     }
 }
 
 /// Cuts a node off for some time. Returns whether that was possible.
-async fn cut(cluster: &Arc<dyn Cluster>, part: Part, way: Way, lasting: Duration) -> bool {
-    match cluster.cut(part, way) {
+async fn cut(
+    cluster: &Arc<dyn Cluster>,
+    part: Part,
+    direction: CutDirection,
+    lasting: Duration,
+) -> bool {
+    match cluster.cut(part, direction) {
         Ok(true) => {
             let cut_off = CutOff(Arc::clone(cluster));
             tokio::time::sleep(lasting).await;

@@ -44,7 +44,7 @@ fn list(options: &NodeList) -> anyhow::Result<ExitCode> {
 
 fn as_json(cluster: &ClusterNodes) -> Value {
     let info = &cluster.info;
-    let nodes: Vec<Value> = cluster.seen.iter().map(|known| node_as_json(info, known)).collect();
+    let nodes: Vec<Value> = cluster.nodes.iter().map(|known| node_as_json(info, known)).collect();
     json!({
         "cluster": format!("{:032x}", info.id()),
         "epoch": info.epoch().0,
@@ -124,8 +124,8 @@ fn describe(cluster: &ClusterNodes) -> Vec<String> {
         ),
     ];
 
-    lines.extend(cluster.seen.iter().map(|known| table_row(info, known)));
-    lines.extend(cluster.seen.iter().filter_map(|known| {
+    lines.extend(cluster.nodes.iter().map(|known| table_row(info, known)));
+    lines.extend(cluster.nodes.iter().filter_map(|known| {
         Some(format!("{} {}: {}", known.role.name(), known.node, known.trouble.as_ref()?))
     }));
 
@@ -138,13 +138,13 @@ fn describe(cluster: &ClusterNodes) -> Vec<String> {
 fn version_note(cluster: &ClusterNodes) -> Option<String> {
     let in_use = cluster.info.lane_version;
     let newest_of = |known: &KnownNode| Some(known.program.as_ref()?.versions.newest());
-    let newest = cluster.seen.iter().filter_map(newest_of).max()?;
+    let newest = cluster.nodes.iter().filter_map(newest_of).max()?;
     if newest <= in_use {
         return None;
     }
 
     let behind: Vec<String> = cluster
-        .seen
+        .nodes
         .iter()
         .filter(|known| newest_of(known).is_some_and(|version| version < newest))
         .map(|known| format!("{} {}", known.role.name(), known.node))
@@ -267,7 +267,7 @@ mod tests {
 
         let cluster = ClusterNodes {
             info,
-            seen: vec![
+            nodes: vec![
                 known_node(Role::Storage, 2, State::Leaving),
                 KnownNode { status: Some(status), ..known_node(Role::Storage, 4, State::Copying) },
                 KnownNode {

@@ -12,10 +12,10 @@ use crate::commands::print;
 
 pub(crate) fn run(options: &Protect) -> anyhow::Result<ExitCode> {
     let meta = open_metadata(&options.cluster)?;
-    let ClusterNodes { info, seen } = cluster_nodes::list(&meta)?;
+    let ClusterNodes { info, nodes } = cluster_nodes::list(&meta)?;
     let is_new = info.authentication == Authentication::NotRequired;
     if is_new {
-        let running = running(&seen);
+        let running = running(&nodes);
         anyhow::ensure!(
             running.is_empty(),
             "still running: {}; stop all nodes first, because nodes with certificates do not talk to \
@@ -41,7 +41,7 @@ pub(crate) fn run(options: &Protect) -> anyhow::Result<ExitCode> {
 }
 
 /// Lists the running nodes, including those that refuse this command.
-fn running(seen: &[KnownNode]) -> Vec<String> {
-    let running = seen.iter().filter(|seen| seen.answers || seen.trouble.is_some());
+fn running(nodes: &[KnownNode]) -> Vec<String> {
+    let running = nodes.iter().filter(|seen| seen.answers || seen.trouble.is_some());
     running.map(|seen| format!("{} {}", seen.role.name(), seen.node)).collect()
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use halfmoon_cluster::credentials::Credentials;
 use halfmoon_cluster::http::Server;
-use halfmoon_cluster::partition::Way;
+use halfmoon_cluster::partition::CutDirection;
 use halfmoon_cluster::{Cluster, Joining, LaneTraffic, Part, cluster_nodes};
 use halfmoon_meta::{MetaStore, NodeEntry, cluster, nodes};
 use halfmoon_wire::{NodeId, Role};
@@ -25,7 +25,7 @@ impl Remote {
     /// Finds the engines of the cluster with this metadata.
     pub(crate) fn open(meta: &str, credentials: Credentials) -> anyhow::Result<Self> {
         let meta = halfmoon_meta::open_existing(meta)?;
-        let mut engines = cluster_nodes::list(&meta)?.seen;
+        let mut engines = cluster_nodes::list(&meta)?.nodes;
         engines.retain(|node| node.role == Role::Engine && node.entry.is_some());
 
         // If some engines are down, the others do their work. If no engine answers, all of them may be
@@ -100,11 +100,11 @@ impl Cluster for Remote {
         not_ours()
     }
 
-    fn cut(&self, _part: Part, _way: Way) -> anyhow::Result<bool> {
+    fn cut(&self, _part: Part, _direction: CutDirection) -> anyhow::Result<bool> {
         Ok(false)
     }
 
-    fn mend(&self) {}
+    fn heal(&self) {}
 
     fn lose_storage(&self, _index: usize) -> anyhow::Result<u32> {
         not_ours()

@@ -8,7 +8,7 @@ use halfmoon_wire::NodeId;
 use serde::Serialize;
 
 use crate::http::Server;
-use crate::partition::Way;
+use crate::partition::CutDirection;
 
 /// A part of a cluster that can be killed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -111,12 +111,12 @@ pub trait Cluster: Send + Sync {
     /// Sends SIGCONT to a process that was paused.
     fn resume(&self, pid: u32) -> anyhow::Result<()>;
 
-    /// Cuts a part off from all others, until [`Self::mend`]. Returns `false` if this cluster has no network
+    /// Cuts a part off from all others, until [`Self::heal`]. Returns `false` if this cluster has no network
     /// that can be cut.
-    fn cut(&self, part: Part, way: Way) -> anyhow::Result<bool>;
+    fn cut(&self, part: Part, direction: CutDirection) -> anyhow::Result<bool>;
 
     /// Connects all parts again.
-    fn mend(&self);
+    fn heal(&self);
 
     /// Deletes the disk of the storage node with this index, and kills the node for good. Returns its number.
     fn lose_storage(&self, index: usize) -> anyhow::Result<u32>;

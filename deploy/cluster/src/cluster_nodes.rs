@@ -65,7 +65,7 @@ pub struct ClusterNodes {
     /// The cluster, as the metadata store has it.
     pub info: ClusterInfo,
     /// The nodes.
-    pub seen: Vec<KnownNode>,
+    pub nodes: Vec<KnownNode>,
 }
 
 /// The role and the number of a node. Nodes of different roles may have the same number.
@@ -89,7 +89,7 @@ pub fn list(meta: &Arc<dyn MetaStore>) -> anyhow::Result<ClusterNodes> {
         known.insert((entry.role(), entry.node()), Some((entry, program)));
     }
 
-    let mut seen = Vec::new();
+    let mut nodes = Vec::new();
     for ((role, node), published) in known {
         let (entry, program) = published.unzip();
         let greeting = answers.statuses.get(&(role, node)).copied();
@@ -99,7 +99,7 @@ pub fn list(meta: &Arc<dyn MetaStore>) -> anyhow::Result<ClusterNodes> {
             Role::Sequencer | Role::Engine | Role::Observer if is_answering => State::Up,
             Role::Sequencer | Role::Engine | Role::Observer => State::Down,
         };
-        seen.push(KnownNode {
+        nodes.push(KnownNode {
             role,
             node,
             entry,
@@ -111,7 +111,7 @@ pub fn list(meta: &Arc<dyn MetaStore>) -> anyhow::Result<ClusterNodes> {
         });
     }
 
-    Ok(ClusterNodes { info, seen })
+    Ok(ClusterNodes { info, nodes })
 }
 
 /// Asks one storage node for its status. `None` if it has published no address, or does not answer.

@@ -16,7 +16,7 @@ use crate::health::Health;
 use crate::http::Server;
 use crate::layout::{self, Layout, OpenCluster};
 use crate::options::RoleName;
-use crate::partition::Way;
+use crate::partition::CutDirection;
 use crate::roles::{RoleOptions, choose_class, listen, run_role};
 use crate::supervisor::Options;
 use crate::{Cluster, Joining, LaneTraffic, Part, lanes};
@@ -158,11 +158,11 @@ impl Cluster for ThreadCluster {
         anyhow::bail!("process {pid} was not stopped")
     }
 
-    fn cut(&self, _part: Part, _way: Way) -> anyhow::Result<bool> {
+    fn cut(&self, _part: Part, _direction: CutDirection) -> anyhow::Result<bool> {
         Ok(false)
     }
 
-    fn mend(&self) {}
+    fn heal(&self) {}
 
     fn lose_storage(&self, index: usize) -> anyhow::Result<u32> {
         anyhow::bail!("{:?} is a thread of this process and cannot be lost", Part::Storage(index))

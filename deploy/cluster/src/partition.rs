@@ -31,7 +31,7 @@ const TABLE_READS: usize = 10;
 /// The traffic that a cut holds back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Way {
+pub enum CutDirection {
     /// Traffic in both directions.
     Both,
     /// Traffic to the node.
@@ -40,8 +40,8 @@ pub enum Way {
     Out,
 }
 
-impl Way {
-    /// Cycles through the three ways as `turn` counts up.
+impl CutDirection {
+    /// Cycles through the three directions as `turn` counts up.
     #[must_use]
     pub const fn by_turn(turn: u32) -> Self {
         match turn % 3 {
@@ -58,7 +58,7 @@ pub struct Cut {
     /// The node.
     pub node: NodeId,
     /// The traffic that is held back.
-    pub way: Way,
+    pub direction: CutDirection,
 }
 
 impl Cut {
@@ -66,7 +66,8 @@ impl Cut {
     fn holds_back(self, direction: Direction) -> bool {
         let is_from_node = direction.from == Some(self.node);
         let is_to_node = direction.to == Some(self.node);
-        (is_from_node && self.way != Way::In) || (is_to_node && self.way != Way::Out)
+        (is_from_node && self.direction != CutDirection::In)
+            || (is_to_node && self.direction != CutDirection::Out)
     }
 }
 
@@ -298,15 +299,17 @@ mod tests {
     fn a_cut_holds_back_only_the_directions_that_it_names() {
         let from_node = Direction { from: Some(NODE), to: Some(DIALLER) };
         let to_node = Direction { from: None, to: Some(NODE) };
-        for (way, holds_sent, holds_received) in
-            [(Way::Both, true, true), (Way::In, false, true), (Way::Out, true, false)]
-        {
-            let cut = Cut { node: NODE, way };
-            assert_eq!(cut.holds_back(from_node), holds_sent, "{way:?}");
-            assert_eq!(cut.holds_back(to_node), holds_received, "{way:?}");
+        for (direction, holds_sent, holds_received) in [
+            (CutDirection::Both, true, true),
+            (CutDirection::In, false, true),
+            (CutDirection::Out, true, false),
+        ] {
+            let cut = Cut { node: NODE, direction };
+            assert_eq!(cut.holds_back(from_node), holds_sent, "{direction:?}");
+            assert_eq!(cut.holds_back(to_node), holds_received, "{direction:?}");
         }
 
-        let of_another_node = Cut { node: NodeId(3), way: Way::Both };
+        let of_another_node = Cut { node: NodeId(3), direction: CutDirection::Both };
         assert!(!of_another_node.holds_back(from_node));
         assert!(!of_another_node.holds_back(Direction { from: None, to: None }));
     }
@@ -348,14 +351,14 @@ mod tests {
     #[test]
     fn bytes_that_a_cut_holds_back_arrive_when_it_ends() {
         for node in [NODE, DIALLER] {
-            for way in [Way::Both, Way::In, Way::Out] {
+            for direction in [CutDirection::Both, CutDirection::In, CutDirection::Out] {
                 let (relays, mut stream) = echo();
                 let mut byte = [0];
                 stream.write_all(b"a").unwrap();
                 stream.read_exact(&mut byte).unwrap();
                 assert_eq!(&byte, b"a");
 
-                relays.set_cut(Some(Cut { node, way }));
+                relays.set_cut(Some(Cut { node, direction }));
                 stream.write_all(b"b").unwrap();
                 stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
                 assert!(stream.read_exact(&mut byte).is_err(), "{node} was not cut off");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use halfmoon_wire::SeqNum;
-use halfmoon_wire::transition::{Phase, Transition, Wish};
+use halfmoon_wire::transition::{LoggingPolicy, Phase, Transition};
 
 /// How reads and writes of a table are logged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
@@ -121,8 +121,8 @@ impl Transitions {
 
     /// What an operator has decided about the protocol of a table.
     #[must_use]
-    pub fn wish(&self, table: &str) -> Wish {
-        self.0.get(table).map_or(Wish::Declared, |(_, change)| change.wish)
+    pub fn policy(&self, table: &str) -> LoggingPolicy {
+        self.0.get(table).map_or(LoggingPolicy::Declared, |(_, change)| change.policy)
     }
 
     /// How a root that began at `began` uses the table (rule X1 in `switching.rs`).

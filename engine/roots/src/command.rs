@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
-use halfmoon_wire::transition::Wish;
+use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{InstanceId, NodeId, SeqNum};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -357,7 +357,7 @@ pub enum Command {
     /// List roots.
     List(Filter, oneshot::Sender<Listing>),
     /// Decide how the table with this full name is logged.
-    SetTable(String, Wish, oneshot::Sender<Result<(), SetFailed>>),
+    SetTable(String, LoggingPolicy, oneshot::Sender<Result<(), SetFailed>>),
     /// Make a binary's functions available.
     Deploy(Box<DeployBinary>, oneshot::Sender<Deployed>),
     /// Make a document about this engine.

@@ -21,7 +21,7 @@ use std::rc::Rc;
 
 use halfmoon_protocol::switching::{change, is_drained};
 use halfmoon_protocol::{Stop, TableSpec};
-use halfmoon_wire::transition::{PHASES_MAX, Phase, Transition, Wish};
+use halfmoon_wire::transition::{LoggingPolicy, PHASES_MAX, Phase, Transition};
 use halfmoon_wire::version::SWITCHING;
 use halfmoon_wire::{Evict, Incarnation, NodeId, RecordRef, SeqNum, loads};
 
@@ -318,7 +318,11 @@ fn hindrance(engine: &Engine, state: &TableState) -> Option<String> {
 }
 
 /// Logs an operator's decision about the protocol of a table. Returns once the decision is in the log.
-pub(crate) async fn set(engine: &Rc<Engine>, table: &str, wish: Wish) -> Result<(), SetFailed> {
+pub(crate) async fn set(
+    engine: &Rc<Engine>,
+    table: &str,
+    policy: LoggingPolicy,
+) -> Result<(), SetFailed> {
     let unavailable = |why: &dyn std::fmt::Display| SetFailed::Unavailable(why.to_string());
     tail_lease::renew(engine).await.map_err(|error| unavailable(&error))?;
 
@@ -334,7 +338,7 @@ pub(crate) async fn set(engine: &Rc<Engine>, table: &str, wish: Wish) -> Result<
 
         let upto = state.upto;
         let mut next = state.change_by(engine);
-        next.wish = wish;
+        next.policy = policy;
         next.takeovers = 0;
         match change(&ops(engine), upto, &next).await {
             Ok(true) => return Ok(()),
@@ -356,7 +360,7 @@ pub(crate) async fn ready_for_transactions(
         return Ok(());
     }
 
-    set(engine, table, Wish::Read).await?;
+    set(engine, table, LoggingPolicy::Read).await?;
     let deadline_ns = engine.executor.now_ns() + DRAIN_WITHIN_NS;
     while table_state(engine, table).is_some_and(|state| state.phase != Phase::Read) {
         if engine.executor.now_ns() >= deadline_ns {

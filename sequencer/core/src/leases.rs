@@ -131,7 +131,7 @@ impl Leases {
     }
 
     /// Makes all living engines inherit from an evicted one from now on.
-    pub const fn have_several_heirs(&mut self) {
+    pub const fn allow_several_heirs(&mut self) {
         self.has_several_heirs = true;
     }
 
@@ -494,7 +494,7 @@ mod tests {
         let mut leases = leases_of_three();
         assert_eq!(leases.next_eviction(1000), None, "no engine has a lease, so there is no heir");
 
-        leases.have_several_heirs();
+        leases.allow_several_heirs();
         pass_time(&mut leases, 0, 900);
         for engine in [ENGINE_B, ENGINE_C] {
             leases.note_report(900, engine, Incarnation(1), SeqNum(200), SeqNum(200)).unwrap();

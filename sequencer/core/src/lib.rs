@@ -29,9 +29,9 @@ pub mod commit;
 pub mod folds;
 pub mod learner;
 pub mod leases;
+mod logged;
 pub mod order;
 pub mod recovery;
-mod sent;
 mod tags;
 pub mod tails;
 pub mod window;
@@ -46,5 +46,5 @@ pub use recovery::{ReadProgress, Recovered, Recovery, RecoveryError, SealedLog};
 pub use tails::{Tails, TailsFull};
 pub use window::{Span, Window};
 
-pub use sent::SENT_CHUNKS_MAX;
+pub use logged::LOGGED_CHUNKS_MAX;
 pub use tags::{CONFLICT_REACH_MAX, PLACE_BYTES, PLACES_MAX_DEFAULT, TableSizes};

@@ -16,7 +16,7 @@ use halfmoon_wire::{
 };
 use rustc_hash::FxHashMap;
 
-use crate::sent::SentIds;
+use crate::logged::LoggedIds;
 use crate::tags::{AtPlace, TableSizes, TagState, Tags};
 use crate::window::Window;
 
@@ -131,7 +131,7 @@ struct Engine {
 struct LiveIncarnation {
     number: Incarnation,
     /// The appends of this incarnation that are in the log.
-    sent: SentIds,
+    logged: LoggedIds,
 }
 
 impl Order {
@@ -220,7 +220,7 @@ impl Order {
     /// as applied.
     pub fn admit(&mut self, engine: NodeId, incarnation: Incarnation, applied: SeqNum) -> bool {
         let known = self.engines.get(&engine);
-        if known.is_some_and(|known| known.sent(incarnation).is_some()) {
+        if known.is_some_and(|known| known.logged(incarnation).is_some()) {
             return true;
         }
 
@@ -237,7 +237,7 @@ impl Order {
             None => self.engines.len() < ENGINES_MAX,
         };
         if has_room {
-            self.engines.entry(engine).or_default().sent_or_new(incarnation);
+            self.engines.entry(engine).or_default().logged_or_new(incarnation);
         }
 
         has_room
@@ -264,15 +264,15 @@ impl Order {
             return Verdict::Refused(Refusal::Evicted);
         }
 
-        let sent = known.and_then(|known| known.sent(incarnation));
-        if sent.is_some_and(|sent| sent.contains(append.local)) {
+        let logged = known.and_then(|known| known.logged(incarnation));
+        if logged.is_some_and(|logged| logged.contains(append.local)) {
             return Verdict::Duplicate;
         }
 
-        let has_room_for_id = sent.is_none_or(|sent| sent.has_room(append.local));
+        let has_room_for_id = logged.is_none_or(|logged| logged.has_room(append.local));
         // An incarnation that cannot be admitted yet is told `Overloaded`, so its engine sends the append
         // again. By then the engine has applied more of the log, and knows whether it was evicted.
-        if sent.is_none() && !self.admit(engine, incarnation, SeqNum::ZERO) {
+        if logged.is_none() && !self.admit(engine, incarnation, SeqNum::ZERO) {
             return Verdict::Refused(Refusal::Overloaded);
         }
 
@@ -293,7 +293,7 @@ impl Order {
             self.places.push(TagPlace::new(tag, self.tags.join(tag, seq)));
         }
 
-        self.engines.entry(engine).or_default().sent_or_new(incarnation).insert(append.local);
+        self.engines.entry(engine).or_default().logged_or_new(incarnation).insert(append.local);
         self.push(now_ns, origin, append.horizon, RecordKind::Data, append.payload, window);
         Verdict::Ordered(seq)
     }
@@ -301,8 +301,8 @@ impl Order {
     /// Notes that an incarnation of an engine will never again send its appends up to `up_to`.
     pub fn note_answered(&mut self, engine: NodeId, incarnation: Incarnation, up_to: LocalId) {
         let Some(engine) = self.engines.get_mut(&engine) else { return };
-        if let Some(sent) = engine.sent_mut(incarnation) {
-            sent.note_answered(up_to);
+        if let Some(logged) = engine.logged_mut(incarnation) {
+            logged.note_answered(up_to);
         }
     }
 
@@ -509,7 +509,7 @@ impl Order {
     fn note_origin(&mut self, origin: Origin) {
         let engine = self.engines.entry(origin.engine).or_default();
         if origin.incarnation > engine.evicted {
-            engine.sent_or_new(origin.incarnation).insert(origin.local);
+            engine.logged_or_new(origin.incarnation).insert(origin.local);
         }
     }
 
@@ -547,7 +547,7 @@ impl Order {
         for (heir, incarnation) in &evict.heirs {
             let heir = self.engines.entry(*heir).or_default();
             if *incarnation > heir.evicted {
-                heir.sent_or_new(*incarnation);
+                heir.logged_or_new(*incarnation);
             }
         }
     }
@@ -599,25 +599,25 @@ fn stamp(last_ns: u64, now_ns: u64) -> u64 {
 }
 
 impl Engine {
-    fn sent(&self, incarnation: Incarnation) -> Option<&SentIds> {
+    fn logged(&self, incarnation: Incarnation) -> Option<&LoggedIds> {
         let found = self.incarnations.iter().find(|live| live.number == incarnation);
-        found.map(|live| &live.sent)
+        found.map(|live| &live.logged)
     }
 
-    fn sent_mut(&mut self, incarnation: Incarnation) -> Option<&mut SentIds> {
+    fn logged_mut(&mut self, incarnation: Incarnation) -> Option<&mut LoggedIds> {
         let found = self.incarnations.iter_mut().find(|live| live.number == incarnation);
-        found.map(|live| &mut live.sent)
+        found.map(|live| &mut live.logged)
     }
 
     /// Returns the appends of an incarnation. Adds the incarnation if it is new.
-    fn sent_or_new(&mut self, incarnation: Incarnation) -> &mut SentIds {
+    fn logged_or_new(&mut self, incarnation: Incarnation) -> &mut LoggedIds {
         let index = self.incarnations.iter().position(|live| live.number == incarnation);
         let index = index.unwrap_or_else(|| {
-            let live = LiveIncarnation { number: incarnation, sent: SentIds::default() };
+            let live = LiveIncarnation { number: incarnation, logged: LoggedIds::default() };
             self.incarnations.push(live);
             self.incarnations.len() - 1
         });
-        &mut self.incarnations[index].sent
+        &mut self.incarnations[index].logged
     }
 }
 

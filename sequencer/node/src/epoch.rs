@@ -147,7 +147,7 @@ impl OpenEpoch {
     /// Notes that all nodes understand records of this version.
     pub(crate) fn use_version(&mut self, version: u16) {
         if version >= SEVERAL_HEIRS {
-            self.leases.have_several_heirs();
+            self.leases.allow_several_heirs();
         }
     }
 

@@ -194,7 +194,7 @@ impl Process {
     /// publishes the node's address.
     fn publish(&mut self, meta: &SimMeta) -> Result<(), ClusterError> {
         let node = self.entry.node();
-        disks::claim(meta, node, self.role.log_name())?;
+        disks::claim(meta, node, self.role.log_id())?;
         self.role.learn(&cluster::read(meta)?);
         nodes::publish(meta, &self.entry)
     }

@@ -14,7 +14,7 @@ use halfmoon_roots::command::{
 };
 use halfmoon_roots::ids::RandomSource;
 use halfmoon_roots::{Engine, Parts, Scratch, SetFailed, carry_out, document};
-use halfmoon_wire::transition::Wish;
+use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
@@ -62,7 +62,13 @@ const CHECKED_WORKFLOWS: usize = 8;
 /// The tables whose protocols clients switch, by their full names.
 const SWITCHED_TABLES: [&str; 2] = ["default/own-0", "default/own-1"];
 /// What clients ask for when they switch a table.
-const WISHES: [Wish; 5] = [Wish::Read, Wish::Write, Wish::Declared, Wish::Auto, Wish::Space];
+const POLICIES: [LoggingPolicy; 5] = [
+    LoggingPolicy::Read,
+    LoggingPolicy::Write,
+    LoggingPolicy::Declared,
+    LoggingPolicy::Auto,
+    LoggingPolicy::Space,
+];
 
 /// A violation names at most this many roots of an engine.
 const SHOWN_MAX: usize = 4;
@@ -281,8 +287,8 @@ impl Client {
     /// Asks the engine to switch a table to another protocol.
     async fn switch_table(&mut self) {
         let table = SWITCHED_TABLES[self.random.index(SWITCHED_TABLES.len())];
-        let wish = WISHES[self.random.index(WISHES.len())];
-        let set = self.ask(|reply| Command::SetTable(table.to_owned(), wish, reply)).await;
+        let policy = POLICIES[self.random.index(POLICIES.len())];
+        let set = self.ask(|reply| Command::SetTable(table.to_owned(), policy, reply)).await;
         if let Some(Err(SetFailed::Refused(why))) = set {
             self.work.report(SWITCHES, format!("{table}: {why}"));
         }

@@ -14,9 +14,9 @@ use crate::commands::print;
 pub(super) fn run(options: &NodeForget) -> anyhow::Result<ExitCode> {
     let meta = open_metadata(&options.cluster)?;
     let node = NodeId(options.node);
-    let ClusterNodes { info, seen } = cluster_nodes::list(&meta)?;
+    let ClusterNodes { info, nodes } = cluster_nodes::list(&meta)?;
     let known: Vec<&KnownNode> =
-        seen.iter().filter(|seen| seen.node == node && seen.entry.is_some()).collect();
+        nodes.iter().filter(|seen| seen.node == node && seen.entry.is_some()).collect();
     for seen in &known {
         ensure_forgettable(&info, seen)?;
     }

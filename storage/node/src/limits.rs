@@ -152,7 +152,7 @@ pub const COPY_RETRY_MIN: Duration = Duration::from_millis(20);
 /// The longest pause before such a source is asked again.
 pub const COPY_RETRY_MAX: Duration = Duration::from_secs(2);
 /// How often the progress of a copy is logged.
-pub const COPY_TELL_EVERY: Duration = Duration::from_secs(1);
+pub const COPY_LOG_EVERY: Duration = Duration::from_secs(1);
 
 // Garbage collection.
 

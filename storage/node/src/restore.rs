@@ -102,20 +102,20 @@ impl Wake for WaitingThread {
 }
 
 impl DirectoryFiller {
-    /// Begins to fill the directory of a node. `log_name` is the id that its log will have.
+    /// Begins to fill the directory of a node. `log_id` is the id that its log will have.
     ///
     /// # Errors
     /// [`NodeError::NotEmpty`] if the directory has other files; [`NodeError::Identity`] if it belongs to
     /// another node; errors of the system.
     pub fn begin(
         config: &RoleConfig,
-        log_name: u64,
+        log_id: u64,
         beginning: &LogBeginning,
     ) -> Result<Restoration, NodeError> {
         check_settings(config)?;
         check_is_usable(&config.data_dir)?;
         let directory = DataDir::open(&config.data_dir)?;
-        let log_id = LogId(log_name);
+        let log_id = LogId(log_id);
         let found = directory.identity(config.node, config.cluster)?;
         if found.is_some_and(|found| found.log == log_id) {
             return Ok(Restoration::Published);

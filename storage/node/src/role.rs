@@ -314,7 +314,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
 
     /// The id of the log, which was chosen at random when the directory was created.
     #[must_use]
-    pub fn log_name(&self) -> u64 {
+    pub fn log_id(&self) -> u64 {
         self.core.replica.log().config().id.0
     }
 

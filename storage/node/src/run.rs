@@ -50,7 +50,7 @@ pub fn run_with(
     loop {
         let began = Instant::now();
         let Err(error) = serve(&config, stop, &mut started, &mut status) else { return Ok(()) };
-        config.traffic.rest();
+        config.traffic.pause();
 
         if error.is_state_lost() {
             tracing::debug!(node = %config.role.node, %error, "the node restarts");
@@ -161,7 +161,7 @@ fn serve(
     }
 
     // The node has not answered any request yet. From here on it belongs to this directory, and to no other.
-    disks::claim(meta, node, role.log_name())?;
+    disks::claim(meta, node, role.log_id())?;
     // The cluster's entry in the metadata store is read only after the claim. A node that has claimed a disk
     // is never added as a new member again. So the entry will not tell it later to copy the state.
     role.learn(&cluster::read(meta)?);

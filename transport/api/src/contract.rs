@@ -391,7 +391,7 @@ pub trait Transport {
     ///
     /// # Errors
     /// The reason for which the lane has to end.
-    fn vouch(&self, _lane: LaneId, _hello: &[u8]) -> Result<(), DownReason> {
+    fn verify_peer(&self, _lane: LaneId, _hello: &[u8]) -> Result<(), DownReason> {
         Ok(())
     }
 

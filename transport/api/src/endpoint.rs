@@ -433,7 +433,7 @@ impl<T: Transport> Endpoint<T> {
             Ok(greeting) => greeting,
             Err(reason) => return self.close_with(lane, reason),
         };
-        if let Err(reason) = self.transport.vouch(lane, greeting.hello) {
+        if let Err(reason) = self.transport.verify_peer(lane, greeting.hello) {
             return self.close_with(lane, reason);
         }
 

@@ -19,7 +19,7 @@ pub struct TrafficGauge {
     start: Instant,
     /// When the next update is due, in ns since `start`.
     due_ns: AtomicU64,
-    /// The time of the last update, in ns since `start`. 0 before the first update, and after [`Self::rest`].
+    /// The time of the last update, in ns since `start`. 0 before the first update, and after [`Self::pause`].
     updated_ns: AtomicU64,
     tcp: TransportGauge,
     rdma: TransportGauge,
@@ -79,13 +79,13 @@ impl TrafficGauge {
         true
     }
 
-    /// Notes that the node's thread rests: it will not update the figures for a while, because it restarts or
+    /// Notes that the node's thread pauses: it will not update the figures for a while, because it restarts or
     /// waits for its disk.
-    pub fn rest(&self) {
+    pub fn pause(&self) {
         self.updated_ns.store(0, Ordering::Relaxed);
     }
 
-    /// The time since the last update. If this is long, the node's thread hangs. `None` if the thread rests.
+    /// The time since the last update. If this is long, the node's thread hangs. `None` if the thread pauses.
     #[must_use]
     pub fn silent_for(&self, now: Instant) -> Option<Duration> {
         let updated_ns = self.updated_ns.load(Ordering::Relaxed);
@@ -175,7 +175,7 @@ mod tests {
         );
         assert_eq!(gauge.silent_for(later), Some(Duration::from_secs(40)));
 
-        gauge.rest();
+        gauge.pause();
         assert_eq!(gauge.silent_for(later), None);
     }
 }

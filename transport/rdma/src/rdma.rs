@@ -460,8 +460,8 @@ impl Transport for Rdma {
         occurrences.append(&mut self.occurrences);
     }
 
-    fn vouch(&self, lane: LaneId, hello: &[u8]) -> Result<(), DownReason> {
-        self.tcp.vouch(lane, hello)
+    fn verify_peer(&self, lane: LaneId, hello: &[u8]) -> Result<(), DownReason> {
+        self.tcp.verify_peer(lane, hello)
     }
 
     fn traffic(&self) -> Traffic {

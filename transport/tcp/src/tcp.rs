@@ -640,7 +640,7 @@ impl Transport for Tcp {
         Traffic { tcp, ..Traffic::default() }
     }
 
-    fn vouch(&self, lane: LaneId, hello: &[u8]) -> Result<(), DownReason> {
+    fn verify_peer(&self, lane: LaneId, hello: &[u8]) -> Result<(), DownReason> {
         self.check_hello(lane, hello)
     }
 

@@ -31,7 +31,7 @@ impl Load {
 
     /// The sum of the loads of two engines. `value_bytes` is their average, weighted by their operations.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         let [own, others] = [self, other].map(|load| u64::from(load.operations()));
         let bytes = u64::from(self.value_bytes) * own + u64::from(other.value_bytes) * others;
         Self {
@@ -95,7 +95,7 @@ mod tests {
         let one = Load { reads: 10, writes: 20, after_others: 5, value_bytes: 100 };
         let other = Load { reads: 60, writes: 0, after_others: 0, value_bytes: 400 };
         let both = Load { reads: 70, writes: 20, after_others: 5, value_bytes: 300 };
-        assert_eq!(one.and(other), both);
-        assert_eq!(Load::default().and(one), one);
+        assert_eq!(one.merge(other), both);
+        assert_eq!(Load::default().merge(one), one);
     }
 }

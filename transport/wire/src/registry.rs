@@ -132,7 +132,7 @@ pub fn deployments(value: &[u8]) -> Result<Vec<(SeqNum, &[u8])>, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transition::{Phase, Wish};
+    use crate::transition::{LoggingPolicy, Phase};
 
     #[test]
     fn a_deployment_names_its_binary_and_those_that_it_replaces() {
@@ -160,8 +160,8 @@ mod tests {
     fn only_the_last_change_of_each_table_is_kept() {
         let change = |table: &str, takeovers| {
             let table = table.to_owned();
-            let (wish, begins) = (Wish::Auto, Some(Phase::Read));
-            Transition { table, wish, begins, takeovers, ..Transition::default() }.encode()
+            let (policy, begins) = (LoggingPolicy::Auto, Some(Phase::Read));
+            Transition { table, policy, begins, takeovers, ..Transition::default() }.encode()
         };
 
         let mut value = Vec::new();

@@ -37,7 +37,7 @@ pub enum Phase {
 /// Who decides how a table is logged.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[repr(u8)]
-pub enum Wish {
+pub enum LoggingPolicy {
     /// The table's declaration decides. If it names no protocol, the engines choose one.
     #[default]
     Declared = 0,
@@ -57,7 +57,7 @@ pub struct Transition {
     /// Full name of the table.
     pub table: String,
     /// Who decides how the table is logged.
-    pub wish: Wish,
+    pub policy: LoggingPolicy,
     /// The phases that unfinished invocations may still be in, each with the position where it began.
     pub phases: Vec<(SeqNum, Phase)>,
     /// The phase that begins with this record, if any.
@@ -112,7 +112,7 @@ impl Transition {
         let mut out = Writer(&mut payload);
         let count = |len: usize| u32::try_from(len).unwrap_or(u32::MAX);
 
-        out.u8(CHANGE).text(&self.table).u8(self.wish as u8).u32(count(self.phases.len()));
+        out.u8(CHANGE).text(&self.table).u8(self.policy as u8).u32(count(self.phases.len()));
         for (seq, phase) in &self.phases {
             out.seq(*seq).u8(*phase as u8);
         }
@@ -154,12 +154,12 @@ impl Transition {
         }
 
         let table = reader.text(TABLE_NAME_MAX_BYTES)?.to_owned();
-        let wish = match reader.u8()? {
-            0 => Wish::Declared,
-            1 => Wish::Auto,
-            2 => Wish::Read,
-            3 => Wish::Write,
-            4 => Wish::Space,
+        let policy = match reader.u8()? {
+            0 => LoggingPolicy::Declared,
+            1 => LoggingPolicy::Auto,
+            2 => LoggingPolicy::Read,
+            3 => LoggingPolicy::Write,
+            4 => LoggingPolicy::Space,
             other => return Err(reader.bad(u64::from(other))),
         };
 
@@ -182,7 +182,7 @@ impl Transition {
         }
 
         reader.finish()?;
-        Ok(Self { table, wish, phases, begins, switcher, takeovers, switches })
+        Ok(Self { table, policy, phases, begins, switcher, takeovers, switches })
     }
 }
 
@@ -202,7 +202,7 @@ mod tests {
         };
         let change = Transition {
             table: "shop/hotels".to_owned(),
-            wish: Wish::Auto,
+            policy: LoggingPolicy::Auto,
             phases: vec![(SeqNum(3), Phase::ToWrite), (SeqNum(9), Phase::Write)],
             begins: Some(Phase::ToRead),
             switcher: (NodeId(4), Incarnation(5)),

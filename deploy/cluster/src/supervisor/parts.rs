@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal};
 use super::{Kind, Node, Shared};
 use crate::credentials::Credentials;
 use crate::http::Server;
-use crate::partition::{Cut, Way};
+use crate::partition::{Cut, CutDirection};
 use crate::{Cluster, Joining, LaneTraffic, Part, layout};
 
 impl Shared {
@@ -73,13 +73,13 @@ impl Cluster for Shared {
         Ok(())
     }
 
-    fn cut(&self, part: Part, way: Way) -> anyhow::Result<bool> {
+    fn cut(&self, part: Part, direction: CutDirection) -> anyhow::Result<bool> {
         let Some(relays) = &self.relays else { return Ok(false) };
-        relays.set_cut(Some(Cut { node: self.id_of(part)?, way }));
+        relays.set_cut(Some(Cut { node: self.id_of(part)?, direction }));
         Ok(true)
     }
 
-    fn mend(&self) {
+    fn heal(&self) {
         self.relays.iter().for_each(|relays| relays.set_cut(None));
     }
 

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use halfmoon_roots::SetFailed;
 use halfmoon_roots::command::Command;
 use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
-use halfmoon_wire::transition::Wish;
+use halfmoon_wire::transition::LoggingPolicy;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -53,9 +53,9 @@ async fn try_set(
     let query = query.map(|Query(query)| query).unwrap_or_default();
     let protocol = query.protocol.unwrap_or_default().to_ascii_lowercase();
     let prefer = query.prefer.unwrap_or_default().to_ascii_lowercase();
-    let wish = parse_wish(&protocol, &prefer)?;
+    let policy = parse_policy(&protocol, &prefer)?;
 
-    let command = |reply| Command::SetTable(name.clone(), wish, reply);
+    let command = |reply| Command::SetTable(name.clone(), policy, reply);
     match ask(context, command).await? {
         Ok(()) => {
             let value = json!({ "name": name, "protocol": protocol });
@@ -73,13 +73,13 @@ async fn try_set(
     }
 }
 
-fn parse_wish(protocol: &str, prefer: &str) -> Result<Wish, Problem> {
+fn parse_policy(protocol: &str, prefer: &str) -> Result<LoggingPolicy, Problem> {
     match (protocol, prefer) {
-        ("auto", "" | "time") => Ok(Wish::Auto),
-        ("auto", "space") => Ok(Wish::Space),
-        ("halfmoon-read", "") => Ok(Wish::Read),
-        ("halfmoon-write", "") => Ok(Wish::Write),
-        ("declared", "") => Ok(Wish::Declared),
+        ("auto", "" | "time") => Ok(LoggingPolicy::Auto),
+        ("auto", "space") => Ok(LoggingPolicy::Space),
+        ("halfmoon-read", "") => Ok(LoggingPolicy::Read),
+        ("halfmoon-write", "") => Ok(LoggingPolicy::Write),
+        ("declared", "") => Ok(LoggingPolicy::Declared),
         ("auto" | "halfmoon-read" | "halfmoon-write" | "declared", _) => {
             let why = format!("a table with protocol {protocol} cannot prefer {prefer:?}");
             Err(Problem::bad_request(why).hint("?protocol=auto&prefer=time or space"))
@@ -97,12 +97,12 @@ mod tests {
 
     #[test]
     fn a_preference_is_only_accepted_with_the_protocol_auto() {
-        assert_eq!(parse_wish("auto", "space").ok(), Some(Wish::Space));
-        assert_eq!(parse_wish("auto", "time").ok(), Some(Wish::Auto));
-        assert_eq!(parse_wish("auto", "").ok(), Some(Wish::Auto));
-        assert_eq!(parse_wish("declared", "").ok(), Some(Wish::Declared));
+        assert_eq!(parse_policy("auto", "space").ok(), Some(LoggingPolicy::Space));
+        assert_eq!(parse_policy("auto", "time").ok(), Some(LoggingPolicy::Auto));
+        assert_eq!(parse_policy("auto", "").ok(), Some(LoggingPolicy::Auto));
+        assert_eq!(parse_policy("declared", "").ok(), Some(LoggingPolicy::Declared));
         for (protocol, prefer) in [("auto", "money"), ("halfmoon-read", "space"), ("raft", "")] {
-            assert!(parse_wish(protocol, prefer).is_err(), "{protocol} {prefer}");
+            assert!(parse_policy(protocol, prefer).is_err(), "{protocol} {prefer}");
         }
     }
 }

@@ -255,7 +255,7 @@ impl Meter {
     pub(crate) fn load(&self, table: &str) -> Option<Load> {
         let reported = self.reported.borrow();
         let loads = reported.get(table)?.values().map(|reported| reported.load);
-        loads.reduce(Load::and)
+        loads.reduce(Load::merge)
     }
 
     /// The tables for which this engine chooses a protocol. Of the engines that use a table, the one with the

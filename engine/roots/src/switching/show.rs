@@ -2,7 +2,7 @@
 
 use halfmoon_protocol::{Order, Protocol, TableSpec};
 use halfmoon_wire::loads::Load;
-use halfmoon_wire::transition::{Phase, Switch, Wish};
+use halfmoon_wire::transition::{LoggingPolicy, Phase, Switch};
 use serde_json::{Value, json};
 
 use super::choose::{Estimate, Estimates, towards_other};
@@ -48,11 +48,11 @@ pub(crate) fn describe(engine: &Engine, declared: &TableSpec) -> Value {
     });
 
     let Some(state) = state else { return table };
-    table["decided_by"] = match state.change.wish {
-        Wish::Read | Wish::Write => "operator".into(),
-        Wish::Auto | Wish::Space => "system".into(),
-        Wish::Declared if declared.protocol == Protocol::Auto => "system".into(),
-        Wish::Declared => "declaration".into(),
+    table["decided_by"] = match state.change.policy {
+        LoggingPolicy::Read | LoggingPolicy::Write => "operator".into(),
+        LoggingPolicy::Auto | LoggingPolicy::Space => "system".into(),
+        LoggingPolicy::Declared if declared.protocol == Protocol::Auto => "system".into(),
+        LoggingPolicy::Declared => "declaration".into(),
     };
 
     if state.phase.is_switching() {

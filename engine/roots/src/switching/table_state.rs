@@ -6,7 +6,7 @@
 use halfmoon_protocol::{Order, Protocol, TableSpec};
 use halfmoon_wire::SeqNum;
 use halfmoon_wire::loads::Load;
-use halfmoon_wire::transition::{Phase, SWITCHES_MAX, Switch, Transition, Wish};
+use halfmoon_wire::transition::{LoggingPolicy, Phase, SWITCHES_MAX, Switch, Transition};
 
 use super::choose::{Costs, Estimate, Estimates, estimate_halfmoon_read, estimate_halfmoon_write};
 use crate::engine::Engine;
@@ -58,17 +58,17 @@ impl TableState {
         });
 
         let (since, phase) = change.phases.last().copied().unwrap_or((SeqNum::ZERO, first_phase));
-        let goal = match change.wish {
-            Wish::Read => Some(Phase::Read),
-            Wish::Write => Some(Phase::Write),
-            Wish::Declared if declared.protocol != Protocol::Auto => Some(first_phase),
-            Wish::Declared | Wish::Auto | Wish::Space => None,
+        let goal = match change.policy {
+            LoggingPolicy::Read => Some(Phase::Read),
+            LoggingPolicy::Write => Some(Phase::Write),
+            LoggingPolicy::Declared if declared.protocol != Protocol::Auto => Some(first_phase),
+            LoggingPolicy::Declared | LoggingPolicy::Auto | LoggingPolicy::Space => None,
         };
 
-        let is_for_space = match change.wish {
-            Wish::Space => true,
-            Wish::Declared => declared.prefers_space,
-            Wish::Auto | Wish::Read | Wish::Write => false,
+        let is_for_space = match change.policy {
+            LoggingPolicy::Space => true,
+            LoggingPolicy::Declared => declared.prefers_space,
+            LoggingPolicy::Auto | LoggingPolicy::Read | LoggingPolicy::Write => false,
         };
         Some(Self { upto, change, phase, since, goal, order: declared.order, is_for_space })
     }

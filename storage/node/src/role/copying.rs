@@ -15,7 +15,7 @@ use super::Core;
 use crate::copy::{CopyStep, StateCopy};
 use crate::disk::Disk;
 use crate::host::LostState;
-use crate::limits::{COPY_RETRY_MAX, COPY_TELL_EVERY, COPY_TURN_BYTES};
+use crate::limits::{COPY_LOG_EVERY, COPY_RETRY_MAX, COPY_TURN_BYTES};
 use crate::metrics::{add, set};
 use crate::{KeyValueEvent, NodeError};
 
@@ -102,7 +102,7 @@ impl Copying {
     }
 
     fn log_progress(&mut self, now: Instant) {
-        let is_due = |last| now.saturating_duration_since(last) >= COPY_TELL_EVERY;
+        let is_due = |last| now.saturating_duration_since(last) >= COPY_LOG_EVERY;
         if self.last_logged.is_none_or(is_due) {
             self.last_logged = Some(now);
             tracing::info!(bytes = self.received_bytes, "copying the state from peers");

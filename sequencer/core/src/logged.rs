@@ -9,7 +9,7 @@ use halfmoon_wire::{LocalId, broken};
 
 /// At most this many chunks of 1024 ids are kept for one incarnation. The chunks hold the ids that the engine
 /// has not yet reported as answered. An append that would need one more chunk is refused as `Overloaded`.
-pub const SENT_CHUNKS_MAX: usize = 1024;
+pub const LOGGED_CHUNKS_MAX: usize = 1024;
 
 /// The number of 64-bit words in a chunk. Each bit stands for an id.
 const CHUNK_WORDS: usize = 16;
@@ -19,7 +19,7 @@ const CHUNK_IDS: u64 = CHUNK_WORDS as u64 * 64;
 
 /// A set of ids of appends.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SentIds {
+pub(crate) struct LoggedIds {
     /// All ids up to here are answered. They are in the set, and need no chunk.
     answered: u64,
     /// The chunks, ascending by number. Chunks without an id are left out.
@@ -43,7 +43,7 @@ struct BitAddress {
     mask: u64,
 }
 
-impl SentIds {
+impl LoggedIds {
     /// Whether the append is in the log, or was answered, so that it is never sent again.
     pub(crate) fn contains(&self, id: LocalId) -> bool {
         if id.0 <= self.answered {
@@ -63,7 +63,7 @@ impl SentIds {
 
     /// Whether there is room for the id.
     pub(crate) fn has_room(&self, id: LocalId) -> bool {
-        self.chunks.len() < SENT_CHUNKS_MAX || self.find_chunk(BitAddress::of(id).chunk).is_ok()
+        self.chunks.len() < LOGGED_CHUNKS_MAX || self.find_chunk(BitAddress::of(id).chunk).is_ok()
     }
 
     /// Notes that the append is in the log.
@@ -150,7 +150,7 @@ mod tests {
     proptest! {
         #[test]
         fn the_set_has_exactly_the_ids_that_were_inserted_or_answered(steps in steps()) {
-            let (mut ids, mut inserted, mut answered) = (SentIds::default(), BTreeSet::new(), 0);
+            let (mut ids, mut inserted, mut answered) = (LoggedIds::default(), BTreeSet::new(), 0);
             for step in steps {
                 match step {
                     Step::Order(id) => {
@@ -177,14 +177,14 @@ mod tests {
 
     #[test]
     fn an_engine_that_never_reports_what_is_answered_runs_out_of_room() {
-        let mut ids = SentIds::default();
-        for chunk in 0..SENT_CHUNKS_MAX as u64 {
+        let mut ids = LoggedIds::default();
+        for chunk in 0..LOGGED_CHUNKS_MAX as u64 {
             let id = LocalId(chunk * CHUNK_IDS + 1);
             assert!(ids.has_room(id));
             ids.insert(id);
         }
 
-        let id_in_next_chunk = LocalId(SENT_CHUNKS_MAX as u64 * CHUNK_IDS);
+        let id_in_next_chunk = LocalId(LOGGED_CHUNKS_MAX as u64 * CHUNK_IDS);
         assert!(ids.has_room(LocalId(2)), "its chunk is there");
         assert!(!ids.has_room(id_in_next_chunk));
 
