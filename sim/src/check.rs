@@ -42,7 +42,7 @@ impl Judge {
 
     /// Whether there is a violation.
     #[must_use]
-    pub fn is_guilty(&self) -> bool {
+    pub fn has_violation(&self) -> bool {
         self.0.borrow().is_some()
     }
 }

@@ -59,7 +59,7 @@ pub enum Fault {
     /// Calls of the metadata store fail for a while.
     MetaFails,
     /// A sequencer cannot reach the metadata store for a while.
-    MetaAlone,
+    MetaUnreachable,
     /// The wall clock of a sequencer jumps.
     ClockJumps,
 }
@@ -84,7 +84,7 @@ pub const FAULTS: [(Fault, u64); 20] = [
     (Fault::DiskSlow, 3),
     (Fault::DiskFull, 4),
     (Fault::MetaFails, 3),
-    (Fault::MetaAlone, 3),
+    (Fault::MetaUnreachable, 3),
     (Fault::ClockJumps, 2),
 ];
 
@@ -121,7 +121,7 @@ pub struct Plan {
     /// The number of storage nodes that are replaced, one after another.
     pub replacements: usize,
     /// How often the active sequencer reads the metadata store, in ns.
-    pub look_ns: u64,
+    pub meta_poll_ns: u64,
     /// An engine's lease, in ms. In this time, the engine tells the sequencer three times how much of the log
     /// it still needs.
     pub lease_ms: u32,
@@ -216,7 +216,7 @@ impl Plan {
     fn with_replacements(self, random: &mut Random) -> Self {
         Self {
             replacements: 1 + random.index(REPLACEMENTS_MAX),
-            look_ns: [10, 50, 1000][random.index(3)] * MILLI,
+            meta_poll_ns: [10, 50, 1000][random.index(3)] * MILLI,
             faults_ns: 2 * self.faults_ns,
             ..self
         }
@@ -261,7 +261,7 @@ impl Plan {
             lasts_ns: [5, 40, 250][random.index(3)] * MILLI,
             faults,
             replacements: 0,
-            look_ns: SECOND,
+            meta_poll_ns: SECOND,
             lease_ms: [60, 150, 600][random.index(3)],
             suspect_ms: [50, 100, 300][random.index(3)],
             turn_ns: [2 * MICRO, 20 * MICRO, 200 * MICRO][random.index(3)],
@@ -305,7 +305,7 @@ impl Plan {
             lasts_ns: [5, 40][random.index(2)] * MILLI,
             faults,
             replacements: 0,
-            look_ns: SECOND,
+            meta_poll_ns: SECOND,
             lease_ms: 300,
             suspect_ms: 100,
             turn_ns: [2 * MICRO, 20 * MICRO][random.index(2)],
@@ -329,7 +329,7 @@ impl Plan {
             lasts_ns: 5 * MILLI,
             faults,
             replacements: 0,
-            look_ns: SECOND,
+            meta_poll_ns: SECOND,
             lease_ms: 300,
             suspect_ms: 100,
             turn_ns: 100 * MICRO,

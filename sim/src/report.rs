@@ -63,11 +63,11 @@ impl Report {
             "the log was trimmed {} times, {} of them while things failed: {} records; stored values \
              deleted {}, binaries deleted {}, keys used anew {}",
             total.log.trims,
-            total.trims_in_trouble,
+            total.trims_during_faults,
             total.log.trimmed,
             total.deleted_values,
             total.deleted_binaries,
-            total.new_keys
+            total.reused_keys
         )
         .ok();
 
@@ -107,11 +107,11 @@ impl Report {
             "evictions": total.log.evictions,
             "storage_nodes_replaced": total.replaced,
             "trims": total.log.trims,
-            "trims_in_trouble": total.trims_in_trouble,
+            "trims_in_trouble": total.trims_during_faults,
             "trimmed_records": total.log.trimmed,
             "deleted_values": total.deleted_values,
             "deleted_binaries": total.deleted_binaries,
-            "new_keys": total.new_keys,
+            "new_keys": total.reused_keys,
             "events": total.events,
             "virtual_s": self.virtual_ns as f64 / 1e9,
             "wall_s": wall.as_secs_f64(),

@@ -42,7 +42,7 @@ mod tests {
             }
         }
 
-        assert!(total.trims_in_trouble > 0 && total.deleted_values > 0, "{total:?}");
+        assert!(total.trims_during_faults > 0 && total.deleted_values > 0, "{total:?}");
         assert!(total.deleted_binaries > 0, "{total:?}");
     }
 

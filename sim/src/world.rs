@@ -82,13 +82,13 @@ pub struct Counts {
     /// Storage nodes that were replaced.
     pub replaced: u64,
     /// How many times the log was trimmed during the phase with faults.
-    pub trims_in_trouble: u64,
+    pub trims_during_faults: u64,
     /// Stored values that storage nodes have deleted.
     pub deleted_values: u64,
     /// Binaries of functions that storage nodes have deleted.
     pub deleted_binaries: u64,
     /// Idempotency keys that were used again, after their first results were no longer kept.
-    pub new_keys: u64,
+    pub reused_keys: u64,
     /// Events that were handled.
     pub events: u64,
 }
@@ -120,10 +120,10 @@ impl Counts {
         self.instances += other.instances;
         self.epochs += other.epochs;
         self.replaced += other.replaced;
-        self.trims_in_trouble += other.trims_in_trouble;
+        self.trims_during_faults += other.trims_during_faults;
         self.deleted_values += other.deleted_values;
         self.deleted_binaries += other.deleted_binaries;
-        self.new_keys += other.new_keys;
+        self.reused_keys += other.reused_keys;
         self.events += other.events;
     }
 }
@@ -321,7 +321,7 @@ impl World {
         self.begin_replacing();
 
         let (mut now, mut events_now) = (0, 0);
-        while self.phase != Phase::Over && !self.env.judge.is_guilty() {
+        while self.phase != Phase::Over && !self.env.judge.has_violation() {
             let event_at = self.due.peek().map(|Reverse(due)| due.at);
             let network_at = self.env.net.next_at();
             let Some(next) = event_at.into_iter().chain(network_at).min() else { break };
@@ -365,7 +365,7 @@ impl World {
         self.counts.records = history.borrow().end().0;
         self.counts.store = self.work.operations();
         self.counts.instances = self.work.instances();
-        self.counts.new_keys = self.work.new_keys();
+        self.counts.reused_keys = self.work.reused_keys();
         for deleted in self.storage.iter().map(StorageHost::deleted) {
             self.counts.deleted_values += deleted.values;
             self.counts.deleted_binaries += deleted.binaries;

@@ -155,7 +155,7 @@ impl Ledger {
     }
 
     /// How many times an idempotency key was used again after its result was no longer kept.
-    pub(crate) fn new_keys(&self) -> u64 {
+    pub(crate) fn reused_keys(&self) -> u64 {
         self.runs.values().map(|runs| runs.len() as u64 - 1).sum()
     }
 

@@ -114,23 +114,23 @@ impl Registers {
 
     /// Whether a stored value is durable, so that later reads have to find it.
     #[must_use]
-    pub fn is_there(&self, id: ValueId) -> bool {
+    pub fn is_durable(&self, id: ValueId) -> bool {
         self.values.get(&id).is_some_and(|stored| stored.is_durable)
     }
 
-    /// Judges the read of a stored value. `was_there` is what [`Self::is_there`] has returned before the
+    /// Judges the read of a stored value. `was_durable` is what [`Self::is_durable`] has returned before the
     /// read, and `safe_point` is the position of the safe point after it.
     pub fn value_read(
         &mut self,
         id: ValueId,
-        was_there: bool,
+        was_durable: bool,
         found: Option<&[u8]>,
         safe_point: SeqNum,
     ) {
         self.operations += 1;
         let is_right = match (self.values.get(&id), found) {
             (Some(stored), Some(found)) => stored.value == found,
-            (Some(stored), None) => !was_there || safe_point > stored.put_at,
+            (Some(stored), None) => !was_durable || safe_point > stored.put_at,
             (None, None) => true,
             (None, Some(_)) => false,
         };

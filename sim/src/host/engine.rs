@@ -57,7 +57,7 @@ pub(crate) trait Work {
     }
 
     /// The number of idempotency keys that were used again after their results were no longer kept.
-    fn new_keys(&self) -> u64 {
+    fn reused_keys(&self) -> u64 {
         0
     }
 

@@ -192,7 +192,7 @@ impl SequencerHost {
         };
 
         helper.publish_once();
-        let next_poll_at = env.now() + self.plan.look_ns;
+        let next_poll_at = env.now() + self.plan.meta_poll_ns;
         Some(Process { role, helper, calls: VecDeque::new(), next_poll_at })
     }
 
@@ -216,7 +216,7 @@ impl SequencerHost {
             return;
         }
 
-        process.next_poll_at = now + self.plan.look_ns;
+        process.next_poll_at = now + self.plan.meta_poll_ns;
         process.helper.retry();
         process.helper.publish_once();
         match process.helper.read_news() {

@@ -590,7 +590,7 @@ impl Work for FunctionWork {
         self.ledger.borrow().ended().count() as u64
     }
 
-    fn new_keys(&self) -> u64 {
-        self.ledger.borrow().new_keys()
+    fn reused_keys(&self) -> u64 {
+        self.ledger.borrow().reused_keys()
     }
 }

@@ -326,11 +326,11 @@ impl LogWork {
         id: ValueId,
         deadline_ns: u64,
     ) -> Result<(), StateError> {
-        let was_there = self.registers.borrow().is_there(id);
+        let was_durable = self.registers.borrow().is_durable(id);
         let value = process.state.get_value(TABLE, &[], id, None, deadline_ns).await?;
         let found = value.as_ref().map(|value| bytes(Some(value)));
         let safe_point = self.history.borrow().safe_point();
-        self.registers.borrow_mut().value_read(id, was_there, found, safe_point);
+        self.registers.borrow_mut().value_read(id, was_durable, found, safe_point);
         Ok(())
     }
 

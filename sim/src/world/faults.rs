@@ -69,7 +69,7 @@ impl World {
                 self.env.meta.set_trouble(META_TROUBLE);
                 self.end_later(FaultStep::HealMeta);
             }
-            Fault::MetaAlone => {
+            Fault::MetaUnreachable => {
                 let until = self.env.now() + self.duration();
                 let index = self.chaos.index(SEQUENCERS);
                 self.sequencers[index].cut_off_from_meta(until);

@@ -45,7 +45,7 @@ impl World {
     fn end_faults(&mut self) {
         let now = self.env.now();
         self.phase = Phase::Calm { until: now + CALM_NS };
-        self.counts.trims_in_trouble = self.work.history().borrow().counts().trims;
+        self.counts.trims_during_faults = self.work.history().borrow().counts().trims;
         self.work.stop();
         self.heal_all();
 
