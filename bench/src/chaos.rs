@@ -96,7 +96,7 @@ const CHANGE_WITHIN: Duration = Duration::from_secs(3);
 /// How long to wait for any worker.
 const WORKER_WITHIN: Duration = Duration::from_secs(6);
 /// How often the engines are polled for a worker to kill.
-const WORKER_LOOK_EVERY: Duration = Duration::from_millis(2);
+const WORKER_POLL_EVERY: Duration = Duration::from_millis(2);
 
 /// Sequencers are killed this many ticks earlier than other nodes, so that not everything happens at once.
 const SEQUENCER_KILLS_EARLIER: u32 = 2;
@@ -120,7 +120,7 @@ const SPARE_WITHIN: Duration = Duration::from_secs(60);
 /// How long a new member may take to copy the state.
 const COPIED_WITHIN: Duration = Duration::from_secs(120);
 /// How often the cluster is polled while a storage node is replaced.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 
 impl Role {
     const ALL: [Self; 3] = [Self::Engine, Self::Storage, Self::Sequencer];
@@ -359,7 +359,7 @@ async fn replace(cluster: &dyn Cluster, index: usize) -> anyhow::Result<()> {
             }
             Err(error) => tracing::debug!(%error, "not replaced yet"),
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_EVERY).await;
     };
 
     let deadline = tokio::time::Instant::now() + COPIED_WITHIN;
@@ -368,7 +368,7 @@ async fn replace(cluster: &dyn Cluster, index: usize) -> anyhow::Result<()> {
             tokio::time::Instant::now() < deadline,
             "storage node {new} has not copied the state within {COPIED_WITHIN:?}"
         );
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_EVERY).await;
     }
     Ok(())
 }
@@ -417,7 +417,7 @@ async fn kill_worker(
                 return;
             }
         }
-        tokio::time::sleep(WORKER_LOOK_EVERY).await;
+        tokio::time::sleep(WORKER_POLL_EVERY).await;
     }
     tracing::warn!("no worker was found to kill");
 }

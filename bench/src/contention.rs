@@ -29,7 +29,7 @@ const CALL_WITHIN: Duration = Duration::from_secs(60);
 /// How long the number of dispatched orders may stay the same before the missing ones count as lost.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// How often the number of dispatched orders is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 /// How often one client is compared with many. The speed of a machine varies, so the median is used.
 const PAIRS: u32 = 5;
 /// The item that is in all orders.
@@ -274,6 +274,6 @@ async fn wait_for_dispatched(gateways: &Gateways, expected: u64) -> anyhow::Resu
         if count >= expected || last_progress.elapsed() > STUCK_AFTER {
             return Ok(count);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_EVERY).await;
     }
 }

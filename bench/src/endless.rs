@@ -34,7 +34,7 @@ const UP_WITHIN: Duration = Duration::from_secs(60);
 /// How long the sum of all counters may stay the same before the missing calls count as lost.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// How often the sum of all counters is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 /// The most samples of a load. Each one covers at least a second.
 const SAMPLES_MAX: u32 = 240;
 /// The pause between two kills.
@@ -224,6 +224,6 @@ async fn wait_for_sum(gateways: &Gateways, expected: u64) -> anyhow::Result<u64>
         if sum >= expected || last_progress.elapsed() > STUCK_AFTER {
             return Ok(sum);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_EVERY).await;
     }
 }

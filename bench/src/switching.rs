@@ -41,7 +41,7 @@ const SETTLED_AFTER: Duration = Duration::from_secs(13);
 /// How long the system may take to make its choice.
 const SETTLED_WITHIN: Duration = Duration::from_secs(90);
 /// How often the table is polled until the system has made its choice.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
@@ -197,7 +197,7 @@ impl Load<'_> {
                 ));
                 return Ok(());
             }
-            self.run(Protocol::Auto, reads_percent, LOOK_EVERY).await;
+            self.run(Protocol::Auto, reads_percent, POLL_EVERY).await;
 
             let before = table.protocol;
             table = admin::table(&self.gateways, Protocol::Auto).await?;

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// How often the engines are polled. This interval limits the accuracy of the measurement.
-const LOOK_EVERY: Duration = Duration::from_millis(3);
+const POLL_EVERY: Duration = Duration::from_millis(3);
 /// How long an engine may take to answer.
 const STATUS_WITHIN: Duration = Duration::from_secs(1);
 
@@ -81,7 +81,7 @@ pub(crate) async fn until_taken_over(
                 }
             }
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_EVERY).await;
     }
     None
 }

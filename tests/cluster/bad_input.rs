@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use serde_json::json;
 
-use crate::support::{Dev, HALFMOON, PATIENCE, Scratch, block_on, halfmoon, text};
+use crate::support::{Dev, HALFMOON, Scratch, TIMEOUT, block_on, halfmoon, text};
 
 #[test]
 fn the_error_for_an_unknown_function_names_existing_ones() {
@@ -28,7 +28,7 @@ fn malformed_http_is_refused_and_others_are_served() {
     let long = format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(1 << 20));
     for request in ["\0\0\0\0\r\n\r\n", "POST / HTTP/9.9\r\n\r\n", "GET\r\n\r\n", &long] {
         let mut stream = TcpStream::connect(dev.engines[0]).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         // The server may close the connection before it has read the whole request.
         stream.write_all(request.as_bytes()).ok();
 

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use crate::support::{Dev, HALFMOON, PATIENCE, Scratch, block_on, text};
+use crate::support::{Dev, HALFMOON, Scratch, TIMEOUT, block_on, text};
 
 /// More orders than fit into the log with `--log-table-mib 1`.
 const ORDERS_MAX: u64 = 20_000;
@@ -34,7 +34,7 @@ fn a_full_log_refuses_new_calls_with_429_and_loses_nothing() {
 
         // Garbage collection makes room, although the memory limit is as low as before.
         let dev = Dev::start_with(&data, &["--log-table-mib", "1"]);
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         let reply = loop {
             let reply = dev.invoke("order", &json!({"id": "a"}), Some("after")).await.unwrap();
             if reply.status != 429 {

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use halfmoon_meta::{FileStore, nodes};
 use halfmoon_wire::Role;
 
-use crate::support::{Dev, PATIENCE, Scratch, block_on, text};
+use crate::support::{Dev, Scratch, TIMEOUT, block_on, text};
 
 /// The bytes of a frame before its body.
 const FRAME_HEADER_BYTES: usize = 24;
@@ -30,7 +30,7 @@ fn read_greeting(stream: &mut TcpStream) -> Vec<u8> {
 /// Answers a node's greeting with a changed one, and waits until the node has closed the connection.
 fn greet_with(address: SocketAddr, change: impl FnOnce(&mut Vec<u8>)) {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut greeting = read_greeting(&mut stream);
     change(&mut greeting);
     stream.write_all(&greeting).unwrap();

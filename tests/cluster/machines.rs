@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use crate::support::{HALFMOON, PATIENCE, Scratch, halfmoon, text};
+use crate::support::{HALFMOON, Scratch, TIMEOUT, halfmoon, text};
 
 /// A node that ends with its test.
 struct Node(Child);
@@ -30,7 +30,7 @@ fn node(scratch: &Scratch, role: &str, number: &str) -> Node {
 /// Asks a sequencer or storage node for a path until it answers 200. Returns the whole answer. The address of
 /// the node is in its log.
 fn until_ok(scratch: &Scratch, node: &str, path: &str) -> String {
-    let end = std::time::Instant::now() + PATIENCE;
+    let end = std::time::Instant::now() + TIMEOUT;
     loop {
         let log = std::fs::read_to_string(scratch.path(node).with_extension("log")).unwrap();
         let address = log.split_once("metrics are served address=");
@@ -52,7 +52,7 @@ fn until_ok(scratch: &Scratch, node: &str, path: &str) -> String {
 
 /// Runs a command again and again, until it succeeds. Returns its output.
 fn until_success(arguments: &[&str]) -> String {
-    let end = std::time::Instant::now() + PATIENCE;
+    let end = std::time::Instant::now() + TIMEOUT;
     loop {
         let output = halfmoon(arguments);
         if output.status.success() {

@@ -7,7 +7,7 @@ use std::time::Instant;
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
-use crate::support::{HALFMOON, PATIENCE, Scratch, halfmoon, process, text};
+use crate::support::{HALFMOON, Scratch, TIMEOUT, halfmoon, process, text};
 
 /// Each setting that opens a port, with a loopback address of its own. So a test can tell from an address
 /// which setting has opened the port.
@@ -123,7 +123,7 @@ impl ManualCluster {
 
     /// Waits until this many nodes are up. Returns the output of `halfmoon node list`.
     pub fn until_up(&self, holder: Option<&str>, count: usize) -> Value {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             let listed = self.list(holder);
             let nodes = listed["nodes"].as_array().cloned().unwrap_or_default();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use crate::support::{Dev, PATIENCE};
+use crate::support::{Dev, TIMEOUT};
 
 /// The number of orders that each client of [`send`] sends.
 const ORDERS_PER_CLIENT: u64 = 15;
@@ -40,7 +40,7 @@ impl Acknowledged {
                 self.added.notified().await;
             }
         };
-        tokio::time::timeout(PATIENCE, waiting).await.expect("orders are acknowledged");
+        tokio::time::timeout(TIMEOUT, waiting).await.expect("orders are acknowledged");
     }
 }
 

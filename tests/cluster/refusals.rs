@@ -17,7 +17,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::manual_cluster::{ADDRESSES, ManualCluster, NODES, Node};
-use crate::support::{PATIENCE, block_on, example, text};
+use crate::support::{TIMEOUT, block_on, example, text};
 
 /// The page with the table of ports. The test compares it with the ports that are open.
 const SECURITY_PAGE: &str = include_str!("../../docs/operating/security.md");
@@ -96,7 +96,7 @@ fn lane_refusal(address: SocketAddr, certificate: Option<&str>, hello: &Hello) -
     let mut endpoint = Endpoint::new(transport, EndpointOptions::new(hello.to_bytes()));
     endpoint.dial(&address.to_string()).unwrap();
 
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     let mut refusal = None;
     while refusal.is_none() {
         assert!(Instant::now() < end, "{address} lets {certificate:?} in as {hello:?}");
@@ -117,7 +117,7 @@ fn answer(server: Server, method: &str, path: &str) -> (u16, String) {
         path,
         headers: &[],
         body: Bytes::new(),
-        timeout: PATIENCE,
+        timeout: TIMEOUT,
     };
     let reply = block_on(async { Client::new(server).send(call).await.unwrap() });
     (reply.status.as_u16(), text(&reply.body))
@@ -190,7 +190,7 @@ fn check_lanes(protected: &Protected, node: &Node, port: &Port, id: u128) {
     // A valid certificate does not let a node pose as another one. The log names at most one refused peer in
     // a second, so the test dials until the log names this one.
     let engine = cluster.path("pki/engine-21");
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     let why = "it says that it is storage-2, and its certificate is for engine-21";
     while !node.log().contains(why) {
         assert!(Instant::now() < end, "{}", node.log());
@@ -319,7 +319,7 @@ fn a_replacement_asks_engines_with_the_token_of_its_user() {
         let nodes = list["nodes"].as_array().into_iter().flatten();
         nodes.filter(|node| node["state"] == "spare").count()
     };
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while count_spares() < 2 {
         assert!(Instant::now() < end, "the spares do not come up");
     }

@@ -9,7 +9,7 @@ use rustix::process::{Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::orders::{Acknowledged, check, send_some, send_until_gone};
-use crate::support::{Dev, HALFMOON, PATIENCE, Scratch, block_on, halfmoon, process, text};
+use crate::support::{Dev, HALFMOON, Scratch, TIMEOUT, block_on, halfmoon, process, text};
 
 /// Runs `halfmoon config` with this file and these arguments. The environment has nothing but these
 /// variables.
@@ -185,7 +185,7 @@ impl ServiceManager {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let socket = UnixDatagram::bind(directory.path().join("notify")).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self { socket, directory }
     }
 

@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Signal, kill_process};
 
-use crate::support::{Dev, HALFMOON, PATIENCE, Scratch, block_on, example, text};
+use crate::support::{Dev, HALFMOON, Scratch, TIMEOUT, block_on, example, text};
 use crate::waiting::until_exists;
 
 /// Sends a request without a body to the first engine, on a connection of its own. Returns the whole answer.
 fn ask(dev: &Dev, request: &str) -> String {
     let mut stream = TcpStream::connect(dev.engines[0]).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     write!(
         stream,
         "{request} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"

@@ -24,7 +24,7 @@ use crate::waiting::holds_in_time;
 pub const HALFMOON: &str = env!("CARGO_BIN_EXE_halfmoon");
 
 /// How long anything may take before a test gives up.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A `halfmoon dev` with all processes that it has started.
 pub struct Dev {
@@ -72,7 +72,7 @@ pub fn process_of(store: &dyn MetaStore, role: Role, node: NodeId) -> Pid {
 /// Sends a GET request to an engine.
 pub async fn get(engine: SocketAddr, path: &str) -> Reply {
     let call =
-        Call { method: Method::GET, path, headers: &[], body: Bytes::new(), timeout: PATIENCE };
+        Call { method: Method::GET, path, headers: &[], body: Bytes::new(), timeout: TIMEOUT };
     Client::new(engine).send(call).await.unwrap()
 }
 
@@ -84,7 +84,7 @@ pub async fn post(
     body: &str,
 ) -> Result<Reply, RequestError> {
     let body = Bytes::copy_from_slice(body.as_bytes());
-    let call = Call { method: Method::POST, path, headers, body, timeout: PATIENCE };
+    let call = Call { method: Method::POST, path, headers, body, timeout: TIMEOUT };
     Client::new(engine).send(call).await
 }
 

@@ -19,7 +19,7 @@ use hyper::Method;
 use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::support::{HALFMOON, PATIENCE, Scratch, block_on, halfmoon, process, text};
+use crate::support::{HALFMOON, Scratch, TIMEOUT, block_on, halfmoon, process, text};
 use crate::waiting::until_changed;
 
 /// All nodes, in the order in which they are restarted.
@@ -109,7 +109,7 @@ impl Connection {
         is_allowed: impl Fn(NodeId) -> bool,
         restarts: &Restarts,
     ) -> Self {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             let mut engines = nodes::list(store).unwrap();
             engines.retain(|entry| entry.role() == Role::Engine && is_allowed(entry.node()));
@@ -128,7 +128,7 @@ impl Connection {
         let headers = [("idempotency-key", id)];
         let (path, body) =
             ("/v1/functions/order/invoke", Bytes::from(json!({ "id": id }).to_string()));
-        let call = Call { method: Method::POST, path, headers: &headers, body, timeout: PATIENCE };
+        let call = Call { method: Method::POST, path, headers: &headers, body, timeout: TIMEOUT };
         self.client.send(call).await
     }
 
@@ -167,7 +167,7 @@ fn send_orders(first: NodeId, store: &dyn MetaStore, restarts: &Restarts) -> Ord
                 assert!(connection.may_fail(restarts), "{id}, engine {engine}: {answer:?}");
                 connection = Connection::new(store, |other| other != engine, restarts);
                 while !is_acknowledged(&answer) {
-                    assert!(began.elapsed() < PATIENCE, "{id}: {answer:?}");
+                    assert!(began.elapsed() < TIMEOUT, "{id}: {answer:?}");
                     answer = connection.order(&id).await;
                 }
             }
@@ -194,7 +194,7 @@ fn check(orders: &Orders, connection: &Connection) {
             path: "/v1/functions/inspect/invoke",
             headers: &[],
             body: Bytes::from(json!({ "ids": ids }).to_string()),
-            timeout: PATIENCE,
+            timeout: TIMEOUT,
         };
         let reply = block_on(connection.client.send(call)).unwrap();
         let found: Value = serde_json::from_slice(&reply.body).unwrap();
@@ -206,7 +206,7 @@ fn check(orders: &Orders, connection: &Connection) {
 
 /// Waits until `node list` shows every node as up, and returns what it shows.
 fn until_all_are_up(meta: &str) -> Value {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     loop {
         let output = halfmoon(&["node", "list", "--json", "--meta", meta]);
         let list: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
-use crate::support::PATIENCE;
+use crate::support::TIMEOUT;
 
 /// Waits until a condition on files holds. The condition is checked after each change of `path`, or of a file
 /// in it.
@@ -22,7 +22,7 @@ pub fn holds_in_time(path: &Path, mut condition: impl FnMut() -> bool) -> bool {
     let kinds = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MODIFY | WatchFlags::MOVED_TO;
     inotify::add_watch(&changes, path, kinds).unwrap();
 
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !condition() {
         if !is_readable_by(&changes, end) {
             return false;
@@ -43,7 +43,7 @@ pub async fn until_exists(file: &Path) {
 
 /// Waits until a process has ended. `process` comes from `pidfd_open`.
 pub fn until_ended(process: &OwnedFd) {
-    assert!(is_readable_by(process, Instant::now() + PATIENCE), "a process does not end");
+    assert!(is_readable_by(process, Instant::now() + TIMEOUT), "a process does not end");
 }
 
 /// Waits until a file can be read. Returns false if `end` comes first.
@@ -55,7 +55,7 @@ fn is_readable_by(file: &OwnedFd, end: Instant) -> bool {
 
 /// Waits until a condition holds. No event tells when it changes, so it is checked again and again.
 pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !condition().await {
         assert!(Instant::now() < end, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;

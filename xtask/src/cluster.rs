@@ -20,7 +20,7 @@ use crate::http;
 /// How long a cluster may take until it is up, also after a loss of power on a slow disk.
 const UP_MAX: Duration = Duration::from_secs(60);
 /// The pause between two checks of a condition.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_EVERY: Duration = Duration::from_millis(50);
 /// How long the clients may take to collect the answers that are required before a crash. Also how long one
 /// call may take.
 const ANSWERS_MAX: Duration = Duration::from_secs(120);
@@ -143,7 +143,7 @@ impl Cluster {
                 return Ok(());
             }
             anyhow::ensure!(began.elapsed() < UP_MAX, "the storage nodes are {states:?}");
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_EVERY);
         }
     }
 

@@ -26,7 +26,7 @@ const ROOTS_WANTED: u64 = 4;
 /// How long to wait until the engine has that many roots. After that, the engine is killed anyway.
 const ROOTS_WITHIN: Duration = Duration::from_secs(2);
 /// How often an engine's roots are polled.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const POLL_EVERY: Duration = Duration::from_millis(1);
 /// How long a takeover may take.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(60);
 /// How long the cluster may take to come up, and an engine to come back.
@@ -172,6 +172,6 @@ async fn busy_incarnation(gateways: &Gateways, engine: usize) -> anyhow::Result<
             return Ok(incarnation);
         }
         anyhow::ensure!(Instant::now() < deadline + ROOTS_WITHIN, "the engine does not answer");
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_EVERY).await;
     }
 }

@@ -30,7 +30,7 @@ const GONE_FOR: Duration = Duration::from_secs(3);
 /// or reading all values.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// How often the progress of the replacement is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_EVERY: Duration = Duration::from_millis(10);
 /// The most appends without an answer. Further ones wait before they are made.
 const UNANSWERED_MAX: u64 = 32_768;
 /// The size of each value in the state store.
@@ -189,7 +189,7 @@ fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> anyhow::Resul
             return Ok(result);
         }
         anyhow::ensure!(Instant::now() < deadline, "gave up waiting for {what} after {WAIT_MAX:?}");
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_EVERY);
     }
 }
 

@@ -32,7 +32,7 @@ const FIRST_FOLLOWER: u32 = 80;
 /// How long followers may take to come up.
 const UP_WITHIN: Duration = Duration::from_secs(30);
 /// How often followers check whether the load has ended, in ns.
-const LOOK_EVERY_NS: u64 = 50_000_000;
+const POLL_EVERY_NS: u64 = 50_000_000;
 /// The unit of processor times in `/proc`, in ns. It is the same on all Linux machines.
 const TICK_NS: f64 = 1e7;
 
@@ -172,7 +172,7 @@ fn follow(meta: Arc<dyn MetaStore>, node: NodeId, shared: &Followers) -> anyhow:
     let before_ns = processor_ns("thread-self")?;
     while !shared.is_over.load(Ordering::Acquire) {
         let executor = log.driver.executor();
-        log.run(UP_WITHIN, async move { executor.sleep(LOOK_EVERY_NS).await })?;
+        log.run(UP_WITHIN, async move { executor.sleep(POLL_EVERY_NS).await })?;
     }
     Ok(processor_ns("thread-self")? - before_ns)
 }

@@ -20,7 +20,7 @@ use crate::rounds::{Interval, median};
 /// The shares of reads, in turn.
 const READS_PERCENT: [u32; 2] = [80, 20];
 /// How often the engine is asked about the table.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 /// How long the last switch may go on after the load. Engines abandon a switch after 60 s.
 const ENDED_WITHIN: Duration = Duration::from_secs(70);
 /// Engines say how long ago a switch began, and their answers take time. So the computed start of a switch
@@ -162,7 +162,7 @@ impl Watch<'_> {
             // An engine that does not answer in time is asked again. A missing answer is an error only after
             // the load.
             self.poll().await.ok();
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_EVERY).await;
         }
     }
 
@@ -176,7 +176,7 @@ impl Watch<'_> {
             if have_ended || Instant::now() >= deadline {
                 return Ok(());
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_EVERY).await;
         }
     }
 }

@@ -16,7 +16,7 @@ const LISTENS_WITHIN: Duration = Duration::from_secs(10);
 /// does not say when it does.
 const CLIENT_RETRY: Duration = Duration::from_millis(50);
 /// How often this program checks whether the client has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// A column of the table that a program prints.
 struct Column {
@@ -121,7 +121,7 @@ fn output(program: &str, mut client: Child) -> Result<String, String> {
     let deadline = Instant::now() + CLIENT_WITHIN;
     loop {
         match client.try_wait() {
-            Ok(None) if Instant::now() < deadline => std::thread::sleep(LOOK_EVERY),
+            Ok(None) if Instant::now() < deadline => std::thread::sleep(POLL_EVERY),
             Ok(None) => {
                 client.kill().ok();
                 client.wait().ok();

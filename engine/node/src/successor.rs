@@ -15,7 +15,7 @@ use halfmoon_meta::{MetaStore, nodes};
 use halfmoon_wire::{Incarnation, NodeId, Role};
 
 /// The pause between two reads of the metadata store.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_EVERY: Duration = Duration::from_millis(500);
 
 /// A handle to a thread that checks the metadata store for a *successor*: a later incarnation with this
 /// engine's number. The thread checks only when it is asked to, and ends when the handle is dropped.
@@ -45,7 +45,7 @@ impl SuccessorWatch {
                     Ok(_) => {}
                     Err(error) => tracing::debug!(%error, "cannot look for another engine"),
                 }
-                thread::sleep(LOOK_EVERY);
+                thread::sleep(POLL_EVERY);
             }
         };
 

@@ -194,8 +194,8 @@ async fn run_on_worker(
 
     // The session is dropped at the end of this function, which ends the worker.
     let late = format!("{name} did not end within {limit_ms} ms");
-    let patience_ns = OUTAGE_AFTER_NS.min(limit_ms * 1_000_000 / 2);
-    if tree.longest_wait_ns(engine.executor.now_ns()) < patience_ns {
+    let timeout_ns = OUTAGE_AFTER_NS.min(limit_ms * 1_000_000 / 2);
+    if tree.longest_wait_ns(engine.executor.now_ns()) < timeout_ns {
         return Err(AttemptLost::Failed(late));
     }
     let why = "as it waited for the log, the state store or a worker";

@@ -214,8 +214,8 @@ fn is_abandoned(engine: &Engine, change: &Transition, since_ns: u64) -> bool {
     let is_evicted = last_evicted.is_some_and(|last| last >= *incarnation);
     let was_this_engine = *node == engine.me.engine && *incarnation < engine.me.incarnation;
 
-    let patience_ns = NO_PROGRESS_NS << (*takeovers).min(DOUBLINGS_MAX);
-    let has_no_progress = engine.executor.now_ns().saturating_sub(since_ns) >= patience_ns;
+    let timeout_ns = NO_PROGRESS_NS << (*takeovers).min(DOUBLINGS_MAX);
+    let has_no_progress = engine.executor.now_ns().saturating_sub(since_ns) >= timeout_ns;
     is_evicted || was_this_engine || has_no_progress
 }
 

@@ -44,9 +44,9 @@ const SWITCHED: u64 = 150_000;
 const IMPATIENT: u64 = 100_000;
 
 /// How long a client waits for an answer, in ns.
-const PATIENCE_NS: u64 = 10 * SECOND;
+const TIMEOUT_NS: u64 = 10 * SECOND;
 /// How long an impatient client waits at most, in ns.
-const IMPATIENCE_NS: u64 = 10 * MILLI;
+const SHORT_TIMEOUT_MAX_NS: u64 = 10 * MILLI;
 /// The first pause before a client asks again, in ns. Each later pause is twice as long.
 const PAUSE_MIN_NS: u64 = MILLI;
 /// The longest pause before a client asks again, in ns.
@@ -322,12 +322,12 @@ impl Client {
     /// Sends a command, and waits for the answer. Returns `None` if there is no answer in time.
     async fn ask<T>(&mut self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
         let is_impatient = self.random.chance(IMPATIENT);
-        let patience_ns =
-            if is_impatient { self.random.within(1..=IMPATIENCE_NS) } else { PATIENCE_NS };
+        let timeout_ns =
+            if is_impatient { self.random.within(1..=SHORT_TIMEOUT_MAX_NS) } else { TIMEOUT_NS };
 
         let (reply, answer) = oneshot::channel();
         carry_out(&self.engine, command(reply), |what| document(&self.engine, what));
-        let until_ns = self.engine.executor().now_ns() + patience_ns;
+        let until_ns = self.engine.executor().now_ns() + timeout_ns;
         self.engine.executor().timeout_at(until_ns, answer).await.ok()?.ok()
     }
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 /// memory at a time.
 pub const PART_BYTES: usize = 32 << 20;
 /// How long it may take to connect to a storage node.
-pub const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a storage node may take to answer.
-pub const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A backup fails if no storage node answers for this long while the state is read.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How many times storage nodes are asked for views that fit together.

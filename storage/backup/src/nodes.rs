@@ -11,7 +11,7 @@ use halfmoon_wire::version::VIEWS;
 use halfmoon_wire::{Epoch, Hello, Incarnation, Message, NodeId, Role, StateRequest};
 
 use crate::BackupError;
-use crate::limits::CONNECT_PATIENCE;
+use crate::limits::CONNECT_TIMEOUT;
 
 /// The node id with which a backup introduces itself to storage nodes. No real node has this id.
 const OWN_ID: NodeId = NodeId(u32::MAX);
@@ -46,7 +46,7 @@ pub(crate) enum NodeEvent {
 
 impl Nodes {
     /// Connects to the members of a cluster. Returns once each of them has answered or failed, or after
-    /// [`CONNECT_PATIENCE`]. The returned list has one message for each member that is not connected, with
+    /// [`CONNECT_TIMEOUT`]. The returned list has one message for each member that is not connected, with
     /// the reason.
     pub(crate) fn connect(
         meta: &dyn MetaStore,
@@ -76,7 +76,7 @@ impl Nodes {
             }
         }
 
-        let deadline = Instant::now() + CONNECT_PATIENCE;
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
         while nodes.lanes.values().any(|lane| !lane.is_up) && Instant::now() < deadline {
             nodes.turn(deadline)?;
         }

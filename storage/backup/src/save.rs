@@ -17,7 +17,7 @@ use halfmoon_wire::{Epoch, Message, NodeId, Records, SeqNum, StateReply, StateRe
 
 use crate::cut;
 use crate::limits::{
-    AHEAD_MAX, AHEAD_MIN, ANSWER_PATIENCE, LOG_ATTEMPTS_MAX, LOG_RETRY, SILENCE_MAX, TRIMMED_MAX,
+    AHEAD_MAX, AHEAD_MIN, ANSWER_TIMEOUT, LOG_ATTEMPTS_MAX, LOG_RETRY, SILENCE_MAX, TRIMMED_MAX,
     VIEWS_ATTEMPTS_MAX, VIEWS_RETRY,
 };
 use crate::manifest::{Manifest, Part};
@@ -231,7 +231,7 @@ fn ask_for_views(nodes: &mut Nodes, from: SeqNum) -> Result<ViewAnswers, BackupE
     }
 
     let mut answers = ViewAnswers::default();
-    let deadline = Instant::now() + ANSWER_PATIENCE;
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
     while !waiting.is_empty() {
         match nodes.next(deadline)? {
             Some(NodeEvent::Message(lane, message)) => {
@@ -273,7 +273,7 @@ fn is_committed(
     epoch: Epoch,
     position: SeqNum,
 ) -> Result<bool, BackupError> {
-    let deadline = Instant::now() + ANSWER_PATIENCE;
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
     let mut flushed: Vec<LaneId> = Vec::new();
     while Instant::now() < deadline {
         for (_, lane) in nodes.connected() {
@@ -396,7 +396,7 @@ fn ask_for_records(
     let request = Message::ReadLog { token: asked_token, epoch, raw: false, from, max_bytes };
     nodes.send(asked_lane, &request.to_bytes());
 
-    let deadline = Instant::now() + ANSWER_PATIENCE;
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
     while let Some(event) = nodes.next(deadline)? {
         match event {
             NodeEvent::Message(lane, message) if lane == asked_lane => {

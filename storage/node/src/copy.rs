@@ -31,7 +31,7 @@ use halfmoon_meta::cluster;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{Epoch, Hello, Message, NodeId, Role, SeqNum, StateReply, broken};
 
-use crate::limits::{COPY_PATIENCE, COPY_RETRY_MAX, COPY_RETRY_MIN};
+use crate::limits::{COPY_RETRY_MAX, COPY_RETRY_MIN, COPY_TIMEOUT};
 use crate::state::{Put, PutRule};
 use feed::Feed;
 pub use feed::PageError;
@@ -363,7 +363,7 @@ impl StateCopy {
         match source.stage {
             Stage::Waiting => {
                 source.stage = Stage::LookingUp;
-                source.due = now + COPY_PATIENCE;
+                source.due = now + COPY_TIMEOUT;
                 Some(CopyStep::LookUp(source.node))
             }
             Stage::Ready(route) => {
@@ -380,7 +380,7 @@ impl StateCopy {
                     }
                 };
                 source.stage = Stage::Asked { route, token };
-                source.due = now + COPY_PATIENCE;
+                source.due = now + COPY_TIMEOUT;
                 Some(step)
             }
             Stage::LookingUp | Stage::Dialling(_) | Stage::Asked { .. } => {

@@ -6,7 +6,7 @@ use std::time::Instant;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{Epoch, NodeId, SeqNum};
 
-use crate::limits::{FETCH_PATIENCE, FETCH_RETRY};
+use crate::limits::{FETCH_RETRY, FETCH_TIMEOUT};
 
 /// The state of a fetch.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ impl Fetch {
         }
 
         self.stage = Stage::LookingUp;
-        self.deadline = now + FETCH_PATIENCE;
+        self.deadline = now + FETCH_TIMEOUT;
         FetchStep::LookUp(peer)
     }
 
@@ -147,7 +147,7 @@ impl Fetch {
 
     fn ask(&mut self, lane: LaneId, now: Instant) -> FetchStep {
         self.stage = Stage::Asked(lane);
-        self.deadline = now + FETCH_PATIENCE;
+        self.deadline = now + FETCH_TIMEOUT;
         self.token += 1;
         FetchStep::Ask(lane)
     }

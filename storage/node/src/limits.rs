@@ -18,7 +18,7 @@ pub const READS_WAITING_MAX: usize = 1024;
 /// The pause before the next peer is asked for records, if one does not have them.
 pub const FETCH_RETRY: Duration = Duration::from_millis(50);
 /// How long a peer may take to answer a request for records.
-pub const FETCH_PATIENCE: Duration = Duration::from_secs(5);
+pub const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest time between two reports to the sequencer of how far the log is durable.
 pub const REPORT_EVERY: Duration = Duration::from_millis(2);
 /// A log gets a *mark* once nothing was written for this long. A mark is an empty batch, which says on disk
@@ -43,7 +43,7 @@ pub const STAGINGS_MAX: usize = 64;
 
 /// How long a starting node waits for the disk writes that its previous process has left under way. A disk
 /// that takes longer counts as broken.
-pub const LOCK_PATIENCE: Duration = Duration::from_secs(600);
+pub const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often a waiting node checks whether old writes have ended.
 pub const LOCK_RETRY: Duration = Duration::from_millis(10);
 /// How often a waiting node logs that it waits for old writes.
@@ -54,7 +54,7 @@ pub const RESTART_LEAST: Duration = Duration::from_secs(1);
 pub const SLEEP_MAX: Duration = Duration::from_millis(50);
 /// How long an orderly shutdown may take. After that, the node ends anyway. Nothing acknowledged is lost by
 /// this.
-pub const STOP_PATIENCE: Duration = Duration::from_secs(5);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 // A full disk.
 
@@ -64,10 +64,10 @@ pub const ROOM_RETRY_MIN: Duration = Duration::from_secs(1);
 /// The longest time before such a node starts again, however little room there is.
 pub const ROOM_RETRY_MAX: Duration = Duration::from_secs(10);
 /// How often a node with a full disk checks whether there is more room.
-pub const ROOM_LOOK_EVERY: Duration = Duration::from_millis(100);
+pub const ROOM_CHECK_EVERY: Duration = Duration::from_millis(100);
 /// How long a node without room for its next segment waits for garbage collection to make progress. After
 /// that, the node ends, and starts again later.
-pub const ROOM_PATIENCE: Duration = Duration::from_secs(5);
+pub const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
 /// A full disk is logged again if there was room for this long in between.
 pub const ROOM_LOG_AFTER: Duration = Duration::from_secs(60);
 /// A node creates its reserve file (`reserve.rs`) only if the free room is at least this many times the size
@@ -107,7 +107,7 @@ pub const BINARY_MAX_BYTES: u64 = 1 << 30;
 pub const SCANS_MAX: usize = 8;
 /// A backup asks for a view of the state at a position of the log. This is how long the node waits for that
 /// position. After this time, the node takes the view even if its log has not got there.
-pub const VIEW_PATIENCE: Duration = Duration::from_secs(1);
+pub const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node keeps a view that nobody reads. As long as it is kept, replaced values take room on the
 /// disk.
 pub const VIEW_IDLE_MAX: Duration = Duration::from_secs(15 * 60);
@@ -146,7 +146,7 @@ pub const COPY_OVERLAY_MAX_BYTES: usize = 8 << 20;
 /// The most bytes of state that are copied in one turn of the main thread.
 pub const COPY_TURN_BYTES: usize = 1 << 20;
 /// How long a source of a copy may take to answer. Its embedded database may have to write much first.
-pub const COPY_PATIENCE: Duration = Duration::from_secs(10);
+pub const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first pause before a source that could not answer is asked again. The pause doubles each time.
 pub const COPY_RETRY_MIN: Duration = Duration::from_millis(20);
 /// The longest pause before such a source is asked again.

@@ -13,7 +13,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::NodeError;
-use crate::limits::{LOCK_LOG_EVERY, LOCK_PATIENCE, LOCK_RETRY};
+use crate::limits::{LOCK_LOG_EVERY, LOCK_RETRY, LOCK_TIMEOUT};
 
 /// Locks a segment until this file is closed, and all writes that were begun through it have ended.
 pub(crate) fn lock(file: &File, path: &Path) -> Result<(), NodeError> {
@@ -31,7 +31,7 @@ fn log_wait(path: &Path, waited: Duration) {
         "waiting for a write that a process before this one has left under way");
 }
 
-/// Repeats `try_lock` until it gets the lock. Fails after [`LOCK_PATIENCE`], or if `stop` is set. `log_wait`
+/// Repeats `try_lock` until it gets the lock. Fails after [`LOCK_TIMEOUT`], or if `stop` is set. `log_wait`
 /// is called now and then.
 fn wait_for_lock(
     path: &Path,
@@ -53,7 +53,7 @@ fn wait_for_lock(
         }
 
         let waited = began.elapsed();
-        if waited >= LOCK_PATIENCE || stop.load(Ordering::Relaxed) {
+        if waited >= LOCK_TIMEOUT || stop.load(Ordering::Relaxed) {
             return Err(NodeError::StillWritten { path: path.to_owned() });
         }
 

@@ -17,8 +17,8 @@ use halfmoon_wire::{Hello, Role as RoleKind};
 use crate::disk::ReactorDisk;
 use crate::error::room;
 use crate::limits::{
-    RESTART_LEAST, ROOM_LOG_AFTER, ROOM_LOOK_EVERY, ROOM_RETRY_MAX, ROOM_RETRY_MIN, SLEEP_MAX,
-    STOP_PATIENCE,
+    RESTART_LEAST, ROOM_CHECK_EVERY, ROOM_LOG_AFTER, ROOM_RETRY_MAX, ROOM_RETRY_MIN, SLEEP_MAX,
+    STOP_TIMEOUT,
 };
 use crate::metrics::set;
 use crate::reserve::Reserve;
@@ -116,7 +116,7 @@ fn wait_for_room(config: &RoleConfig, stop: &AtomicBool) {
     let has_enough = || room(&config.data_dir).is_none_or(|room| room >= needed);
     let (began, had_enough) = (Instant::now(), has_enough());
     while !stop.load(Ordering::Relaxed) && began.elapsed() < ROOM_RETRY_MAX {
-        std::thread::sleep(ROOM_LOOK_EVERY);
+        std::thread::sleep(ROOM_CHECK_EVERY);
         if began.elapsed() >= ROOM_RETRY_MIN && !had_enough && has_enough() {
             return;
         }
@@ -227,7 +227,7 @@ fn finish(
     reactor: &SharedReactor,
     traffic: &TrafficGauge,
 ) -> Result<(), NodeError> {
-    let deadline = Instant::now() + STOP_PATIENCE;
+    let deadline = Instant::now() + STOP_TIMEOUT;
     let flush = |role: &mut Role<Wire, ReactorDisk>| {
         while !role.is_idle() && Instant::now() < deadline {
             turn(role, reactor, traffic)?;

@@ -16,7 +16,7 @@ use halfmoon_tcp::greet::{Next, Reply, greet};
 use halfmoon_wire::{Epoch, Hello, Incarnation, Message, NodeId, NodeStatus, Role};
 
 /// How long a node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn config(dir: &std::path::Path, meta: &Arc<dyn MetaStore>, listen: &str) -> Config {
     let mut role = RoleConfig::new(dir.join("data"), NodeId(1), 7);
@@ -85,7 +85,7 @@ fn status_of(address: std::net::SocketAddr) -> Option<NodeStatus> {
     let hello =
         Hello { cluster: 7, role: Role::Observer, node: NodeId(99), incarnation: Incarnation(1) };
     let mut status = None;
-    greet(&[address.to_string()], &hello.to_bytes(), PATIENCE, |_, heard| match heard {
+    greet(&[address.to_string()], &hello.to_bytes(), TIMEOUT, |_, heard| match heard {
         Reply::Hello(_) => Next::Ask(Message::AskStatus.to_bytes()),
         Reply::Message(bytes) => {
             let Message::Status(found) = Message::parse(bytes).unwrap() else { return Next::Wait };
@@ -125,8 +125,8 @@ fn a_spare_promises_nothing_and_serves_once_it_is_a_member() {
     let sequencer =
         Hello { cluster: 7, role: Role::Sequencer, node: NodeId(10), incarnation: Incarnation(1) };
     let (mut has_asked, mut has_answer) = (false, false);
-    let patience = Duration::from_millis(200);
-    greet(&[listen.to_string()], &sequencer.to_bytes(), patience, |_, heard| match heard {
+    let timeout = Duration::from_millis(200);
+    greet(&[listen.to_string()], &sequencer.to_bytes(), timeout, |_, heard| match heard {
         Reply::Hello(_) => {
             has_asked = true;
             Next::Ask(Message::Seal { epoch: Epoch(1) }.to_bytes())
@@ -245,7 +245,7 @@ fn a_node_that_is_stopped_no_longer_waits_for_the_writes_of_an_earlier_process()
         assert!(early_end.is_err(), "the node should wait, but has ended: {early_end:?}");
 
         stop.store(true, Ordering::Relaxed);
-        ends.recv_timeout(PATIENCE).unwrap().unwrap();
+        ends.recv_timeout(TIMEOUT).unwrap().unwrap();
     }
 
     serve_once(config).unwrap();
@@ -276,7 +276,7 @@ fn a_running_node_finds_damage_in_its_log_and_stops() {
     let node = thread::spawn(move || {
         run_with(config, &AtomicBool::new(false), |metrics| started.send(metrics).unwrap())
     });
-    let metrics = serves.recv_timeout(PATIENCE).unwrap();
+    let metrics = serves.recv_timeout(TIMEOUT).unwrap();
     let scrubs = || metrics.snapshot().scrubs;
     while scrubs() < 2 {
         thread::yield_now();

@@ -26,7 +26,7 @@ use driver::{Driver, PastFault};
 /// How long the cluster may take to come up.
 const UP_WITHIN: Duration = Duration::from_secs(60);
 /// Pause between two checks of a condition.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_EVERY: Duration = Duration::from_millis(20);
 /// The most characters that are shown of a node's last line.
 const LAST_LINE_MAX_CHARS: usize = 120;
 /// How long the load goes on after the last fault of an outage of etcd, which is the death of the active
@@ -170,7 +170,7 @@ fn wait_until_up(cluster: &mut Cluster, gateways: &Gateways) -> anyhow::Result<(
     while !is_up() {
         anyhow::ensure!(Instant::now() < end, "the cluster does not come up; its logs say why");
         cluster.restart_ended()?;
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_EVERY);
     }
     Ok(())
 }

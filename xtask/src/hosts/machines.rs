@@ -25,7 +25,7 @@ const BOOT_MAX: Duration = Duration::from_secs(300);
 /// The system calls of Landlock.
 const LANDLOCK_SYSCALLS: &str = "landlock_create_ruleset landlock_add_rule landlock_restrict_self";
 /// The pause between two attempts to reach a host.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 /// Moves the process to the control groups of its host, and then runs the container in it.
 ///
 /// `$0` is [`CGROUP_ROOT`], and `$1` the name of the host's group. The other arguments are the command of the
@@ -176,7 +176,7 @@ impl Machines {
         let began = Instant::now();
         let server = SocketAddr::from((address(number), 22));
         let greets = || {
-            let stream = TcpStream::connect_timeout(&server, LOOK_EVERY).ok()?;
+            let stream = TcpStream::connect_timeout(&server, POLL_EVERY).ok()?;
             stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
             let mut line = String::new();
             BufReader::new(stream).read_line(&mut line).ok()?;
@@ -191,7 +191,7 @@ impl Machines {
                 name(number),
                 fs::read_to_string(console).unwrap_or_default()
             );
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_EVERY);
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ const LANES_MAX: Duration = Duration::from_secs(300);
 /// How long Prometheus may take to reach all nodes.
 const PROMETHEUS_MAX: Duration = Duration::from_secs(30);
 /// The pause between two checks of a condition.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 /// Where Prometheus listens. No other program is in this network.
 const PROMETHEUS: &str = "127.0.0.1:9090";
 
@@ -157,7 +157,7 @@ impl<'a> Operator<'a> {
                 return Ok(());
             }
             anyhow::ensure!(began.elapsed() < LANES_MAX, "{transport}");
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_EVERY);
         }
     }
 
@@ -264,7 +264,7 @@ impl<'a> Operator<'a> {
                 began.elapsed() < PROMETHEUS_MAX,
                 "Prometheus does not reach {missing}"
             );
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_EVERY);
         }
         Ok(())
     }

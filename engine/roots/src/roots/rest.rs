@@ -23,7 +23,7 @@ use crate::tree::Tree;
 /// How long a caller waits for a root whose attempts keep failing, in ns. After that, the caller is told of
 /// the failures. Replacing a dead worker or restarting a node takes less time, and a person can still wait
 /// that long.
-pub(super) const PATIENCE_NS: u64 = 5_000_000_000;
+pub(super) const CALLER_TIMEOUT_NS: u64 = 5_000_000_000;
 /// A root whose next attempt is farther off than this, in ns, frees its seat.
 const LONG_REST_NS: u64 = 1_000_000_000;
 /// How often a resting root checks whether the log has a request to cancel it, in ns. Another engine may have
@@ -86,7 +86,7 @@ pub(super) async fn wait_after_failure(
 
     // The next attempt comes soon, so the callers get no answer yet.
     if let Verdict::Again(at_ns) = verdict
-        && failures.duration_until(at_ns) <= PATIENCE_NS
+        && failures.duration_until(at_ns) <= CALLER_TIMEOUT_NS
     {
         root.retry_plan.replace(Some(plan_for(at_ns)));
         pause(engine, root, tally, at_ns).await;

@@ -7,7 +7,7 @@ use halfmoon_protocol::root::{Request, Requested};
 use halfmoon_wire::{InstanceId, RunId, SeqNum};
 use tokio::sync::oneshot;
 
-use super::rest::{PATIENCE_NS, RetryPlan};
+use super::rest::{CALLER_TIMEOUT_NS, RetryPlan};
 use crate::command::{Ended, Invoke, Invoked, Retry, Wait};
 use crate::engine::Engine;
 use crate::horizons::Horizon;
@@ -268,7 +268,7 @@ impl Root {
     /// it.
     pub(super) fn far_retry(&self, now_ns: u64) -> Option<Retry> {
         let retry = self.retry(now_ns)?;
-        retry.next_in_ms.is_some_and(|ms| ms > PATIENCE_NS / 1_000_000).then_some(retry)
+        retry.next_in_ms.is_some_and(|ms| ms > CALLER_TIMEOUT_NS / 1_000_000).then_some(retry)
     }
 
     /// How a request with the root's idempotency key relates to the root.

@@ -13,7 +13,7 @@ use super::Core;
 use crate::NodeError;
 use crate::disk::Disk;
 use crate::host::LogKind;
-use crate::limits::{ROOM_LOOK_EVERY, ROOM_PATIENCE};
+use crate::limits::{ROOM_CHECK_EVERY, ROOM_TIMEOUT};
 
 /// Whether the disk has room.
 #[derive(Default)]
@@ -82,7 +82,7 @@ impl<D: Disk> Core<D> {
             progress: Progress::default(),
             last_progress: now,
         });
-        full.retry_at = now + ROOM_LOOK_EVERY;
+        full.retry_at = now + ROOM_CHECK_EVERY;
     }
 
     /// Ends the node if its disk is full, and garbage collection makes no progress.
@@ -95,7 +95,7 @@ impl<D: Disk> Core<D> {
             full.last_progress = self.now;
         }
 
-        let is_stuck = self.now.saturating_duration_since(full.last_progress) >= ROOM_PATIENCE;
+        let is_stuck = self.now.saturating_duration_since(full.last_progress) >= ROOM_TIMEOUT;
         match self.room.full_disk.take_if(|_| is_stuck) {
             Some(full) => Err(full.error),
             None => Ok(()),

@@ -14,7 +14,7 @@ use halfmoon_wire::{SeqNum, StateReply, StateView};
 use super::Core;
 use crate::disk::Disk;
 use crate::lanes::RequestId;
-use crate::limits::{VIEW_IDLE_MAX, VIEW_PATIENCE};
+use crate::limits::{VIEW_IDLE_MAX, VIEW_TIMEOUT};
 use crate::metrics::add;
 
 /// The requested view, and the reader of the one that is kept.
@@ -47,7 +47,7 @@ impl<D: Disk> Core<D> {
         {
             return self.refuse_view(request, "another backup is being made");
         }
-        let deadline = self.now + VIEW_PATIENCE;
+        let deadline = self.now + VIEW_TIMEOUT;
         self.viewing.requested = Some(RequestedView { request, position, deadline });
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::{LOOK_EVERY, Progress, describe_exit, epoch, statuses};
+use super::{POLL_EVERY, Progress, describe_exit, epoch, statuses};
 use crate::chaos::cluster::Cluster;
 use crate::chaos::load::Gateways;
 use crate::chaos::net::Net;
@@ -79,7 +79,7 @@ impl<'a> Driver<'a> {
             if let Some((node, status)) = self.cluster.restart_ended()? {
                 self.progress.print(&describe_exit(self.cluster, node, status));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_EVERY);
         }
     }
 

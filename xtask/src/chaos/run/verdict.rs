@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use super::driver::PastFault;
-use super::{Events, LOOK_EVERY, Run, describe_exit, epoch, statuses};
+use super::{Events, POLL_EVERY, Run, describe_exit, epoch, statuses};
 use crate::chaos::audit::{ClientAnswer, Findings, Snapshot, audit};
 use crate::chaos::cluster::Cluster;
 use crate::chaos::judge::out_of_order;
@@ -154,7 +154,7 @@ fn ask_some_again(
         loop {
             restart_nodes(cluster)?;
             // Each try is short, because nodes that have ended in the meantime have to be restarted.
-            match ask_again(gateways, reservation.number, LOOK_EVERY) {
+            match ask_again(gateways, reservation.number, POLL_EVERY) {
                 Ok(answer) => break reservation.answer = answer,
                 Err(error) if Instant::now() > end => return Err(error),
                 Err(_) => {}
@@ -199,7 +199,7 @@ fn wait_until_all_ended(
             let within = END_WITHIN.as_secs();
             anyhow::bail!("something has not ended within {within} s: {}", texts.join("; "));
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_EVERY);
     }
 }
 
