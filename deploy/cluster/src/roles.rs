@@ -356,9 +356,8 @@ fn run_engine(
     stop: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
     let HttpResources { process_metrics, tokens } = resources;
-    let (listen, http) = (options.listen.to_string(), options.http.unwrap_or(ANY));
-    let mut config =
-        halfmoon_engine::Config::new(meta, options.node, options.data_dir, listen, http);
+    let http = options.http.unwrap_or(ANY);
+    let mut config = halfmoon_engine::Config::new(meta, options.node, options.data_dir, http);
     options.settings.set_up_engine(&mut config);
     config.advertise = options.advertise;
     config.admin = options.admin;

@@ -28,8 +28,6 @@ pub struct Config {
     pub node: NodeId,
     /// The directory for the binaries of functions. If it is lost, the engine fetches them again.
     pub data_dir: PathBuf,
-    /// An address for lanes. It is not used at present, because an engine dials the other nodes itself.
-    pub listen: String,
     /// The address for HTTP requests, which is published in the metadata store. Port 0 means any free port.
     pub http: SocketAddr,
     /// The address for requests that show or change the cluster. `None` means the same as `http`.
@@ -70,7 +68,6 @@ impl Config {
         meta: Arc<dyn MetaStore>,
         node: NodeId,
         data_dir: impl Into<PathBuf>,
-        listen: impl Into<String>,
         http: SocketAddr,
     ) -> Self {
         let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
@@ -78,7 +75,6 @@ impl Config {
             meta,
             node,
             data_dir: data_dir.into(),
-            listen: listen.into(),
             http,
             admin: None,
             tokens: None,
