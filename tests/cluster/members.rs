@@ -127,7 +127,7 @@ fn an_impossible_replacement_is_refused_with_advice() {
     block_on(until("spares", async || are_all(&data, &[4, 5], "spare")));
 
     for (arguments, parts) in [
-        (["7", "4"], &["storage node 7 is no member", "the members are 1, 2, 3"][..]),
+        (["7", "4"], &["storage node 7 is not a member", "the members are 1, 2, 3"][..]),
         (["2", "3"], &["storage node 3 is a member already"]),
         (["2", "2"], &["storage node 2 is a member already"]),
         (["2", "9"], &["storage node 9 does not run", "halfmoon run --role storage --node 9"]),

@@ -196,7 +196,8 @@ fn open(directory: &Path, report: &mut Report) -> Option<Inspection> {
     match Inspection::open(directory) {
         Ok(node) => {
             if node.is_running() {
-                report.note(format!("node {} runs: its state was not looked at", node.node()));
+                report
+                    .note(format!("node {} is running, so its state was not checked", node.node()));
             }
             if !node.has_state() {
                 report.note(format!("node {} has not copied all of the state yet", node.node()));

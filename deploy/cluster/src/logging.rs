@@ -78,8 +78,8 @@ pub fn be_quiet(is_quiet: bool) {
 pub fn parse_filter(filter: &str) -> Result<String, String> {
     let wrong = |why: &dyn std::fmt::Display| {
         format!(
-            "{filter:?} is no log filter ({why}); allowed are error, warn, info, debug and trace, \
-             also by module as in warn,halfmoon_storage=debug"
+            "{filter:?} is not a valid log filter ({why}); use error, warn, info, debug or trace, \
+             or a level for each module as in warn,halfmoon_storage=debug"
         )
     };
 

@@ -330,7 +330,7 @@ impl Shared {
                 continue;
             }
             tracing::info!(
-                "storage {} was replaced and ends; its directory is of no more use: {}",
+                "storage {} was replaced and ends; its directory is no longer needed: {}",
                 node.id,
                 self.layout.node(node.kind.name(), node.id).display()
             );

@@ -87,8 +87,8 @@ pub enum LogError {
     /// The log breaks its own rules, so this engine cannot go on. Nothing was done.
     #[error("the log is not the one that this engine has seen before")]
     Broken,
-    /// The log was trimmed further than this client had come. Nothing was done.
-    #[error("the log was trimmed further than this engine had come")]
+    /// The log was trimmed past this client's position. Nothing was done.
+    #[error("the log was trimmed past this engine's position")]
     Behind,
     /// The record is trimmed: no storage node has it any more.
     #[error("the record was trimmed from the log")]
@@ -250,7 +250,7 @@ impl Log {
         self.0.ended.get() == Some(Ended::Broken)
     }
 
-    /// Whether the log was trimmed further than this client had come. The client has then stopped using it.
+    /// Whether the log was trimmed past this client's position. The client has then stopped using it.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         self.0.ended.get() == Some(Ended::Behind)

@@ -82,7 +82,7 @@ pub fn run(mut config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
             Err(error @ (RunError::Evicted | RunError::Behind))
                 if !stop.load(Ordering::Relaxed) =>
             {
-                tracing::warn!(%error, "the engine begins anew");
+                tracing::warn!(%error, "the engine starts a new incarnation");
             }
             outcome => return outcome,
         }

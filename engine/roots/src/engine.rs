@@ -585,7 +585,7 @@ impl Engine {
         let max_for_new = places.max - places.max / LOG_RESERVE;
         if places.taken >= max_for_new && !has_begun() {
             return Err(format!(
-                "the log is full: {} of {} places are taken; only what has begun goes on",
+                "the log is full: {} of {} places are taken; new invocations are refused",
                 places.taken, places.max
             ));
         }

@@ -39,7 +39,9 @@ pub enum ChannelError {
     #[error("the worker broke the rules for state buffers: {0}")]
     Buffer(#[from] BadBuffer),
     /// The worker was built for another layout.
-    #[error("the worker was built for layout {theirs}, this engine speaks {LAYOUT_VERSION}")]
+    #[error(
+        "the worker was built for channel layout {theirs}, but this engine uses layout {LAYOUT_VERSION}"
+    )]
     Version {
         /// The worker's layout.
         theirs: u32,

@@ -116,7 +116,9 @@ pub enum LayoutError {
     #[error("this is not a Halfmoon channel")]
     NotAChannel,
     /// The engine is of another version of Halfmoon, with another layout.
-    #[error("the engine speaks layout {theirs} and this function was built for {ours}: rebuild it")]
+    #[error(
+        "this function was built for channel layout {ours}, but the engine uses layout {theirs}: rebuild it"
+    )]
     Version {
         /// The engine's layout.
         theirs: u64,

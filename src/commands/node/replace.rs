@@ -128,7 +128,7 @@ impl Watch {
             (Joining::Whole, _) => format!("{new} is whole, in the place of {old}"),
             (Joining::No, _) => {
                 format!(
-                    "{new} is no member: the members are {}",
+                    "{new} is not a member: the members are {}",
                     join_numbers(&info.members.nodes())
                 )
             }

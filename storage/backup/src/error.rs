@@ -39,7 +39,7 @@ pub enum BackupError {
         why: String,
     },
     /// A later release has written the backup.
-    #[error("{place} says format {format}, which a later release has written; use that release")]
+    #[error("{place} has format {format}, which is from a later release; use that release")]
     LaterFormat {
         /// The file.
         place: String,

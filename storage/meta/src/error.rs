@@ -194,7 +194,7 @@ pub enum ClusterError {
         needed: usize,
     },
     /// The node to be replaced is not a member.
-    #[error("storage node {node} is no member: the members are {}", numbers(members))]
+    #[error("storage node {node} is not a member: the members are {}", numbers(members))]
     NotMember {
         /// The node.
         node: u32,

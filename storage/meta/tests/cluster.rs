@@ -400,7 +400,10 @@ fn all_nodes_are_listed_by_role_and_id() {
 fn a_member_is_replaced_by_a_new_node_and_repeating_this_changes_nothing() {
     let (_directory, store) = store_with_cluster();
     let error = cluster::replace_member(&store, NODE_14, NODE_15).unwrap_err();
-    assert!(error.to_string().contains("14 is no member: the members are 11, 12, 13"), "{error}");
+    assert!(
+        error.to_string().contains("14 is not a member: the members are 11, 12, 13"),
+        "{error}"
+    );
     let error = cluster::replace_member(&store, NODE_11, NODE_12).unwrap_err();
     assert!(matches!(error, ClusterError::IsMember { node: 12 }), "{error}");
 

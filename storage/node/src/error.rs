@@ -81,7 +81,7 @@ pub enum NodeError {
     },
     /// The node was a member once, and was replaced.
     #[error(
-        "storage node {node} is no member of the cluster any more: it was replaced, and its data is \
+        "storage node {node} is no longer a member of the cluster: it was replaced, and its data is \
          not needed. To add a node, start it under a new number with an empty data directory"
     )]
     NoMember {
@@ -103,7 +103,7 @@ pub enum NodeError {
     },
     /// The directory has a format that this release does not know.
     #[error(
-        "{} says format {format}, which a later release has written; run that release or a newer one",
+        "{} has format {format}, which is from a later release; run that release or a newer one",
         path.display()
     )]
     LaterFormat {

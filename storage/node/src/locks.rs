@@ -28,7 +28,7 @@ pub(crate) fn wait_for_writes(path: &Path, stop: &AtomicBool) -> Result<(), Node
 
 fn log_wait(path: &Path, waited: Duration) {
     tracing::info!(file = %path.display(), waited_s = waited.as_secs(),
-        "waiting for a write that a process before this one has left under way");
+        "waiting for an unfinished write of an earlier process");
 }
 
 /// Repeats `try_lock` until it gets the lock. Fails after [`LOCK_TIMEOUT`], or if `stop` is set. `log_wait`

@@ -135,11 +135,11 @@ pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
         )
         .hint("use a fresh key for every request, and the same one only to repeat it")
         .into_response(),
-        Invoked::BeyondTail { cursor, tail } => Problem::bad_request(format!(
-            "{CURSOR}: {cursor} lies beyond the end of the log, {tail}"
-        ))
-        .hint("send a cursor from an answer of this cluster, or none")
-        .into_response(),
+        Invoked::BeyondTail { cursor, tail } => {
+            Problem::bad_request(format!("{CURSOR}: {cursor} is beyond the end of the log, {tail}"))
+                .hint("send a cursor from an answer of this cluster, or none")
+                .into_response()
+        }
         Invoked::Unknown(similar) => unknown_function(&similar).into_response(),
         Invoked::Overloaded(why) => Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", why)
             .hint("slow down, or add engines")

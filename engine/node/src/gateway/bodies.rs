@@ -80,5 +80,5 @@ fn too_large(max_bytes: usize) -> Problem {
 }
 
 fn full() -> Problem {
-    Problem::unavailable("the bodies of other requests take all the memory that there is for them")
+    Problem::unavailable("the memory for request bodies is used up by other requests")
 }

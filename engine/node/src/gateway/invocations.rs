@@ -109,7 +109,7 @@ async fn try_show(context: &Context, id: &str, requester: &Requester) -> Result<
 }
 
 fn no_answer(engine: NodeId, why: &PeerError) -> String {
-    format!("engine {engine}, which has it, does not answer: {why}")
+    format!("engine {engine}, which runs the invocation, does not answer: {why}")
 }
 
 /// The query of a request to resume.
@@ -283,7 +283,7 @@ fn parse_id(text: &str) -> Result<InstanceId, Problem> {
 }
 
 fn unknown(id: InstanceId) -> Problem {
-    let message = format!("nothing of {id} is in the log, nor on any engine");
+    let message = format!("{id} was not found in the log or on any engine");
     Problem::new(StatusCode::NOT_FOUND, "unknown_invocation", message)
         .hint("it left no trace, or ended long ago. Under an idempotency key it can be sent again")
 }

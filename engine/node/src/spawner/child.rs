@@ -73,7 +73,7 @@ impl Child {
         let taken_mib = memory_mib(self.pid());
         if taken_mib > max_mib {
             self.fault = Some(format!(
-                "it took {taken_mib} MiB of memory, and {max_mib} are allowed (worker_memory_mib)"
+                "it used {taken_mib} MiB of memory, but the limit is {max_mib} (worker_memory_mib)"
             ));
             self.kill();
         }

@@ -199,7 +199,7 @@ fn a_worker_that_takes_too_much_memory_is_killed_alone_and_the_reason_is_reporte
     fixture.spawn_script(2, "x=0123456789abcdef; while :; do x=$x$x; done");
     fixture.started();
     let how = fixture.exited(2);
-    assert!(how.contains("MiB of memory, and 64 are allowed"), "{how}");
+    assert!(how.contains("MiB of memory, but the limit is 64"), "{how}");
     assert!(is_alive(other));
 }
 

@@ -126,7 +126,7 @@ impl Workers {
 
     /// Kills a worker that should have said hello by now.
     pub(super) fn kill_silent(&self, id: WorkerId, version: Version) {
-        let why = format!("it said no hello within {} s", HELLO_WITHIN.as_secs());
+        let why = format!("it sent no hello within {} s", HELLO_WITHIN.as_secs());
         tracing::warn!(worker = id.0, %version, why, "a worker is killed");
         self.start_errors.borrow_mut().insert(version, AcquireError::DoesNotStart(why));
         self.kill(id);

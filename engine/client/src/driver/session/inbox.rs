@@ -280,7 +280,7 @@ impl CatchUp {
 
         if trimmed > nodes.len() / 2 {
             let applied = core.applied();
-            tracing::error!(%applied, "the log was trimmed further than this engine has come");
+            tracing::error!(%applied, "the log was trimmed past this engine's position");
             core.end(Ended::Behind);
         }
 
