@@ -53,8 +53,8 @@ pub fn carry_out(
         Command::List(filter, reply) => {
             reply.send(listing::list(engine, &filter)).ok();
         }
-        Command::SetTable(table, wish, reply) => {
-            answer_later(engine, reply, async move { switching::set(&own, &table, wish).await });
+        Command::SetTable(table, policy, reply) => {
+            answer_later(engine, reply, async move { switching::set(&own, &table, policy).await });
         }
         Command::Deploy(binary, reply) => {
             answer_later(engine, reply, own.deploy(*binary));

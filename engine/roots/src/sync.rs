@@ -9,8 +9,8 @@ use std::task::{Context, Poll, Waker};
 /// The sending end of a one-shot channel within one thread. [`slot`] makes one.
 pub struct SlotSender<T>(Rc<Shared<T>>);
 
-/// The receiving end of a one-shot channel: a future of the value of a [`SlotSender`]. The result is `None` if the
-/// [`SlotSender`] is dropped without one.
+/// The receiving end of a one-shot channel: a future of the value of a [`SlotSender`]. The result is `None`
+/// if the [`SlotSender`] is dropped without one.
 pub struct SlotReceiver<T>(Rc<Shared<T>>);
 
 /// What both ends of a slot share.

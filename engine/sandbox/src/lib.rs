@@ -127,7 +127,7 @@ pub struct Sandbox {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Part {
     /// Functions have a root directory of their own.
-    FileSystemView,
+    View,
     /// That directory has a `/proc` with the functions' own processes only.
     OwnProcesses,
     /// Functions run as another user than the engine.

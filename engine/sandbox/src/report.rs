@@ -18,11 +18,11 @@ impl Sandbox {
         let (applies, how) = match &self.files {
             FileProtection::ByView(_) => (true, "functions see their own only".to_owned()),
             FileProtection::ByRules(_) => {
-                let why = self.why_missing(&[Part::FileSystemView]);
+                let why = self.why_missing(&[Part::View]);
                 (true, format!("others are closed by Landlock, and /tmp is TMPDIR ({why})"))
             }
             FileProtection::None => {
-                let why = self.why_missing(&[Part::FileSystemView, Part::Landlock]);
+                let why = self.why_missing(&[Part::View, Part::Landlock]);
                 (false, format!("functions can read those of the engine's user ({why})"))
             }
         };

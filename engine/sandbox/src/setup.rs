@@ -50,7 +50,7 @@ impl Sandbox {
         };
 
         if options.mode == Mode::Required && !sandbox.restricts_files() {
-            let why = sandbox.why_missing(&[Part::FileSystemView, Part::Landlock]);
+            let why = sandbox.why_missing(&[Part::View, Part::Landlock]);
             return Err(SandboxError::Unprotected(why));
         }
         Ok(sandbox)
@@ -79,7 +79,7 @@ impl Sandbox {
         let read = paths_to_open(&options.read, &hidden);
         let write = paths_to_open(&options.write, &hidden);
 
-        let files = if has(Part::FileSystemView) {
+        let files = if has(Part::View) {
             let own_ids =
                 (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
             FileProtection::ByView(view::make_view(&ViewOptions {
@@ -122,10 +122,10 @@ impl Sandbox {
             Stage::User => Part::User,
             Stage::Domain => Part::Landlock,
             Stage::Filter | Stage::Program => Part::Filter,
-            Stage::Namespaces | Stage::Root => Part::FileSystemView,
+            Stage::Namespaces | Stage::Root => Part::View,
             Stage::Step(_) => match self.step(failure.stage) {
                 Some(Step::OwnProcesses) => Part::OwnProcesses,
-                _ => Part::FileSystemView,
+                _ => Part::View,
             },
         };
         Ok(Some((part, self.describe(failure))))

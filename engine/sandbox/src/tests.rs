@@ -193,7 +193,7 @@ fn a_program_finds_nothing_that_is_not_its_own() {
     let resources = EngineResources::new();
     let sandbox = Sandbox::new(&resources.options()).unwrap();
     let test = "a_program_finds_nothing_that_is_not_its_own";
-    if is_skipped(test, &sandbox, &[Part::FileSystemView, Part::Landlock]) {
+    if is_skipped(test, &sandbox, &[Part::View, Part::Landlock]) {
         return;
     }
 
@@ -233,7 +233,7 @@ fn a_program_finds_nothing_that_is_not_its_own() {
 #[test]
 fn landlock_closes_files_where_the_host_allows_no_other_root_directory() {
     let resources = EngineResources::new();
-    for missing in [&[Part::FileSystemView][..], &[Part::FileSystemView, Part::User]] {
+    for missing in [&[Part::View][..], &[Part::View, Part::User]] {
         let sandbox = sandbox_without(missing, &resources.options());
         let test = "landlock_closes_files_where_the_host_allows_no_other_root_directory";
         if is_skipped(test, &sandbox, &[Part::Landlock]) {
@@ -269,11 +269,11 @@ fn each_attempt_succeeds_without_the_part_that_refuses_it() {
     };
 
     assert_succeed_without(
-        &[Part::FileSystemView, Part::Landlock, Part::User, Part::Filter],
+        &[Part::View, Part::Landlock, Part::User, Part::Filter],
         &["read a key", "look for a key", "list the engine's directory", "chmod a key"],
     );
     assert_succeed_without(
-        &[Part::FileSystemView, Part::Landlock, Part::User],
+        &[Part::View, Part::Landlock, Part::User],
         &["connect to a socket file", "connect to an abstract socket", "signal the engine"],
     );
     if rustix::process::geteuid().is_root() {
@@ -281,7 +281,7 @@ fn each_attempt_succeeds_without_the_part_that_refuses_it() {
     } else {
         // The next attempt is not made as root, because it would fail even without the sandbox's parts. The
         // program has no capabilities, so it may not read the environment of a process that has some.
-        let missing = [Part::FileSystemView, Part::Landlock];
+        let missing = [Part::View, Part::Landlock];
         assert_succeed_without(&missing, &["read the engine's environment"]);
     }
 
@@ -322,7 +322,7 @@ fn functions_can_use_the_paths_that_are_opened_for_them_but_no_hidden_ones() {
     let write_in = |directory: &Path| format!("echo x >{}/new", directory.display());
 
     // Without the view, Landlock protects files.
-    for missing in [&[][..], &[Part::FileSystemView, Part::User]] {
+    for missing in [&[][..], &[Part::View, Part::User]] {
         let hidden_paths = vec![hidden.join("file"), hidden.clone()];
         let mut options = Options { hidden: hidden_paths, ..resources.options() };
         assert!(!succeeds(&read_in(&open), &options, missing), "{missing:?}");
@@ -345,7 +345,7 @@ fn functions_can_use_the_paths_that_are_opened_for_them_but_no_hidden_ones() {
 fn an_engine_does_not_start_if_the_required_sandbox_is_unavailable() {
     let resources = EngineResources::new();
     let options = Options { mode: Mode::Required, ..resources.options() };
-    let missing = [Part::FileSystemView, Part::Landlock].map(|part| (part, "not here".to_owned()));
+    let missing = [Part::View, Part::Landlock].map(|part| (part, "not here".to_owned()));
     let error = Sandbox::fit_to_host(&options, missing.into()).unwrap_err().to_string();
     assert!(error.contains("not here") && error.contains("`auto`"), "{error}");
     assert!(Sandbox::new(&Options { mode: Mode::Off, ..options }).is_ok());

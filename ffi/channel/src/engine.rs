@@ -40,7 +40,8 @@ pub enum ChannelError {
     Buffer(#[from] BadBuffer),
     /// The worker was built for another layout.
     #[error(
-        "the worker was built for channel layout {theirs}, but this engine uses layout {LAYOUT_VERSION}"
+        "the worker was built for channel layout {theirs}, but this engine uses layout \
+         {LAYOUT_VERSION}"
     )]
     Version {
         /// The worker's layout.

@@ -117,7 +117,8 @@ pub enum LayoutError {
     NotAChannel,
     /// The engine is of another version of Halfmoon, with another layout.
     #[error(
-        "this function was built for channel layout {ours}, but the engine uses layout {theirs}: rebuild it"
+        "this function was built for channel layout {ours}, but the engine uses layout \
+         {theirs}: rebuild it"
     )]
     Version {
         /// The engine's layout.

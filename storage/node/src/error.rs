@@ -81,8 +81,8 @@ pub enum NodeError {
     },
     /// The node was a member once, and was replaced.
     #[error(
-        "storage node {node} is no longer a member of the cluster: it was replaced, and its data is \
-         not needed. To add a node, start it under a new number with an empty data directory"
+        "storage node {node} is no longer a member of the cluster: it was replaced, and its data \
+         is not needed. To add a node, start it under a new number with an empty data directory"
     )]
     NoMember {
         /// The node.

@@ -19,7 +19,8 @@ pub struct TrafficGauge {
     start: Instant,
     /// When the next update is due, in ns since `start`.
     due_ns: AtomicU64,
-    /// The time of the last update, in ns since `start`. 0 before the first update, and after [`Self::pause`].
+    /// The time of the last update, in ns since `start`. 0 before the first update, and after
+    /// [`Self::pause`].
     updated_ns: AtomicU64,
     tcp: TransportGauge,
     rdma: TransportGauge,
@@ -79,8 +80,8 @@ impl TrafficGauge {
         true
     }
 
-    /// Notes that the node's thread pauses: it will not update the figures for a while, because it restarts or
-    /// waits for its disk.
+    /// Notes that the node's thread pauses: it will not update the figures for a while, because it restarts
+    /// or waits for its disk.
     pub fn pause(&self) {
         self.updated_ns.store(0, Ordering::Relaxed);
     }

@@ -66,7 +66,8 @@ impl Trouble {
             ExitReason::Failed => "starting it again",
             ExitReason::Full => "the node is started again as soon as there is room",
             ExitReason::Unusable => {
-                "the node stays down until the cause is fixed; another start is tried every 5 minutes"
+                "the node stays down until the cause is fixed; another start is tried every \
+                 5 minutes"
             }
         }
     }

@@ -55,7 +55,8 @@ pub enum RunError {
     Broken,
     /// The engine was away from the log for too long, and another one has taken over its roots.
     #[error(
-        "the log was trimmed past this engine's position; another engine has taken over its invocations"
+        "the log was trimmed past this engine's position; another engine has taken over its \
+         invocations"
     )]
     Behind,
 }
