@@ -174,8 +174,8 @@ pub const FOLD_PIECE_BYTES: usize = 4 << 20;
 /// After this many such folds, the changes are made durable. So a node that crashes folds no more than this
 /// again, and a long log is trimmed in steps of this length.
 pub const FOLD_SYNC_PIECES: usize = 8;
-/// The most bytes of records that are gathered for folding in one turn of the main thread, so that other work is
-/// not delayed.
+/// The most bytes of records that are gathered for folding in one turn of the main thread, so that other work
+/// is not delayed.
 pub const FOLD_TURN_BYTES: usize = 256 << 10;
 /// How many stored values are checked after each fold, to see whether a base or a result still names them. A
 /// store with a million of them is checked in about an hour.
