@@ -66,7 +66,7 @@ pub struct Options {
 /// The results: one for each kind of work and each number of clients.
 pub type Measured = rounds::Measured<Kind>;
 
-/// How a load differs from the others.
+/// The parameters of one measured load: the work, and the number of clients.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Kind {
     /// What each call does.

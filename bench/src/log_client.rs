@@ -14,8 +14,8 @@ use halfmoon_wire::{NodeId, Role, SeqNum, Tag};
 
 use crate::load::{Calls, histogram};
 
-/// The time from one idle append to the next. It is long enough for all threads of the cluster to go to
-/// sleep.
+/// The time between two appends when an idle log is measured. It is long enough for all threads of the
+/// cluster to go to sleep.
 pub const IDLE_EVERY: Duration = Duration::from_millis(4);
 /// The tag of all records that benchmarks append.
 pub(crate) const TAG: Tag = Tag(0xbe4c);

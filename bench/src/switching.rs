@@ -35,8 +35,8 @@ const LOGGED_MAX_BYTES: u32 = 2048;
 const VALUE_BYTES_FOR_TIME: u32 = 4096;
 /// The default size of a value with `--prefer space`.
 const VALUE_BYTES_FOR_SPACE: u32 = 256;
-/// The system has made its choice if it leaves a table alone for this long. The system waits about 12 s at
-/// most before a switch. It waits that long if the other protocol is only 5 % better.
+/// The system has made its choice if it leaves a table alone for this long. If the other protocol is 5 %
+/// better, the system waits about 12 s before a switch. It waits longer only for a smaller gain.
 const SETTLED_AFTER: Duration = Duration::from_secs(13);
 /// How long the system may take to make its choice.
 const SETTLED_WITHIN: Duration = Duration::from_secs(90);
@@ -96,7 +96,7 @@ pub enum Prefer {
 /// The results of both parts.
 #[derive(Debug, Serialize)]
 pub struct Measured {
-    /// The load that flips. `None`: it was left out.
+    /// The results of the part in which the load flips. `None`: `--prefer space` leaves that part out.
     flips: Option<Flips>,
     choice: Choice,
     #[serde(skip)]

@@ -15,9 +15,8 @@ const VALUE_BYTES: usize = 256;
 /// The number of objects that the calls use.
 const OBJECTS: u64 = 64;
 
-/// A script that stands in for the function. The function reads the object whose key is its input, writes the
-/// object, and ends. Returns the function's next message to its engine, when it has sent `sent` messages so
-/// far.
+/// Returns the function's next message to its engine. `sent` is the number of messages before it. This script
+/// stands in for a function that reads an object, writes it, and ends. The input is the object's key.
 fn read_and_write(input: &Value, sent: u64) -> Message {
     let (table, key) = ("t".to_owned(), input.bytes().to_vec());
     match sent {

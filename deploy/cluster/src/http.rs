@@ -86,8 +86,8 @@ pub enum RequestError {
         /// The error of the system.
         source: io::Error,
     },
-    /// The connection broke after the request may have been taken. Whether the request took effect is
-    /// unknown.
+    /// The connection broke, and the server may have received the request before that. Whether the request
+    /// took effect is unknown.
     #[error("the connection broke before the answer: {0}")]
     Unknown(#[from] hyper::Error),
     /// No answer came in time. Whether the request took effect is unknown.

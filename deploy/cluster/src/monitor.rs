@@ -48,7 +48,7 @@ pub(crate) struct Monitor(Option<Runtime>);
 pub(crate) struct Node {
     pub(crate) health: Arc<Health>,
     pub(crate) metrics: Metrics,
-    /// The tokens that a request for metrics needs. `None`: it needs none.
+    /// The valid tokens. A request for metrics needs one of them. `None`: it needs no token.
     pub(crate) tokens: Option<Arc<Tokens>>,
 }
 

@@ -22,8 +22,8 @@ pub const SAFE_POINT_STRIDE: u64 = 4096;
 /// The time between smaller moves of the safe point, in ns, if nothing else is configured.
 pub const SAFE_POINT_PERIOD_NS: u64 = 500_000_000;
 
-/// An idle log gets this many safe points after its last other record. Storage nodes delete replaced data in
-/// a few steps, and each step waits for the next safe point.
+/// An idle log gets this many safe points after the last record that is not a safe point. Storage nodes
+/// delete replaced data in a few steps, and each step waits for the next safe point.
 pub const SAFE_POINTS_AFTER: u64 = 16;
 
 /// The engine's incarnation has no lease: it was evicted, or a later incarnation has replaced it.

@@ -1,4 +1,5 @@
-//! The errors that end a storage node.
+//! The errors that stop a storage node. After a full disk or a loss of state, the node starts again by
+//! itself.
 
 use std::io;
 use std::path::{Path, PathBuf};

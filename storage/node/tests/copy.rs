@@ -134,7 +134,7 @@ fn finish_copy(dir: &Path, nodes: &mut [&mut Node]) {
     });
 }
 
-/// Connects an engine to a node. In the tests, `to_one` is the engine of node 1, and so on.
+/// Connects an engine to a node. In the tests, `to_one` is the engine that is connected to node 1, and so on.
 fn engine(node: &mut Node) -> Peer {
     Peer::dial(WireRole::Engine, 10, node)
 }
@@ -271,7 +271,8 @@ fn a_founding_member_has_all_of_the_state_from_the_start() {
     run_until(&mut [&mut one], &mut [&mut to_one], |_, peers| peers[0].is_down);
 }
 
-/// Something that happens during a copy. Nodes 0 and 1 are the sources, and node 2 is the new member.
+/// Something that happens during a copy. `node` is an index: 0 and 1 are the sources (nodes 1 and 2), and 2
+/// is the new member (node 4).
 #[derive(Clone, Debug)]
 enum Step {
     /// A node gets a write.

@@ -26,8 +26,8 @@ const CANCELLATION: u64 = u64::MAX;
 
 /// A ring, and the operations that the kernel is working on.
 ///
-/// The memory that an entry points to belongs to the operation in its slot of `running`, from before the
-/// entry is pushed until its completion is taken in `finish`.
+/// An entry of the submission queue points to memory that its operation owns. The operation is put into a
+/// slot of `running` before the entry is pushed. It stays there until `finish` takes its completion.
 pub(crate) struct Uring {
     ring: IoUring,
     /// The operations, in slots.

@@ -1,4 +1,5 @@
-//! The hello, with which a node introduces itself on a new lane. Each side sends it within its greeting.
+//! The hello, with which a node introduces itself on a new lane. Each side sends it within its *greeting*,
+//! the first bytes that it sends on the lane.
 
 use crate::{DecodeError, Incarnation, NodeId, Reader, Writer};
 

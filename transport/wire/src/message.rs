@@ -90,7 +90,8 @@ pub enum Message<'a> {
         /// The engine has applied the log up to here. So `safe_point` covers the roots that the engine has
         /// inherited by Evict records up to here.
         applied: SeqNum,
-        /// The least initial cursor of the engine's unfinished roots. If it has none, this is `applied`.
+        /// The least position that the engine still needs: the least horizon of its unfinished roots,
+        /// deployments and conversions of tables. If it has none, this is `applied`.
         safe_point: SeqNum,
         /// All appends of the engine up to this id are answered, so it never sends them again. The sequencer
         /// can forget them. 0: there are none.
@@ -146,7 +147,7 @@ pub enum Message<'a> {
         /// How long an engine's lease lasts after a `Report`, in ms.
         lease_ms: u32,
         /// A record has one place in each of its tags. All records of the log together may have at most this
-        /// many places. If there are more, no append is ordered until the log is trimmed.
+        /// many places. An append that would need more is refused, until the log is trimmed.
         places_max: u64,
     },
     /// Records of the log, without gaps.
@@ -235,7 +236,8 @@ pub enum Message<'a> {
         /// The epoch that the node must be in.
         epoch: Epoch,
         /// Whether the node sends its log as it was when it promised the epoch. Only the sequencer of a new
-        /// epoch asks for this. For all others, the node first compares its log with that of the epoch.
+        /// epoch asks for this. Other readers get the log after the node has compared it with the epoch's
+        /// log, and has cut off what differs.
         raw: bool,
         /// The position of the first record. If it is 0 or trimmed, the answer begins where the log does.
         from: SeqNum,

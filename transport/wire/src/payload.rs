@@ -205,8 +205,8 @@ pub struct Entry {
     pub instance: InstanceId,
     /// The run of the instance's root.
     pub run: RunId,
-    /// The root's Init. The first step of a root may have it, or a record of its own. A checkpoint repeats
-    /// it, and a Finish may do so.
+    /// The root's Init. It is either in the root's first step, or in a record of its own. A checkpoint has an
+    /// Init, too, and a Finish may repeat the Init.
     pub init: Option<Init>,
     /// What the record says.
     pub body: Body,
@@ -278,8 +278,9 @@ pub enum Body {
     /// that was deployed when this was appended. Otherwise, it is the one in the root's Init.
     Resume { current: bool },
     /// The root goes on from here in another run, whose Init is in this record. The root began at `began`. If
-    /// a `Resume` has chosen a function version, that is the version that was deployed at position `chosen`.
-    /// `history` has what an attempt needs to know of the time before the checkpoint.
+    /// a `Resume` has chosen the current function version, `chosen` is the position of that `Resume`. The
+    /// root then runs the version that was deployed there. `history` has what an attempt needs to know of the
+    /// time before the checkpoint.
     Checkpoint { began: SeqNum, chosen: Option<SeqNum>, history: Stored },
     /// An empty step before a call, so that a root that runs for long has a point at which it can make a
     /// checkpoint.

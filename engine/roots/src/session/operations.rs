@@ -1,4 +1,5 @@
-//! Carries out the operations of a function by the protocols, and answers them.
+//! Carries out the operations that a function asks for, and answers them. The protocols decide what is
+//! logged.
 
 use halfmoon_channel::{Outcome as Answer, Refusal};
 use halfmoon_protocol::attempt::{BeginTransaction, SideEffect};
@@ -130,8 +131,9 @@ impl Session {
         registry.table_for(namespace, table, self.plan.declared_at, self.attempt.began())
     }
 
-    /// Refuses a table that is not declared. Otherwise, the first use would give the table a protocol, and a
-    /// later declaration perhaps another one. Then the data that was written before would not be found.
+    /// Refuses a table that is not declared. If such a table could be used, its first use would give it a
+    /// protocol. A later declaration might give it another one. Then the data that was written before would
+    /// not be found.
     fn refuse_undeclared(&self, id: u64, table: &str) -> Result<(), WorkerLost> {
         let text = format!(
             "table {table:?} was not declared when this root started; declare it in the \

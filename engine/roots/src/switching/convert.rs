@@ -33,9 +33,9 @@ const REMEMBERED_MAX: usize = 100_000;
 /// The keys of some objects.
 type Keys = BTreeSet<Vec<u8>>;
 
-/// Converts all objects of a table during the phase that `switch` names. Returns false if the conversion is
-/// not complete: the table has left that phase, the engine stops, or the conversion has to begin anew after a
-/// pause.
+/// Converts all objects of a table. `switch` names the table's *phase*, in which it is on its way from one
+/// protocol to the other. Returns false if the conversion is not complete: the table has left that phase, the
+/// engine stops, or the conversion has to begin anew after a pause.
 pub(super) async fn convert_table(
     engine: &Rc<Engine>,
     table: &str,
@@ -136,7 +136,7 @@ async fn convert_objects(
                 if !convert_object(&engine, object, switch).await? {
                     return Ok(false);
                 }
-                // Functions use the same disks. So the task pauses for as long as the conversion took.
+                // Functions use the same disks. So the task pauses for as long as this object took.
                 let took_ns = engine.executor.now_ns() - began_ns;
                 engine.executor.sleep(took_ns).await;
             }

@@ -1,5 +1,5 @@
-//! Measures what functions do with tables (their *load*), and how long the log and the state store take to
-//! answer.
+//! Measures what functions do with each table (its *load*), and how long the log and the state store take to
+//! answer. The time of one answer is a *wait*, and the average of the waits of one kind is a *cost*.
 //!
 //! Each engine counts for itself. When its load has changed, it reports the load in a record of the log. So
 //! all engines know the load of the whole cluster. While the load is steady, there are hardly any such
@@ -251,15 +251,15 @@ impl Meter {
     }
 
     /// The load of a table in the whole cluster. `None` if no engine has reported any. The table is then
-    /// hardly used, or its protocol is not left to the system.
+    /// hardly used, or its protocol is not chosen automatically.
     pub(crate) fn load(&self, table: &str) -> Option<Load> {
         let reported = self.reported.borrow();
         let loads = reported.get(table)?.values().map(|reported| reported.load);
         loads.reduce(Load::merge)
     }
 
-    /// The tables for which this engine chooses a protocol. Of the engines that use a table, the one with the
-    /// lowest number does.
+    /// The tables for which this engine chooses a protocol. If several engines use a table, the one with the
+    /// lowest number chooses.
     pub(crate) fn chooses_for(&self, engine: NodeId) -> Vec<String> {
         let mut tables = Vec::new();
         for (table, engines) in self.reported.borrow().iter() {

@@ -3,8 +3,8 @@
 //!
 //! The backup names a position of the log, and the view is taken once the log of this node has reached it.
 //! The view is taken in the turn in which the record at that position arrives, before the record is flushed.
-//! So this node cannot help to commit the record before it has taken its view. Rule K3 in
-//! `storage/backup/src/cut.rs` relies on this.
+//! So this node has taken its view before its watermark can count towards the commit of the record. Rule K3
+//! in `storage/backup/src/cut.rs` relies on this.
 
 use std::time::Instant;
 
