@@ -1,8 +1,8 @@
 //! The simulated disk of one storage node. It decides which writes survive a crash.
 //!
-//! - A write that has completed as durable survives everything. If a write is under way when the machine
-//!   loses power, each of its blocks is old, new, torn between its sectors, has a flipped bit, or has landed
-//!   in the place of another block.
+//! - A write that has completed as durable survives everything.
+//! - A write may be under way when the machine loses power. Then each of its blocks may be old, new, or torn
+//!   between its sectors. A block may also have a flipped bit, or land in the place of another block.
 //! - A write that has completed without being durable survives the end of the process. After a loss of power,
 //!   any of its blocks may be missing.
 //! - A write may fail, or be short. Then any of its blocks may be there.
@@ -282,8 +282,8 @@ impl DriveState {
         let size = usize::try_from(config.segment_bytes).unwrap_or(usize::MAX);
         let mut bytes = Vec::new();
         for (id, file) in &found {
-            // This process counts everything that it reads as flushed. So what an earlier process has written
-            // is flushed now.
+            // The new process assumes that everything it reads is flushed. So it first flushes what an
+            // earlier process has written.
             self.device.files[*file].sync();
             self.device.files[*file].read_whole(size, &mut bytes);
             scan.segment(*id, &bytes, &mut visit).map_err(corrupt)?;

@@ -6,8 +6,9 @@
 //!
 //! The network does things that the contract of transports allows, and that real transports rarely do:
 //!
-//! - The words of a write appear in random order, some of them later, whatever the receiver does
-//!   meanwhile. A write whose sender or lane dies may stop half way.
+//! - The words of a write appear in random order and in several steps. The receiver goes on running between
+//!   the steps.
+//! - A write whose sender or lane dies may stop half way.
 //! - A write from memory takes the bytes that are there when it arrives, not those that were there when it
 //!   was posted.
 //! - When a lane dies, only a part of what was under way arrives, and its two ends learn of it at different

@@ -35,8 +35,8 @@ const MEMBERS: usize = 3;
 /// The number of machines that may be sequencers.
 const SEQUENCERS: usize = 2;
 
-/// The first sequencer's machine. Machines are numbered from 0: the first members, then the sequencers, the
-/// engines, and the spares. A spare is a storage node that may replace a member.
+/// The first sequencer's machine. Machines are numbered from 0, in this order: the initial members, the
+/// sequencers, the engines, and the spares. A spare is a storage node that may replace a member.
 const FIRST_SEQUENCER: usize = MEMBERS;
 
 /// The first engine's machine.
@@ -136,7 +136,7 @@ pub(crate) struct World {
     due: BinaryHeap<Reverse<Due>>,
     /// The number of events that were scheduled.
     scheduled: u64,
-    /// All storage nodes: the first members, and then the spares.
+    /// All storage nodes: the initial members, and then the spares.
     storage: Vec<StorageHost>,
     members: Members,
     sequencers: Vec<SequencerHost>,
@@ -231,8 +231,8 @@ enum Phase {
     Over,
 }
 
-/// The kinds of events in the trace of a run. [`World::add_to_trace`] adds a number to the value of the kind,
-/// so the values are far apart.
+/// The kinds of events in the trace of a run. The values are far apart, because [`World::add_to_trace`] adds
+/// the number of a machine, node or fault to them.
 #[derive(Clone, Copy)]
 enum Traced {
     Turn = 0,

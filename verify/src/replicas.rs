@@ -196,12 +196,13 @@ fn end_on_quorum(replicas: &[Replica], quorum: usize) -> u64 {
     ends.get(quorum - 1).copied().unwrap_or(0)
 }
 
-/// Checks that the reference has each record that was on a quorum before the next epoch began. Such a record
-/// may have been acknowledged. Reports only the first record that is missing, because those after it usually
+/// Checks that the reference has each record that may have been acknowledged. Such a record was on a quorum
+/// before the next epoch began. Reports only the first record that is missing, because those after it usually
 /// have the same cause.
 ///
-/// A node does not count towards this quorum if it has promised an epoch after that next one. It may have got
-/// the record from the sequencer of the later epoch, which then failed before it had committed anything.
+/// Suppose that a record is of epoch 1, and the reference goes on with epoch 2. Then a node that has promised
+/// epoch 3 or higher does not count towards the quorum. It may have got the record only from the sequencer of
+/// that higher epoch, which then failed before it had committed anything.
 fn check_acknowledged(
     logs: &[LogSummary],
     reference: &LogSummary,

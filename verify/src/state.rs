@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::Report;
 
 /// The cursor in the rank of a cell is a position in the log. In `unlogged` namespaces it is a time instead,
-/// in ns since 1970. Every time is above this value, and every position is below it.
+/// in ns since 1970. This value tells the two apart: positions are below it, and times are above it.
 const TIMES_BEGIN: u64 = 1 << 56;
 
 /// The number of items in the state stores. In JSON, stored values have their older name, `versions`.
@@ -147,8 +147,8 @@ fn report_damaged_files(node: &Inspection, report: &mut Report) -> bool {
 /// Returns how many of the checked nodes must have a value that a quorum has acknowledged.
 ///
 /// `nodes` is the number of nodes. `complete` is the number of those that were checked and have all of the
-/// state. In the worst case, all members that are not complete belong to the quorum. Only the rest of the
-/// quorum must be among the complete nodes.
+/// state. Each of the other members may have acknowledged the value, without the check finding it there. So
+/// each of them lowers the result by one.
 fn holders_needed(quorum: usize, nodes: usize, complete: usize) -> usize {
     // The directories of some members may be missing. So this assumes at least three members if the quorum is
     // two, and at least five if it is three.

@@ -2,8 +2,8 @@
 //!
 //! A function that asks for the time gets the timestamp of the record at its cursor. Timestamps come from the
 //! sequencer's clock. If that clock was ahead and is corrected, later records have lower timestamps. So a
-//! function gets the highest timestamp in the log since it began. This depends on the log alone, so every
-//! attempt gets the same time.
+//! function gets the highest timestamp between the position at which it began and its cursor. This depends on
+//! the log alone, so every attempt gets the same time.
 
 use std::collections::VecDeque;
 

@@ -338,6 +338,7 @@ impl Submissions {
                 pending.state = State::Paused(at);
                 self.paused.push(Reverse((at, local.0)));
             }
+            // A conflict has no winner (0) if the tag was too short. Then there is no record to wait for.
             Refusal::Conflict { winner, .. }
                 if winner > SeqNum::ZERO && !broken!(LoserBeforeWinner) =>
             {

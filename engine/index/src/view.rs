@@ -11,8 +11,8 @@ use crate::stats::{LogStats, Marks};
 use crate::store::Store;
 use crate::{Clock, Commit, TagError, TagIndex};
 
-/// The most entries of trimmed records that the index forgets in one turn. It also forgets some whenever it
-/// applies a record.
+/// The index forgets its entries for trimmed records little by little: at most this many in each turn, and
+/// some more whenever it applies a record.
 const FORGOTTEN_PER_TURN: usize = 1024;
 
 /// How much memory a [`View`] may take.
@@ -30,7 +30,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        // At this limit, the entries of trimmed records take about 100 MB.
+        // At the limit `trimmed_places`, the entries of trimmed records take about 100 MB.
         Self { cache_bytes: 64 << 20, held_bytes: 128 << 20, trimmed_places: 1 << 20 }
     }
 }

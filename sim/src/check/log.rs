@@ -2,8 +2,8 @@
 //!
 //! - If one engine has applied a record at a position, every engine applies the same record there, in this
 //!   and in every later epoch. So what is committed is never lost.
-//! - Positions are dense. Epochs do not go back, and times only do when a wrong clock is corrected. An append
-//!   is in the log at most once, and only as it was asked for.
+//! - Positions are dense. Epochs never go back. Time goes back only when a wrong clock is corrected.
+//! - An append is in the log at most once, and only as it was asked for.
 //! - The conditions of an append held when its record got its position. So no place in a tag is given twice.
 //! - An append that is answered is in the log, after everything that was answered before it began. An append
 //!   that is refused is not in the log, and committed records justify the refusal.
@@ -122,9 +122,11 @@ struct Append {
     len: usize,
     /// The last position that any client was told when the append was asked for.
     after: SeqNum,
-    /// The length of each condition's tag, as the append's engine knew it when the append was asked for. A
-    /// refusal that names no record is judged by these lengths, even if another engine knew a longer tag.
-    /// Such a refusal may come from a deposed sequencer, which may know no more than the append's engine.
+    /// The length of each condition's tag, as the append's engine knew it when the append was asked for.
+    ///
+    /// A refusal that says that a tag is too short is judged by these lengths, even if another engine has
+    /// seen more of the tag. The reason is that the refusal may come from a deposed sequencer, whose log may
+    /// be no longer than that of the append's engine.
     lengths: Vec<u64>,
     /// The position of the append's record, once an engine has applied it.
     seq: Option<SeqNum>,
@@ -335,7 +337,8 @@ impl History {
     /// Judges a record that no engine has applied before, and adds it to the log.
     fn extend(&mut self, record: &RecordRef<'_>) {
         let seq = record.seq();
-        // Time may go back only by more than `CLOCK_WRONG_NS`, when a wrong clock is corrected.
+        // Time goes back when a wrong clock is corrected, and then by more than `CLOCK_WRONG_NS`. A smaller
+        // step back is a violation.
         let went_back_ns = self.time_ns.saturating_sub(record.time_ns());
         if record.epoch() < self.epoch || (1..=CLOCK_WRONG_NS).contains(&went_back_ns) {
             self.report(DENSE, format!("record {seq} goes back in epoch or time"));

@@ -73,7 +73,7 @@ impl LogWork {
         random: &mut Random,
         count: u64,
     ) -> bool {
-        // Until `held` is dropped, the safe point does not pass its position.
+        // Until `held` is dropped, the safe point does not pass `held.seq()`.
         let held = horizons.hold(process);
         let mut under_way = Vec::new();
         for _ in 0..count {

@@ -4,16 +4,19 @@
 //!   more.
 //! - B2. After that, a root that began earlier may still run the binary. Most roots hold back the safe point
 //!   until they end. So the later deployment is not folded while they run, and the binary still counts as in
-//!   use. But two kinds of roots may need the binary after the safe point has passed that deployment. One is
-//!   a root that goes on from a checkpoint. The other is a detached root, whose binary was chosen by the
-//!   function that started it. Folding a record of such a root leaves a *note* in the state store, which says
+//!   use.
+//!
+//!   Two kinds of roots may need the binary even after the safe point has passed that deployment: a root that
+//!   goes on from a checkpoint, and a detached root. (The function that starts a detached root chooses its
+//!   binary.) When a node folds a record of such a root, it leaves a *note* in the state store. The note says
 //!   what the root may run.
 //! - B3. A note counts until the safe point has passed it. By then its root has ended, or has left a later
 //!   note.
-//! - B4. A binary is stored before the record that deploys it is appended. So binaries are deleted in the
-//!   same way as stored values (F4 in `lib.rs`). A binary stays at least until the safe point has passed the
-//!   position at which it was stored. The deployment's record has this position as its horizon. So if the
-//!   binary may be gone, the log refuses the record.
+//! - B4. A binary is stored first, and the record that deploys it is appended later. In between, nothing
+//!   names the binary. Stored values have the same problem, so both are deleted in the same way (F4 in
+//!   `lib.rs`). A binary stays at least until the safe point has passed the position at which it was stored.
+//!   The deployment's record has this position as its horizon, and the log refuses a record whose horizon is
+//!   below the safe point. So a binary that may be gone is never deployed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -21,21 +21,27 @@ pub(crate) const NOTES_MAX: usize = 1024;
 /// A task stops after it has deleted this many pieces of binaries, or a few more.
 const PIECES_MAX: usize = 1024;
 
-/// A task that deletes what is due. A note is filed under a position, a time or a round. For each kind of
-/// note, the task has the range that is due. Each range begins where that of the previous task ended, because
-/// the embedded database is slow at skipping deleted keys.
+/// A task that deletes what is due.
+///
+/// The key of each note has a number, `when`, which is a position, a time or a round. For each kind of note,
+/// the task has a range of these numbers. The notes in that range are due. Each range begins where that of
+/// the previous task ended, because the embedded database is slow at skipping deleted keys.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Delete {
-    /// Positions of deletions that every member has folded. The bases of these deleted objects are deleted.
+    /// The range for [`Kind::DeletionNote`]: positions that every member has folded. If an object was deleted
+    /// at such a position, the task removes its base.
     pub deletions: Range<u64>,
-    /// Times, in ns since 1970. The results that were kept until then are deleted.
+    /// The range for [`Kind::ExpiryNote`]: times, in ns since 1970. The task deletes the results that were
+    /// kept until then.
     pub expiries: Range<u64>,
-    /// Positions up to which the log was folded. A stored value or binary that nothing named at such a
-    /// position is deleted, unless something names it now.
+    /// The range for [`Kind::UnnamedNote`]: positions up to which the log was folded when the notes were
+    /// written. The task deletes the stored value or binary of each note, unless something names it now.
     pub unnamed: Range<u64>,
-    /// Positions that the safe point has passed. Notes of what roots needed there are deleted.
+    /// The range for [`Kind::NeedNote`]: positions that the safe point has passed. These notes no longer
+    /// count, so the task deletes them.
     pub needs: Range<u64>,
-    /// Rounds of tombstones. No older write can arrive any more, so the tombstones are deleted.
+    /// The range for [`Kind::TombstoneNote`]: rounds of tombstones. No older write can arrive any more, so
+    /// the task deletes the tombstones.
     pub tombstones: Range<u64>,
     /// The stored values and binaries that were stored since the current round began. They are kept, because
     /// a record that names them may still arrive.
@@ -198,7 +204,7 @@ impl Delete {
         Ok(notes.len() == NOTES_MAX)
     }
 
-    /// Deletes notes of what roots needed.
+    /// Deletes the notes that say which binaries a root may still run, once they no longer count.
     fn delete_needs<S: StoreContents>(
         &self,
         store: &S,

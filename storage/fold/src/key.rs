@@ -8,9 +8,11 @@
 //! note:              kind u8 | when u64 | what it is about
 //! ```
 //!
-//! A *note* tells garbage collection what to look at later. It is about another key, a tombstone, or what a
-//! root may run. `when` says when the note is due: it is a position, a time, or the number of a round. All
-//! integers are big-endian, so that keys sort by them.
+//! A *note* tells garbage collection what to look at later. Its subject is another key, a tombstone, or the
+//! binaries that a root may still run. `when` says when the note is due: it is a position, a time, or the
+//! number of a round. A *round* is a group of items that a node deletes together.
+//!
+//! All integers are big-endian, so that keys sort by them.
 
 use std::sync::Arc;
 
@@ -38,7 +40,8 @@ pub enum Kind {
     DeletionNote = b'd',
     /// A note about a result, which is kept until the time `when`.
     ExpiryNote = b't',
-    /// A note about a stored value or a binary that nothing named once the log was folded up to `when`.
+    /// A note about a stored value or a binary that seems to be unused: nothing in the store named it when
+    /// the log was folded up to `when`.
     UnnamedNote = b'u',
     /// A note about a cell's tombstone. Every member has the tombstone, or something newer. So it can be
     /// deleted in the round `when`.

@@ -54,7 +54,7 @@ pub enum TaskResult {
         upto: SeqNum,
         /// The latest timestamp among the folded records, in ns since 1970; 0 if there were none.
         latest_ns: u64,
-        /// The earliest time at which one of their results expires; `u64::MAX` if they have none.
+        /// The earliest time at which a result from the folded records expires; `u64::MAX` if there is none.
         first_expiry_ns: u64,
     },
     /// Some of what was due is deleted.

@@ -180,8 +180,8 @@ impl EtcdStore {
             failure: vec![Op::Range(Range::one(&full_key))],
         };
 
-        // Another endpoint may be tried only if this one has not received the request. Otherwise it might
-        // have carried it out, and the second try would look like a conflict with another process's change.
+        // Another endpoint may be tried only if this one has not received the request. Otherwise etcd might
+        // have made the change already, and the second try would look like a conflict with another process.
         let may_repeat = |failure: &Unanswered| !failure.was_sent();
         let reply: TransactionReply = self.ask("/v3/kv/txn", &transaction, may_repeat)?;
         if reply.succeeded {

@@ -110,8 +110,8 @@ pub trait MetaStore: Send + Sync {
     fn delete(&self, key: &str, expected: Revision) -> Result<(), CasError>;
 }
 
-/// Checks that every implementation accepts a key: it has 1 to [`KEY_MAX_BYTES`] bytes of printable ASCII
-/// without spaces.
+/// Checks that a key has 1 to [`KEY_MAX_BYTES`] bytes of printable ASCII without spaces. Every implementation
+/// accepts such keys.
 pub(crate) fn check_key(key: &str) -> Result<(), MetaError> {
     let has_good_length = (1..=KEY_MAX_BYTES).contains(&key.len());
     if !has_good_length || !key.bytes().all(|byte| byte.is_ascii_graphic()) {

@@ -236,7 +236,7 @@ fn a_replaced_node_is_needed_until_all_members_have_the_state() {
     assert_eq!(info.replaced(), [NODE_12]);
     assert!(info.is_needed(NODE_12) && info.has_state(NODE_12) && !info.has_state(NODE_14));
 
-    // Node 14 may need what node 12 has.
+    // Node 12 may not give up its state, because node 14 may still have to copy it.
     let refused = cluster::mark_lost(&store, NODE_12);
     assert!(matches!(refused, Err(ClusterError::NotMember { .. })), "{refused:?}");
 

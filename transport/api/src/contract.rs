@@ -183,8 +183,8 @@ pub enum DownReason {
     /// This side closed the lane.
     #[error("closed by this side")]
     Closed,
-    /// The lane used TCP, and a *trial*, a later check over RDMA, has shown that RDMA works now. The side
-    /// that dialled the lane dials it again.
+    /// The lane used TCP, but a *trial* has shown that RDMA works now. A trial is a later try to reach the
+    /// peer over RDMA. The side that dialled the lane dials it again.
     #[error("ended by this side, to be dialled again over RDMA")]
     Renewed,
     /// The peer closed the lane, or its process ended.
@@ -376,8 +376,9 @@ pub trait Transport {
         token: Option<Token>,
     ) -> Result<(), PostError>;
 
-    /// Whether the lane is up and takes another write now. A lane takes writes of any length as long as its
-    /// queued bytes do not exceed a limit. So even the longest write can be posted.
+    /// Whether the lane is up and takes another write now. A lane has room while the bytes in its queue do
+    /// not exceed a limit. The length of the new write does not count, so even the longest write can be
+    /// posted.
     fn has_room(&self, lane: LaneId) -> bool;
 
     /// Starts to carry out the posted writes, with few system calls. This does not block.

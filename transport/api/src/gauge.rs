@@ -86,7 +86,8 @@ impl TrafficGauge {
         self.updated_ns.store(0, Ordering::Relaxed);
     }
 
-    /// The time since the last update. If this is long, the node's thread hangs. `None` if the thread pauses.
+    /// The time since the last update. If this is long, the node's thread hangs. `None` before the first
+    /// update, and while the thread pauses.
     #[must_use]
     pub fn silent_for(&self, now: Instant) -> Option<Duration> {
         let updated_ns = self.updated_ns.load(Ordering::Relaxed);

@@ -15,9 +15,9 @@ pub fn print(text: &mut String, name: &str, kind: &str, help: &str, value: impl 
     writeln!(text, "{name} {value}").ok();
 }
 
-/// Defines two types. One thread writes `Metrics`, and any thread reads them. A `Snapshot` has their values
-/// at one moment. For Prometheus, each name gets the prefix in front, and the name of a counter gets `_total`
-/// at its end.
+/// Defines the types `Metrics` and `Snapshot`. A single thread writes the `Metrics`, and any thread may read
+/// them. A `Snapshot` has their values at one moment. For Prometheus, each name gets the prefix in front, and
+/// the name of a counter gets `_total` at its end.
 #[macro_export]
 macro_rules! define_metrics {
     ($prefix:literal; $($name:ident: $kind:ident $help:literal;)*) => {

@@ -10,10 +10,10 @@ use crate::endpoint::{EXTENT, HEAD_BYTES};
 use crate::mailbox::{Placement, RingWriter};
 use crate::memory::WORD;
 
-/// Where the credit is in the region with a node's ring.
+/// Where the credit is in the region with a node's ring. The *credit* says how much the peer has read.
 const CREDIT_AT: u64 = 0;
 
-/// Where the extent is in that region.
+/// Where the extent is in that region. The *extent* says how far the peer has filled the ring.
 const EXTENT_AT: u64 = (EXTENT * WORD) as u64;
 
 /// Where the ring begins in that region.
