@@ -4,6 +4,9 @@
 //! Killing a process loses nothing that it wrote, because the system's page cache outlives the process. So
 //! durability is tested on devices that forget what was not flushed ([`VolumeKind`]). First, a small writer
 //! shows that each device really forgets unflushed writes, and keeps flushed ones.
+//!
+//! Then a whole cluster is tested. Its clients make *reservations* in a test application, and no acknowledged
+//! reservation may be lost.
 
 mod throttle;
 mod writer;
@@ -88,7 +91,7 @@ pub(crate) const KILLS: u32 = 2;
 const SLOW_BYTES_PER_S: u64 = 16 << 10;
 /// How long the cluster runs at this rate before it is killed. By then, its writes wait for the disk.
 const SLOW_BEFORE_KILL: Duration = Duration::from_millis(800);
-/// How long the old writes stay slow after the kill. The next processes read their logs meanwhile.
+/// How long the writes of the killed cluster stay slow. Meanwhile, the restarted nodes read their logs.
 const SLOW_AFTER_KILL: Duration = Duration::from_secs(3);
 /// A cluster that does not flush has to lose something within this many losses of power.
 const LOSSES_WITHOUT_FLUSHES: u32 = 10;

@@ -26,8 +26,8 @@ const STACK_BYTES: usize = 256 * 1024;
 /// to start. This thread waits until the child execs a program, or exits because `act` has returned.
 ///
 /// # Safety
-/// `act` must only make system calls, and must not panic. A lock that the new process waits for may never be
-/// released. What the new process changes in memory is changed in this process as well.
+/// `act` must only make system calls, and must not panic. If the new process waits for a lock, it might wait
+/// for ever. What the new process changes in memory is changed in this process as well.
 unsafe fn start_child<F: FnMut()>(mut act: F) -> Result<Pid, Errno> {
     extern "C" fn run<F: FnMut()>(act: *mut c_void) -> c_int {
         // SAFETY: `act` is the pointer that is passed to `clone` below. The thread that owns it waits.

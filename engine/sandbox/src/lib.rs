@@ -192,7 +192,8 @@ impl Sandbox {
         !matches!(self.files, FileProtection::None)
     }
 
-    /// The restrictions that do not depend on the program, without those on files and other processes.
+    /// The restrictions that are the same for every program: limits, user and filter. The caller adds the
+    /// restrictions on files and on other processes.
     fn common_restrictions(&self) -> Restrictions {
         let mut limits = vec![(Resource::Core, 0), (Resource::Nofile, OPEN_FILES_MAX)];
         if self.user.is_some() {

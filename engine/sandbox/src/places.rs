@@ -41,7 +41,8 @@ pub(crate) fn lookup_paths() -> impl Iterator<Item = PathBuf> {
     LOOKUP_PATHS.iter().map(PathBuf::from).chain(resolver)
 }
 
-/// Returns the path to show to functions so that they can read `file`, the real path of [`RESOLVER`].
+/// Returns the path that the sandbox has to show to functions, so that they can read `file`. That file is the
+/// real path of [`RESOLVER`].
 ///
 /// The file is replaced when the network changes. If only the file were shown, functions would go on seeing
 /// the old one. So its directory is shown, unless that is a top-level directory, such as `/run`.

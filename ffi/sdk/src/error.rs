@@ -42,8 +42,8 @@ pub enum Error {
         /// Why the value does not have it.
         why: String,
     },
-    /// There is no state buffer for a value. If the function holds too many, the attempt fails. If the value
-    /// is too long, every attempt gets this error, so it can be the function's result.
+    /// There is no state buffer for a value. If the function holds too many buffers, the attempt fails. If
+    /// the value is too long, every attempt gets this error, so it can be the function's result.
     #[error(transparent)]
     Arena(#[from] AllocError),
     /// The function cannot go on now. This attempt is over, and the function is attempted again later.

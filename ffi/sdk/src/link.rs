@@ -294,8 +294,8 @@ impl Link {
     /// Ends this attempt because of an error, so that another one is made. From now on, every operation fails
     /// with the `Error::Retry` that this method returns, and the function's result does not count.
     ///
-    /// This is for an error that is not in the log. Another attempt would not get it, and might do other
-    /// operations.
+    /// Use this for an error that is not in the log. The function must not go on after such an error: another
+    /// attempt would not get the error, and so might do other operations.
     pub(crate) fn end_with(&mut self, error: Error) -> Error {
         let (text, after) = if let Error::Retry { text, after } = error {
             (text, after)
@@ -401,6 +401,8 @@ impl Link {
             Err(error) => return self.crashed(&format!("the result cannot be sent: {error}")),
         };
 
+        // Only an engine that supports many invocations releases the buffer of a result. So the buffer is
+        // lent only to such an engine.
         let (data, mut draft) = (payload.data(), payload.draft());
         let sender = self.port.sender();
         if let Some(draft) = &mut draft

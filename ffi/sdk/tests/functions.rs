@@ -193,7 +193,7 @@ fn after_a_side_effect_has_failed_the_attempt_is_over_even_if_the_function_ignor
             0 => Err("the provider is away".into()),
             _ => Ok(b"paid".to_vec()),
         });
-        // Another attempt would not come to this point, so what is done here must not count.
+        // Another attempt would not take this branch, so what is done in it must not count.
         if paid.is_err() {
             assert!(matches!(ctx.write("t", "failed", "yes"), Err(Error::Retry { .. })));
             return Ok(b"swallowed".to_vec());

@@ -2,7 +2,7 @@
 //!
 //! The replacer has a thread of its own, because it waits for answers from nodes. Only the active sequencer
 //! replaces nodes. Two sequencers may both believe that they are active. That does no harm, because
-//! [`cluster::replace_member`] enforces its rules whoever calls it.
+//! [`cluster::replace_member`] enforces the rules for every caller.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

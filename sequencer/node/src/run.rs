@@ -50,7 +50,7 @@ pub struct Config {
     pub lease_ms: u32,
     /// The size of the window in bytes: the latest records, which are kept in memory.
     pub window_bytes: usize,
-    /// A record has one *place* in each of its tags. The log may have at most this many places. At the limit,
+    /// The most *places* that the log may have. A record takes one place for each of its tags. At the limit,
     /// appends with tags are refused until the log is trimmed.
     pub places_max: u64,
     /// Whether the beginning of the log is trimmed once it is folded into the state store. If not, the whole
@@ -133,9 +133,9 @@ impl Config {
 /// when there is none, and becomes a standby again when another one has taken over. Its address is in the
 /// metadata store the whole time.
 ///
-/// Suppose that no sequencer is active when this one starts. Then this one takes over at once only if no
-/// other sequencer is published. Otherwise it waits, because the other one may be a standby that knows the
-/// log already.
+/// Suppose that no sequencer is active when this one starts. If another sequencer is published, this one
+/// waits before it takes over, because the other one may be a standby that knows the log already. It also
+/// waits if [`Config::is_standby`] is set. Otherwise it takes over at once.
 #[expect(clippy::needless_pass_by_value, reason = "a config is used for one run only")]
 pub fn run(config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
     let reactor = Reactor::shared(config.reactor)?;

@@ -8,10 +8,11 @@
 //!   accepted earlier are before the promise in the log. The answer to the seal waits until both are durable.
 //! - W1. The log may have records at its end that the log of the new epoch lacks. The node cuts them when it
 //!   gets the welcome. It publishes a watermark in the new epoch only once that cut is durable.
-//! - B1. The log of the new epoch may be trimmed, and begin after the end of the node's log. If the node only
-//!   lags behind, it asks other storage nodes for the records in between. These records may be gone, or the
-//!   node's log may have nothing in common with the epoch's log. Then the node drops its records, and its log
-//!   begins again where the epoch's log begins. Promises stay in force.
+//! - B1. The log of the new epoch may be trimmed so far that it begins after the end of the node's log. A
+//!   node that only lags behind asks other storage nodes for the records in between. In two cases it cannot
+//!   catch up: these records are gone, or its log has nothing in common with the epoch's log. In both cases
+//!   the node drops its records, and its log begins again where the epoch's log begins. Promises stay in
+//!   force.
 //!
 //! The shell (the code that does the I/O) passes in messages and completed writes, and carries out the
 //! [`Effect`]s in order.
@@ -61,8 +62,8 @@ struct FollowedEpoch {
     peers: usize,
     /// How many peers in a row have answered that they have trimmed the next record.
     peers_without_next: usize,
-    /// The change after which this log has no records that differ from the log of the epoch. Once it is
-    /// durable, watermarks may be published (W1).
+    /// The ticket of the change that made this log agree with the log of the epoch. Watermarks may be
+    /// published once that change is durable (W1).
     compared: Ticket,
     /// The last published watermark.
     published: Option<SeqNum>,
@@ -185,8 +186,9 @@ impl Replica {
             agreement((&accepted.history, accepted.end), (history, tail))
         };
 
-        // The two logs must not differ in the part that this node has trimmed. But if the sequencer's log is
-        // trimmed further than the node's, they may have no epoch in common. That is not an error.
+        // The two logs must agree in the part that this node has trimmed. There is one exception. If the
+        // sequencer's log is trimmed further than the node's, the logs may have no epoch in common. Then
+        // `agreed` is 0, and that is not an error.
         let is_far_behind = agreed == SeqNum::ZERO && accepted.trimmed < start;
         if agreed < accepted.trimmed && !is_far_behind {
             return Err(StreamError::Trimmed { epoch, agreed });
@@ -505,9 +507,10 @@ impl Replica {
     }
 }
 
-/// Returns the start of the epoch to which a position belongs. The start of the log does not always belong to
-/// the first epoch in the history, because a sequencer removes trimmed epochs only once its own epoch is
-/// open.
+/// Finds the epoch to which a position belongs, and returns its entry in the history.
+///
+/// Even the position at which the log begins has to be looked up: it need not belong to the first entry. A
+/// sequencer removes trimmed epochs from its history only once its own epoch is open.
 fn epoch_of(seq: SeqNum, history: &[EpochStart]) -> Option<EpochStart> {
     history.iter().take_while(|start| start.first <= seq).last().copied()
 }

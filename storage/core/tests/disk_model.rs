@@ -31,7 +31,7 @@ enum Step {
     Trim { before_end: u64 },
     /// The log begins again, a few positions after the last trimmed one.
     Begin { after_trimmed: u64 },
-    /// A mark is written.
+    /// A mark is written: an empty batch that says that everything before it is durable.
     Mark,
     /// The next write begins.
     Write,

@@ -67,7 +67,8 @@ pub(crate) struct Connection {
     pub(crate) began: Instant,
     /// A large body that is being received directly into a region.
     pub(crate) body: Option<Body>,
-    /// How many *signalled* writes of the peer, those with a token, are in place and not acknowledged yet.
+    /// How many signalled writes of the peer are in place, but not acknowledged yet. A write is *signalled*
+    /// if its sender gave it a token, to learn when it is complete.
     pub(crate) owed_acks: u64,
     /// If set, the lane goes down for this reason as soon as everything that was posted has left.
     pub(crate) closing: Option<DownReason>,
@@ -97,8 +98,8 @@ pub(crate) struct Outbound {
     /// Whether a send has failed. Then nothing more leaves, but what the peer has sent before is still
     /// received.
     pub(crate) broken: bool,
-    /// The frame at the end of the last segment. The next write is merged into it, if it goes to the place
-    /// right behind it.
+    /// The frame at the end of the last segment. If the next write begins where this frame's write ends, the
+    /// two are merged.
     last_frame: Option<LastFrame>,
     /// An empty buffer for later use.
     spare: Vec<u8>,
@@ -265,8 +266,8 @@ impl Outbound {
         self.push_parts(header, body, &[], &[]);
     }
 
-    /// Queues a frame whose body is `first`, then `middle`, then `last`. A write to the place right behind
-    /// the write before it is merged into that one, unless this makes a large frame.
+    /// Queues a frame whose body is `first`, then `middle`, then `last`. If a write begins where the previous
+    /// write ends, the two are merged, unless that would make a large frame.
     pub(crate) fn push_parts(
         &mut self,
         header: Header,

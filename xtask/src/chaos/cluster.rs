@@ -140,7 +140,7 @@ impl Cluster {
         let mut dev =
             dev.stdin(Stdio::null()).stdout(File::create(&output)?).stderr(log).spawn()?;
 
-        // `dev` prints this word once all nodes are up.
+        // `dev` prints "next:" once all nodes are up.
         let is_up = || fs::read_to_string(&output).is_ok_and(|text| text.contains("next:"));
         let deadline = Instant::now() + FOUNDED_WITHIN;
         while !is_up() && Instant::now() < deadline {

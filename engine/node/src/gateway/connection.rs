@@ -9,6 +9,8 @@
 //! | receives an answer | [`Limits::stall`] without taking a byte | the connection is closed |
 //! | sends data that is no longer read | [`UNREAD_WITHIN`], [`UNREAD_MAX_BYTES`] | the connection is closed |
 //!
+//! The gateway has a limited number of *places* for connections ([`Limits::connections`]).
+//!
 //! # Clients that have gone
 //!
 //! A client may close its sending side after its request, and still wait for the answer. A client that has
@@ -66,7 +68,8 @@ const CHECK_CLIENT_EVERY: Duration = Duration::from_secs(5);
 /// How long a client may go without reading a byte of its answer.
 const STALL_WITHIN: Duration = Duration::from_secs(60);
 
-/// How long a refused client may keep sending. Many clients read no answer before they have sent everything.
+/// How long a refused client may keep sending. A client counts as *refused* if it was answered before its
+/// whole request was read. Many clients read no answer before they have sent everything.
 const UNREAD_WITHIN: Duration = Duration::from_secs(30);
 /// How long a refused client may pause. A client that sends nothing has read its answer, or will do so.
 const UNREAD_PAUSE: Duration = Duration::from_secs(5);
@@ -329,8 +332,8 @@ async fn answer_request(
     Ok(response)
 }
 
-/// Whether the client has gone. If the client has closed its sending side, this sends it the first byte of
-/// its answer, and the next check finds out whether it has gone.
+/// Whether the client has gone. A client without TLS that has closed its sending side may still be waiting.
+/// This function sends it the first byte of its answer, and the next check finds out whether it has gone.
 fn is_gone(stream: &TcpStream, activity: &Activity, is_secure: bool) -> bool {
     let mut polled = [PollFd::new(stream, PollFlags::RDHUP)];
     let without_waiting = Timespec { tv_sec: 0, tv_nsec: 0 };

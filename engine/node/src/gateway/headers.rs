@@ -90,8 +90,8 @@ pub(super) fn number(headers: &HeaderMap, name: &HeaderName) -> Result<Option<u6
     Ok(Some(digits.parse().unwrap_or(u64::MAX)))
 }
 
-/// Whether the request declares its body as one JSON text. Other content types that are based on JSON do not
-/// count. Such bodies go to the function unchecked.
+/// Whether the request declares its body as one JSON text. Only `application/json` counts. A body of any
+/// other type goes to the function unchecked, even if that type is based on JSON.
 pub(super) fn declares_json(headers: &HeaderMap) -> bool {
     let types = headers.get_all(CONTENT_TYPE);
     let mut types = types.iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
