@@ -1,7 +1,7 @@
 # Tests of the alerts. Run them with `promtool test rules alerts.test.yml`.
 #
-# Each test has a time at which alerts fire. Most tests also have an earlier time, before the fault, at which
-# none does.
+# Each test but the first has a time at which alerts fire. Most tests also have an earlier time, before the
+# fault, at which none does.
 rule_files:
   - alerts.yml
 

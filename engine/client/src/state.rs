@@ -158,8 +158,9 @@ impl State {
         self.read_until(deadline_ns, read).await
     }
 
-    /// Puts a stored value. An id names one value for ever. Nodes keep the value at least until the safe
-    /// point has passed the position that is applied here now.
+    /// Puts a stored value. An id names one value for ever. The request names the position up to which this
+    /// client has applied the log. Nodes keep the value at least until the safe point has passed that
+    /// position.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unavailable`.
@@ -176,9 +177,9 @@ impl State {
         self.write_until(deadline_ns, self.put(&put)).await
     }
 
-    /// The base of an object: its value at `cursor`, if no record after `min_folded` has written it.
-    /// `min_folded` is the position where the reader's index begins ([`crate::Log::index_start`]). The answer
-    /// comes from a node that has folded the log that far.
+    /// The base of an object: its value where the log begins. The reader's index begins after `min_folded`
+    /// ([`crate::Log::index_start`]), and the answer comes from a node that has folded the log that far. If
+    /// no later record has written the object, the base is also its value at `cursor`.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unknown`.
@@ -225,9 +226,9 @@ impl State {
     }
 
     /// What is kept of a root whose records are trimmed: an encoded
-    /// [`KeptRoot`](halfmoon_wire::payload::KeptRoot).
-    /// `None` if there was no such root, or if its result is no longer kept. The answer comes from a node
-    /// that has folded the log at least up to `min_folded`, where the reader's index begins.
+    /// [`KeptRoot`](halfmoon_wire::payload::KeptRoot). `None` if there was no such root, or if its result is
+    /// no longer kept. The answer comes from a node that has folded the log at least up to `min_folded`,
+    /// where the reader's index begins.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unknown`.
@@ -413,7 +414,7 @@ impl State {
     }
 
     /// Like [`cell_on_quorum`](Self::cell_on_quorum), for a quorum of more than two nodes. Such a read needs
-    /// lists of requests and answers, whose cost smaller clusters are spared.
+    /// lists of requests and answers. The function is separate, so that smaller clusters do not pay for them.
     async fn cell_on_large_quorum(
         &self,
         members: EpochNodes<'_>,
@@ -510,9 +511,9 @@ impl State {
         Ok(answer.map(|(node, rank)| RankOnNode { node, rank }))
     }
 
-    /// Writes a cell that was just read back to a quorum. `applied` is the position that was applied before
-    /// the read. Returns false if a node refuses this position as too old. The cell then has to be read
-    /// again.
+    /// Makes sure that a quorum has a cell that was just read, by writing it again. `applied` is the position
+    /// up to which this client had applied the log before the read. Returns `false` if a node refuses this
+    /// position as too old. The cell then has to be read again.
     async fn write_back(
         &self,
         object: ObjectKey<'_>,
@@ -691,8 +692,9 @@ enum Piece {
 /// A cell as one node has it, compared with the rest of a quorum.
 struct CellOnQuorum {
     cell: Option<ReadCell>,
-    /// The node that decides the comparison. Among several other nodes, it is the one with the highest rank
-    /// that differs from the cell's. `None` only if no other node differs.
+    /// The rank to compare the cell with, from another node of the quorum. If there are several other nodes,
+    /// those that agree with the cell are left out, and the highest remaining rank is taken. `None` only if
+    /// no other node differs.
     second: Option<RankOnNode>,
 }
 
@@ -729,7 +731,7 @@ impl LackingNodes {
 }
 
 /// Merges pages of several nodes. If a page is not its node's last one, the node's further keys are still
-/// unknown. So the merged page ends at the lowest key with which such a page ends.
+/// unknown. So the merged page ends where the first of these unfinished pages ends, in the order of keys.
 fn merged(pages: Vec<KeyPage>) -> KeyPage {
     let unfinished = pages.iter().filter(|page| !page.is_last);
     let end = unfinished.filter_map(|page| page.keys.last()).min().cloned();
@@ -773,8 +775,8 @@ fn cell_out(cell: ReadCell) -> Cell {
     Cell { rank: cell.rank, value: cell.value.map(value_out) }
 }
 
-/// Copies a value that was read, so that it can be put again. A value that has landed must be copied, because
-/// a worker could change it there. Then each node would get other bytes.
+/// Copies a value that was read, so that it can be put again. A value in lent memory must be copied, too,
+/// because a worker could change that memory. Then the nodes would get different bytes.
 fn copy_to_put(bytes: &Bytes, lent: Option<&LentMemory>) -> Result<NewValue, StateError> {
     match (bytes, lent) {
         (Bytes::Here(bytes), _) => Ok(NewValue::Bytes(bytes.as_slice().into())),

@@ -71,7 +71,7 @@ pub enum StepFlaw {
         /// The instance that the record belongs to.
         instance: InstanceId,
     },
-    /// The record has an Init, but it is neither the first step of its root nor a checkpoint.
+    /// A record with an Init is neither the first step of its root nor a checkpoint.
     #[error("root {root} has an Init at place {place} of its steps")]
     MisplacedInit {
         /// The root.
@@ -234,7 +234,7 @@ impl StepAudit {
                 flaw(StepFlaw::AfterCancel { kind, instance });
             }
             Some(_) => {}
-            // The root began before the log does, so its Init may be trimmed.
+            // The root began before the start of the log, so its Init may be trimmed.
             None if record.horizon() <= self.start && self.start > SeqNum::ZERO => {}
             None => return flaw(StepFlaw::BeforeInit { kind, instance }),
         }
@@ -259,9 +259,9 @@ impl StepAudit {
     }
 }
 
-/// The tag that a record must have if it is not among the steps of an instance. There are three such kinds: a
-/// request to cancel a root, the choice of a version for a root, and a converted value. `None` for all other
-/// records.
+/// The tag that a record must have if it is not among the steps of an instance. There are three such kinds:
+/// `Cancel` asks to cancel a root, `Resume` chooses a root's function version, and `Import` moves a value
+/// from its cell into the log. `None` for all other records.
 fn tag_of_non_step(entry: &Entry) -> Option<Tag> {
     if let Body::Import { object, .. } = &entry.body {
         Some(object.tag())

@@ -6,8 +6,9 @@
 //! - W1. The rank of a write depends on the log alone, so it is the same in every attempt.
 //! - W2. A write whose rank is lower than the cell's changes nothing. This is success: the write has taken
 //!   effect, and a later one has overwritten it.
-//! - W3. Nothing is written before the Init of this run is durable, nor at a cursor below the Init.
-//!   Otherwise, a write of an earlier root could beat one of a later root.
+//! - W3. Nothing is written before the Init of this run is durable. The cursor of a write is never below the
+//!   Init's position. Otherwise, a write of an earlier root could have a higher rank than one of a later
+//!   root.
 //! - W4. After a checkpoint, the writes from before it are not made again. The tombstone of a later deletion
 //!   may be collected by then, so the old value would come back.
 
@@ -36,6 +37,7 @@ pub(crate) async fn read_by<O: Ops, L>(
 where
     L: AsyncFn(&O) -> ProtocolResult<Option<Cell<O::Value>>, O>,
 {
+    // The value that this attempt reads is kept, so that it need not be loaded from the step again.
     let looked_up = RefCell::new(None);
     let step = attempt
         .step(async |attempt, _| {
@@ -61,6 +63,7 @@ where
         return attempt.nondeterministic(&step.body, "a read of another object");
     }
 
+    // If another attempt has made the step, the value in its record counts.
     if !step.adopted {
         return Ok(looked_up.take());
     }

@@ -6,7 +6,7 @@
 //! this package.
 //!
 //! # Words
-//! The glossary in `ARCHITECTURE.md` has most words. This package uses a few more:
+//! The glossary in `ARCHITECTURE.md` has most words. This package often uses the following ones:
 //!
 //! - The *point* of an instance is its cursor together with its counter ([`call::Point`]).
 //! - The *sub-stream* of a tag, or *stream* for short, is the sequence of all records with this tag. A

@@ -3,8 +3,8 @@
 //! - S1. Record k of instance i is at place k in the stream of the tag `Step(i)`, and never changes.
 //! - S2. A recorded step is *replayed*: the attempt takes the outcome from the record, and does not execute
 //!   the step again. Two attempts may also append a step at one place. The one that loses then *adopts* the
-//!   winner's record as the outcome of its own step. A lost place takes precedence over all other reasons to
-//!   refuse the step.
+//!   winner's record as the outcome of its own step. It does so even if its step would be refused for another
+//!   reason, too, such as a cancelled root.
 //! - S3. The cursor after a step is the record's position in the log, so it is equal in all attempts.
 //!
 //! The protocols leave replay and adoption to this file.
@@ -69,8 +69,8 @@ impl StepLog {
 
 impl<O: Ops> Attempt<O> {
     /// Takes the next step. A recorded step is replayed. Otherwise, `prepare` gets the step's place and
-    /// builds its body, and the step is appended. `prepare` runs again if an Init turns out to have that
-    /// place.
+    /// builds its body, and the step is appended. The root's Init may have taken that place, as a record of
+    /// its own. Then `prepare` runs again, for the next place.
     pub(crate) async fn step<P>(&mut self, prepare: P) -> ProtocolResult<Step, O>
     where
         P: AsyncFn(&Self, u64) -> ProtocolResult<Body, O>,

@@ -9,10 +9,10 @@
 //! function reads it, and leaves from where the function built it. A message that names a buffer hands it to
 //! the other side, and that side gives it back with a *release*.
 //!
-//! - [`EngineSide`] never blocks, and allocates nothing after its creation if the worker runs one invocation
-//!   at a time. It does not trust the worker: it copies a message before it parses it, and accesses shared
-//!   memory only by atomics. If the worker breaks a rule, the engine gets a [`ChannelError`], and has to kill
-//!   the worker.
+//! - [`EngineSide`] never blocks. If the worker runs one invocation at a time, this side also allocates
+//!   nothing after its creation. It does not trust the worker: it copies a message before it parses it, and
+//!   accesses shared memory only by atomics. If the worker breaks a rule, the engine gets a [`ChannelError`],
+//!   and has to kill the worker.
 //! - [`WorkerSide`] blocks, and trusts its engine. Each thread of a worker has one of its own. All async
 //!   functions together have one [`TaskSide`].
 //! - [`message`] has the messages between the two, and [`OperationOf`] what a function can ask for.
@@ -60,7 +60,8 @@ pub use worker_buffers::{ArenaValue, Draft};
 pub const CHANNEL_FD_ENV: &str = "HALFMOON_CHANNEL_FD";
 /// Environment variable with the number of the descriptor of the engine's doorbell.
 pub const DOORBELL_FD_ENV: &str = "HALFMOON_DOORBELL_FD";
-/// Environment variable that limits how many times a worker checks for a message in a spin loop, before it
-/// polls or sleeps. The default is 0 on machines with two cores or fewer, because spinning would take the
-/// engine's core. If the variable is set to 0, the worker does not poll either.
+/// Environment variable that limits how many times a worker checks for a message in a spin loop. After that,
+/// the worker *polls*: it yields its core after each check. Then it sleeps. On machines with two cores or
+/// fewer, a worker does not spin by default, because spinning would take the engine's core. Setting the
+/// variable to 0 turns off both spinning and polling.
 pub const SPIN_ENV: &str = "HALFMOON_SPIN";

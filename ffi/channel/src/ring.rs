@@ -59,8 +59,8 @@ impl End {
         &self.mapping.words()[self.place.first + index]
     }
 
-    /// The number of words from `tail` to `head`. `theirs` repeats the position that the other side has
-    /// written, for the error if that position is impossible.
+    /// The number of words from `tail` to `head`. `theirs` is the one of the two that the other side has
+    /// written. If the number is impossible, the error names `theirs`.
     fn used_words(&self, head: u64, tail: u64, theirs: u64) -> Result<u64, RingError> {
         match head.checked_sub(tail) {
             Some(used) if used <= RING_CAPACITY => Ok(used),

@@ -113,7 +113,7 @@ pub struct FakeEngine {
     spawned: Vec<Instance>,
     /// The id of the last instance.
     last_instance: u128,
-    /// The number of the operation at which the next attempt is interrupted.
+    /// The next attempt that reaches the operation with this number is interrupted.
     interrupt_at: Option<usize>,
     /// How many of the next commits meet a conflict.
     conflicts: u32,
@@ -203,8 +203,8 @@ impl FakeEngine {
         self.attempts
     }
 
-    /// Interrupts the next attempt just before its operation number `index`, counted from 0. The attempt
-    /// after it runs to its end.
+    /// Interrupts the next attempt that reaches its operation number `index`, counted from 0. The
+    /// interruption comes just before that operation. The attempt after it runs to its end.
     pub fn interrupt_at(&mut self, index: usize) {
         self.interrupt_at = Some(index);
     }
@@ -380,8 +380,8 @@ impl FakeEngine {
         }
 
         let outcome = self.execute(attempt, operation)?;
-        // The log has no step for a side effect without a result, and none for the operations within a
-        // transaction.
+        // `Go` lets a side effect begin, and a real engine logs no step for that. Nor does it log the
+        // operations within a transaction.
         if outcome != OwnedOutcome::Go && attempt.transaction.is_none() {
             self.steps += 1;
         }

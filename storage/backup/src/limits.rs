@@ -18,12 +18,12 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 pub const VIEWS_ATTEMPTS_MAX: u32 = 20;
 /// The pause before storage nodes are asked again, after too few of them had a view.
 pub const VIEWS_RETRY: Duration = Duration::from_millis(200);
-/// How far beyond the end of the log the second attempt takes its views, in records.
+/// The number of records by which the second request for views is ahead of the end of the log.
 ///
 /// The first views are taken at once. If they do not fit together, the backup names a later position, and
-/// each node takes its next view when its log gets there. Each further attempt goes four times as far ahead.
+/// each node takes its next view when its log gets there. Each further request goes four times as far ahead.
 pub const AHEAD_MIN: u64 = 16;
-/// How far beyond the end of the log any attempt takes its views at most, in records.
+/// The most records by which a request for views is ahead of the end of the log.
 pub const AHEAD_MAX: u64 = 1 << 16;
 /// How many times in a row storage nodes are asked for records that they lack, or send damaged.
 pub const LOG_ATTEMPTS_MAX: usize = 100;

@@ -167,7 +167,7 @@ impl Exposures {
         }
     }
 
-    /// Drops the registrations with an adapter, which no lane uses any more.
+    /// Drops all registrations with an adapter. No lane may use this adapter any more.
     pub(crate) fn forget_device(&mut self, device: &Rc<Device>) {
         let exposed = self.exposed.values_mut().map(|exposure| &mut exposure.registrations);
         let withdrawn = self.withdrawn.values_mut().map(|withdrawn| &mut withdrawn.registrations);

@@ -33,10 +33,11 @@ use crate::message::End;
 use crate::note::NOTE_BYTES;
 use crate::work::{Finished, Operation, WorkRequest};
 
-/// The most work requests that a queue pair can have at once, without those for notes that arrive.
+/// The size of a send queue: the most work requests for sending that a queue pair can have at once.
 pub(crate) const SEND_DEPTH: usize = 256;
 
-/// The most notes that a queue pair has room for.
+/// The size of a receive queue: the most notes that a queue pair has room for. A *note* is a short message
+/// between the two ends of a connection (see `note.rs`).
 pub(crate) const NOTES_DEPTH: u32 = 128;
 
 /// The most reports that are taken from a completion queue in one call.
@@ -193,7 +194,7 @@ impl Device {
         }
     }
 
-    /// The size of the largest packet of a port, as in [`PortAddress`]. It is an error if the port is not
+    /// The MTU of a port, in the encoding that [`PortAddress`] uses. It is an error if the port is not
     /// active.
     pub(crate) fn mtu(&self, port: u8) -> io::Result<u8> {
         // SAFETY: all zero is a valid value of this plain structure.
@@ -531,8 +532,8 @@ impl QueuePair {
         let mut refused = ptr::null_mut();
         // SAFETY: the pair exists. The chain consists of the entries of `self.requests`. They stay where they
         // are during the call, and are read during the call only. Notes always travel inline, so their bytes
-        // are read during the call, too, and the caller's requests borrow them for longer. All other bytes
-        // are in registered memory, which the adapter reads while it is registered.
+        // are read during the call, too. These bytes are borrowed for `'a`, which outlasts the call. All
+        // other bytes are in registered memory, which the adapter reads while it is registered.
         check_code(unsafe { rdma_sys::ibv_post_send(self.pair.as_ptr(), next, &raw mut refused) })
     }
 }

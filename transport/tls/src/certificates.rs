@@ -77,7 +77,7 @@ pub struct LoadedCertificates {
     pub chain: Vec<CertificateDer<'static>>,
     /// The private key of the certificate.
     pub key: PrivateKeyDer<'static>,
-    /// The certificates in `ca.pem`: the authorities that are trusted to sign those of peers.
+    /// The content of `ca.pem`: the authorities that are trusted to sign the certificates of peers.
     pub ca_certificates: Vec<CertificateDer<'static>>,
     https_server: Arc<ServerConfig>,
     https_client: Arc<ClientConfig>,

@@ -11,7 +11,7 @@ etcd_environment:
 # Whether this member joins an etcd cluster that is already running.
 etcd_joins: false
 
-# All members, as etcd names them: name=URL.
+# All members, as etcd names them: name=URL. `regex_replace` puts an IPv6 address in brackets.
 etcd_peers: >-
   {%- set peers = [] -%}
   {%- for host in groups.etcd -%}

@@ -85,8 +85,8 @@ fn listening_at(host: &str) -> (Node, String) {
     (node, address)
 }
 
-/// Lets `peer` dial `node`, and both greet, until `is_done`. Returns the peer's lane to the node, and the
-/// node's lane to the peer.
+/// Makes `peer` dial `node`. Both send their greetings, and run until `is_done` returns `true`. Returns the
+/// peer's lane to the node, and the node's lane to the peer.
 fn connect(
     peer: &mut Node,
     node: &mut Node,
@@ -420,7 +420,7 @@ fn a_device_that_reports_the_end_of_its_events_is_closed_at_once() {
 fn if_the_first_words_take_long_the_next_lane_to_that_address_uses_tcp() {
     /// A lane whose peer does not answer.
     struct Case {
-        /// How much of the three seconds for the decision is left.
+        /// The time until the negotiation's deadline. A new negotiation has three seconds (`DECIDE_TIME`).
         left_ms: u64,
         /// Whether the side that dialled closes the lane instead of waiting.
         hangs_up: bool,
@@ -430,7 +430,7 @@ fn if_the_first_words_take_long_the_next_lane_to_that_address_uses_tcp() {
 
     let (mut node, address) = listening();
     for Case { left_ms, hangs_up, avoids_rdma } in [
-        // More than the three seconds are left. So however slow the test is, no time seems to have passed.
+        // The deadline is far away. So the negotiation does not count as slow, however slow the test is.
         Case { left_ms: 60_000, hangs_up: true, avoids_rdma: false },
         Case { left_ms: 2700, hangs_up: true, avoids_rdma: true },
         Case { left_ms: 0, hangs_up: false, avoids_rdma: true },

@@ -139,8 +139,8 @@ impl Rdma {
         }
     }
 
-    /// Joins a trial that the peer has begun. The peer writes its word first, because this side is already
-    /// connected when the peer learns where to write.
+    /// Joins a trial that the peer has begun. A word can arrive only at an end that is connected. This side
+    /// connects now, and the peer only when it gets this side's `End`. So the peer writes its word first.
     fn join_trial(&mut self, lane: LaneId, end: &End) {
         let now = Instant::now();
         if self.devices.is_empty() {
@@ -163,7 +163,7 @@ impl Rdma {
         }
     }
 
-    /// Handles the peer's `Hello` in a trial.
+    /// Handles the note `Hello` in a trial. The peer sends this note over the link, right after its word.
     pub(super) fn handle_trial_hello(&mut self, lane: LaneId) {
         let Some(state) = self.tcp_lanes.get_mut(&lane) else { return };
 
