@@ -21,7 +21,7 @@ pub(crate) fn run(
     let mut settings = vec![
         ("server", json!(server)),
         ("data_dir", json!(layout.root())),
-        ("meta", json!(meta)),
+        ("meta", json!(halfmoon_meta::printable_address(&meta))),
         ("engines", json!(cluster.engines)),
         ("standbys", json!(cluster.standbys)),
         ("spares", json!(cluster.spares)),

@@ -52,6 +52,19 @@ fn a_setting_comes_from_flag_environment_file_or_default_in_that_order() {
 }
 
 #[test]
+fn the_settings_show_the_user_of_etcd_but_no_password() {
+    let scratch = Scratch::new();
+    let file = scratch.path("config.toml");
+    std::fs::write(&file, "data_dir = \"data\"\n").unwrap();
+    let shown = |address: &str| text(&config(&file, &[], &["--meta", address]).stdout);
+
+    let output = shown("etcd://root@a:1");
+    assert!(output.contains("etcd://root@a:1"), "{output}");
+    let output = shown("etcd://root:secret@a:1");
+    assert!(output.contains("etcd://…@a:1") && !output.contains("secret"), "{output}");
+}
+
+#[test]
 fn an_error_in_the_file_names_the_file_the_line_and_the_allowed_settings() {
     let scratch = Scratch::new();
     let file = scratch.path("config.toml");

@@ -76,9 +76,10 @@ impl Layout {
         let path = self.root.join(META_ADDRESS);
         anyhow::ensure!(
             !path.exists() && !self.root.join(META_DIRECTORY).exists(),
-            "the cluster in {} keeps its metadata at {known}; leave --meta out, or choose another \
+            "the cluster in {} keeps its metadata at {}; leave --meta out, or choose another \
              directory with --data-dir",
-            self.root.display()
+            self.root.display(),
+            halfmoon_meta::printable_address(&known)
         );
 
         let file = private::file().truncate(true).open(&path);

@@ -52,7 +52,7 @@ pub enum MetaError {
              etcd://HOST:PORT[,HOST:PORT…][/PREFIX], with etcds:// for TLS"
     )]
     BadAddress {
-        /// What was given.
+        /// What was given, without the user part. That part may have a password.
         address: String,
         /// What is wrong with it.
         why: &'static str,

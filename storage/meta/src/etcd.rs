@@ -22,7 +22,8 @@ use halfmoon_tls::Certificates;
 
 use crate::store::{ENTRIES_MAX, check_key, check_value};
 use crate::{CasError, Entry, Expected, MetaError, MetaStore, Revision};
-use address::Address;
+pub use address::printable_address;
+use address::{Address, without_user};
 use api::{Compare, KeyValue, Op, Range, RangeReply, Transaction, TransactionReply};
 use client::{Client, Unanswered, User};
 
@@ -99,7 +100,7 @@ impl EtcdStore {
         let Address { has_tls, user, endpoints, prefix } = Address::parse(address)?;
         if has_tls && access.certificates.is_none() {
             let why = "an etcd with TLS needs certificates: name their directory with --tls-dir";
-            return Err(MetaError::BadAddress { address: address.to_owned(), why });
+            return Err(MetaError::BadAddress { address: without_user(address), why });
         }
 
         let password = access.password.unwrap_or_default();

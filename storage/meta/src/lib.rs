@@ -40,7 +40,7 @@ pub mod versions;
 
 pub use cluster::{Authentication, ClusterInfo, Durability, EpochHolder, MemberSet};
 pub use error::{CasError, ClusterError, MetaError};
-pub use etcd::{Access, EtcdStore};
+pub use etcd::{Access, EtcdStore, printable_address};
 pub use file::FileStore;
 pub use nodes::{NodeEntry, TransportKind};
 pub use store::{

@@ -148,8 +148,16 @@ fn the_error_for_a_bad_address_says_what_is_missing_and_hides_passwords() {
         ("https://a:1", "--tls-dir"),
         ("http://a:1", "begins with etcd://"),
         ("etcd://root:secret@a:1", "HALFMOON_ETCD_PASSWORD"),
+        ("http://root:secret@a:1", "begins with etcd://"),
+        ("ftp://root:secret@a:1", "ftp://…@a:1"),
+        ("root:secret@etcd://a:1", "begins with etcd://"),
+        ("etcd://root:secret@a:1/x y", "its prefix"),
+        ("etcd://root:x@secret@a:1/x y", "etcd://…@a:1/x y"),
+        ("etcd://root:secret/x@a:1", "each member"),
+        ("etcds://root@a:1", "--tls-dir"),
     ] {
         let error = halfmoon_meta::open(address).err().unwrap().to_string();
         assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+        assert!(!error.contains("root"), "{error}");
     }
 }

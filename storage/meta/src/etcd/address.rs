@@ -1,7 +1,7 @@
 //! Addresses of an etcd: `etcd://[USER@]HOST:PORT[,HOST:PORT…][/PREFIX]`.
 
-use crate::MetaError;
 use crate::store::check_key;
+use crate::{MetaError, is_in_etcd};
 
 /// An address names at most this many endpoints of etcd. Clusters of etcd have 3 to 7 members.
 const ENDPOINTS_MAX: usize = 9;
@@ -22,7 +22,7 @@ pub(super) struct Address {
 
 impl Address {
     pub(super) fn parse(address: &str) -> Result<Self, MetaError> {
-        let refused = |why| MetaError::BadAddress { address: address.to_owned(), why };
+        let refused = |why| MetaError::BadAddress { address: without_user(address), why };
         let (scheme, rest) = address.split_once("://").unwrap_or_default();
         let has_tls = match scheme.to_ascii_lowercase().as_str() {
             "etcd" => false,
@@ -47,11 +47,9 @@ impl Address {
             None => (None, hosts),
         };
         if user.as_ref().is_some_and(|user| user.contains(':')) {
-            // Keeps the password out of logs.
-            let address = format!("{scheme}://…@{hosts}");
             let why = "a password does not belong in an address, which others see; name only the user \
                        there, and set the environment variable HALFMOON_ETCD_PASSWORD";
-            return Err(MetaError::BadAddress { address, why });
+            return Err(refused(why));
         }
 
         let endpoints: Vec<String> = hosts.split(',').map(|host| host.trim().to_owned()).collect();
@@ -67,6 +65,26 @@ impl Address {
         }
 
         Ok(Self { has_tls, user, endpoints, prefix: prefix.to_owned() })
+    }
+}
+
+/// Returns `address` in a form that may be printed. An address of an etcd that is not valid loses its user
+/// part, which may have a password. Other addresses stay as they are.
+#[must_use]
+pub fn printable_address(address: &str) -> String {
+    if is_in_etcd(address) && Address::parse(address).is_err() {
+        return without_user(address);
+    }
+    address.to_owned()
+}
+
+/// Replaces the user part of an address by `…`. A password may have any character, even `/` and `@`. So only
+/// the scheme stays of all that comes before the last `@`.
+pub(super) fn without_user(address: &str) -> String {
+    let Some((before, after)) = address.rsplit_once('@') else { return address.to_owned() };
+    match before.split_once("://") {
+        Some((scheme, _)) if !scheme.contains(':') => format!("{scheme}://…@{after}"),
+        _ => format!("…@{after}"),
     }
 }
 
