@@ -66,7 +66,7 @@ impl Layout {
     }
 
     /// Records the address of a new cluster's metadata store. Fails if an existing cluster has another
-    /// address.
+    /// address, or if the address is not valid.
     fn set_meta(&self, address: &str) -> anyhow::Result<()> {
         let known = self.meta()?;
         if known == address {
@@ -81,6 +81,11 @@ impl Layout {
             self.root.display(),
             halfmoon_meta::printable_address(&known)
         );
+
+        // The file outlives this start. So it must not get an address that is refused, or a password in one.
+        if halfmoon_meta::is_in_etcd(address) {
+            halfmoon_meta::EtcdStore::new(address)?;
+        }
 
         let file = private::file().truncate(true).open(&path);
         file.and_then(|mut file| writeln!(file, "{address}"))
@@ -237,4 +242,18 @@ fn default_root() -> anyhow::Result<PathBuf> {
         "neither XDG_DATA_HOME nor HOME is an absolute path; name a directory with --data-dir",
     )?;
     Ok(base.join("halfmoon/dev"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_address_of_the_metadata_store_is_not_recorded() {
+        let folder = tempfile::tempdir().unwrap();
+        let layout = Layout::new(Some(folder.path().join("data"))).unwrap();
+        let opened = layout.open_or_create(Durability::Flush, Some("etcd://root:secret@a:1"));
+        assert!(opened.is_err());
+        assert!(!layout.root().join(META_ADDRESS).exists());
+    }
 }
