@@ -126,25 +126,56 @@ fn a_recorded_side_effect_is_not_made_again() {
     assert_eq!((MADE.load(Ordering::SeqCst), engine.attempts()), (1, 2));
 }
 
+/// Whether one call of `f` sends more than `count` operations to the engine.
+fn sends_more_than(app: &App, count: usize) -> bool {
+    let mut engine = harness(app).unwrap();
+    engine.interrupt_at(count);
+    assert_eq!(engine.invoke("f", b"").unwrap(), returned(b""));
+    engine.attempts() > 1
+}
+
 #[test]
 fn only_the_first_of_several_side_effects_in_a_row_asks_whether_it_is_recorded() {
+    let app = app_with(|ctx, _| {
+        for _ in 0..3 {
+            ctx.side_effect(Vec::new)?;
+        }
+        Ok(Vec::new())
+    });
+
+    // The operations are one `SideEffectBegin`, and three results.
+    assert!(sends_more_than(&app, 3));
+    // A function asks again if its thread was held up between two side effects. So any one call is enough.
+    assert!((0..100).any(|_| !sends_more_than(&app, 4)), "a later side effect always asks");
+}
+
+#[test]
+fn a_side_effect_after_another_operation_asks_whether_it_is_recorded() {
+    let app = app_with(|ctx, _| {
+        ctx.side_effect(Vec::new)?;
+        ctx.fence()?;
+        Ok(ctx.side_effect(Vec::new)?.to_vec())
+    });
+
+    // The operations are the fence, and a `SideEffectBegin` and a result for each side effect.
+    assert!(sends_more_than(&app, 4));
+}
+
+#[test]
+fn side_effects_in_a_row_are_not_made_again() {
     static MADE: AtomicU32 = AtomicU32::new(0);
     let app = app_with(|ctx, _| {
         for _ in 0..3 {
             ctx.side_effect(|| vec![u8::try_from(MADE.fetch_add(1, Ordering::SeqCst)).unwrap()])?;
         }
-        ctx.fence()?;
-        Ok(ctx.side_effect(Vec::new)?.to_vec())
+        if ctx.attempt() == 1 {
+            return Err(Error::retry("once more"));
+        }
+        Ok(Vec::new())
     });
     let mut engine = harness(&app).unwrap();
-    // Four operations come before the fence: one `SideEffectBegin`, and three results.
-    engine.interrupt_at(4);
     assert_eq!(engine.invoke("f", b"").unwrap(), returned(b""));
     assert_eq!((MADE.load(Ordering::SeqCst), engine.attempts()), (3, 2));
-
-    engine.interrupt_at(5);
-    assert_eq!(engine.invoke("f", b"").unwrap(), returned(b""));
-    assert_eq!(engine.attempts(), 4, "after another operation, the function asks again");
 }
 
 #[test]
