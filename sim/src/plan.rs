@@ -148,8 +148,8 @@ pub struct Collect {
     /// How long results are kept, in ns. The shortest value that is drawn is less than the clocks of two
     /// sequencers can differ. So a takeover may make all results expire at once.
     pub keep_results_ns: u64,
-    /// The number of places of trimmed records that stay in an engine's index.
-    pub trimmed_places: usize,
+    /// The number of entries of trimmed records that stay in an engine's index.
+    pub trimmed_entries: usize,
 }
 
 impl Collect {
@@ -158,7 +158,7 @@ impl Collect {
             safe_point_ns: [2, 10, 40][random.index(3)] * MILLI,
             fold_ns: [2, 10, 40][random.index(3)] * MILLI,
             keep_results_ns: [3, 60][random.index(2)] * SECOND,
-            trimmed_places: [0, 50][random.index(2)],
+            trimmed_entries: [0, 50][random.index(2)],
         }
     }
 }
@@ -166,7 +166,7 @@ impl Collect {
 impl Default for Collect {
     fn default() -> Self {
         let (every_ns, keep_results_ns) = (10 * MILLI, 60 * SECOND);
-        Self { safe_point_ns: every_ns, fold_ns: every_ns, keep_results_ns, trimmed_places: 0 }
+        Self { safe_point_ns: every_ns, fold_ns: every_ns, keep_results_ns, trimmed_entries: 0 }
     }
 }
 

@@ -70,7 +70,7 @@ fn is_unusable(cause: &(dyn Error + 'static)) -> bool {
                 | NodeError::Identity { .. }
                 | NodeError::IdentityDamaged { .. }
                 | NodeError::LaterFormat { .. }
-                | NodeError::NoMember { .. }
+                | NodeError::NoLongerMember { .. }
                 | NodeError::StateLog { .. }
                 | NodeError::StoreBehind { .. }
         )

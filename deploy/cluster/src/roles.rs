@@ -340,7 +340,7 @@ fn run_storage(
 
     // The node calls this when it begins to wait for something, and with `None` when it serves again.
     let RoleOptions { health, is_supervised, .. } = options;
-    config.waits = Arc::new(move |why| {
+    config.on_wait = Arc::new(move |why| {
         health.note_waiting(why.map(ToString::to_string));
         if is_supervised {
             print(&child_messages::waiting_message(why));

@@ -521,7 +521,7 @@ impl Core {
     ) -> LogPart {
         let epoch = self.epoch();
         let ask = self.ask(Peer::Storage(node), Hold::default(), None, |token, out| {
-            Message::ReadLog { token, epoch, raw: false, from, max_bytes }.encode(out);
+            Message::ReadLog { token, epoch, as_sealed: false, from, max_bytes }.encode(out);
         });
 
         let Some(ask) = ask else { return LogPart::Nothing };

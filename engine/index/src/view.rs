@@ -25,13 +25,13 @@ pub struct Limits {
     /// if the log has lost its quorum, or if watermarks do not arrive.
     pub held_bytes: usize,
     /// The most entries of trimmed records in the index.
-    pub trimmed_places: usize,
+    pub trimmed_entries: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        // At the limit `trimmed_places`, the entries of trimmed records take about 100 MB.
-        Self { cache_bytes: 64 << 20, held_bytes: 128 << 20, trimmed_places: 1 << 20 }
+        // At the limit `trimmed_entries`, the entries of trimmed records take about 100 MB.
+        Self { cache_bytes: 64 << 20, held_bytes: 128 << 20, trimmed_entries: 1 << 20 }
     }
 }
 
@@ -400,7 +400,7 @@ impl View {
     pub fn trim_cache(&mut self) {
         self.store.drop_oldest(self.limits.cache_bytes, self.applied());
         let dropped = self.store.first().prev();
-        self.tags.drop_trimmed(dropped, self.limits.trimmed_places, FORGOTTEN_PER_TURN);
+        self.tags.drop_trimmed(dropped, self.limits.trimmed_entries, FORGOTTEN_PER_TURN);
     }
 
     /// Checks that a record can come next, and holds it back.

@@ -223,10 +223,10 @@ impl Recovery {
 
         self.last_token += 1;
         reading.pending_token = Some(self.last_token);
-        let (token, epoch, raw) = (self.last_token, self.epoch, true);
+        let (token, epoch, as_sealed) = (self.last_token, self.epoch, true);
         let from = reading.learner.next_to_read();
         let max_bytes = u32::try_from(READ_BYTES).unwrap_or(u32::MAX);
-        Some((reading.node, Message::ReadLog { token, epoch, raw, from, max_bytes }))
+        Some((reading.node, Message::ReadLog { token, epoch, as_sealed, from, max_bytes }))
     }
 
     /// Passes in the answer to the last [`Self::next_request`]. Answers to earlier requests are dropped.

@@ -66,7 +66,7 @@ pub(crate) struct EngineReport {
     /// The position up to which the engine has applied the log.
     pub(crate) applied: SeqNum,
     /// The least position that the engine's roots need.
-    pub(crate) safe_point: SeqNum,
+    pub(crate) least_horizon: SeqNum,
     /// All appends of the engine up to this one are answered.
     pub(crate) answered: LocalId,
 }
@@ -133,10 +133,10 @@ impl OpenEpoch {
         incarnation: Incarnation,
         report: EngineReport,
     ) {
-        let EngineReport { applied, safe_point, answered } = report;
+        let EngineReport { applied, least_horizon, answered } = report;
         let renewed = if self.order.admit(engine, incarnation, applied) {
             self.order.note_answered(engine, incarnation, answered);
-            self.leases.note_report(now.mono_ns, engine, incarnation, applied, safe_point)
+            self.leases.note_report(now.mono_ns, engine, incarnation, applied, least_horizon)
         } else {
             Err(UnknownEngine)
         };

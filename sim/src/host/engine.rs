@@ -130,7 +130,7 @@ impl EngineHost {
         let incarnation = nodes::next_incarnation(&env.meta, self.node).ok()?;
         let mut options = Options::new(CLUSTER, WireRole::Engine, self.node, incarnation);
         options.seed ^= env.seed;
-        options.limits.trimmed_places = self.collect.trimmed_places;
+        options.limits.trimmed_entries = self.collect.trimmed_entries;
         let directory = SimDirectory::new(env.clone(), self.machine, incarnation);
         let transport = env.transport(self.machine, self.host);
         let now_ns = self.clock.local_time(env.now());

@@ -393,7 +393,7 @@ fn ask_for_records(
 ) -> Result<Option<Vec<u8>>, BackupError> {
     let asked_token = nodes.new_token();
     let max_bytes = u32::try_from(MESSAGE_MAX_BYTES - MESSAGE_HEAD_BYTES).unwrap_or(u32::MAX);
-    let request = Message::ReadLog { token: asked_token, epoch, raw: false, from, max_bytes };
+    let request = Message::ReadLog { token: asked_token, epoch, as_sealed: false, from, max_bytes };
     nodes.send(asked_lane, &request.to_bytes());
 
     let deadline = Instant::now() + ANSWER_TIMEOUT;

@@ -59,7 +59,7 @@ pub struct RoleConfig {
 }
 
 /// A callback that gets the reason when the node has to wait, and `None` once it serves.
-pub type Waits = Arc<dyn Fn(Option<&NodeError>) + Send + Sync>;
+pub type OnWait = Arc<dyn Fn(Option<&NodeError>) + Send + Sync>;
 
 /// The settings of a node with a thread of its own.
 #[derive(Clone)]
@@ -87,7 +87,7 @@ pub struct Config {
     /// The metrics of the node.
     pub metrics: Arc<Metrics>,
     /// Called when the node has to wait, for example for room on its disk, and when it serves again.
-    pub waits: Waits,
+    pub on_wait: OnWait,
 }
 
 impl RoleConfig {
@@ -165,7 +165,7 @@ impl Config {
             transport: Choice::default(),
             traffic: Arc::default(),
             metrics: Arc::default(),
-            waits: Arc::new(|_| {}),
+            on_wait: Arc::new(|_| {}),
         }
     }
 }

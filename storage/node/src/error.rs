@@ -85,7 +85,7 @@ pub enum NodeError {
         "storage node {node} is no longer a member of the cluster: it was replaced, and its data \
          is not needed. To add a node, start it under a new number with an empty data directory"
     )]
-    NoMember {
+    NoLongerMember {
         /// The node.
         node: NodeId,
     },
@@ -123,7 +123,7 @@ pub enum NodeError {
     },
     /// The records in a backup do not follow each other.
     #[error("the log in the backup is incomplete: {0}")]
-    NoLog(halfmoon_log::FollowError),
+    IncompleteLogInBackup(halfmoon_log::FollowError),
     /// The log on the disk lacks something that was flushed.
     #[error("{}: {source}", path.display())]
     Corrupt {

@@ -32,7 +32,7 @@ mod spare;
 mod state;
 mod views;
 
-pub use config::{Config, Durability, RoleConfig, Waits};
+pub use config::{Config, Durability, OnWait, RoleConfig};
 pub use copy::PageError;
 pub use disk::{Disk, DiskDone, ReactorDisk};
 pub use error::NodeError;

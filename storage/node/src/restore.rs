@@ -160,7 +160,8 @@ impl DirectoryFiller {
     pub fn add_records(&mut self, records: &[u8]) -> Result<(), NodeError> {
         let batch_max = self.log.log.body_max();
         for record in Records::new(records) {
-            let record = record.map_err(|error| NodeError::NoLog(FollowError::Record(error)))?;
+            let record = record
+                .map_err(|error| NodeError::IncompleteLogInBackup(FollowError::Record(error)))?;
             if self.records.len() + record.bytes().len() > batch_max {
                 self.write_records()?;
             }
@@ -206,7 +207,8 @@ impl DirectoryFiller {
         if records.is_empty() {
             return Ok(());
         }
-        let checked = self.log.log.accepted().check(&records).map_err(NodeError::NoLog)?;
+        let checked =
+            self.log.log.accepted().check(&records).map_err(NodeError::IncompleteLogInBackup)?;
         self.log.log.append(self.epoch, checked, &records);
         self.log.write()
     }

@@ -426,7 +426,8 @@ impl<D: Disk> Core<D> {
         let max_bytes = halfmoon_wire::limits::MESSAGE_MAX_BYTES - MESSAGE_HEAD_BYTES;
         let max_bytes = u32::try_from(max_bytes).unwrap_or(u32::MAX);
         let (token, epoch, from) = (fetch.token, fetch.epoch, fetch.from);
-        self.lanes.send(lane, &Message::ReadLog { token, epoch, raw: false, from, max_bytes });
+        self.lanes
+            .send(lane, &Message::ReadLog { token, epoch, as_sealed: false, from, max_bytes });
     }
 
     fn handle_helper_events<T: Transport>(

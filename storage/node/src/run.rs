@@ -97,13 +97,13 @@ impl StatusReports<'_> {
             tracing::error!(node = %self.config.role.node, "{error}");
         }
         if self.last_reported.replace(Status::WaitsForRoom) != Some(Status::WaitsForRoom) {
-            (self.config.waits)(Some(error));
+            (self.config.on_wait)(Some(error));
         }
     }
 
     fn report_serving(&mut self) {
         if self.last_reported.replace(Status::Serves) != Some(Status::Serves) {
-            (self.config.waits)(None);
+            (self.config.on_wait)(None);
         }
     }
 }

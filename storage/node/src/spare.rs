@@ -23,7 +23,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Waits until the node is a member of the cluster. Returns `false` if `stop` was set before that.
 ///
 /// # Errors
-/// [`NodeError::NoMember`] if the node or its directory has stored something before. It was replaced, and its
+/// [`NodeError::NoLongerMember`] if the node or its directory has stored something before. It was replaced, and its
 /// data is not needed.
 pub(crate) fn wait(config: &Config, stop: &AtomicBool) -> Result<bool, NodeError> {
     let (node, cluster) = (config.role.node, config.role.cluster);
@@ -35,7 +35,7 @@ pub(crate) fn wait(config: &Config, stop: &AtomicBool) -> Result<bool, NodeError
     // The lock is held while the node waits, so that no other process uses the directory.
     let directory = DataDir::open(&config.role.data_dir)?;
     if directory.identity(node, cluster)?.is_some() || disks::find(meta, node)?.is_some() {
-        return Err(NodeError::NoMember { node });
+        return Err(NodeError::NoLongerMember { node });
     }
 
     let mut spare = Spare::start(config)?;
@@ -57,7 +57,7 @@ pub(crate) fn wait(config: &Config, stop: &AtomicBool) -> Result<bool, NodeError
                 // Another process with the same node number may have claimed a disk first.
                 if disks::find(meta, node)?.is_some() {
                     nodes::withdraw(meta, &spare.entry)?;
-                    return Err(NodeError::NoMember { node });
+                    return Err(NodeError::NoLongerMember { node });
                 }
                 tracing::info!(%node, "this spare has become a member");
                 return Ok(true);

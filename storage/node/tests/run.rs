@@ -77,7 +77,7 @@ fn a_replaced_node_serves_until_the_new_member_has_copied_the_state() {
     serve_once(config.clone()).unwrap();
     cluster::mark_copied(&*meta, NodeId(4)).unwrap();
     let error = serve_once(config).unwrap_err();
-    assert!(matches!(error, NodeError::NoMember { node: NodeId(1) }), "{error}");
+    assert!(matches!(error, NodeError::NoLongerMember { node: NodeId(1) }), "{error}");
 }
 
 /// The status that the node at this address reports. `None` if it does not answer.
@@ -190,12 +190,12 @@ fn a_replaced_node_does_not_wait_as_a_spare() {
     cluster::mark_committed(&*meta, 2, Epoch(1)).unwrap();
     cluster::mark_copied(&*meta, NodeId(5)).unwrap();
     let error = serve_once(config.clone()).unwrap_err();
-    assert!(matches!(error, NodeError::NoMember { .. }), "{error}");
+    assert!(matches!(error, NodeError::NoLongerMember { .. }), "{error}");
 
     // An empty directory changes nothing, because the cluster knows the node.
     config.role.data_dir = dir.path().join("empty");
     let error = serve_once(config).unwrap_err();
-    assert!(matches!(error, NodeError::NoMember { .. }), "{error}");
+    assert!(matches!(error, NodeError::NoLongerMember { .. }), "{error}");
 }
 
 #[test]

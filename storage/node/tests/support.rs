@@ -510,7 +510,7 @@ impl Sequencer {
             self.peer.send(&Message::ReadLog {
                 token: from,
                 epoch: Epoch(self.epoch),
-                raw: false,
+                as_sealed: false,
                 from: SeqNum(from),
                 max_bytes: 20_000,
             });

@@ -87,12 +87,12 @@ pub enum Message<'a> {
     },
     /// Renews the engine's lease.
     Report {
-        /// The engine has applied the log up to here. So `safe_point` covers the roots that the engine has
+        /// The engine has applied the log up to here. So `least_horizon` covers the roots that the engine has
         /// inherited by Evict records up to here.
         applied: SeqNum,
         /// The least position that the engine still needs: the least horizon of its unfinished roots,
         /// deployments and conversions of tables. If it has none, this is `applied`.
-        safe_point: SeqNum,
+        least_horizon: SeqNum,
         /// All appends of the engine up to this id are answered, so it never sends them again. The sequencer
         /// can forget them. 0: there are none.
         answered: LocalId,
@@ -238,7 +238,7 @@ pub enum Message<'a> {
         /// Whether the node sends its log as it was when it promised the epoch. Only the sequencer of a new
         /// epoch asks for this. Other readers get the log after the node has compared it with the epoch's
         /// log, and has cut off what differs.
-        raw: bool,
+        as_sealed: bool,
         /// The position of the first record. If it is 0 or trimmed, the answer begins where the log does.
         from: SeqNum,
         /// The answer has about this many bytes of records at most.
@@ -394,8 +394,8 @@ impl<'a> Message<'a> {
         let mut out = Writer(out);
         match self {
             Self::Append { epoch, append } => append.encode(out.u8(APPEND).epoch(*epoch)),
-            Self::Report { applied, safe_point, answered } => {
-                out.u8(1).seq(*applied).seq(*safe_point).u64(answered.0);
+            Self::Report { applied, least_horizon, answered } => {
+                out.u8(1).seq(*applied).seq(*least_horizon).u64(answered.0);
             }
             Self::Leave => {
                 out.u8(22);
@@ -481,11 +481,11 @@ impl<'a> Message<'a> {
                 put_history(out.u8(SEALED).epoch(*promised), history);
                 out.seq(*end);
             }
-            Self::ReadLog { token, epoch, raw, from, max_bytes } => {
+            Self::ReadLog { token, epoch, as_sealed, from, max_bytes } => {
                 out.u8(READ_LOG)
                     .u64(*token)
                     .epoch(*epoch)
-                    .u8(u8::from(*raw))
+                    .u8(u8::from(*as_sealed))
                     .seq(*from)
                     .u32(*max_bytes);
             }
@@ -512,7 +512,7 @@ impl<'a> Message<'a> {
             APPEND => Self::Append { epoch: reader.epoch()?, append: Append::decode(&mut reader)? },
             1 => Self::Report {
                 applied: reader.seq()?,
-                safe_point: reader.seq()?,
+                least_horizon: reader.seq()?,
                 answered: LocalId(reader.u64()?),
             },
             2 => Self::Follow { from: reader.seq()? },
@@ -585,7 +585,7 @@ impl<'a> Message<'a> {
             READ_LOG => Self::ReadLog {
                 token: reader.u64()?,
                 epoch: reader.epoch()?,
-                raw: reader.flag()?,
+                as_sealed: reader.flag()?,
                 from: reader.seq()?,
                 max_bytes: reader.u32()?,
             },

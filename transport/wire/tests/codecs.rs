@@ -97,7 +97,7 @@ fn samples() -> Vec<Message<'static>> {
                 payload: b"payload",
             },
         },
-        Message::Report { applied: SeqNum(3), safe_point: SeqNum(1), answered: LocalId(9) },
+        Message::Report { applied: SeqNum(3), least_horizon: SeqNum(1), answered: LocalId(9) },
         Message::Follow { from: SeqNum(3) },
         Message::AskTail { token: 8 },
         Message::Tail { token: 8, seq: SeqNum(2) },
@@ -125,7 +125,13 @@ fn samples() -> Vec<Message<'static>> {
         Message::Confirmed { epoch: Epoch(4), token: 6 },
         Message::Heartbeat { epoch: Epoch(4), committed: SeqNum(10) },
         Message::WatermarkHere { epoch: Epoch(4), region: 7 },
-        Message::ReadLog { token: 1, epoch: Epoch(4), raw: true, from: SeqNum(1), max_bytes: 9 },
+        Message::ReadLog {
+            token: 1,
+            epoch: Epoch(4),
+            as_sealed: true,
+            from: SeqNum(1),
+            max_bytes: 9,
+        },
         Message::LogChunk {
             token: 1,
             epoch: Epoch(4),

@@ -305,9 +305,9 @@ impl<D: Directory> Session<D> {
         times.next_bytes = applied_bytes + REPORT_AFTER_BYTES;
         let applied = self.core.applied();
         let least_horizon = self.core.least_horizon.get().filter(|_| !broken!(RootsNotReported));
-        let safe_point = least_horizon.map_or(applied, |horizon| horizon.min(applied));
+        let least_horizon = least_horizon.map_or(applied, |horizon| horizon.min(applied));
         let answered = self.core.submissions.borrow().answered();
-        let report = Message::Report { applied, safe_point, answered };
+        let report = Message::Report { applied, least_horizon, answered };
         self.core.say(Peer::Sequencer, &report);
     }
 

@@ -15,7 +15,7 @@ use super::log::LogHandle;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Report {
     pub applied: u64,
-    pub safe_point: u64,
+    pub least_horizon: u64,
     pub answered: u64,
 }
 
@@ -173,10 +173,10 @@ impl Sequencer {
         }
         match message {
             Message::Follow { from } => self.followers.push((lane, from.0)),
-            Message::Report { applied, safe_point, answered } => {
+            Message::Report { applied, least_horizon, answered } => {
                 self.reports.push(Report {
                     applied: applied.0,
-                    safe_point: safe_point.0,
+                    least_horizon: least_horizon.0,
                     answered: answered.0,
                 });
             }

@@ -231,7 +231,7 @@ impl Core {
             let read = Message::ReadLog {
                 token: request.token,
                 epoch: request.epoch,
-                raw: false,
+                as_sealed: false,
                 from: request.from,
                 max_bytes: READ_MAX_BYTES,
             };

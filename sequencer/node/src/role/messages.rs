@@ -41,9 +41,9 @@ impl Core {
         }
 
         match (role, Message::parse(bytes)?) {
-            (WireRole::Engine, Message::Report { applied, safe_point, answered }) => {
+            (WireRole::Engine, Message::Report { applied, least_horizon, answered }) => {
                 if let Stage::Open(open) = &mut self.stage {
-                    let report = EngineReport { applied, safe_point, answered };
+                    let report = EngineReport { applied, least_horizon, answered };
                     open.note_report(now, node, incarnation, report);
                 }
                 Ok(())

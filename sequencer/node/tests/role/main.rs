@@ -122,7 +122,7 @@ impl World {
         for _ in 0..ms / 100 {
             self.now.mono_ns += 100 * MS;
             let applied = self.role.status().committed;
-            let report = Message::Report { applied, safe_point: applied, answered: LocalId(0) };
+            let report = Message::Report { applied, least_horizon: applied, answered: LocalId(0) };
             self.engine(reporting).send(&report);
             self.turns(3);
         }
@@ -210,7 +210,7 @@ fn the_log_is_trimmed_once_two_storage_nodes_have_folded_it() {
     // The appends of a new engine are refused until it has applied every record that could have evicted it.
     world.engine(OTHER_ENGINE).append(2, 1, &[length(0)], b"too early");
     world.wait_until(|world| world.role.metrics().snapshot().refused == 1);
-    let report = Message::Report { applied: start, safe_point: start, answered: LocalId(0) };
+    let report = Message::Report { applied: start, least_horizon: start, answered: LocalId(0) };
     world.engine(OTHER_ENGINE).send(&report);
     world.engine(OTHER_ENGINE).append(2, 1, &[length(0)], b"first of the tag");
     world.wait_until(|world| world.role.metrics().snapshot().ordered == 1);
@@ -280,8 +280,8 @@ fn appends_reports_and_requests_for_the_tail_allocate_nothing() {
             world.engine(ENGINE).append(1, local + 1, &[length(0)], b"refused");
             world.engine(ENGINE).send(&Message::AskTail { token: local });
             let applied = world.role.status().committed;
-            let (safe_point, answered) = (SeqNum(1), LocalId(local.saturating_sub(2)));
-            world.engine(ENGINE).send(&Message::Report { applied, safe_point, answered });
+            let (least_horizon, answered) = (SeqNum(1), LocalId(local.saturating_sub(2)));
+            world.engine(ENGINE).send(&Message::Report { applied, least_horizon, answered });
             world.wait_until(|world| {
                 let (refusals, tails) =
                     (world.engine(ENGINE).refusals(), world.engine(ENGINE).tails());

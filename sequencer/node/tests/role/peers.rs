@@ -167,13 +167,14 @@ impl Storage {
                 let promised = Epoch(self.promised);
                 Message::Sealed { promised, history: self.history(), end: self.end() }.to_bytes()
             }
-            // A recovery reads the log with `raw`.
-            Message::ReadLog { raw: true, .. } if !self.answers_recoveries => {
+            // A recovery reads the log with `as_sealed`.
+            Message::ReadLog { as_sealed: true, .. } if !self.answers_recoveries => {
                 self.recovery_reads += 1;
                 return None;
             }
-            Message::ReadLog { token, epoch, from, raw, .. } => {
-                let reads = if *raw { &mut self.recovery_reads } else { &mut self.standby_reads };
+            Message::ReadLog { token, epoch, from, as_sealed, .. } => {
+                let reads =
+                    if *as_sealed { &mut self.recovery_reads } else { &mut self.standby_reads };
                 *reads += 1;
 
                 let first = (*from).max(self.start.next());

@@ -131,9 +131,9 @@ impl<D: Disk> Core<D> {
                     self.collecting.note_progress(committed, folded_by_all);
                 }
             }
-            Message::ReadLog { token, epoch, raw, from, max_bytes } => {
+            Message::ReadLog { token, epoch, as_sealed, from, max_bytes } => {
                 let requester = Requester::Peer(RequestId { lane, token });
-                let wanted = if raw { LogState::Sealed } else { LogState::Compared };
+                let wanted = if as_sealed { LogState::Sealed } else { LogState::Compared };
                 let request = ReadRequest { requester, epoch, wanted, from, max_bytes };
                 self.reads.ask(request, &self.replica, &mut self.lanes, &self.metrics);
             }
