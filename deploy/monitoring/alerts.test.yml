@@ -184,7 +184,7 @@ tests:
         exp_samples:
           - { labels: 'ALERTS{alertname="HalfmoonDiskFillsUp",alertstate="firing",severity="warning",instance="s1",job="halfmoon"}', value: 1 }
 
-  - name: the tables of the log fill up
+  - name: the log's lookup tables fill up
     interval: 15s
     input_series:
       - { series: 'halfmoon_log_places{job="halfmoon",instance="e1"}', values: '0+10x85 850x100' }

@@ -108,7 +108,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: The tables of the log are {{ $value | humanizePercentage }} full.
+          summary: The log's lookup tables are {{ $value | humanizePercentage }} full.
           help: docs/operating/alerts.md#halfmoonlogfillsup
 
       # New calls are refused once the log's tables in memory (`log_table_mib`) are seven eighths full.
@@ -117,7 +117,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The tables of the log are {{ $value | humanizePercentage }} full, and new calls will soon be refused.
+          summary: The log's lookup tables are {{ $value | humanizePercentage }} full, and new calls will soon be refused.
           help: docs/operating/alerts.md#halfmoonlogfillsup
 
       - alert: HalfmoonLogHeld

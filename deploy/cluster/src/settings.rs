@@ -85,7 +85,7 @@ pub struct NodeSettings {
     pub keep_results_s: u32,
 
     /// Whether records and values are deleted once nothing needs them. `false` is for investigations: disks
-    /// fill up, and new invocations are refused once the tables of the log are full.
+    /// fill up, and new invocations are refused once the log's lookup tables are full.
     #[arg(long, default_value_t = true, env = "HALFMOON_COLLECT", action = clap::ArgAction::Set,
         ignore_case = true, value_name = "true|false",
         value_parser = clap::builder::BoolishValueParser::new())]

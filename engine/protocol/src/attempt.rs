@@ -437,7 +437,7 @@ impl<O: Ops> Attempt<O> {
 
         let step = self.step(async |_, _| Ok(Body::Select { call })).await?;
         let Body::Select { call } = step.body else {
-            return self.nondeterministic(&step.body, "a first-of");
+            return self.nondeterministic(&step.body, "a wait for the first of several calls");
         };
 
         Ok(call)
@@ -468,7 +468,7 @@ impl<O: Ops> Attempt<O> {
             && let Some(step) = self.replay().await?
         {
             let Body::Detached(init) = step.body else {
-                return self.nondeterministic(&step.body, "an asynchronous call");
+                return self.nondeterministic(&step.body, "the start of a detached root");
             };
             return Ok(init.root);
         }
@@ -490,7 +490,7 @@ impl<O: Ops> Attempt<O> {
 
         let step = self.step(async |_, _| Ok(Body::Detached(init.clone()))).await?;
         if !matches!(&step.body, Body::Detached(init) if init.root == callee) {
-            return self.nondeterministic(&step.body, "an asynchronous call");
+            return self.nondeterministic(&step.body, "the start of a detached root");
         }
 
         Ok(callee)

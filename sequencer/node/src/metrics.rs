@@ -17,5 +17,5 @@ halfmoon_transport::define_metrics! {
     stream_bytes: counter "Bytes of records that were sent.";
     lanes: gauge "Lanes that are up.";
     violations: counter "Lanes that were closed because the peer broke the protocol.";
-    tags: gauge "Tags in the tables of the log.";
+    tags: gauge "Tags in the log's lookup tables, which are in memory.";
 }
