@@ -81,7 +81,7 @@ typedef struct hm_options {
     uint32_t max_attempts;
     /* Invocations of the function that one engine runs at once. */
     uint32_t concurrency;
-    /* Whether the function only reads and calls other read-only functions, and has no effect. */
+    /* Whether the function has no effect. Such a function may read, and call read-only functions. */
     bool read_only;
 } hm_options;
 
@@ -100,8 +100,9 @@ typedef struct hm_pending hm_pending;
 /* Where a side effect puts its result. */
 typedef struct hm_output hm_output;
 
-/* A function. It sets its result with hm_return, or its error with hm_fail. It returns HM_OK. If
- * an operation has failed and the function cannot go on, it returns the status of that operation. */
+/* A function. To succeed, it sets its result with hm_return, and returns HM_OK. To fail, it sets
+ * its error with hm_fail, and returns HM_FAILED. If an operation has failed and the function cannot
+ * go on, it returns the status of that operation. */
 typedef int32_t (*hm_function)(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *user);
 
 /* The body of a transaction. HM_OK commits, any other status drops its writes. It may run again. */

@@ -58,12 +58,13 @@ pub struct hm_options {
     pub max_attempts: u32,
     /// Invocations of the function that one engine runs at once.
     pub concurrency: u32,
-    /// Whether the function only reads and calls other read-only functions, and has no effect.
+    /// Whether the function has no effect. Such a function may read, and call read-only functions.
     pub read_only: bool,
 }
 
-/// A function. It sets its result with hm_return, or its error with hm_fail. It returns HM_OK. If
-/// an operation has failed and the function cannot go on, it returns the status of that operation.
+/// A function. To succeed, it sets its result with hm_return, and returns HM_OK. To fail, it sets
+/// its error with hm_fail, and returns HM_FAILED. If an operation has failed and the function cannot
+/// go on, it returns the status of that operation.
 pub type hm_function = Option<
     unsafe extern "C" fn(
         ctx: *mut hm_ctx<'_>,

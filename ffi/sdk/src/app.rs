@@ -186,7 +186,7 @@ impl Function {
         Self { runs_as: RunsAs::Process, ..self }
     }
 
-    /// Declares that the function only reads and calls other read-only functions, and has no effect. Anything
+    /// Declares that the function has no effect. It may read, and call other read-only functions. Anything
     /// else is refused. Calls to the function cost less.
     #[must_use]
     pub fn read_only(self) -> Self {
