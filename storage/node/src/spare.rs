@@ -23,8 +23,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Waits until the node is a member of the cluster. Returns `false` if `stop` was set before that.
 ///
 /// # Errors
-/// [`NodeError::NoLongerMember`] if the node or its directory has stored something before. It was replaced, and its
-/// data is not needed.
+/// [`NodeError::NoLongerMember`] if the node or its directory has stored something before. It was replaced,
+/// and its data is not needed.
 pub(crate) fn wait(config: &Config, stop: &AtomicBool) -> Result<bool, NodeError> {
     let (node, cluster) = (config.role.node, config.role.cluster);
     let meta = &*config.meta;
