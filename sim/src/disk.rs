@@ -129,11 +129,11 @@ pub(crate) struct DriveState {
     recorded_ids: Option<LogIds>,
     /// The ids of the logs that the current process uses.
     current_ids: LogIds,
-    /// Whether the disk has the marker that all of the state is here.
+    /// Whether a marker on the disk says that all of the state is here.
     has_all_state: bool,
-    /// Whether the disk has the marker that some of the state was lost, and is being copied from other nodes.
+    /// Whether a marker on the disk says that some of the state was lost, and is being copied from other nodes.
     has_lost_state: bool,
-    /// Whether the disk has the marker that the embedded database is given up. The next process then begins
+    /// Whether a marker on the disk says that the embedded database is given up. The next process then begins
     /// an empty one.
     is_given_up: bool,
     /// The slow jobs that the node's helper has under way: see the module `helper`.
@@ -195,7 +195,7 @@ impl Drive {
         self.0.borrow().database.visit_stored(visit)
     }
 
-    /// Whether the helper is writing the marker that all of the state is here.
+    /// Whether the helper is writing the marker which says that all of the state is here.
     pub(crate) fn is_completing_copy(&self) -> bool {
         self.0.borrow().chores.iter().any(Chore::marks_all_state)
     }

@@ -9,8 +9,8 @@
 //! - The words of a write appear in random order and in several steps. The receiver goes on running between
 //!   the steps.
 //! - A write whose sender or lane dies may stop half way.
-//! - A write from memory takes the bytes that are there when it arrives, not those that were there when it
-//!   was posted.
+//! - A write may name a range of memory as its source (`Source::Memory`). The network reads that memory when
+//!   the write arrives, not when it is posted.
 //! - When a lane dies, only a part of what was under way arrives, and its two ends learn of it at different
 //!   times.
 //! - One direction between two hosts can be cut while the other one works.
@@ -58,7 +58,7 @@ pub struct NetProfile {
     pub torn: u64,
     /// Longest time between two such steps, in ns.
     pub torn_ns: u64,
-    /// How late peers sometimes notice that a site has ended, as if its whole machine had died.
+    /// The rare delay before peers notice that a site has ended, as if its whole machine had died.
     pub silent: RareDelay,
 }
 

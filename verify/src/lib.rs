@@ -243,7 +243,7 @@ fn audit(node: &Inspection, payloads: Payloads, report: &mut Report) -> Vec<Stor
             record,
             |flaw| report.flaw(|| format!("record {seq}: {flaw}")),
             |value| {
-                // Garbage collection may have deleted the values that records before the safe point name.
+                // If the record is before the safe point, garbage collection may have deleted its value.
                 if (safe_point..=on_quorum).contains(&seq.0) {
                     named_values.push(value);
                 }

@@ -52,8 +52,8 @@ pub struct NewAppend<'a> {
 pub enum Outcome {
     /// The record is committed and applied, at this position.
     At(SeqNum),
-    /// The record is not in the log, for this reason, which is never [`Refusal::Overloaded`]. After a
-    /// conflict, the record that has won it is already applied, so the caller can read that record.
+    /// The record is not in the log. The reason is never [`Refusal::Overloaded`]. If the reason is a
+    /// conflict, the winning record is already applied, so the caller can read it.
     Refused(Refusal),
 }
 

@@ -395,8 +395,8 @@ impl View {
         Ok(Progress { applied, more: self.tags.applied() < until })
     }
 
-    /// Drops the oldest applied records from memory if the cache is over its limit. The index may then forget
-    /// those of the dropped records that are trimmed.
+    /// Drops the oldest applied records from memory if the cache is over its limit. Once a record is both
+    /// dropped and trimmed, the index may forget it.
     pub fn trim_cache(&mut self) {
         self.store.drop_oldest(self.limits.cache_bytes, self.applied());
         let dropped = self.store.first().prev();

@@ -124,9 +124,9 @@ struct Append {
     after: SeqNum,
     /// The length of each condition's tag, as the append's engine knew it when the append was asked for.
     ///
-    /// A refusal that says that a tag is too short is judged by these lengths, even if another engine has
-    /// seen more of the tag. The reason is that the refusal may come from a deposed sequencer, whose log may
-    /// be no longer than that of the append's engine.
+    /// The sequencer may refuse the append because a tag is too short. That sequencer may be deposed, and may
+    /// know only as much of the log as the append's engine. So the refusal is judged by these lengths, even
+    /// if another engine has seen more of the tag.
     lengths: Vec<u64>,
     /// The position of the append's record, once an engine has applied it.
     seq: Option<SeqNum>,
@@ -273,7 +273,10 @@ impl History {
         }
     }
 
-    /// Judges a record at a position that an engine has applied before.
+    /// Judges a record at a position that the history has already. The record must equal the one there.
+    ///
+    /// [`Self::note_missed`] may have left the position empty. Then only a sequencer can have made the
+    /// record, so an engine's record is a violation.
     fn judge_repetition(&mut self, index: usize, record: &RecordRef<'_>) {
         let seq = record.seq();
         let known = &mut self.records[index];
@@ -293,9 +296,10 @@ impl History {
         }
     }
 
-    /// Notes the records before `record` that no engine has applied. `record` is the first one that an engine
-    /// applies, so the earlier ones are trimmed. No engine was running when they were ordered, so only
-    /// sequencers can have made them.
+    /// Fills the gap between the end of the history and `record` with empty entries.
+    ///
+    /// An engine begins with `record`, so the records in the gap are trimmed. No engine has applied them,
+    /// because none was running when they were ordered. So only sequencers can have made them.
     fn note_missed(&mut self, record: &RecordRef<'_>) {
         if record.seq() <= self.end().next() {
             return;

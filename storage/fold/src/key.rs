@@ -43,8 +43,8 @@ pub enum Kind {
     /// A note about a stored value or a binary that seems to be unused: nothing in the store named it when
     /// the log was folded up to `when`.
     UnnamedNote = b'u',
-    /// A note about a cell's tombstone. Every member has the tombstone, or something newer. So it can be
-    /// deleted in the round `when`.
+    /// A note about a cell's tombstone. Every member has the tombstone, or something newer. So the tombstone
+    /// can be deleted in the round `when`.
     TombstoneNote = b'e',
     /// A note about what a root may still run: one binary, or all functions as they were deployed at some
     /// position. `when` is the position of the root's record.

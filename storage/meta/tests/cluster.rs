@@ -240,7 +240,8 @@ fn a_replaced_node_is_needed_until_all_members_have_the_state() {
     let refused = cluster::mark_lost(&store, NODE_12);
     assert!(matches!(refused, Err(ClusterError::NotMember { .. })), "{refused:?}");
 
-    // The disk of node 13 is lost. Node 14 copies the state from 11 and 12. Then node 13 can be replaced.
+    // The disk of node 13 is lost. Node 13 can be replaced only after node 14 has copied the state from nodes
+    // 11 and 12.
     let refused = cluster::replace_member(&store, NODE_13, NODE_15).unwrap_err();
     assert!(matches!(refused, ClusterError::WouldLoseState { kept: 1, needed: 2 }), "{refused:?}");
     cluster::mark_copied(&store, NODE_14).unwrap();
@@ -257,8 +258,9 @@ fn the_state_is_only_copied_from_nodes_that_the_last_change_replaced() {
     cluster::mark_committed(&store, 2, Epoch(1)).unwrap();
     cluster::replace_member(&store, NODE_14, NODE_15).unwrap();
 
-    // Node 12 lacks what nodes 13 and 14 have acknowledged since. Node 14 has not copied the older state. So
-    // the state is copied from neither of them. But a recovery still asks node 14 for the log.
+    // Node 12 lacks what nodes 13 and 14 have acknowledged after it left. Node 14 has not copied the older
+    // state. So the state is copied neither from node 12 nor from node 14. But a recovery still asks node 14
+    // for the log.
     let info = cluster::read(&store).unwrap();
     assert!(info.replaced().is_empty() && !info.is_needed(NODE_12) && info.is_needed(NODE_14));
 }

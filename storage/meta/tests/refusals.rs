@@ -97,7 +97,8 @@ fn a_request_is_sent_again_if_etcd_has_no_leader() {
 #[test]
 fn after_one_member_has_hung_only_the_others_are_asked() {
     let (hanging, answering) = (Member::hanging(), Member::answering([NO_VALUE]));
-    // Each of the nine endpoints gets a ninth of the time.
+    // The endpoints share the time of a call. The answering member is listed eight times, so the hanging one
+    // gets only a ninth of that time.
     let store = store(&[&[&hanging][..], &[&answering; 8]].concat());
     for _ in 0..3 {
         assert_eq!(store.get("a").unwrap(), None);

@@ -223,7 +223,8 @@ pub enum DownReason {
     /// The peer wrote where it may not.
     #[error("the peer wrote outside what was exposed to it")]
     OutOfBounds,
-    /// The peer sent bytes that are not a frame, a ring entry or a credit.
+    /// The peer sent an invalid frame, ring entry or credit. A *frame* carries a write over a socket. A
+    /// *credit* says how much of a ring the peer has read.
     #[error("the peer sent corrupt bytes")]
     Corrupt,
 }

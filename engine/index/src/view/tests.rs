@@ -263,7 +263,7 @@ fn a_tag_begins_anew_once_all_of_it_is_trimmed_and_its_records_are_still_found()
     assert_eq!((view.tags().log_start(), view.tags().index_start()), (SeqNum(3), SeqNum(0)));
     assert_eq!(view.stats().records, 2);
 
-    // The tag has a record since it began anew, so the next one must get the place 1.
+    // The tag has begun anew with the record at 5, so the next record must get the place 1.
     extend(&mut view, 1, &[tagged(6, 0)]).unwrap();
     commit(&mut view, 1, 6);
     let error = view.apply(usize::MAX, |_| {}).unwrap_err();

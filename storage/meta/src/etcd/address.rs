@@ -68,8 +68,8 @@ impl Address {
     }
 }
 
-/// Returns `address` in a form that may be printed. An address of an etcd that is not valid loses its user
-/// part, which may have a password. Other addresses stay as they are.
+/// Returns `address` in a form that may be printed. An invalid etcd address loses its user part, which may
+/// have a password. Other addresses stay as they are.
 #[must_use]
 pub fn printable_address(address: &str) -> String {
     if is_in_etcd(address) && Address::parse(address).is_err() {
@@ -78,8 +78,8 @@ pub fn printable_address(address: &str) -> String {
     address.to_owned()
 }
 
-/// Replaces the user part of an address by `…`. A password may have any character, even `/` and `@`. So only
-/// the scheme stays of all that comes before the last `@`.
+/// Replaces the user part of an address by `…`. A password may have any character, even `/` and `@`. So
+/// everything before the last `@` is replaced, except the scheme.
 pub(super) fn without_user(address: &str) -> String {
     let Some((before, after)) = address.rsplit_once('@') else { return address.to_owned() };
     match before.split_once("://") {

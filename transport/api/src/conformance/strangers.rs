@@ -132,8 +132,8 @@ pub fn a_peer_that_scribbles_over_its_ring_loses_its_lane_and_no_other_does<T: T
     }
 }
 
-/// The credit says how much of the ring the peer has read. Here it is impossible: it contradicts what was
-/// sent.
+/// The credit says how much of the ring the peer has read. This peer writes a credit that contradicts what
+/// was sent.
 pub fn an_impossible_credit_kills_the_lane<T: Transport>(mut world: impl FnMut() -> Site<T>) {
     for credit in [1, RING_BYTES as u64 - 8, RING_BYTES as u64 + 8, u64::MAX] {
         let mut visit = Visit::new(&mut world, &stranger_greeting());
@@ -143,7 +143,8 @@ pub fn an_impossible_credit_kills_the_lane<T: Transport>(mut world: impl FnMut()
     }
 }
 
-/// The extent says how far the peer has filled the ring. Here it is impossible: it contradicts what was read.
+/// The extent says how far the peer has filled the ring. This peer writes an extent that contradicts what was
+/// read.
 pub fn an_impossible_extent_kills_the_lane<T: Transport>(mut world: impl FnMut() -> Site<T>) {
     for extent in [1, RING_BYTES as u64 - 8, 2 * RING_BYTES as u64 + 8, u64::MAX] {
         let mut visit = Visit::new(&mut world, &stranger_greeting());
