@@ -131,7 +131,8 @@ pub(crate) struct DriveState {
     current_ids: LogIds,
     /// Whether a marker on the disk says that all of the state is here.
     has_all_state: bool,
-    /// Whether a marker on the disk says that some of the state was lost, and is being copied from other nodes.
+    /// Whether a marker on the disk says that some of the state was lost, and is being copied from other
+    /// nodes.
     has_lost_state: bool,
     /// Whether a marker on the disk says that the embedded database is given up. The next process then begins
     /// an empty one.
