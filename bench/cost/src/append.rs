@@ -19,7 +19,7 @@ const CONFIG: LogConfig = LogConfig {
     tail_bytes: 1 << 20,
 };
 
-/// The time that all parts are given. It never advances.
+/// The current time, for all nodes. It never advances.
 const NOW_NS: u64 = 1;
 /// The size of the sequencer's memory for records.
 const WINDOW_BYTES: usize = 16 << 20;

@@ -15,7 +15,7 @@ use crate::options::Run;
 /// too.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 
-/// How often the log says that a certificate expires soon.
+/// How often this process warns that its certificate expires soon.
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
 
 /// Checks how a node proves its identity. A certificate has to be for this node. A node without a certificate

@@ -105,7 +105,8 @@ struct ProcessTimes {
 impl ProcessTimes {
     /// Parses the `stat` file of a process and that of the machine.
     fn parse(process_stat: &str, machine_stat: &str) -> Option<Self> {
-        // The first fields are the number and the name of the process. The name may contain anything.
+        // The first fields are the number and the name of the process. The name is in parentheses, and may
+        // contain anything. So the fields are counted from the last `)` on, beginning with 0.
         let fields: Vec<&str> = process_stat.rsplit_once(')')?.1.split_whitespace().collect();
         let seconds = |field: usize| Some(fields.get(field)?.parse::<f64>().ok()? / TICKS_PER_S);
         let (in_user_mode_s, in_kernel_s) = (seconds(11)?, seconds(12)?);

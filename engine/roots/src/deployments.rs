@@ -193,8 +193,9 @@ impl Engine {
 /// Keeps the safe point from passing a position, until this guard is dropped.
 ///
 /// A deployment needs such a hold. Once the safe point has passed the position at which a binary was stored,
-/// storage nodes may delete the binary, unless it is deployed. If the safe point passes that position in
-/// spite of the hold, the log refuses the deployment.
+/// storage nodes may delete the binary, unless it is deployed. The hold works through the engine's reports to
+/// the sequencer, so it fails if the engine is evicted. If the safe point has passed the position, the log
+/// refuses the deployment.
 ///
 /// The conversion of a table needs a hold, too, because storage nodes refuse writes of cells from before the
 /// safe point.

@@ -2,7 +2,7 @@
 //! records.
 //!
 //! A record has a *place* in each of its tags. Each place has a *link* to the place before it in the same
-//! tag. Places of trimmed records do not count, and are removed little by little.
+//! tag. Lookups ignore the places of trimmed records. Those places are removed little by little.
 //!
 //! The places of a tag are counted from 0. A *position* is always one in the log, a [`SeqNum`].
 
@@ -11,7 +11,8 @@ use std::collections::VecDeque;
 use halfmoon_wire::{SeqNum, Tag, broken};
 use rustc_hash::FxHashMap;
 
-/// The default limit on the number of places in all tags together. Places of trimmed records do not count.
+/// The default limit on the number of places in all tags together. Places of trimmed records count until they
+/// are removed.
 pub const PLACES_MAX_DEFAULT: u64 = 1 << 26;
 
 /// Bytes of memory that one place may take, here or in the index of an engine. This estimate assumes that

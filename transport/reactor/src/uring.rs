@@ -86,9 +86,10 @@ impl Uring {
 
         loop {
             // SAFETY: the entry's buffers belong to the operation that was just put into `running`.
-            // It stays there, unmoved on the heap behind its `Vec` or `Arc`, until its completion
-            // is taken in `finish`; `drop` waits for the completion, or leaks the operation. The
-            // files and sockets are kept open by the operation as well.
+            // The operation stays there until `finish` takes its completion. `drop` waits for the
+            // completion, or leaks the operation. The buffers are on the heap, behind a `Vec` or an
+            // `Arc`, so they do not move when `running` grows. The operation also keeps its files
+            // and sockets open.
             if unsafe { self.ring.submission().push(&entry) }.is_ok() {
                 return;
             }

@@ -33,13 +33,14 @@ impl Waker {
     /// Makes the reactor's current or next wait return. The caller must first publish whatever the reactor is
     /// to notice.
     pub fn wake(&self) {
-        // SeqCst, as in `prepare_sleep`: one of the two stores comes first. So either the reactor sees the
-        // signal before it sleeps, or this thread sees that the reactor is asleep.
+        // This thread sets `signalled`, and `prepare_sleep` sets `asleep`. With SeqCst, one of these two
+        // stores comes first. So either the reactor sees the signal before it sleeps, or this thread sees
+        // that the reactor is asleep.
         if self.shared.signalled.swap(true, Ordering::SeqCst) {
             return;
         }
         if self.shared.asleep.load(Ordering::SeqCst) {
-            // The counter cannot overflow, and a write to an open event does not fail for other reasons.
+            // The counter of the eventfd cannot overflow, and nothing else makes this write fail.
             rustix::io::write(&self.shared.event, &1u64.to_ne_bytes()).ok();
         }
     }

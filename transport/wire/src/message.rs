@@ -87,8 +87,8 @@ pub enum Message<'a> {
     },
     /// Renews the engine's lease.
     Report {
-        /// The engine has applied the log up to here. So `least_horizon` covers the roots that the engine has
-        /// inherited by Evict records up to here.
+        /// The engine has applied the log up to here. If an Evict record in that part of the log has made the
+        /// engine an heir, `least_horizon` takes the inherited roots into account.
         applied: SeqNum,
         /// The least position that the engine still needs: the least horizon of its unfinished roots,
         /// deployments and conversions of tables. If it has none, this is `applied`.
@@ -110,8 +110,8 @@ pub enum Message<'a> {
         /// A number that the answer repeats.
         token: u64,
     },
-    /// The answer to `AskTail`. After the question has come, a quorum of storage nodes has confirmed that the
-    /// sequencer's epoch is not over.
+    /// The answer to `AskTail`. The sequencer answers only once a quorum of storage nodes has confirmed that
+    /// its epoch is not over. Confirmations from before the question do not count.
     Tail {
         /// The token of the question.
         token: u64,

@@ -274,16 +274,18 @@ pub enum Body {
     Finish { status: Status, result: Stored, point: Point },
     /// A request to cancel the root `instance`.
     Cancel,
-    /// A choice of the version that further attempts of the root `instance` run. If `current`, it is the one
-    /// that was deployed when this was appended. Otherwise, it is the one in the root's Init.
+    /// A choice of the function version for further attempts of the root `instance`. If `current` is true,
+    /// they run the version that was deployed when this record was appended. Otherwise, they run the version
+    /// in the root's Init.
     Resume { current: bool },
-    /// The root goes on from here in another run, whose Init is in this record. The root began at `began`. If
-    /// a `Resume` has chosen the current function version, `chosen` is the position of that `Resume`. The
-    /// root then runs the version that was deployed there. `history` has what an attempt needs to know of the
-    /// time before the checkpoint.
+    /// A checkpoint. The root goes on from this record as a new run, and the record has the Init of that run.
+    ///
+    /// - `began` is the position at which the root began.
+    /// - `chosen` is the position of the `Resume` that has chosen the current function version, if there is
+    ///   one. The root then runs the version that was deployed as of that position.
+    /// - `history` has what an attempt needs to know of the time before the checkpoint.
     Checkpoint { began: SeqNum, chosen: Option<SeqNum>, history: Stored },
-    /// An empty step before a call, so that a root that runs for long has a point at which it can make a
-    /// checkpoint.
+    /// An empty step before a call. It gives a long-running root a place for a checkpoint.
     Marker { call: u32 },
     /// The value of an object whose table changes from `halfmoon-write` to `halfmoon-read`. The value was in
     /// the object's cell, and readers of the log now find it here. The engine that switches the table appends

@@ -27,8 +27,8 @@ const HASH_DIGITS: usize = 64;
 /// only such payloads.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Deployment<'a> {
-    /// The hashes of the binaries that no function uses any more after this deployment. Each is named only
-    /// once, unless the binary was deployed again meanwhile.
+    /// The hashes of the binaries that no function uses any more after this deployment. A binary that an
+    /// earlier deployment has named as unused is left out, unless it was deployed again meanwhile.
     pub unused: Vec<[u8; 32]>,
     /// The functions and tables, as JSON for engines.
     pub text: &'a [u8],
@@ -63,8 +63,8 @@ impl<'a> Deployment<'a> {
         Ok(Self { unused, text: reader.take_rest() })
     }
 
-    /// The hashes of all binaries that the text may deploy. Storage nodes do not parse the text, so these are
-    /// all words that look like a hash.
+    /// The hashes of all binaries that the text may deploy. Storage nodes do not parse the text. So every
+    /// word that looks like a hash counts as one.
     pub fn binaries(&self) -> impl Iterator<Item = [u8; 32]> {
         self.text.split(|byte| !byte.is_ascii_hexdigit()).filter_map(parse_hash)
     }

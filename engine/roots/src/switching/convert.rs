@@ -33,9 +33,10 @@ const REMEMBERED_MAX: usize = 100_000;
 /// The keys of some objects.
 type Keys = BTreeSet<Vec<u8>>;
 
-/// Converts all objects of a table. `switch` names the table's *phase*, in which it is on its way from one
-/// protocol to the other. Returns false if the conversion is not complete: the table has left that phase, the
-/// engine stops, or the conversion has to begin anew after a pause.
+/// Converts all objects of a table. The table is between two protocols, in the phase that `switch` names.
+///
+/// Returns false if the conversion is not complete: the table has left that phase, the engine stops, or the
+/// conversion has to begin anew after a pause.
 pub(super) async fn convert_table(
     engine: &Rc<Engine>,
     table: &str,

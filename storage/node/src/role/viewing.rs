@@ -17,7 +17,7 @@ use crate::lanes::RequestId;
 use crate::limits::{VIEW_IDLE_MAX, VIEW_TIMEOUT};
 use crate::metrics::add;
 
-/// The requested view, and the reader of the one that is kept.
+/// What backups have asked of this node: a view that is still to be taken, and one that is being read.
 #[derive(Default)]
 pub(super) struct Viewing {
     requested: Option<RequestedView>,
