@@ -134,7 +134,7 @@ pub(crate) fn has_headers() -> bool {
     HEADERS.iter().all(|(file, _)| Path::new(file).exists())
 }
 
-/// The first program or file that this machine lacks, in a sentence with the package that has it.
+/// Returns a message that names the first program or file that this machine lacks, and its package.
 pub(crate) fn missing() -> Option<String> {
     let program = PROGRAMS.iter().find(|(program, _)| !has(program));
     let mut files = FILES.iter().chain(HEADERS);

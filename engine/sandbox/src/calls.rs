@@ -40,8 +40,9 @@ unsafe fn start_child<F: FnMut()>(mut act: F) -> Result<Pid, Errno> {
 
     let mut stack = vec![0_u128; STACK_BYTES / size_of::<u128>()];
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
-    // SAFETY: the stack grows down from its end, which is aligned, and lives until the child has left it. No
-    // signal handler runs on the shared memory: all signals are blocked until the child has no handlers.
+    // SAFETY: the child gets the end of `stack`, because a stack grows down. That end is aligned. `stack`
+    // lives until the child execs or exits. No signal handler runs on the shared memory, because all signals
+    // stay blocked until the child has removed its handlers.
     unsafe {
         let mut all = std::mem::zeroed();
         let mut before = std::mem::zeroed();
@@ -55,10 +56,11 @@ unsafe fn start_child<F: FnMut()>(mut act: F) -> Result<Pid, Errno> {
     }
 }
 
-/// Restores the default signal handlers, and unblocks all signals.
+/// Replaces all installed signal handlers by the defaults, and unblocks all signals.
 ///
 /// # Safety
-/// This process must have its own table of handlers, and no running program may use that table.
+/// This process must have its own table of handlers, as a new child has. No code that needs the old handlers
+/// may run in this process afterwards.
 unsafe fn use_default_handlers() {
     // SAFETY: the pointers are valid for the calls. Signals that cannot be changed are refused.
     unsafe {
@@ -67,7 +69,8 @@ unsafe fn use_default_handlers() {
         for signal in 1..=SIGNAL_MAX {
             let mut now: libc::sigaction = std::mem::zeroed();
             libc::sigaction(signal, std::ptr::null(), &raw mut now);
-            // Programs expect that SIGPIPE ends them. The engine ignores it, so the default is restored.
+            // An ignored signal stays ignored, except for SIGPIPE. The engine ignores that one, but programs
+            // expect that it ends them.
             if now.sa_sigaction != libc::SIG_IGN || signal == libc::SIGPIPE {
                 libc::sigaction(signal, &raw const default, std::ptr::null_mut());
             }
@@ -86,7 +89,8 @@ pub(crate) fn start(
     program: Option<&Program>,
 ) -> Result<(Pid, Option<Failure>), Errno> {
     // When the child changes its user, the kernel makes its memory undumpable. The engine shares this memory,
-    // and can make it dumpable again only after the child's exec or exit. So only one child starts at a time.
+    // and can make it dumpable again only after the child's exec or exit. No other child may share the memory
+    // at that moment, so only one child starts at a time.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
 
@@ -142,12 +146,12 @@ pub(crate) fn unshare(namespaces: UnshareFlags) -> Result<(), Errno> {
     unsafe { rustix::thread::unshare_unsafe(namespaces - UnshareFlags::FILES) }
 }
 
-/// Makes a mount read-only, but not the mounts inside it.
+/// Makes a mount read-only and `nosuid`, but not the mounts inside it.
 pub(crate) fn make_read_only(at: &CStr) -> Result<(), Errno> {
     set_read_only(at, 0)
 }
 
-/// Makes a mount read-only, with all mounts inside it.
+/// Makes a mount read-only and `nosuid`, with all mounts inside it.
 pub(crate) fn make_all_read_only(at: &CStr) -> Result<(), Errno> {
     set_read_only(at, libc::AT_RECURSIVE)
 }

@@ -49,8 +49,8 @@ use crate::rules::AllowedFiles;
 use crate::temporary::TemporaryDirectory;
 use crate::view::FileSystemView;
 
-/// The most descriptors that the functions of a worker may have open. Each of thousands of async functions
-/// may wait for another service.
+/// The most descriptors that the functions of a worker may have open. The limit is high, because thousands of
+/// async functions may each have a connection to another service.
 const OPEN_FILES_MAX: u64 = 16 * 1024;
 /// The most processes and threads of all functions of an engine together. This limit applies only if root
 /// runs the engine.

@@ -1,8 +1,8 @@
 //! Sends requests to the engine, and waits for their answers, which come in any order.
 //!
 //! A function on a thread of its own blocks while it waits. An async function lets others use its thread
-//! meanwhile. The code is the same for both: it is `async`. On a thread of its own, each wait blocks inside
-//! the call, so nothing here is ever pending, and [`ready`] gets the result at once.
+//! meanwhile. Both kinds use the same `async` code. For the first kind, each wait blocks the thread. So its
+//! futures are never pending, and [`ready`] gets their results at once.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -32,7 +32,7 @@ const AHEAD_TIME: Duration = Duration::from_millis(10);
 pub(crate) enum Payload<'a> {
     /// Short bytes, or none. They are sent in the message, so nothing has to be kept.
     Bytes(&'a [u8]),
-    /// Long bytes, in a state buffer. They must not change before the engine has released it.
+    /// Long bytes, in a state buffer. They must not change before the engine has released the buffer.
     Draft(Draft),
 }
 
@@ -156,7 +156,7 @@ impl Link {
         self.port.sender().slot()
     }
 
-    /// Whether the engine can have several invocations run in this process.
+    /// Whether the engine supports several invocations at once in this process.
     pub(crate) fn supports_many_invocations(&self) -> bool {
         self.port.sender().supports_many_invocations()
     }
@@ -252,8 +252,8 @@ impl Link {
         }
     }
 
-    /// Waits until another request may be sent. While one is unanswered, a further one is *parallel*. All
-    /// invocations of this process share a limit for parallel requests.
+    /// Waits until another request may be sent. A request is *parallel* if it is sent while an earlier one is
+    /// unanswered. All invocations of this process share a limit for parallel requests.
     async fn wait_until_allowed(&mut self) -> Result<()> {
         loop {
             while self.unanswered.len() >= OUTSTANDING_MAX {

@@ -135,8 +135,8 @@ fn serve(app: App, mut tasks: TaskSide, runtime: &Runtime) {
     let mut mailboxes: BTreeMap<Slot, Rc<Mailbox>> = BTreeMap::new();
     let mut messages = Vec::new();
 
-    // If the engine is gone, only this thread ends here. The first thread notices that, too, and ends the
-    // process.
+    // If the engine is gone, this loop ends, and with it only this thread. The thread that called `start`
+    // also notices that the engine is gone, and ends the process.
     while tasks.receive(&mut messages).is_ok() {
         for (slot, message) in messages.drain(..) {
             if let Incoming::Invoke(invocation) = message {

@@ -145,7 +145,8 @@ fn only_the_first_of_several_side_effects_in_a_row_asks_whether_it_is_recorded()
 
     // The operations are one `SideEffectBegin`, and three results.
     assert!(sends_more_than(&app, 3));
-    // A function asks again if its thread was held up between two side effects. So any one call is enough.
+    // A function asks again if its thread was held up between two side effects. So the test makes up to 100
+    // calls, and passes if one of them does not ask again.
     assert!((0..100).any(|_| !sends_more_than(&app, 4)), "a later side effect always asks");
 }
 

@@ -133,6 +133,7 @@ impl Checker {
         };
         let mut answering = self.find_answering(greeter, &storage)?;
 
+        // A node is *used* if it has ever served from a data directory.
         let used = disks::list(&*self.meta)?;
         let mut members = info.members.nodes();
         // A member that has never served does not count as gone: it may still be creating its files, and

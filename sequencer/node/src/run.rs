@@ -27,7 +27,7 @@ const SLEEP_MAX: Duration = Duration::from_millis(20);
 pub const LEASE_MS_DEFAULT: u32 = 2000;
 
 /// How long the active sequencer may be silent before a standby takes over, in ms, if nothing else is
-/// configured. This is twenty heartbeats, and more than most busy machines keep a process waiting.
+/// configured. This is the time of twenty heartbeats. A busy machine rarely holds up a process for that long.
 pub const SUSPECT_MS_DEFAULT: u32 = 400;
 
 /// How long a storage node may be gone before a spare replaces it, in seconds, if nothing else is configured.
@@ -133,9 +133,10 @@ impl Config {
 /// when there is none, and becomes a standby again when another one has taken over. Its address is in the
 /// metadata store the whole time.
 ///
-/// Suppose that no sequencer is active when this one starts. If another sequencer is published, this one
-/// waits before it takes over, because the other one may be a standby that knows the log already. It also
-/// waits if [`Config::is_standby`] is set. Otherwise it takes over at once.
+/// Suppose that no sequencer is active when this one starts. If the metadata store lists another sequencer,
+/// this one waits for [`Config::suspect_ms`] before it takes over, because the other one may be a standby
+/// that knows the log already. It also waits if [`Config::is_standby`] is set. Otherwise it takes over at
+/// once.
 #[expect(clippy::needless_pass_by_value, reason = "a config is used for one run only")]
 pub fn run(config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
     let reactor = Reactor::shared(config.reactor)?;

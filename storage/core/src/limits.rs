@@ -24,7 +24,7 @@ pub const READ_MAX_BYTES: u64 = 1 << 20;
 pub const READ_PER_ASKED: u64 = 4;
 /// Bytes of the newest records that are kept in memory for readers that catch up.
 pub const TAIL_MAX_BYTES: usize = 16 << 20;
-/// While the oldest records in memory are not folded yet, this many times [`TAIL_MAX_BYTES`] are kept. So a
+/// The factor by which [`TAIL_MAX_BYTES`] grows while the oldest records in memory are not folded yet. So a
 /// busy node does not have to read them back from disk to fold them.
 pub const TAIL_UNFOLDED_TIMES: usize = 4;
 /// The smallest segment. Such a segment has room for its first batch with the longest history of epochs (just

@@ -4,8 +4,9 @@
 //! epoch is open, the sequencer sends a *welcome*, which describes the log of the epoch. Then it sends a
 //! *stream* of records.
 //!
-//! - S1. Once an epoch is promised, nothing of an older epoch is accepted or published. Records that were
-//!   accepted earlier are before the promise in the log. The answer to the seal waits until both are durable.
+//! - S1. Once an epoch is promised, nothing of an older epoch is accepted or published. The promise is
+//!   written into the log, after all records that were accepted earlier. The answer to the seal waits until
+//!   these records and the promise are durable.
 //! - W1. The log may have records at its end that the log of the new epoch lacks. The node cuts them when it
 //!   gets the welcome. It publishes a watermark in the new epoch only once that cut is durable.
 //! - B1. The log of the new epoch may be trimmed so far that it begins after the end of the node's log. A
@@ -44,7 +45,8 @@ pub enum WatermarkRule {
 pub struct Replica {
     rule: WatermarkRule,
     log: Log,
-    /// The last promise since the start of the node.
+    /// The ticket of the last promise since the start of the node. A ticket numbers a change to the log, and
+    /// shows whether that change is durable yet.
     last_promise: Ticket,
     followed: Option<FollowedEpoch>,
     /// The seals that wait for their answers.

@@ -450,8 +450,8 @@ impl Cluster {
         starts
     }
 
-    /// Begins an epoch. Two nodes are sealed. The epoch begins with the log that has the later last epoch, or
-    /// else with the longer one.
+    /// Begins an epoch. Two nodes are sealed, and the epoch takes the log that ends in the later epoch. If
+    /// both logs end in the same epoch, it takes the longer one.
     fn begin_epoch(&mut self, without: usize) {
         self.epoch += 1;
         let epoch = self.epoch;

@@ -56,8 +56,8 @@ pub(crate) struct Connection {
     /// `None`: the lane is not encrypted.
     pub(crate) tls: Option<Box<Tls>>,
     pub(crate) out: Outbound,
-    /// Received bytes, already decrypted. The buffer is [`RECEIVE_BYTES`] long, and empty while the reactor
-    /// has it.
+    /// Received bytes, already decrypted. The buffer is [`RECEIVE_BYTES`] long. This field holds an empty
+    /// vector instead while the reactor has the buffer, and until the TLS handshake is over.
     pub(crate) inbox: Vec<u8>,
     /// How many bytes at the start of `inbox` were handled.
     pub(crate) taken: usize,
@@ -123,9 +123,8 @@ pub(crate) enum Segment {
 }
 
 impl Connection {
-    /// What carries the lane. A lane over TCP also says why it does not use RDMA. This package always gives
-    /// the reason that the program was built without RDMA. In a build with RDMA, `halfmoon-rdma` replaces
-    /// that by the real reason.
+    /// What carries the lane. A lane over TCP also says why it does not use RDMA. This package always answers
+    /// [`NoRdma::NotBuilt`]. In a build with RDMA, `halfmoon-rdma` replaces that by the real reason.
     pub(crate) fn carrier(&self) -> Option<Carrier> {
         let carrier = if self.is_unix { Carrier::Unix } else { Carrier::Tcp(NoRdma::NotBuilt) };
         (self.stage == Stage::Up).then_some(carrier)

@@ -309,8 +309,8 @@ impl Cluster {
             }
         }
 
-        // Journals are numbered, so the newest one has the longest name, and among those the name that sorts
-        // last.
+        // The name of a journal is its number. To find the highest number, names are compared first by their
+        // length, and then as text.
         let newest = journals.into_iter().max_by_key(|path| (path.as_os_str().len(), path.clone()));
         let Some(newest) = newest else { return Ok(()) };
 

@@ -20,9 +20,9 @@ const MEMORY_MIB: u32 = 3072;
 /// Size of the machine's disk. The file takes only as much room as the machine has written.
 const DISK_SIZE: &str = "4G";
 
-/// The emulated processor. It has no `erms` and no `fsrm`, so that the kernel copies memory by words of eight
-/// bytes, not by single bytes. The transport relies on this, and all hardware adapters write whole words,
-/// too.
+/// The emulated processor. With Soft-RoCE, the kernel does the work of an adapter. The transport relies on
+/// adapters that write whole words of eight bytes, as all hardware adapters do. So the features `erms` and
+/// `fsrm` are turned off: with them, the kernel would copy memory by single bytes.
 const PROCESSOR: &str = "max,-erms,-fsrm";
 
 /// The beginning of the kernel's command line. Arguments for the machine's first program, `init.sh`, follow.

@@ -1,5 +1,7 @@
 //! Serves one connection, with its time limits.
 //!
+//! The gateway has a limited number of *places* for connections ([`Limits::connections`]).
+//!
 //! | the client | limit | at the limit |
 //! |---|---|---|
 //! | begins TLS | [`Limits::head`] | the connection is closed |
@@ -8,8 +10,6 @@
 //! | waits for an answer | the request's own deadline | the request is answered |
 //! | receives an answer | [`Limits::stall`] without taking a byte | the connection is closed |
 //! | sends data that is no longer read | [`UNREAD_WITHIN`], [`UNREAD_MAX_BYTES`] | the connection is closed |
-//!
-//! The gateway has a limited number of *places* for connections ([`Limits::connections`]).
 //!
 //! # Clients that have gone
 //!
@@ -69,7 +69,8 @@ const CHECK_CLIENT_EVERY: Duration = Duration::from_secs(5);
 const STALL_WITHIN: Duration = Duration::from_secs(60);
 
 /// How long a refused client may keep sending. A client counts as *refused* if it was answered before its
-/// whole request was read. Many clients read no answer before they have sent everything.
+/// whole request was read. The gateway lets it go on, because many clients read their answer only after they
+/// have sent everything.
 const UNREAD_WITHIN: Duration = Duration::from_secs(30);
 /// How long a refused client may pause. A client that sends nothing has read its answer, or will do so.
 const UNREAD_PAUSE: Duration = Duration::from_secs(5);
@@ -355,7 +356,8 @@ fn is_gone(stream: &TcpStream, activity: &Activity, is_secure: bool) -> bool {
     is_gone
 }
 
-/// Reads and throws away what the client sends, for a limited time, until nothing has come for `pause`.
+/// Reads and throws away what the client sends. Stops when nothing has come for `pause`, and at the latest
+/// after [`UNREAD_WITHIN`] or [`UNREAD_MAX_BYTES`].
 async fn discard(stream: &TcpStream, pause: Duration) {
     let end = Instant::now() + UNREAD_WITHIN;
     let mut piece = vec![0; UNREAD_PIECE_BYTES];
