@@ -7,6 +7,8 @@
   gather_facts: false
   roles: [halfmoon]
   tasks:
+    # Certificates are made and kept on the machine where Ansible runs. `halfmoon cert issue` keeps a
+    # certificate that needs no renewal, so the old ones are removed there first.
     - name: Remove the administrator's certificate from this machine
       ansible.builtin.file: {path: "{{ halfmoon_pki }}/admin", state: absent}
       run_once: true

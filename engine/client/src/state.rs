@@ -59,7 +59,8 @@ pub struct KeyPage {
 /// The reason why the state store did not do what was asked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum StateError {
-    /// No quorum had answered a write by the deadline. The write may have taken effect.
+    /// No quorum had answered a write by the deadline, or a node has refused the write as too old. The write
+    /// may have taken effect.
     #[error("it is not known whether the write took effect: no quorum answered in time")]
     Unknown,
     /// Not enough nodes had answered a read by the deadline.
@@ -345,7 +346,7 @@ impl State {
             };
 
             let rank = cell.as_ref().map(|cell| cell.rank);
-            // `None` means that the first node has the newer cell.
+            // The node to fetch a newer cell from. `None`: `cell` is the newer one.
             let newer_on = match second {
                 Some(second) if second.rank > rank => Some(second.node),
                 Some(second) if second.rank < rank => None,
@@ -450,8 +451,8 @@ impl State {
         Ok(Some(CellOnQuorum { cell, second: differing.max_by_key(|other| other.rank) }))
     }
 
-    /// The ranks of a cell on `needed` of these nodes. As many nodes are asked at once as ranks are missing.
-    /// Returns `None` if another epoch has begun.
+    /// The ranks of a cell on `needed` of these nodes. Each round asks one node for each missing rank, all at
+    /// once. Returns `None` if another epoch has begun.
     async fn ranks_on(
         &self,
         EpochNodes { epoch, nodes }: EpochNodes<'_>,
@@ -533,6 +534,7 @@ impl State {
         let put = Put { object, kind: PutKind::Cell { rank, at: applied }, value };
         match self.put(&put).await {
             Ok(()) => {}
+            // This put has no deadline, so `Unknown` means that a node has refused it as too old.
             Err(StateError::Unknown) => return Ok(false),
             Err(error) => return Err(error),
         }
@@ -692,9 +694,9 @@ enum Piece {
 /// A cell as one node has it, compared with the rest of a quorum.
 struct CellOnQuorum {
     cell: Option<ReadCell>,
-    /// The rank to compare the cell with, from another node of the quorum. If there are several other nodes,
-    /// those that agree with the cell are left out, and the highest remaining rank is taken. `None` only if
-    /// no other node differs.
+    /// The rank to compare the cell with. In a quorum of two, this is the rank on the other node. In a larger
+    /// quorum, it is the highest rank that differs from the cell's. `None`: no rank in a larger quorum
+    /// differs, or there is no other node.
     second: Option<RankOnNode>,
 }
 
@@ -731,7 +733,7 @@ impl LackingNodes {
 }
 
 /// Merges pages of several nodes. If a page is not its node's last one, the node's further keys are still
-/// unknown. So the merged page ends where the first of these unfinished pages ends, in the order of keys.
+/// unknown. So the merged page ends at the lowest key with which such a page ends.
 fn merged(pages: Vec<KeyPage>) -> KeyPage {
     let unfinished = pages.iter().filter(|page| !page.is_last);
     let end = unfinished.filter_map(|page| page.keys.last()).min().cloned();

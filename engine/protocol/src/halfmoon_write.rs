@@ -9,8 +9,8 @@
 //! - W3. Nothing is written before the Init of this run is durable. The cursor of a write is never below the
 //!   Init's position. Otherwise, a write of an earlier root could have a higher rank than one of a later
 //!   root.
-//! - W4. After a checkpoint, the writes from before it are not made again. The tombstone of a later deletion
-//!   may be collected by then, so the old value would come back.
+//! - W4. After a checkpoint, the writes from before it are not made again. Otherwise, a deleted value could
+//!   come back, because the tombstone of the deletion may be collected by then.
 
 use std::cell::RefCell;
 
@@ -63,11 +63,11 @@ where
         return attempt.nondeterministic(&step.body, "a read of another object");
     }
 
-    // If another attempt has made the step, the value in its record counts.
     if !step.adopted {
         return Ok(looked_up.take());
     }
 
+    // Another attempt has made the step, so the value in its record counts.
     match stored {
         Some(stored) => attempt.load(object, stored).await.map(Some),
         None => Ok(None),

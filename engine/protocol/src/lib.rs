@@ -91,8 +91,8 @@ pub use table::{Order, Protocol, Switching, TableSpec, Transitions};
 /// Inputs up to this many bytes travel inside Init; longer ones are stored values.
 pub const INPUT_INLINE_MAX_BYTES: usize = 64 * 1024;
 /// How long a root may keep the log from being trimmed, in ns. After that, the root makes a checkpoint as
-/// soon as it can. So the log only has to keep the last few minutes, and one checkpoint a minute costs next
-/// to nothing.
+/// soon as it can. So the log only has to keep the last few minutes. One checkpoint a minute costs next to
+/// nothing.
 pub const HOLD_MAX_NS: u64 = 60_000_000_000;
 /// The most answers that a root remembers for its next checkpoint: log-free reads, times, and outcomes of
 /// calls. A root with more makes no checkpoint, and the log is not trimmed until the root has ended.

@@ -3,8 +3,8 @@
 //! - S1. Record k of instance i is at place k in the stream of the tag `Step(i)`, and never changes.
 //! - S2. A recorded step is *replayed*: the attempt takes the outcome from the record, and does not execute
 //!   the step again. Two attempts may also append a step at one place. The one that loses then *adopts* the
-//!   winner's record as the outcome of its own step. It does so even if its step would be refused for another
-//!   reason, too, such as a cancelled root.
+//!   winner's record as the outcome of its own step. Adoption comes before any other reason to refuse the
+//!   step: the loser adopts the record even if its root was cancelled.
 //! - S3. The cursor after a step is the record's position in the log, so it is equal in all attempts.
 //!
 //! The protocols leave replay and adoption to this file.
@@ -85,6 +85,7 @@ impl<O: Ops> Attempt<O> {
                 continue;
             }
 
+            // The answer to the Init may bring a record for the next place. That record has to be replayed.
             self.prepare_init_for_step().await?;
             if self.peek()?.is_some() {
                 continue;
@@ -128,7 +129,9 @@ impl<O: Ops> Attempt<O> {
                 }
 
                 self.init = InitState::Known(seq);
-                // The Init of a detached root is in a step of the instance that has started the root.
+
+                // A record of another instance is no step of this one. Such a record is a step of the
+                // instance that has started this detached root, and carries the root's Init.
                 let is_no_step = entry.instance != instance
                     || matches!(entry.body, Body::Init | Body::Checkpoint { .. });
                 if is_no_step {
@@ -206,6 +209,7 @@ impl<O: Ops> Attempt<O> {
                 // The Init was there when this step was prepared, and has been trimmed since.
                 Some(_) | None => Err(Stop::RootGone),
             },
+            // Condition 0 is `place_is_free`.
             AppendOutcome::Gap { condition: 0 } => Err(Fault::Gap { place: self.log.next }.into()),
             AppendOutcome::Gap { .. } | AppendOutcome::RootGone => Err(Stop::RootGone),
         }

@@ -32,7 +32,7 @@ pub(crate) unsafe fn text<'a>(pointer: *const c_char) -> Option<&'a str> {
     unsafe { CStr::from_ptr(pointer) }.to_str().ok()
 }
 
-/// Parses bytes that a C program passes. The pointer may be null only if there are none.
+/// Parses bytes that a C program passes. The pointer may be null only if `len` is 0.
 pub(crate) unsafe fn bytes<'a>(pointer: *const u8, len: usize) -> Option<&'a [u8]> {
     if len == 0 {
         return Some(&[]);

@@ -15,7 +15,8 @@
 //!   and has to kill the worker.
 //! - [`WorkerSide`] blocks, and trusts its engine. Each thread of a worker has one of its own. All async
 //!   functions together have one [`TaskSide`].
-//! - [`message`] has the messages between the two, and [`OperationOf`] what a function can ask for.
+//! - [`message`] has the messages between engine and worker. [`OperationOf`] lists what a function can ask
+//!   for.
 //!
 //! A side is woken by a system call only if it sleeps: each thread of the worker on a futex of its own, and
 //! the engine on whatever watches its [`Doorbell`].

@@ -46,7 +46,8 @@ pub enum FakeError {
     /// A message could not be sent to the worker.
     #[error(transparent)]
     Send(#[from] SendError),
-    /// The worker died or the function panicked in every attempt.
+    /// No attempt had a result. In each one, the worker died, the function panicked or asked for another
+    /// attempt, or the engine interrupted it.
     #[error("attempted {attempts} times, the last one: {text}")]
     Parked {
         /// The number of attempts.

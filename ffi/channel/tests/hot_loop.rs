@@ -21,12 +21,14 @@ fn answer(engine: &mut EngineSide, inbox: &mut Inbox, round: u64) -> u32 {
     else {
         panic!("a read")
     };
+
     let buffer = engine.alloc(MIB).unwrap();
     let region = engine.region();
     let first = usize::try_from(buffer.offset).unwrap() / 8;
     for word in &region.words()[first..first + MIB / 8] {
         word.store(round, Ordering::Relaxed);
     }
+
     engine.send_reply(id, &Outcome::Value(Data::Shared(buffer))).unwrap();
     assert!(engine.prepare_sleep());
     engine.awake();
@@ -40,6 +42,7 @@ fn the_engine_neither_copies_nor_allocates_in_a_loop_of_large_reads() {
     let [memory, doorbell] = engine.spawn_fds().map(|fd| fd.try_clone_to_owned().unwrap());
     let mut worker = WorkerSide::connect_in_process(&memory, doorbell, "t").unwrap();
     let mut inbox = Inbox::default();
+
     let input = Data::Inline(b"");
     engine.poll_request(&mut inbox).unwrap().unwrap();
     let invoke = Invoke { function: "f", instance: 1, attempt: 1, time_limit_ms: 0, input };
@@ -54,6 +57,7 @@ fn the_engine_neither_copies_nor_allocates_in_a_loop_of_large_reads() {
         let mut offset = 0;
         let allocations = measure(|| offset = answer(&mut engine, &mut inbox, round));
         assert_eq!(allocations.count_total, 0, "the engine's side allocated in round {round}");
+
         let Incoming::Reply { answer: Answer::Value(Received::InArena(value)), .. } =
             worker.receive().unwrap()
         else {
@@ -62,6 +66,7 @@ fn the_engine_neither_copies_nor_allocates_in_a_loop_of_large_reads() {
         assert_eq!(value.arena_offset(), offset);
         let is_right = value.chunks_exact(8).all(|chunk| chunk == round.to_ne_bytes());
         assert!(is_right && value.len() == MIB);
+
         offsets.push(offset);
         held = Some(value);
     }

@@ -25,7 +25,8 @@ pub const VIEWS_RETRY: Duration = Duration::from_millis(200);
 pub const AHEAD_MIN: u64 = 16;
 /// The most records by which a request for views is ahead of the end of the log.
 pub const AHEAD_MAX: u64 = 1 << 16;
-/// How many times in a row storage nodes are asked for records that they lack, or send damaged.
+/// How many requests for records may fail in a row. A request fails if the node lacks the next record, or
+/// sends a damaged copy.
 pub const LOG_ATTEMPTS_MAX: usize = 100;
 /// The pause before storage nodes are asked again for something that they did not have.
 pub const LOG_RETRY: Duration = Duration::from_millis(50);

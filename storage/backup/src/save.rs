@@ -312,7 +312,8 @@ fn read_log(
 ) -> Result<Log, BackupError> {
     let mut writer = PartWriter::new("log", output.target.clone());
     // There must be no gap between the folded state and the log. The state is merged from the first views in
-    // `views.all`. So the backup's log begins after the `start` of the first view.
+    // `views.all`, and a view is folded at least up to its own `start`. So the backup's log begins after the
+    // `start` of the first view.
     let view = views.all[0].view;
     let mut epoch = view.epoch;
     let mut next = view.start.next();

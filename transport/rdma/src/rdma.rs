@@ -261,6 +261,9 @@ impl Rdma {
         state.down_reason = Some(reason.clone());
         state.conversation = None;
         self.queues.borrow_mut().remove(lane);
+
+        // `Corrupt` and `OutOfBounds` do not count as failures of RDMA here. `handle_down` counts a corrupt
+        // lane, but only if its life was short.
         if state.link.take().is_some()
             && !matches!(reason, DownReason::Corrupt | DownReason::OutOfBounds)
             && let Some(address) = state.dialled_address.clone()

@@ -25,7 +25,7 @@
       ansible.builtin.command:
         argv: [etcdctl, member, remove, "{{ item.split(', ').0 }}"]
       changed_when: true
-      # Each line has the number, state, name and addresses of a member.
+      # Each line has the id, state, name and addresses of a member.
       loop: "{{ etcd_listed.stdout_lines }}"
       when: item.split(', ').2 not in groups.etcd
 

@@ -1,4 +1,4 @@
-//! Reads of the log, and reports.
+//! Reads of the log, and the reports that an engine sends to the sequencer.
 
 use std::cell::Cell;
 use std::rc::Rc;

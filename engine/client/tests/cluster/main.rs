@@ -26,7 +26,7 @@ fn append(world: &mut World) -> Result<Appended, LogError> {
     world.run(async move { log.append(&request(&[], &[TAG])).await })
 }
 
-/// The condition that the tag has this length.
+/// The condition that exactly `length` records have [`TAG`].
 fn at_length(length: u64) -> [Condition; 1] {
     [Condition::Length { tag: TAG, length }]
 }

@@ -432,6 +432,7 @@ fn if_the_first_words_take_long_the_next_lane_to_that_address_uses_tcp() {
     for Case { left_ms, hangs_up, avoids_rdma } in [
         // The deadline is far away. So the negotiation does not count as slow, however slow the test is.
         Case { left_ms: 60_000, hangs_up: true, avoids_rdma: false },
+        // The negotiation has taken 300 ms. That is more than `USUAL_TIME`, so it counts as slow.
         Case { left_ms: 2700, hangs_up: true, avoids_rdma: true },
         Case { left_ms: 0, hangs_up: false, avoids_rdma: true },
     ] {
