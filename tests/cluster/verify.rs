@@ -176,6 +176,6 @@ fn the_log_of_a_running_cluster_can_be_checked() {
     assert!(is_sound, "{report:#}");
     assert!(report["records"].as_u64().unwrap() > 0);
     assert_eq!(report["state"], Value::Null, "the state of running nodes is not checked");
-    assert!(report["notes"].to_string().contains("runs"));
+    assert!(report["notes"].to_string().contains("is running"));
     assert!(dev.stop());
 }

@@ -16,10 +16,15 @@ impl Sandbox {
         }
 
         let (applies, how) = match &self.files {
-            FileProtection::ByView(_) => (true, "functions see their own only".to_owned()),
+            FileProtection::ByView(_) => (true, "functions see only their own".to_owned()),
             FileProtection::ByRules(_) => {
                 let why = self.why_missing(&[Part::View]);
-                (true, format!("others are closed by Landlock, and /tmp is TMPDIR ({why})"))
+                (
+                    true,
+                    format!(
+                        "Landlock closes all others, so functions use $TMPDIR, not /tmp ({why})"
+                    ),
+                )
             }
             FileProtection::None => {
                 let why = self.why_missing(&[Part::View, Part::Landlock]);

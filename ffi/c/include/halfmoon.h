@@ -77,7 +77,7 @@ typedef struct hm_app hm_app;
 typedef struct hm_options {
     /* Time that one attempt may take, in milliseconds. */
     uint64_t timeout_ms;
-    /* Attempts before an instance is parked with its error. Zero: hm_app_retry_for is the limit. */
+    /* Attempts before an instance waits for an operator. Zero: hm_app_retry_for is the limit. */
     uint32_t max_attempts;
     /* Invocations of the function that one engine runs at once. */
     uint32_t concurrency;
@@ -129,7 +129,9 @@ int32_t hm_app_table(hm_app *app, const char *name, int32_t protocol, bool relax
 
 /* Sets for how long a function is attempted again while its attempts fail. The pause between two
  * attempts grows with the number of failures. After `time_ms`, the instance is parked with its
- * error. This applies to functions that are added after this call. Zero: an hour. */
+ * error: it waits until an operator resumes or cancels it.
+ *
+ * The limit applies to functions that are added after this call. Zero: an hour. */
 int32_t hm_app_retry_for(hm_app *app, uint64_t time_ms);
 
 /* Says whether functions may run on several threads at once. If so, one process runs many

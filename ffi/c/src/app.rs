@@ -54,7 +54,7 @@ pub struct hm_app {
 pub struct hm_options {
     /// Time that one attempt may take, in milliseconds.
     pub timeout_ms: u64,
-    /// Attempts before an instance is parked with its error. Zero: hm_app_retry_for is the limit.
+    /// Attempts before an instance waits for an operator. Zero: hm_app_retry_for is the limit.
     pub max_attempts: u32,
     /// Invocations of the function that one engine runs at once.
     pub concurrency: u32,
@@ -125,7 +125,9 @@ pub unsafe extern "C" fn hm_app_table(
 
 /// Sets for how long a function is attempted again while its attempts fail. The pause between two
 /// attempts grows with the number of failures. After `time_ms`, the instance is parked with its
-/// error. This applies to functions that are added after this call. Zero: an hour.
+/// error: it waits until an operator resumes or cancels it.
+///
+/// The limit applies to functions that are added after this call. Zero: an hour.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_retry_for(app: *mut hm_app, time_ms: u64) -> i32 {
     // SAFETY: as in `hm_app_table`.

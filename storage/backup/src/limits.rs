@@ -31,4 +31,4 @@ pub const LOG_ATTEMPTS_MAX: usize = 100;
 /// The pause before storage nodes are asked again for something that they did not have.
 pub const LOG_RETRY: Duration = Duration::from_millis(50);
 /// How many times a backup is tried. An attempt fails if the log is trimmed faster than it is read.
-pub const TRIMMED_MAX: u32 = 5;
+pub const TRIMMED_ATTEMPTS_MAX: u32 = 5;

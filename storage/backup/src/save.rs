@@ -17,8 +17,8 @@ use halfmoon_wire::{Epoch, Message, NodeId, Records, SeqNum, StateReply, StateRe
 
 use crate::cut;
 use crate::limits::{
-    AHEAD_MAX, AHEAD_MIN, ANSWER_TIMEOUT, LOG_ATTEMPTS_MAX, LOG_RETRY, SILENCE_MAX, TRIMMED_MAX,
-    VIEWS_ATTEMPTS_MAX, VIEWS_RETRY,
+    AHEAD_MAX, AHEAD_MIN, ANSWER_TIMEOUT, LOG_ATTEMPTS_MAX, LOG_RETRY, SILENCE_MAX,
+    TRIMMED_ATTEMPTS_MAX, VIEWS_ATTEMPTS_MAX, VIEWS_RETRY,
 };
 use crate::manifest::{Manifest, Part};
 use crate::nodes::{NodeEvent, Nodes};
@@ -108,7 +108,7 @@ pub fn save(
         bytes: 0,
         max_bytes_per_second: max_bytes_per_second.max(1),
     };
-    for _ in 0..TRIMMED_MAX {
+    for _ in 0..TRIMMED_ATTEMPTS_MAX {
         match try_to_save(meta, &mut output) {
             Err(BackupError::Trimmed) => {}
             Err(error) => return Err(error),

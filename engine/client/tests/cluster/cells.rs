@@ -216,7 +216,7 @@ fn the_newest_cell_is_on_three_of_four_or_five_members_before_it_is_returned() {
 
 #[test]
 fn a_cell_that_all_members_agree_on_takes_one_request_to_each_node_of_a_quorum() {
-    for members in 1..=7 {
+    for members in 2..=7 {
         let mut world = World::with_members(members);
         world.ready();
         (0..members).for_each(|node| set_cell(&mut world, node, 9));

@@ -203,7 +203,7 @@ pub(super) struct Guard {
     pub(super) tokens: Option<Arc<Tokens>>,
     pub(super) required_right: RequiredRight,
     /// Whether requests to this route are written to the audit log, with their callers and results.
-    pub(super) is_logged: bool,
+    pub(super) is_audited: bool,
 }
 
 impl Guard {
@@ -231,7 +231,7 @@ pub(super) async fn guard(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let audited = guard.is_logged.then(|| AuditedRequest::new(&request));
+    let audited = guard.is_audited.then(|| AuditedRequest::new(&request));
     let (caller_name, response) = match guard.admit(request.headers()) {
         Ok(caller) => {
             let name = caller.name().to_owned();

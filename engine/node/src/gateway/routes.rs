@@ -86,8 +86,8 @@ pub(super) fn router(context: Context, body_memory: BodyMemory, route_set: Route
             continue;
         }
 
-        let is_logged = method == POST && !is_call;
-        let guard = Guard { tokens: context.tokens.clone(), required_right, is_logged };
+        let is_audited = method == POST && !is_call;
+        let guard = Guard { tokens: context.tokens.clone(), required_right, is_audited };
         let guard = middleware::from_fn_with_state(guard, access::guard);
         router = router.route(path, handler().route_layer(guard));
     }

@@ -269,7 +269,7 @@ impl TestEngine {
 
     /// The safe point that the engine has reported last.
     fn reported_safe_point(&mut self) -> u64 {
-        self.world.sequencer().reports.last().map_or(0, |report| report.safe_point)
+        self.world.sequencer().reports.last().map_or(0, |report| report.least_horizon)
     }
 
     /// The last position in the log.
