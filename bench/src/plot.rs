@@ -33,8 +33,9 @@ const BAR_COLOUR: &str = "#cdd6e1";
 
 /// The height of a plot with lines.
 const HEIGHT: f64 = 320.0;
-/// The space left of the y axis, for its ticks and its name.
-const MARGIN_LEFT: f64 = 66.0;
+/// The space left of the y axis, for its name and for the gaps around its ticks. The width of the ticks is
+/// added to this.
+const MARGIN_LEFT: f64 = 36.0;
 /// The space below the x axis, for its ticks and its name.
 const MARGIN_BOTTOM: f64 = 50.0;
 /// The space above the lines.
@@ -236,6 +237,8 @@ impl Scale {
 struct Area {
     x: Scale,
     y: Scale,
+    /// The left end of the area.
+    left: f64,
     /// The right end of the area.
     right: f64,
 }
@@ -243,7 +246,7 @@ struct Area {
 impl Area {
     /// The horizontal position of an x value.
     fn pixel_x(&self, value: f64) -> f64 {
-        MARGIN_LEFT + self.x.fraction(value) * (self.right - MARGIN_LEFT)
+        self.left + self.x.fraction(value) * (self.right - self.left)
     }
 
     /// The vertical position of a y value, from the top.
@@ -260,11 +263,7 @@ impl Plot<'_> {
 
     /// Renders the plot, with bands behind the lines.
     pub(crate) fn svg_with(&self, bands: &[Band]) -> String {
-        let longest_name = self.lines.iter().map(|line| line.name.chars().count()).max();
-        let names_width = text_width(longest_name.unwrap_or(0)) + 22.0;
-        let area =
-            Area { x: self.x_scale(), y: self.y_scale(), right: self.width.pixels() - names_width };
-
+        let area = self.area();
         let mut svg = y_ticks_svg(&area);
         svg += &x_ticks_svg(&self.x_ticks(&area.x), &area);
         svg += &bands_svg(bands, &area);
@@ -280,6 +279,18 @@ impl Plot<'_> {
             svg += &line_svg(line, style, &area, labels[index]);
         }
         figure(self.title, self.width, HEIGHT, &svg)
+    }
+
+    /// The area that is left between the ticks of the y axis and the names of the lines.
+    fn area(&self) -> Area {
+        let y = self.y_scale();
+        let longest_tick =
+            y.round_numbers().into_iter().map(|tick| format_number(tick).len()).max();
+        let left = MARGIN_LEFT + text_width(longest_tick.unwrap_or(0));
+
+        let longest_name = self.lines.iter().map(|line| line.name.chars().count()).max();
+        let names_width = text_width(longest_name.unwrap_or(0)) + 22.0;
+        Area { x: self.x_scale(), y, left, right: self.width.pixels() - names_width }
     }
 
     fn points(&self) -> impl Iterator<Item = &Point> {
@@ -324,7 +335,7 @@ impl Plot<'_> {
 
     fn axis_names_svg(&self, area: &Area) -> String {
         let (centre, bottom, middle) =
-            (MARGIN_LEFT.midpoint(area.right), HEIGHT - 10.0, HEIGHT / 2.0);
+            (area.left.midpoint(area.right), HEIGHT - 10.0, HEIGHT / 2.0);
         let (x, y) = (escape(self.x.name), escape(self.y.name));
         format!(
             "<text x='{centre}' y='{bottom}' text-anchor='middle'>{x}</text>\
@@ -336,12 +347,12 @@ impl Plot<'_> {
 /// Renders the ticks of the y axis, each with a grid line.
 fn y_ticks_svg(area: &Area) -> String {
     let mut svg = String::new();
-    let right = area.right;
+    let Area { left, right, .. } = area;
     for value in area.y.round_numbers() {
         let (y, text) = (area.pixel_y(value), format_number(value));
-        let (text_right, baseline) = (MARGIN_LEFT - 8.0, y + 4.0);
+        let (text_right, baseline) = (left - 8.0, y + 4.0);
         svg += &format!(
-            "<line x1='{MARGIN_LEFT}' x2='{right}' y1='{y:.1}' y2='{y:.1}' stroke='#d8dee6'/>\
+            "<line x1='{left}' x2='{right}' y1='{y:.1}' y2='{y:.1}' stroke='#d8dee6'/>\
              <text x='{text_right}' y='{baseline:.1}' text-anchor='end'>{text}</text>"
         );
     }

@@ -131,8 +131,8 @@ impl Figures for Simulated {
             let logs = if size.logs == 1 { "one log" } else { &format!("{} logs", size.logs) };
             let LimitInWords { limit, remedy } = capacity.limit.described();
             lines.push(format!(
-                "With {logs}, {} engines make the most appends: {} a second. The first limit there: {limit}. \
-                 What would help: {remedy}.",
+                "With {logs}, {} engines make the most appends: {} a second. The first limit there is \
+                 \"{limit}\". What would help: {remedy}.",
                 size.engines,
                 digits(capacity.highest_per_s)
             ));
