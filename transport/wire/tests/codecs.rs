@@ -81,7 +81,7 @@ fn samples() -> Vec<Message<'static>> {
         EpochStart { epoch: Epoch(4), first: SeqNum(9) },
     ];
 
-    let mut samples = state_samples();
+    let mut samples = [read_samples(), state_samples()].concat();
     samples.extend([
         Message::Append {
             epoch: Epoch(2),
@@ -125,21 +125,10 @@ fn samples() -> Vec<Message<'static>> {
         Message::Confirmed { epoch: Epoch(4), token: 6 },
         Message::Heartbeat { epoch: Epoch(4), committed: SeqNum(10) },
         Message::WatermarkHere { epoch: Epoch(4), region: 7 },
-        Message::ReadLog {
-            token: 1,
-            epoch: Epoch(4),
-            as_sealed: true,
-            from: SeqNum(1),
-            max_bytes: 9,
-        },
-        Message::LogChunk {
-            token: 1,
-            epoch: Epoch(4),
-            first: SeqNum(1),
-            end: SeqNum(9),
-            records: b"",
-        },
         Message::Staging { region: 4, len: 1 << 24 },
+        Message::Leave,
+        Message::Folded { epoch: Epoch(4), seq: SeqNum(10) },
+        Message::Progress { epoch: Epoch(4), committed: SeqNum(10), folded_by_all: SeqNum(8) },
         Message::AskStatus,
         Message::Status(NodeStatus {
             promised: Epoch(4),
@@ -154,8 +143,27 @@ fn samples() -> Vec<Message<'static>> {
     samples
 }
 
-/// A message with each request to the state store, and with each answer. Three other messages are here, too,
-/// because `samples` would be too long with them.
+/// A request to read the log, and its answer.
+fn read_samples() -> Vec<Message<'static>> {
+    vec![
+        Message::ReadLog {
+            token: 1,
+            epoch: Epoch(4),
+            as_sealed: true,
+            from: SeqNum(1),
+            max_bytes: 9,
+        },
+        Message::LogChunk {
+            token: 1,
+            epoch: Epoch(4),
+            first: SeqNum(1),
+            end: SeqNum(9),
+            records: b"",
+        },
+    ]
+}
+
+/// A message with each request to the state store, and with each answer.
 fn state_samples() -> Vec<Message<'static>> {
     let state = |request| Message::State { token: 3, epoch: Epoch(9), request };
     let answer = |reply| Message::StateAnswer { token: 3, reply };
@@ -222,9 +230,6 @@ fn state_samples() -> Vec<Message<'static>> {
             folded: SeqNum(4),
         }),
         answer(StateReply::Failed("disk full")),
-        Message::Leave,
-        Message::Folded { epoch: Epoch(4), seq: SeqNum(10) },
-        Message::Progress { epoch: Epoch(4), committed: SeqNum(10), folded_by_all: SeqNum(8) },
     ]
 }
 
