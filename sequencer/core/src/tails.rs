@@ -18,7 +18,7 @@ pub const REQUESTS_MAX: usize = 1 << 16;
 #[error("{REQUESTS_MAX} requests for the tail wait already")]
 pub struct TailsFull;
 
-/// The requests that wait. An `Asker` identifies the sender of a request, who gets the answer.
+/// The requests that wait. An `Asker` identifies the sender of a request, which gets the answer.
 #[derive(Clone, Debug)]
 pub struct Tails<Asker> {
     /// The number of the latest round.

@@ -108,7 +108,7 @@ pub const SCANS_MAX: usize = 8;
 /// A backup asks for a view of the state at a position of the log. This is how long the node waits for that
 /// position. After this time, the node takes the view even if its log has not got there.
 pub const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node keeps a view that nobody reads. As long as it is kept, replaced values take room on the
+/// How long a node keeps a view that is not read. As long as it is kept, replaced values take room on the
 /// disk.
 pub const VIEW_IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 

@@ -75,7 +75,7 @@ pub(crate) struct Device {
     pub(crate) file: DeviceFile,
 }
 
-/// Who may use registered memory.
+/// The access that is allowed to registered memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reach {
     /// Only this machine's adapter.

@@ -34,7 +34,7 @@ pub enum Phase {
     ToRead = 3,
 }
 
-/// Who decides how a table is logged.
+/// The way in which a table's protocol is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[repr(u8)]
 pub enum LoggingPolicy {
@@ -56,7 +56,7 @@ pub enum LoggingPolicy {
 pub struct Transition {
     /// Full name of the table.
     pub table: String,
-    /// Who decides how the table is logged.
+    /// The way in which the table's protocol is chosen.
     pub policy: LoggingPolicy,
     /// The phases that unfinished invocations may still be in, each with the position where it began.
     pub phases: Vec<(SeqNum, Phase)>,
