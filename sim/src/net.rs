@@ -15,7 +15,7 @@
 //!   times.
 //! - One direction between two hosts can be cut while the other one works.
 //!
-//! A seeded generator chooses the virtual time at which each of this happens.
+//! A seeded generator chooses the virtual time at which each of these things happens.
 
 mod faults;
 mod transport;
@@ -58,7 +58,7 @@ pub struct NetProfile {
     pub torn: u64,
     /// Longest time between two such steps, in ns.
     pub torn_ns: u64,
-    /// The rare delay before peers notice that a site has ended, as if its whole machine had died.
+    /// How late peers sometimes notice that a site has ended. This simulates the death of a whole machine.
     pub silent: RareDelay,
 }
 

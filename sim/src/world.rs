@@ -440,8 +440,8 @@ impl World {
     fn turn(&mut self, machine: usize) {
         let now = self.env.now();
         let pace = &mut self.paces[machine];
-        // The turn was moved to an earlier time after this event was scheduled.
         if pace.next != Some(now) {
+            // This event is out of date: the turn was moved to an earlier time.
             return;
         }
 

@@ -179,8 +179,11 @@ impl State {
     }
 
     /// The base of an object: its value where the log begins. The reader's index begins after `min_folded`
-    /// ([`crate::Log::index_start`]), and the answer comes from a node that has folded the log that far. If
-    /// no later record has written the object, the base is also its value at `cursor`.
+    /// ([`crate::Log::index_start`]), and the answer comes from a node that has folded the log that far.
+    ///
+    /// The reader wants the object as it was at `cursor`. The base is that value if no record between
+    /// `min_folded` and `cursor` has written the object. If the node has folded beyond `cursor`, and may no
+    /// longer have that value, the answer is [`BaseAnswer::TooOld`].
     ///
     /// # Errors
     /// See [`StateError`]; never `Unknown`.
@@ -732,8 +735,8 @@ impl LackingNodes {
     }
 }
 
-/// Merges pages of several nodes. If a page is not its node's last one, the node's further keys are still
-/// unknown. So the merged page ends at the lowest key with which such a page ends.
+/// Merges pages of several nodes. A page is *unfinished* if its node has more keys, which are still unknown.
+/// So the merged page ends where the first unfinished page ends, in the order of keys.
 fn merged(pages: Vec<KeyPage>) -> KeyPage {
     let unfinished = pages.iter().filter(|page| !page.is_last);
     let end = unfinished.filter_map(|page| page.keys.last()).min().cloned();

@@ -37,7 +37,7 @@ pub(crate) async fn read_by<O: Ops, L>(
 where
     L: AsyncFn(&O) -> ProtocolResult<Option<Cell<O::Value>>, O>,
 {
-    // The value that this attempt reads is kept, so that it need not be loaded from the step again.
+    // `looked_up` remembers the value that this attempt reads, so that it need not be loaded from the step.
     let looked_up = RefCell::new(None);
     let step = attempt
         .step(async |attempt, _| {

@@ -69,8 +69,10 @@ impl StepLog {
 
 impl<O: Ops> Attempt<O> {
     /// Takes the next step. A recorded step is replayed. Otherwise, `prepare` gets the step's place and
-    /// builds its body, and the step is appended. The root's Init may have taken that place, as a record of
-    /// its own. Then `prepare` runs again, for the next place.
+    /// builds its body, and the step is appended.
+    ///
+    /// The append may find that a record with only the root's Init has taken the place. Then `prepare` runs
+    /// again, for the next place.
     pub(crate) async fn step<P>(&mut self, prepare: P) -> ProtocolResult<Step, O>
     where
         P: AsyncFn(&Self, u64) -> ProtocolResult<Body, O>,
@@ -85,7 +87,8 @@ impl<O: Ops> Attempt<O> {
                 continue;
             }
 
-            // The answer to the Init may bring a record for the next place. That record has to be replayed.
+            // The append of the Init may have lost to another attempt's record. If that record is the next
+            // step, it has to be replayed.
             self.prepare_init_for_step().await?;
             if self.peek()?.is_some() {
                 continue;
@@ -130,8 +133,9 @@ impl<O: Ops> Attempt<O> {
 
                 self.init = InitState::Known(seq);
 
-                // A record of another instance is no step of this one. Such a record is a step of the
-                // instance that has started this detached root, and carries the root's Init.
+                // The record has this root's Init, but may be no step of this root. If the root is detached,
+                // the record is a step of the instance that has started it. A standalone Init and a
+                // checkpoint are no steps at all.
                 let is_no_step = entry.instance != instance
                     || matches!(entry.body, Body::Init | Body::Checkpoint { .. });
                 if is_no_step {
@@ -156,6 +160,7 @@ impl<O: Ops> Attempt<O> {
         own: &[Condition],
     ) -> ProtocolResult<Logged, O> {
         if self.is_before_checkpoint() {
+            // The last checkpoint has this place. The caller goes on at the place after it.
             self.pass_checkpoint()?;
             return Ok(Logged::PlaceTaken);
         }
@@ -169,7 +174,7 @@ impl<O: Ops> Attempt<O> {
         let mut tags = vec![tag::step(identity.instance)];
         let mut conditions = vec![place_is_free];
         if !self.is_root() && !broken!(ConditionNamesRoot) && !broken!(NoInitCondition) {
-            // The condition names the run, because an Init of another run of this root does not count.
+            // A callee's step needs the Init of this run in the log. The Init of another run does not count.
             conditions.push(Condition::Length { tag: tag::init(identity.run), length: 1 });
         }
 

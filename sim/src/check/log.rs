@@ -120,7 +120,7 @@ struct Append {
     conditions: Vec<Condition>,
     tags: Vec<Tag>,
     len: usize,
-    /// The last position that any client was told when the append was asked for.
+    /// The last position that any client had been told before the append was asked for.
     after: SeqNum,
     /// The length of each condition's tag, as the append's engine knew it when the append was asked for.
     ///
@@ -275,8 +275,8 @@ impl History {
 
     /// Judges a record at a position that the history has already. The record must equal the one there.
     ///
-    /// [`Self::note_missed`] may have left the position empty. Then only a sequencer can have made the
-    /// record, so an engine's record is a violation.
+    /// [`Self::note_missed`] may have left the position empty, because no engine was running when the record
+    /// was ordered. Then no engine can have appended the record, so a data record there is a violation.
     fn judge_repetition(&mut self, index: usize, record: &RecordRef<'_>) {
         let seq = record.seq();
         let known = &mut self.records[index];

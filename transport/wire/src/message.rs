@@ -87,11 +87,11 @@ pub enum Message<'a> {
     },
     /// Renews the engine's lease.
     Report {
-        /// The engine has applied the log up to here. If an Evict record in that part of the log has made the
-        /// engine an heir, `least_horizon` takes the inherited roots into account.
+        /// The engine has applied the log up to here.
         applied: SeqNum,
         /// The least position that the engine still needs: the least horizon of its unfinished roots,
-        /// deployments and conversions of tables. If it has none, this is `applied`.
+        /// deployments and conversions of tables. If it has none, this is `applied`. The roots include those
+        /// that the engine has inherited by an Evict record up to `applied`.
         least_horizon: SeqNum,
         /// All appends of the engine up to this id are answered, so it never sends them again. The sequencer
         /// can forget them. 0: there are none.
@@ -146,8 +146,8 @@ pub enum Message<'a> {
         members: Vec<NodeId>,
         /// How long an engine's lease lasts after a `Report`, in ms.
         lease_ms: u32,
-        /// A record has one place in each of its tags. All records of the log together may have at most this
-        /// many places. An append that would need more is refused, until the log is trimmed.
+        /// The most places that the log may have in all tags together. A record takes one place in each of
+        /// its tags. An append that would exceed this limit is refused, until the log is trimmed.
         places_max: u64,
     },
     /// Records of the log, without gaps.
@@ -235,9 +235,9 @@ pub enum Message<'a> {
         token: u64,
         /// The epoch that the node must be in.
         epoch: Epoch,
-        /// Whether the node sends its log as it was when it promised the epoch. Only the sequencer of a new
-        /// epoch asks for this. Other readers get the log after the node has compared it with the epoch's
-        /// log, and has cut off what differs.
+        /// `true` asks for the log that the node had when it promised the epoch. Only the sequencer of a new
+        /// epoch asks for this. With `false`, the node must first have cut off what differs from the epoch's
+        /// log.
         as_sealed: bool,
         /// The position of the first record. If it is 0 or trimmed, the answer begins where the log does.
         from: SeqNum,

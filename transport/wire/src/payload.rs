@@ -59,7 +59,7 @@ const TRACED: u8 = 4;
 pub enum Kind {
     /// A standalone Init, or a checkpoint.
     Init,
-    /// A step other than a fence.
+    /// A step other than a fence or a marker. A [`Body::Import`] is counted here, too, though it is no step.
     Step,
     /// A fence, or a marker ([`Body::Marker`]). Both are empty steps.
     Fence,

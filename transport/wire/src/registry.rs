@@ -101,9 +101,9 @@ impl Part {
     }
 }
 
-/// Appends the payload of a record to an object's value: a deployment, or a change of how a table is logged.
-/// A change replaces the earlier one of the same table. So a table that changes often does not fill the
-/// object.
+/// Appends the payload of a record to an object's value. The record is a deployment, or a change of how a
+/// table is logged. A change replaces the earlier one of the same table. So a table that changes often does
+/// not fill the object.
 pub fn add(value: &mut Vec<u8>, seq: SeqNum, payload: &[u8]) {
     if let Some(table) = Transition::table_of(payload)
         && let Ok(all) = deployments(value)
