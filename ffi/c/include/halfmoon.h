@@ -130,7 +130,6 @@ int32_t hm_app_table(hm_app *app, const char *name, int32_t protocol, bool relax
 /* Sets for how long a function is attempted again while its attempts fail. The pause between two
  * attempts grows with the number of failures. After `time_ms`, the instance is parked with its
  * error: it waits until an operator resumes or cancels it.
- *
  * The limit applies to functions that are added after this call. Zero: an hour. */
 int32_t hm_app_retry_for(hm_app *app, uint64_t time_ms);
 

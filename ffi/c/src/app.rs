@@ -126,7 +126,6 @@ pub unsafe extern "C" fn hm_app_table(
 /// Sets for how long a function is attempted again while its attempts fail. The pause between two
 /// attempts grows with the number of failures. After `time_ms`, the instance is parked with its
 /// error: it waits until an operator resumes or cancels it.
-///
 /// The limit applies to functions that are added after this call. Zero: an hour.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_retry_for(app: *mut hm_app, time_ms: u64) -> i32 {
