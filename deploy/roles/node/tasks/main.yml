@@ -31,7 +31,7 @@
         state: "{{ 'restarted' if node_newer.changed else 'started' }}"
       timeout: "{{ halfmoon_start_s }}"
 
-    - name: "Wait for the {{ node_role }} to be up again"
+    - name: "Wait for the restarted {{ node_role }}"
       ansible.builtin.command:
         argv: [/usr/bin/halfmoon, node, list, --json, "--meta={{ halfmoon_meta }}"]
       register: node_listed
