@@ -179,7 +179,7 @@ impl Cluster {
 
         // A standby may know more about what is trimmed and what is committed. So the tables are compared
         // only if nothing is trimmed. Only the fields of `Order` before `uncommitted` are compared.
-        if by_reading.log_start() == SeqNum(1) {
+        if by_reading.log_start() == SeqNum(1) && by_learning.log_start() == SeqNum(1) {
             let tables = |sequencer: &Sequencer| {
                 let all = format!("{:?}", sequencer.recovered.order);
                 all.split("uncommitted").next().map(str::to_owned)
