@@ -24,6 +24,17 @@ fn a_client_that_is_slow_to_send_its_headers_is_dropped_and_an_idle_one_is_not()
 fn the_connection_that_is_idle_for_longest_makes_room() {
     let fixture = echo(Limits { connections: 2, ..Limits::default() });
     let (mut oldest, mut newest) = (fixture.connect(), fixture.connect());
+    // The gateway may begin to serve the two in any order. A request on each decides which is idle first.
+    for connection in [&mut oldest, &mut newest] {
+        connection.write_all(&request_head("POST", INVOKE, "", 0).into_bytes()).unwrap();
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            let mut byte = [0];
+            connection.read_exact(&mut byte).unwrap();
+            head.extend(byte);
+        }
+    }
+
     assert_eq!(fixture.send("POST", INVOKE, "", "in").body, "in");
     oldest.read_to_end(&mut Vec::new()).unwrap();
     newest.write_all(&request("POST", INVOKE, "", "")).unwrap();
