@@ -244,7 +244,8 @@ impl Order {
     }
 
     /// Judges an append of an engine's incarnation. If it is not refused, puts its record into `window`.
-    /// `now_ns` is the time since 1970. The time in the log does not go back when the clock does.
+    /// `now_ns` is the time since 1970. The time in the log goes back only if the clock is behind it by more
+    /// than [`CLOCK_WRONG_NS`].
     pub fn append(
         &mut self,
         now_ns: u64,

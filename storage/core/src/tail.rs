@@ -1,8 +1,9 @@
 //! Keeps the newest records of a log in memory (its *tail*), for readers that are a little behind, and for
 //! folding.
 //!
-//! Records are copied once, into a large *chunk* of memory, when the log accepts them. Readers share that
-//! memory. A chunk is used again once nothing refers to it any more.
+//! Records are copied into a large *chunk* of memory when the log accepts them. Readers share that memory. A
+//! chunk is used again once nothing refers to it any more. If a batch grows beyond the end of its chunk, it
+//! is copied into memory of its own.
 
 use std::collections::VecDeque;
 
