@@ -90,7 +90,7 @@ fn print<T, E: Into<io::Error>>(attempt: &str, result: Result<T, E>) {
 }
 
 fn system_call(number: libc::c_long) -> io::Result<()> {
-    // SAFETY: without arguments, these calls fail and change nothing.
+    // SAFETY: all arguments are zero, so these calls fail and change nothing.
     let result = unsafe { libc::syscall(number, 0, 0, 0, 0, 0) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
@@ -279,7 +279,7 @@ fn each_attempt_succeeds_without_the_part_that_refuses_it() {
     if rustix::process::geteuid().is_root() {
         assert_succeed_without(&[Part::OwnProcesses], &["see the engine's arguments"]);
     } else {
-        // The next attempt is not made as root, because it would fail even without the sandbox's parts. The
+        // If root runs the test, this attempt is skipped, because it would fail even without these parts. The
         // program has no capabilities, so it may not read the environment of a process that has some.
         let missing = [Part::View, Part::Landlock];
         assert_succeed_without(&missing, &["read the engine's environment"]);

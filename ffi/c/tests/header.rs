@@ -67,7 +67,7 @@ fn items(source: &str) -> Vec<Item> {
         if let Some(doc) = line.strip_prefix("/// ") {
             docs.push(doc.to_owned());
         } else if line.starts_with("#[") {
-            // An attribute stands between an item and its comment.
+            // An attribute may stand between a comment and its item, so `docs` is kept.
         } else if ITEM_PREFIXES.iter().any(|prefix| line.starts_with(prefix)) {
             let mut code = line.to_owned();
             while !is_whole(&code) {

@@ -324,9 +324,9 @@ impl Order {
         self.push_own_record(now_ns, RecordKind::Evict, &evict.to_bytes(), window)
     }
 
-    /// Moves the safe point and the start of the log, which only grow. From then on, no append below the safe
-    /// point is ordered. The log is trimmed up to the start once the record is committed. Returns the
-    /// position of the record, or `None` if nothing would move.
+    /// Moves the safe point and the start of the log, which only grow. From then on, an append is refused if
+    /// its horizon is below the safe point. The log is trimmed up to the start once the record is committed.
+    /// Returns the position of the record, or `None` if nothing would move.
     pub fn move_safe_point(
         &mut self,
         now_ns: u64,
@@ -433,9 +433,9 @@ impl Order {
         }
     }
 
-    /// Refuses an append whose root began below the safe point at the end of the stream. It does not matter
-    /// whether that safe point is committed, because a later record cannot be committed unless the safe point
-    /// is.
+    /// Refuses an append of a root if its horizon, or a position in one of its conditions, is below the
+    /// latest safe point. That safe point need not be committed, because a later record cannot be committed
+    /// unless the safe point is.
     ///
     /// A record that belongs to no root has no horizon. But its conditions must not name a position before
     /// the start of the log, because trimmed records cannot be looked up.
@@ -452,8 +452,8 @@ impl Order {
             Condition::Length { .. } => false,
         };
 
-        // The engine holds this refusal back until it has applied the safe point. By then, the safe point is
-        // committed.
+        // The engine acts on this refusal only once it has applied the record of the safe point. By then,
+        // that record is committed.
         let is_refused = append.horizon < least || append.conditions().any(is_below);
         is_refused.then_some(Refusal::RootGone { safe_point })
     }

@@ -29,8 +29,8 @@ pub struct SegmentId(pub u64);
 pub enum BatchKind {
     /// The first batch of a segment. Its body is a [`LogSummary`](crate::LogSummary) of everything before.
     Start = 1,
-    /// The first batch after a start of the node. Behind this batch, the disk may still have batches from
-    /// before that start. They do not belong to the log.
+    /// The first batch that the node writes each time it is started. Further on in the segment, the disk may
+    /// still have batches that the node wrote earlier. They do not belong to the log.
     Open = 2,
     /// Records, from `first` to `last`.
     Records = 3,

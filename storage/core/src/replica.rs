@@ -45,8 +45,8 @@ pub enum WatermarkRule {
 pub struct Replica {
     rule: WatermarkRule,
     log: Log,
-    /// The ticket of the last promise since the start of the node. A ticket numbers a change to the log, and
-    /// shows whether that change is durable yet.
+    /// The ticket of the last promise that this process has made. A *ticket* is the number of a change to the
+    /// log, by which the log tells whether that change is durable yet.
     last_promise: Ticket,
     followed: Option<FollowedEpoch>,
     /// The seals that wait for their answers.

@@ -59,8 +59,8 @@ impl Tail {
             pieces: VecDeque::new(),
             bytes: 0,
             limit,
-            // The state log is never folded. This makes its entries count as folded, so the usual limit
-            // applies.
+            // The state log is never folded, so it keeps this value. All of its entries then count as folded,
+            // and the usual limit applies.
             folded: SeqNum::MAX,
             room: BytesMut::with_capacity(CHUNK_BYTES),
             full_chunks: VecDeque::new(),

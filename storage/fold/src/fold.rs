@@ -1,4 +1,5 @@
-//! Folds records of the log: the last write to each object becomes its base, and roots leave their results.
+//! Folds records of the log into the state store. The last write to each object becomes its base. The result
+//! of a root is kept if the root has an idempotency key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,9 +35,9 @@ struct Contents {
     last_writes: BTreeMap<Key, LastWrite>,
     roots: BTreeMap<InstanceId, RootContents>,
     deployments: Vec<DeploymentRecord>,
-    /// The stored values that the records name, and the binaries that no function uses any more.
+    /// The stored values that the records name, and the binaries that a deployment names as unused.
     named: BTreeSet<Key>,
-    /// What roots may still run, each with the position of the last record that says so.
+    /// The binaries that roots may still need, each with the position of the last record that says so.
     needs: BTreeMap<Need, SeqNum>,
 }
 

@@ -46,8 +46,8 @@ pub enum Kind {
     /// A note about a cell's tombstone. Every member has the tombstone, or something newer. So the tombstone
     /// can be deleted in the round `when`.
     TombstoneNote = b'e',
-    /// A note about what a root may still run: one binary, or all functions as they were deployed at some
-    /// position. `when` is the position of the root's record.
+    /// A note about the code that a root may still need: one binary, or all functions as they were deployed
+    /// at some position. `when` is the position of the record that shows this need.
     NeedNote = b'n',
 }
 

@@ -277,8 +277,7 @@ fn serial_number(certificate: &CertificateDer<'static>) -> Option<Vec<u8>> {
     Some(parsed.raw_serial().to_vec())
 }
 
-/// Makes a private key on the curve P-256. Keys on the default curve of `rcgen` take ten times
-/// as long to use.
+/// Makes a private key on the curve P-256. The default curve of `rcgen`, P-384, is ten times slower.
 fn new_key() -> Result<KeyPair, TlsError> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)
 }

@@ -235,7 +235,7 @@ impl Session {
     }
 
     /// Decrypts what has arrived, until `into` is full or `encrypted` is used up. Returns how many bytes were
-    /// put into `into`. If this is 0, there are no more.
+    /// put into `into`. 0 means that nothing is left to decrypt until more bytes arrive.
     pub fn decrypt(&mut self, encrypted: &mut &[u8], into: &mut [u8]) -> Result<usize, Error> {
         let mut filled = 0;
         while filled < into.len() {

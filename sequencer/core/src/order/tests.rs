@@ -288,7 +288,7 @@ fn an_evicted_engine_can_append_nothing_even_if_its_eviction_is_trimmed() {
     machine.order.move_safe_point(0, point(3, 2), &mut machine.window);
 
     // The next epoch does not know that the engine was evicted. So it asks the engine to send the append
-    // again. By then, the engine has applied the eviction, and ends.
+    // again. By then, the engine has applied the eviction, and has ended this incarnation.
     let mut next_epoch = Machine::from_log(2, &machine.log(SeqNum(3)));
     let send_again = Verdict::Refused(Refusal::Overloaded);
     let append = request(1, &[], &[5]);

@@ -263,7 +263,8 @@ impl Cluster {
         self.committed.extend_from_slice(new);
     }
 
-    /// A sequencer moves the safe point to the committed position, and lets the log begin after half of that.
+    /// A sequencer moves the safe point to the committed position. It moves the start of the log to half of
+    /// that position.
     fn move_safe_point(&mut self, sequencer: usize) {
         let Some(Sequencer { recovered, commit }) = self.sequencers.get_mut(sequencer) else {
             return;

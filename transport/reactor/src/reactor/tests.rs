@@ -174,7 +174,7 @@ fn a_wake_up_between_two_waits_ends_the_second_one() {
 
 #[test]
 fn more_operations_than_the_queue_holds_all_complete() {
-    // `poll` takes no more descriptors than a process may have open.
+    // `poll` gets fewer operations, because it takes no more descriptors than a process may have open.
     for (backend, count) in [(Backend::Uring, 3000), (Backend::Poll, 500)] {
         let (mut reactor, user) = new_reactor(backend);
         let (socket, _peer) = sockets();
