@@ -182,8 +182,8 @@ impl Volume {
             VolumeKind::FileSystem if self.losses.is_multiple_of(2) => {
                 shut_down(&self.data(), None)?
             }
-            // Every other time, random dirty pages are written first. The seed alone does not reproduce the
-            // damage: the load has to be the same, too.
+            // Every other time, random dirty pages are written first. The number of losses is the seed for
+            // their choice. The same seed gives the same damage only if the load is the same, too.
             VolumeKind::FileSystem => shut_down(&self.data(), Some(self.losses))?,
             VolumeKind::Device | VolumeKind::RateLimited => {
                 if let Some(disk) = &mut self.disk {

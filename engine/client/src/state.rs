@@ -35,6 +35,8 @@ use quorum::{EpochNodes, NodeReply, Put, PutKind, quorum_of};
 const LIST_TIMEOUT_NS: u64 = 2_000_000_000;
 
 /// A handle to the state store, for tasks of one thread. Its clones belong to the same client.
+///
+/// Some reads take `lent`: memory of the caller into which a node can write a large value ([`LentMemory`]).
 #[derive(Clone)]
 pub struct State(pub(crate) Rc<Core>);
 

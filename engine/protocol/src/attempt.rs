@@ -242,8 +242,8 @@ impl<O: Ops> Attempt<O> {
         &self.ops
     }
 
-    /// How far the attempt has seen the log. A client that passes the cursor of a root's end with its next
-    /// request sees its own writes, through any engine.
+    /// How far the attempt has seen the log. A client can send the cursor at which a root has ended with its
+    /// next request. That request then sees the root's writes, on any engine.
     #[must_use]
     pub const fn point(&self) -> Point {
         self.point
@@ -291,8 +291,8 @@ impl<O: Ops> Attempt<O> {
         self.chosen_version = chosen;
     }
 
-    /// Whether a transaction is open that this instance has begun, and not its caller. The attempt cannot end
-    /// then.
+    /// Whether this instance has an open transaction of its own. If so, the attempt cannot end. A transaction
+    /// of a caller does not count.
     #[must_use]
     pub fn has_open_transaction(&self) -> bool {
         self.transaction.as_ref().is_some_and(|open| open.own.is_some())
@@ -396,8 +396,8 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Ends the body of the transaction, and forgets its writes. All that the body has read is from one
-    /// position in the log. Nothing is recorded, unless a run of the body has met a conflict or has waited
-    /// for its reservation.
+    /// position in the log. There is a record only if a run of the body has met a conflict or has waited for
+    /// its reservation, or if a log-free write came before the transaction (T2).
     pub async fn abandon(&mut self) -> ProtocolResult<Commit, O> {
         transaction::end(self, Writes::Forgotten).await
     }

@@ -47,8 +47,8 @@
 //! | `Ops` | makes another attempt after a pause | hands it on |
 //!
 //! While the driver of a root waits for its worker or for a callee, it also waits for
-//! [`Attempt::watch_init`]. A callee may need the root's Init, and only the driver of the root learns if the
-//! log has refused it.
+//! [`Attempt::watch_init`]. A callee may wait for the root's Init. If the log refuses that Init, only the
+//! driver of the root learns of it.
 
 #![forbid(unsafe_code)]
 

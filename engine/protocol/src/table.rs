@@ -1,4 +1,7 @@
 //! Tables: what each one promises, and by which protocol it is logged.
+//!
+//! A *change* is one record that says how a table is logged ([`Transition`]). It may begin a new phase of the
+//! table. A *switch* takes a table from one protocol to the other, in several changes.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +27,8 @@ pub enum Protocol {
 /// In which order other instances may see the log-free operations of one instance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub enum Order {
-    /// An order that is possible if all instances run one after another. This costs fences.
+    /// Sequential consistency: all operations seem to take effect one after another, and those of one
+    /// instance keep their order. This costs fences.
     #[default]
     Sequential,
     /// Operations on one object are in order, but those on different objects may not be. Others see a
@@ -47,21 +51,21 @@ pub struct TableSpec {
     /// Whether the system chooses the protocol that leaves fewer bytes in the log, rather than the faster
     /// one.
     pub prefers_space: bool,
-    /// Set if the table was changing its protocol when the root began. `protocol` is then the one from which
-    /// the table changes, or the present one if the change is over.
+    /// Set if a switch of the table was under way when the root began. During a switch, `protocol` is the one
+    /// that the table leaves. Once the switch is over, it is the present one.
     pub switching: Option<Switching>,
 }
 
-/// The progress of a table's change of protocol.
+/// The progress of a table's switch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Switching {
-    /// The change is under way. It has begun at this position.
+    /// The switch is under way. It has begun at this position.
     Since(SeqNum),
-    /// The change is over.
+    /// The switch is over.
     Over,
 }
 
-/// The last change of each table that was ever changed to another protocol, by the table's name.
+/// The last change of each table that was ever changed, by the table's name.
 ///
 /// All of this comes from records of the log. So engines that have applied the same records agree on it.
 #[derive(Debug, Default)]
@@ -100,8 +104,8 @@ impl Transitions {
         self.0.insert(change.table.clone(), (seq, change));
     }
 
-    /// The last change of a table, with its position. The change's `phases` include the phase that it has
-    /// begun.
+    /// The last change of a table, with its position. If this change has begun a phase, that phase is the
+    /// last of its `phases`.
     #[must_use]
     pub fn of(&self, table: &str) -> Option<(SeqNum, &Transition)> {
         self.0.get(table).map(|(seq, change)| (*seq, change))

@@ -155,8 +155,8 @@ pub enum ClusterError {
         /// How many there may be.
         max: usize,
     },
-    /// The number of members cannot change. Otherwise a quorum of the earlier members and one of the new
-    /// members might have no node in common that has the state.
+    /// The number of members cannot change. A quorum of the earlier members and a quorum of the new ones must
+    /// share a node that has the state. With another number of members, they might not.
     #[error("{to} members given: this cluster was founded with {from}, and keeps that number")]
     SizeChanged {
         /// How many there are.

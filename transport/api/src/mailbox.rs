@@ -4,13 +4,16 @@
 //! An entry begins at a multiple of eight bytes:
 //!
 //! ```text
-//! word 0   position: where the entry begins in an endless stream of bytes, which starts at the ring's size
+//! word 0   position of the entry
 //! word 1   length of the payload (low half) and kind (high half)
-//! word 2   CRC32C of position, length, kind, ring id and payload (low half) and ring id (high half)
+//! word 2   CRC32C (low half) and ring id (high half)
 //! then     payload, and zeros up to a multiple of eight
 //! ```
 //!
-//! Every entry repeats the *id* of its ring, so that no entry of an earlier ring is accepted.
+//! A *position* counts bytes, and never wraps. The position of the first entry equals the ring's size.
+//!
+//! The CRC covers position, length, kind, ring id and payload. Every entry repeats the *id* of its ring, so
+//! that no entry of an earlier ring is accepted.
 //!
 //! Two more words go with each ring:
 //!
@@ -54,7 +57,7 @@ pub const MAX_RING_BYTES: usize = 1 << 30;
 /// The longest message of a ring is its size divided by this.
 pub const MESSAGE_SHARE: usize = 4;
 
-/// The receiver writes the credit each time it has read the ring's size divided by this.
+/// The receiver writes the credit each time it has read another `1 / CREDIT_SHARE` of the ring.
 pub const CREDIT_SHARE: usize = 8;
 
 /// The kind of an entry with a message.

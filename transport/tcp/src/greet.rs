@@ -52,7 +52,7 @@ pub struct Greeter {
     endpoint: Endpoint<Tcp>,
     /// The lanes that are up, by address, with the hello that the peer sent when its lane came up.
     known: BTreeMap<String, (LaneId, Vec<u8>)>,
-    /// Why addresses were refused in the last round, if an operator has to do something about it.
+    /// Why lanes went down in the last round, by address. Only reasons that need an operator are kept.
     refused: BTreeMap<String, DownReason>,
 }
 
@@ -75,7 +75,8 @@ impl Greeter {
         Ok(Self { reactor, endpoint, known: BTreeMap::new(), refused: BTreeMap::new() })
     }
 
-    /// Why nothing was heard from an address in the last round, if an operator has to do something about it.
+    /// Why nothing was heard from an address in the last round. Only reasons that need an operator are
+    /// returned: a wrong version, or a peer that is not trusted.
     #[must_use]
     pub fn refused(&self, address: &str) -> Option<&DownReason> {
         self.refused.get(address)

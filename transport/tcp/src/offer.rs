@@ -1,5 +1,5 @@
-//! Functions for transports that are built on this one, such as RDMA. The lanes of such a transport begin
-//! over TCP. Then it has to find out whether the peer has the same transport.
+//! Functions for transports that are built on this one, such as RDMA. Such a transport begins each lane over
+//! TCP, and then has to find out whether the peer has the same transport.
 //!
 //! For that, a greeting may offer a region. If the peer has the same transport, it writes to the region.
 //! Otherwise it ignores the offer, and the lane carries writes over TCP as usual.

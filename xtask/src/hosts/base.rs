@@ -95,8 +95,8 @@ pub(super) fn prepare(folder: &Path) -> anyhow::Result<Result<Base, String>> {
     Ok(Ok(Base { folder: base, _lock: lock }))
 }
 
-/// The URL of the mirror and the name of the release, of this machine's own Debian. `None`: apt has no such
-/// source.
+/// Finds the Debian release that this machine runs. Returns the URL of its mirror, and its name. `None`: apt
+/// has no source for that release.
 fn mirror_and_release() -> anyhow::Result<Option<(String, String)>> {
     let system = fs::read_to_string("/etc/os-release").context("cannot read /etc/os-release")?;
     let Some(release) = system.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="))

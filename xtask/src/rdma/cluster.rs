@@ -1,4 +1,4 @@
-//! Three checks of a whole cluster over Soft-RoCE:
+//! Three checks of a whole cluster over RDMA. They run in an emulated machine with a Soft-RoCE device:
 //!
 //! - The demo runs, with its kills and its audit.
 //! - The demo runs while the device is removed. The cluster has to continue over TCP.

@@ -123,7 +123,7 @@ fn a_client_begins_at_the_start_of_the_log_and_ends_if_its_next_record_is_trimme
         assert!(matches!(answer, Ok(Appended::At(_))), "{answer:?}");
     }
 
-    // The client has applied four records. While it has no sequencer, a fifth one is added and trimmed.
+    // The client has applied four records. While it has no sequencer, a fifth record is added and trimmed.
     let log = world.driver.log();
     world.kill_sequencer();
     world.log.borrow_mut().open();

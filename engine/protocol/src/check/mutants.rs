@@ -8,7 +8,8 @@ use super::takeover::{self, Mistake};
 use crate::broken::{self, Broken};
 use crate::reservations;
 
-/// A program has to notice a broken rule within this many states.
+/// The most states that are explored of a test program (see `scenarios.rs`). A broken rule has to show within
+/// these.
 const STATES_MAX: usize = 200_000;
 
 /// The result for one broken rule.

@@ -1,7 +1,8 @@
 //! The stage of the exhaustive tests: the world, and the strands that run in it.
 //!
-//! A *strand* is an attempt of a root or of a callee, or an engine that changes a table. Each strand waits
-//! for one operation, and the explorer picks the one that goes on.
+//! The *world* is a log and a state store in memory. A *strand* is an attempt of a root or of a callee, or an
+//! engine that changes a table. Each strand waits for one operation. The *explorer* (`explore.rs`) picks the
+//! strand that goes on, and each such pick is a *move*.
 //!
 //! - An operation takes effect and is answered in one move. A strand that is slow after its answer behaves
 //!   like one that is slow before its next operation, so this leaves out no interleaving.
@@ -119,7 +120,7 @@ pub(super) struct Strand {
 /// The code of a strand.
 pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// An append in the background.
+/// A *post* is an append that a strand has sent in the background.
 pub(super) struct Post {
     pub(super) append: Append,
     /// `None`: the append was not delivered yet.
@@ -556,7 +557,8 @@ fn seen_in(outcome: &AppendOutcome) -> SeqNum {
 }
 
 impl Strand {
-    /// A hash of the strand's state, as if it had this history and the post `delivered` was delivered, too.
+    /// A hash of the strand's state, with `history` in place of its own. `delivered` is the index of one more
+    /// post that counts as delivered.
     fn hash(&self, history: u64, delivered: Option<usize>) -> u64 {
         let posts = self.posts.iter().enumerate();
         let posts: Vec<bool> =

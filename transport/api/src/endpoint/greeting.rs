@@ -7,7 +7,7 @@
 //! 6       2      length of the hello
 //! 8       4      inbound region of the sender
 //! 12      3      number of the ring in that region, among the rings of the sender
-//! 15      1      how many newer versions the sender speaks
+//! 15      1      how many versions the sender speaks that are newer than its oldest
 //! 16      8      size of the ring in bytes
 //! 24      …      hello
 //! …       4      CRC32C of all bytes before

@@ -1,5 +1,7 @@
 //! Judges a run after its faults: every call has to end, no effect may be lost or doubled, and the disks have
 //! to be sound.
+//!
+//! Here, a *reservation* is a request that a client sends to the application under test.
 
 use std::collections::BTreeMap;
 use std::fs;
