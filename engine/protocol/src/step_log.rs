@@ -82,13 +82,14 @@ impl<O: Ops> Attempt<O> {
                 return Ok(step);
             }
 
+            // A checkpoint may have taken the place of this step. The step then follows the checkpoint.
             if self.is_before_checkpoint() {
                 self.pass_checkpoint()?;
                 continue;
             }
 
-            // The append of the Init may have lost to another attempt's record. If that record is the next
-            // step, it has to be replayed.
+            // A root may have sent its Init in the background, and waits for the answer here. The answer may
+            // be that another attempt's record came first. If that record is the next step, it is replayed.
             self.prepare_init_for_step().await?;
             if self.peek()?.is_some() {
                 continue;
@@ -102,7 +103,7 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// Replays the next step, if it is recorded.
+    /// Replays the next step, if it is recorded. A Finish at its place ends the attempt with `Stop::Ended`.
     pub(crate) async fn replay(&mut self) -> ProtocolResult<Option<Step>, O> {
         let Some((seq, entry)) = self.peek()? else { return Ok(None) };
         if let Body::Finish { status, result, point } = entry.body {
@@ -152,8 +153,8 @@ impl<O: Ops> Attempt<O> {
         Ok(None)
     }
 
-    /// Appends a step at the next place. `own` has this step's own conditions, in addition to those of every
-    /// step.
+    /// Appends a step at the next place. This function sets the conditions that every step has. `own` has the
+    /// conditions that only this step has.
     pub(crate) async fn append_step(
         &mut self,
         body: Body,
@@ -165,8 +166,8 @@ impl<O: Ops> Attempt<O> {
             return Ok(Logged::PlaceTaken);
         }
 
-        // The step's own place is judged first: an attempt that has lost it adopts the winner's record,
-        // even if the root was cancelled meanwhile (S2).
+        // The sequencer reports the first condition that fails, so `place_is_free` comes first. An attempt
+        // that has lost the place then adopts the winner's record, even if the root was cancelled (S2).
         let identity = &self.identity;
         let place_is_free =
             Condition::Length { tag: tag::step(identity.instance), length: self.log.next };
@@ -296,7 +297,8 @@ impl<O: Ops> Attempt<O> {
         load(&self.ops, object, stored).await
     }
 
-    /// The error of a function that does `now` where an earlier attempt has recorded another operation.
+    /// The error of a function that does another operation than an earlier attempt has recorded. `now` names
+    /// the operation of this attempt.
     pub(crate) fn nondeterministic<T>(
         &self,
         recorded: &Body,
