@@ -32,7 +32,7 @@
       ansible.builtin.include_role: {name: etcd, tasks_from: restart}
       when: etcd_settings is changed and etcd_member.stat.exists
 
-# Only restore.yml names a backup.
+# This play restores data only if `backup_source` is set, as restore.yml requires.
 - name: Restore the data of a backup
   hosts: storage
   become: true
@@ -85,7 +85,8 @@
           - --json
           - "--meta={{ halfmoon_meta }}"
           - "--members={{ groups.storage[:3] | map('extract', hostvars, 'host_id') | join(',') }}"
-          # An argument must not be empty. So with authentication, this one only repeats a default.
+          # With authentication, no option is needed here. But an argument must not be empty, so
+          # `--durability=flush` fills the place. It only repeats the default.
           - "{{ '--durability=flush' if halfmoon_authentication else '--without-authentication' }}"
       register: founded
       changed_when: (founded.stdout | from_json).founded

@@ -40,11 +40,11 @@ impl Repeats {
 pub struct Medians {
     /// Successful calls per second.
     pub rate_per_s: f64,
-    /// The lowest and the highest rate of a round.
+    /// The rates of the slowest round and of the fastest one.
     pub rate_range_per_s: [f64; 2],
     /// The median latency.
     pub p50_ms: f64,
-    /// The lowest and the highest median latency of a round.
+    /// The lowest and the highest of the rounds' median latencies.
     pub p50_range_ms: [f64; 2],
     /// The latency that 99 of 100 calls do not exceed.
     pub p99_ms: f64,

@@ -37,7 +37,7 @@ use crate::time::{MICRO, MILLI};
 pub use transport::SimTransport;
 use wire::{Parcel, Wire};
 
-/// The most bytes that are on their way on one lane, in one direction.
+/// One end of a lane refuses writes while more than this many of its bytes are on their way.
 pub const QUEUE_BYTES: usize = 8 << 20;
 
 /// Each write counts as if it had this many bytes more. This bounds the number of small writes on their way.

@@ -26,8 +26,8 @@ const ENDED_WITHIN: Duration = Duration::from_secs(70);
 /// Engines say how long ago a switch began, and their answers take time. So the computed start of a switch
 /// varies. Two starts that are less than this apart belong to the same switch.
 const SAME_WITHIN_S: f64 = 0.5;
-/// A switch counts as slowing calls down if a call during the switch is slower, by more than this factor,
-/// than every call before and after the switch.
+/// The slowest call during a switch is compared with the slowest one before or after it. If their ratio
+/// exceeds this factor, the switch has slowed calls down.
 const SLOWER_FACTOR: f64 = 2.0;
 /// The most points of a line in the report's plot.
 const POINTS_MAX: usize = 240;

@@ -10,8 +10,9 @@ use halfmoon_reactor::Polling;
 
 use super::MESSAGE_MAX_BYTES;
 
-/// Accepts `connections`, one after the other, and sends back what arrives. `announce` gets the address at
-/// which this end listens. Each connection begins with the length of its messages.
+/// Accepts as many connections as `connections` says, one after the other, and sends back what arrives.
+/// `announce` gets the address at which this end listens. Each connection begins with the length of its
+/// messages.
 ///
 /// # Errors
 /// This process cannot listen, or a connection fails.

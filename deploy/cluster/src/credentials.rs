@@ -72,7 +72,8 @@ pub struct Credentials {
     authorization: Option<HeaderValue>,
     /// The authorities that the command trusts. `None`: the public ones.
     authorities: Option<Arc<ClientConfig>>,
-    /// This process's certificate, if the command trusts the authority of that certificate.
+    /// This process's certificate, from which the names of engines are derived. `None`: the process has no
+    /// certificate, or the command was given a file with the authority to trust.
     own: Option<Arc<LoadedCertificates>>,
 }
 
@@ -116,8 +117,8 @@ impl Credentials {
         }
         let name =
             self.own.as_ref().and_then(|own| own.name_of(&format!("engine-{}", entry.node())));
-        // The name in an engine's certificate is derived from this process's own certificate. If this process
-        // has none, the engine's certificate has to be valid for its IP address.
+        // This process's certificate names the cluster, and so tells which name the engine's certificate must
+        // have. If that name is not known, the engine's certificate has to be valid for its IP address.
         self.https(address, name.unwrap_or_else(|| address.ip().into()))
     }
 }

@@ -1,8 +1,8 @@
 //! Waits for requests to stop: SIGTERM, Ctrl-C, or the end of standard input.
 //!
 //! SIGHUP has two meanings. When a terminal is closed, it sends SIGHUP to the command in its foreground,
-//! which then ends. For a node, SIGHUP means that its settings have changed. A node cannot reload settings,
-//! so it goes on.
+//! which then ends. By convention, SIGHUP also asks a server to reload its settings. A node cannot do that,
+//! so it logs the signal and goes on.
 
 use std::io::Read;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 const ORPHAN_MAX: Duration = Duration::from_secs(30);
 
 /// Calls `stop` when this node is asked to end. If `until_stdin_ends` is set, the end of standard input is
-/// such a request, too. That is for the nodes of a supervisor: their standard input is a pipe, which closes
-/// however the supervisor ends. `drain` is the time that the node's functions get to end.
+/// such a request, too. That is for the nodes of a supervisor. Their standard input is a pipe, which closes
+/// when the supervisor ends, even if it is killed. `drain` is the time that the node's functions get to end.
 pub fn on_request(
     until_stdin_ends: bool,
     drain: Duration,

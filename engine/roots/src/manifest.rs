@@ -10,11 +10,11 @@ use crate::names::{self, BadName};
 pub const DEPLOY_MAX_BYTES: usize = 128 * 1024;
 /// The time limit of a function that declares none, in ms.
 pub const TIMEOUT_DEFAULT_MS: u64 = 30_000;
-/// How long a root whose attempts fail is attempted again, in ms, unless its function declares a limit.
-/// Outages of what the function needs are usually shorter. And if the function has a bug, an operator learns
-/// of it within the hour.
+/// How long a failing root is retried, in ms, unless its function declares a limit. Outages of what the
+/// function needs are usually shorter. And if the function has a bug, an operator learns of it within the
+/// hour.
 pub const RETRY_FOR_DEFAULT_MS: u64 = 60 * 60 * 1000;
-/// The longest such time that a function may declare, in ms: 30 days.
+/// The longest time for retries that a function may declare, in ms: 30 days.
 pub const RETRY_FOR_MAX_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 /// Older releases wrote this number of attempts into the records of functions that declare no limit.
 const OLD_ATTEMPTS_DEFAULT: u32 = 10;

@@ -31,8 +31,8 @@ impl TestEngine {
         Self::new(World::new(), Rc::new(Scripted(echo)), manifest)
     }
 
-    /// An engine with the functions of `manifest`. Its cluster's log had a record with `tag` and `payload`,
-    /// which is trimmed.
+    /// An engine with the functions of `manifest`. Before the engine starts, a record with `tag` and
+    /// `payload` is put into the log. Then the log is trimmed past that record.
     fn after_trimmed(tag: Tag, payload: &[u8], host: Rc<dyn Host>, manifest: &[u8]) -> Self {
         let prepare = |log: &mut SharedLog| {
             // The first record opens the epoch, and the second one is the given record.

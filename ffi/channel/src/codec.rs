@@ -217,10 +217,10 @@ impl ToWorker<'_> {
     }
 }
 
-/// The first byte of a `Release`.
+/// The first byte of a [`Request::Release`].
 const RELEASE: u8 = 3;
 
-/// Whether these are the bytes of a `Release`.
+/// Whether these are the bytes of a [`Request::Release`].
 pub(crate) fn is_release(message: &[u8]) -> bool {
     message.first() == Some(&RELEASE)
 }

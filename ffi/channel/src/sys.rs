@@ -72,8 +72,8 @@ impl Mapping {
     /// The whole memory.
     pub(crate) const fn words(&self) -> &[AtomicU64] {
         // SAFETY: `first` points to `words` mapped words, aligned to a page (see `map`). Only `drop` unmaps
-        // them, and the seals keep the memory from shrinking. Another process may change them, because they
-        // are atomics.
+        // them, and the seals keep the memory from shrinking. The words are atomics, so it does no harm if
+        // another process changes them.
         unsafe { std::slice::from_raw_parts(self.first.as_ptr(), self.words) }
     }
 

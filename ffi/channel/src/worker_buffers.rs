@@ -1,9 +1,9 @@
 //! The worker's view of state buffers: it uses them as plain slices. [`ArenaValue`] is a value from the
 //! engine, and [`Draft`] one that the worker builds.
 //!
-//! The worker trusts its engine to keep the rules of [`crate::message`]. The engine does not change a buffer
-//! of its own until the worker has released it, and only reads a buffer of the worker. The engine does not
-//! trust the worker, and has no such slices.
+//! The worker trusts its engine to keep the rules of [`crate::message`]. Once the engine has sent one of its
+//! own buffers, it does not change that buffer until the worker has released it. And the engine never writes
+//! to a buffer of the worker. The engine does not trust the worker, and has no such slices.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -108,8 +108,8 @@ impl fmt::Debug for ArenaValue {
 /// A value that the function builds in the arena. From there it goes to storage, without another copy in the
 /// function.
 ///
-/// At first, the buffer has arbitrary bytes. Before a write names it, call [`Draft::lend`]. If another
-/// operation names it, keep the draft until the answer arrives, and do not change it.
+/// At first, the buffer has arbitrary bytes. To use the draft in a write, call [`Draft::lend`] first. To use
+/// it in any other kind of operation, keep it unchanged until the answer arrives.
 pub struct Draft {
     buffers: Arc<WorkerBuffers>,
     buffer: Buffer,
@@ -125,7 +125,7 @@ impl Draft {
     }
 
     /// Gives the buffer to the engine, until the engine releases it. Call this before you send the message
-    /// that names the buffer. After that, the release may come at once, and to another thread.
+    /// that names the buffer. Once the message is sent, another thread may receive the release at any moment.
     pub fn lend(&mut self) {
         // The buffer was allocated here, so it is found.
         self.is_lent = lock(&self.buffers.drafts).give(self.buffer).is_ok();

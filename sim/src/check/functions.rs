@@ -217,8 +217,9 @@ impl Ledger {
         }
     }
 
-    /// Notes that a client was told that nothing is known of an accepted root. Returns whether this can be
-    /// true: the root has ended, and its result is no longer kept.
+    /// Judges the answer "unknown" to a client that has asked about an accepted root. This is right only if
+    /// the root has ended and its result is no longer kept. Then the root is marked as forgotten. Returns
+    /// whether the answer is right.
     pub(crate) fn forget(&mut self, root: InstanceId) -> bool {
         let last = self.runs.get(&root).and_then(|runs| runs.last());
         let is_over = |end: &End| end.kept_until_ns <= self.time_ns;
@@ -270,7 +271,8 @@ impl Ledger {
                     self.report(MONEY, format!("{root} adds up {balances:?} to {total}"));
                 }
             }
-            // These are the three reads of the workflow's object: one after each write, and one at the end.
+            // The pattern picks the three reads of the workflow's object from the reply: one after each
+            // write, and one at the end.
             (Task::Workflow { .. }, [_, first, second, _, last, _]) => {
                 if (*first, *second, *last) != (1, 2, 2) {
                     self.report(

@@ -19,8 +19,7 @@ const DIAL_AGAIN_NS: u64 = 20 * MILLI;
 /// How many times a connection that does not get through is tried again.
 const DIAL_TRIES: u32 = 5;
 
-/// In each step of a torn write, a random share of its missing words appears: all of them, or as few as one
-/// in this many.
+/// In each step of a torn write, 1/n of its missing words appear. n is a random number from 1 to this limit.
 const SMALLEST_SHARE_DIVISOR: u64 = 4;
 
 /// One direction of a lane.

@@ -27,8 +27,8 @@ const REPLACED_EARLY: u64 = 10_000;
 /// Chance in a million that a replaced node is lost with its disk. Otherwise, it goes on.
 const LOST: u64 = 600_000;
 
-/// Chance in a million, at every check, that a member is lost while another one copies the state. This
-/// happens only while the node that the copying member has replaced still exists.
+/// Chance in a million, at every check, that a member is lost while a new member copies the state. This
+/// happens only while the replaced node still exists.
 const LOST_MEANWHILE: u64 = 100_000;
 
 /// Chance in a million that the new members come into effect with a takeover.
@@ -190,6 +190,7 @@ impl World {
             return;
         }
 
+        // Of the two members that stay, a random one becomes *deaf*: it hears no engine.
         let step = self.chaos.index(MEMBERS - 1);
         let (deaf, other) = ((place + 1 + step) % MEMBERS, (place + 2 - step) % MEMBERS);
         let deaf = self.machine(self.member(deaf)).host();

@@ -79,7 +79,7 @@ pub(super) struct RunningInvocation {
     pub(super) is_abandoned: bool,
 }
 
-/// An answer whose value waits for room in the worker, which other functions have taken.
+/// An answer whose value has to wait, because other functions have taken the room in the worker.
 pub(super) struct DelayedAnswer {
     pub(super) slot: Slot,
     pub(super) operation_id: u64,
@@ -288,8 +288,8 @@ impl WorkerProcess {
         self.invocations.values().next().map(|invocation| &invocation.instance)
     }
 
-    /// Whether a worker that runs nothing has room for another invocation. Functions may hold on to values
-    /// beyond their end.
+    /// Whether an idle worker has room for another invocation. It may have none, because functions that have
+    /// ended may still hold on to values.
     pub(super) fn has_room(&self) -> bool {
         self.channel.buffers_in_use() <= HELD_BUFFERS_MAX
             && self.channel.bytes_in_use() <= HELD_BYTES_MAX

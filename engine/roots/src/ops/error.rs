@@ -1,4 +1,4 @@
-//! Why an operation of the protocols was not carried out.
+//! The errors of the operations that the engine carries out for the protocols.
 
 use halfmoon_client::{LogError, StateError};
 

@@ -184,7 +184,7 @@ fn run(seed: u64) {
     let needed = blocking(world.nodes.len());
     let cut = choose(&reported, needed).expect("the views of a quorum fit together");
 
-    // The log up to the cut may depend on each write before this one, and on no other.
+    // The log up to the cut may depend on the writes before `first_unneeded`, and on no others.
     let first_unneeded = world.log[usize::try_from(cut.position.0).unwrap()];
     for (write, seen) in world.writes.iter().enumerate() {
         let has_it = |index: &&usize| taken[**index].writes.contains(&write);
@@ -213,7 +213,8 @@ fn only_views_of_the_latest_epoch_that_fit_the_cut_are_chosen() {
     let one_is_of_an_older_epoch = [view(2, 5, 9), view(2, 7, 8), view(1, 5, 9)];
     assert_eq!(choose(&one_is_of_an_older_epoch, 2), cut(8, &[0, 1]));
 
-    // The second view has a write whose writer had seen more of the log than the first view's node had.
+    // The first view needs a cut at 6 or earlier, where its node's log ends. The second view needs one at 7
+    // or later, because one of its writers had seen position 7.
     let do_not_fit_together = [view(2, 5, 6), view(2, 7, 8)];
     assert_eq!(choose(&do_not_fit_together, 2), None);
     let with_one_more = [view(2, 5, 6), view(2, 7, 8), view(2, 6, 7)];
