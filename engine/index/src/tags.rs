@@ -247,7 +247,7 @@ impl TagIndex {
         self.tags.len()
     }
 
-    /// The number of places that the records of the log have in all tags.
+    /// How many places are taken in all tags together. Trimmed records do not count.
     #[must_use]
     pub fn place_count(&self) -> u64 {
         (self.entries.len() - self.trimmed_entries()) as u64
@@ -278,7 +278,7 @@ impl TagIndex {
                 records.seqs.push(seq);
                 records.len = len;
             }
-            // Earlier records of the tag may have been trimmed.
+            // Any place is accepted, because earlier records of the tag may have been trimmed.
             None => {
                 self.tags.insert(tag, TagRecords { len, seqs: Seqs::One(seq) });
             }

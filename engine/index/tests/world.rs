@@ -131,8 +131,8 @@ impl World {
         self.sequencers.len() - 1
     }
 
-    /// Begins an epoch. All nodes but `absent` promise it, and one of their logs becomes its log: the one
-    /// whose last record has the highest epoch, and of those the longest.
+    /// Begins an epoch. All nodes but `absent` promise it. The epoch continues the best log of these nodes:
+    /// the log whose last record has the highest epoch. In a tie, the longer log wins.
     fn new_epoch(&mut self, absent: usize) {
         let epoch = self.sequencers.len() as u64 + 1;
         let present: Vec<_> = (0..3).filter(|node| *node != absent).collect();

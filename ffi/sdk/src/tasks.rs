@@ -26,7 +26,7 @@ use crate::ops::Ops;
 use crate::serve::{RunOutcome, conclude, panic_text};
 use crate::{App, AsyncCtx, Result};
 
-/// If there is no room for a value, the function tries again after this pause.
+/// If the arena has no room for a value, the function tries again after this pause.
 const ROOM_PAUSE: Duration = Duration::from_millis(1);
 
 /// The code of an async function.
@@ -127,7 +127,7 @@ pub(crate) fn start(app: &App, tasks: TaskSide) -> io::Result<()> {
     std::thread::Builder::new().name("async functions".to_owned()).spawn(serve).map(drop)
 }
 
-/// Takes messages and runs the functions that can go on, in turn.
+/// The loop of the thread: takes all messages, and then runs the functions that can go on.
 fn serve(app: App, mut tasks: TaskSide, runtime: &Runtime) {
     let _context = runtime.enter();
     let (app, sender, waker) = (Rc::new(app), tasks.sender(), tasks.waker());

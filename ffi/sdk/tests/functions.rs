@@ -505,6 +505,8 @@ fn a_function_without_room_waits_until_the_engine_releases_a_buffer() {
     let invoke = Invoke { function: "f", instance: 1, attempt: 1, time_limit_ms: 0, input };
     engine.invoke(&invoke).unwrap();
 
+    // The worker's part of the arena has room for two of the drafts. So the third one has to wait, and then
+    // gets the buffer that the engine has released.
     let mut inbox = Inbox::default();
     let first = next_write(&mut engine, &mut inbox).unwrap();
     let second = next_write(&mut engine, &mut inbox).unwrap();

@@ -12,14 +12,14 @@
 //! - C3. The pages of the sources are merged in the order of keys. At any time, all keys up to one point are
 //!   merged. If a source fails, it or another node is asked again from that point on.
 //! - C4. Merged values are written like any other write, and lose to newer values on this node.
-//! - C5. A member that has lost some of the state copies from other members only. The nodes that it has
-//!   replaced lack the writes that it acknowledged since. The readable part of its own old store is a source,
-//!   too. That store is used if another member fails as a source, for example because it has damage of its
-//!   own.
+//! - C5. A member that has lost some of the state does not copy from replaced nodes, because they lack the
+//!   writes that were acknowledged after they left. Its sources are the other members, and the readable part
+//!   of its own old store. The old store is used only if another member fails as a source, for example
+//!   because that member is damaged, too.
 //! - C6. The sources go on folding the log while they are copied, each at its own pace. For each key, this
 //!   node gets the value of the source that has folded furthest. So each key is folded up to some position,
-//!   and this node goes on folding from the lowest of these positions. One of the sources has folded as far
-//!   as the log was trimmed, so the log still has all records after that position.
+//!   and this node goes on folding from the lowest of these positions. The log still has all records after
+//!   that lowest position, because at least one source has folded everything that was trimmed.
 
 mod feed;
 
@@ -186,7 +186,7 @@ impl StateCopy {
             self.sources.push(Source::new(node, self.merged_upto.clone(), now));
         }
 
-        // A source may be able to answer now, even if it was not in the epoch before.
+        // A source that could not answer before may be able to in this epoch. So its backoff ends.
         for source in &mut self.sources {
             source.retry_after = COPY_RETRY_MIN;
             if matches!(source.stage, Stage::Waiting | Stage::Ready(_)) {
@@ -324,7 +324,8 @@ impl StateCopy {
         newest
     }
 
-    /// The position up to which the log is folded into the merged state.
+    /// The position up to which the log is folded into the merged state. Each key is folded as far as its
+    /// most advanced source, and the key that is folded least decides (C6).
     pub(crate) fn folded(&self) -> SeqNum {
         let most = self.sources.iter().map(|source| source.feed.folded()).max();
         self.folded.min(most.unwrap_or_default())

@@ -149,7 +149,7 @@ impl<F: Clone> LogWriter<F> {
         Err(NodeError::Flush { segment: write.segment, offset: write.offset, source })
     }
 
-    /// The file that has this run.
+    /// The file that has this run of batches.
     pub(crate) fn file(&self, run: &Run) -> Option<F> {
         self.files.get(&run.segment).map(|segment| segment.file.clone())
     }

@@ -33,8 +33,9 @@ pub(crate) struct ReadRequest {
     pub(crate) requester: Requester,
     /// The epoch that the requester is in.
     pub(crate) epoch: Epoch,
+    /// The state in which the requester needs this node's log to be.
     pub(crate) wanted: LogState,
-    /// The first position that is wanted.
+    /// The first position to read.
     pub(crate) from: SeqNum,
     pub(crate) max_bytes: u32,
 }
@@ -221,8 +222,8 @@ impl ReadRequest {
         requested.min(MESSAGE_MAX_BYTES - MESSAGE_HEAD_BYTES)
     }
 
-    /// The most bytes that are read from disk. The run of batches with the first record is always read whole,
-    /// even if it is longer.
+    /// The most bytes that are read from disk. The first record lies in a series of batches ([`Run`]). That
+    /// series is always read whole, even if it is longer.
     fn disk_max(&self) -> u64 {
         let answer_max = self.answer_max() as u64;
         match self.requester {

@@ -48,7 +48,7 @@ impl MergedViews {
                         self.copy.lane_up(lane, &hello, now);
                     }
                 }
-                // A view ends with its lane, and may be needed again. So the lane stays open.
+                // The lane stays open. Closing it would end the view, which may be needed again.
                 CopyStep::Close(_) | CopyStep::ReadOwn { .. } => {}
             }
         }

@@ -5,6 +5,10 @@
 //!
 //! The adapter does the requests in order, and does not report the end of each. When it reports one, all
 //! requests before it have ended, too.
+//!
+//! Each end has registered memory for two purposes. Each note that arrives takes a *slot*, so a note may
+//! leave only if the peer has a free slot. The *staging area* holds copies of data that is about to
+//! be sent.
 
 mod inbound;
 mod outbound;
@@ -38,7 +42,7 @@ pub(crate) const QUEUE_BYTES: usize = 8 << 20;
 /// also limits how many there are.
 const ITEM_BYTES: usize = 64;
 
-/// The size of the registered memory for data that is being sent.
+/// The size of the staging area.
 const STAGING_BYTES: usize = 1 << 20;
 
 /// Data of at least this length is sent directly from its memory, if that is registered already. Other data
@@ -53,24 +57,24 @@ const PIECE_BYTES: usize = 256 << 10;
 /// is busy is not taken for one that has stalled, even at 1 MB/s.
 const REPORT_BYTES: usize = 4 << 20;
 
-/// The most notes that answer the peer, and may wait until it has free slots for them. A peer that asks
-/// questions has to free slots for the answers. If more answers wait, the lane ends.
+/// The most answers that may wait for a free slot at the peer. Some notes of the peer need a note as an
+/// answer, such as the question where a region is. If more answers wait, the lane ends.
 const ANSWERS_MAX: usize = 1024;
 
 /// How long the adapter may take for its work. Adapters give up by themselves long before, except for some
 /// that are made of software.
 const STALL_TIME: Duration = Duration::from_secs(5);
 
-/// The word that each side first writes into the other's memory, to show that writes arrive.
+/// The *first word*: each side begins by writing it into the other's memory, to show that writes arrive.
 const FIRST_WORD: u64 = u64::from_le_bytes(*b"halfmoon");
 
-/// A region id that stands for the place of the first word in the peer's memory, until the lane is up. No
-/// real region has this id.
+/// The region id to which [`FIRST_WORD`] is written. It is valid only until the lane is up. No real region
+/// has this id.
 const FIRST_WORD_REGION: u32 = 0;
 
-/// The buffers of a link begin with slots for notes that arrive. This is the size of a slot.
+/// The size of a slot for a note.
 const NOTE_SLOT_BYTES: usize = 64;
-/// Where the slots for notes end, and the room for bytes that leave begins.
+/// The offset of the staging area in a link's buffers. The slots come before it.
 const STAGING_OFFSET: usize = NOTES_DEPTH as usize * NOTE_SLOT_BYTES;
 
 /// This bit marks the ids of work requests that receive a note. Their other bits are the slot.
@@ -87,7 +91,7 @@ pub(crate) struct Link {
     /// The sequence number of the first packet that this end sends.
     first_packet: u32,
     is_connected: bool,
-    /// Slots for notes that arrive, and room for bytes that leave.
+    /// The slots for notes, followed by the staging area.
     buffers: Registration,
     /// The word that the peer writes first. `None` once the lane is up.
     first_word: Option<Registration>,
@@ -101,10 +105,10 @@ pub(crate) struct Link {
     urgent: VecDeque<NoteKind>,
     /// How many notes in `queue` answer the peer.
     answers: usize,
-    /// Which part of the room for bytes that leave is in use.
+    /// Which part of the staging area is in use.
     staging: Staging,
-    /// How many writes in `queue` have no room in `staging` yet, and need it. Later writes get their room
-    /// after these.
+    /// How many writes in `queue` still wait for room in the staging area. Later writes get their room after
+    /// these.
     unstaged: usize,
     /// Work requests that the adapter has not finished.
     batches: VecDeque<Batch>,
@@ -119,7 +123,8 @@ pub(crate) struct Link {
     /// Tokens of writes that have not completed yet, in order.
     tokens: VecDeque<Token>,
     counts: Counts,
-    /// The region that the peer was asked about. Nothing in `queue` leaves until the peer answers.
+    /// The region that the peer was asked about. Nothing in `queue` leaves until the peer answers. A write
+    /// past the end of a region stops the queue in the same way, and the peer then ends the lane.
     asked_region: Option<u32>,
     /// The last region about which the peer has answered that it is withdrawn. Writes to it are dropped.
     dropped_region: Option<u32>,
@@ -279,8 +284,8 @@ impl Link {
         self.is_connected
     }
 
-    /// Queues the first word, and a [`NoteKind::Hello`] after it. The notes that say where regions are were
-    /// queued earlier, so they arrive before both.
+    /// Queues the first word, and a [`NoteKind::Hello`] after it. The notes with the addresses of regions
+    /// were queued earlier, so they arrive before both.
     pub(crate) fn send_first_word(&mut self) {
         let to = RemoteSpan { region: halfmoon_transport::RegionId(FIRST_WORD_REGION), offset: 0 };
         let word = FIRST_WORD.to_le_bytes();

@@ -6,7 +6,7 @@
 use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, TAGS_MAX, VALUE_MAX_BYTES};
 use crate::{DecodeError, InstanceId, ObjectKey, Reader, RunId, SeqNum, Tag, ValueId, Writer, tag};
 
-/// What errors call a payload.
+/// The name of a payload in error messages.
 const WHAT: &str = "protocol entry";
 
 /// The table that holds the large values of instances: inputs, results of calls and results of side effects.
@@ -67,7 +67,7 @@ pub enum Kind {
     Finish,
     /// A request to cancel.
     Cancel,
-    /// A choice of the version that further attempts run.
+    /// A choice of the function version for later attempts.
     Resume,
 }
 
@@ -236,7 +236,7 @@ pub struct End {
 }
 
 /// What a record says. The record is a step, unless this is `Init`, `Finish`, `Cancel`, `Resume`,
-/// `Checkpoint` or `Import`.
+/// `Checkpoint` or `Import`. A field `call` is the number that the caller has given to one of its calls.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "each variant's comment tells of its fields")]
 pub enum Body {

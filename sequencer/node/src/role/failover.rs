@@ -258,7 +258,7 @@ impl Core {
     }
 
     /// Dials the active sequencer, if that is due. Returns whether it has dialled. If so, the next turn must
-    /// come at once, because the connection may already be refused.
+    /// come at once: the connection may have been refused already, and only the next turn notices that.
     pub(super) fn dial_active<T: Transport>(
         &mut self,
         now: Now,

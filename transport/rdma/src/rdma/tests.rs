@@ -193,9 +193,9 @@ fn the_adapter_refuses_a_peer_that_goes_on_writing_to_a_withdrawn_region() {
         failure = failure.or(rogue.failure(to_node));
         failure.is_some()
     });
-
     assert_eq!(failure, Some(Failure::Refused));
     assert_eq!(bytes_of(&memory)[..64], [1; 64]);
+
     wait_for("the end of its lane", || {
         node.turn();
         node.down_reason(to_rogue).is_some()
@@ -228,13 +228,14 @@ fn a_withdrawn_region_is_revoked_although_a_write_from_its_memory_still_waits() 
     let source = Source::Memory { memory: memory.clone(), offset: 0, len: 64 << 10 };
     node.transport.post_write(to_friend, to, source, Some(Token(5))).unwrap();
     node.turn();
+
     node.transport.withdraw(region);
     wait_for("the revocation of the region", || {
         node.turn();
         !node.transport.exposures.is_registered(region)
     });
-
     assert_eq!(Arc::strong_count(&memory), 1, "something still holds the memory");
+
     rogue.link(to_node).write_anywhere(key.unwrap(), &[2; 64]);
     let mut failure = None;
     wait_for("the refusal", || {
@@ -242,14 +243,13 @@ fn a_withdrawn_region_is_revoked_although_a_write_from_its_memory_still_waits() 
         failure = failure.or(rogue.failure(to_node));
         failure.is_some()
     });
-
     assert_eq!(failure, Some(Failure::Refused));
+
     wait_for("the write that waited", || {
         node.turn();
         friend.turn();
         node.occurrences.contains(&Occurrence::Completed { lane: to_friend, token: Token(5) })
     });
-
     assert_eq!(bytes_of(&landing), [7; 64 << 10]);
     assert_lane_works(&mut friend, friend_to_node, &mut node, to_friend);
 }
@@ -437,7 +437,8 @@ fn if_the_first_words_take_long_the_next_lane_to_that_address_uses_tcp() {
         Case { left_ms: 0, hangs_up: false, avoids_rdma: true },
     ] {
         let mut peer = Node::new();
-        // The transport is not decided yet, and will not be, because the node does nothing more.
+        // Both sides run only until they have begun to negotiate between RDMA and TCP. The negotiation never
+        // comes to a decision, because the node gets no further turn.
         let (to_node, _) = connect(&mut peer, &mut node, &address, |peer, _, lane| {
             let state = peer.transport.lanes.get(&lane);
             let conversation = state.and_then(|state| state.conversation.as_ref());
@@ -489,6 +490,7 @@ fn the_adapter_refuses_writes_past_the_end_of_a_region_and_writes_with_another_k
         let (mut friend, friend_to_node, to_friend) = new_peer(&mut node, &address);
         let (mut rogue, to_node, to_rogue) = new_peer(&mut node, &address);
         let (memory, _, mut key) = expose_to(&mut node, to_rogue, &mut rogue, to_node);
+
         key.address += offset;
         key.rkey ^= changed_key_bits;
         rogue.link(to_node).write_anywhere(key, &[3; 8]);
