@@ -16,8 +16,11 @@ const SETTLED_AFTER: Duration = Duration::from_secs(300);
 const GROWTH_SHARE: f64 = 0.1;
 /// The noise of disk usage. A log grows and shrinks by whole files.
 const DISK_NOISE_MIB: f64 = 256.0;
-/// The noise of the memory of sequencers and storage nodes.
-const MEMORY_NOISE_MIB: f64 = 32.0;
+/// The noise of a sequencer's memory.
+const SEQUENCER_NOISE_MIB: f64 = 32.0;
+/// The noise of a storage node's memory. The two write buffers of its database (32 MiB) and the tail of its
+/// log (up to 64 MiB) fill and empty again and again.
+const STORAGE_NOISE_MIB: f64 = 96.0;
 /// The noise of an engine's memory. An engine keeps the newest 64 MiB of the log in memory, with an index,
 /// and a slow machine needs minutes to write that much.
 const ENGINE_NOISE_MIB: f64 = 96.0;
@@ -158,8 +161,8 @@ pub fn figures(outcome: &Outcome) -> Vec<Figure> {
 
     vec![
         Figure::judged("disk, fullest node", "MiB", over_time(fullest_disk), DISK_NOISE_MIB),
-        Figure::judged("memory, sequencer", "MiB", memory("sequencer"), MEMORY_NOISE_MIB),
-        Figure::judged("memory, storage", "MiB", memory("storage"), MEMORY_NOISE_MIB),
+        Figure::judged("memory, sequencer", "MiB", memory("sequencer"), SEQUENCER_NOISE_MIB),
+        Figure::judged("memory, storage", "MiB", memory("storage"), STORAGE_NOISE_MIB),
         Figure::judged("memory, engine", "MiB", memory("engine"), ENGINE_NOISE_MIB),
         Figure::new("latency, p50", "ms", over_time(|sample| sample.p50_ms)),
         Figure::new("latency, p99", "ms", over_time(|sample| sample.p99_ms)),
@@ -212,7 +215,7 @@ mod tests {
 
         let memory = memory_of_oldest(&samples, "engine");
         assert_eq!(memory.len(), 60);
-        let figure = Figure::judged("memory", "MiB", memory, MEMORY_NOISE_MIB);
+        let figure = Figure::judged("memory", "MiB", memory, ENGINE_NOISE_MIB);
         assert_eq!(figure.is_level, Some(false));
     }
 
