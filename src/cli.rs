@@ -25,8 +25,7 @@ pub(crate) use halfmoon_cluster::options::{Common, Run};
 use halfmoon_cluster::paths;
 pub(crate) use halfmoon_cluster::settings::{NodeSettings, PollingName, Transport};
 pub(crate) use invocations::{
-    Invocations, InvocationsCommand, InvocationsList, InvocationsNamed, InvocationsShow,
-    VersionName,
+    InvocationIds, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, VersionName,
 };
 pub(crate) use node::{MetaTarget, Node, NodeForget, NodeList, NodeReplace};
 pub(crate) use table::{Table, TableSet, TableShow};

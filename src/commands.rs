@@ -38,7 +38,7 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         let certificates = Certificates::open(directory)?;
         // A user's settings may name a personal certificate, perhaps for another cluster. So a command that
         // runs a cluster on this machine ignores the certificate, unless it is a node's.
-        let is_node_certificate = certificates.now().content().is_some_and(names_node);
+        let is_node_certificate = certificates.current().content().is_some_and(names_node);
         if is_node_certificate || !cli.command.is_on_one_machine() {
             certificates.choose();
         }

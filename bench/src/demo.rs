@@ -93,7 +93,7 @@ pub struct Outcome {
 
 impl Protocol {
     /// All protocols except `Auto`. The baselines, `boki` and `unlogged`, come last.
-    pub const ALL: [Self; 4] =
+    pub const FIXED: [Self; 4] =
         [Self::HalfmoonRead, Self::HalfmoonWrite, Self::Boki, Self::Unlogged];
 
     /// The name in options, tables and reports.

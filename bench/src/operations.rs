@@ -75,10 +75,10 @@ impl Benchmark for Options {
         gateways: Arc<Gateways>,
         say: &(dyn Fn(String) + Send + Sync),
     ) -> anyhow::Result<Measured> {
-        let deployed = Deployed::new(gateways, &Protocol::ALL, Values::USUAL, say).await?;
+        let deployed = Deployed::new(gateways, &Protocol::FIXED, Values::USUAL, say).await?;
         let mut all = Vec::new();
         for operation in OPERATIONS {
-            for protocol in Protocol::ALL {
+            for protocol in Protocol::FIXED {
                 all.push(Measurements::new(protocol, operation));
             }
         }

@@ -72,11 +72,11 @@ impl Benchmark for Options {
         gateways: Arc<Gateways>,
         say: &(dyn Fn(String) + Send + Sync),
     ) -> anyhow::Result<Measured> {
-        let deployed = Deployed::new(gateways, &Protocol::ALL, Values::RELAXED, say).await?;
+        let deployed = Deployed::new(gateways, &Protocol::FIXED, Values::RELAXED, say).await?;
         let mut loads = Vec::new();
         for store_us in self.store_us.iter().copied() {
             for reads_percent in self.reads.iter().copied() {
-                for protocol in Protocol::ALL {
+                for protocol in Protocol::FIXED {
                     let name = format!(
                         "{}, {reads_percent} % reads, store {store_us} µs",
                         protocol.name()
@@ -86,7 +86,7 @@ impl Benchmark for Options {
             }
         }
 
-        for protocol in Protocol::ALL {
+        for protocol in Protocol::FIXED {
             let warm_up = Kind { store_us: 0, reads_percent: 50, protocol };
             self.load(&deployed, warm_up, 0, Duration::from_secs(1)).await;
         }
@@ -152,7 +152,7 @@ impl Measured {
     /// What the figures say about one store.
     fn summary_of(&self, store_us: u64) -> Vec<String> {
         let [read, write, boki, unlogged] =
-            Protocol::ALL.map(|protocol| self.latencies_of(store_us, protocol));
+            Protocol::FIXED.map(|protocol| self.latencies_of(store_us, protocol));
 
         let (mut shares, mut times_unlogged, mut less_than_boki) = (vec![], vec![], vec![]);
         for (index, read) in read.iter().enumerate() {
@@ -222,7 +222,7 @@ impl Figures for Measured {
     fn plots(&self) -> String {
         let mut plots = String::new();
         for store_us in self.stores() {
-            let lines = Protocol::ALL
+            let lines = Protocol::FIXED
                 .map(|protocol| Line::new(protocol.name(), self.latencies_of(store_us, protocol)));
             let (width, highest_ms) = match store_us {
                 0 => (Width::Full, 0.0),

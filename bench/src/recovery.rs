@@ -64,7 +64,7 @@ impl Benchmark for Options {
         gateways: Arc<Gateways>,
         say: &(dyn Fn(String) + Send + Sync),
     ) -> anyhow::Result<Measured> {
-        let deployed = Deployed::new(gateways, &Protocol::ALL, Values::USUAL, say).await?;
+        let deployed = Deployed::new(gateways, &Protocol::FIXED, Values::USUAL, say).await?;
         let mut crashes = vec![None];
         crashes.extend(CRASHES_PERCENT.map(|percent| Some(self.operations * percent / 100)));
         // With few operations, several percentages round to the same number.
@@ -72,7 +72,7 @@ impl Benchmark for Options {
 
         let mut loads = Vec::new();
         for crashes_after in crashes {
-            for protocol in Protocol::ALL {
+            for protocol in Protocol::FIXED {
                 let kind = Kind { protocol, crashes_after };
                 let name = format!("{}, crash {}", protocol.name(), kind.crash());
                 loads.push(Rounds::new(kind, name));
@@ -80,7 +80,7 @@ impl Benchmark for Options {
         }
 
         // The first calls do not count, because engines start their workers then.
-        for protocol in Protocol::ALL {
+        for protocol in Protocol::FIXED {
             self.calls(&deployed, Kind { protocol, crashes_after: None }, 0).await;
         }
         for round in 1..=self.rounds {
@@ -165,7 +165,7 @@ impl Figures for Measured {
             title: "How much longer a call takes if it crashes once",
             x: Axis::linear("operations before the crash"),
             y: Axis::linear("ms more than without a crash"),
-            lines: Protocol::ALL.map(line).into(),
+            lines: Protocol::FIXED.map(line).into(),
             width: Width::Full,
         }
         .svg()
@@ -174,7 +174,7 @@ impl Figures for Measured {
     fn summary(&self) -> Vec<String> {
         let last_crash = self.crashes().last().copied().unwrap_or_default();
         let mut costs = Vec::new();
-        for protocol in Protocol::ALL {
+        for protocol in Protocol::FIXED {
             if let Some(ms) = self.cost_ms(protocol, last_crash) {
                 costs.push(format!("{} ms under {}", digits(ms), protocol.name()));
             }

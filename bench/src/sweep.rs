@@ -60,7 +60,7 @@ impl Benchmark for Options {
         say: &(dyn Fn(String) + Send + Sync),
     ) -> anyhow::Result<Measured> {
         let binary = own_binary()?;
-        for protocol in Protocol::ALL {
+        for protocol in Protocol::FIXED {
             deploy(&gateways, protocol, binary.clone()).await?;
             populate(&gateways, &Travel, protocol).await?;
             say(format!("{}: deployed and populated", protocol.name()));
@@ -95,7 +95,7 @@ impl Options {
     /// Measures the highest rate under each protocol, in requests per second. This is the rate that
     /// [`CLIENTS`] clients reach in a closed loop.
     async fn highest_rates(&self, gateways: &Arc<Gateways>) -> Vec<(Protocol, f64)> {
-        let mut rates = Protocol::ALL.map(|protocol| (protocol, Vec::new()));
+        let mut rates = Protocol::FIXED.map(|protocol| (protocol, Vec::new()));
         // Round 0 warms everything up.
         for round in 0..=self.repeats.rounds {
             for (protocol, rates) in &mut rates {
@@ -131,14 +131,14 @@ type Request = std::pin::Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>
 
 impl Measured {
     /// The loads under a protocol.
-    fn of(&self, protocol: Protocol) -> impl Iterator<Item = &Load> {
+    fn loads_under(&self, protocol: Protocol) -> impl Iterator<Item = &Load> {
         self.loads.iter().filter(move |load| load.kind.protocol == protocol)
     }
 
     /// The load in % up to which all loads are steady. `None`: even the lowest load is not steady.
     fn steady_percent(&self, protocol: Protocol) -> Option<u32> {
         let is_steady = |load: &&Load| load.medians.p99_ms <= STEADY_FACTOR * load.medians.p50_ms;
-        self.of(protocol).take_while(is_steady).last().map(|load| load.kind.load_percent)
+        self.loads_under(protocol).take_while(is_steady).last().map(|load| load.kind.load_percent)
     }
 }
 
@@ -149,7 +149,8 @@ impl Figures for Measured {
             let keys = [protocol.name().to_owned(), load_percent.to_string()];
             keys.into_iter().chain([digits(asked_per_s)]).chain(load.medians.cells()).collect()
         };
-        let rows = Protocol::ALL.into_iter().flat_map(|protocol| self.of(protocol)).map(row);
+        let rows =
+            Protocol::FIXED.into_iter().flat_map(|protocol| self.loads_under(protocol)).map(row);
         let figures: Vec<&str> = ["asked/s"].into_iter().chain(COLUMNS).collect();
         Table::new(&["protocol", "load %"], &figures, rows.collect())
     }
@@ -157,7 +158,7 @@ impl Figures for Measured {
     fn plots(&self) -> String {
         let plot = |title, point: fn(&Medians, f64) -> Point| {
             let line = |protocol: Protocol| {
-                let loads = self.of(protocol);
+                let loads = self.loads_under(protocol);
                 let points = loads.map(|load| point(&load.medians, load.kind.asked_per_s));
                 Line::new(protocol.name(), points)
             };
@@ -165,7 +166,7 @@ impl Figures for Measured {
                 title,
                 x: Axis::linear("requests started per second"),
                 y: Axis::logarithmic("ms, from the scheduled start"),
-                lines: Protocol::ALL.map(line).into(),
+                lines: Protocol::FIXED.map(line).into(),
                 width: Width::Half,
             }
             .svg()
@@ -178,7 +179,7 @@ impl Figures for Measured {
     fn summary(&self) -> Vec<String> {
         let about = |protocol: Protocol| {
             let Kind { load_percent, asked_per_s, .. } =
-                self.of(protocol).max_by_key(|load| load.kind.load_percent)?.kind;
+                self.loads_under(protocol).max_by_key(|load| load.kind.load_percent)?.kind;
             let highest_per_s = asked_per_s * 100.0 / f64::from(load_percent);
             let steady = match self.steady_percent(protocol) {
                 Some(percent) => {
@@ -192,7 +193,7 @@ impl Figures for Measured {
             Some(format!("{name}: at most {} requests a second. {steady}", digits(highest_per_s)))
         };
         let failure = first_failure(self.loads.iter().map(|load| &load.medians));
-        Protocol::ALL.into_iter().filter_map(about).chain(failure).collect()
+        Protocol::FIXED.into_iter().filter_map(about).chain(failure).collect()
     }
 
     fn latencies(&self) -> &[Interval] {

@@ -55,11 +55,11 @@ pub struct NetProfile {
     /// How much later some batches arrive.
     pub late: RareDelay,
     /// Chance in a million that the words of a write appear in random order and in several steps.
-    pub torn: u64,
+    pub torn_chance: u64,
     /// Longest time between two such steps, in ns.
-    pub torn_ns: u64,
+    pub torn_pause_max_ns: u64,
     /// How late peers sometimes notice that a site has ended. This simulates the death of a whole machine.
-    pub silent: RareDelay,
+    pub death_notice_delay: RareDelay,
 }
 
 /// Counts of what happened to a network.
@@ -159,9 +159,9 @@ impl Default for NetProfile {
         Self {
             delay_ns: 5 * MICRO..=40 * MICRO,
             late: RareDelay { chance: 5000, longest_ns: 5 * MILLI },
-            torn: 20_000,
-            torn_ns: 50 * MICRO,
-            silent: RareDelay { chance: 200_000, longest_ns: 300 * MILLI },
+            torn_chance: 20_000,
+            torn_pause_max_ns: 50 * MICRO,
+            death_notice_delay: RareDelay { chance: 200_000, longest_ns: 300 * MILLI },
         }
     }
 }
@@ -222,7 +222,7 @@ impl Net {
     }
 
     /// Takes a site for which something has happened.
-    pub fn next_news(&self) -> Option<usize> {
+    pub fn next_woken_site(&self) -> Option<usize> {
         let mut network = self.0.borrow_mut();
         let site = network.news.pop()?;
         network.sites[site].has_news = false;
@@ -311,8 +311,8 @@ mod tests {
     fn sites(seed: u64) -> impl FnMut() -> Site<SimTransport> {
         let profile = NetProfile {
             late: RareDelay { chance: 100_000, longest_ns: MILLI },
-            torn: 300_000,
-            silent: RareDelay { chance: 200_000, longest_ns: MILLI },
+            torn_chance: 300_000,
+            death_notice_delay: RareDelay { chance: 200_000, longest_ns: MILLI },
             ..NetProfile::default()
         };
 
@@ -321,11 +321,11 @@ mod tests {
         move || {
             let (net, clock) = (net.clone(), clock.clone());
             let transport = net.transport(Host(0));
-            let rest = move || {
+            let wait = move || {
                 clock.set(clock.get() + 3 * MICRO);
                 net.advance(clock.get());
             };
-            Site { transport, rest: Box::new(rest), address: ADDRESS, carrier: None }
+            Site { transport, wait: Box::new(wait), address: ADDRESS, carrier: None }
         }
     }
 

@@ -246,7 +246,7 @@ impl Plan {
             faults.retain(|(_, weight)| *weight > 0);
         }
 
-        let torn = if random.chance(300_000) { 300_000 } else { 10_000 };
+        let torn_chance = if random.chance(300_000) { 300_000 } else { 10_000 };
         let late_chance = if random.chance(300_000) { 50_000 } else { 3_000 };
         let late = RareDelay { chance: late_chance, longest_ns: 8 * MILLI };
         Self {
@@ -265,7 +265,7 @@ impl Plan {
             lease_ms: [60, 150, 600][random.index(3)],
             suspect_ms: [50, 100, 300][random.index(3)],
             turn_ns: [2 * MICRO, 20 * MICRO, 200 * MICRO][random.index(3)],
-            net: NetProfile { torn, late, ..NetProfile::default() },
+            net: NetProfile { torn_chance, late, ..NetProfile::default() },
             disk: DiskProfile::default(),
             collect: Collect::default(),
         }
@@ -333,7 +333,7 @@ impl Plan {
             lease_ms: 300,
             suspect_ms: 100,
             turn_ns: 100 * MICRO,
-            net: NetProfile { torn: 2000, ..NetProfile::default() },
+            net: NetProfile { torn_chance: 2000, ..NetProfile::default() },
             disk: DiskProfile::default(),
             collect: Collect::default(),
         }

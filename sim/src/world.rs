@@ -430,7 +430,7 @@ impl World {
         }
 
         let now = self.env.now();
-        while let Some(site) = self.env.net.next_news() {
+        while let Some(site) = self.env.net.next_woken_site() {
             if let Some(machine) = self.env.owner(site) {
                 self.wake(machine, now);
             }

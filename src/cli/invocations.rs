@@ -24,7 +24,7 @@ pub(crate) enum InvocationsCommand {
     ///
     /// An invocation that is parked, or waits for its next attempt, ends at once. A running one ends at its
     /// next step.
-    Cancel(InvocationsNamed),
+    Cancel(InvocationIds),
     /// Make the next attempt now, for invocations that are parked or waiting.
     ///
     /// If a new version was deployed since they failed, they go on with it. Steps that were done are not
@@ -34,7 +34,7 @@ pub(crate) enum InvocationsCommand {
     ///
     /// The effects of the old invocation stay, and the new one repeats them. From then on, requests with the
     /// idempotency key of the old invocation get the answer of the new one.
-    Retry(InvocationsNamed),
+    Retry(InvocationIds),
 }
 
 impl Invocations {
@@ -81,7 +81,7 @@ pub(crate) struct InvocationsShow {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct InvocationsNamed {
+pub(crate) struct InvocationIds {
     /// The invocations' ids.
     #[arg(required = true, value_name = "ID")]
     pub(crate) ids: Vec<String>,
@@ -98,7 +98,7 @@ pub(crate) struct InvocationsResume {
     pub(crate) version: Option<VersionName>,
 
     #[command(flatten)]
-    pub(crate) named: InvocationsNamed,
+    pub(crate) named: InvocationIds,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]

@@ -90,7 +90,7 @@ fn run_until_interrupted<R>(
     runtime.block_on(async {
         tokio::select! {
             result = measurement => result,
-            () = stop::wait_for_signal() => Err(anyhow::anyhow!("interrupted")),
+            () = stop::wait_for_sigterm_sigint_or_sighup() => Err(anyhow::anyhow!("interrupted")),
         }
     })
 }

@@ -55,7 +55,7 @@ fn issue(options: &CertIssue) -> anyhow::Result<()> {
 
     let directory = options.out.clone().unwrap_or_else(|| options.authority.join(first.holder()));
     let hosts = options.hosts.iter().map(|host| host.trim().to_owned()).collect();
-    let request = CertificateRequest { names, hosts, time: DAY * options.days };
+    let request = CertificateRequest { names, hosts, lifetime: DAY * options.days };
     let (content, is_new) = authority.issue(&request, &directory)?;
 
     if options.json {
@@ -88,7 +88,7 @@ fn revoke(options: &CertRevoke) -> anyhow::Result<()> {
 }
 
 fn show(options: &CertShow) -> anyhow::Result<()> {
-    let loaded = Certificates::open(&options.directory)?.now();
+    let loaded = Certificates::open(&options.directory)?.current();
     let content = loaded.content().context("the certificate is damaged")?;
     if options.json {
         print(&as_json(content, &options.directory, false).to_string());

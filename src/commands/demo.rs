@@ -13,7 +13,7 @@ use halfmoon_bench::demo::{self, Options, Outcome, Protocol};
 use halfmoon_bench::page::Provenance;
 use halfmoon_bench::report;
 use halfmoon_cluster::supervisor::{self, Supervisor};
-use halfmoon_cluster::{EnginePorts, Gateways, LaneTraffic, Layout, private, wait_until_up};
+use halfmoon_cluster::{EnginePorts, Gateways, LaneTraffic, Layout, private, stop, wait_until_up};
 use halfmoon_verify::Report;
 use serde_json::json;
 
@@ -72,7 +72,7 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
                 say(format!("the cluster is up after {:.2} s", begin.elapsed().as_secs_f64()));
                 demo::run(Arc::clone(&gateways), &binary, &options, &say).await
             } => Some(outcomes),
-            () = halfmoon_cluster::stop::wait_for_signal() => None,
+            () = stop::wait_for_sigterm_sigint_or_sighup() => None,
         }
     });
 
@@ -137,7 +137,7 @@ fn run_on_existing_cluster(meta: &str, arguments: &Demo) -> anyhow::Result<ExitC
                 wait_until_up(&gateways, STARTUP_TIMEOUT).await?;
                 demo::run(Arc::clone(&gateways), &binary, &options, &say).await
             } => outcomes,
-            () = halfmoon_cluster::stop::wait_for_signal() => Err(anyhow::anyhow!("interrupted")),
+            () = stop::wait_for_sigterm_sigint_or_sighup() => Err(anyhow::anyhow!("interrupted")),
         }
     })?;
 
@@ -231,15 +231,15 @@ fn remove(directory: &std::path::Path) -> anyhow::Result<()> {
 fn options(arguments: &Demo) -> anyhow::Result<Options> {
     let mut protocols = Vec::new();
     for name in &arguments.protocols {
-        let protocol = Protocol::ALL.into_iter().find(|protocol| protocol.name() == name);
+        let protocol = Protocol::FIXED.into_iter().find(|protocol| protocol.name() == name);
         protocols.push(protocol.with_context(|| {
-            let known = Protocol::ALL.map(Protocol::name).join(", ");
+            let known = Protocol::FIXED.map(Protocol::name).join(", ");
             format!("no protocol is called {name}; there are {known}")
         })?);
     }
 
     if protocols.is_empty() {
-        protocols.extend(Protocol::ALL);
+        protocols.extend(Protocol::FIXED);
     }
 
     anyhow::ensure!(arguments.rate > 0.0, "--rate must be above 0");

@@ -92,7 +92,7 @@ async fn serve(
     let gateways = Gateways::new(cluster);
     tokio::select! {
         is_up = wait_for_cluster(&gateways, layout, options) => is_up?,
-        () = stop::wait_for_signal() => return Ok(()),
+        () = stop::wait_for_sigterm_sigint_or_sighup() => return Ok(()),
     }
 
     let engines = gateways.cluster().engines();
@@ -133,7 +133,7 @@ async fn serve(
     print(&format!("  state: {} ({durability})", layout.root().display()));
     print("next: halfmoon deploy ./your-binary, then halfmoon invoke NAME '{…}'; Ctrl-C stops");
     notify::ready();
-    stop::wait_for_signal().await;
+    stop::wait_for_sigterm_sigint_or_sighup().await;
     notify::stopping();
     Ok(())
 }

@@ -9,7 +9,7 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::cli::{
-    Invocations, InvocationsCommand, InvocationsList, InvocationsNamed, InvocationsShow, Target,
+    InvocationIds, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, Target,
     VersionName,
 };
 use crate::client::send;
@@ -175,7 +175,7 @@ fn describe(answer: &Value) -> Vec<String> {
 
 /// Sends the same request, such as `cancel`, for each named invocation. If one fails, the others are still
 /// sent.
-fn request_for_each(named: &InvocationsNamed, action: &str) -> anyhow::Result<ExitCode> {
+fn request_for_each(named: &InvocationIds, action: &str) -> anyhow::Result<ExitCode> {
     let mut errors = Vec::new();
     for id in &named.ids {
         let answer = invocation_path(id)

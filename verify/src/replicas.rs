@@ -130,7 +130,7 @@ pub(crate) fn compare<'a>(
     }
 
     for (node, log) in nodes.iter().zip(&logs) {
-        let agrees_to = agreeing_end(node.node().0, log, reference, report);
+        let agrees_to = last_agreeing_position(node.node().0, log, reference, report);
         report.replicas.push(Replica {
             node: node.node().0,
             running: node.is_running(),
@@ -166,7 +166,12 @@ pub(crate) fn compare<'a>(
 }
 
 /// Returns the position up to which a log agrees with the reference.
-fn agreeing_end(node: u32, log: &LogSummary, reference: &LogSummary, report: &mut Report) -> u64 {
+fn last_agreeing_position(
+    node: u32,
+    log: &LogSummary,
+    reference: &LogSummary,
+    report: &mut Report,
+) -> u64 {
     // A record that one of the two nodes has trimmed was on a quorum. So the logs agreed there.
     let first = log.first.max(reference.first);
     let mut agrees_to = (first - 1).min(log.end());
@@ -310,7 +315,7 @@ mod tests {
         let reference = logs.iter().max_by_key(|log| log.recency()).unwrap();
         let mut ends = Vec::new();
         for log in logs {
-            ends.push(agreeing_end(1, log, reference, &mut report));
+            ends.push(last_agreeing_position(1, log, reference, &mut report));
         }
         check_acknowledged(logs, reference, 2, &mut report);
         (ends, report)

@@ -16,7 +16,7 @@ use crate::Report;
 
 /// The cursor in the rank of a cell is a position in the log. In `unlogged` namespaces it is a time instead,
 /// in ns since 1970. This value tells the two apart: positions are below it, and times are above it.
-const TIMES_BEGIN: u64 = 1 << 56;
+const TIMESTAMP_MIN: u64 = 1 << 56;
 
 /// The number of items in the state stores. In JSON, stored values have their older name, `versions`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -194,7 +194,7 @@ impl Stores {
         report: &mut Report,
     ) {
         let (cursor, end) = (rank.cursor, report.end);
-        if cursor.0 > end && cursor.0 < TIMES_BEGIN {
+        if cursor.0 > end && cursor.0 < TIMESTAMP_MIN {
             report.flaw(|| {
                 format!(
                     "node {node}: the cell of {} was written at {cursor}, and the log ends at {end}",

@@ -175,17 +175,19 @@ fn machine_support(etcd: bool) -> MachineSupport {
         skipped.push("chaos, metadata out of reach: no etcd here; install etcd-server".to_owned());
     }
 
-    let disk_kind = match (VolumeKind::RateLimited.missing(), VolumeKind::FileSystem.missing()) {
-        (None, _) => Some(VolumeKind::RateLimited),
-        (Some(why), None) => {
-            skipped.push(format!("chaos, slow disks: {why}"));
-            Some(VolumeKind::FileSystem)
-        }
-        (Some(why), Some(_)) => {
-            skipped.push(format!("chaos, slow and full disks: {why}"));
-            None
-        }
-    };
+    let disk_kind =
+        match (VolumeKind::RateLimited.why_unavailable(), VolumeKind::FileSystem.why_unavailable())
+        {
+            (None, _) => Some(VolumeKind::RateLimited),
+            (Some(why), None) => {
+                skipped.push(format!("chaos, slow disks: {why}"));
+                Some(VolumeKind::FileSystem)
+            }
+            (Some(why), Some(_)) => {
+                skipped.push(format!("chaos, slow and full disks: {why}"));
+                None
+            }
+        };
 
     let clock_step = cluster::find_faketime().is_some();
     if !clock_step {

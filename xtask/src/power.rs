@@ -102,7 +102,7 @@ pub(crate) fn run(losses: u32, kills: u32) -> anyhow::Result<Tally> {
     let mut tally = check_devices()?;
     tally.add(check_clusters(losses)?);
     let name = "kill -9 on a slow disk, and a start at once";
-    tally.add(match VolumeKind::FileSystem.missing().or_else(Throttle::missing) {
+    tally.add(match VolumeKind::FileSystem.why_unavailable().or_else(Throttle::why_unavailable) {
         Some(why) => Tally::skip(name, why),
         None => report(name, kill_cluster(&build::program()?, kills)),
     });
@@ -113,11 +113,11 @@ pub(crate) fn run(losses: u32, kills: u32) -> anyhow::Result<Tally> {
 fn kill_cluster(program: &Path, kills: u32) -> anyhow::Result<String> {
     let volume = Volume::create(VolumeKind::FileSystem)?;
     let mut acknowledged = Acknowledged::default();
-    let data = volume.data().join("cluster");
+    let data = volume.mount_point().join("cluster");
     let mut cluster = Cluster::start(program, &data)?;
     cluster.deploy(program)?;
 
-    let throttle = Throttle::new(&volume.data())?;
+    let throttle = Throttle::new(&volume.mount_point())?;
     for round in 1..=kills {
         acknowledged.reserve_until_crash(cluster, 20, |processes| {
             throttle.set(SLOW_BYTES_PER_S)?;
@@ -165,7 +165,7 @@ fn check_clusters(losses: u32) -> anyhow::Result<Tally> {
     let mut tally = Tally::default();
     let mut kinds = Vec::new();
     for kind in [VolumeKind::FileSystem, VolumeKind::Device] {
-        match kind.missing() {
+        match kind.why_unavailable() {
             Some(why) => {
                 tally.add(Tally::skip(&format!("power loss by {kind}, a cluster under load"), why));
             }
@@ -246,7 +246,7 @@ fn report(name: &str, result: anyhow::Result<String>) -> Tally {
 fn cut_cluster_power(kind: VolumeKind, program: &Path, losses: u32) -> anyhow::Result<Audit> {
     let mut volume = Volume::create(kind)?;
     let mut acknowledged = Acknowledged::default();
-    let data = volume.data().join("cluster");
+    let data = volume.mount_point().join("cluster");
     let mut cluster = Cluster::start(program, &data)?;
     cluster.deploy(program)?;
 
@@ -281,7 +281,7 @@ fn check_devices() -> anyhow::Result<Tally> {
     let mut tally = Tally::default();
     for (kind, mode, fate) in EXPECTED {
         let name = format!("power loss by {kind}, {mode} writes");
-        if let Some(why) = kind.missing() {
+        if let Some(why) = kind.why_unavailable() {
             tally.add(Tally::skip(&name, why));
             continue;
         }
@@ -300,7 +300,7 @@ fn cut_writer_power(kind: VolumeKind, mode: Mode) -> anyhow::Result<usize> {
     let mut volume = Volume::create(kind)?;
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["power", "write", "--mode", &mode.to_string(), "--file"]);
-    command.arg(volume.data().join(FILE)).stdout(Stdio::piped());
+    command.arg(volume.mount_point().join(FILE)).stdout(Stdio::piped());
     // The writer complains when its device is gone.
     command.stderr(Stdio::null());
 
@@ -319,7 +319,7 @@ fn cut_writer_power(kind: VolumeKind, mode: Mode) -> anyhow::Result<usize> {
     acknowledged += lines.map_while(Result::ok).filter(|line| line == "acknowledged").count();
     volume.restore()?;
 
-    let file = volume.data().join(FILE);
+    let file = volume.mount_point().join(FILE);
     let bytes = std::fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
     Ok((0..acknowledged).filter(|number| !writer::has_block(&bytes, *number)).count())
 }

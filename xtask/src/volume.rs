@@ -51,7 +51,7 @@ impl fmt::Display for VolumeKind {
 
 impl VolumeKind {
     /// Why this machine cannot make such a volume. `None` if it can.
-    pub(crate) fn missing(self) -> Option<String> {
+    pub(crate) fn why_unavailable(self) -> Option<String> {
         let (programs, packages): (&[&str], &str) = match self {
             Self::FileSystem => {
                 (&["mkfs.ext4", "mount", "python3"], "e2fsprogs, mount and python3-minimal")
@@ -160,7 +160,7 @@ impl Volume {
     }
 
     /// Where the file system is mounted.
-    pub(crate) fn data(&self) -> PathBuf {
+    pub(crate) fn mount_point(&self) -> PathBuf {
         self.mount.clone()
     }
 
@@ -180,11 +180,11 @@ impl Volume {
         self.losses += 1;
         match self.kind {
             VolumeKind::FileSystem if self.losses.is_multiple_of(2) => {
-                shut_down(&self.data(), None)?
+                shut_down(&self.mount_point(), None)?
             }
             // Every other time, random dirty pages are written first. The number of losses is the seed for
             // their choice. The same seed gives the same damage only if the load is the same, too.
-            VolumeKind::FileSystem => shut_down(&self.data(), Some(self.losses))?,
+            VolumeKind::FileSystem => shut_down(&self.mount_point(), Some(self.losses))?,
             VolumeKind::Device | VolumeKind::RateLimited => {
                 if let Some(disk) = &mut self.disk {
                     disk.server.kill()?;
@@ -207,7 +207,7 @@ impl Volume {
                 device
             }
         };
-        must_run(Command::new("mount").args(["-o", "loop"]).arg(device).arg(self.data()))?;
+        must_run(Command::new("mount").args(["-o", "loop"]).arg(device).arg(self.mount_point()))?;
         self.is_mounted = true;
         Ok(())
     }
@@ -226,7 +226,7 @@ impl Volume {
         if self.is_mounted {
             // The children of a killed process may still be dying, with files open.
             wait_until("no process uses the volume", || {
-                must_run(Command::new("umount").arg(self.data())).is_ok()
+                must_run(Command::new("umount").arg(self.mount_point())).is_ok()
             })?;
             self.is_mounted = false;
         }

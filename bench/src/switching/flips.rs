@@ -22,10 +22,10 @@ const READS_PERCENT: [u32; 2] = [80, 20];
 /// How often the engine is asked about the table.
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// How long the last switch may go on after the load. Engines abandon a switch after 60 s.
-const ENDED_WITHIN: Duration = Duration::from_secs(70);
+const LAST_SWITCH_TIMEOUT: Duration = Duration::from_secs(70);
 /// Engines say how long ago a switch began, and their answers take time. So the computed start of a switch
 /// varies. Two starts that are less than this apart belong to the same switch.
-const SAME_WITHIN_S: f64 = 0.5;
+const SAME_SWITCH_WITHIN_S: f64 = 0.5;
 /// The slowest call during a switch is compared with the slowest one before or after it. If their ratio
 /// exceeds this factor, the switch has slowed calls down.
 const SLOWER_FACTOR: f64 = 2.0;
@@ -168,7 +168,7 @@ impl Watch<'_> {
 
     /// Waits until all switches that began during the load have ended. `load_took` is how long the load took.
     async fn wait_for_last_switch(&mut self, load_took: Duration) -> anyhow::Result<()> {
-        let deadline = Instant::now() + ENDED_WITHIN;
+        let deadline = Instant::now() + LAST_SWITCH_TIMEOUT;
         loop {
             self.poll().await?;
             self.switches.retain(|switch| switch.began_s <= load_took.as_secs_f64());
@@ -189,8 +189,9 @@ fn add_reported(switches: &mut Vec<Switch>, now: Duration, reported: Vec<Reporte
         if began_s < 0.0 {
             continue;
         }
-        let is_same =
-            |known: &&mut Switch| known.to == to && (known.began_s - began_s).abs() < SAME_WITHIN_S;
+        let is_same = |known: &&mut Switch| {
+            known.to == to && (known.began_s - began_s).abs() < SAME_SWITCH_WITHIN_S
+        };
         match switches.iter_mut().find(is_same) {
             Some(known) => {
                 // A slow answer makes the start of the switch seem later than it was. So the earliest

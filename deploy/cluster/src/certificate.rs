@@ -25,7 +25,7 @@ pub(crate) fn check(options: &Run, listen: SocketAddr, info: &ClusterInfo) -> an
     let role = Role::from(options.role);
     let certificates = Certificates::chosen();
     if let Some(certificates) = &certificates {
-        let loaded = certificates.now();
+        let loaded = certificates.current();
         let content = loaded.content().context("the certificate of this node is damaged")?;
         return check_holder(content, &format!("{}-{}", role.name(), options.node));
     }
@@ -68,7 +68,7 @@ pub(crate) fn watch() -> std::io::Result<()> {
     let watch = move || {
         let mut last_warning: Option<Instant> = None;
         loop {
-            let loaded = certificates.now();
+            let loaded = certificates.current();
             let warning =
                 loaded.content().and_then(|found| expiry_warning(found, SystemTime::now()));
             if let Some(text) = warning

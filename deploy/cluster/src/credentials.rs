@@ -26,13 +26,13 @@ pub enum Token {
 }
 
 /// A text with this prefix is not the token, but names the file that has it.
-const FILE: char = '@';
+const FILE_PREFIX: char = '@';
 
 impl FromStr for Token {
     type Err = Infallible;
 
     fn from_str(text: &str) -> Result<Self, Infallible> {
-        Ok(match text.strip_prefix(FILE) {
+        Ok(match text.strip_prefix(FILE_PREFIX) {
             Some(file) => Self::File(file.into()),
             None => Self::Text(text.to_owned()),
         })
@@ -44,7 +44,7 @@ impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Text(_) => f.write_str("not shown"),
-            Self::File(file) => write!(f, "{FILE}{}", file.display()),
+            Self::File(file) => write!(f, "{FILE_PREFIX}{}", file.display()),
         }
     }
 }
@@ -89,7 +89,7 @@ impl Credentials {
     /// The credentials of a process that has no token. It trusts the authority of its own certificates.
     #[must_use]
     pub fn own() -> Self {
-        let own = Certificates::chosen().map(|own| own.now());
+        let own = Certificates::chosen().map(|own| own.current());
         let authorities = own.as_ref().map(|own| own.https_client());
         Self { authorization: None, authorities, own }
     }

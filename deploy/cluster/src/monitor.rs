@@ -101,7 +101,7 @@ async fn serve(stream: TcpStream, node: Node) {
     };
     match secure::is_tls(&stream).await {
         Ok(true) => {
-            let acceptor = TlsAcceptor::from(certificates.now().https_server());
+            let acceptor = TlsAcceptor::from(certificates.current().https_server());
             match acceptor.accept(stream).await {
                 Ok(stream) => answer(stream, |request| respond(&node, request)).await,
                 Err(error) => tracing::debug!(%error, "a client for metrics did not begin TLS"),

@@ -121,7 +121,7 @@ fn check_before_start(
 fn wait_for_store(meta: &dyn MetaStore, stop: &AtomicBool) -> anyhow::Result<bool> {
     while !stop.load(Ordering::Acquire) {
         let Err(error) = cluster::read(meta) else { return Ok(true) };
-        if matches!(error, ClusterError::Store(MetaError::NotWaitedFor)) {
+        if matches!(error, ClusterError::Store(MetaError::ShuttingDown)) {
             return Ok(false);
         }
         let is_away =
@@ -134,10 +134,10 @@ fn wait_for_store(meta: &dyn MetaStore, stop: &AtomicBool) -> anyhow::Result<boo
     Ok(false)
 }
 
-/// Whether the error is [`MetaError::NotWaitedFor`]. The text is compared because a transparent error hides
+/// Whether the error is [`MetaError::ShuttingDown`]. The text is compared because a transparent error hides
 /// the type of its source.
 fn is_store_away(error: &anyhow::Error) -> bool {
-    format!("{error:#}").contains(&MetaError::NotWaitedFor.to_string())
+    format!("{error:#}").contains(&MetaError::ShuttingDown.to_string())
 }
 
 /// How often this process checks whether the metadata store answers, and then whether its node serves.

@@ -33,7 +33,7 @@ pub fn on_request(
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         runtime.block_on(async {
             tokio::select! {
-                () = wait_for_end() => {}
+                () = wait_for_sigterm_or_sigint() => {}
                 () = log_hangups(hangups) => {}
             }
         });
@@ -64,7 +64,7 @@ async fn log_hangups(mut hangups: Signal) {
 }
 
 /// Waits until a command is asked to end, by SIGTERM, by Ctrl-C, or by the end of its terminal.
-pub async fn wait_for_signal() {
+pub async fn wait_for_sigterm_sigint_or_sighup() {
     // `nohup` starts a command with SIGHUP ignored, so that the command outlives its terminal.
     let hangups =
         if is_ignored(SignalKind::hangup()) { None } else { signal(SignalKind::hangup()).ok() };
@@ -76,7 +76,7 @@ pub async fn wait_for_signal() {
     };
 
     tokio::select! {
-        () = wait_for_end() => {}
+        () = wait_for_sigterm_or_sigint() => {}
         () = terminal_closes => {}
     }
 }
@@ -91,7 +91,7 @@ fn is_ignored(signal: SignalKind) -> bool {
 }
 
 /// Waits for SIGTERM or Ctrl-C.
-async fn wait_for_end() {
+async fn wait_for_sigterm_or_sigint() {
     match signal(SignalKind::terminate()) {
         Ok(mut terminate) => {
             tokio::select! {

@@ -80,7 +80,7 @@ impl<S> WatchedStore<S> {
     fn read<T>(&self, ask: impl FnOnce(&S) -> Result<T, MetaError>) -> Result<T, MetaError> {
         let sent = Instant::now();
         let answer = ask(&self.store);
-        self.note(sent, answer.as_ref().err().filter(|error| error.is_silence()));
+        self.note(sent, answer.as_ref().err().filter(|error| error.is_unanswered()));
         answer
     }
 
@@ -91,7 +91,7 @@ impl<S> WatchedStore<S> {
             Ok(_) | Err(CasError::Conflict { .. }) => None,
             Err(CasError::Unknown { source } | CasError::Failed(source)) => Some(source),
         };
-        self.note(sent, error.filter(|error| error.is_silence()));
+        self.note(sent, error.filter(|error| error.is_unanswered()));
         answer
     }
 }
@@ -124,13 +124,13 @@ mod tests {
     use super::*;
 
     /// A store that answers only requests for the key `a`.
-    struct HalfStore;
+    struct OneKeyStore;
 
     fn away() -> MetaError {
         MetaError::Etcd { endpoint: "e".to_owned(), why: "away".to_owned() }
     }
 
-    impl MetaStore for HalfStore {
+    impl MetaStore for OneKeyStore {
         fn get(&self, key: &str) -> Result<Option<Entry>, MetaError> {
             if key == "a" { Ok(None) } else { Err(away()) }
         }
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn every_request_shows_whether_the_store_answers_and_a_conflict_is_an_answer() {
         let health = Health::new(Arc::default());
-        let store = WatchedStore::new(HalfStore, Arc::clone(&health));
+        let store = WatchedStore::new(OneKeyStore, Arc::clone(&health));
         for (key, is_answered) in [("b", false), ("a", true)] {
             let requests: [&dyn Fn(); 4] = [
                 &|| drop(store.get(key)),

@@ -268,7 +268,7 @@ impl Log {
     /// A report also names the applied position. With that, the engine promises that its safe point covers
     /// all roots that it has inherited up to this position. So an observer that is shown an Evict record must
     /// call this function before it returns.
-    pub fn set_safe_point(&self, least_horizon: Option<SeqNum>) {
+    pub fn set_least_horizon(&self, least_horizon: Option<SeqNum>) {
         self.0.least_horizon.set(least_horizon);
     }
 
@@ -501,7 +501,7 @@ impl Log {
             }
 
             if is_trimmed {
-                self.0.view.borrow_mut().forget_up_to(seq);
+                self.0.view.borrow_mut().hide_up_to(seq);
                 return Err(LogError::Trimmed);
             }
 

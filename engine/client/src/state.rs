@@ -156,7 +156,7 @@ impl State {
         let read = async {
             let request = StateRequest::GetValue { object, id, landing };
             let found = self.any_value(&request, lent.as_ref()).await?;
-            Ok(found.and_then(|found| found.value).map(value_out))
+            Ok(found.and_then(|found| found.value).map(to_value))
         };
         self.read_until(deadline_ns, read).await
     }
@@ -205,7 +205,7 @@ impl State {
         let read = self.one_answer(&request, lent.as_ref(), |reply| match reply {
             Reply::Value(None) => Some(BaseAnswer::Absent),
             Reply::Value(Some(ReadValue { seq, value })) => {
-                Some(BaseAnswer::Present(Base { seq, value: value.map(value_out) }))
+                Some(BaseAnswer::Present(Base { seq, value: value.map(to_value) }))
             }
             Reply::TooOld => Some(BaseAnswer::TooOld),
             _ => None,
@@ -345,18 +345,18 @@ impl State {
         let mut backoff = Backoff::new();
         loop {
             let applied = self.0.applied();
-            let Some(CellOnQuorum { cell, second }) = self.cell_on_quorum(object, lent).await?
+            let Some(CellOnQuorum { cell, other_rank }) = self.cell_on_quorum(object, lent).await?
             else {
                 continue;
             };
 
             let rank = cell.as_ref().map(|cell| cell.rank);
             // The node to fetch a newer cell from. `None`: `cell` is the newer one.
-            let newer_on = match second {
-                Some(second) if second.rank > rank => Some(second.node),
-                Some(second) if second.rank < rank => None,
+            let newer_on = match other_rank {
+                Some(other) if other.rank > rank => Some(other.node),
+                Some(other) if other.rank < rank => None,
                 // All nodes of the quorum have the same cell.
-                Some(_) | None => return Ok(cell.map(cell_out)),
+                Some(_) | None => return Ok(cell.map(to_cell)),
             };
 
             bump(&self.0.counts.write_backs);
@@ -374,7 +374,7 @@ impl State {
 
             let Some(newer) = newer else { continue };
             if self.write_back(object, &newer, applied, lent).await? {
-                return Ok(Some(cell_out(newer)));
+                return Ok(Some(to_cell(newer)));
             }
             self.0.executor.sleep(backoff.next_ns(&self.0)).await;
         }
@@ -402,21 +402,21 @@ impl State {
             });
 
         let rank = self.rank_on_one(EpochNodes { epoch, nodes: &nodes }, object);
-        let (Some((first, cell)), second) = quorum::both(cell, rank).await? else {
+        let (Some((first, cell)), other_rank) = quorum::both(cell, rank).await? else {
             return Ok(None);
         };
 
         if nodes.len() == 1 || broken!(CellFromOne) {
-            return Ok(Some(CellOnQuorum { cell, second: None }));
+            return Ok(Some(CellOnQuorum { cell, other_rank: None }));
         }
-        if second.as_ref().is_some_and(|second| second.node != first) {
-            return Ok(Some(CellOnQuorum { cell, second }));
+        if other_rank.as_ref().is_some_and(|other| other.node != first) {
+            return Ok(Some(CellOnQuorum { cell, other_rank }));
         }
 
         // Both answers came from one node, so another one has to be asked.
         let others: Vec<_> = nodes.iter().copied().filter(|node| *node != first).collect();
-        let second = self.rank_on_one(EpochNodes { epoch, nodes: &others }, object).await?;
-        Ok(second.map(|second| CellOnQuorum { cell, second: Some(second) }))
+        let other_rank = self.rank_on_one(EpochNodes { epoch, nodes: &others }, object).await?;
+        Ok(other_rank.map(|other| CellOnQuorum { cell, other_rank: Some(other) }))
     }
 
     /// Like [`cell_on_quorum`](Self::cell_on_quorum), for a quorum of more than two nodes. Such a read needs
@@ -453,7 +453,7 @@ impl State {
 
         let rank = cell.as_ref().map(|cell| cell.rank);
         let differing = ranks.into_iter().filter(|other| other.rank != rank);
-        Ok(Some(CellOnQuorum { cell, second: differing.max_by_key(|other| other.rank) }))
+        Ok(Some(CellOnQuorum { cell, other_rank: differing.max_by_key(|other| other.rank) }))
     }
 
     /// The ranks of a cell on `needed` of these nodes. Each round asks one node for each missing rank, all at
@@ -576,7 +576,7 @@ impl State {
         loop {
             let mut nodes = self.nodes_to_ask().await?;
             let epoch = self.0.epoch();
-            lacking.enter(epoch);
+            lacking.reset_if_new_epoch(epoch);
             nodes.retain(|node| !lacking.nodes.contains(node));
 
             let answer = self
@@ -629,7 +629,7 @@ impl State {
 
         loop {
             let mut nodes = self.nodes_to_ask().await?;
-            lacking.enter(self.0.epoch());
+            lacking.reset_if_new_epoch(self.0.epoch());
             nodes.retain(|node| !lacking.nodes.contains(node));
             // The node that sent the last piece is asked first, because it has already read the binary.
             nodes.sort_by_key(|node| last_sender != Some(*node));
@@ -702,7 +702,7 @@ struct CellOnQuorum {
     /// The rank to compare the cell with. In a quorum of two, this is the rank on the other node. In a larger
     /// quorum, it is the highest rank that differs from the cell's. `None`: no rank in a larger quorum
     /// differs, or there is no other node.
-    second: Option<RankOnNode>,
+    other_rank: Option<RankOnNode>,
 }
 
 /// The rank of a cell, as this node has it.
@@ -724,7 +724,7 @@ impl LackingNodes {
     }
 
     /// Forgets all nodes if another epoch has begun.
-    fn enter(&mut self, epoch: Epoch) {
+    fn reset_if_new_epoch(&mut self, epoch: Epoch) {
         if self.epoch != epoch {
             self.epoch = epoch;
             self.nodes.clear();
@@ -771,15 +771,15 @@ fn check_value(value: Option<&NewValue>) -> Result<(), StateError> {
     value.map_or(Ok(()), |value| check_len("value", value.len() as usize, VALUE_MAX_BYTES))
 }
 
-fn value_out(bytes: Bytes) -> Value {
+fn to_value(bytes: Bytes) -> Value {
     match bytes {
         Bytes::Here(bytes) => Value::Bytes(bytes),
         Bytes::Landed(len) => Value::Landed { len },
     }
 }
 
-fn cell_out(cell: ReadCell) -> Cell {
-    Cell { rank: cell.rank, value: cell.value.map(value_out) }
+fn to_cell(cell: ReadCell) -> Cell {
+    Cell { rank: cell.rank, value: cell.value.map(to_value) }
 }
 
 /// Copies a value that was read, so that it can be put again. A value in lent memory must be copied, too,

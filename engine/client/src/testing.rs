@@ -20,10 +20,10 @@ pub const ENGINE: NodeId = NodeId(9);
 /// The incarnation with which the engine starts.
 pub const INCARNATION: Incarnation = Incarnation(1);
 /// The sequencer that is active at first.
-const FIRST: NodeId = NodeId(100);
+const FIRST_SEQUENCER: NodeId = NodeId(100);
 /// The standby.
-pub const SECOND: NodeId = NodeId(101);
+pub const SECOND_SEQUENCER: NodeId = NodeId(101);
 /// The storage nodes that are members at first, unless a test asks for another number of them.
 pub const MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// A storage node that replaces one of these.
-pub const NEW: NodeId = NodeId(4);
+pub const NEW_MEMBER: NodeId = NodeId(4);

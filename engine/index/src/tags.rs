@@ -119,7 +119,7 @@ impl Seqs {
 
 impl TagRecords {
     /// The records since the tag last began anew. The last one has the place `len - 1`.
-    fn since_begin(&self) -> &[SeqNum] {
+    fn since_restart(&self) -> &[SeqNum] {
         let seqs = self.seqs.as_slice();
         let len = usize::try_from(self.len).unwrap_or(usize::MAX);
         &seqs[seqs.len().saturating_sub(len)..]
@@ -179,7 +179,7 @@ impl TagIndex {
     }
 
     /// Makes readers find no record up to `seq`, or up to the last applied position if that is earlier.
-    pub(crate) fn forget_up_to(&mut self, seq: SeqNum) {
+    pub(crate) fn hide_up_to(&mut self, seq: SeqNum) {
         self.index_start = self.index_start.max(seq.min(self.applied));
     }
 
@@ -221,7 +221,7 @@ impl TagIndex {
     #[must_use]
     pub fn at(&self, tag: Tag, place: u64) -> Option<SeqNum> {
         let records = self.tags.get(&tag)?;
-        let seqs = records.since_begin();
+        let seqs = records.since_restart();
         let from_end = usize::try_from(records.len.checked_sub(place)?).ok()?;
         seqs.get(seqs.len().checked_sub(from_end)?).copied()
     }
@@ -238,12 +238,12 @@ impl TagIndex {
     /// are only the records since then.
     #[must_use]
     pub fn seqs(&self, tag: Tag) -> &[SeqNum] {
-        self.findable(self.tags.get(&tag).map_or(&[], TagRecords::since_begin))
+        self.findable(self.tags.get(&tag).map_or(&[], TagRecords::since_restart))
     }
 
     /// The number of tags.
     #[must_use]
-    pub fn tags(&self) -> usize {
+    pub fn tag_count(&self) -> usize {
         self.tags.len()
     }
 

@@ -140,7 +140,7 @@ pub enum StreamError {
     },
     /// The first record of the epoch is not an opening record, or a later one is.
     #[error("the record at {seq} does not open the epoch that begins there")]
-    NotOpening {
+    MisplacedOpening {
         /// The position of the record.
         seq: SeqNum,
     },
@@ -271,7 +271,7 @@ impl View {
 
     /// The position of the next record that the view needs.
     #[must_use]
-    pub const fn wanted(&self) -> SeqNum {
+    pub const fn next_needed(&self) -> SeqNum {
         self.end.next()
     }
 
@@ -303,8 +303,8 @@ impl View {
     }
 
     /// Makes readers find no record up to `seq`, because no storage node has the log up to there any more.
-    pub fn forget_up_to(&mut self, seq: SeqNum) {
-        self.tags.forget_up_to(seq);
+    pub fn hide_up_to(&mut self, seq: SeqNum) {
+        self.tags.hide_up_to(seq);
     }
 
     /// Bytes of records that wait to be committed.
@@ -418,7 +418,7 @@ impl View {
 
         let opens_epoch = record.kind() == RecordKind::Open && epoch == self.epoch;
         if opens_epoch != (seq == self.opening) {
-            return Err(StreamError::NotOpening { seq });
+            return Err(StreamError::MisplacedOpening { seq });
         }
 
         let bytes = self.held_bytes + record.bytes().len();

@@ -239,7 +239,7 @@ impl World {
                 if entered == Entered::New {
                     self.submissions.enter(Epoch(epoch));
                 }
-                self.streamed = self.view.wanted().prev().0 as usize;
+                self.streamed = self.view.next_needed().prev().0 as usize;
             }
             ToEngine::Stream { epoch, record, seq } => {
                 self.view.extend(Epoch(epoch), SeqNum(seq), &record.bytes).unwrap();

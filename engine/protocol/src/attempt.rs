@@ -305,7 +305,7 @@ impl<O: Ops> Attempt<O> {
 
     /// Whether this attempt has sent no Init and has had no effect. If so, dropping it leaves no trace.
     #[must_use]
-    pub const fn is_traceless(&self) -> bool {
+    pub const fn has_left_no_trace(&self) -> bool {
         matches!(self.init, InitState::Unknown) && !self.has_effects
     }
 
@@ -532,7 +532,7 @@ impl<O: Ops> Attempt<O> {
         let own = &result;
         let step = self.step(async |attempt, place| {
             let id = ids::unique_value_id(run, instance, place, attempt.ops.nonce());
-            Ok(Body::SideEffect { result: attempt.keep(&object, id, own).await? })
+            Ok(Body::SideEffect { result: attempt.store_value(&object, id, own).await? })
         });
 
         let step = step.await?;
@@ -608,7 +608,7 @@ impl<O: Ops> Attempt<O> {
     /// Ends a cancelled root without running its function. Its steps are skipped. Call this on a new attempt,
     /// once the log is applied here up to the request to cancel. Neither the root nor its callees have a step
     /// after that request.
-    pub async fn cancel_unrun(mut self) -> ProtocolResult<Ending<O>, O> {
+    pub async fn cancel_without_running(mut self) -> ProtocolResult<Ending<O>, O> {
         self.go_on_after_checkpoint();
         while self.replay().await?.is_some() {}
         self.finish_cancelled().await

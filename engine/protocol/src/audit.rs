@@ -155,7 +155,10 @@ impl StepAudit {
         }
         if let Some(tag) = tag_of_non_step(&entry) {
             if !has(record, tag) {
-                flaw(StepFlaw::MissingTag { kind: entry.body.kind(), instance: entry.instance });
+                flaw(StepFlaw::MissingTag {
+                    kind: entry.body.description(),
+                    instance: entry.instance,
+                });
             }
             return;
         }
@@ -194,7 +197,7 @@ impl StepAudit {
         let (root, run) = (init.root, ids::run_of_record(entry, init));
         let all = [tag::step(root), tag::init(run), tag::intent()];
         if !all.iter().all(|tag| has(record, *tag)) {
-            flaw(StepFlaw::MissingTag { kind: Body::Init.kind(), instance: root });
+            flaw(StepFlaw::MissingTag { kind: Body::Init.description(), instance: root });
         }
 
         let place = place_in(record, tag::step(root)).unwrap_or_default();
@@ -217,7 +220,7 @@ impl StepAudit {
         record: RecordRef<'_>,
         flaw: &mut impl FnMut(StepFlaw),
     ) {
-        let (instance, run, kind) = (entry.instance, entry.run, entry.body.kind());
+        let (instance, run, kind) = (entry.instance, entry.run, entry.body.description());
         let has_all_tags = has(record, tag::step(instance))
             && entry.writes().all(|(object, _)| has(record, object.tag()));
         if !has_all_tags {

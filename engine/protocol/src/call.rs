@@ -230,7 +230,7 @@ async fn log_done<O: Ops>(
     let Ended { status, result: own_result, .. } = &ended;
     let step = attempt.step(async |attempt, place| {
         let id = ids::unique_value_id(run, instance, place, attempt.ops.nonce());
-        let result = attempt.keep(&object, id, own_result).await?;
+        let result = attempt.store_value(&object, id, own_result).await?;
         Ok(Body::CallDone { call, status: *status, result, point: join_points(point, ended.point) })
     });
 

@@ -405,7 +405,7 @@ impl<O: Ops> Attempt<O> {
         let (horizon, run_before) = (self.ops.applied(), self.identity.run);
         // The checkpoint carries over the latest choice of a version. Any later choice comes after the new
         // horizon, so it stays in the log.
-        let chosen =
+        let resume_seq =
             root::chosen_version(&self.ops, self.identity.root, self.chosen_version).await?;
         let (root, run) = (self.identity.root, ids::run_after(run_before, horizon));
         let init = self.init_for_run(run, horizon).await?;
@@ -413,9 +413,9 @@ impl<O: Ops> Attempt<O> {
         let value = self.ops.inline(&history.encode());
         let id = ids::unique_value_id(run, root, self.log.next, self.ops.nonce());
         let object = Object::of_instance(root);
-        let kept = self.keep_up_to(INPUT_INLINE_MAX_BYTES, &object, id, &value).await?;
+        let kept = self.store_value_with_limit(INPUT_INLINE_MAX_BYTES, &object, id, &value).await?;
 
-        let body = Body::Checkpoint { began: self.began, chosen, history: kept };
+        let body = Body::Checkpoint { began: self.began, resume_seq, history: kept };
         let entry = Entry { instance: root, run, init: Some(init), body };
         let append = Append {
             tags: vec![tag::step(root), tag::init(run), tag::intent()],

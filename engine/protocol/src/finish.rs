@@ -164,7 +164,7 @@ impl<O: Ops> Attempt<O> {
         let object = Object::of_instance(identity.instance);
         let nonce = self.ops.nonce();
         let id = ids::unique_value_id(identity.run, identity.instance, self.log.next, nonce);
-        let result = self.keep(&object, id, &ended.result).await?;
+        let result = self.store_value(&object, id, &ended.result).await?;
         let mut point = ended.point;
         if broken!(FinishWithoutCounter) {
             point.counter = 0;

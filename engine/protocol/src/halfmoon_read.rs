@@ -90,7 +90,7 @@ pub(crate) async fn record<O: Ops>(
             let stored = match value {
                 Some(value) => {
                     let id = ids::value_id(run, instance, place);
-                    Some(attempt.keep(object, id, value).await?) // R2
+                    Some(attempt.store_value(object, id, value).await?) // R2
                 }
                 None => None,
             };
@@ -132,7 +132,7 @@ async fn last_record<O: Ops>(
     let stream = tag::object(&object.table, &object.key);
     while let Some(record) = ops.last(stream, max).await.map_err(Stop::Ops)? {
         let entry = parse(&record)?;
-        if let Some(written) = entry.write_to(object) {
+        if let Some(written) = entry.written_value(object) {
             return Ok(Some((record.seq, written.cloned())));
         }
         // The record is of another object that has the same tag.

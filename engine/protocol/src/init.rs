@@ -169,7 +169,7 @@ impl<O: Ops> Attempt<O> {
         })
     }
 
-    /// Makes an input ready to be named by a record, as [`Attempt::keep`] does for values.
+    /// Makes an input ready to be named by a record, as [`Attempt::store_value`] does for values.
     pub(crate) async fn keep_input(
         &self,
         root: InstanceId,
@@ -177,7 +177,7 @@ impl<O: Ops> Attempt<O> {
         input: &Input<O::Value>,
     ) -> ProtocolResult<Stored, O> {
         let (object, id) = (Object::of_instance(root), ids::input_value_id(run));
-        self.keep_up_to(INPUT_INLINE_MAX_BYTES, &object, id, &input.value).await
+        self.store_value_with_limit(INPUT_INLINE_MAX_BYTES, &object, id, &input.value).await
     }
 
     /// Waits until the index of this callee's engine shows an Init of the root. If the Init belongs to

@@ -417,8 +417,8 @@ fn last_init<V, E>(
         let entry = parse(step)?;
         let Some(init) = entry.init_of(root) else { continue };
         let (run, init) = (ids::run_of_record(&entry, init), init.clone());
-        let checkpoint = if let Body::Checkpoint { began, chosen, history } = entry.body {
-            Some(Checkpoint { began, chosen_version: chosen, history })
+        let checkpoint = if let Body::Checkpoint { began, resume_seq, history } = entry.body {
+            Some(Checkpoint { began, chosen_version: resume_seq, history })
         } else {
             None
         };

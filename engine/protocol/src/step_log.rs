@@ -110,7 +110,7 @@ impl<O: Ops> Attempt<O> {
             let result = self.load(&Object::of_instance(self.identity.instance), &result).await?;
             return Err(Stop::Ended(Box::new(Ended { status, result, point })));
         }
-        self.pass(seq);
+        self.advance_past(seq);
         Ok(Some(Step { seq, body: entry.body, adopted: true }))
     }
 
@@ -202,7 +202,7 @@ impl<O: Ops> Attempt<O> {
                 if entry.init.is_some() {
                     self.init = InitState::Known(seq);
                 }
-                self.pass(seq);
+                self.advance_past(seq);
                 Ok(Logged::Step(Step { seq, body, adopted: false }))
             }
             AppendOutcome::Conflict { condition, winner } => match judged.get(condition) {
@@ -235,7 +235,7 @@ impl<O: Ops> Attempt<O> {
                 return Ok(Logged::PlaceTaken);
             }
             let point = self.point;
-            self.pass(seq);
+            self.advance_past(seq);
             if broken!(AdoptedNothing) {
                 self.point = point;
             }
@@ -246,7 +246,7 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Moves the attempt past the step at the position `seq`.
-    fn pass(&mut self, seq: SeqNum) {
+    fn advance_past(&mut self, seq: SeqNum) {
         self.log.next += 1;
         self.cursor_moves += 1;
         self.has_effects = true;
@@ -260,17 +260,18 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Makes a value ready to be named by a record: a large one is durable when this returns (R2).
-    pub(crate) async fn keep(
+    pub(crate) async fn store_value(
         &self,
         object: &Object,
         id: ValueId,
         value: &O::Value,
     ) -> ProtocolResult<Stored, O> {
-        self.keep_up_to(INLINE_MAX_BYTES, object, id, value).await
+        self.store_value_with_limit(INLINE_MAX_BYTES, object, id, value).await
     }
 
-    /// Makes a value ready like [`Attempt::keep`]. Values of up to `inline_max` bytes go into the record.
-    pub(crate) async fn keep_up_to(
+    /// Makes a value ready like [`Attempt::store_value`]. Values of up to `inline_max` bytes go into the
+    /// record.
+    pub(crate) async fn store_value_with_limit(
         &self,
         inline_max: usize,
         object: &Object,
@@ -305,7 +306,7 @@ impl<O: Ops> Attempt<O> {
         now: &'static str,
     ) -> ProtocolResult<T, O> {
         let place = self.log.next.saturating_sub(1);
-        Err(Fault::NotDeterministic { place, recorded: recorded.kind(), now }.into())
+        Err(Fault::NotDeterministic { place, recorded: recorded.description(), now }.into())
     }
 }
 

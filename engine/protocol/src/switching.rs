@@ -163,7 +163,7 @@ async fn to_log<O: Ops>(
     }
 
     let value = match cell.and_then(|cell| Some((cell.rank, cell.value?))) {
-        Some((rank, value)) => Some(keep(ops, object, rank, &value).await?),
+        Some((rank, value)) => Some(store_value(ops, object, rank, &value).await?),
         None => None,
     };
 
@@ -189,7 +189,7 @@ async fn to_log<O: Ops>(
 }
 
 /// Makes the value of a cell ready to be named by a record, as a logged read does.
-async fn keep<O: Ops>(
+async fn store_value<O: Ops>(
     ops: &O,
     object: &Object,
     rank: WriteRank,

@@ -372,7 +372,7 @@ async fn append_commit<O: Ops>(
         let stored = match value {
             Some(value) => {
                 let id = ids::transaction_value_id(run_id, instance, place, object, frame.cursor);
-                Some(attempt.keep(object, id, value).await?)
+                Some(attempt.store_value(object, id, value).await?)
             }
             None => None,
         };

@@ -270,7 +270,7 @@ impl Engine {
     /// Prepares the engine's report to the sequencer. Call this in each turn, before the turn of the log's
     /// client (`halfmoon_client::Driver`).
     pub fn before_turn(&self) {
-        self.log.set_safe_point(self.least_horizon());
+        self.log.set_least_horizon(self.least_horizon());
     }
 
     /// Takes up roots that newly applied records have given to this engine. Call this in each turn, after the
@@ -408,7 +408,7 @@ impl Engine {
         // This must come before the engine reports that it has applied this record. After that report, the
         // sequencer ignores the safe point of the evicted engine. From then on, only the safe point of this
         // engine keeps what the inherited roots need.
-        self.log.set_safe_point(self.least_horizon());
+        self.log.set_least_horizon(self.least_horizon());
     }
 
     /// Updates the metrics of takeovers. If a takeover is over now, `took_ns` is the time that it took.

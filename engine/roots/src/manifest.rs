@@ -201,7 +201,7 @@ impl FunctionSpec {
 impl Manifest {
     /// Parses and checks what a binary printed.
     pub fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
-        limit("manifest bytes", bytes.len() as u64, DEPLOY_MAX_BYTES as u64)?;
+        check_limit("manifest bytes", bytes.len() as u64, DEPLOY_MAX_BYTES as u64)?;
         let manifest: Self = serde_json::from_slice(bytes)?;
         manifest.check()?;
         Ok(manifest)
@@ -209,8 +209,8 @@ impl Manifest {
 
     /// Checks names and limits.
     pub fn check(&self) -> Result<(), ManifestError> {
-        limit("functions", self.functions.len() as u64, FUNCTIONS_MAX as u64)?;
-        limit("tables", self.tables.len() as u64, TABLES_MAX as u64)?;
+        check_limit("functions", self.functions.len() as u64, FUNCTIONS_MAX as u64)?;
+        check_limit("tables", self.tables.len() as u64, TABLES_MAX as u64)?;
         if self.functions.is_empty() {
             return Err(ManifestError::Empty);
         }
@@ -218,8 +218,8 @@ impl Manifest {
         check_names(self.functions.iter().map(|function| function.name.as_str()))?;
         check_names(self.tables.iter().map(|table| table.name.as_str()))?;
         for function in &self.functions {
-            limit("timeout_ms", function.timeout_ms, TIMEOUT_MAX_MS)?;
-            limit("retry_for_ms", function.retry_for_ms, RETRY_FOR_MAX_MS)?;
+            check_limit("timeout_ms", function.timeout_ms, TIMEOUT_MAX_MS)?;
+            check_limit("retry_for_ms", function.retry_for_ms, RETRY_FOR_MAX_MS)?;
         }
         for table in &self.tables {
             let may_be_halfmoon_read =
@@ -236,13 +236,13 @@ impl Deploy {
     /// The record's payload.
     pub fn to_bytes(&self) -> Result<Vec<u8>, ManifestError> {
         let bytes = serde_json::to_vec(&DeployRecord { deploy: self, attempts_as_declared: true })?;
-        limit("deployment bytes", bytes.len() as u64, DEPLOY_MAX_BYTES as u64)?;
+        check_limit("deployment bytes", bytes.len() as u64, DEPLOY_MAX_BYTES as u64)?;
         Ok(bytes)
     }
 
     /// Parses a record's payload.
     pub fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
-        limit("deployment bytes", bytes.len() as u64, DEPLOY_MAX_BYTES as u64)?;
+        check_limit("deployment bytes", bytes.len() as u64, DEPLOY_MAX_BYTES as u64)?;
         let record: DeployRecord<Self> = serde_json::from_slice(bytes)?;
         let DeployRecord { mut deploy, attempts_as_declared } = record;
         for function in &mut deploy.manifest.functions {
@@ -280,7 +280,7 @@ impl Protocol {
 }
 
 /// Checks a value against its limit.
-fn limit(what: &'static str, value: u64, limit: u64) -> Result<(), ManifestError> {
+fn check_limit(what: &'static str, value: u64, limit: u64) -> Result<(), ManifestError> {
     if value <= limit { Ok(()) } else { Err(ManifestError::Limit { what, value, limit }) }
 }
 

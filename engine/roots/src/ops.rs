@@ -184,7 +184,7 @@ impl EngineOps {
                 let winner = match tag {
                     Some(tag) if winner != SeqNum::ZERO => match self.load(winner, tag).await {
                         Ok(winner) => Some(winner),
-                        Err(error) if error.is_gone() => return Ok(AppendOutcome::RootGone),
+                        Err(error) if error.is_trimmed() => return Ok(AppendOutcome::RootGone),
                         Err(error) => return Err(error),
                     },
                     Some(_) | None => None,
@@ -286,7 +286,7 @@ impl Ops for EngineOps {
             match self.load(seq, tag).await {
                 Ok(found) => stream.push(found),
                 // This record is trimmed, and so are those before it.
-                Err(error) if error.is_gone() => stream.clear(),
+                Err(error) if error.is_trimmed() => stream.clear(),
                 Err(error) => return Err(error),
             }
         }
@@ -313,7 +313,7 @@ impl Ops for EngineOps {
                 Ok(found) => return Ok(Some(found)),
                 // The record was trimmed a moment ago, and the index does not show it any more. So the loop
                 // looks the tag up again.
-                Err(error) if error.is_gone() => {}
+                Err(error) if error.is_trimmed() => {}
                 Err(error) => return Err(error),
             }
         }

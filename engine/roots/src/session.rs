@@ -319,7 +319,7 @@ impl Session {
             Err(Unanswered::Stop(Stop::Ops(OpsError::ArenaFull))) => {
                 Ok(self.worker.reply(id, &arena_full())?)
             }
-            Err(Unanswered::Stop(Stop::Ops(error))) if error.is_refusal() => {
+            Err(Unanswered::Stop(Stop::Ops(error))) if error.is_too_large() => {
                 Ok(self.refuse(id, Refusal::TooLong, &error.to_string())?)
             }
             Err(Unanswered::Stop(stop)) => {

@@ -19,7 +19,7 @@
 mod calls;
 mod enter;
 mod filter;
-mod places;
+mod paths;
 mod program;
 mod report;
 mod rules;
@@ -105,7 +105,7 @@ pub struct Protection {
     /// How it is protected, or why it is not.
     pub how: String,
     /// Whether it is protected.
-    pub applies: bool,
+    pub is_active: bool,
 }
 
 /// The sandbox of all functions of an engine.

@@ -12,10 +12,10 @@ impl Sandbox {
     pub fn protections(&self) -> Vec<Protection> {
         if self.is_off {
             let how = "functions can do what the engine's user can do (sandbox = off)".to_owned();
-            return vec![Protection { what: "functions", how, applies: false }];
+            return vec![Protection { what: "functions", how, is_active: false }];
         }
 
-        let (applies, how) = match &self.files {
+        let (is_active, how) = match &self.files {
             FileProtection::ByView(_) => (true, "functions see only their own".to_owned()),
             FileProtection::ByRules(_) => {
                 let why = self.why_missing(&[Part::View]);
@@ -31,16 +31,16 @@ impl Sandbox {
                 (false, format!("functions can read those of the engine's user ({why})"))
             }
         };
-        let files = Protection { what: "files", how, applies };
+        let files = Protection { what: "files", how, is_active };
 
-        let (applies, how) = match (self.user, self.missing.get(&Part::User)) {
+        let (is_active, how) = match (self.user, self.missing.get(&Part::User)) {
             (Some(_), _) => (true, "nobody".to_owned()),
             (None, Some(why)) => (false, format!("root, without capabilities ({why})")),
             (None, None) => (true, "the engine's".to_owned()),
         };
-        let user = Protection { what: "user", how, applies };
+        let user = Protection { what: "user", how, is_active };
 
-        let (applies, how) = match (&self.domain, self.refuses_signals) {
+        let (is_active, how) = match (&self.domain, self.refuses_signals) {
             (Some(_), true) => (true, "others are out of reach".to_owned()),
             (Some(_), false) => {
                 (false, "others can be sent signals (Linux 6.12 can refuse that)".to_owned())
@@ -50,13 +50,13 @@ impl Sandbox {
                 (false, format!("others can be reached ({why})"))
             }
         };
-        let processes = Protection { what: "processes", how, applies };
+        let processes = Protection { what: "processes", how, is_active };
 
-        let (applies, how) = match self.missing.get(&Part::Filter) {
+        let (is_active, how) = match self.missing.get(&Part::Filter) {
             None => (true, "those that no function needs are refused".to_owned()),
             Some(why) => (false, why.clone()),
         };
-        let system_calls = Protection { what: "system calls", how, applies };
+        let system_calls = Protection { what: "system calls", how, is_active };
         vec![files, user, processes, system_calls]
     }
 

@@ -12,7 +12,7 @@ use crate::enter::{Restrictions, Stage};
 use crate::rules::AllowedFiles;
 use crate::view::{Step, ViewOptions};
 use crate::{
-    FileProtection, Mode, Options, Part, Sandbox, SandboxError, calls, filter, places, rules, view,
+    FileProtection, Mode, Options, Part, Sandbox, SandboxError, calls, filter, paths, rules, view,
     wait,
 };
 
@@ -75,7 +75,7 @@ impl Sandbox {
         let user = (is_root && has(Part::User)).then_some(NOBODY);
         let mut hidden = options.hidden.clone();
         hidden.push(SETTINGS_DIRECTORY.into());
-        let hidden = places::real_paths(&hidden);
+        let hidden = paths::real_paths(&hidden);
         let read = paths_to_open(&options.read, &hidden);
         let write = paths_to_open(&options.write, &hidden);
 
@@ -135,19 +135,19 @@ impl Sandbox {
 /// The files that Landlock lets functions use: the host's files that programs need, and the files that the
 /// settings name.
 fn allowed_files(read: &[PathBuf], write: &[PathBuf], hidden: &[PathBuf]) -> AllowedFiles {
-    let mut host_paths: Vec<PathBuf> = places::PROGRAMS.iter().map(PathBuf::from).collect();
-    host_paths.extend(places::lookup_paths());
+    let mut host_paths: Vec<PathBuf> = paths::PROGRAMS.iter().map(PathBuf::from).collect();
+    host_paths.extend(paths::lookup_paths());
     host_paths.push("/proc".into());
-    let host_paths = places::real_paths(&host_paths);
+    let host_paths = paths::real_paths(&host_paths);
 
     // A Landlock rule allows a directory with all that is in it. So if a directory contains something hidden,
     // its other entries are allowed one by one.
     let open_parts = |paths: &[PathBuf]| -> Vec<PathBuf> {
-        paths.iter().flat_map(|path| places::open_parts(path, hidden)).collect()
+        paths.iter().flat_map(|path| paths::open_parts(path, hidden)).collect()
     };
     let read = [open_parts(&host_paths), open_parts(read)].concat();
     let mut write = open_parts(write);
-    write.extend(places::DEVICES.iter().map(PathBuf::from));
+    write.extend(paths::DEVICES.iter().map(PathBuf::from));
     AllowedFiles { read, write }
 }
 

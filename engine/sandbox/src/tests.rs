@@ -239,7 +239,7 @@ fn landlock_closes_files_where_the_host_allows_no_other_root_directory() {
         if is_skipped(test, &sandbox, &[Part::Landlock]) {
             return;
         }
-        assert!(sandbox.protections()[0].applies, "{sandbox:?}");
+        assert!(sandbox.protections()[0].is_active, "{sandbox:?}");
 
         let outcomes = resources.run_program(&sandbox);
         assert_needed_succeed(&outcomes);

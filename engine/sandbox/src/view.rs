@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::places;
+use crate::paths;
 
 /// The path of the old root directory while the new one is made.
 pub(crate) const OLD_ROOT: &CStr = c"/.host";
@@ -121,10 +121,10 @@ struct ShownPath {
 /// The view of all functions, without a program.
 pub(crate) fn make_view(options: &ViewOptions<'_>) -> io::Result<FileSystemView> {
     let mut plan = Plan::default();
-    for path in places::PROGRAMS {
+    for path in paths::PROGRAMS {
         plan.show_or_link(Path::new(path))?;
     }
-    for path in places::lookup_paths() {
+    for path in paths::lookup_paths() {
         plan.show(&path, Access::Read)?;
     }
     plan.show_devices()?;
@@ -217,7 +217,7 @@ impl Plan {
 
     /// Shows the devices that programs need.
     fn show_devices(&mut self) -> io::Result<()> {
-        for device in places::DEVICES {
+        for device in paths::DEVICES {
             self.show(Path::new(device), Access::Write)?;
         }
         for (path, target) in [
@@ -266,7 +266,7 @@ impl Plan {
     fn hide(&mut self, paths: &[PathBuf], new_user: Option<u32>) -> io::Result<()> {
         // The paths in the view, and whether each is a directory.
         let mut hidden_inside: BTreeMap<PathBuf, bool> = BTreeMap::new();
-        for real in places::real_paths(paths) {
+        for real in paths::real_paths(paths) {
             for ShownPath { outside, inside } in &self.shown {
                 if real.starts_with(outside) {
                     let top = top_closed_directory(&real, outside, new_user).unwrap_or(&real);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use halfmoon::{App, Ctx, DESCRIBE_ENV, Function, Order, Prefer, Protocol, ServeError, Table};
 
 use crate::ctx::hm_ctx;
-use crate::pointers::{User, text};
+use crate::pointers::{UserData, text};
 
 /// The operation has succeeded.
 pub const HM_OK: i32 = 0;
@@ -164,7 +164,7 @@ pub unsafe extern "C" fn hm_app_function(
     // SAFETY: by the header's rules `options` is null or points to options.
     let options = unsafe { options.as_ref() }.copied().unwrap_or_default();
 
-    let user = User(user);
+    let user = UserData(user);
     let mut added = Function::new(name, move |ctx: &mut Ctx, input: &[u8]| {
         let mut handle = hm_ctx::new(ctx);
         let (data, len) = (input.as_ptr(), input.len());

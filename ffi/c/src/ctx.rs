@@ -6,7 +6,7 @@ use std::time::Duration;
 use halfmoon::{Ctx, Error, Level, Pending, Result, Txn, Value};
 
 use crate::app::{HM_ABSENT, HM_ENDED, HM_FAILED, HM_INVALID, HM_OK, HM_REFUSED, HM_RETRY};
-use crate::pointers::{User, bytes, text, write_to};
+use crate::pointers::{UserData, bytes, text, write_to};
 
 /// The handle for all operations of a function. Valid until the function returns.
 pub struct hm_ctx<'a> {
@@ -347,7 +347,7 @@ pub unsafe extern "C" fn hm_transaction(
         return context!(ctx).note_error(NOT_ALLOWED_HERE.into());
     };
 
-    let user = User(user);
+    let user = UserData(user);
     let mut status = HM_OK;
     let outcome = inner.transaction(|txn| {
         let mut handle = hm_txn { txn, last_error: None };

@@ -5,18 +5,18 @@ use std::ffi::{CStr, c_char, c_void};
 
 /// The pointer that a C program gets back with each call of a function.
 #[derive(Clone, Copy)]
-pub(crate) struct User(pub(crate) *mut c_void);
+pub(crate) struct UserData(pub(crate) *mut c_void);
 
 // SAFETY: this package only hands the pointer back to the program, and never touches what it points
 // to. It does so on the thread on which `hm_serve` runs, or on others if the program has said that
 // the function is thread-safe (`hm_app_thread_safe`).
-unsafe impl Send for User {}
+unsafe impl Send for UserData {}
 // SAFETY: as for `Send`.
-unsafe impl Sync for User {}
+unsafe impl Sync for UserData {}
 
-impl User {
-    /// The pointer. Closures call this method so that they capture the whole `User`, which is `Send`, and not
-    /// only its field.
+impl UserData {
+    /// The pointer. Closures call this method so that they capture the whole `UserData`, which is `Send`, and
+    /// not only its field.
     pub(crate) const fn pointer(self) -> *mut c_void {
         self.0
     }

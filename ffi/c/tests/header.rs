@@ -97,10 +97,10 @@ fn is_fn(code: &str) -> bool {
 fn c_type(rust: &str) -> String {
     let rust = rust.trim();
     if let Some(inner) = rust.strip_prefix("*const ") {
-        return format!("const {}*", spaced(inner));
+        return format!("const {}*", c_type_before_name(inner));
     }
     if let Some(inner) = rust.strip_prefix("*mut ") {
-        return format!("{}*", spaced(inner));
+        return format!("{}*", c_type_before_name(inner));
     }
 
     let without_lifetimes = rust.split('<').next().expect("a split has a first part");
@@ -121,7 +121,7 @@ fn c_type(rust: &str) -> String {
 
 /// Translates a Rust type to C, so that a name or a star can follow: adds a space, unless the type ends with
 /// a star.
-fn spaced(rust: &str) -> String {
+fn c_type_before_name(rust: &str) -> String {
     let c = c_type(rust);
     if c.ends_with('*') { c } else { format!("{c} ") }
 }
@@ -131,7 +131,7 @@ fn parameters(rust: &str) -> String {
     let mut list: Vec<String> = Vec::new();
     for part in rust.replace("<'_, '_>", "").replace("<'_>", "").split(',') {
         let Some((name, rust_type)) = part.split_once(':') else { continue };
-        list.push(format!("{}{}", spaced(rust_type), name.trim()));
+        list.push(format!("{}{}", c_type_before_name(rust_type), name.trim()));
     }
     if list.is_empty() { "void".to_owned() } else { list.join(", ") }
 }
@@ -180,7 +180,7 @@ fn declare(out: &mut String, item: &Item) {
         let (name, rest) = rest.split_once(": i32 = ").expect("constants are i32");
         writeln!(out, "#define {name} {}", rest.trim_end_matches(';')).unwrap();
     } else if let Some(rest) = code.strip_prefix("pub struct ") {
-        structure(out, rest);
+        declare_struct(out, rest);
     } else if let Some(rest) = code.strip_prefix("pub type ") {
         // `name = Option<unsafe extern "C" fn(arguments) -> result>;`
         let name = rest.split(' ').next().expect("a type has a name");
@@ -200,7 +200,7 @@ fn declare(out: &mut String, item: &Item) {
         let (arguments, after) = rest.rsplit_once(')').expect("arguments end");
 
         let result = after.trim().trim_end_matches('{').trim();
-        let result = result.strip_prefix("-> ").map_or("void ".to_owned(), spaced);
+        let result = result.strip_prefix("-> ").map_or("void ".to_owned(), c_type_before_name);
         let arguments = parameters(arguments);
         writeln!(out, "{};", wrapped(&format!("{result}{name}({arguments})"))).unwrap();
     }
@@ -208,7 +208,7 @@ fn declare(out: &mut String, item: &Item) {
 
 /// Appends the declaration of a struct. If it has public fields, these are declared, too. Otherwise it is a
 /// handle, and opaque. `rest` is its code after `pub struct`.
-fn structure(out: &mut String, rest: &str) {
+fn declare_struct(out: &mut String, rest: &str) {
     let name = rest.split(['(', '<', ' ']).next().expect("a struct has a name");
     if !rest.contains("pub ") {
         writeln!(out, "typedef struct {name} {name};").unwrap();
@@ -225,7 +225,7 @@ fn structure(out: &mut String, rest: &str) {
 
         let (name, rust_type) = field.split_once(':').expect("a field has a type");
         let rust_type = rust_type.trim_end_matches(['}', ',', ' ']);
-        writeln!(out, "    {}{name};", spaced(rust_type)).unwrap();
+        writeln!(out, "    {}{name};", c_type_before_name(rust_type)).unwrap();
     }
     writeln!(out, "}} {name};").unwrap();
 }

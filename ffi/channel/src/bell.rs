@@ -37,7 +37,7 @@ impl Doorbell {
         Ok(Self(Arc::new(rustix::event::eventfd(0, flags)?)))
     }
 
-    pub(crate) fn owned(&self) -> Arc<OwnedFd> {
+    pub(crate) fn shared_fd(&self) -> Arc<OwnedFd> {
         Arc::clone(&self.0)
     }
 

@@ -23,14 +23,14 @@ pub struct TooLong {
 }
 
 /// The result of encoding a part of a message.
-pub(crate) type Encoded = Result<(), TooLong>;
+pub(crate) type EncodeResult = Result<(), TooLong>;
 
 /// Writes the parts of a message, and checks the limit of each. Numbers have no limit, so they go directly to
 /// the [`Writer`].
 pub(crate) struct Encoder<'a>(pub(crate) Writer<'a>);
 
 impl Encoder<'_> {
-    fn bytes(&mut self, what: &'static str, bytes: &[u8], limit: usize) -> Encoded {
+    fn bytes(&mut self, what: &'static str, bytes: &[u8], limit: usize) -> EncodeResult {
         if bytes.len() > limit {
             return Err(TooLong { what, len: bytes.len(), limit });
         }
@@ -38,23 +38,23 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    pub(crate) fn table(&mut self, table: &str) -> Encoded {
+    pub(crate) fn table(&mut self, table: &str) -> EncodeResult {
         self.bytes("the table's name", table.as_bytes(), TABLE_NAME_MAX_BYTES)
     }
 
-    pub(crate) fn key(&mut self, key: &[u8]) -> Encoded {
+    pub(crate) fn key(&mut self, key: &[u8]) -> EncodeResult {
         self.bytes("the key", key, KEY_MAX_BYTES)
     }
 
-    pub(crate) fn function(&mut self, name: &str) -> Encoded {
+    pub(crate) fn function(&mut self, name: &str) -> EncodeResult {
         self.bytes("the function's name", name.as_bytes(), FUNCTION_NAME_MAX_BYTES)
     }
 
-    pub(crate) fn text(&mut self, text: &str) -> Encoded {
+    pub(crate) fn text(&mut self, text: &str) -> EncodeResult {
         self.bytes("a text", text.as_bytes(), TEXT_MAX_BYTES)
     }
 
-    pub(crate) fn data(&mut self, data: Data<'_>) -> Encoded {
+    pub(crate) fn data(&mut self, data: Data<'_>) -> EncodeResult {
         match data {
             Data::Inline(bytes) => {
                 self.0.u8(0);
@@ -69,7 +69,7 @@ impl Encoder<'_> {
     }
 
     /// Writes a call: the number of its kind, the function, and the input.
-    pub(crate) fn call(&mut self, kind: u8, function: &str, input: Data<'_>) -> Encoded {
+    pub(crate) fn call(&mut self, kind: u8, function: &str, input: Data<'_>) -> EncodeResult {
         self.0.u8(kind);
         self.function(function)?;
         self.data(input)
@@ -118,12 +118,12 @@ impl<'a> Decoder<'a> {
         from_code: impl FnOnce(u8) -> Option<T>,
     ) -> Result<T, DecodeError> {
         let code = self.0.u8()?;
-        from_code(code).ok_or_else(|| self.0.bad(u64::from(code)))
+        from_code(code).ok_or_else(|| self.0.invalid_value(u64::from(code)))
     }
 
     /// The error for a code that does not exist.
-    pub(crate) fn bad<T>(&self, code: u8) -> Result<T, DecodeError> {
-        Err(self.0.bad(u64::from(code)))
+    pub(crate) fn invalid_value<T>(&self, code: u8) -> Result<T, DecodeError> {
+        Err(self.0.invalid_value(u64::from(code)))
     }
 
     pub(crate) fn random_bytes(&mut self) -> Result<[u8; 32], DecodeError> {
@@ -156,7 +156,7 @@ pub(crate) fn parse_slot(bytes: &[u8]) -> Result<(Slot, &[u8]), DecodeError> {
     };
     let mut from = Reader::new(rest, "name of a slot");
     let number = from.u32()?;
-    let slot = Slot::from_number(number).ok_or_else(|| from.bad(number.into()))?;
+    let slot = Slot::from_number(number).ok_or_else(|| from.invalid_value(number.into()))?;
     Ok((slot, from.rest()))
 }
 
@@ -210,7 +210,7 @@ impl ToWorker<'_> {
             3 => ToWorker::Shutdown,
             4 => ToWorker::Release(from.buffer()?),
             5 => ToWorker::GiveUp,
-            other => return from.bad(other),
+            other => return from.invalid_value(other),
         };
         from.0.finish()?;
         Ok(message)
@@ -269,14 +269,14 @@ impl Request<'_> {
             RELEASE => Request::Release(from.buffer()?),
             4 => Request::Log { level: from.code(Level::from_code)?, text: from.text()? },
             5 => Request::Finish(decode_finish(&mut from)?),
-            other => return from.bad(other),
+            other => return from.invalid_value(other),
         };
         from.0.finish()?;
         Ok(message)
     }
 }
 
-fn encode_finish(to: &mut Encoder<'_>, finish: &Finish<'_>) -> Encoded {
+fn encode_finish(to: &mut Encoder<'_>, finish: &Finish<'_>) -> EncodeResult {
     match *finish {
         Finish::Returned(data) => {
             to.0.u8(1);
@@ -308,6 +308,6 @@ fn decode_finish<'a>(from: &mut Decoder<'a>) -> Result<Finish<'a>, DecodeError> 
         3 => Finish::Unwound,
         4 => Finish::Crashed { text: from.text()? },
         5 => Finish::Retry { after_ms: from.0.u64()?, text: from.text()? },
-        other => return from.bad(other),
+        other => return from.invalid_value(other),
     })
 }

@@ -108,7 +108,7 @@ impl Default for Inbox {
 /// The engine's side of the channel to one worker.
 ///
 /// ```text
-/// create ─▶ inherit(&mut command), spawn ─▶ loop {
+/// create ─▶ pass_to_child(&mut command), spawn ─▶ loop {
 ///     invoke ─▶ (poll_request ─▶ send_reply)* ─▶ poll_request = Finish
 /// }
 /// before sleeping: prepare_sleep; after: awake
@@ -173,16 +173,16 @@ impl EngineSide {
 
     /// Prepares `command` to start this channel's worker. The worker is killed when the *thread* that spawns
     /// it ends.
-    pub fn inherit(&self, command: &mut Command) {
+    pub fn pass_to_child(&self, command: &mut Command) {
         let Inheritance { environment, fds } = self.inheritance();
         command.envs(environment);
-        sys::inherit(command, fds);
+        sys::pass_to_child(command, fds);
     }
 
     /// What this channel's worker inherits.
     #[must_use]
     pub fn inheritance(&self) -> Inheritance {
-        let fds = vec![Arc::clone(&self.memory_fd), self.doorbell.owned()];
+        let fds = vec![Arc::clone(&self.memory_fd), self.doorbell.shared_fd()];
         Inheritance { environment: self.environment(), fds }
     }
 
@@ -448,7 +448,7 @@ impl EngineSide {
     }
 
     fn wake_now(&self, slot: Slot) {
-        bell::wake(self.mapping.flag(sleep_word(slot)));
+        bell::wake(self.mapping.sleep_flag(sleep_word(slot)));
     }
 
     /// Sends as much of the backlog as fits into the ring, and wakes the threads that have new messages.
@@ -552,13 +552,13 @@ impl EngineSide {
     /// `false`, a message has already arrived: do not sleep.
     #[must_use]
     pub fn prepare_sleep(&self) -> bool {
-        let sleeps = self.mapping.flag(ENGINE_SLEEPS);
+        let sleeps = self.mapping.sleep_flag(ENGINE_SLEEPS);
         bell::prepare_sleep(sleeps, || self.from_worker.is_empty())
     }
 
     /// Call this after the engine has slept. From then on, the worker does not ring any more.
     pub fn awake(&self) {
-        self.mapping.flag(ENGINE_SLEEPS).store(0, std::sync::atomic::Ordering::Relaxed);
+        self.mapping.sleep_flag(ENGINE_SLEEPS).store(0, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Whether the worker has sent something that was not taken yet.

@@ -176,7 +176,7 @@ impl Hub {
 
     /// Rings the engine's doorbell if the engine sleeps.
     fn ring_doorbell(&self) {
-        if bell::must_wake(self.mapping.flag(ENGINE_SLEEPS)) {
+        if bell::must_wake(self.mapping.sleep_flag(ENGINE_SLEEPS)) {
             bell::ring(self.doorbell.as_fd());
         }
     }
@@ -223,7 +223,7 @@ impl Hub {
     /// Wakes the thread of async functions, because one of them can go on.
     pub(crate) fn wake_tasks(&self) {
         self.tasks_woken.store(true, Ordering::Relaxed);
-        bell::wake(self.mapping.flag(sleep_word(Slot::ANY_TASK)));
+        bell::wake(self.mapping.sleep_flag(sleep_word(Slot::ANY_TASK)));
     }
 
     /// Whether the thread of async functions was woken since the last call.
@@ -260,7 +260,7 @@ impl Hub {
         receiving.end.get_or_insert(why);
         let threads = (0..THREADS_MAX).filter_map(Slot::from_number);
         for slot in threads.chain([Slot::ANY_TASK]) {
-            bell::wake(self.mapping.flag(sleep_word(slot)));
+            bell::wake(self.mapping.sleep_flag(sleep_word(slot)));
         }
     }
 
@@ -285,7 +285,7 @@ impl Hub {
             return Ok(());
         }
 
-        let sleeps = self.mapping.flag(sleep_word(slot));
+        let sleeps = self.mapping.sleep_flag(sleep_word(slot));
         if bell::prepare_sleep(sleeps, has_nothing_to_do) {
             bell::sleep(sleeps, max_wait);
             if !ring::has_more(&self.mapping, TO_WORKER) {

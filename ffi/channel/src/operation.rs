@@ -5,7 +5,7 @@
 
 use halfmoon_wire::DecodeError;
 
-use crate::codec::{Decoder, Encoded, Encoder};
+use crate::codec::{Decoder, EncodeResult, Encoder};
 use crate::message::{Data, EndReason, Refusal};
 
 /// An operation, which borrows from a message.
@@ -182,7 +182,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
 }
 
 impl<'a> Operation<'a> {
-    pub(crate) fn encode(&self, to: &mut Encoder<'_>) -> Encoded {
+    pub(crate) fn encode(&self, to: &mut Encoder<'_>) -> EncodeResult {
         match *self {
             Self::Read { table, key } => {
                 to.0.u8(1);
@@ -235,7 +235,7 @@ impl<'a> Operation<'a> {
             12 => Self::Fence,
             13 => Self::Now,
             14 => Self::Random,
-            other => return from.bad(other),
+            other => return from.invalid_value(other),
         })
     }
 }
@@ -265,7 +265,7 @@ impl<Value, Text> OutcomeOf<Value, Text> {
 }
 
 impl<'a> Outcome<'a> {
-    pub(crate) fn encode(&self, to: &mut Encoder<'_>) -> Encoded {
+    pub(crate) fn encode(&self, to: &mut Encoder<'_>) -> EncodeResult {
         match *self {
             Self::Done => to.0.u8(1),
             Self::Value(data) => {
@@ -306,7 +306,7 @@ impl<'a> Outcome<'a> {
             10 => Self::CalleeFailed(from.data()?),
             11 => Self::Refused { code: from.code(Refusal::from_code)?, text: from.text()? },
             12 => Self::Ended(from.code(EndReason::from_code)?),
-            other => return from.bad(other),
+            other => return from.invalid_value(other),
         })
     }
 }

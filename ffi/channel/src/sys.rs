@@ -27,7 +27,7 @@ pub(crate) struct Mapping {
 }
 
 // SAFETY: the address and the length of a mapping never change. Its content is only reached as atomics
-// (`words`, `flag`), or through `bytes` and `bytes_mut`, whose callers rule out conflicts.
+// (`words`, `sleep_flag`), or through `bytes` and `bytes_mut`, whose callers rule out conflicts.
 unsafe impl Send for Mapping {}
 // SAFETY: as for `Send`: shared access is by atomics.
 unsafe impl Sync for Mapping {}
@@ -78,7 +78,7 @@ impl Mapping {
     }
 
     /// The lower half of a word, in which one side says that it sleeps. No code uses such a word as a whole.
-    pub(crate) fn flag(&self, word: usize) -> &AtomicU32 {
+    pub(crate) fn sleep_flag(&self, word: usize) -> &AtomicU32 {
         let word: *const AtomicU64 = &raw const self.words()[word];
         // SAFETY: the word is in the mapping, because it was just indexed, and its alignment is enough for a
         // `u32`. `layout` gives such words to `bell` only, which uses them as `u32` atomics. So there are no
@@ -132,7 +132,7 @@ impl Drop for Mapping {
 
 /// Makes the child of `command` inherit `fds` under their numbers, and die when the thread that spawns it
 /// ends.
-pub(crate) fn inherit(command: &mut Command, fds: Vec<Arc<OwnedFd>>) {
+pub(crate) fn pass_to_child(command: &mut Command, fds: Vec<Arc<OwnedFd>>) {
     let prepare = move || {
         for fd in &fds {
             rustix::io::fcntl_setfd(fd.as_fd(), FdFlags::empty())?;
@@ -147,7 +147,7 @@ pub(crate) fn inherit(command: &mut Command, fds: Vec<Arc<OwnedFd>>) {
 
 /// Takes over a descriptor that this process has inherited by number. The process's own children do not
 /// inherit it.
-pub(crate) fn inherited(number: RawFd) -> io::Result<OwnedFd> {
+pub(crate) fn take_inherited(number: RawFd) -> io::Result<OwnedFd> {
     // Standard input, output and error are not the channel's.
     if number <= 2 {
         return Err(io::ErrorKind::InvalidInput.into());

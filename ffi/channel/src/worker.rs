@@ -211,8 +211,8 @@ pub fn connect_from_env(sdk: &str) -> Result<Option<WorkerSide>, ConnectError> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .map_err(|error| cannot_use("parent's death signal")(error.into()))?;
 
-    let memory = sys::inherited(memory).map_err(cannot_use("channel's memory"))?;
-    let doorbell = sys::inherited(doorbell).map_err(cannot_use("doorbell"))?;
+    let memory = sys::take_inherited(memory).map_err(cannot_use("channel's memory"))?;
+    let doorbell = sys::take_inherited(doorbell).map_err(cannot_use("doorbell"))?;
     let worker = WorkerSide::open(&memory, doorbell, parent)?;
     worker.greet(sdk)?;
     Ok(Some(worker))

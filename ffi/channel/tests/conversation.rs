@@ -350,7 +350,7 @@ fn threads_exchange_values_of_all_sizes() {
 fn processes_exchange_values_of_all_sizes() {
     let mut engine = engine();
     let mut command = this_test_as_worker();
-    engine.inherit(&mut command);
+    engine.pass_to_child(&mut command);
     let mut child = command.spawn().unwrap();
     drive(&mut engine, 3_000);
     assert!(child.wait().unwrap().success());
@@ -389,7 +389,7 @@ fn as_another_process() {
         let mut engine = engine();
         let mut command = this_test_as_worker();
         command.env_remove("TEST_ENGINE");
-        engine.inherit(&mut command);
+        engine.pass_to_child(&mut command);
         let mut child = command.spawn().unwrap();
 
         // The worker says hello. Then it waits for an invocation for ever.

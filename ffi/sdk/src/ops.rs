@@ -60,7 +60,7 @@ impl Ops {
     }
 
     /// Waits for the answer to an operation without a result.
-    async fn done(&mut self, id: u64) -> Result<()> {
+    async fn wait_until_done(&mut self, id: u64) -> Result<()> {
         match self.link.answer(id).await? {
             Answer::Done => Ok(()),
             other => Err(unexpected("an operation", &other)),

@@ -19,7 +19,7 @@ impl Value {
     }
 
     /// A value in this process's own memory.
-    pub(crate) fn own(bytes: &[u8]) -> Self {
+    pub(crate) fn copy_of(bytes: &[u8]) -> Self {
         Self(Received::Owned(AlignedBytes::copy_of(bytes)))
     }
 

@@ -47,4 +47,4 @@ pub use tails::{Tails, TailsFull};
 pub use window::{Span, Window};
 
 pub use logged::LOGGED_CHUNKS_MAX;
-pub use tags::{CONFLICT_REACH_MAX, PLACE_BYTES, PLACES_MAX_DEFAULT, TableSizes};
+pub use tags::{CONFLICT_SEARCH_MAX, PLACE_BYTES, PLACES_MAX_DEFAULT, TableSizes};

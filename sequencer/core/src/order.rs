@@ -388,15 +388,15 @@ impl Order {
             return Err(ReplayError::EpochWentBack { seq, found, least, new: self.epoch });
         }
 
-        let is_damaged = |source| ReplayError::Payload { seq, source };
+        let payload_error = |source| ReplayError::Payload { seq, source };
         match record.kind() {
             RecordKind::Data => self.note_origin(record.origin()),
             RecordKind::Open => {}
             RecordKind::Evict => {
-                self.note_evict(&Evict::parse(record.payload()).map_err(is_damaged)?, seq);
+                self.note_evict(&Evict::parse(record.payload()).map_err(payload_error)?, seq);
             }
             RecordKind::SafePoint => {
-                let to = SafePoint::parse(record.payload()).map_err(is_damaged)?;
+                let to = SafePoint::parse(record.payload()).map_err(payload_error)?;
                 self.note_safe_point(seq, to);
             }
         }

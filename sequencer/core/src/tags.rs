@@ -30,7 +30,7 @@ const SHRINK_FROM: usize = 1024;
 ///
 /// If a tag is longer than an append expects, another record has the place that the append wanted. The
 /// refusal names that record, unless it is further back than this.
-pub const CONFLICT_REACH_MAX: u64 = 1 << 16;
+pub const CONFLICT_SEARCH_MAX: u64 = 1 << 16;
 
 /// The number of shards of the table of tags. A hash map that grows is copied, which stops the ordering
 /// thread. Shards keep each such stop short.
@@ -77,7 +77,7 @@ pub(crate) enum AtPlace {
     Record(SeqNum),
     /// The record is trimmed.
     Trimmed,
-    /// The record is further back than `CONFLICT_REACH_MAX`.
+    /// The record is further back than `CONFLICT_SEARCH_MAX`.
     TooFar,
 }
 
@@ -165,7 +165,7 @@ impl Tags {
     /// Finds the record at `place`, which is lower than the tag's length.
     pub(crate) fn find_at(&self, state: TagState, place: u64) -> AtPlace {
         let steps_back = (state.length - 1).saturating_sub(place);
-        if steps_back > CONFLICT_REACH_MAX {
+        if steps_back > CONFLICT_SEARCH_MAX {
             return AtPlace::TooFar;
         }
 

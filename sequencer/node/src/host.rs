@@ -11,9 +11,9 @@ pub struct Options {
     pub cluster: u128,
     /// The number of this node.
     pub node: NodeId,
-    /// What this sequencer does if it finds no active one at its start. A patient sequencer first waits
-    /// `suspect_ms` for another one to take over. An impatient one takes over at once.
-    pub is_patient: bool,
+    /// Whether this sequencer waits if it finds no active one at its start. If so, it gives another one
+    /// `suspect_ms` to take over and send a heartbeat. If not, it takes over at once.
+    pub waits_for_first_heartbeat: bool,
     /// How long an engine may be silent before it is evicted, in ms.
     pub lease_ms: u32,
     /// The size of the window in bytes: the latest records, which are kept in memory.

@@ -97,7 +97,7 @@ impl Replacer {
             }
         };
 
-        let thread = std::thread::Builder::new().name("sequencer-care".into()).spawn(run)?;
+        let thread = std::thread::Builder::new().name("replacer".into()).spawn(run)?;
         Ok(Self { stop: Some(stop), thread: Some(thread) })
     }
 }
@@ -133,12 +133,12 @@ impl Checker {
         };
         let mut answering = self.find_answering(greeter, &storage)?;
 
-        // A node is *used* if it has ever served from a data directory.
-        let used = disks::list(&*self.meta)?;
+        // The nodes that have ever served from a data directory.
+        let ever_served = disks::list(&*self.meta)?;
         let mut members = info.members.nodes();
         // A member that has never served does not count as gone: it may still be creating its files, and
         // listens only after that.
-        members.retain(|node| used.contains(node));
+        members.retain(|node| ever_served.contains(node));
 
         let longest = self.absences.note(Instant::now(), &members, &answering);
         let Some(Absence { node: old, .. }) =
@@ -148,7 +148,7 @@ impl Checker {
         };
 
         answering.retain(|node| is_reachable_for_members(*node, &info, &storage));
-        let Some(new) = choose_spare(&info, &answering, &used) else { return Ok(()) };
+        let Some(new) = choose_spare(&info, &answering, &ever_served) else { return Ok(()) };
 
         let after_s = self.replace_after.as_secs();
         tracing::warn!(%old, %new, after_s, "a storage node is gone: a spare takes its place");
@@ -221,11 +221,15 @@ fn is_reachable_for_members(node: NodeId, info: &ClusterInfo, storage: &[NodeEnt
 /// Chooses the spare that replaces a member that is gone. The spare must answer, and must never have stored
 /// anything. `None` if there is no such spare. Also `None` if no quorum of members answers, because the spare
 /// could not become a member then.
-fn choose_spare(info: &ClusterInfo, answering: &[NodeId], used: &[NodeId]) -> Option<NodeId> {
+fn choose_spare(
+    info: &ClusterInfo,
+    answering: &[NodeId],
+    ever_served: &[NodeId],
+) -> Option<NodeId> {
     if !info.may_recover_from(answering) {
         return None;
     }
-    let is_spare = |node: &&NodeId| !info.is_needed(**node) && !used.contains(node);
+    let is_spare = |node: &&NodeId| !info.is_needed(**node) && !ever_served.contains(node);
     answering.iter().filter(is_spare).min().copied()
 }
 
@@ -284,7 +288,9 @@ mod tests {
         let (_directory, info) = create_cluster();
         let [one, two, _] = MEMBERS;
         let [four, five] = [4, 5].map(NodeId);
-        let choose = |answering: &[NodeId], used: &[NodeId]| choose_spare(&info, answering, used);
+        let choose = |answering: &[NodeId], ever_served: &[NodeId]| {
+            choose_spare(&info, answering, ever_served)
+        };
         assert_eq!(choose(&[one, two], &MEMBERS), None, "no spare answers");
         assert_eq!(choose(&[one, two, five, four], &MEMBERS), Some(four));
         assert_eq!(choose(&[one, two, four, five], &[one, four]), Some(five), "4 was used before");

@@ -37,10 +37,10 @@ const SEAL_TIMEOUT_NS: u64 = 2_000_000_000;
 /// A sequencer that finds more epochs than this in the log waits before it begins another one. The active
 /// sequencer trims old epochs from the log within seconds. So the log has this many only if sequencers crash
 /// as soon as they are active.
-const EPOCHS_MANY: usize = HISTORY_MAX / 2;
+const EPOCHS_WITHOUT_WAIT_MAX: usize = HISTORY_MAX / 2;
 
-/// The wait for each epoch beyond [`EPOCHS_MANY`], in ns. The log may have [`HISTORY_MAX`] epochs. With this
-/// wait, it takes weeks of crashes to get there.
+/// The wait for each epoch beyond [`EPOCHS_WITHOUT_WAIT_MAX`], in ns. The log may have [`HISTORY_MAX`]
+/// epochs. With this wait, it takes weeks of crashes to get there.
 const WAIT_PER_EPOCH_NS: u64 = 1_000_000_000;
 
 /// A sequencer. It is a standby, or active for one epoch after another.
@@ -136,7 +136,7 @@ impl<T: Transport> Role<T> {
         let versions = options.versions;
         let endpoint =
             Endpoint::new(transport, EndpointOptions { versions, ..EndpointOptions::new(hello) });
-        let standby = new_standby(&options, options.is_patient);
+        let standby = new_standby(&options, options.waits_for_first_heartbeat);
 
         let core = Core {
             epoch: Epoch(0),
@@ -329,7 +329,7 @@ impl Core {
                 Err(error) => self.close_for_violation(lane, error.into()),
             },
             Event::Down { lane, reason } => {
-                if reason.is_for_operators() {
+                if reason.needs_operator() {
                     tracing::warn!(%lane, %reason, "a peer is turned away");
                 } else {
                     tracing::debug!(%lane, %reason, "lane down");
@@ -588,7 +588,7 @@ fn hello(options: &Options, epoch: Epoch) -> Vec<u8> {
     Hello { cluster, role: WireRole::Sequencer, node, incarnation }.to_bytes()
 }
 
-fn new_standby(options: &Options, is_patient: bool) -> Standby {
+fn new_standby(options: &Options, waits_for_first_heartbeat: bool) -> Standby {
     let Options { node, suspect_ms, window_bytes, .. } = *options;
-    Standby::new(node, suspect_ms, window_bytes, is_patient)
+    Standby::new(node, suspect_ms, window_bytes, waits_for_first_heartbeat)
 }

@@ -201,7 +201,7 @@ fn role_options(config: &Config, cluster: u128) -> Result<Options, RunError> {
     Ok(Options {
         cluster,
         node: config.node,
-        is_patient: config.is_standby || has_others,
+        waits_for_first_heartbeat: config.is_standby || has_others,
         lease_ms: config.lease_ms,
         window_bytes: config.window_bytes,
         places_max: config.places_max,

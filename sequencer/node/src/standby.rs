@@ -107,9 +107,15 @@ pub(crate) struct AfterLookup {
 }
 
 impl Standby {
-    /// Creates a standby. If a patient one finds no active sequencer, it waits for the suspicion timeout, so
-    /// that another one can take over first. Its patience ends with the first heartbeat that it gets.
-    pub(crate) fn new(own: NodeId, suspect_ms: u32, window_bytes: usize, is_patient: bool) -> Self {
+    /// Creates a standby. With `waits_for_first_heartbeat`, a standby that finds no active sequencer waits
+    /// for the suspicion timeout, so that another one can take over first. The flag matters only until the
+    /// first heartbeat arrives.
+    pub(crate) fn new(
+        own: NodeId,
+        suspect_ms: u32,
+        window_bytes: usize,
+        waits_for_first_heartbeat: bool,
+    ) -> Self {
         Self {
             own,
             suspect_ns: u64::from(suspect_ms) * 1_000_000,
@@ -117,7 +123,7 @@ impl Standby {
             state: State::Waiting { lookup_at_ns: 0 },
             silence_ns: 0,
             last_turn_ns: None,
-            takes_over_at_once: !is_patient,
+            takes_over_at_once: !waits_for_first_heartbeat,
             is_heard: false,
             next_check_ns: 0,
             is_lookup_pending: false,
@@ -348,8 +354,8 @@ mod tests {
 
     /// A standby that watches sequencer 10, which holds epoch 5, on this lane.
     fn watching(lane: LaneId) -> Standby {
-        let is_patient = true;
-        let mut standby = Standby::new(NodeId(11), SUSPECT_MS, 0, is_patient);
+        let waits_for_first_heartbeat = true;
+        let mut standby = Standby::new(NodeId(11), SUSPECT_MS, 0, waits_for_first_heartbeat);
         assert_eq!(standby.pass_time(0), Due::Lookup);
 
         let active = ActiveSequencer { node: NodeId(10), address: Some("somewhere".to_owned()) };

@@ -31,9 +31,9 @@ pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Jud
     for (node, drive) in members {
         let mut found = Bases::new();
         let folded = drive.visit_stored(|key, value| {
-            if Kind::Base.is_of(key) {
+            if Kind::Base.matches(key) {
                 found.insert(key.clone(), value.clone());
-            } else if Kind::Value.is_of(key) {
+            } else if Kind::Value.matches(key) {
                 values.push(key.clone());
             }
         });

@@ -170,7 +170,7 @@ impl SequencerHost {
         let options = Options {
             cluster: CLUSTER,
             node: self.node,
-            is_patient: nodes::list(&env.meta).ok()?.iter().any(is_other_sequencer),
+            waits_for_first_heartbeat: nodes::list(&env.meta).ok()?.iter().any(is_other_sequencer),
             lease_ms: self.plan.lease_ms,
             window_bytes: WINDOW_BYTES,
             places_max: halfmoon_sequencer::PLACES_MAX_DEFAULT,

@@ -72,7 +72,7 @@ impl Network {
     fn break_lane(&mut self, site: usize, lane: LaneId, notice_ns: u64) {
         let Some(end) = self.sites[site].lanes.get(lane) else { return };
         let (Some(out), Some(inbound)) = (end.out, end.inbound) else { return };
-        if self.wires[out].is_closed || self.wires[inbound].is_closed {
+        if self.wires[out].is_sending_over || self.wires[inbound].is_sending_over {
             return;
         }
 
@@ -90,7 +90,7 @@ impl Network {
     /// Delivers what has waited for the end of a cut.
     fn deliver_waiting(&mut self) {
         for wire in 0..self.wires.len() {
-            if self.wires[wire].is_waiting() {
+            if self.wires[wire].has_undelivered() {
                 self.deliver(wire);
             }
         }

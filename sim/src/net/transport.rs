@@ -29,7 +29,7 @@ impl SimTransport {
         Self { network, site }
     }
 
-    /// The number of the site, as [`super::Net::next_news`] returns it.
+    /// The number of the site, as [`super::Net::next_woken_site`] returns it.
     #[must_use]
     pub fn site(&self) -> usize {
         self.site
@@ -127,7 +127,8 @@ impl Transport for SimTransport {
                 Content::Bytes(bytes)
             }
             Source::Memory { memory, offset, len } => {
-                memory::check(memory.words(), offset, len).map_err(|_| PostError::BadSource)?;
+                memory::check_bounds(memory.words(), offset, len)
+                    .map_err(|_| PostError::BadSource)?;
                 Content::Memory { memory, offset, len }
             }
         };
@@ -174,17 +175,17 @@ impl Drop for SimTransport {
 
         // When a process dies, the kernel closes the connections, and peers learn of the end at once. When a
         // whole machine dies, they learn of it late.
-        let silent = network.profile.silent;
-        let is_silent = network.random.chance(silent.chance);
+        let delay = network.profile.death_notice_delay;
+        let is_silent = network.random.chance(delay.chance);
 
         let lanes: Vec<LaneId> = network.sites[site].lanes.lanes().collect();
         for lane in lanes {
             let Some(end) = network.sites[site].lanes.remove(lane) else { continue };
             if let Some(inbound) = end.inbound {
-                network.wires[inbound].is_dead = true;
+                network.wires[inbound].is_receiver_down = true;
             }
             let notice_ns = if is_silent {
-                network.random.within(1..=silent.longest_ns)
+                network.random.within(1..=delay.longest_ns)
             } else {
                 network.delay()
             };

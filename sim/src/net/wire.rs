@@ -17,7 +17,7 @@ use crate::time::MILLI;
 const DIAL_AGAIN_NS: u64 = 20 * MILLI;
 
 /// How many times a connection that does not get through is tried again.
-const DIAL_TRIES: u32 = 5;
+const DIAL_RETRIES: u32 = 5;
 
 /// In each step of a torn write, 1/n of its missing words appear. n is a random number from 1 to this limit.
 const SMALLEST_SHARE_DIVISOR: u64 = 4;
@@ -34,9 +34,9 @@ pub(crate) struct Wire {
     /// When the next event for the wire is due.
     pub(super) scheduled: Option<u64>,
     /// Whether the receiver's end is down. Then nothing arrives any more.
-    pub(super) is_dead: bool,
+    pub(super) is_receiver_down: bool,
     /// Whether the lane is broken, or its sender gone. Then nothing more is sent.
-    pub(super) is_closed: bool,
+    pub(super) is_sending_over: bool,
 }
 
 /// A site, and its name for the lane.
@@ -125,14 +125,14 @@ impl Wire {
             torn: None,
             last_at: 0,
             scheduled: None,
-            is_dead: false,
-            is_closed: false,
+            is_receiver_down: false,
+            is_sending_over: false,
         }
     }
 
     /// Whether the wire has something left to deliver.
-    pub(super) fn is_waiting(&self) -> bool {
-        !self.is_dead && (self.torn.is_some() || !self.batches.is_empty())
+    pub(super) fn has_undelivered(&self) -> bool {
+        !self.is_receiver_down && (self.torn.is_some() || !self.batches.is_empty())
     }
 
     /// Takes the next parcel of the first batch. `None`: that batch is empty.
@@ -170,7 +170,7 @@ impl Network {
         }
 
         if self.is_cut(site, to) || self.is_cut(to, site) {
-            if tries >= DIAL_TRIES {
+            if tries >= DIAL_RETRIES {
                 let kind = io::ErrorKind::TimedOut;
                 return self.take_down(site, lane, DownReason::Unreachable(kind));
             }
@@ -209,7 +209,7 @@ impl Network {
     pub(super) fn send(&mut self, index: usize, parcels: impl IntoIterator<Item = Parcel>) {
         let at = (self.now + self.delay()).max(self.wires[index].last_at);
         let wire = &mut self.wires[index];
-        if wire.is_closed || wire.is_dead {
+        if wire.is_sending_over || wire.is_receiver_down {
             return;
         }
 
@@ -231,7 +231,7 @@ impl Network {
     pub(super) fn deliver(&mut self, index: usize) {
         loop {
             let wire = &mut self.wires[index];
-            if wire.is_dead {
+            if wire.is_receiver_down {
                 wire.batches.clear();
                 wire.torn = None;
                 return;
@@ -309,7 +309,7 @@ impl Network {
             Target::Memory(memory) => {
                 let memory = Arc::clone(memory);
                 let bytes = content.into_bytes();
-                if len > WORD && self.random.chance(self.profile.torn) {
+                if len > WORD && self.random.chance(self.profile.torn_chance) {
                     self.counts.torn += 1;
                     let (missing, resume_at) = (self.shuffled_words(to, len), self.now);
                     let torn = TornWrite { to, bytes, missing, resume_at, is_signalled };
@@ -376,7 +376,7 @@ impl Network {
             return self.complete(index, torn.is_signalled);
         }
 
-        let resume_at = self.now + self.random.within(1..=self.profile.torn_ns);
+        let resume_at = self.now + self.random.within(1..=self.profile.torn_pause_max_ns);
         (torn.missing, torn.resume_at) = (still_missing, resume_at);
         self.wires[index].torn = Some(torn);
         self.deliver_by(index, resume_at);
@@ -399,11 +399,11 @@ impl Network {
         let Some(end) = self.sites[site].lanes.remove(lane) else { return };
         self.sites[site].regions.withdraw_lane(lane);
         if let Some(inbound) = end.inbound {
-            self.wires[inbound].is_dead = true;
+            self.wires[inbound].is_receiver_down = true;
         }
         if let Some(out) = end.out {
             self.send(out, end.posted.into_iter().chain([Parcel::Closed]));
-            self.wires[out].is_closed = true;
+            self.wires[out].is_sending_over = true;
         }
         self.tell(site, Occurrence::Down { lane, reason });
     }
@@ -412,7 +412,7 @@ impl Network {
     /// perhaps half of the write after them. With `notice_ns`, the receiver learns of the end after this
     /// time.
     pub(super) fn sever(&mut self, index: usize, posted: Vec<Parcel>, notice_ns: Option<u64>) {
-        if self.wires[index].is_closed || self.wires[index].is_dead {
+        if self.wires[index].is_sending_over || self.wires[index].is_receiver_down {
             return;
         }
 
@@ -441,7 +441,7 @@ impl Network {
         }
 
         wire.batches.retain(|batch| !batch.parcels.is_empty());
-        wire.is_closed = true;
+        wire.is_sending_over = true;
         if let Some(notice_ns) = notice_ns {
             let at = wire.last_at.max(self.now + notice_ns);
             wire.last_at = at;

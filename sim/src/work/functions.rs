@@ -31,17 +31,17 @@ use crate::shared::Shared;
 use crate::time::{MILLI, SECOND};
 
 /// The chance, in millionths, that a client asks for a root that another client has asked for.
-const ASKED_TWICE: u64 = 200_000;
+const ASKED_TWICE_CHANCE: u64 = 200_000;
 /// The chance, in millionths, that a client asks once more for a root that has ended.
-const ASKED_LATER: u64 = 100_000;
+const ASKED_LATER_CHANCE: u64 = 100_000;
 /// The chance, in millionths, that a client does not wait for a root's result, but asks for it later.
-const ONLY_STARTED: u64 = 150_000;
+const ONLY_STARTED_CHANCE: u64 = 150_000;
 /// The chance, in millionths, that a client sends an extra audit without a key before it asks for an audit.
-const AUDIT_WITHOUT_KEY: u64 = 500_000;
+const AUDIT_WITHOUT_KEY_CHANCE: u64 = 500_000;
 /// The chance, in millionths, that a client switches the protocol of a table before its next root.
-const SWITCHED: u64 = 150_000;
+const SWITCHED_CHANCE: u64 = 150_000;
 /// The chance, in millionths, that a client does not wait for long.
-const IMPATIENT: u64 = 100_000;
+const IMPATIENT_CHANCE: u64 = 100_000;
 
 /// How long a client waits for an answer, in ns.
 const TIMEOUT_NS: u64 = 10 * SECOND;
@@ -214,7 +214,7 @@ impl FunctionWork {
             return random.pick(&waiting).copied();
         }
 
-        if random.chance(ASKED_LATER) {
+        if random.chance(ASKED_LATER_CHANCE) {
             // An audit without a key cannot be asked for again.
             let (programs, accepted) = (self.programs.borrow(), self.accepted.borrow());
             let has_key = |id: &InstanceId| programs.contains_key(id) || accepted.contains(id);
@@ -224,7 +224,7 @@ impl FunctionWork {
             }
         }
 
-        let asks_twice = random.chance(ASKED_TWICE);
+        let asks_twice = random.chance(ASKED_TWICE_CHANCE);
         match random.pick(&waiting) {
             Some(root) if asks_twice => Some(*root),
             Some(_) | None => Some(self.new_root(random)),
@@ -272,12 +272,12 @@ impl Client {
             let think_ns = self.random.skewed(0..=self.work.plan.think_ns);
             self.engine.executor().sleep(think_ns).await;
 
-            if self.random.chance(SWITCHED) && !self.work.is_stopped.get() {
+            if self.random.chance(SWITCHED_CHANCE) && !self.work.is_stopped.get() {
                 self.switch_table().await;
             }
 
             let program = self.work.programs.borrow().get(&root).copied();
-            if program == Some(Program::Audit) && self.random.chance(AUDIT_WITHOUT_KEY) {
+            if program == Some(Program::Audit) && self.random.chance(AUDIT_WITHOUT_KEY_CHANCE) {
                 self.audit_without_key().await;
             }
             self.finish_root(root, program).await;
@@ -321,7 +321,7 @@ impl Client {
 
     /// Sends a command, and waits for the answer. Returns `None` if there is no answer in time.
     async fn ask<T>(&mut self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
-        let is_impatient = self.random.chance(IMPATIENT);
+        let is_impatient = self.random.chance(IMPATIENT_CHANCE);
         let timeout_ns =
             if is_impatient { self.random.within(1..=SHORT_TIMEOUT_MAX_NS) } else { TIMEOUT_NS };
 
@@ -350,7 +350,8 @@ impl Client {
 
     /// Sends a request under its key. Returns whether the root has ended.
     async fn invoke(&mut self, root: InstanceId, program: Program) -> bool {
-        let wait = if self.random.chance(ONLY_STARTED) { Wait::Accepted } else { Wait::Result };
+        let wait =
+            if self.random.chance(ONLY_STARTED_CHANCE) { Wait::Accepted } else { Wait::Result };
         let invoke = Invoke { wait, ..self.request(root, program) };
         let Some(outcome) = self.ask(|reply| Command::Invoke(Box::new(invoke), reply)).await else {
             tracing::debug!(%root, "a client has no answer");

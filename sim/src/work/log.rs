@@ -209,7 +209,7 @@ impl Horizons {
 
     /// Tells the engine the least position that an operation holds.
     fn update_safe_point(&self, process: &EngineProcess) {
-        process.log.set_safe_point(self.held.borrow().keys().next().copied());
+        process.log.set_least_horizon(self.held.borrow().keys().next().copied());
     }
 }
 

@@ -25,7 +25,7 @@ use crate::random::Random;
 use crate::time::{MILLI, SECOND};
 
 /// Chance in a million that a worker dies during an invocation.
-const DIES: u64 = 120_000;
+const DIES_CHANCE: u64 = 120_000;
 
 /// A worker that dies does so within this time after its invocation has begun, in ns.
 const DIES_WITHIN_NS: u64 = 3 * MILLI;
@@ -109,7 +109,7 @@ impl Host for Workers {
             self.fetch(request.version).await?;
             let dies_after_ns = {
                 let mut random = self.random.borrow_mut();
-                random.chance(DIES).then(|| random.within(1..=DIES_WITHIN_NS))
+                random.chance(DIES_CHANCE).then(|| random.within(1..=DIES_WITHIN_NS))
             };
             let until_death = dies_after_ns.map(|ns| self.process.executor.sleep(ns));
             let worker = SimWorker {

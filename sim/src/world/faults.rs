@@ -11,16 +11,16 @@ use crate::random::RareDelay;
 use crate::time::{MILLI, SECOND};
 
 /// Chance in a million that a call of the metadata store fails during [`Fault::MetaFails`].
-const META_TROUBLE: u64 = 300_000;
+const META_TROUBLE_CHANCE: u64 = 300_000;
 
 /// Chance in a million that a write fails during [`Fault::DiskFails`].
-const DISK_TROUBLE: u64 = 30_000;
+const DISK_TROUBLE_CHANCE: u64 = 30_000;
 
 /// How often an operation of a slow disk is delayed, and for how long.
 const SLOW_DISK: RareDelay = RareDelay { chance: 500_000, longest_ns: 30 * MILLI };
 
 /// Chance in a million that a split leaves the active sequencer behind, with a minority.
-const LEFT_BEHIND: u64 = 400_000;
+const LEFT_BEHIND_CHANCE: u64 = 400_000;
 
 impl World {
     /// Chooses a fault, and injects it.
@@ -60,13 +60,13 @@ impl World {
                 let (one, other) = self.choose_connected();
                 self.break_lanes(one, other);
             }
-            Fault::DiskFails => self.degrade_disk(|disk| disk.fails = DISK_TROUBLE),
+            Fault::DiskFails => self.degrade_disk(|disk| disk.fails = DISK_TROUBLE_CHANCE),
             Fault::DiskSlow => {
                 self.degrade_disk(|disk| (disk.slow, disk.lags) = (SLOW_DISK, SLOW_DISK));
             }
             Fault::DiskFull => self.degrade_disk(|disk| disk.full = true),
             Fault::MetaFails => {
-                self.env.meta.set_trouble(META_TROUBLE);
+                self.env.meta.set_trouble(META_TROUBLE_CHANCE);
                 self.end_later(FaultStep::HealMeta);
             }
             Fault::MetaUnreachable => {
@@ -173,7 +173,7 @@ impl World {
 
     /// Splits the machines into two groups that do not hear each other, and may make a standby take over.
     fn split(&mut self) {
-        if self.chaos.chance(LEFT_BEHIND) && self.leave_active_behind() {
+        if self.chaos.chance(LEFT_BEHIND_CHANCE) && self.leave_active_behind() {
             return;
         }
 

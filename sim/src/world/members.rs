@@ -22,36 +22,36 @@ const CHECK_AFTER_NS: RangeInclusive<u64> = MILLI..=10 * MILLI;
 const REPLACE_AFTER_NS: RangeInclusive<u64> = MILLI..=40 * MILLI;
 
 /// Chance in a million, at every check, that a member is replaced although it still copies the state.
-const REPLACED_EARLY: u64 = 10_000;
+const REPLACED_EARLY_CHANCE: u64 = 10_000;
 
 /// Chance in a million that a replaced node is lost with its disk. Otherwise, it goes on.
-const LOST: u64 = 600_000;
+const LOST_CHANCE: u64 = 600_000;
 
 /// Chance in a million, at every check, that a member is lost while a new member copies the state. This
 /// happens only while the replaced node still exists.
-const LOST_MEANWHILE: u64 = 100_000;
+const LOST_MEANWHILE_CHANCE: u64 = 100_000;
 
 /// Chance in a million that the new members come into effect with a takeover.
-const WITH_TAKEOVER: u64 = 500_000;
+const WITH_TAKEOVER_CHANCE: u64 = 500_000;
 
 /// Chance in a million that a member that stays hears no sequencer when the members change.
-const CUT_FROM_SEQUENCERS: u64 = 300_000;
+const CUT_FROM_SEQUENCERS_CHANCE: u64 = 300_000;
 
 /// Chance in a million that a member that stays hears no engine for a while before the members change. What
 /// is written then is only on the other member that stays, and on the one that is replaced.
-const CUT_FROM_ENGINES: u64 = 500_000;
+const CUT_FROM_ENGINES_CHANCE: u64 = 500_000;
 
 /// How long a member hears no engine, in ns.
 const CUT_FROM_ENGINES_NS: RangeInclusive<u64> = 20 * MILLI..=100 * MILLI;
 
 /// Chance in a million that the other member that stays has a lagging embedded database during that time.
-const OTHER_LAGS: u64 = 500_000;
+const OTHER_LAGS_CHANCE: u64 = 500_000;
 
 /// How an embedded database lags.
 const LAG: RareDelay = RareDelay { chance: 900_000, longest_ns: 200 * MILLI };
 
 /// Chance in a million, at every turn, that a node loses power while it records that it has all of the state.
-const CRASH_DURING_COPY_COMPLETION: u64 = 200_000;
+const CRASH_DURING_COPY_COMPLETION_CHANCE: u64 = 200_000;
 
 /// The members, and the spares that may replace one of them. Each member has a *place* in the list of
 /// members, counted from 0. A new member gets the place of the one that it replaces.
@@ -158,7 +158,7 @@ impl World {
         if let Some(copying) = copying {
             // If another member is lost, the one that copies the state has to stay.
             if self.lost_place().is_none() {
-                if self.chaos.chance(REPLACED_EARLY) {
+                if self.chaos.chance(REPLACED_EARLY_CHANCE) {
                     self.replace_at(copying);
                 } else {
                     self.maybe_lose_other_member(info, copying);
@@ -186,13 +186,14 @@ impl World {
     /// May inject faults before the member in this place is replaced. Writes of that time then reach only one
     /// of the two members that stay.
     fn disturb_before_replacement(&mut self, place: usize) {
-        if !self.has_faults() || !self.chaos.chance(CUT_FROM_ENGINES) {
+        if !self.has_faults() || !self.chaos.chance(CUT_FROM_ENGINES_CHANCE) {
             return;
         }
 
         // Of the two members that stay, a random one becomes *deaf*: it hears no engine.
-        let step = self.chaos.index(MEMBERS - 1);
-        let (deaf, other) = ((place + 1 + step) % MEMBERS, (place + 2 - step) % MEMBERS);
+        let deaf_offset = self.chaos.index(MEMBERS - 1);
+        let (deaf, other) =
+            ((place + 1 + deaf_offset) % MEMBERS, (place + 2 - deaf_offset) % MEMBERS);
         let deaf = self.machine(self.member(deaf)).host();
         let until = self.env.now() + self.chaos.within(CUT_FROM_ENGINES_NS);
 
@@ -206,7 +207,7 @@ impl World {
             self.env.net.break_between(deaf, engine, MILLI);
         }
 
-        if self.chaos.chance(OTHER_LAGS)
+        if self.chaos.chance(OTHER_LAGS_CHANCE)
             && let Some(index) = self.storage_index(self.member(other))
         {
             let profile = DiskProfile { lags: LAG, ..self.plan.disk.clone() };
@@ -228,7 +229,7 @@ impl World {
         self.add_to_trace(Traced::Replacement, place);
         self.install_member(place, new);
 
-        if self.chaos.chance(LOST)
+        if self.chaos.chance(LOST_CHANCE)
             && let Some(index) = self.storage_index(old)
         {
             self.storage[index].lose();
@@ -236,7 +237,7 @@ impl World {
 
         if self.has_faults() {
             let staying = (place + 1 + self.chaos.index(MEMBERS - 1)) % MEMBERS;
-            self.disturb_change(staying);
+            self.disturb_during_replacement(staying);
         }
     }
 
@@ -266,7 +267,7 @@ impl World {
         if others_are_enough
             && self.has_faults()
             && !self.members.spares.is_empty()
-            && self.members.losses.chance(LOST_MEANWHILE)
+            && self.members.losses.chance(LOST_MEANWHILE_CHANCE)
         {
             tracing::info!(%node, "a member is lost while another copies");
             self.storage[index].lose();
@@ -275,8 +276,8 @@ impl World {
     }
 
     /// May inject faults while the members change. `staying` is the place of a member that stays.
-    fn disturb_change(&mut self, staying: usize) {
-        if self.chaos.chance(CUT_FROM_SEQUENCERS) {
+    fn disturb_during_replacement(&mut self, staying: usize) {
+        if self.chaos.chance(CUT_FROM_SEQUENCERS_CHANCE) {
             let machine = self.member(staying);
             let member = self.machine(machine).host();
             for sequencer in FIRST_SEQUENCER..FIRST_SEQUENCER + SEQUENCERS {
@@ -285,7 +286,7 @@ impl World {
                 self.cut_for_a_while(sequencer, member);
             }
         }
-        if self.chaos.chance(WITH_TAKEOVER) {
+        if self.chaos.chance(WITH_TAKEOVER_CHANCE) {
             self.take_over();
         }
     }
@@ -297,7 +298,7 @@ impl World {
         let dies = self.plan.replacements > 0
             && self.has_faults()
             && self.storage[index].drive().is_completing_copy()
-            && self.chaos.chance(CRASH_DURING_COPY_COMPLETION);
+            && self.chaos.chance(CRASH_DURING_COPY_COMPLETION_CHANCE);
         if dies {
             self.storage[index].crash(Crash::Power);
         }

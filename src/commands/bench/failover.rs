@@ -61,7 +61,7 @@ pub(super) fn results(
 }
 
 /// Starts a cluster for a benchmark.
-fn supervise(
+fn start_cluster(
     layout: &Layout,
     options: &BenchFailover,
     ports: EnginePorts,
@@ -90,7 +90,7 @@ fn measure(
     };
 
     let layout = Layout::new(Some(directory.join("state")))?;
-    let supervisor = supervise(&layout, options, EnginePorts::new(0, 0)?, common)?;
+    let supervisor = start_cluster(&layout, options, EnginePorts::new(0, 0)?, common)?;
     let logs = || log_files_hint(&layout);
     let polling = options.settings.polling.polling();
     let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling).with_context(logs)?;

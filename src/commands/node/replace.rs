@@ -42,7 +42,7 @@ pub(super) fn run(options: &NodeReplace) -> anyhow::Result<ExitCode> {
     let end = runtime.block_on(async {
         tokio::select! {
             stage = watch.follow() => stage.map(End::Reached),
-            () = stop::wait_for_signal() => Ok(End::Interrupted),
+            () = stop::wait_for_sigterm_sigint_or_sighup() => Ok(End::Interrupted),
         }
     })?;
     watch.conclude(end)

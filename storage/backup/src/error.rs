@@ -48,7 +48,7 @@ pub enum BackupError {
     },
     /// Too few storage nodes answer with a usable view of their state.
     #[error("too few storage nodes give their state: {why}")]
-    TooFew {
+    TooFewViews {
         /// What the storage nodes said.
         why: String,
     },
@@ -56,7 +56,7 @@ pub enum BackupError {
     #[error(
         "the backup is incomplete, as storage nodes have gone or stopped answering; make it again"
     )]
-    Gone,
+    NodesGone,
     /// The log was trimmed faster than it was read.
     #[error(
         "the log was trimmed faster than it was read; make the backup again when there is less load"
@@ -76,7 +76,7 @@ pub enum BackupError {
     Page(#[from] PageError),
     /// A directory was given for a node that is not a member of the new cluster.
     #[error("storage node {node} is not among the members of the new cluster: {members}")]
-    NoMember {
+    NotAMember {
         /// The node.
         node: u32,
         /// The members.

@@ -175,7 +175,7 @@ impl Nodes {
             }
             Event::Down { lane, reason } => {
                 if let Some(Lane { node, .. }) = lanes.remove(&lane) {
-                    if reason.is_for_operators() {
+                    if reason.needs_operator() {
                         problems.insert(node, reason.to_string());
                     }
                     events.push_back(NodeEvent::Down(lane));

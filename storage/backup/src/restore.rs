@@ -79,7 +79,7 @@ pub fn restore(
 /// The error for a node that is not among `members`.
 fn no_member(node: NodeId, members: &[NodeId]) -> BackupError {
     let members = members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    BackupError::NoMember { node: node.0, members }
+    BackupError::NotAMember { node: node.0, members }
 }
 
 /// Writes the whole backup to each of these directories.

@@ -173,7 +173,7 @@ fn take_views(
     info: &ClusterInfo,
     missing: &[String],
 ) -> Result<Views, BackupError> {
-    let needed = info.members.blocking();
+    let needed = info.members.blocking_set_size();
     let mut refusals = Vec::new();
     // Every log has reached position 0, so the first views are taken at once.
     let mut from = SeqNum::ZERO;
@@ -204,7 +204,7 @@ fn take_views(
 
     let reasons: Vec<&str> = missing.iter().chain(&refusals).map(String::as_str).collect();
     let why = if reasons.is_empty() { "their logs differ".to_owned() } else { reasons.join("; ") };
-    Err(BackupError::TooFew { why })
+    Err(BackupError::TooFewViews { why })
 }
 
 /// The answers to a request for views.
@@ -329,7 +329,7 @@ fn read_log(
             nodes_tried += 1;
             failed_attempts += 1;
             if failed_attempts > views.all.len() {
-                return Err(BackupError::Gone);
+                return Err(BackupError::NodesGone);
             }
             continue;
         };
@@ -362,7 +362,7 @@ fn read_log(
             failed_attempts += 1;
             if failed_attempts > LOG_ATTEMPTS_MAX {
                 let damaged = BackupError::DamagedRecord { position: next.0 };
-                return Err(if records.is_empty() { BackupError::Gone } else { damaged });
+                return Err(if records.is_empty() { BackupError::NodesGone } else { damaged });
             }
             std::thread::sleep(LOG_RETRY);
             continue;
@@ -428,7 +428,7 @@ fn read_state(
         views.all.iter().map(|view| (view.node, view.lane)).collect();
     reachable.retain(|node_and_lane| connected.contains(node_and_lane));
     if reachable.len() < views.needed {
-        return Err(BackupError::Gone);
+        return Err(BackupError::NodesGone);
     }
 
     let mut merged = MergedViews::new(&reachable, views.needed, Instant::now());
@@ -461,7 +461,7 @@ fn read_state(
         } else if !merged.is_over() {
             match nodes.next(Instant::now() + LOG_RETRY)? {
                 Some(event) => pass_on(&event, &mut merged)?,
-                None if last_answer.elapsed() > SILENCE_MAX => return Err(BackupError::Gone),
+                None if last_answer.elapsed() > SILENCE_MAX => return Err(BackupError::NodesGone),
                 None => {}
             }
         }
@@ -482,7 +482,7 @@ fn pass_on(event: &NodeEvent, merged: &mut MergedViews) -> Result<(), BackupErro
         NodeEvent::Down(lane) => {
             let are_enough_left = merged.lane_down(*lane, now);
             if !are_enough_left {
-                return Err(BackupError::Gone);
+                return Err(BackupError::NodesGone);
             }
         }
     }

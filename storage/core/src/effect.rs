@@ -127,7 +127,7 @@ pub enum LogState {
     Sealed,
     /// The log after the node has compared it with that of the reader's epoch, and has cut what differs. The
     /// epoch is open by then. All other readers read the log in this state.
-    Compared,
+    Following,
 }
 
 /// The answer to a read of the log.

@@ -21,12 +21,12 @@ pub const RUN_MAX_BYTES: u64 = 256 << 10;
 pub const READ_MAX_BYTES: u64 = 1 << 20;
 /// How many bytes are read from disk for each byte of records that is requested. The factor is above 1,
 /// because a batch with few records is mostly padding.
-pub const READ_PER_ASKED: u64 = 4;
+pub const DISK_BYTES_PER_REQUESTED_BYTE: u64 = 4;
 /// Bytes of the newest records that are kept in memory for readers that catch up.
 pub const TAIL_MAX_BYTES: usize = 16 << 20;
 /// The factor by which [`TAIL_MAX_BYTES`] grows while the oldest records in memory are not folded yet. So a
 /// busy node does not have to read them back from disk to fold them.
-pub const TAIL_UNFOLDED_TIMES: usize = 4;
+pub const TAIL_UNFOLDED_FACTOR: usize = 4;
 /// The smallest segment. Such a segment has room for its first batch with the longest history of epochs (just
 /// over 64 KiB), and for a batch with the longest record.
 pub const SEGMENT_MIN_BYTES: u64 = 512 << 10;

@@ -66,7 +66,7 @@ struct FollowedEpoch {
     peers_without_next: usize,
     /// The ticket of the change that made this log agree with the log of the epoch. Watermarks may be
     /// published once that change is durable (W1).
-    compared: Ticket,
+    agreed_at_ticket: Ticket,
     /// The last published watermark.
     published: Option<SeqNum>,
     source: Source,
@@ -158,7 +158,7 @@ impl Replica {
     }
 
     /// Forgets the seal of a sender that is gone.
-    pub fn forget(&mut self, asker: u64) {
+    pub fn forget_seal(&mut self, asker: u64) {
         self.seals.retain(|seal| seal.asker != asker);
     }
 
@@ -202,11 +202,12 @@ impl Replica {
         self.promise(epoch);
 
         let known = self.followed.take().filter(|followed| followed.epoch == epoch);
-        let mut compared = known.map_or(self.last_promise, |followed| followed.compared);
+        let mut agreed_at_ticket =
+            known.map_or(self.last_promise, |followed| followed.agreed_at_ticket);
         if agreed < start && !can_catch_up {
-            compared = self.begin_anew(start, epoch_of(start, history).unwrap_or(*oldest));
+            agreed_at_ticket = self.begin_anew(start, epoch_of(start, history).unwrap_or(*oldest));
         } else if agreed < self.log.accepted().end {
-            compared = self.log.cut(epoch, agreed);
+            agreed_at_ticket = self.log.cut(epoch, agreed);
         }
 
         self.followed = Some(FollowedEpoch {
@@ -216,7 +217,7 @@ impl Replica {
             window_start,
             peers,
             peers_without_next: 0,
-            compared,
+            agreed_at_ticket,
             published: None,
             source: Source::Paused,
         });
@@ -341,8 +342,10 @@ impl Replica {
     #[must_use]
     pub fn watermark(&self) -> Option<(Epoch, SeqNum)> {
         let durable = self.log.durable();
-        let followed =
-            self.followed.as_ref().filter(|followed| durable.ticket >= followed.compared)?;
+        let followed = self
+            .followed
+            .as_ref()
+            .filter(|followed| durable.ticket >= followed.agreed_at_ticket)?;
         let end = match self.rule {
             WatermarkRule::AfterFlush if !broken!(WatermarkBeforeFlush) => durable.end,
             WatermarkRule::AfterFlush | WatermarkRule::FromMemory => self.log.accepted().end,
@@ -391,7 +394,7 @@ impl Replica {
                     && durable.ticket >= self.last_promise
                     && self.epoch() != Some(epoch)
             }
-            LogState::Compared => self.watermark().is_some_and(|(current, _)| current == epoch),
+            LogState::Following => self.watermark().is_some_and(|(current, _)| current == epoch),
         };
         is_in_state.then_some(durable.end)
     }
@@ -413,7 +416,7 @@ impl Replica {
         let Some(followed) = &mut self.followed else { return };
         followed.peers_without_next = 0;
         if let Some(began_anew) = began_anew {
-            followed.compared = began_anew;
+            followed.agreed_at_ticket = began_anew;
             self.request_next();
         } else {
             // The other nodes have trimmed the log further since the sequencer's welcome. The sequencer

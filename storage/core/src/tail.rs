@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use halfmoon_wire::{Records, SeqNum};
 
-use crate::limits::{BATCH_BODY_MAX_BYTES, TAIL_UNFOLDED_TIMES};
+use crate::limits::{BATCH_BODY_MAX_BYTES, TAIL_UNFOLDED_FACTOR};
 
 /// The size of a chunk in bytes. The records of any batch fit into one.
 const CHUNK_BYTES: usize = BATCH_BODY_MAX_BYTES;
@@ -26,7 +26,7 @@ pub(crate) struct Tail {
     /// The bytes of all pieces.
     bytes: usize,
     /// The most bytes that are kept. While the oldest records are not folded, the limit is multiplied by
-    /// [`TAIL_UNFOLDED_TIMES`].
+    /// [`TAIL_UNFOLDED_FACTOR`].
     limit: usize,
     /// The position up to which the log is folded, from the last call of [`Self::note_folded`].
     folded: SeqNum,
@@ -118,7 +118,7 @@ impl Tail {
 
     fn is_too_long(&self) -> bool {
         let is_folded = self.pieces.front().is_none_or(|oldest| oldest.last <= self.folded);
-        let limit = if is_folded { self.limit } else { self.limit * TAIL_UNFOLDED_TIMES };
+        let limit = if is_folded { self.limit } else { self.limit * TAIL_UNFOLDED_FACTOR };
         self.bytes > limit
     }
 

@@ -146,7 +146,7 @@ impl Node {
     fn read(&self, epoch: u64, from: u64) -> (ReadAnswer, usize) {
         let mut out = Vec::new();
         let (epoch, from) = (Epoch(epoch), SeqNum(from));
-        let answer = self.replica.read(epoch, LogState::Compared, from, 1 << 20, &mut out);
+        let answer = self.replica.read(epoch, LogState::Following, from, 1 << 20, &mut out);
         (answer, Records::new(&out).count())
     }
 
@@ -368,7 +368,7 @@ fn only_readers_in_the_epoch_of_the_log_get_an_answer() {
         answer
     };
     let ready = ReadAnswer { first: SeqNum(2), end: SeqNum(4), plan: ReadPlan::Ready };
-    assert_eq!(read(&node, 1, LogState::Compared), ready);
+    assert_eq!(read(&node, 1, LogState::Following), ready);
     assert_eq!(read(&node, 1, LogState::Sealed).plan, ReadPlan::Refused);
 
     node.replica.seal(1, Epoch(2));
@@ -376,8 +376,8 @@ fn only_readers_in_the_epoch_of_the_log_get_an_answer() {
     assert_eq!(before_promise_is_durable.plan, ReadPlan::Refused);
 
     node.complete_writes();
-    assert_eq!(read(&node, 1, LogState::Compared).plan, ReadPlan::Refused);
-    assert_eq!(read(&node, 2, LogState::Compared).plan, ReadPlan::Refused);
+    assert_eq!(read(&node, 1, LogState::Following).plan, ReadPlan::Refused);
+    assert_eq!(read(&node, 2, LogState::Following).plan, ReadPlan::Refused);
     assert_eq!(read(&node, 2, LogState::Sealed), ready);
 }
 

@@ -71,10 +71,10 @@ impl Need {
     /// Returns what a root may still run, according to one of its records.
     pub(crate) fn of(entry: &Entry) -> Vec<Self> {
         let mut needs = Vec::new();
-        if let Body::Checkpoint { began, chosen, .. } = entry.body {
+        if let Body::Checkpoint { began, resume_seq, .. } = entry.body {
             // The root sees functions as they were when it began, or when it was resumed.
             needs.push(Self::DeployedAt(began));
-            needs.extend(chosen.map(Self::DeployedAt));
+            needs.extend(resume_seq.map(Self::DeployedAt));
             needs.extend(entry.init.as_ref().map(|init| Self::Binary(init.version)));
         } else if let Some(started) = entry.body.detached() {
             needs.push(Self::Binary(started.version));
@@ -143,7 +143,7 @@ fn read_usage<S: StoreContents>(store: &S) -> Result<Option<BTreeMap<[u8; 32], U
     let mut all: BTreeMap<[u8; 32], Usage> = BTreeMap::new();
     for number in 0.. {
         let Some(stored) = store.get(&key::base(Part::new(number).object()))? else { break };
-        let Ok(Base { value: BaseValue::Here(part), .. }) = Base::parse(stored.as_ref()) else {
+        let Ok(Base { value: BaseValue::Inline(part), .. }) = Base::parse(stored.as_ref()) else {
             return Ok(None);
         };
         let Ok(deployments) = registry::deployments(part) else { return Ok(None) };

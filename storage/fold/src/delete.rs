@@ -61,7 +61,7 @@ impl Delete {
 
         let mut counts = DeletedCounts::default();
         for (key, _) in writes.iter().filter(|(_, value)| value.is_none()) {
-            counts.values += u64::from(Kind::Value.is_of(key));
+            counts.values += u64::from(Kind::Value.matches(key));
             counts.binaries += u64::from(key::is_first_piece(key));
         }
         let ends = RangeEnds {
@@ -236,7 +236,7 @@ fn delete_value_or_pieces<S: StoreContents>(
     key: &[u8],
     writes: &mut Writes,
 ) -> Result<usize, S::Error> {
-    if !Kind::Binary.is_of(key) {
+    if !Kind::Binary.matches(key) {
         writes.insert(Arc::from(key), None);
         return Ok(0);
     }

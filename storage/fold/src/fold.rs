@@ -36,7 +36,7 @@ struct Contents {
     roots: BTreeMap<InstanceId, RootContents>,
     deployments: Vec<DeploymentRecord>,
     /// The stored values that the records name, and the binaries that a deployment names as unused.
-    named: BTreeSet<Key>,
+    deletion_candidates: BTreeSet<Key>,
     /// The binaries that roots may still need, each with the position of the last record that says so.
     needs: BTreeMap<Need, SeqNum>,
 }
@@ -81,8 +81,11 @@ impl Fold {
 
         // These records will be trimmed, and then no longer keep the stored values that they name. So each
         // such value gets a note for deletion, unless a base or a result in the store names it.
-        let mut changes =
-            Changes { writes: Writes::new(), unnamed: contents.named, first_expiry_ns: u64::MAX };
+        let mut changes = Changes {
+            writes: Writes::new(),
+            unnamed: contents.deletion_candidates,
+            first_expiry_ns: u64::MAX,
+        };
         for (key, LastWrite { seq, value }) in contents.last_writes {
             changes.write_base(store, &key, &Base::of(seq, value.as_ref()))?;
         }
@@ -116,7 +119,7 @@ impl Contents {
         if has_tag(tag::registry()) {
             let payload = record.payload();
             if let Ok(deployment) = Deployment::parse(payload) {
-                self.named.extend(deployment.unused.iter().map(key::binary));
+                self.deletion_candidates.extend(deployment.unused.iter().map(key::binary));
             }
             self.deployments.push(DeploymentRecord { seq, payload: payload.to_vec() });
             return;
@@ -127,7 +130,7 @@ impl Contents {
             self.needs.insert(need, seq);
         }
         entry.stored_values(|value| {
-            self.named.insert(key::value_of(&value));
+            self.deletion_candidates.insert(key::value_of(&value));
         });
 
         for (object, value) in entry.writes() {
@@ -254,7 +257,7 @@ impl Changes {
         // Find the first part with room, and the last deployment that is in the store.
         let (mut number, mut value, mut last) = (0, Vec::new(), SeqNum::ZERO);
         while let Some(stored) = store.get(&key::base(Part::new(number).object()))? {
-            if let Ok(Base { seq, value: BaseValue::Here(part) }) = Base::parse(stored.as_ref()) {
+            if let Ok(Base { seq, value: BaseValue::Inline(part) }) = Base::parse(stored.as_ref()) {
                 (value, last) = (part.to_vec(), seq);
             }
             if value.len() < PART_BYTES {
@@ -266,7 +269,7 @@ impl Changes {
         // If the records are folded again, the store already has some of them.
         for DeploymentRecord { seq, payload } in deployments.iter().filter(|new| new.seq > last) {
             registry::add(&mut value, *seq, payload);
-            let base = Base { seq: *seq, value: BaseValue::Here(&value) };
+            let base = Base { seq: *seq, value: BaseValue::Inline(&value) };
             let key = key::base(Part::new(number).object());
             self.writes.insert(key, Some(base.encode().into()));
             if value.len() >= PART_BYTES {

@@ -63,7 +63,7 @@ impl Kind {
 
     /// Whether `key` is of this kind.
     #[must_use]
-    pub fn is_of(self, key: &[u8]) -> bool {
+    pub fn matches(self, key: &[u8]) -> bool {
         key.first() == Some(&(self as u8))
     }
 }
@@ -177,7 +177,7 @@ pub(crate) fn after_pieces(binary: &[u8]) -> Vec<u8> {
 /// Whether this is the key of a binary's first piece.
 #[must_use]
 pub fn is_first_piece(key: &[u8]) -> bool {
-    Kind::Binary.is_of(key)
+    Kind::Binary.matches(key)
         && key.len() == BINARY_KEY_BYTES + OFFSET_BYTES
         && key.ends_with(&[0; OFFSET_BYTES])
 }

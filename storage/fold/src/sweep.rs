@@ -39,7 +39,7 @@ impl Sweep {
         store: &S,
         writes: &mut Writes,
     ) -> Result<Option<Key>, S::Error> {
-        if Kind::Value.is_of(&self.after) {
+        if Kind::Value.matches(&self.after) {
             return Ok(None);
         }
 
@@ -59,7 +59,7 @@ impl Sweep {
         store: &S,
         writes: &mut Writes,
     ) -> Result<Option<Key>, S::Error> {
-        let from = if Kind::Value.is_of(&self.after) {
+        let from = if Kind::Value.matches(&self.after) {
             [&*self.after, &[0]].concat()
         } else {
             vec![Kind::Value as u8]

@@ -19,7 +19,7 @@ use crate::key::Kind;
 /// result.
 #[must_use]
 pub fn is_at_least_as_new(key: &[u8], a: &[u8], b: &[u8]) -> bool {
-    if Kind::Result.is_of(key) {
+    if Kind::Result.matches(key) {
         // Once a result has expired, a later root may use the same idempotency key. So the root that began
         // later is newer. For the same root, the value with its end is newer.
         let progress = |stored| {
@@ -46,7 +46,7 @@ pub enum BaseValue<'a> {
     /// The object was deleted.
     Deleted,
     /// The value itself.
-    Here(&'a [u8]),
+    Inline(&'a [u8]),
     /// A large value, which is stored under this id.
     Large(ValueId),
 }
@@ -60,7 +60,7 @@ impl<'a> Base<'a> {
     pub fn of(seq: SeqNum, written: Option<&'a Stored>) -> Self {
         let value = match written {
             None => BaseValue::Deleted,
-            Some(Stored::Inline(bytes)) => BaseValue::Here(bytes),
+            Some(Stored::Inline(bytes)) => BaseValue::Inline(bytes),
             Some(Stored::Large(id)) => BaseValue::Large(*id),
         };
         Self { seq, value }
@@ -74,7 +74,7 @@ impl<'a> Base<'a> {
         out.seq(self.seq);
         match self.value {
             BaseValue::Deleted => out.u8(0),
-            BaseValue::Here(value) => out.u8(1).raw(value),
+            BaseValue::Inline(value) => out.u8(1).raw(value),
             BaseValue::Large(id) => out.u8(2).u128(id.0),
         };
         bytes
@@ -86,7 +86,7 @@ impl<'a> Base<'a> {
         let seq = reader.seq()?;
         let value = match reader.u8()? {
             0 => BaseValue::Deleted,
-            1 => BaseValue::Here(reader.take_rest()),
+            1 => BaseValue::Inline(reader.take_rest()),
             2 => BaseValue::Large(reader.value_id()?),
             other => return Err(DecodeError::Value { what: "base", value: u64::from(other) }),
         };
@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn an_encoded_base_is_parsed_unchanged_and_an_incomplete_one_is_refused() {
-        for value in [BaseValue::Deleted, BaseValue::Here(&[1, 2]), BaseValue::Large(ValueId(9))] {
+        for value in [BaseValue::Deleted, BaseValue::Inline(&[1, 2]), BaseValue::Large(ValueId(9))]
+        {
             let base = Base { seq: SeqNum(5), value };
             let bytes = base.encode();
             assert_eq!(Base::parse(&bytes), Ok(base));

@@ -107,7 +107,7 @@ impl Store {
         let base = Base::parse(stored).unwrap();
         let value = match base.value {
             BaseValue::Deleted => None,
-            BaseValue::Here(value) => Some(Stored::Inline(value.to_vec())),
+            BaseValue::Inline(value) => Some(Stored::Inline(value.to_vec())),
             BaseValue::Large(id) => Some(Stored::Large(id)),
         };
         Some((base.seq, value))
@@ -136,7 +136,7 @@ impl Store {
     /// The binaries that [`Self::with_binaries`] has stored and that are still here. Each has all of its
     /// pieces.
     fn binaries(&self) -> Vec<u8> {
-        let pieces: Vec<_> = self.0.keys().filter(|key| Kind::Binary.is_of(key)).collect();
+        let pieces: Vec<_> = self.0.keys().filter(|key| Kind::Binary.matches(key)).collect();
         let binary_of = |piece: &Key| piece[1];
         let mut binaries = Vec::new();
         for pieces in pieces.chunks(3) {
@@ -151,7 +151,7 @@ impl Store {
     }
 
     fn count(&self, kind: Kind) -> usize {
-        self.0.keys().filter(|key| kind.is_of(key)).count()
+        self.0.keys().filter(|key| kind.matches(key)).count()
     }
 }
 
@@ -348,7 +348,7 @@ fn sweeps_find_every_stored_value_that_nothing_names() {
 
     store.sweep(1);
     store.delete_due(1);
-    let left: Vec<_> = store.0.keys().filter(|key| Kind::Value.is_of(key)).collect();
+    let left: Vec<_> = store.0.keys().filter(|key| Kind::Value.matches(key)).collect();
     assert_eq!(left, [&key::value(object_key(&object(1)), ValueId(4))]);
 }
 
@@ -453,7 +453,7 @@ fn the_result_of_an_idempotency_key_is_that_of_the_last_root() {
 fn a_root_with_checkpoints_leaves_the_input_that_it_began_with() {
     let [input, repeated_input, history] = [11, 12, 13].map(ValueId);
     let checkpoint =
-        Body::Checkpoint { began: SeqNum(0), chosen: None, history: Stored::Large(history) };
+        Body::Checkpoint { began: SeqNum(0), resume_seq: None, history: Stored::Large(history) };
     let log = [
         entry(1, 1, Some(init(1, Stored::Large(input))), Body::Init),
         entry(2, 1, Some(init(1, Stored::Large(repeated_input))), checkpoint),
@@ -490,7 +490,7 @@ fn deployments_are_kept_in_order_and_once() {
     store.fold(&[deploy(2), deploy(3)], 3);
 
     let stored = &store.0[&key::base(Part::new(0).object())];
-    let Ok(Base { seq, value: BaseValue::Here(part) }) = Base::parse(stored) else { panic!() };
+    let Ok(Base { seq, value: BaseValue::Inline(part) }) = Base::parse(stored) else { panic!() };
     let expected = vec![(SeqNum(1), &[1, 1][..]), (SeqNum(2), &[2, 2]), (SeqNum(3), &[3, 3])];
     assert_eq!((seq, registry::deployments(part)), (SeqNum(3), Ok(expected)));
 }
@@ -513,7 +513,7 @@ fn very_many_deployments_are_kept_in_several_parts() {
     let mut found = Vec::new();
     for number in 0.. {
         let Some(stored) = store.0.get(&key::base(Part::new(number).object())) else { break };
-        let Ok(Base { value: BaseValue::Here(part), .. }) = Base::parse(stored) else { panic!() };
+        let Ok(Base { value: BaseValue::Inline(part), .. }) = Base::parse(stored) else { panic!() };
         assert!(part.len() < PART_BYTES + 2 * DEPLOYMENT_BYTES);
         found.extend(registry::deployments(part).unwrap().iter().map(|(seq, _)| seq.0));
     }
@@ -545,10 +545,11 @@ fn a_binary_is_deleted_once_no_function_uses_it() {
 
 #[test]
 fn a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it() {
-    let checkpoint = |version: u8, began: u64, chosen: Option<u64>| {
+    let checkpoint = |version: u8, began: u64, resume_seq: Option<u64>| {
         let init = Init { version: [version; 32], ..init(1, Stored::Inline(vec![])) };
-        let (began, chosen, history) = (SeqNum(began), chosen.map(SeqNum), Stored::Inline(vec![]));
-        entry(8, 1, Some(init), Body::Checkpoint { began, chosen, history })
+        let (began, resume_seq, history) =
+            (SeqNum(began), resume_seq.map(SeqNum), Stored::Inline(vec![]));
+        entry(8, 1, Some(init), Body::Checkpoint { began, resume_seq, history })
     };
     let start_root = |version: u8| {
         let init = Init { version: [version; 32], ..init(2, Stored::Inline(vec![])) };
@@ -586,7 +587,7 @@ fn a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it() 
 #[test]
 fn all_binaries_are_kept_if_the_deployments_do_not_parse() {
     let mut store = Store::with_binaries(&[1]);
-    let base = Base { seq: SeqNum(1), value: BaseValue::Here(b"damaged") };
+    let base = Base { seq: SeqNum(1), value: BaseValue::Inline(b"damaged") };
     store.0.insert(key::base(Part::new(0).object()), base.encode().into());
     store.sweep(1);
     store.delete_due(1);

@@ -96,10 +96,10 @@ impl MemberSet {
     }
 
     /// The number of members that together hold everything that any quorum of this set has acknowledged. See
-    /// the function [`blocking`].
+    /// the function [`blocking_set_size`].
     #[must_use]
-    pub fn blocking(&self) -> usize {
-        blocking(self.nodes.len())
+    pub fn blocking_set_size(&self) -> usize {
+        blocking_set_size(self.nodes.len())
     }
 
     /// Whether a quorum of this set is among the nodes that have answered.
@@ -204,7 +204,7 @@ impl ClusterInfo {
     /// on one of these nodes.
     ///
     /// These nodes and the members with the state hold everything that was acknowledged before the change.
-    /// Not all of them are needed for that: any [`blocking`] number of them is enough.
+    /// Not all of them are needed for that: any [`blocking_set_size`] of them are enough.
     ///
     /// Nodes that an earlier change replaced lack what was written since, so they are not in the list.
     #[must_use]
@@ -449,7 +449,7 @@ fn sorted(members: &[NodeId]) -> Result<Vec<u32>, ClusterError> {
 /// The size of a *blocking set*: any this many of `members` nodes include a node of every quorum. If such a
 /// set is down, no quorum is left. Together, its nodes hold everything that any quorum has acknowledged.
 #[must_use]
-pub const fn blocking(members: usize) -> usize {
+pub const fn blocking_set_size(members: usize) -> usize {
     members - members / 2
 }
 

@@ -45,7 +45,7 @@ pub enum MetaError {
     },
     /// The process was asked to end, and stopped waiting for the store.
     #[error("metadata store: it had not answered when this process was asked to end")]
-    NotWaitedFor,
+    ShuttingDown,
     /// The address names no metadata store.
     #[error(
         "{address:?} is not the address of a metadata store: {why}; give a directory, or \
@@ -83,7 +83,7 @@ pub enum MetaError {
         ours = Versions::OURS,
         release = env!("CARGO_PKG_VERSION")
     )]
-    TooOld {
+    ReleaseTooOld {
         /// The active version.
         active: u16,
     },
@@ -109,7 +109,7 @@ pub enum MetaError {
 impl MetaError {
     /// Whether the store has not answered, so that the same request may succeed later.
     #[must_use]
-    pub const fn is_silence(&self) -> bool {
+    pub const fn is_unanswered(&self) -> bool {
         matches!(self, Self::Etcd { .. } | Self::Busy { .. } | Self::Io { .. })
     }
 }
@@ -209,7 +209,7 @@ pub enum ClusterError {
     },
     /// A node that is to be added has stored something before.
     #[error("storage node {node} has been a member before: give the new member a new number")]
-    DiskKnown {
+    WasMember {
         /// The node.
         node: u32,
     },
@@ -278,7 +278,7 @@ impl ClusterError {
     /// level `debug`. The node reports such an outage once, so the failed requests need not report it again.
     pub fn log(&self, consequence: &str) {
         if let Self::Store(error) | Self::Unknown(error) = self
-            && (error.is_silence() || matches!(error, MetaError::NotWaitedFor))
+            && (error.is_unanswered() || matches!(error, MetaError::ShuttingDown))
         {
             tracing::debug!(error = %self, "{consequence}");
         } else {

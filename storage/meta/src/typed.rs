@@ -33,11 +33,11 @@ pub(crate) fn decode<T: DeserializeOwned>(key: &str, entry: &Entry) -> Result<T,
     };
     let parsed = serde_json::from_slice(&entry.value).map_err(corrupt);
 
-    // A value that names a lane version newer than ours is refused as `TooOld`, whether it parses or not. A
-    // later release may have written fields that this one does not know, so `Corrupt` would mislead.
+    // A value that names a lane version newer than ours is refused as `ReleaseTooOld`, whether it parses or
+    // not. A later release may have written fields that this one does not know, so `Corrupt` would mislead.
     let active =
         serde_json::from_slice(&entry.value).map_or(0, |value: Versioned| value.lane_version);
-    if active > Versions::OURS.newest() { Err(MetaError::TooOld { active }) } else { parsed }
+    if active > Versions::OURS.newest() { Err(MetaError::ReleaseTooOld { active }) } else { parsed }
 }
 
 /// Returns the node whose number follows `prefix` in a key.

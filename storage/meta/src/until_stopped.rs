@@ -78,12 +78,12 @@ impl UntilStopped {
 impl MetaStore for UntilStopped {
     fn get(&self, key: &str) -> Result<Option<Entry>, MetaError> {
         let key = key.to_owned();
-        self.call(move |store| store.get(&key)).unwrap_or(Err(MetaError::NotWaitedFor))
+        self.call(move |store| store.get(&key)).unwrap_or(Err(MetaError::ShuttingDown))
     }
 
     fn list(&self, prefix: &str) -> Result<Vec<(String, Entry)>, MetaError> {
         let prefix = prefix.to_owned();
-        self.call(move |store| store.list(&prefix)).unwrap_or(Err(MetaError::NotWaitedFor))
+        self.call(move |store| store.list(&prefix)).unwrap_or(Err(MetaError::ShuttingDown))
     }
 
     fn compare_and_set(
@@ -94,13 +94,13 @@ impl MetaStore for UntilStopped {
     ) -> Result<Revision, CasError> {
         let (key, value) = (key.to_owned(), value.to_vec());
         let changed = self.call(move |store| store.compare_and_set(&key, expected, &value));
-        changed.unwrap_or(Err(CasError::Unknown { source: MetaError::NotWaitedFor }))
+        changed.unwrap_or(Err(CasError::Unknown { source: MetaError::ShuttingDown }))
     }
 
     fn delete(&self, key: &str, expected: Revision) -> Result<(), CasError> {
         let key = key.to_owned();
         let deleted = self.call(move |store| store.delete(&key, expected));
-        deleted.unwrap_or(Err(CasError::Unknown { source: MetaError::NotWaitedFor }))
+        deleted.unwrap_or(Err(CasError::Unknown { source: MetaError::ShuttingDown }))
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
 
         stop.store(true, Ordering::Release);
         assert_eq!(store.list("").unwrap(), [], "this call is answered at once");
-        assert!(matches!(store.get("a"), Err(MetaError::NotWaitedFor)));
+        assert!(matches!(store.get("a"), Err(MetaError::ShuttingDown)));
         // The change may have been made.
         let error = store.compare_and_set("a", Expected::Absent, b"").unwrap_err();
         assert!(matches!(error, CasError::Unknown { .. }), "{error}");

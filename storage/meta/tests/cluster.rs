@@ -317,7 +317,7 @@ fn a_storage_node_can_serve_from_one_directory_only_and_cannot_be_added_again() 
     assert_eq!(disks::find(&store, NODE_14).unwrap(), Some(0xd15c));
 
     let known = cluster::propose_members(&store, &[NODE_11, NODE_12, NODE_14]);
-    assert!(matches!(known, Err(ClusterError::DiskKnown { node: 14 })));
+    assert!(matches!(known, Err(ClusterError::WasMember { node: 14 })));
 }
 
 #[test]
@@ -437,7 +437,7 @@ fn a_member_is_replaced_by_a_new_node_and_repeating_this_changes_nothing() {
     cluster::mark_copied(&store, NODE_15).unwrap();
     cluster::mark_committed(&store, 3, Epoch(2)).unwrap();
     let error = cluster::replace_member(&store, NODE_13, NODE_11).unwrap_err();
-    assert!(matches!(error, ClusterError::DiskKnown { node: 11 }), "{error}");
+    assert!(matches!(error, ClusterError::WasMember { node: 11 }), "{error}");
 
     // Node 77 was never a member, so node 13 cannot have replaced it.
     let error = cluster::replace_member(&store, NodeId(77), NODE_13).unwrap_err();

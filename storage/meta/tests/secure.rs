@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 
 /// Creates a certificate authority in a directory, and a certificate that it has signed.
 fn create_certificate(directory: &Path) {
-    let time = Duration::from_secs(86_400);
-    let (authority, _) = Authority::create(directory, "prod", time).unwrap();
+    let lifetime = Duration::from_secs(86_400);
+    let (authority, _) = Authority::create(directory, "prod", lifetime).unwrap();
     let names = vec![Name::new("etcd-1", "prod").unwrap()];
-    let wanted = CertificateRequest { names, hosts: vec!["127.0.0.1".to_owned()], time };
+    let wanted = CertificateRequest { names, hosts: vec!["127.0.0.1".to_owned()], lifetime };
     authority.issue(&wanted, directory).unwrap();
 }
 

@@ -3,9 +3,9 @@
 //! `role/copying.rs`.
 //!
 //! - C1. The possible sources are the other members, and the nodes that were replaced when this one became a
-//!   member. Each key is taken from `needed` of them. That number is high enough to include one node of every
-//!   quorum. So the copy misses no write that was acknowledged before this node was a member. Replaced nodes
-//!   are asked only if a member fails.
+//!   member. Each key is taken from `sources_needed` of them. That number is high enough to include one node
+//!   of every quorum. So the copy misses no write that was acknowledged before this node was a member.
+//!   Replaced nodes are asked only if a member fails.
 //! - C2. A source is asked in an epoch in which this node is a member. The request makes the source promise
 //!   that epoch, and the source answers only once it has. From then on, it accepts no writes that are meant
 //!   for the earlier set of members.
@@ -40,7 +40,7 @@ pub use feed::PageError;
 #[derive(Debug)]
 pub(crate) struct StateCopy {
     /// The number of this node.
-    own: NodeId,
+    own_node: NodeId,
     /// Nodes that are no longer members. They have the state as members do.
     replaced: Vec<NodeId>,
     /// Whether this node's own old store is a source, too.
@@ -48,10 +48,10 @@ pub(crate) struct StateCopy {
     /// The latest epoch in which this node is a member; 0 until its first welcome as a member.
     epoch: Epoch,
     /// How many nodes each key is taken from.
-    needed: usize,
+    sources_needed: usize,
     sources: Vec<Source>,
     /// Nodes that are asked if a source fails, in this order.
-    others: VecDeque<NodeId>,
+    fallback_nodes: VecDeque<NodeId>,
     /// All keys up to this one are merged.
     merged_upto: Arc<[u8]>,
     /// Every merged key includes the effects of the log at least up to here (C6).
@@ -113,15 +113,15 @@ pub(crate) enum CopyStep {
 
 impl StateCopy {
     /// Creates the copy for a new member. Besides members, the copy may ask the `replaced` nodes.
-    pub(crate) fn new(own: NodeId, replaced: Vec<NodeId>) -> Self {
+    pub(crate) fn new(own_node: NodeId, replaced: Vec<NodeId>) -> Self {
         Self {
-            own,
+            own_node,
             replaced,
             has_own_store: false,
             epoch: Epoch(0),
-            needed: 0,
+            sources_needed: 0,
             sources: Vec::new(),
-            others: VecDeque::new(),
+            fallback_nodes: VecDeque::new(),
             merged_upto: Arc::from([]),
             folded: SeqNum::MAX,
             unused_lanes: Vec::new(),
@@ -130,8 +130,8 @@ impl StateCopy {
     }
 
     /// Creates the copy for a member that has lost some of the state (C5).
-    pub(crate) fn repair(own: NodeId) -> Self {
-        Self::new(own, Vec::new())
+    pub(crate) fn repair(own_node: NodeId) -> Self {
+        Self::new(own_node, Vec::new())
     }
 
     /// Makes the readable part of this node's own old store a source, too.
@@ -141,11 +141,11 @@ impl StateCopy {
 
     /// Creates a copy that merges the views which these nodes keep for a backup. Each of the nodes has all of
     /// the state.
-    pub(crate) fn of_views(mut nodes: Vec<NodeId>, needed: usize, now: Instant) -> Self {
+    pub(crate) fn of_views(mut nodes: Vec<NodeId>, sources_needed: usize, now: Instant) -> Self {
         let no_node = NodeId(u32::MAX);
         let mut copy = Self::new(no_node, Vec::new());
-        copy.needed = needed;
-        copy.others = nodes.split_off(needed.min(nodes.len())).into();
+        copy.sources_needed = sources_needed;
+        copy.fallback_nodes = nodes.split_off(sources_needed.min(nodes.len())).into();
         for node in nodes {
             copy.sources.push(Source::new(node, copy.merged_upto.clone(), now));
         }
@@ -155,18 +155,19 @@ impl StateCopy {
     /// Notes that this node is in an epoch with these members. The sources are chosen among them and the
     /// replaced nodes.
     pub(crate) fn enter_epoch(&mut self, epoch: Epoch, members: &[NodeId], now: Instant) {
-        if epoch <= self.epoch || !members.contains(&self.own) {
+        if epoch <= self.epoch || !members.contains(&self.own_node) {
             return;
         }
 
         self.epoch = epoch;
-        self.needed = if broken!(CopiedFromOne) { 1 } else { cluster::blocking(members.len()) };
+        self.sources_needed =
+            if broken!(CopiedFromOne) { 1 } else { cluster::blocking_set_size(members.len()) };
         let replaced = if broken!(ReplacedForgotten) { &[] } else { &self.replaced[..] };
         let candidates: Vec<_> = members.iter().chain(replaced).copied().collect();
 
         // Keep the sources that are still candidates.
         for source in std::mem::take(&mut self.sources) {
-            if candidates.contains(&source.node) && self.sources.len() < self.needed {
+            if candidates.contains(&source.node) && self.sources.len() < self.sources_needed {
                 self.sources.push(source);
             } else {
                 self.unused_lanes.extend(source.lane());
@@ -175,13 +176,13 @@ impl StateCopy {
 
         // Fill up with other candidates, members first.
         let known: Vec<_> = self.sources.iter().map(|source| source.node).collect();
-        let is_new = |node: &NodeId| *node != self.own && !known.contains(node);
-        self.others = candidates.into_iter().filter(is_new).collect();
-        if self.has_own_store && !known.contains(&self.own) {
-            self.others.push_back(self.own);
+        let is_new = |node: &NodeId| *node != self.own_node && !known.contains(node);
+        self.fallback_nodes = candidates.into_iter().filter(is_new).collect();
+        if self.has_own_store && !known.contains(&self.own_node) {
+            self.fallback_nodes.push_back(self.own_node);
         }
-        while self.sources.len() < self.needed
-            && let Some(node) = self.others.pop_front()
+        while self.sources.len() < self.sources_needed
+            && let Some(node) = self.fallback_nodes.pop_front()
         {
             self.sources.push(Source::new(node, self.merged_upto.clone(), now));
         }
@@ -283,7 +284,7 @@ impl StateCopy {
             source.feed.forget_partial();
             // The source is up, and may soon be able to answer, while other nodes may be gone for good. So it
             // is asked again a few times before another node takes its place.
-            if self.others.is_empty() || source.retry_after < COPY_RETRY_MAX {
+            if self.fallback_nodes.is_empty() || source.retry_after < COPY_RETRY_MAX {
                 source.wait(now);
             } else {
                 self.fail(index, now);
@@ -348,7 +349,7 @@ impl StateCopy {
     }
 
     fn has_enough_sources(&self) -> bool {
-        self.needed > 0 && self.sources.len() == self.needed
+        self.sources_needed > 0 && self.sources.len() == self.sources_needed
     }
 
     /// Returns the next step with one source, if it is due.
@@ -357,7 +358,7 @@ impl StateCopy {
         if now < source.due {
             return None;
         }
-        if source.stage == Stage::Waiting && source.node == self.own {
+        if source.stage == Stage::Waiting && source.node == self.own_node {
             source.stage = Stage::Ready(Route::OwnStore);
         }
 
@@ -399,8 +400,8 @@ impl StateCopy {
         source.stage = Stage::Waiting;
         source.wait(now);
         source.feed = Feed::after(self.merged_upto.clone());
-        self.others.push_back(source.node);
-        source.node = self.others.pop_front().unwrap_or(source.node);
+        self.fallback_nodes.push_back(source.node);
+        source.node = self.fallback_nodes.pop_front().unwrap_or(source.node);
     }
 }
 

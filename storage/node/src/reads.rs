@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 
-use halfmoon_log::limits::{BLOCK_BYTES, READ_MAX_BYTES, READ_PER_ASKED};
+use halfmoon_log::limits::{BLOCK_BYTES, DISK_BYTES_PER_REQUESTED_BYTE, READ_MAX_BYTES};
 use halfmoon_log::{LogState, ReadAnswer, ReadPlan, Replica, Run, extract};
 use halfmoon_reactor::AlignedBuffer;
 use halfmoon_transport::LaneId;
@@ -34,7 +34,7 @@ pub(crate) struct ReadRequest {
     /// The epoch that the requester is in.
     pub(crate) epoch: Epoch,
     /// The state in which the requester needs this node's log to be.
-    pub(crate) wanted: LogState,
+    pub(crate) log_state: LogState,
     /// The first position to read.
     pub(crate) from: SeqNum,
     pub(crate) max_bytes: u32,
@@ -82,9 +82,9 @@ impl Reads {
         metrics: &Metrics,
     ) {
         let mut records = Vec::new();
-        let ReadRequest { epoch, wanted, from, .. } = request;
+        let ReadRequest { epoch, log_state, from, .. } = request;
         let ReadAnswer { first, end, plan } =
-            replica.read(epoch, wanted, from, request.answer_max(), &mut records);
+            replica.read(epoch, log_state, from, request.answer_max(), &mut records);
         request.from = first;
 
         match plan {
@@ -164,7 +164,7 @@ impl Reads {
         add(&metrics.log_reads_disk, 1);
 
         // Since the read began, the log may have been cut, or have passed to another epoch.
-        let end = replica.readable(request.epoch, request.wanted);
+        let end = replica.readable(request.epoch, request.log_state);
         let current_run = find_run(&request, replica)
             .filter(|current| (current.segment, current.offset) == (run.segment, run.offset));
         let (Some(end), Some(current_run)) = (end, current_run) else {
@@ -211,7 +211,7 @@ impl Reads {
 
 /// Finds the place on disk of the requested records. `None` if the log is not in the state that is wanted.
 fn find_run(request: &ReadRequest, replica: &Replica) -> Option<Run> {
-    replica.readable(request.epoch, request.wanted)?;
+    replica.readable(request.epoch, request.log_state)?;
     replica.log().find(request.from, request.disk_max())
 }
 
@@ -227,7 +227,9 @@ impl ReadRequest {
     fn disk_max(&self) -> u64 {
         let answer_max = self.answer_max() as u64;
         match self.requester {
-            Requester::Peer(_) => answer_max.saturating_mul(READ_PER_ASKED).min(READ_MAX_BYTES),
+            Requester::Peer(_) => {
+                answer_max.saturating_mul(DISK_BYTES_PER_REQUESTED_BYTE).min(READ_MAX_BYTES)
+            }
             Requester::Fold => answer_max,
         }
     }

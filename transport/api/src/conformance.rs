@@ -31,7 +31,7 @@ pub struct Site<T> {
     /// The transport.
     pub transport: T,
     /// Waits for a short time, or until something happens.
-    pub rest: Box<dyn FnMut()>,
+    pub wait: Box<dyn FnMut()>,
     /// The address where the transport listens, and where its peers reach it.
     pub address: &'static str,
     /// The value that [`Transport::carrier`] has to return for a lane that is up.
@@ -110,7 +110,7 @@ impl<T: Transport> BareEnd<T> {
     fn turn(&mut self) {
         self.site.transport.poll(&mut self.seen);
         self.site.transport.flush();
-        (self.site.rest)();
+        (self.site.wait)();
     }
 
     /// Removes and returns the first occurrence that `wanted` accepts.
@@ -206,7 +206,7 @@ enum SeenEvent {
 /// An endpoint with a small ring.
 struct Node<T> {
     endpoint: Endpoint<T>,
-    rest: Box<dyn FnMut()>,
+    wait: Box<dyn FnMut()>,
     seen: Vec<SeenEvent>,
     address: &'static str,
     carrier: Option<Carrier>,
@@ -225,10 +225,10 @@ impl<T: Transport> Node<T> {
     }
 
     fn with(site: Site<T>, options: EndpointOptions) -> Self {
-        let Site { transport, rest, address, carrier } = site;
+        let Site { transport, wait, address, carrier } = site;
         Self {
             endpoint: Endpoint::new(transport, options),
-            rest,
+            wait,
             seen: Vec::new(),
             address,
             carrier,
@@ -248,7 +248,7 @@ impl<T: Transport> Node<T> {
                 Event::Down { lane, reason } => SeenEvent::Down(lane, reason),
             });
         });
-        (self.rest)();
+        (self.wait)();
     }
 
     /// The first lane that has come up.

@@ -232,7 +232,7 @@ pub enum DownReason {
 impl DownReason {
     /// Whether a person has to repair something before another try can succeed.
     #[must_use]
-    pub const fn is_for_operators(&self) -> bool {
+    pub const fn needs_operator(&self) -> bool {
         matches!(self, Self::WrongVersion { .. } | Self::Untrusted { .. })
     }
 }

@@ -299,7 +299,7 @@ impl<T: Transport> Endpoint<T> {
                 .map_err(|error| send_error(&mut state.longest_refused, error, 0))?;
         }
 
-        let tail = &[0; 8][..placement.fill];
+        let tail = &[0; 8][..placement.zero_bytes];
         let entry = Source::Bytes { head: &placement.header, parts, tail };
         // A *pad* is an entry that fills the rest of the ring. If it was posted but the message is refused,
         // the same pad is posted again with the next message.

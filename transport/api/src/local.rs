@@ -421,7 +421,7 @@ mod tests {
         let net = LocalNet::new();
         move || {
             let transport = net.transport(Arc::new(NoWaker));
-            Site { transport, rest: Box::new(|| {}), address: ADDRESS, carrier: None }
+            Site { transport, wait: Box::new(|| {}), address: ADDRESS, carrier: None }
         }
     }
 

@@ -55,10 +55,10 @@ pub const DEFAULT_RING_BYTES: usize = 4 << 20;
 pub const MAX_RING_BYTES: usize = 1 << 30;
 
 /// The longest message of a ring is its size divided by this.
-pub const MESSAGE_SHARE: usize = 4;
+pub const MESSAGE_DIVISOR: usize = 4;
 
-/// The receiver writes the credit each time it has read another `1 / CREDIT_SHARE` of the ring.
-pub const CREDIT_SHARE: usize = 8;
+/// The receiver writes the credit each time it has read another `1 / CREDIT_DIVISOR` of the ring.
+pub const CREDIT_DIVISOR: usize = 8;
 
 /// The kind of an entry with a message.
 const MESSAGE: u32 = 1;
@@ -72,7 +72,7 @@ const PAD: u32 = 2;
 /// the receiver by up to an eighth of the ring. Together, that is less than the ring. So a sender that waits
 /// for room gets it once the receiver has read everything.
 pub fn max_message_bytes(ring_bytes: usize) -> usize {
-    ring_bytes / MESSAGE_SHARE - HEADER_BYTES
+    ring_bytes / MESSAGE_DIVISOR - HEADER_BYTES
 }
 
 /// Whether a ring may have this size.
@@ -168,7 +168,7 @@ pub struct Placement {
     /// The entry's header.
     pub header: [u8; HEADER_BYTES],
     /// The number of zero bytes after the payload.
-    pub fill: usize,
+    pub zero_bytes: usize,
     /// The position after the entry.
     next: u64,
 }
@@ -245,7 +245,7 @@ impl RingWriter {
             pad: self.pad_before(start),
             offset: start % self.size,
             header: header.encode(header.crc(parts)),
-            fill: len.next_multiple_of(WORD) - len,
+            zero_bytes: len.next_multiple_of(WORD) - len,
             next: start + entry_bytes(len) as u64,
         })
     }
@@ -368,7 +368,7 @@ impl RingReader {
     /// Returns the credit, if it has to be written now.
     pub fn credit_due(&self) -> Option<u64> {
         let read_since = self.position - self.credit;
-        (read_since >= self.size / CREDIT_SHARE as u64).then_some(self.position)
+        (read_since >= self.size / CREDIT_DIVISOR as u64).then_some(self.position)
     }
 
     /// Notes that the credit of [`credit_due`](Self::credit_due) was written.

@@ -67,7 +67,7 @@ pub struct OutOfBounds {
 }
 
 /// Checks that `len` bytes at `offset` lie within `words`. Returns the offset as a `usize`.
-pub fn check(words: &[AtomicU64], offset: u64, len: usize) -> Result<usize, OutOfBounds> {
+pub fn check_bounds(words: &[AtomicU64], offset: u64, len: usize) -> Result<usize, OutOfBounds> {
     let size = words.len() * WORD;
     let refused = OutOfBounds { offset, len: len as u64, size: size as u64 };
     let start = usize::try_from(offset).map_err(|_| refused)?;
@@ -82,7 +82,7 @@ pub fn check(words: &[AtomicU64], offset: u64, len: usize) -> Result<usize, OutO
 /// Whole words are stored whole. If only a part of a word is in the range, its other bytes are left alone.
 /// Another thread may change those at the same time, and its change is not lost.
 pub fn copy_in(words: &[AtomicU64], offset: u64, bytes: &[u8]) -> Result<(), OutOfBounds> {
-    let start = check(words, offset, bytes.len())?;
+    let start = check_bounds(words, offset, bytes.len())?;
     let mut index = start / WORD;
 
     // The first word, if the range begins within it.
@@ -108,7 +108,7 @@ pub fn copy_in(words: &[AtomicU64], offset: u64, bytes: &[u8]) -> Result<(), Out
 
 /// Fills `into` with the bytes that begin at `offset`.
 pub fn copy_out(words: &[AtomicU64], offset: u64, into: &mut [u8]) -> Result<(), OutOfBounds> {
-    let start = check(words, offset, into.len())?;
+    let start = check_bounds(words, offset, into.len())?;
     let mut index = start / WORD;
 
     // The first word, if the range begins within it.
@@ -140,7 +140,7 @@ pub fn append_out(
     len: usize,
     into: &mut Vec<u8>,
 ) -> Result<(), OutOfBounds> {
-    check(words, offset, len)?;
+    check_bounds(words, offset, len)?;
     let before = into.len();
     into.resize(before + len, 0);
     copy_out(words, offset, &mut into[before..])
@@ -148,7 +148,7 @@ pub fn append_out(
 
 /// The CRC32C of the `len` bytes at `offset`.
 pub fn crc32c(words: &[AtomicU64], offset: u64, len: usize) -> Result<u32, OutOfBounds> {
-    check(words, offset, len)?;
+    check_bounds(words, offset, len)?;
     let mut piece = [0; CRC_PIECE_BYTES];
     let (mut crc, mut done) = (Crc32c::default(), 0);
     while done < len {
@@ -219,9 +219,9 @@ mod tests {
     #[test]
     fn a_range_that_ends_beyond_the_memory_is_refused() {
         let memory = HeapMemory::new(16);
-        assert!(check(memory.words(), u64::MAX, 8).is_err());
-        assert!(check(memory.words(), 8, usize::MAX).is_err());
-        assert_eq!(check(memory.words(), 16, 0), Ok(16));
+        assert!(check_bounds(memory.words(), u64::MAX, 8).is_err());
+        assert!(check_bounds(memory.words(), 8, usize::MAX).is_err());
+        assert_eq!(check_bounds(memory.words(), 16, 0), Ok(16));
         assert!(copy_in(memory.words(), 16, &[]).is_ok());
     }
 }

@@ -76,7 +76,7 @@ impl Regions {
             Access::Any => true,
             Access::Lane(only) => only == lane,
         };
-        if allowed && memory::check(exposed.memory.words(), to.offset, len).is_ok() {
+        if allowed && memory::check_bounds(exposed.memory.words(), to.offset, len).is_ok() {
             Target::Memory(&exposed.memory)
         } else {
             Target::Forbidden

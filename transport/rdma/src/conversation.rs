@@ -120,7 +120,7 @@ impl Conversation {
         {
             return;
         }
-        let tail = &[0; 8][..placement.fill];
+        let tail = &[0; 8][..placement.zero_bytes];
         let entry = Source::Bytes { head: &placement.header, parts: &[&bytes], tail };
         if post(ring_offset(placement.offset), entry) {
             self.writer.commit(&placement);

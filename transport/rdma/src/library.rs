@@ -113,7 +113,7 @@ fn load() -> Result<Library, Missing> {
 ///
 /// # Safety
 /// `text` is a string that ends with a zero byte.
-pub(crate) unsafe fn owned(text: *const c_char) -> String {
+pub(crate) unsafe fn copy_c_string(text: *const c_char) -> String {
     // SAFETY: the caller guarantees this.
     unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
 }

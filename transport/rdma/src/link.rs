@@ -104,7 +104,7 @@ pub(crate) struct Link {
     /// Notes that do not wait for writes before them.
     urgent: VecDeque<NoteKind>,
     /// How many notes in `queue` answer the peer.
-    answers: usize,
+    queued_answers: usize,
     /// Which part of the staging area is in use.
     staging: Staging,
     /// How many writes in `queue` still wait for room in the staging area. Later writes get their room after
@@ -117,7 +117,7 @@ pub(crate) struct Link {
     /// When the adapter last made progress for this link, or was given work while it had none.
     last_progress: Instant,
     /// The number of work requests in `batches`.
-    unfinished: usize,
+    unfinished_requests: usize,
     /// The id of the next work request.
     next_id: u64,
     /// Tokens of writes that have not completed yet, in order.
@@ -233,13 +233,13 @@ impl Link {
             queue: VecDeque::new(),
             queued_bytes: 0,
             urgent: VecDeque::new(),
-            answers: 0,
+            queued_answers: 0,
             staging: Staging::new(STAGING_BYTES as u64),
             unstaged: 0,
             batches: VecDeque::new(),
             chain: Chain::default(),
             last_progress: Instant::now(),
-            unfinished: 0,
+            unfinished_requests: 0,
             next_id: 0,
             tokens: VecDeque::new(),
             counts: Counts::default(),
@@ -249,7 +249,7 @@ impl Link {
     }
 
     /// What the peer has to know about this end.
-    pub(crate) fn end(&self) -> End {
+    pub(crate) fn local_end(&self) -> End {
         End {
             gid: self.address.gid,
             queue_pair: self.pair.number(),

@@ -27,7 +27,7 @@ use rdma_sys::{
 use crate::addresses::{DeviceFile, PortAddress};
 use crate::choice::Class;
 use crate::library::{
-    Library, Missing, check_code, check_pointer, library, owned, prefer_huge_pages,
+    Library, Missing, check_code, check_pointer, copy_c_string, library, prefer_huge_pages,
 };
 use crate::message::End;
 use crate::note::NOTE_BYTES;
@@ -138,8 +138,12 @@ impl Device {
     fn open(library: &'static Library, device: *mut ibv_device) -> io::Result<Self> {
         // SAFETY: `device` is from a list that was not freed yet; name and path are strings.
         let (name, path, context) = unsafe {
-            let path = owned((*device).dev_path.as_ptr());
-            (owned((library.ibv_get_device_name)(device)), path, (library.ibv_open_device)(device))
+            let path = copy_c_string((*device).dev_path.as_ptr());
+            (
+                copy_c_string((library.ibv_get_device_name)(device)),
+                path,
+                (library.ibv_open_device)(device),
+            )
         };
 
         let (context, file) = (check_pointer(context)?, DeviceFile::at(path.into())?);

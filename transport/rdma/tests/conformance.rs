@@ -23,9 +23,9 @@ fn sites() -> impl FnMut() -> Site<Rdma> {
     move || {
         let reactor = Reactor::shared(Options::default()).unwrap();
         let transport = Rdma::new(reactor.clone(), Choice::Rdma);
-        let rest = move || reactor.borrow_mut().wait(Duration::from_millis(1)).unwrap();
+        let wait = move || reactor.borrow_mut().wait(Duration::from_millis(1)).unwrap();
         let carrier = Some(Carrier::Rdma);
-        Site { transport, rest: Box::new(rest), address: address(), carrier }
+        Site { transport, wait: Box::new(wait), address: address(), carrier }
     }
 }
 

@@ -166,7 +166,7 @@ impl Greeter {
             Event::Down { lane, reason } => {
                 known.retain(|_, (known_lane, _)| *known_lane != lane);
                 let Some(index) = index_of(lane) else { return };
-                if reason.is_for_operators() {
+                if reason.needs_operator() {
                     refused.insert(addresses[index].clone(), reason);
                 }
                 lost.push(index);

@@ -102,7 +102,7 @@ fn advance(
     let mut session = match handshake {
         Handshake::UnderWay(session) => session,
         Handshake::New(origin) => {
-            let loaded = certificates.now();
+            let loaded = certificates.current();
             let lanes = loaded.lanes().map_err(|error| error.to_string())?;
             let session = match origin {
                 Origin::Dialled => lanes.dial(),

@@ -583,8 +583,8 @@ impl Transport for Tcp {
                 connection.out.push_parts(header, head, parts, tail)
             }
             Source::Memory { memory, offset, len } => {
-                let at =
-                    memory::check(memory.words(), offset, len).map_err(|_| PostError::BadSource)?;
+                let at = memory::check_bounds(memory.words(), offset, len)
+                    .map_err(|_| PostError::BadSource)?;
                 connection.out.push(header, &[]);
                 connection.out.push_memory(memory, at, len);
                 self.copied_bytes += if connection.tls.is_some() { len as u64 } else { 0 };

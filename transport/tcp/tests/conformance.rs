@@ -22,8 +22,8 @@ fn sites(backend: Backend, pki: Option<Pki>, carrier: Carrier) -> impl FnMut() -
         let transport = Tcp::with(reactor.clone(), certificates);
         let sockets = if carrier == TCP { UnixSockets::Nowhere } else { UnixSockets::Everywhere };
         let transport = transport.with_unix_sockets(sockets);
-        let rest = move || reactor.borrow_mut().wait(Duration::from_millis(1)).unwrap();
-        Site { transport, rest: Box::new(rest), address: ADDRESS, carrier: Some(carrier) }
+        let wait = move || reactor.borrow_mut().wait(Duration::from_millis(1)).unwrap();
+        Site { transport, wait: Box::new(wait), address: ADDRESS, carrier: Some(carrier) }
     }
 }
 

@@ -36,7 +36,8 @@ impl Pki {
     pub fn issue(&self, holder: &str, cluster: &str, directory: &str) -> PathBuf {
         let directory = self.directory.path().join(directory);
         let names = vec![Name::new(holder, cluster).unwrap()];
-        let wanted = CertificateRequest { names, hosts: vec!["127.0.0.1".to_owned()], time: DAY };
+        let wanted =
+            CertificateRequest { names, hosts: vec!["127.0.0.1".to_owned()], lifetime: DAY };
         self.authority.issue(&wanted, &directory).unwrap();
         directory
     }

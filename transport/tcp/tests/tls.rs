@@ -124,7 +124,7 @@ fn a_node_has_lanes_only_with_nodes_and_users_of_its_cluster() {
 
 /// The names in a node's certificate, for messages.
 fn holders(certificates: &Certificates) -> String {
-    let loaded = certificates.now();
+    let loaded = certificates.current();
     loaded.content().map(|content| format!("{:?}", content.names)).unwrap_or_default()
 }
 

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use halfmoon_tls::{Authority, CertificateRequest, Certificates, Lanes, Name, Session};
+use halfmoon_tls::{Authority, CertificateRequest, Certificates, LaneConfig, Name, Session};
 
 /// A connection after its handshake.
 struct Connection {
@@ -17,7 +17,7 @@ struct Connection {
 }
 
 /// Carries out a handshake between two ends in this process.
-fn connect(lanes: &Lanes) -> Connection {
+fn connect(lanes: &LaneConfig) -> Connection {
     let (mut client, mut server) = (lanes.dial().unwrap(), lanes.accept().unwrap());
     let (mut to_server, mut to_client) = (Vec::new(), Vec::new());
     let mut longest_step = Duration::ZERO;
@@ -69,12 +69,12 @@ fn time_messages(connection: &mut Connection, len: usize, messages: u32) -> Mess
 fn main() {
     // Certificates for both sides.
     let directory = std::env::temp_dir().join(format!("halfmoon-cost-{}", std::process::id()));
-    let time = Duration::from_secs(86_400);
-    let (authority, _) = Authority::create(&directory, "prod", time).unwrap();
+    let lifetime = Duration::from_secs(86_400);
+    let (authority, _) = Authority::create(&directory, "prod", lifetime).unwrap();
     let names = vec![Name::new("storage-1", "prod").unwrap()];
-    let request = CertificateRequest { names, hosts: Vec::new(), time };
+    let request = CertificateRequest { names, hosts: Vec::new(), lifetime };
     authority.issue(&request, &directory).unwrap();
-    let loaded = Certificates::open(&directory).unwrap().now();
+    let loaded = Certificates::open(&directory).unwrap().current();
     std::fs::remove_dir_all(&directory).unwrap();
 
     let lanes = loaded.lanes().unwrap();

@@ -44,7 +44,7 @@ pub struct CertificateRequest {
     /// The names and addresses of the host.
     pub hosts: Vec<String>,
     /// How long the certificate is valid.
-    pub time: Duration,
+    pub lifetime: Duration,
 }
 
 impl Authority {
@@ -53,7 +53,7 @@ impl Authority {
     pub fn create(
         directory: &Path,
         cluster: &str,
-        time: Duration,
+        lifetime: Duration,
     ) -> Result<(Self, bool), TlsError> {
         let name = Name::new(AUTHORITY_HOLDER, cluster)
             .map_err(|error| TlsError::Refused(error.to_string()))?;
@@ -68,7 +68,7 @@ impl Authority {
             return Ok((existing, false));
         }
 
-        let mut params = params(std::slice::from_ref(&name), &[], time)?;
+        let mut params = params(std::slice::from_ref(&name), &[], lifetime)?;
         params.distinguished_name.push(DnType::CommonName, format!("{} authority", name.cluster()));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -131,7 +131,7 @@ impl Authority {
             return Ok((existing, false));
         }
 
-        let mut params = params(&request.names, &request.hosts, request.time)?;
+        let mut params = params(&request.names, &request.hosts, request.lifetime)?;
         let common_name = request.names.first().map_or("", Name::holder);
         params.distinguished_name.push(DnType::CommonName, common_name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -237,7 +237,7 @@ impl Authority {
     /// Returns what the certificate in a directory says, unless a new one is needed. The certificate has to
     /// fit the request, and be signed by this authority. It must not be revoked, or need renewal.
     fn find_issued(&self, request: &CertificateRequest, directory: &Path) -> Option<Content> {
-        let loaded = Certificates::open(directory).ok()?.now();
+        let loaded = Certificates::open(directory).ok()?.current();
         let content = loaded.content()?;
         let is_for_same_names = sorted(&content.names) == sorted(&request.names)
             && sorted(&content.hosts) == sorted(&request.hosts);
@@ -283,7 +283,11 @@ fn new_key() -> Result<KeyPair, TlsError> {
 }
 
 /// Makes the parameters that the certificates of authorities, nodes and users have in common.
-fn params(names: &[Name], hosts: &[String], time: Duration) -> Result<CertificateParams, TlsError> {
+fn params(
+    names: &[Name],
+    hosts: &[String],
+    lifetime: Duration,
+) -> Result<CertificateParams, TlsError> {
     let mut all_names: Vec<String> = names.iter().map(Name::to_string).collect();
     all_names.extend(hosts.iter().cloned());
     let mut params = CertificateParams::new(all_names).map_err(failed)?;
@@ -299,7 +303,7 @@ fn params(names: &[Name], hosts: &[String], time: Duration) -> Result<Certificat
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let year_1970 = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = year_1970 + now.saturating_sub(CLOCK_SKEW);
-    params.not_after = year_1970 + now.saturating_add(time);
+    params.not_after = year_1970 + now.saturating_add(lifetime);
     params.distinguished_name = rcgen::DistinguishedName::new();
     Ok(params)
 }
@@ -329,7 +333,7 @@ mod tests {
     /// Asks for a certificate that is valid for a year.
     fn request(authority: &Authority, holder: &str, host: &str) -> CertificateRequest {
         let names = vec![Name::new(holder, authority.cluster()).unwrap()];
-        CertificateRequest { names, hosts: vec![host.to_owned()], time: YEAR }
+        CertificateRequest { names, hosts: vec![host.to_owned()], lifetime: YEAR }
     }
 
     #[test]
@@ -367,8 +371,10 @@ mod tests {
         }
 
         // This certificate expires at once, so the second request gets a new one, too.
-        let expired =
-            CertificateRequest { time: Duration::ZERO, ..request(&authority, "storage-1", "::1") };
+        let expired = CertificateRequest {
+            lifetime: Duration::ZERO,
+            ..request(&authority, "storage-1", "::1")
+        };
         for _ in 0..2 {
             let (_, is_new) = authority.issue(&expired, &node).unwrap();
             assert!(is_new);

@@ -14,7 +14,7 @@ use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
 use crate::files::{
     AUTHORITY, CERTIFICATE, KEY, REVOKED, read_certificates, read_key, read_revoked, unusable,
 };
-use crate::lanes::Lanes;
+use crate::lanes::LaneConfig;
 use crate::name::{Content, Name};
 use crate::{TlsError, WatchedFiles};
 
@@ -49,8 +49,8 @@ impl Certificates {
 
     /// The files as they are now. Call this for each new connection.
     #[must_use]
-    pub fn now(&self) -> Arc<LoadedCertificates> {
-        self.loaded.now()
+    pub fn current(&self) -> Arc<LoadedCertificates> {
+        self.loaded.current()
     }
 
     /// Chooses these certificates for all connections of this process. Only the first call has an effect.
@@ -84,7 +84,7 @@ pub struct LoadedCertificates {
     /// What the certificate says; `None` if it is damaged.
     content: Option<Content>,
     /// `None`: the certificate names no cluster, or several.
-    lanes: Option<Lanes>,
+    lanes: Option<LaneConfig>,
 }
 
 impl LoadedCertificates {
@@ -110,7 +110,7 @@ impl LoadedCertificates {
         let content = chain.first().and_then(Content::of);
         let lanes = match content.as_ref().and_then(Content::cluster) {
             Some(cluster) => {
-                let lanes = Lanes::new(&trusted, revoked, &chain, &key, cluster);
+                let lanes = LaneConfig::new(&trusted, revoked, &chain, &key, cluster);
                 Some(lanes.map_err(|error| unusable(directory.join(CERTIFICATE), &error))?)
             }
             None => None,
@@ -143,7 +143,7 @@ impl LoadedCertificates {
     ///
     /// # Errors
     /// The certificate does not name one cluster.
-    pub fn lanes(&self) -> Result<&Lanes, TlsError> {
+    pub fn lanes(&self) -> Result<&LaneConfig, TlsError> {
         self.lanes.as_ref().ok_or_else(|| {
             let why = "the certificate of this node does not name one cluster: `halfmoon cert issue` \
                        makes one that does";
@@ -285,11 +285,11 @@ mod tests {
         write_files(old.path(), "old");
         write_files(new.path(), "new");
         let certificates = Certificates::open(old.path()).unwrap();
-        let first = certificates.now().chain.clone();
+        let first = certificates.current().chain.clone();
         for file in [AUTHORITY, CERTIFICATE, KEY] {
-            assert_eq!(certificates.now().chain, first, "{file} is still the old one");
+            assert_eq!(certificates.current().chain, first, "{file} is still the old one");
             std::fs::copy(new.path().join(file), old.path().join(file)).unwrap();
         }
-        assert_ne!(certificates.now().chain, first);
+        assert_ne!(certificates.current().chain, first);
     }
 }

@@ -26,14 +26,14 @@ static VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS1
 
 /// The settings with which a node's lanes begin.
 #[derive(Clone)]
-pub struct Lanes {
+pub struct LaneConfig {
     /// For lanes that the node dials.
     client: Arc<ClientConfig>,
     /// For lanes that a peer has dialled.
     server: Arc<ServerConfig>,
 }
 
-impl Lanes {
+impl LaneConfig {
     /// The settings of a node with this certificate. `trusted` has the authorities that may sign certificates
     /// of peers, and `cluster` is the name of the node's cluster.
     pub(crate) fn new(
@@ -379,8 +379,8 @@ mod tests {
     use super::*;
     use crate::{Authority, CertificateRequest, Certificates};
 
-    fn lanes_of(certificates: &Certificates) -> Lanes {
-        certificates.now().lanes().unwrap().clone()
+    fn lanes_of(certificates: &Certificates) -> LaneConfig {
+        certificates.current().lanes().unwrap().clone()
     }
 
     /// Lets a node with the certificates `first` dial a node with the certificates `second`. Returns the two
@@ -403,12 +403,12 @@ mod tests {
     /// Connects nodes of these clusters. One authority has signed both certificates.
     fn connect_clusters(clusters: [&str; 2]) -> Option<(Session, Session)> {
         let directory = tempfile::tempdir().unwrap();
-        let time = Duration::from_secs(86_400);
-        let (authority, _) = Authority::create(directory.path(), "prod", time).unwrap();
+        let lifetime = Duration::from_secs(86_400);
+        let (authority, _) = Authority::create(directory.path(), "prod", lifetime).unwrap();
         let [first, second] = clusters.map(|cluster| {
             let names = vec![Name::new("storage-1", cluster).unwrap()];
             let node = directory.path().join(cluster);
-            let request = CertificateRequest { names, hosts: Vec::new(), time };
+            let request = CertificateRequest { names, hosts: Vec::new(), lifetime };
             authority.issue(&request, &node).unwrap();
             Certificates::open(&node).unwrap()
         });
@@ -429,12 +429,12 @@ mod tests {
     #[test]
     fn a_node_refuses_a_revoked_certificate_once_it_has_the_new_list() {
         let directory = tempfile::tempdir().unwrap();
-        let time = Duration::from_secs(86_400);
-        let (authority, _) = Authority::create(directory.path(), "prod", time).unwrap();
+        let lifetime = Duration::from_secs(86_400);
+        let (authority, _) = Authority::create(directory.path(), "prod", lifetime).unwrap();
         let issue = |holder: &str| {
             let names = vec![Name::new(holder, "prod").unwrap()];
             let node = directory.path().join(holder);
-            let request = CertificateRequest { names, hosts: Vec::new(), time };
+            let request = CertificateRequest { names, hosts: Vec::new(), lifetime };
             let (_, is_new) = authority.issue(&request, &node).unwrap();
             (Certificates::open(&node).unwrap(), is_new)
         };

@@ -24,7 +24,7 @@ use std::path::PathBuf;
 
 pub use authority::{Authority, CertificateRequest};
 pub use certificates::{Certificates, LoadedCertificates, https_client, provider};
-pub use lanes::{Lanes, Session, explain, is_refusal};
+pub use lanes::{LaneConfig, Session, explain, is_refusal};
 pub use name::{BadName, Content, Name};
 pub use rustls::Error;
 pub use rustls::pki_types::{CertificateDer, PrivateKeyDer};

@@ -52,7 +52,7 @@ impl<T> WatchedFiles<T> {
         read: impl Fn() -> Result<T, E> + Send + Sync + 'static,
     ) -> Result<Self, E> {
         // The stamps are taken first, because the files may change while they are read. Then the next call of
-        // `now` reads them again.
+        // `current` reads them again.
         let stamps = stamps(&files);
         let current = Mutex::new(Current { value: Arc::new(read()?), stamps });
         let read = Box::new(move || read().map_err(|error| error.to_string()));
@@ -61,7 +61,7 @@ impl<T> WatchedFiles<T> {
 
     /// The value of the files as they are now. The call checks the metadata of each file, and reads the files
     /// only if one has changed.
-    pub fn now(&self) -> Arc<T> {
+    pub fn current(&self) -> Arc<T> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let stamps = stamps(&self.files);
         if stamps != current.stamps {
@@ -113,15 +113,15 @@ mod tests {
         assert!(WatchedFiles::new(vec![file.clone()], read.clone()).is_err());
         replace_file("1");
         let number = WatchedFiles::new(vec![file.clone()], read).unwrap();
-        assert_eq!(*number.now(), 1);
+        assert_eq!(*number.current(), 1);
         replace_file("2");
-        assert_eq!(*number.now(), 2);
+        assert_eq!(*number.current(), 2);
 
         replace_file("x");
-        assert_eq!(*number.now(), 2);
+        assert_eq!(*number.current(), 2);
         std::fs::remove_file(&file).unwrap();
-        assert_eq!(*number.now(), 2);
+        assert_eq!(*number.current(), 2);
         replace_file("3");
-        assert_eq!(*number.now(), 3);
+        assert_eq!(*number.current(), 3);
     }
 }

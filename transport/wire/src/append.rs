@@ -174,7 +174,7 @@ impl<'a> AppendView<'a> {
         if let Some(bad) =
             conditions.iter().step_by(CONDITION_BYTES).find(|kind| **kind > NOTHING_AFTER)
         {
-            return Err(reader.bad(u64::from(*bad)));
+            return Err(reader.invalid_value(u64::from(*bad)));
         }
 
         let tags = take_list(reader, TAGS_MAX, TAG_BYTES)?;
@@ -250,7 +250,7 @@ impl Refusal {
             3 => Self::Evicted,
             4 => Self::Invalid,
             5 => Self::Overloaded,
-            other => return Err(reader.bad(u64::from(other))),
+            other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
 }

@@ -262,7 +262,7 @@ impl<'a> Reader<'a> {
 
     /// The error of a field with a value that it may not have.
     #[must_use]
-    pub const fn bad(&self, value: u64) -> DecodeError {
+    pub const fn invalid_value(&self, value: u64) -> DecodeError {
         DecodeError::Value { what: self.what, value }
     }
 

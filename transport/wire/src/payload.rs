@@ -281,10 +281,10 @@ pub enum Body {
     /// A checkpoint. The root goes on from this record as a new run, and the record has the Init of that run.
     ///
     /// - `began` is the position at which the root began.
-    /// - `chosen` is the position of the `Resume` that has chosen the current function version, if there is
-    ///   one. The root then runs the version that was deployed as of that position.
+    /// - `resume_seq` is the position of the `Resume` that has chosen the current function version, if there
+    ///   is one. The root then runs the version that was deployed as of that position.
     /// - `history` has what an attempt needs to know of the time before the checkpoint.
-    Checkpoint { began: SeqNum, chosen: Option<SeqNum>, history: Stored },
+    Checkpoint { began: SeqNum, resume_seq: Option<SeqNum>, history: Stored },
     /// An empty step before a call. It gives a long-running root a place for a checkpoint.
     Marker { call: u32 },
     /// The value of an object whose table changes from `halfmoon-write` to `halfmoon-read`. The value was in
@@ -350,7 +350,7 @@ impl Init {
                 0 => Mode::Halfmoon,
                 1 => Mode::Boki,
                 2 => Mode::Unlogged,
-                other => return Err(reader.bad(u64::from(other))),
+                other => return Err(reader.invalid_value(u64::from(other))),
             },
             read_only: false,
             keeps_result: true,
@@ -359,7 +359,7 @@ impl Init {
 
         let flags = reader.u8()?;
         if flags > READ_ONLY | RESULT_FORGOTTEN | TRACED {
-            return Err(reader.bad(u64::from(flags)));
+            return Err(reader.invalid_value(u64::from(flags)));
         }
         init.read_only = flags & READ_ONLY != 0;
         init.keeps_result = flags & RESULT_FORGOTTEN == 0;
@@ -419,7 +419,7 @@ impl Stored {
         match reader.u8()? {
             0 => Ok(Self::Inline(reader.bytes(VALUE_MAX_BYTES)?.to_vec())),
             1 => Ok(Self::Large(reader.value_id()?)),
-            other => Err(reader.bad(u64::from(other))),
+            other => Err(reader.invalid_value(u64::from(other))),
         }
     }
 }
@@ -504,7 +504,7 @@ impl Entry {
 
     /// What this record writes to `object`. The outer `None`: it does not write to this object. The inner
     /// `None`: it deletes the object.
-    pub fn write_to(&self, object: &Object) -> Option<Option<&Stored>> {
+    pub fn written_value(&self, object: &Object) -> Option<Option<&Stored>> {
         self.writes().find(|(written, _)| *written == object).map(|(_, value)| value)
     }
 }
@@ -516,7 +516,7 @@ impl Body {
     }
 
     /// The kind of the record, in words, for errors.
-    pub const fn kind(&self) -> &'static str {
+    pub const fn description(&self) -> &'static str {
         match self {
             Self::Init => "an Init",
             Self::Write { .. } => "a write",
@@ -567,9 +567,9 @@ impl Body {
             Self::Finish { status, result, point } => put_end(out.u8(14), *status, result, *point),
             Self::Cancel => drop(out.u8(15)),
             Self::Resume { current } => drop(out.u8(16).u8(u8::from(*current))),
-            Self::Checkpoint { began, chosen, history } => {
-                out.u8(17).seq(*began).option(*chosen, |out, chosen| {
-                    out.seq(chosen);
+            Self::Checkpoint { began, resume_seq, history } => {
+                out.u8(17).seq(*began).option(*resume_seq, |out, resume_seq| {
+                    out.seq(resume_seq);
                 });
                 history.encode(out);
             }
@@ -614,14 +614,14 @@ impl Body {
             16 => Self::Resume { current: reader.flag()? },
             17 => Self::Checkpoint {
                 began: reader.seq()?,
-                chosen: reader.option(Reader::seq)?,
+                resume_seq: reader.option(Reader::seq)?,
                 history: Stored::decode(reader)?,
             },
             18 => Self::Marker { call: reader.u32()? },
             19 => {
                 Self::Import { object: take_object(reader)?, value: reader.option(Stored::decode)? }
             }
-            other => return Err(reader.bad(u64::from(other))),
+            other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
 }
@@ -651,7 +651,7 @@ fn take_end(reader: &mut Reader<'_>) -> Result<(Status, Stored, Point), DecodeEr
         1 => Status::Failed,
         2 => Status::Cancelled,
         3 => Status::Parked,
-        other => return Err(reader.bad(u64::from(other))),
+        other => return Err(reader.invalid_value(u64::from(other))),
     };
     let result = Stored::decode(reader)?;
     Ok((status, result, Point { cursor: reader.seq()?, counter: reader.u32()? }))

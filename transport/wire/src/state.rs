@@ -304,7 +304,7 @@ impl<'a> ValueSource<'a> {
         Ok(match reader.u8()? {
             0 => Self::Inline(reader.bytes(MESSAGE_MAX_BYTES)?),
             1 => Self::Staged { offset: reader.u64()?, len: reader.u32()?, crc: reader.u32()? },
-            other => return Err(reader.bad(u64::from(other))),
+            other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
 }
@@ -357,7 +357,7 @@ fn take_page<'a>(reader: &mut Reader<'a>) -> Result<Vec<StoredItem<'a>>, DecodeE
         let bytes = reader.bytes(SCAN_PAGE_BYTES.min(total as usize))?;
         let ascends = items.last().is_none_or(|last| last.key < key && last.is_whole());
         if !ascends || total as usize > STORED_VALUE_MAX_BYTES {
-            return Err(reader.bad(u64::from(total)));
+            return Err(reader.invalid_value(u64::from(total)));
         }
         items.push(StoredItem { key, total, bytes });
     }
@@ -496,7 +496,7 @@ impl<'a> StateRequest<'a> {
             7 => Self::GetRank { object },
             10 => Self::ForgetCell { object, rank: reader.rank()? },
             12 => Self::List { after: object, bases: reader.flag()? },
-            other => return Err(reader.bad(u64::from(other))),
+            other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
 }
@@ -572,7 +572,7 @@ impl<'a> StateReply<'a> {
             }
             9 => Self::TooOld,
             10 => Self::View(StateView::decode(reader)?),
-            other => return Err(reader.bad(u64::from(other))),
+            other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
 }

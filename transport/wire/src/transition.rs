@@ -99,7 +99,7 @@ impl Phase {
             1 => Self::Write,
             2 => Self::ToWrite,
             3 => Self::ToRead,
-            other => return Err(reader.bad(u64::from(other))),
+            other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
 }
@@ -150,7 +150,7 @@ impl Transition {
         let mut reader = Reader::new(payload, "change of a table");
         let change = reader.u8()?;
         if change != CHANGE {
-            return Err(reader.bad(u64::from(change)));
+            return Err(reader.invalid_value(u64::from(change)));
         }
 
         let table = reader.text(TABLE_NAME_MAX_BYTES)?.to_owned();
@@ -160,7 +160,7 @@ impl Transition {
             2 => LoggingPolicy::Read,
             3 => LoggingPolicy::Write,
             4 => LoggingPolicy::Space,
-            other => return Err(reader.bad(u64::from(other))),
+            other => return Err(reader.invalid_value(u64::from(other))),
         };
 
         let count = reader.count(PHASES_MAX)?;

@@ -275,7 +275,7 @@ impl Cluster {
 
     /// Fills a node's file system to the last block.
     pub(super) fn fill(&self, node: Node) -> anyhow::Result<()> {
-        let folder = self.disk(node)?.data().join("ballast");
+        let folder = self.disk(node)?.mount_point().join("ballast");
         fs::create_dir_all(&folder)?;
         for kib in BALLAST_KIB {
             let size = format!("{kib}KiB");
@@ -291,7 +291,7 @@ impl Cluster {
 
     /// Makes room again on a file system that [`Self::fill`] has filled.
     pub(super) fn make_room(&self, node: Node) -> anyhow::Result<()> {
-        match fs::remove_dir_all(self.disk(node)?.data().join("ballast")) {
+        match fs::remove_dir_all(self.disk(node)?.mount_point().join("ballast")) {
             // An overlapping fault of this kind has already removed the files.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             other => Ok(other?),

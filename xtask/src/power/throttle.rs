@@ -28,7 +28,7 @@ pub(super) struct Throttle {
 
 impl Throttle {
     /// Why writes cannot be limited on this machine. `None` if they can.
-    pub(super) fn missing() -> Option<String> {
+    pub(super) fn why_unavailable() -> Option<String> {
         match Self::make_group(&format!("halfmoon-try-{}", std::process::id())) {
             Ok((group, _)) => {
                 fs::remove_dir(group).ok();

@@ -34,7 +34,7 @@ pub(super) fn run(machine: &Machine) -> anyhow::Result<Tally> {
     let functions = stripped("examples/large_values")?;
     fs::copy(&functions, machine.share().join("large_values"))?;
 
-    let mut tally = check(machine, "whole", WHOLE, judge_whole)?;
+    let mut tally = check(machine, "whole", DEMO_SCRIPT, judge_demo)?;
     tally.add(check(machine, "removed", REMOVED, judge_removed)?);
     tally.add(check(machine, "values", VALUES, judge_values)?);
     Ok(tally)
@@ -77,7 +77,7 @@ fn check(
 }
 
 /// Runs the demo.
-const WHOLE: &str = include_str!("whole.sh");
+const DEMO_SCRIPT: &str = include_str!("whole.sh");
 
 /// Runs the demo, and removes the device.
 const REMOVED: &str = include_str!("removed.sh");
@@ -103,7 +103,7 @@ pub(super) fn bytes_written(lines: &[String], label: &str) -> Result<Traffic, St
 }
 
 /// The label of the lines that say how many bytes nodes have written. The last such line has the total.
-const UNTIL_END: &str = "between nodes";
+const TOTAL_LABEL: &str = "between nodes";
 
 /// Checks that the demo's audit has found nothing wrong.
 pub(super) fn check_audit(lines: &[String]) -> Result<(), String> {
@@ -111,13 +111,13 @@ pub(super) fn check_audit(lines: &[String]) -> Result<(), String> {
     is_clean.then_some(()).ok_or_else(|| "the audit is not clean".to_owned())
 }
 
-fn judge_whole(lines: &[String]) -> Result<(), String> {
+fn judge_demo(lines: &[String]) -> Result<(), String> {
     check_audit(lines)?;
     check_only_rdma(lines)
 }
 
 fn check_only_rdma(lines: &[String]) -> Result<(), String> {
-    match bytes_written(lines, UNTIL_END)? {
+    match bytes_written(lines, TOTAL_LABEL)? {
         Traffic { rdma: 0, .. } => Err("nothing went over RDMA".to_owned()),
         Traffic { tcp: 0, .. } => Ok(()),
         Traffic { tcp, .. } => Err(format!("{tcp} bytes went over TCP, and there was a device")),
@@ -128,7 +128,7 @@ fn check_only_rdma(lines: &[String]) -> Result<(), String> {
 fn judge_removed(lines: &[String]) -> Result<(), String> {
     check_audit(lines)?;
     let before = bytes_written(lines, BEFORE_REMOVAL)?;
-    let at_end = bytes_written(lines, UNTIL_END)?;
+    let at_end = bytes_written(lines, TOTAL_LABEL)?;
 
     if before.rdma == 0 {
         return Err("nothing went over RDMA".to_owned());
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn a_run_with_a_device_must_use_rdma_and_no_tcp() {
         let judge = |rdma: u64, tcp: u64| {
-            judge_whole(&lines(&format!(
+            judge_demo(&lines(&format!(
                 "[ 1.0 s] between nodes: 1 bytes over RDMA, 1 bytes over TCP\n\
                  between nodes: {rdma} bytes over RDMA, {tcp} bytes over TCP\nlost 0, doubled 0"
             )))
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(judge(9, 0), Ok(()));
         assert!(judge(9, 1).is_err());
         assert!(judge(0, 0).is_err());
-        assert!(judge_whole(&lines("lost 0, doubled 0")).is_err());
+        assert!(judge_demo(&lines("lost 0, doubled 0")).is_err());
     }
 
     #[test]

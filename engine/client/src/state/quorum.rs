@@ -6,7 +6,7 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 
 use halfmoon_transport::RemoteSpan;
-use halfmoon_transport::memory::check;
+use halfmoon_transport::memory::check_bounds;
 use halfmoon_wire::{
     Epoch, Message, NodeId, ObjectKey, SeqNum, StateRequest, ValueId, ValueSource, WriteRank,
     broken,
@@ -193,7 +193,8 @@ impl State {
     pub(super) async fn put(&self, put: &Put<'_>) -> Result<(), StateError> {
         check_value(put.value.as_ref())?;
         if let Some(NewValue::Memory { memory, offset, len, .. }) = &put.value {
-            check(memory.words(), *offset, *len as usize).map_err(|_| StateError::OutOfBounds)?;
+            check_bounds(memory.words(), *offset, *len as usize)
+                .map_err(|_| StateError::OutOfBounds)?;
         }
 
         // Only a value that is sent through the staging region needs a checksum.

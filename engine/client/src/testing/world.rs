@@ -15,7 +15,9 @@ use halfmoon_wire::{Incarnation, NodeId, Role};
 use super::log::LogHandle;
 use super::sequencer::Sequencer;
 use super::storage::Storage;
-use super::{CLUSTER, ENGINE, FIRST, INCARNATION, MEMBERS, NEW, SECOND, SharedLog};
+use super::{
+    CLUSTER, ENGINE, FIRST_SEQUENCER, INCARNATION, MEMBERS, NEW_MEMBER, SECOND_SEQUENCER, SharedLog,
+};
 use crate::{Addresses, Directory, Driver, FixedDirectory, Limits, Options};
 
 /// The virtual time that one round takes, in ns.
@@ -45,7 +47,7 @@ impl Directory for TestDirectory {
     }
 }
 
-/// The number of the storage node with this index. [`MEMBERS`] and [`NEW`] are the first four.
+/// The number of the storage node with this index. [`MEMBERS`] and [`NEW_MEMBER`] are the first four.
 fn storage_node(index: usize) -> NodeId {
     NodeId(u32::try_from(index + 1).unwrap())
 }
@@ -132,7 +134,7 @@ impl World {
         };
 
         let driver = start_client(&reactor, shared, (ENGINE, INCARNATION), limits, 0);
-        let sequencer = Some(Sequencer::new(&reactor, FIRST, &log));
+        let sequencer = Some(Sequencer::new(&reactor, FIRST_SEQUENCER, &log));
         let (standby, now_ns) = (None, 0);
         let mut world = Self {
             reactor,
@@ -155,7 +157,9 @@ impl World {
     fn publish(&mut self) {
         let mut directory = self.directory.borrow_mut();
         let mut sequencers = std::mem::take(&mut directory.addresses.sequencers);
-        for (node, sequencer) in [(FIRST, &self.sequencer), (SECOND, &self.standby)] {
+        for (node, sequencer) in
+            [(FIRST_SEQUENCER, &self.sequencer), (SECOND_SEQUENCER, &self.standby)]
+        {
             if let Some(sequencer) = sequencer {
                 sequencers.retain(|(known, _)| *known != node);
                 sequencers.push((node, sequencer.address.clone()));
@@ -191,13 +195,13 @@ impl World {
     /// Starts another sequencer at another address, and opens an epoch for it.
     pub fn start_sequencer(&mut self) {
         self.log.borrow_mut().open();
-        self.sequencer = Some(Sequencer::new(&self.reactor, FIRST, &self.log));
+        self.sequencer = Some(Sequencer::new(&self.reactor, FIRST_SEQUENCER, &self.log));
         self.publish();
     }
 
     /// Starts another sequencer as a standby.
     pub fn start_standby(&mut self) {
-        let mut standby = Sequencer::new(&self.reactor, SECOND, &self.log);
+        let mut standby = Sequencer::new(&self.reactor, SECOND_SEQUENCER, &self.log);
         standby.recovering = true;
         self.standby = Some(standby);
         self.publish();
@@ -221,9 +225,9 @@ impl World {
     /// Replaces the third storage node by another one, with the next epoch.
     pub fn replace_third(&mut self) {
         self.kill_sequencer();
-        self.storage.push(Some(Storage::new(&self.reactor, NEW, &self.log)));
+        self.storage.push(Some(Storage::new(&self.reactor, NEW_MEMBER, &self.log)));
         let [first, second, _] = MEMBERS;
-        self.log.borrow_mut().members = Some(vec![first, second, NEW]);
+        self.log.borrow_mut().members = Some(vec![first, second, NEW_MEMBER]);
         self.start_sequencer();
         let epochs = self.driver.metrics().epochs;
         self.until("the new members", |world| world.driver.metrics().epochs > epochs);

@@ -1,7 +1,7 @@
 //! How a client finds the active sequencer.
 
 use halfmoon_client::Appended;
-use halfmoon_client::testing::{SECOND, World};
+use halfmoon_client::testing::{SECOND_SEQUENCER, World};
 use halfmoon_wire::SeqNum;
 
 use super::{append, request};
@@ -50,7 +50,7 @@ fn the_client_follows_a_standby_that_takes_over_without_a_look_up() {
         world.ready();
         let up = |world: &mut World| {
             let all = world.driver.log().sequencers();
-            all.iter().any(|one| one.node == SECOND && one.is_up && !one.is_active)
+            all.iter().any(|one| one.node == SECOND_SEQUENCER && one.is_up && !one.is_active)
         };
 
         world.until("a lane to the standby", up);
@@ -70,7 +70,7 @@ fn the_client_follows_a_standby_that_takes_over_without_a_look_up() {
         let active: Vec<_> = world.driver.log().sequencers();
         let active: Vec<_> =
             active.iter().filter(|one| one.is_active).map(|one| one.node).collect();
-        assert_eq!(active, [SECOND]);
+        assert_eq!(active, [SECOND_SEQUENCER]);
         drop(deposed);
     }
 }

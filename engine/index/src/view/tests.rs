@@ -94,7 +94,7 @@ fn nothing_is_seen_before_it_is_committed() {
     assert!(view.is_open());
     assert!(view.record(SeqNum(2)).is_some());
     assert!(view.record(SeqNum(3)).is_none());
-    assert_eq!(view.wanted(), SeqNum(4));
+    assert_eq!(view.next_needed(), SeqNum(4));
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_new_epoch_replaces_the_records_that_were_held_back() {
 
     // The log of epoch 2 has the record at 3, and not the one at 4.
     assert_eq!(view.enter(start(2, 4), SeqNum(0), &MEMBERS), Ok(Entered::New));
-    assert_eq!(view.wanted(), SeqNum(3));
+    assert_eq!(view.next_needed(), SeqNum(3));
     assert_eq!(view.held_bytes(), 0);
 
     commit(&mut view, 2, 4);
@@ -130,7 +130,7 @@ fn entering_the_same_epoch_again_keeps_what_is_held_back() {
     let mut view = entered(1, 1);
     extend(&mut view, 1, &[open(1, 1), data(2, 1)]).unwrap();
     assert_eq!(view.enter(start(1, 1), SeqNum(0), &MEMBERS), Ok(Entered::Again));
-    assert_eq!(view.wanted(), SeqNum(3));
+    assert_eq!(view.next_needed(), SeqNum(3));
     commit(&mut view, 1, 2);
     assert_eq!(apply(&mut view).len(), 2);
 }
@@ -171,14 +171,14 @@ fn a_gap_a_wrong_epoch_and_a_missing_opening_are_refused() {
 
     // The opening record of epoch 2 comes next.
     let error = extend(&mut view, 2, &[data(3, 2)]).unwrap_err();
-    assert_eq!(error, StreamError::NotOpening { seq: SeqNum(3) });
+    assert_eq!(error, StreamError::MisplacedOpening { seq: SeqNum(3) });
     let error = extend(&mut view, 2, &[data(3, 1)]).unwrap_err();
     assert_eq!(error, StreamError::WrongEpoch { seq: SeqNum(3), found: Epoch(1) });
     extend(&mut view, 2, &[open(3, 2)]).unwrap();
 
     // Another record of epoch 2 comes next.
     let error = extend(&mut view, 2, &[open(4, 2)]).unwrap_err();
-    assert_eq!(error, StreamError::NotOpening { seq: SeqNum(4) });
+    assert_eq!(error, StreamError::MisplacedOpening { seq: SeqNum(4) });
     let error = view.extend(Epoch(2), SeqNum(4), &bytes(&[data(5, 2)])).unwrap_err();
     assert_eq!(error, StreamError::Gap { expected: SeqNum(4), found: SeqNum(5) });
 }
@@ -188,7 +188,7 @@ fn records_that_the_view_has_already_are_skipped() {
     let mut view = entered(1, 1);
     extend(&mut view, 1, &[open(1, 1), data(2, 1)]).unwrap();
     extend(&mut view, 1, &[data(2, 1), data(3, 1)]).unwrap();
-    assert_eq!(view.wanted(), SeqNum(4));
+    assert_eq!(view.next_needed(), SeqNum(4));
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_damaged_record_is_refused_and_those_before_it_are_kept() {
     stream[last] ^= 1;
     let error = view.extend(Epoch(1), SeqNum(1), &stream).unwrap_err();
     assert!(matches!(error, StreamError::Corrupt(DecodeError::Checksum { .. })), "{error}");
-    assert_eq!(view.wanted(), SeqNum(2));
+    assert_eq!(view.next_needed(), SeqNum(2));
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn records_beyond_the_limit_are_refused_until_others_are_applied() {
 
     commit(&mut view, 1, 9);
     apply(&mut view);
-    let wanted = view.wanted().0;
+    let wanted = view.next_needed().0;
     extend(&mut view, 1, &[data(wanted, 1)]).unwrap();
 }
 
@@ -235,7 +235,7 @@ fn the_safe_point_moves_when_its_record_is_applied() {
 }
 
 /// The record of a new safe point. It trims the log up to `start`.
-fn point(seq: u64, safe_point: u64, start: u64) -> TestRecord {
+fn safe_point_record(seq: u64, safe_point: u64, start: u64) -> TestRecord {
     let point = SafePoint { safe_point: SeqNum(safe_point), start: SeqNum(start) };
     TestRecord { kind: RecordKind::SafePoint, payload: point.to_bytes(), ..data(seq, 1) }
 }
@@ -248,7 +248,7 @@ fn tagged(seq: u64, place: u64) -> TestRecord {
 #[test]
 fn a_tag_begins_anew_once_all_of_it_is_trimmed_and_its_records_are_still_found() {
     let mut view = entered(1, 1);
-    let log = [open(1, 1), tagged(2, 0), tagged(3, 1), point(4, 4, 3), tagged(5, 0)];
+    let log = [open(1, 1), tagged(2, 0), tagged(3, 1), safe_point_record(4, 4, 3), tagged(5, 0)];
     extend(&mut view, 1, &log).unwrap();
     commit(&mut view, 1, 4);
     apply(&mut view);
@@ -274,7 +274,10 @@ fn a_tag_begins_anew_once_all_of_it_is_trimmed_and_its_records_are_still_found()
 fn a_view_that_has_applied_nothing_begins_where_the_log_does() {
     let mut view = View::new(Limits::default());
     view.enter(start(1, 1), SeqNum(70), &MEMBERS).unwrap();
-    assert_eq!((view.wanted(), view.applied(), view.is_open()), (SeqNum(71), SeqNum(70), true));
+    assert_eq!(
+        (view.next_needed(), view.applied(), view.is_open()),
+        (SeqNum(71), SeqNum(70), true)
+    );
 
     // As long as the view has applied nothing, the log may be trimmed further.
     assert!(view.skip_trimmed(SeqNum(80)));
@@ -284,7 +287,7 @@ fn a_view_that_has_applied_nothing_begins_where_the_log_does() {
     commit(&mut view, 1, 81);
     assert_eq!(apply(&mut view), [(81, 1)]);
     assert!(!view.skip_trimmed(SeqNum(90)), "the next record is trimmed");
-    assert_eq!(view.wanted(), SeqNum(83));
+    assert_eq!(view.next_needed(), SeqNum(83));
 }
 
 #[test]

@@ -9,7 +9,7 @@
 //! | sends a request's head | [`Limits::head`] | the connection is closed |
 //! | waits for an answer | the request's own deadline | the request is answered |
 //! | receives an answer | [`Limits::stall`] without taking a byte | the connection is closed |
-//! | sends data that is no longer read | [`UNREAD_WITHIN`], [`UNREAD_MAX_BYTES`] | the connection is closed |
+//! | sends data that is discarded | [`DISCARD_TIMEOUT`], [`DISCARD_MAX_BYTES`] | the connection is closed |
 //!
 //! # Clients that have gone
 //!
@@ -60,26 +60,27 @@ use socket::{RequestBody, Socket};
 const HEAD_MAX_BYTES: usize = 32 * 1024;
 /// How long a connection may stay idle. Proxies keep idle connections for a minute, some for ten. If the
 /// gateway closes one first, the proxy loses a request.
-const IDLE_WITHIN: Duration = Duration::from_secs(11 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 /// How long the head of a request may take to arrive, from its first byte.
-const HEAD_WITHIN: Duration = Duration::from_secs(10);
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the gateway checks whether a waiting client is still there.
 const CHECK_CLIENT_EVERY: Duration = Duration::from_secs(5);
 /// How long a client may go without reading a byte of its answer.
-const STALL_WITHIN: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a refused client may keep sending. A client counts as *refused* if it was answered before its
 /// whole request was read. The gateway lets it go on, because many clients read their answer only after they
 /// have sent everything.
-const UNREAD_WITHIN: Duration = Duration::from_secs(30);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a refused client may pause. A client that sends nothing has read its answer, or will do so.
-const UNREAD_PAUSE: Duration = Duration::from_secs(5);
-/// Replaces [`UNREAD_PAUSE`] when the gateway ends, because the gateway waits for all connections to close.
-const UNREAD_PAUSE_AT_END: Duration = Duration::from_millis(250);
+const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Replaces [`DISCARD_PAUSE_MAX`] when the gateway ends, because the gateway waits for all connections to
+/// close.
+const DISCARD_PAUSE_MAX_AT_END: Duration = Duration::from_millis(250);
 /// How many bytes a refused client may still send: as many as the longest body that any request may have.
-const UNREAD_MAX_BYTES: usize = super::deploy::BINARY_MAX_BYTES;
+const DISCARD_MAX_BYTES: usize = super::deploy::BINARY_MAX_BYTES;
 /// Bytes that are read and thrown away at a time.
-const UNREAD_PIECE_BYTES: usize = 64 * 1024;
+const DISCARD_PIECE_BYTES: usize = 64 * 1024;
 
 /// TCP keep-alive: how long a connection is silent before the first probe. With the two values below, the
 /// gateway notices after two minutes that a client's machine or network is gone.
@@ -99,13 +100,13 @@ pub(super) struct Limits {
     pub(super) connections: usize,
     /// The memory for all bodies.
     pub(super) body_bytes: usize,
-    /// See [`IDLE_WITHIN`].
+    /// See [`IDLE_TIMEOUT`].
     pub(super) idle: Duration,
-    /// See [`HEAD_WITHIN`].
+    /// See [`HEAD_TIMEOUT`].
     pub(super) head: Duration,
     /// See [`CHECK_CLIENT_EVERY`].
     pub(super) check_every: Duration,
-    /// See [`STALL_WITHIN`].
+    /// See [`STALL_TIMEOUT`].
     pub(super) stall: Duration,
 }
 
@@ -114,10 +115,10 @@ impl Default for Limits {
         Self {
             connections: connections_max(),
             body_bytes: BODIES_MAX_BYTES,
-            idle: IDLE_WITHIN,
-            head: HEAD_WITHIN,
+            idle: IDLE_TIMEOUT,
+            head: HEAD_TIMEOUT,
             check_every: CHECK_CLIENT_EVERY,
-            stall: STALL_WITHIN,
+            stall: STALL_TIMEOUT,
         }
     }
 }
@@ -146,7 +147,7 @@ pub(super) async fn serve(
     let socket = Socket { stream: Arc::clone(&stream), activity: Arc::clone(&activity) };
     let begun = tokio::select! {
         biased;
-        begun = begin(socket, service, &limits) => begun,
+        begun = begin_tls(socket, service, &limits) => begun,
         () = activity.close.notified() => None,
         () = until_last_request(&mut stopped) => None,
     };
@@ -173,10 +174,10 @@ pub(super) async fn serve(
         activity.begin(Phase::Discarding);
         let discard_at_end = async {
             until_stopped(&mut stopped).await;
-            discard(&stream, UNREAD_PAUSE_AT_END).await;
+            discard(&stream, DISCARD_PAUSE_MAX_AT_END).await;
         };
         tokio::select! {
-            () = discard(&stream, UNREAD_PAUSE) => {}
+            () = discard(&stream, DISCARD_PAUSE_MAX) => {}
             () = discard_at_end => {}
             () = activity.close.notified() => {}
         }
@@ -201,7 +202,7 @@ enum Client {
 /// Begins TLS if the service has it. Returns the client, and the router for its requests. If the service
 /// requires TLS and the client does not use it, that router answers every request with an error. Returns
 /// `None` if the client has not begun TLS in time, or not correctly.
-async fn begin(socket: Socket, service: Service, limits: &Limits) -> Option<(Client, Router)> {
+async fn begin_tls(socket: Socket, service: Service, limits: &Limits) -> Option<(Client, Router)> {
     let Some(certificates) = service.certificates else {
         return Some((Client::Plain(socket), service.router));
     };
@@ -210,7 +211,7 @@ async fn begin(socket: Socket, service: Service, limits: &Limits) -> Option<(Cli
         if !secure::is_tls(&socket.stream).await? {
             return Ok((Client::Plain(socket), secure::refuse_all()));
         }
-        let acceptor = TlsAcceptor::from(certificates.now().https_server());
+        let acceptor = TlsAcceptor::from(certificates.current().https_server());
         let socket = acceptor.accept(socket).await?;
         Ok((Client::Secure(Box::new(socket)), service.router))
     };
@@ -357,11 +358,11 @@ fn is_gone(stream: &TcpStream, activity: &Activity, is_secure: bool) -> bool {
 }
 
 /// Reads and throws away what the client sends. Stops when nothing has come for `pause`, and at the latest
-/// after [`UNREAD_WITHIN`] or [`UNREAD_MAX_BYTES`].
+/// after [`DISCARD_TIMEOUT`] or [`DISCARD_MAX_BYTES`].
 async fn discard(stream: &TcpStream, pause: Duration) {
-    let end = Instant::now() + UNREAD_WITHIN;
-    let mut piece = vec![0; UNREAD_PIECE_BYTES];
-    let mut left = UNREAD_MAX_BYTES;
+    let end = Instant::now() + DISCARD_TIMEOUT;
+    let mut piece = vec![0; DISCARD_PIECE_BYTES];
+    let mut left = DISCARD_MAX_BYTES;
     while left > 0 {
         let deadline = end.min(Instant::now() + pause);
         if !matches!(timeout_at(deadline, stream.readable()).await, Ok(Ok(()))) {

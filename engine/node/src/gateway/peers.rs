@@ -220,7 +220,7 @@ impl PeerClient {
             let why = "it serves HTTPS, and this engine has no `tls_dir`";
             return Err(PeerError::NoAnswer(why.to_owned()));
         };
-        let certificates = certificates.now();
+        let certificates = certificates.current();
         let connector = TlsConnector::from(certificates.https_client());
         let name = certificates.name_of(&format!("engine-{}", peer.engine));
         let name = name.unwrap_or_else(|| address.ip().into());

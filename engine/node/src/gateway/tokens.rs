@@ -231,7 +231,7 @@ impl Tokens {
         let mut found = None;
         // An attacker must not learn from the time that this takes how close a guess was. So hashes are
         // compared in constant time, and the loop does not end early.
-        for grant in self.0.now().iter() {
+        for grant in self.0.current().iter() {
             if grant.hash == hash {
                 found = Some(Arc::clone(grant));
             }

@@ -46,7 +46,7 @@ pub(super) fn make_sandbox(config: &Config) -> Result<Sandbox, RunError> {
     let protections = sandbox.protections();
     let listed: Vec<String> = protections.iter().map(ToString::to_string).collect();
     let listed = listed.join("; ");
-    if protections.iter().all(|protection| protection.applies) {
+    if protections.iter().all(|protection| protection.is_active) {
         tracing::info!("sandbox of functions: {listed}");
     } else {
         tracing::warn!("sandbox of functions: {listed}");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use halfmoon_channel::{SendError, Slot};
 
 use super::Workers;
-use super::process::{AbandonedFunction, WorkerProcess};
+use super::process::{AfterAbandon, WorkerProcess};
 use crate::pool::{Ticket, WorkerId};
 
 /// How long an abandoned invocation may take to end. Until then, its worker is used as usual.
@@ -135,8 +135,8 @@ impl Workers {
         let lacks_room = invocation.is_some_and(|invocation| invocation.lacks_room);
         match process.abandon(place.slot)? {
             // The pool treats the invocation as gone. Its worker is killed once all others have left.
-            AbandonedFunction::MayGoOn => return Ok(Departure::Unfit),
-            AbandonedFunction::LearnsSoon => {}
+            AfterAbandon::MayGoOn => return Ok(Departure::Unfit),
+            AfterAbandon::LearnsSoon => {}
         }
 
         let end_by = self.now.get() + END_WITHIN;

@@ -90,7 +90,7 @@ pub(super) struct DelayedAnswer {
 }
 
 /// What an abandoned function does next.
-pub(super) enum AbandonedFunction {
+pub(super) enum AfterAbandon {
     /// The function learns soon that its attempt is over, because it is async or waits for an answer.
     LearnsSoon,
     /// The function asks for nothing, so it may run for a long time without learning that its attempt is
@@ -254,10 +254,10 @@ impl WorkerProcess {
     }
 
     /// Notes that an invocation has lost its session before the function's end, and tells the function.
-    pub(super) fn abandon(&mut self, slot: Slot) -> Result<AbandonedFunction, SendError> {
+    pub(super) fn abandon(&mut self, slot: Slot) -> Result<AfterAbandon, SendError> {
         self.delayed_answers.retain(|answer| answer.slot != slot);
         let Some(invocation) = self.invocations.get_mut(&slot) else {
-            return Ok(AbandonedFunction::LearnsSoon);
+            return Ok(AfterAbandon::LearnsSoon);
         };
         invocation.is_abandoned = true;
         let messages = std::mem::take(&mut invocation.messages);
@@ -275,7 +275,7 @@ impl WorkerProcess {
             self.channel.give_up(slot)?;
         }
         let learns_soon = is_async || !unanswered.is_empty();
-        Ok(if learns_soon { AbandonedFunction::LearnsSoon } else { AbandonedFunction::MayGoOn })
+        Ok(if learns_soon { AfterAbandon::LearnsSoon } else { AfterAbandon::MayGoOn })
     }
 
     /// Removes an invocation that has ended.

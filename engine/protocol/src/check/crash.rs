@@ -19,7 +19,7 @@ fn run(stage: &Stage, limit: usize, may_run: impl Fn(usize) -> bool) -> usize {
     for made in 0..limit {
         let next = stage.moves().into_iter().find(|chosen| chosen.strand().is_some_and(&may_run));
         let Some(next) = next else { return made };
-        stage.make(next);
+        stage.make_move(next);
     }
     limit
 }

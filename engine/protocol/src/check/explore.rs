@@ -61,12 +61,12 @@ pub(crate) fn make_stage(scenario: &Rc<Scenario>) -> Stage {
     for (index, spec) in scenario.roots.iter().enumerate() {
         for attempt in 0..spec.attempts.len() {
             let scenario = Rc::clone(scenario);
-            stage.enter(move |mock| root_session(scenario, index, attempt, mock));
+            stage.spawn(move |mock| root_session(scenario, index, attempt, mock));
         }
     }
 
     if let Some(index) = scenario.cancel {
-        stage.enter(async move |mock| match root::cancel(&mock, root_id(index)).await {
+        stage.spawn(async move |mock| match root::cancel(&mock, root_id(index)).await {
             Ok(()) => {}
             Err(stop) => mock.violated(format!("the cancel request: {stop}")),
         });
@@ -76,11 +76,11 @@ pub(crate) fn make_stage(scenario: &Rc<Scenario>) -> Stage {
         let scenario = Rc::clone(scenario);
         let strand = stage.strands();
         stage.0.borrow_mut().switchers.insert(strand);
-        stage.enter(move |mock| switching::run(scenario, switcher, mock));
+        stage.spawn(move |mock| switching::run(scenario, switcher, mock));
     }
 
     if scenario.renews {
-        stage.enter(async move |mock| {
+        stage.spawn(async move |mock| {
             mock.start(When::Init(root_id(0))).await;
             match root::renew(mock.clone(), root_id(0)).await {
                 Ok(_) | Err(Stop::RunLost | Stop::RootGone | Stop::SnapshotTooOld) => {}
@@ -108,7 +108,7 @@ pub(crate) fn explore(scenario: &Rc<Scenario>, limit: usize) -> Report {
     loop {
         let stage = make_stage(scenario);
         for fork in &path {
-            stage.make(fork.taken.chosen);
+            stage.make_move(fork.taken.chosen);
         }
 
         // Go on from here as long as the state is new.
@@ -131,7 +131,7 @@ pub(crate) fn explore(scenario: &Rc<Scenario>, limit: usize) -> Report {
             });
             let Some(taken) = untried.pop() else { break };
             path.push(Fork { taken, others: untried });
-            stage.make(taken.chosen);
+            stage.make_move(taken.chosen);
             last = Some(taken);
         }
 
@@ -198,7 +198,7 @@ fn retrace(scenario: &Rc<Scenario>, path: &[Fork]) -> Vec<String> {
     let mut words = Vec::new();
     for fork in path {
         words.push(stage.describe(fork.taken.chosen));
-        stage.make(fork.taken.chosen);
+        stage.make_move(fork.taken.chosen);
     }
     words
 }

@@ -24,7 +24,7 @@ fn alone(ops: &[Op]) -> Rc<Scenario> {
 /// Lets one strand make a move. Returns false if it has none.
 fn step(stage: &Stage, strand: usize) -> bool {
     let next = stage.moves().into_iter().find(|chosen| chosen.strand() == Some(strand));
-    next.map(|chosen| stage.make(chosen)).is_some()
+    next.map(|chosen| stage.make_move(chosen)).is_some()
 }
 
 /// Appends a record that no strand has made.

@@ -166,9 +166,9 @@ impl Mock {
 
     /// The position up to which the local index shows the log. It is at least the start of the log, because
     /// an engine that lags further behind makes no more attempts.
-    pub(crate) fn known(&self) -> SeqNum {
+    pub(crate) fn applied_position(&self) -> SeqNum {
         let state = self.stage.0.borrow();
-        state.strands[self.strand].known.max(state.world.garbage.start())
+        state.strands[self.strand].applied.max(state.world.garbage.start())
     }
 
     /// Runs a callee as a strand of its own.
@@ -176,12 +176,12 @@ impl Mock {
     where
         F: Future<Output = ()> + 'static,
     {
-        let (name, known) = {
+        let (name, applied) = {
             let strand = &mut self.stage.0.borrow_mut().strands[self.strand];
             strand.children += 1;
-            (hash_of(&(strand.name, strand.children)), strand.known)
+            (hash_of(&(strand.name, strand.children)), strand.applied)
         };
-        let strand = self.stage.add(name, Some(self.strand), known);
+        let strand = self.stage.add(name, Some(self.strand), applied);
         let task = Box::pin(make(Self { stage: self.stage.clone(), strand }));
         let mut state = self.stage.0.borrow_mut();
         state.strands[strand].task = Some(task);
@@ -236,9 +236,9 @@ impl Ops for Mock {
 
     async fn stream(&self, tag: Tag) -> Result<Vec<StreamRecord>, Never> {
         self.pause_for_collection().await;
-        let known = self.known();
+        let applied = self.applied_position();
         let mut shown = self.stage.0.borrow().world.stream(tag);
-        shown.retain(|found| found.seq <= known);
+        shown.retain(|found| found.seq <= applied);
         Ok(self.noted(shown))
     }
 
@@ -260,8 +260,8 @@ impl Ops for Mock {
         // then, so with that bug, the index shows the whole log.
         match crate::broken::is(crate::broken::Broken::IgnoredCursor) {
             true => self.stage.0.borrow().world.tail(),
-            false if self.collects() => self.noted(self.known()),
-            false => self.known(),
+            false if self.collects() => self.noted(self.applied_position()),
+            false => self.applied_position(),
         }
     }
 
@@ -298,7 +298,11 @@ impl Ops for Mock {
         rank: WriteRank,
         value: Option<&TestValue>,
     ) -> Result<(), Never> {
-        let at = if self.collects() { self.noted(self.known()) } else { self.known() };
+        let at = if self.collects() {
+            self.noted(self.applied_position())
+        } else {
+            self.applied_position()
+        };
         self.ask(Request::PutCell(object.clone(), (rank, at), value.cloned())).await;
         Ok(())
     }

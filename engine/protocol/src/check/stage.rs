@@ -106,7 +106,7 @@ pub(super) struct Strand {
     /// A hash of all answers so far.
     pub(super) history: u64,
     /// The index of the strand's engine shows the log at least up to here.
-    pub(super) known: SeqNum,
+    pub(super) applied: SeqNum,
     /// The appends that the strand has sent in the background.
     pub(super) posts: Vec<Post>,
     /// Whether a callee has asked this root for its Init.
@@ -186,7 +186,7 @@ pub(crate) struct Stage(pub(crate) Rc<RefCell<StageState>>);
 
 impl Stage {
     /// Adds a strand without a task. Returns its index.
-    pub(super) fn add(&self, name: u64, parent: Option<usize>, known: SeqNum) -> usize {
+    pub(super) fn add(&self, name: u64, parent: Option<usize>, applied: SeqNum) -> usize {
         let mut state = self.0.borrow_mut();
         state.strands.push(Strand {
             name,
@@ -196,7 +196,7 @@ impl Stage {
             request: None,
             answer: None,
             history: name,
-            known,
+            applied,
             posts: Vec::new(),
             wants_init: false,
             nonces: 0,
@@ -207,7 +207,7 @@ impl Stage {
     }
 
     /// Adds a strand with its task, and lets it go on until it waits.
-    pub(crate) fn enter<F>(&self, make: impl FnOnce(Mock) -> F)
+    pub(crate) fn spawn<F>(&self, make: impl FnOnce(Mock) -> F)
     where
         F: Future<Output = ()> + 'static,
     {
@@ -293,14 +293,14 @@ impl Stage {
     }
 
     /// Makes a move, and lets the strand go on until it waits again.
-    pub(crate) fn make(&self, chosen: Move) {
+    pub(crate) fn make_move(&self, chosen: Move) {
         let mut state = self.0.borrow_mut();
         match chosen {
             Move::Post { strand, post } => {
                 let append = state.strands[strand].posts[post].append.clone();
                 let outcome = state.world.append(&append);
                 let waiting = &mut state.strands[strand];
-                waiting.known = waiting.known.max(seen_in(&outcome));
+                waiting.applied = waiting.applied.max(newest_position_in(&outcome));
                 waiting.history = hash_of(&(waiting.history, "post", &outcome));
                 waiting.posts[post].outcome = Some(outcome);
                 state.runnable.push(strand);
@@ -397,10 +397,10 @@ impl StageState {
     /// Wakes the caller of a strand. Both are on one engine, so the caller's index shows what the callee's
     /// has shown.
     pub(super) fn wake_parent(&mut self, strand: usize) {
-        let known = self.strands[strand].known;
+        let applied = self.strands[strand].applied;
         if let Some(parent) = self.strands[strand].parent {
             let caller = &mut self.strands[parent];
-            caller.known = caller.known.max(known);
+            caller.applied = caller.applied.max(applied);
             self.runnable.push(parent);
         }
     }
@@ -414,7 +414,7 @@ impl StageState {
     /// The number of ways in which a request can be answered now.
     fn ways(&self, strand: usize, request: &Request) -> usize {
         // An engine whose index ends before the safe point starts no roots: it can never catch up.
-        let starts = self.world.log.len() + 1 - count(self.world.safe());
+        let starts = self.world.log.len() + 1 - record_count(self.world.safe());
         let replied = |root: usize| self.replies.iter().any(|reply| reply.root == root);
         match request {
             Request::Start(When::Lagging) => starts,
@@ -432,10 +432,10 @@ impl StageState {
             }
             Request::Start(When::AtTailAfter(root)) => usize::from(replied(*root)),
             Request::Start(When::Init(root)) => match self.world.init_of(*root) {
-                Some(init) => self.world.log.len() + 1 - count(init),
+                Some(init) => self.world.log.len() + 1 - record_count(init),
                 None => 0,
             },
-            Request::Start(When::Detached) => usize::from(self.unclaimed().is_some()),
+            Request::Start(When::Detached) => usize::from(self.waiting_detached_root().is_some()),
             Request::First(tag) => usize::from(!self.world.stream(*tag).is_empty()),
             Request::Drained(since) => {
                 let first = self.world.garbage.first_begun();
@@ -461,7 +461,7 @@ impl StageState {
     fn predict(&self, request: &Request, way: usize) -> Answer {
         match request {
             Request::Start(When::Detached) => {
-                Answer::Root(self.unclaimed().expect("the move is possible"))
+                Answer::Root(self.waiting_detached_root().expect("the move is possible"))
             }
             Request::Start(when) => Answer::Cursor(match when {
                 When::Lagging | When::Rival | When::After(_) => {
@@ -493,13 +493,13 @@ impl StageState {
     /// Answers a request of a strand, and carries out its effect.
     fn answer(&mut self, strand: usize, request: &Request, way: usize) -> Answer {
         let answer = self.predict(request, way);
-        let known = match &answer {
+        let applied = match &answer {
             Answer::Cursor(cursor) => *cursor,
             Answer::Root(root) => {
                 self.detached.insert(*root);
                 self.world.tail()
             }
-            Answer::Outcome(outcome) => seen_in(outcome),
+            Answer::Outcome(outcome) => newest_position_in(outcome),
             Answer::First(found) => found.seq,
             Answer::Cell(_) | Answer::Value(_) | Answer::Base(_) | Answer::Done => SeqNum::ZERO,
         };
@@ -510,8 +510,8 @@ impl StageState {
                 self.world.put_cell(object, *rank, *at, value.clone());
             }
             Request::PutValue(object, id, value) => {
-                let known = self.strands[strand].known;
-                self.world.put_value(object, *id, known, value.clone());
+                let applied = self.strands[strand].applied;
+                self.world.put_value(object, *id, applied, value.clone());
             }
             Request::Start(_)
             | Request::First(_)
@@ -524,13 +524,13 @@ impl StageState {
         }
 
         let strand = &mut self.strands[strand];
-        strand.known = strand.known.max(known);
+        strand.applied = strand.applied.max(applied);
         strand.history = hash_of(&(strand.history, &answer));
         answer
     }
 
     /// A detached root that is in the log, and that no engine has taken up.
-    fn unclaimed(&self) -> Option<InstanceId> {
+    fn waiting_detached_root(&self) -> Option<InstanceId> {
         use crate::payload::{Body, Entry};
         self.world.log.iter().find_map(|record| {
             let entry = Entry::decode(&record.payload).ok()?;
@@ -541,12 +541,12 @@ impl StageState {
 }
 
 /// A position in the log as a number of records.
-fn count(seq: SeqNum) -> usize {
+fn record_count(seq: SeqNum) -> usize {
     usize::try_from(seq.0).expect("logs are short")
 }
 
 /// The newest record that an outcome shows.
-fn seen_in(outcome: &AppendOutcome) -> SeqNum {
+fn newest_position_in(outcome: &AppendOutcome) -> SeqNum {
     match outcome {
         AppendOutcome::Appended(seq) => *seq,
         AppendOutcome::Conflict { winner: Some(winner), .. } => winner.seq,

@@ -126,7 +126,7 @@ impl Mock {
 
     /// How a declared table is logged for a root that began at `began`, as far as this engine knows the log.
     pub(crate) fn table(&self, declared: &TableSpec, began: SeqNum) -> TableSpec {
-        let known = self.transitions(&declared.name, self.known());
+        let known = self.transitions(&declared.name, self.applied_position());
         self.noted(known.spec(declared.clone(), began))
     }
 }

@@ -336,7 +336,7 @@ impl World {
             return Ok(Some(Written { seq: *seq, value }));
         };
         let entry = Entry::decode(&found.payload).map_err(|error| error.to_string())?;
-        match entry.write_to(object) {
+        match entry.written_value(object) {
             Some(value) => {
                 Ok(Some(Written { seq: found.seq, value: self.value_of(object, value)? }))
             }

@@ -55,7 +55,7 @@ impl NextOperation {
             0 => Self::Step,
             1 => Self::Transaction(reader.u32()?),
             2 => Self::Call(reader.u32()?),
-            other => return Err(reader.bad(u64::from(other))),
+            other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
 }

@@ -20,7 +20,7 @@ pub(crate) enum OpsError {
 impl OpsError {
     /// Whether the function sent something too large for the log or the state store. Every attempt would do
     /// the same.
-    pub(crate) const fn is_refusal(self) -> bool {
+    pub(crate) const fn is_too_large(self) -> bool {
         matches!(
             self,
             Self::Log(LogError::TooLarge { .. }) | Self::State(StateError::TooLarge { .. })
@@ -29,7 +29,7 @@ impl OpsError {
 
     /// Whether the operation needed a record that is trimmed. This does not happen to records that unfinished
     /// roots need, unless their engine was silent for too long.
-    pub(crate) const fn is_gone(self) -> bool {
+    pub(crate) const fn is_trimmed(self) -> bool {
         matches!(self, Self::Log(LogError::Trimmed))
     }
 

@@ -307,7 +307,7 @@ async fn end_cancelled(
 ) -> Next {
     settle(engine, root).await;
     let next = match start(engine, root, request).await {
-        Ok(attempt) => match attempt.cancel_unrun().await {
+        Ok(attempt) => match attempt.cancel_without_running().await {
             Ok(ending) => end(engine, root, ending).await,
             Err(stop) => after_stop(engine, root, stop).await,
         },
@@ -570,7 +570,7 @@ async fn after_stop(engine: &Rc<Engine>, root: &Root, stop: Halt) -> Next {
         Stop::Ended(ended) => answer_with_end(engine, root, *ended).await,
         Stop::Cancelled => after_cancel(engine, root).await,
         Stop::RootGone | Stop::SnapshotTooOld => after_trim(engine, root).await,
-        Stop::Ops(error) if error.is_gone() => after_trim(engine, root).await,
+        Stop::Ops(error) if error.is_trimmed() => after_trim(engine, root).await,
         Stop::Fault(fault) => Next::Park(describe_fault(root, &fault)),
         Stop::KeyReused => {
             root.answer(&Invoked::KeyReused);

@@ -103,7 +103,7 @@ async fn written_in_log(engine: &Rc<Engine>, table: &str) -> Result<Keys, Halt> 
         match engine.log.record(SeqNum(seq), deadline_ns).await.map_err(OpsError::from) {
             Ok(record) => add_written(&mut keys, record.view()),
             // The record was folded meanwhile, so the object has a base.
-            Err(error) if error.is_gone() => {}
+            Err(error) if error.is_trimmed() => {}
             Err(error) => return Err(Stop::Ops(error)),
         }
     }

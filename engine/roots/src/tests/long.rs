@@ -44,12 +44,12 @@ enum Line {
     /// The worker dies in the first attempt.
     DieOnce,
     /// The function wants to be attempted again in an hour.
-    Later,
+    RetryLater,
 }
 
 /// Runs functions line by line, and notes their answers.
 #[derive(Default)]
-struct Lines {
+struct LineHost {
     /// The number of open gates.
     open_gates: Cell<usize>,
     /// Notified when a gate is opened.
@@ -66,7 +66,7 @@ struct Lines {
 
 /// Runs the lines of one function.
 struct LineWorker {
-    host: Rc<Lines>,
+    host: Rc<LineHost>,
     function: String,
     attempt: Cell<u32>,
     /// The index of the next line.
@@ -110,7 +110,7 @@ impl LineWorker {
                 let rest = [read("b"), Line::Wait(1), write("a", value(b'1')), Line::Wait(2)];
                 effects.into_iter().chain(rest).chain([Line::DieOnce]).collect()
             }
-            "later" => vec![read("b"), Line::Later],
+            "later" => vec![read("b"), Line::RetryLater],
             "late" => vec![Line::Wait(1), read("b")],
             // The last two arms are for the function `stuck`.
             _ if self.host.dies_at_once.get() => vec![Line::Die],
@@ -127,7 +127,7 @@ impl LineWorker {
     }
 }
 
-impl Lines {
+impl LineHost {
     /// Opens the next gate.
     fn open(&self) {
         self.open_gates.set(self.open_gates.get() + 1);
@@ -135,7 +135,7 @@ impl Lines {
     }
 }
 
-impl Host for Lines {
+impl Host for LineHost {
     fn acquire(self: Rc<Self>, request: WorkerRequest) -> Acquiring {
         self.version.set(Some(request.version));
         let worker = LineWorker {
@@ -177,7 +177,7 @@ impl Worker for LineWorker {
                 }
                 Line::Die if self.host.open_gates.get() == 0 => return died(),
                 Line::DieOnce if self.attempt.get() == 1 => return died(),
-                Line::Later => {
+                Line::RetryLater => {
                     let later = Finished::Retry { why: "not yet".to_owned(), after_ms: 3_600_000 };
                     return Poll::Ready(Ok(Message::Finish(later)));
                 }
@@ -292,7 +292,7 @@ impl TestEngine {
 
 #[test]
 fn an_invocation_outlasts_the_records_of_its_first_steps() {
-    let host = Rc::new(Lines::default());
+    let host = Rc::new(LineHost::default());
     let mut engine = TestEngine::new(World::new(), Rc::clone(&host) as Rc<dyn Host>, MANIFEST);
     engine.set(b"1");
     let mut answer = engine.begin("long");
@@ -319,7 +319,7 @@ fn an_invocation_outlasts_the_records_of_its_first_steps() {
 
 #[test]
 pub(super) fn side_effects_made_without_asking_are_replayed() {
-    let host = Rc::new(Lines::default());
+    let host = Rc::new(LineHost::default());
     let mut engine = TestEngine::new(World::new(), Rc::clone(&host) as Rc<dyn Host>, MANIFEST);
     engine.set(b"1");
     let mut answer = engine.begin("effects");
@@ -342,7 +342,7 @@ pub(super) fn side_effects_made_without_asking_are_replayed() {
 
 #[test]
 fn a_parked_invocation_does_not_hold_the_log_back() {
-    let host = Rc::new(Lines::default());
+    let host = Rc::new(LineHost::default());
     let mut engine = TestEngine::new(World::new(), Rc::clone(&host) as Rc<dyn Host>, MANIFEST);
     let id = engine.park("stuck");
     engine.pass_and_trim();
@@ -357,7 +357,7 @@ fn a_parked_invocation_does_not_hold_the_log_back() {
 
 #[test]
 fn the_version_chosen_by_a_resume_stays_after_its_record_is_trimmed() {
-    let host = Rc::new(Lines::default());
+    let host = Rc::new(LineHost::default());
     let mut engine = TestEngine::new(World::new(), Rc::clone(&host) as Rc<dyn Host>, MANIFEST);
     let id = engine.park("stuck");
     engine.deploy(MANIFEST, b"mended");
@@ -377,7 +377,7 @@ fn the_version_chosen_by_a_resume_stays_after_its_record_is_trimmed() {
 
 #[test]
 pub(super) fn an_invocation_without_effects_does_not_hold_the_log_back_while_it_rests() {
-    let host = Rc::new(Lines::default());
+    let host = Rc::new(LineHost::default());
     let mut engine = TestEngine::new(World::new(), Rc::clone(&host) as Rc<dyn Host>, MANIFEST);
     let _answer = engine.begin("later");
     engine.until("its rest", |engine| engine.inner.resting() == 1);
@@ -394,7 +394,7 @@ pub(super) fn an_invocation_without_effects_does_not_hold_the_log_back_while_it_
 
 #[test]
 pub(super) fn an_invocation_whose_snapshot_is_trimmed_starts_over() {
-    let host = Rc::new(Lines::default());
+    let host = Rc::new(LineHost::default());
 
     // An earlier invocation has written the object that the function will read.
     let object = Object { table: names::table(DEFAULT_NAMESPACE, "t"), key: b"b".to_vec() };

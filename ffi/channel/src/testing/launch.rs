@@ -46,7 +46,7 @@ pub struct ProcessLaunch<F>(pub F);
 impl<F: FnMut() -> Command> Launch for ProcessLaunch<F> {
     fn launch(&mut self, side: &EngineSide) -> io::Result<Box<dyn RunningWorker>> {
         let mut command = self.0();
-        side.inherit(&mut command);
+        side.pass_to_child(&mut command);
         Ok(Box::new(Process(command.spawn()?)))
     }
 }

@@ -80,7 +80,7 @@ impl Ops {
     }
 
     async fn finish_join(&mut self, pending: &Pending, join: u64) -> Result<Value> {
-        let begun = self.done(pending.id).await;
+        let begun = self.wait_until_done(pending.id).await;
         let result = self.callee_result(&pending.function, join).await;
         // If the call could not begin, that error says more than the one of the join.
         begun.and(result)

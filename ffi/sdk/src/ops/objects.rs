@@ -18,7 +18,7 @@ impl Ops {
         // The engine carries out the two operations one after the other.
         let fence = self.link.send(&Operation::Fence).await?;
         let read = self.link.send(&Operation::Read { table, key }).await?;
-        self.done(fence).await?;
+        self.wait_until_done(fence).await?;
         self.value(read).await
     }
 
@@ -33,10 +33,10 @@ impl Ops {
 
     async fn write(&mut self, table: &str, key: &[u8], value: &[u8]) -> Result<()> {
         let id = self.begin_write(table, key, value).await?;
-        self.done(id).await
+        self.wait_until_done(id).await
     }
 
-    /// Sends a write. [`Self::done`] waits for its answer.
+    /// Sends a write. [`Self::wait_until_done`] waits for its answer.
     pub(super) async fn begin_write(
         &mut self,
         table: &str,
@@ -49,10 +49,10 @@ impl Ops {
 
     async fn write_draft(&mut self, table: &str, key: &[u8], value: Draft) -> Result<()> {
         let id = self.send_write(table, key, Payload::Draft(value)).await?;
-        self.done(id).await
+        self.wait_until_done(id).await
     }
 
-    /// Sends a write of a value that is ready to be sent. [`Self::done`] waits for its answer.
+    /// Sends a write of a value that is ready to be sent. [`Self::wait_until_done`] waits for its answer.
     async fn send_write<'a>(
         &mut self,
         table: &'a str,
@@ -63,19 +63,19 @@ impl Ops {
         self.link.send_payload(payload, write).await
     }
 
-    /// Sends the deletion of an object. [`Self::done`] waits for its answer.
+    /// Sends the deletion of an object. [`Self::wait_until_done`] waits for its answer.
     pub(super) async fn begin_delete(&mut self, table: &str, key: &[u8]) -> Result<u64> {
         self.link.send(&Operation::Write { table, key, value: None }).await
     }
 
     async fn delete(&mut self, table: &str, key: &[u8]) -> Result<()> {
         let id = self.begin_delete(table, key).await?;
-        self.done(id).await
+        self.wait_until_done(id).await
     }
 
     async fn fence(&mut self) -> Result<()> {
         let id = self.link.send(&Operation::Fence).await?;
-        self.done(id).await
+        self.wait_until_done(id).await
     }
 }
 

@@ -77,7 +77,7 @@ impl Ops {
         match self.link.answer(id).await? {
             Answer::Done => {
                 self.link.note_recorded();
-                Ok(Value::own(&result))
+                Ok(Value::copy_of(&result))
             }
             // Another attempt has recorded its result first.
             Answer::Value(recorded) => Ok(Value::new(recorded)),

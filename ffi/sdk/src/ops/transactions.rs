@@ -39,7 +39,7 @@ impl Ops {
     ) -> Result<Option<T>> {
         // If a write has failed, so has the body. The first failure counts.
         for write in writes {
-            let written = self.done(write).await;
+            let written = self.wait_until_done(write).await;
             result = result.and_then(|value| written.map(|()| value));
         }
 

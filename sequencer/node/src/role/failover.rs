@@ -6,8 +6,8 @@ use halfmoon_wire::limits::HISTORY_MAX;
 use halfmoon_wire::{Epoch, Message, Role as WireRole, SeqNum};
 
 use super::{
-    Core, EPOCHS_MANY, HEARTBEAT_NS, NewLane, PendingRead, READ_TIMEOUT_NS, SEAL_TIMEOUT_NS, Stage,
-    Violation, WAIT_PER_EPOCH_NS, new_standby,
+    Core, EPOCHS_WITHOUT_WAIT_MAX, HEARTBEAT_NS, NewLane, PendingRead, READ_TIMEOUT_NS,
+    SEAL_TIMEOUT_NS, Stage, Violation, WAIT_PER_EPOCH_NS, new_standby,
 };
 use crate::host::{ClusterView, NewEpoch, Now, Request};
 use crate::peers::Peers;
@@ -95,7 +95,7 @@ impl Core {
             return Some(at_ns);
         }
 
-        let wait_ns = epochs.saturating_sub(EPOCHS_MANY) as u64 * WAIT_PER_EPOCH_NS;
+        let wait_ns = epochs.saturating_sub(EPOCHS_WITHOUT_WAIT_MAX) as u64 * WAIT_PER_EPOCH_NS;
         if wait_ns > 0 {
             tracing::warn!(
                 epochs,
@@ -132,8 +132,9 @@ impl Core {
         tracing::info!(epoch = self.epoch.0, "the epoch is over, standing by");
         self.abandon_epoch();
         // Another sequencer has taken over, and needs time to send its first heartbeat.
-        let is_patient = true;
-        self.stage = Stage::Standby(Box::new(new_standby(&self.options, is_patient)));
+        let waits_for_first_heartbeat = true;
+        self.stage =
+            Stage::Standby(Box::new(new_standby(&self.options, waits_for_first_heartbeat)));
     }
 
     /// Closes all lanes, and forgets what was to be done in this epoch.

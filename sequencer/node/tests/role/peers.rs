@@ -328,7 +328,7 @@ pub fn start_standby(
     let options = Options {
         cluster: CLUSTER,
         node,
-        is_patient: true,
+        waits_for_first_heartbeat: true,
         lease_ms: u32::try_from(LEASE_MS).unwrap(),
         window_bytes,
         places_max: PLACES_MAX_DEFAULT,

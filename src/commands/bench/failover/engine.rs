@@ -42,7 +42,7 @@ fn measure(
     directory: &Path,
 ) -> anyhow::Result<EngineOutcome> {
     let layout = Layout::new(Some(directory.join("state")))?;
-    let supervisor = super::supervise(&layout, options, EnginePorts::new(0, 2)?, common)?;
+    let supervisor = super::start_cluster(&layout, options, EnginePorts::new(0, 2)?, common)?;
     let binary = function_binary()?;
     let plan = EngineOptions {
         runs: options.runs,

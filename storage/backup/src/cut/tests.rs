@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use halfmoon_meta::cluster::blocking;
+use halfmoon_meta::cluster::blocking_set_size;
 use halfmoon_wire::{Epoch, EpochStart};
 
 use super::*;
@@ -181,7 +181,7 @@ fn run(seed: u64) {
 
     let taken = world.take_views();
     let reported: Vec<StateView> = taken.iter().map(|view| view.reported).collect();
-    let needed = blocking(world.nodes.len());
+    let needed = blocking_set_size(world.nodes.len());
     let cut = choose(&reported, needed).expect("the views of a quorum fit together");
 
     // The log up to the cut may depend on the writes before `first_unneeded`, and on no others.

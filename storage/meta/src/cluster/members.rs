@@ -10,7 +10,7 @@
 
 use halfmoon_wire::{Epoch, NodeId};
 
-use super::{ClusterInfo, MemberSet, PENDING_SETS_MAX, blocking, change_cluster, sorted};
+use super::{ClusterInfo, MemberSet, PENDING_SETS_MAX, blocking_set_size, change_cluster, sorted};
 use crate::typed::Change;
 use crate::{ClusterError, MetaStore, disks};
 
@@ -28,7 +28,7 @@ use crate::{ClusterError, MetaStore, disks};
 /// # Errors
 /// [`ClusterError::TooManyPending`]; [`ClusterError::BadMembers`]; [`ClusterError::SizeChanged`];
 /// [`ClusterError::WouldLoseState`] and [`ClusterError::WouldLoseLog`] if too few members stay;
-/// [`ClusterError::DiskKnown`] if an added node has stored something before. Errors of the store.
+/// [`ClusterError::WasMember`] if an added node has stored something before. Errors of the store.
 pub fn propose_members(
     store: &dyn MetaStore,
     members: &[NodeId],
@@ -86,7 +86,7 @@ fn set_members(
     let added: Vec<u32> = nodes.iter().copied().filter(|id| !before.contains(id)).collect();
     for id in &added {
         if disks::find(store, NodeId(*id))?.is_some() {
-            return Err(ClusterError::DiskKnown { node: *id });
+            return Err(ClusterError::WasMember { node: *id });
         }
     }
 
@@ -117,7 +117,7 @@ fn check_change(info: &ClusterInfo, nodes: &[u32]) -> Result<(), ClusterError> {
     // Every acknowledged write has to be on a member that has the state and stays.
     let keeps_state = |id: &&u32| nodes.contains(id) && !info.copying.contains(id);
     let kept = before.nodes.iter().filter(keeps_state).count();
-    let needed = blocking(nodes.len());
+    let needed = blocking_set_size(nodes.len());
     if kept < needed {
         return Err(ClusterError::WouldLoseState { kept, needed });
     }
@@ -171,7 +171,8 @@ pub fn mark_lost(store: &dyn MetaStore, node: NodeId) -> Result<(), ClusterError
         }
 
         let keeps_state = |id: &&u32| **id != node.0 && !info.copying.contains(id);
-        let (kept, needed) = (members.iter().filter(keeps_state).count(), blocking(members.len()));
+        let (kept, needed) =
+            (members.iter().filter(keeps_state).count(), blocking_set_size(members.len()));
         if kept < needed {
             return Err(ClusterError::WouldLoseState { kept, needed });
         }

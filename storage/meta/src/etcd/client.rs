@@ -97,16 +97,16 @@ pub(super) struct Client {
 impl Client {
     /// A client that uses TLS if it has certificates.
     pub(super) fn new(certificates: Option<Certificates>, user: Option<User>) -> Self {
-        let agent = Agent::new(certificates.as_ref().map(Certificates::now));
+        let agent = Agent::new(certificates.as_ref().map(Certificates::current));
         Self { certificates, agent: Mutex::new(agent), user, token: Mutex::default() }
     }
 
     /// Returns an agent that uses the current certificates.
     fn agent(&self) -> ureq::Agent {
-        let now = self.certificates.as_ref().map(Certificates::now);
+        let current = self.certificates.as_ref().map(Certificates::current);
         let mut agent = self.agent.lock().unwrap_or_else(PoisonError::into_inner);
-        if now.as_ref().map(Arc::as_ptr) != agent.loaded.as_ref().map(Arc::as_ptr) {
-            *agent = Agent::new(now);
+        if current.as_ref().map(Arc::as_ptr) != agent.loaded.as_ref().map(Arc::as_ptr) {
+            *agent = Agent::new(current);
         }
         agent.http.clone()
     }

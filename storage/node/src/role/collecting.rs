@@ -486,7 +486,7 @@ impl<D: Disk> Core<D> {
         let request = ReadRequest {
             requester: Requester::Fold,
             epoch,
-            wanted: LogState::Compared,
+            log_state: LogState::Following,
             from,
             max_bytes: u32::try_from(FOLD_TURN_BYTES).unwrap_or(u32::MAX),
         };

@@ -32,7 +32,7 @@ impl<D: Disk> Core<D> {
                     } else {
                         tracing::info!(%lane, peer = %node, ?role, %reason, "a lane is down");
                     }
-                } else if reason.is_for_operators() {
+                } else if reason.needs_operator() {
                     tracing::warn!(%lane, %reason, "a peer is turned away");
                 }
                 self.lane_down(lane);
@@ -43,7 +43,7 @@ impl<D: Disk> Core<D> {
 
     /// Drops everything that waits for a lane that is down.
     fn lane_down(&mut self, lane: LaneId) {
-        self.replica.forget(lane.raw());
+        self.replica.forget_seal(lane.raw());
         self.state.lane_down(lane);
         self.reads.lane_down(lane);
         if let Some(fetch) = &mut self.fetch {
@@ -133,8 +133,8 @@ impl<D: Disk> Core<D> {
             }
             Message::ReadLog { token, epoch, as_sealed, from, max_bytes } => {
                 let requester = Requester::Peer(RequestId { lane, token });
-                let wanted = if as_sealed { LogState::Sealed } else { LogState::Compared };
-                let request = ReadRequest { requester, epoch, wanted, from, max_bytes };
+                let log_state = if as_sealed { LogState::Sealed } else { LogState::Following };
+                let request = ReadRequest { requester, epoch, log_state, from, max_bytes };
                 self.reads.ask(request, &self.replica, &mut self.lanes, &self.metrics);
             }
             Message::LogChunk { token, epoch, first, records, .. } => {

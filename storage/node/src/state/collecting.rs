@@ -104,7 +104,7 @@ impl<F: Clone> State<F> {
 
     /// Notes a write that was copied from another node.
     pub(super) fn note_copied(&mut self, put: &Put) {
-        if Kind::Base.is_of(&put.key) || Kind::Result.is_of(&put.key) {
+        if Kind::Base.matches(&put.key) || Kind::Result.matches(&put.key) {
             self.garbage.last_copied = self.garbage.last_copied.max(put.last_entry);
         }
     }

@@ -20,7 +20,7 @@ use halfmoon_wire::{InstanceId, ObjectKey, Reader, ValueId, WriteRank, Writer};
 
 /// Whether the value of this key never changes.
 pub(crate) fn is_immutable(key: &[u8]) -> bool {
-    ![Kind::Cell, Kind::Base, Kind::Result].iter().any(|kind| kind.is_of(key))
+    ![Kind::Cell, Kind::Base, Kind::Result].iter().any(|kind| kind.matches(key))
 }
 
 /// When a write takes effect.
@@ -94,7 +94,7 @@ pub(crate) fn parse_cell(stored: &[u8]) -> Option<(WriteRank, bool)> {
 /// Whether `a` is as new as `b`, or newer. Both are stored under `key`, where newer values replace older
 /// ones.
 pub(crate) fn is_not_older(key: &[u8], a: &[u8], b: &[u8]) -> bool {
-    if !Kind::Cell.is_of(key) {
+    if !Kind::Cell.matches(key) {
         return is_at_least_as_new(key, a, b);
     }
     let rank = |stored| parse_cell(stored).map(|(rank, _)| rank);
@@ -143,18 +143,18 @@ pub(crate) enum StateEntry<'a> {
 impl<'a> StateEntry<'a> {
     /// Parses a key with its value. `None` if no release has ever written such a pair.
     pub(crate) fn parse(key: &'a [u8], stored: &'a [u8]) -> Option<Self> {
-        if Kind::Binary.is_of(key) {
+        if Kind::Binary.matches(key) {
             let (hash, offset) = key[1..].split_first_chunk()?;
             let offset = u64::from_be_bytes(offset.try_into().ok()?);
             let (total, bytes) = stored.split_first_chunk()?;
             let total = u64::from_le_bytes(*total);
             return Some(Self::Piece { hash: *hash, offset, total, bytes });
         }
-        if Kind::Result.is_of(key) {
+        if Kind::Result.matches(key) {
             let root = InstanceId(u128::from_be_bytes(key[1..].try_into().ok()?));
             return Some(Self::Result { root, past: KeptRoot::decode(stored).ok()? });
         }
-        if Kind::NOTES.iter().any(|kind| kind.is_of(key)) {
+        if Kind::NOTES.iter().any(|kind| kind.matches(key)) {
             return key::parse_note(key).map(|_| Self::Note);
         }
 
@@ -162,10 +162,10 @@ impl<'a> StateEntry<'a> {
         if let Some(id) = id {
             return Some(Self::Value { object, id, value: stored });
         }
-        if Kind::Base.is_of(key) {
+        if Kind::Base.matches(key) {
             return Some(Self::Base { object, base: Base::parse(stored).ok()? });
         }
-        let (rank, has_value) = parse_cell(stored).filter(|_| Kind::Cell.is_of(key))?;
+        let (rank, has_value) = parse_cell(stored).filter(|_| Kind::Cell.matches(key))?;
         let value = if has_value { Some(stored.get(CELL_HEAD_BYTES..)?) } else { None };
         Some(Self::Cell { object, rank, value })
     }

@@ -122,7 +122,7 @@ impl<F: Clone> State<F> {
                 let wanted = Wanted::Value { form, key, landing: *landing };
                 self.read(Pending { id: pending.id, wanted }, lanes);
             }
-            Ok(Base { value: BaseValue::Here(_), .. }) | Err(_) => {
+            Ok(Base { value: BaseValue::Inline(_), .. }) | Err(_) => {
                 pending.answer_value(*form, Some(stored), *landing, lanes);
             }
         }

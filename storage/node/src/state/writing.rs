@@ -185,7 +185,8 @@ impl<F: Clone> State<F> {
 
         // The notes of garbage collection are never read through the cache. A base is cached only once it is
         // read.
-        let is_worth_caching = !Kind::Base.is_of(&put.key) && !Kind::TombstoneNote.is_of(&put.key);
+        let is_worth_caching =
+            !Kind::Base.matches(&put.key) && !Kind::TombstoneNote.matches(&put.key);
         if removed.is_newest && is_worth_caching {
             self.cache.insert(put.key, removed.value);
         }

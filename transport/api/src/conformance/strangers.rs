@@ -185,7 +185,7 @@ pub fn a_peer_that_dies_in_the_middle_of_a_message_delivers_nothing_of_it<T: Tra
     let entry = [&placed.header[..], &body[..248]].concat();
     visit.write(RING_AT, &entry, None);
     visit.stranger.site.transport.flush();
-    (visit.stranger.site.rest)();
+    (visit.stranger.site.wait)();
 
     let Visit { mut node, stranger, .. } = visit;
     drop(stranger);

@@ -35,7 +35,7 @@ fn writes(placement: &Placement, payload: &[u8]) -> Vec<Write> {
 
     let mut entry = placement.header.to_vec();
     entry.extend(payload);
-    entry.resize(entry.len() + placement.fill, 0);
+    entry.resize(entry.len() + placement.zero_bytes, 0);
     writes.push(Write { offset: placement.offset, bytes: entry });
     writes
 }

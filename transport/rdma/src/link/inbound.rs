@@ -61,7 +61,7 @@ impl Link {
         while let Some(batch) = self.batches.front()
             && batch.last_id <= id
         {
-            self.unfinished -= batch.requests;
+            self.unfinished_requests -= batch.requests;
             self.staging.give_back(batch.staged_until);
             self.batches.pop_front();
         }
@@ -77,7 +77,7 @@ impl Link {
     /// such limits.
     fn exceeds_limits(&self) -> bool {
         self.unreturned_notes() > NOTES_DEPTH
-            || self.urgent.len() + self.answers > ANSWERS_MAX
+            || self.urgent.len() + self.queued_answers > ANSWERS_MAX
             || self.remotes.len() > MAX_REGIONS
     }
 
@@ -120,7 +120,7 @@ impl Link {
             NoteKind::Withdrawn { region } => {
                 self.remotes.remove(&region);
                 self.push_note(NoteKind::Left { region });
-                self.answers += 1;
+                self.queued_answers += 1;
                 if self.asked_region == Some(region) {
                     self.dropped_region = Some(region);
                 }

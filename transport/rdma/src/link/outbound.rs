@@ -88,8 +88,8 @@ impl Link {
                 }
             }
             Source::Memory { memory, offset, len } => {
-                let offset =
-                    memory::check(memory.words(), offset, len).map_err(|_| PostError::BadSource)?;
+                let offset = memory::check_bounds(memory.words(), offset, len)
+                    .map_err(|_| PostError::BadSource)?;
                 match registered {
                     Some(source) => Data::Registered { source, offset },
                     None => {
@@ -254,7 +254,7 @@ impl Link {
 
     /// Whether the adapter takes another work request, and a note after it.
     fn adapter_has_room(&self, chain: &Chain) -> bool {
-        self.unfinished + chain.items.len() + 2 <= SEND_DEPTH
+        self.unfinished_requests + chain.items.len() + 2 <= SEND_DEPTH
     }
 
     /// Removes the first item of the queue, because it is in the chain, or is dropped.
@@ -266,7 +266,7 @@ impl Link {
                 self.unstaged -= usize::from(write.data.is_unstaged());
                 self.counts.signalled += u64::from(write.token.is_some());
             }
-            Item::Note(NoteKind::Left { .. }) => self.answers -= 1,
+            Item::Note(NoteKind::Left { .. }) => self.queued_answers -= 1,
             Item::Note(_) => {}
         }
     }
@@ -369,7 +369,7 @@ impl Link {
             });
         self.pair.post(requests)?;
 
-        self.unfinished += count;
+        self.unfinished_requests += count;
         if self.batches.is_empty() {
             self.last_progress = Instant::now();
         }

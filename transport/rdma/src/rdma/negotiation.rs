@@ -113,7 +113,7 @@ impl Rdma {
     /// Makes this side's end of a link, and tells the peer where it is.
     fn begin_link(&mut self, lane: LaneId) -> io::Result<()> {
         let link = self.new_link(lane)?;
-        let end = link.end();
+        let end = link.local_end();
         let Some(state) = self.lanes.get_mut(&lane) else { return Ok(()) };
         state.link = Some(link);
         self.send(lane, Message::End(end));

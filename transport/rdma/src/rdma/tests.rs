@@ -311,9 +311,9 @@ fn a_peer_cannot_write_any_more_once_its_lane_is_closed() {
 }
 
 /// An adapter made of software, for tests that remove it. It is on an interface of its own.
-pub(super) struct OwnDevice;
+pub(super) struct RemovableDevice;
 
-impl OwnDevice {
+impl RemovableDevice {
     pub(super) const ADDRESS: &str = "10.9.1.1";
     pub(super) const NAME: &str = "rxe_own";
 
@@ -341,7 +341,7 @@ impl OwnDevice {
     }
 }
 
-impl Drop for OwnDevice {
+impl Drop for RemovableDevice {
     fn drop(&mut self) {
         // The device is removed together with its interface, if it still exists.
         command("ip link delete own0").status().unwrap();
@@ -357,8 +357,8 @@ fn command(line: &str) -> std::process::Command {
 
 #[test]
 fn when_a_device_is_removed_its_lanes_go_down_and_the_next_ones_use_tcp() {
-    let own = OwnDevice::new();
-    let (mut node, address) = listening_at(OwnDevice::ADDRESS);
+    let own = RemovableDevice::new();
+    let (mut node, address) = listening_at(RemovableDevice::ADDRESS);
     let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
     assert_lane_works(&mut peer, to_node, &mut node, to_peer);
     // This region belongs to no lane, so its registration is not dropped when a lane ends.
@@ -372,7 +372,7 @@ fn when_a_device_is_removed_its_lanes_go_down_and_the_next_ones_use_tcp() {
     });
 
     peer.occurrences.clear();
-    let mut removal = OwnDevice::removal().spawn().unwrap();
+    let mut removal = RemovableDevice::removal().spawn().unwrap();
     let mut removed = None;
     wait_for("the end of the removal, which waits until no program uses the device", || {
         peer.turn();

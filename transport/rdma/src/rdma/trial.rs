@@ -52,7 +52,7 @@ impl Rdma {
             cause(&error)
         })?;
 
-        let end = link.end();
+        let end = link.local_end();
         let Some(state) = self.tcp_lanes.get_mut(&lane) else { return Ok(()) };
         state.link = Some(link);
         let time = if state.is_dialler() { DECIDE_TIME } else { WAIT_TIME };

@@ -51,7 +51,7 @@ fn bodies() -> Vec<Body> {
         Body::Finish { status: Status::Cancelled, result: large(), point },
         Body::Cancel,
         Body::Resume { current: true },
-        Body::Checkpoint { began: SeqNum(3), chosen: Some(SeqNum(4)), history: large() },
+        Body::Checkpoint { began: SeqNum(3), resume_seq: Some(SeqNum(4)), history: large() },
         Body::Marker { call: 3 },
         Body::Import { object: object(), value: Some(large()) },
     ]
@@ -134,7 +134,7 @@ fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
     assert_eq!(read(entry(None, finish)), Intent::Finish(InstanceId(1)));
 
     let history = Stored::Inline(vec![]);
-    let checkpoint = Body::Checkpoint { began: SeqNum(3), chosen: None, history };
+    let checkpoint = Body::Checkpoint { began: SeqNum(3), resume_seq: None, history };
     let expected = Intent::Checkpoint { root: InstanceId(1), began: SeqNum(3) };
     assert_eq!(read(entry(Some(init(1)), checkpoint)), expected);
     assert!(intent(b"nonsense").is_err());

@@ -222,7 +222,7 @@ impl CatchUp {
         while self.is_needed() && core.ended.get().is_none() {
             let (next, held_bytes) = {
                 let view = core.view.borrow();
-                (view.wanted(), view.held_bytes())
+                (view.next_needed(), view.held_bytes())
             };
 
             if next >= self.window_start {

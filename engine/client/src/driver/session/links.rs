@@ -318,7 +318,7 @@ impl<D: Directory> Session<D> {
             peer
         };
 
-        if reason.is_for_operators() {
+        if reason.needs_operator() {
             tracing::warn!(?peer, %reason, "a peer cannot be used");
         } else {
             tracing::debug!(?peer, %reason, "a lane is down");

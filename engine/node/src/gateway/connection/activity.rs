@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::{Limits, UNREAD_WITHIN};
+use super::{DISCARD_TIMEOUT, Limits};
 
 /// What a connection is doing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -98,7 +98,7 @@ impl Activity {
             Phase::ReceivingHead => limits.head,
             Phase::Waiting => limits.check_every,
             Phase::Answering => limits.stall,
-            Phase::Discarding => UNREAD_WITHIN,
+            Phase::Discarding => DISCARD_TIMEOUT,
         };
         state.since + time_limit
     }

@@ -33,7 +33,7 @@ pub(crate) fn visit_contents(
     }
 
     let (cells, others): (Vec<_>, Vec<_>) =
-        logged.puts.iter().partition(|put| Kind::Cell.is_of(&put.key));
+        logged.puts.iter().partition(|put| Kind::Cell.matches(&put.key));
     for (keyspace, puts) in [(&embedded.cells, cells), (&embedded.values, others)] {
         visit_merged(keyspace, winners(puts), &mut visit).map_err(embedded.failed())?;
     }

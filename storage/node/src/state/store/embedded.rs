@@ -142,7 +142,7 @@ impl Embedded {
 
     /// The keyspace that has this key.
     pub(super) fn keyspace(&self, key: &[u8]) -> &Keyspace {
-        if Kind::Cell.is_of(key) { &self.cells } else { &self.values }
+        if Kind::Cell.matches(key) { &self.cells } else { &self.values }
     }
 
     /// Returns a function that converts an error after which the database accepts no more writes. If the

@@ -46,7 +46,7 @@ impl GarbageCounter {
     ) -> fjall::Result<()> {
         let is_value = [Kind::Cell, Kind::Base, Kind::Result, Kind::Value, Kind::Binary]
             .iter()
-            .any(|kind| kind.is_of(key));
+            .any(|kind| kind.matches(key));
         if is_value && new.is_none_or(|new| new.len() <= SHORT_MAX_BYTES) {
             self.bytes += embedded.keyspace(key).size_of(key)?.map_or(0, u64::from);
         }

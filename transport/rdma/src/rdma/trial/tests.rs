@@ -5,7 +5,7 @@ use std::time::Duration;
 use halfmoon_reactor::{Options, Reactor, SharedReactor};
 use halfmoon_transport::{Carrier, Endpoint, EndpointOptions, Event};
 
-use super::super::tests::{OwnDevice, wait_for};
+use super::super::tests::{RemovableDevice, wait_for};
 use super::*;
 use crate::choice::Choice;
 
@@ -80,7 +80,7 @@ struct Load {
 impl Load {
     fn new() -> Self {
         let (sender, mut receiver) = (Node::new(), Node::new());
-        let address = receiver.endpoint.listen(&format!("{}:0", OwnDevice::ADDRESS)).unwrap();
+        let address = receiver.endpoint.listen(&format!("{}:0", RemovableDevice::ADDRESS)).unwrap();
         Self { sender, receiver, address, last_dialled: None, next: 0 }
     }
 
@@ -150,7 +150,7 @@ impl Load {
     }
 
     fn remove_device(&mut self) {
-        let mut removal = OwnDevice::removal().spawn().unwrap();
+        let mut removal = RemovableDevice::removal().spawn().unwrap();
         let mut removed = None;
         wait_for("the end of the removal", || {
             self.turn();
@@ -167,18 +167,18 @@ fn is_tcp(carrier: Carrier) -> bool {
 
 #[test]
 fn a_lane_goes_back_to_rdma_when_its_device_is_back_and_no_message_is_lost() {
-    let _own = OwnDevice::new();
+    let _own = RemovableDevice::new();
     let mut load = Load::new();
     load.run_over("a lane over RDMA", |carrier| carrier == Carrier::Rdma);
     load.remove_device();
     load.run_over("a lane over TCP", is_tcp);
 
     load.sender.down_reasons.clear();
-    OwnDevice::add();
+    RemovableDevice::add();
     wait_for("the device at both ends", || {
         load.turn();
         let has_own = |end: &mut Node| {
-            end.transport().devices.iter().any(|device| device.name() == OwnDevice::NAME)
+            end.transport().devices.iter().any(|device| device.name() == RemovableDevice::NAME)
         };
         has_own(&mut load.sender) && has_own(&mut load.receiver)
     });
@@ -197,7 +197,7 @@ fn a_lane_goes_back_to_rdma_when_its_device_is_back_and_no_message_is_lost() {
 
 #[test]
 fn a_trial_that_fails_does_not_end_the_lane() {
-    let _own = OwnDevice::new();
+    let _own = RemovableDevice::new();
     let mut load = Load::over_tcp();
     let lane = load.sender.lane;
     // The peer has no adapter any more, and does not look for one.
@@ -218,7 +218,7 @@ fn a_trial_that_fails_does_not_end_the_lane() {
 
 #[test]
 fn if_the_peer_is_busy_with_another_trial_the_next_one_comes_soon() {
-    let _own = OwnDevice::new();
+    let _own = RemovableDevice::new();
     let mut load = Load::over_tcp();
     let before = load.sender.carrier();
 
