@@ -403,12 +403,6 @@ impl Log {
         self.0.view.borrow().tags().at(tag, place)
     }
 
-    /// Whether a record of the tag is known. It may be trimmed.
-    #[must_use]
-    pub fn has_tag(&self, tag: Tag) -> bool {
-        !self.0.view.borrow().tags().seqs(tag).is_empty()
-    }
-
     /// All applied records of the tag that are known, in ascending order. Some or all of them may be trimmed.
     /// A tag begins anew if it gets a record after all earlier ones were trimmed. The earlier ones are then
     /// left out.
