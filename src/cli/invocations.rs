@@ -93,7 +93,8 @@ pub(crate) struct InvocationIds {
 #[derive(Debug, Args)]
 pub(crate) struct InvocationsResume {
     /// The version to resume with: the one that is deployed now, or the one that the invocation began with
-    /// [default: the one that is deployed now, unless that one has failed].
+    /// [default: the one that is deployed now, if anything was deployed since the failed attempt; otherwise
+    /// the one that this attempt ran].
     #[arg(long, value_enum)]
     pub(crate) version: Option<VersionName>,
 

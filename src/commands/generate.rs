@@ -55,7 +55,7 @@ mod tests {
 
         let page = read("man1/halfmoon-run.1");
         assert!(page.contains("HALFMOON_LOG_TABLE_MIB") && page.contains("HALFMOON_SEGMENT_MIB"));
-        assert!(page.contains("[default: 64]"), "the default segment size is not hidden");
+        assert!(page.contains("[default: 64]"), "the page must show the default segment size");
         let memory = page.split("log\\-table\\-mib").nth(1).unwrap().split(".TP").next().unwrap();
         assert!(!memory.contains("[default:"), "{memory}");
         read("man1/halfmoon-node-replace.1");

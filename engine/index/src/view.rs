@@ -139,7 +139,7 @@ pub enum StreamError {
         found: Epoch,
     },
     /// The first record of the epoch is not an opening record, or a later one is.
-    #[error("the record at {seq} does not open the epoch that begins there")]
+    #[error("the epoch's opening record is missing or misplaced at position {seq}")]
     MisplacedOpening {
         /// The position of the record.
         seq: SeqNum,

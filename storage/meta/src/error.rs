@@ -184,8 +184,9 @@ pub enum ClusterError {
     /// Too few members of an earlier set would stay. Until the change from that set is in effect, a sequencer
     /// that takes over needs a quorum of the set to recover the log.
     #[error(
-        "an earlier change of members is not in effect yet: of the members that a recovery asks until then, \
-         {kept} would stay, and {needed} must. Wait until `halfmoon node list` shows no node as leaving"
+        "an earlier change of members is not in effect yet. This change would keep only {kept} of the \
+         earlier members, but {needed} are needed to recover the log. Wait until `halfmoon node list` shows \
+         no node as leaving"
     )]
     WouldLoseLog {
         /// How many would stay.
