@@ -56,7 +56,7 @@ async fn check(dev: &Dev, visits: u32) {
 fn check_format(version: u32) {
     let scratch = Scratch::new();
     let Some(data) = unpack(version, &scratch) else { return };
-    // `formats/write.sh` has counted three visits itself, and one in a function that nobody waited for.
+    // `formats/write.sh` has counted three visits itself, and one in a detached root.
     for visits in [4, 5] {
         let dev = start(&data);
         block_on(async {

@@ -169,7 +169,7 @@ fn read_lines(output: ChildStdout) -> Receiver<String> {
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         for line in BufReader::new(output).lines().map_while(Result::ok) {
-            // Once the cluster is up, nobody receives these lines any more.
+            // Once the cluster is up, these lines have no receiver any more.
             sender.send(line).ok();
         }
     });

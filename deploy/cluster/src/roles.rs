@@ -272,7 +272,7 @@ pub(crate) fn run_role(
     }
 }
 
-/// What a node of any role shows over HTTP, and to whom.
+/// What a node of any role shows over HTTP, and to which clients.
 struct HttpResources {
     process_metrics: Arc<ProcessMetrics>,
     /// The tokens that requests need. `None`: they need none.

@@ -53,7 +53,7 @@ pub enum Kind {
 
 /// The state that the supervisor's thread shares with its owner.
 struct Shared {
-    /// This program, which also runs the nodes.
+    /// The path of the supervisor's own program, which also runs the nodes.
     binary: PathBuf,
     layout: Layout,
     opened: OpenCluster,

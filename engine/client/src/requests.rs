@@ -73,7 +73,7 @@ pub(crate) struct ReadValue {
 pub(crate) enum Bytes {
     /// The bytes came in the answer itself.
     Here(Vec<u8>),
-    /// This many bytes are in the landing that the request has named.
+    /// The number of bytes in the landing that the request has named.
     Landed(u32),
 }
 

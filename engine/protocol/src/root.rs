@@ -79,7 +79,7 @@ pub enum Reload<V> {
 /// The identity of an instance: everything that an attempt knows of its place in the tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// This instance.
+    /// The id of the instance.
     pub instance: InstanceId,
     /// The root of its tree.
     pub root: InstanceId,

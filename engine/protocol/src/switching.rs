@@ -1,14 +1,14 @@
-//! Tables change their protocol while functions run.
+//! Tables switch their protocol while functions run.
 //!
 //! Under `halfmoon-read`, the value of an object is in the log: in its last write record, or in its base.
-//! Under `halfmoon-write`, it is in the object's cell. So a change of protocol has an *old place* and a *new
-//! place* for each object.
+//! Under `halfmoon-write`, it is in the object's cell. So a switch has an *old place* and a *new place* for
+//! each object.
 //!
-//! One record begins the change, and another one ends it. Roots that begin in between use both places at
+//! One record begins the switch, and another one ends it. Roots that begin in between use both places at
 //! once. Meanwhile, an engine *converts* each object: if only the old place has the value, the engine copies
 //! it to the new one. If that engine fails, any other one can go on.
 //!
-//! - X1. The position at which a root began decides how its whole tree uses a table: as before the change,
+//! - X1. The position at which a root began decides how its whole tree uses a table: as before the switch,
 //!   with both places, or as after it.
 //! - X2. A write to both places is a record, and then a write of the cell with the record's position as its
 //!   rank. Every attempt that replays the record writes the cell again before it goes on.
@@ -18,10 +18,10 @@
 //! - X4. Every write is in the old place. The new place counts only for writes that the old one may not show
 //!   yet. Any other value that only the new place has was deleted, and garbage collection may have removed
 //!   the record or tombstone of the deletion.
-//! - X5. Objects are converted once all roots that began before the change have ended.
+//! - X5. Objects are converted once all roots that began before the switch have ended.
 //! - X6. A converted value gets into the log on two conditions: nothing was written to the object since the
-//!   engine has looked at both places, and the same change of the table is still under way.
-//! - X7. If a change is given up, nothing has to be converted back, because the old place has every write.
+//!   engine has looked at both places, and the same switch of the table is still under way.
+//! - X7. If a switch is given up, nothing has to be converted back, because the old place has every write.
 
 use halfmoon_wire::transition::{Phase, Transition};
 use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, WriteRank, tag};
@@ -41,11 +41,11 @@ pub enum Converted {
     Yes,
     /// The object has changed meanwhile. It has to be looked at again.
     Again,
-    /// The table's change is over, or was given up.
+    /// The table's switch is over, or was given up.
     Over,
 }
 
-/// Whether all roots that began before a change have ended. `since` is the position at which the change
+/// Whether all roots that began before a switch have ended. `since` is the position at which the switch
 /// began. `first_begun` is where the oldest unfinished root in the log began.
 #[must_use]
 pub fn is_drained(since: SeqNum, safe_point: SeqNum, first_begun: Option<SeqNum>) -> bool {
@@ -204,8 +204,8 @@ async fn store_value<O: Ops>(
     Ok(Stored::Large(id))
 }
 
-/// Reads `object` for a root that began during a change (X3). `protocol` is the one before the change, or the
-/// present one if the change is over.
+/// Reads `object` for a root that began during a switch (X3). `protocol` is the one before the switch, or the
+/// present one if the switch is over.
 pub(crate) async fn read<O: Ops>(
     attempt: &mut Attempt<O>,
     object: &Object,
@@ -242,7 +242,7 @@ async fn newest<O: Ops>(
 
     // If the cell is the new place, it counts only for what the log does not show here yet (X4).
     let cell = cell.filter(|Cell { rank, .. }| {
-        // A log-free write after `since` shows that the change is over. This engine may not know that yet.
+        // A log-free write after `since` shows that the switch is over. This engine may not know that yet.
         let is_log_free = rank.instance != InstanceId(0) && rank.cursor > since;
         cell_is_old_place || rank.cursor > upto || is_log_free || broken!(OtherPlaceCounts)
     });
@@ -257,7 +257,7 @@ async fn newest<O: Ops>(
     };
     let Some(written) = written.filter(is_newer) else { return Ok(cell) };
 
-    // A value from before the change need not be put into the cell, because every reader finds it in the log.
+    // A value from before the switch need not be put into the cell, because every reader finds it in the log.
     if written.seq > since && !broken!(ReadNotPut) {
         let Written { seq, value } = &written;
         ops.put_cell(object, rank_of(*seq), value.as_ref()).await.map_err(Stop::Ops)?;
@@ -265,7 +265,7 @@ async fn newest<O: Ops>(
     Ok(Some(in_log(written)))
 }
 
-/// Writes `object` for a root that began during a change (X2).
+/// Writes `object` for a root that began during a switch (X2).
 pub(crate) async fn write<O: Ops>(
     attempt: &mut Attempt<O>,
     object: &Object,

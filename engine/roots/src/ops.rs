@@ -69,7 +69,7 @@ impl EngineOps {
     pub(crate) async fn complete_puts(&self) -> Result<(), OpsError> {
         while let Some((object, Put { rank, value })) = self.tree.unfinished_put() {
             match self.put(&object, rank, value).await {
-                // The function has changed the only copy of the value. So nobody can put the value any more.
+                // The function has changed the only copy of the value. So the value cannot be put any more.
                 Ok(()) | Err(OpsError::State(StateError::Changed)) => {}
                 Err(error) => return Err(error),
             }

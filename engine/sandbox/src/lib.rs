@@ -128,7 +128,7 @@ pub struct Sandbox {
 enum Part {
     /// Functions have a root directory of their own.
     View,
-    /// That directory has a `/proc` with the functions' own processes only.
+    /// The functions' root directory has a `/proc` with their own processes only.
     OwnProcesses,
     /// Functions run as another user than the engine.
     User,

@@ -46,7 +46,7 @@ pub struct AsyncCtx {
     pub(crate) ops: Ops,
 }
 
-/// This execution of the function.
+/// The current execution of the function.
 impl Ctx {
     /// The id of this execution of the function. It is the same in every attempt.
     #[must_use]
@@ -72,7 +72,7 @@ impl Ctx {
     }
 }
 
-/// This execution of the function.
+/// The current execution of the function.
 #[cfg(feature = "async")]
 impl AsyncCtx {
     /// The id of this execution of the function. It is the same in every attempt.

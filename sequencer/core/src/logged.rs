@@ -133,7 +133,7 @@ mod tests {
     /// What happens to a set of ids.
     #[derive(Clone, Debug)]
     enum Step {
-        /// This append is ordered, unless it is in the log already.
+        /// The append with this id is ordered, unless it is in the log already.
         Order(u64),
         /// The engine reports that all ids up to this one are answered.
         Answer(u64),

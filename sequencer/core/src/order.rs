@@ -118,7 +118,7 @@ struct SafePointMove {
 /// What the log says about an engine.
 #[derive(Clone, Debug, Default)]
 struct Engine {
-    /// This incarnation and all before it are evicted. 0 if none is.
+    /// The latest evicted incarnation. All before it are evicted, too. 0 if none is.
     evicted: Incarnation,
     /// The position of the Evict record.
     evicted_at: SeqNum,

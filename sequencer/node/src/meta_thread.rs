@@ -37,7 +37,7 @@ pub(crate) enum Notice {
     StoreFailed,
     /// Another sequencer has taken this epoch.
     Deposed { by: Epoch },
-    /// This version is active from now on.
+    /// The lane version that is active from now on.
     NewVersion(u16),
 }
 

@@ -421,7 +421,7 @@ fn a_root_leaves_its_result_for_as_long_as_it_is_kept() {
 
         store.delete_due(expiry - 1);
         let is_kept = stored.each_ref().map(|key| store.has(key));
-        assert_eq!(is_kept, [true, true, false], "nobody needs the step any more");
+        assert_eq!(is_kept, [true, true, false], "no root needs the step any more");
         // The first task deletes the result, and the second one the values that it named.
         store.delete_due(expiry);
         store.delete_due(expiry);

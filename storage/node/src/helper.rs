@@ -130,7 +130,7 @@ impl Drop for HelperThread {
     fn drop(&mut self) {
         self.tasks = None;
         if let Some(thread) = self.thread.take() {
-            // The thread ends once its queue is empty. If it panicked, nobody is left to report that to.
+            // The thread ends once its queue is empty. If it panicked, there is nowhere left to report that.
             thread.join().ok();
         }
     }

@@ -98,7 +98,7 @@ mod tests {
         drop(writing);
         assert_eq!(reader.join().unwrap(), b"new");
 
-        // Nobody writes now, so this returns at once.
+        // No write is under way now, so this returns at once.
         wait_for_writes(&path, &AtomicBool::new(false)).unwrap();
     }
 }

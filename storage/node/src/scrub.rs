@@ -120,7 +120,7 @@ impl Drop for Scrubber {
     fn drop(&mut self) {
         self.stop = None;
         if let Some(thread) = self.thread.take() {
-            // If the thread panicked, nobody is left to report that to.
+            // If the thread panicked, there is nowhere left to report that.
             thread.join().ok();
         }
     }

@@ -46,7 +46,7 @@ struct Withdrawn {
 
 /// The answer to a peer that asks where a region is.
 pub(crate) enum Answer {
-    /// This note says where the region is.
+    /// A note that says where the region is.
     Here(NoteKind),
     Withdrawn,
     /// The peer may not write there.

@@ -77,13 +77,13 @@ const NOTE_SLOT_BYTES: usize = 64;
 /// The offset of the staging area in a link's buffers. The slots come before it.
 const STAGING_OFFSET: usize = NOTES_DEPTH as usize * NOTE_SLOT_BYTES;
 
-/// This bit marks the ids of work requests that receive a note. Their other bits are the slot.
+/// The bit that marks the ids of work requests that receive a note. Their other bits are the slot.
 const RECEIVE_BIT: u64 = 1 << 63;
 
 /// One end of a connection.
 pub(crate) struct Link {
-    /// This field comes before `buffers`, so that it is dropped first: notes arrive in that memory for as
-    /// long as the queue pair exists.
+    /// `pair` comes before `buffers`, so that it is dropped first: notes arrive in that memory for as long as
+    /// the queue pair exists.
     pair: QueuePair,
     completions: Rc<CompletionQueue>,
     device: Rc<Device>,
@@ -197,7 +197,7 @@ struct Batch {
     requests: usize,
     /// The position up to which `staging` is free when these requests have ended.
     staged_until: u64,
-    /// These registrations are held until the requests have ended.
+    /// Registrations that are held until the requests have ended.
     _sources: Vec<Rc<Registration>>,
 }
 

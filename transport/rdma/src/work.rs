@@ -7,7 +7,7 @@ use crate::verbs::Registration;
 
 /// A work request: something that a queue pair has to do.
 pub(crate) struct WorkRequest<'a> {
-    /// This number comes back in [`Finished`].
+    /// The id of the request, which comes back in [`Finished`].
     pub(crate) id: u64,
     /// Whether the adapter reports the end of the request.
     pub(crate) is_reported: bool,

@@ -37,7 +37,7 @@ pub struct Authority {
     content: Content,
 }
 
-/// Says whom a new certificate is for, and how long it is valid.
+/// The names and hosts of a new certificate, and how long it is valid.
 pub struct CertificateRequest {
     /// The nodes and users that the certificate is for.
     pub names: Vec<Name>,
@@ -142,8 +142,8 @@ impl Authority {
         let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
 
-        // The certificate is added to the list of issued ones before anybody gets it, because it could not be
-        // revoked otherwise.
+        // The certificate is added to the list of issued ones before it is handed out, because it could not
+        // be revoked otherwise.
         append(&self.directory.join(ISSUED), certificate.pem().as_bytes())?;
         make_directory(directory)?;
         self.copy_public_files(directory)?;

@@ -20,7 +20,7 @@
 //! | [`Message::Staging`] | storage → engine | a lane is new |
 //! | [`Message::State`], [`Message::StateAnswer`] | engine ⇄ storage | a function reads or writes state |
 //! | the same | storage ⇄ storage | a member copies the state |
-//! | [`Message::AskStatus`], [`Message::Status`] | any ⇄ storage | somebody asks for the node's status |
+//! | [`Message::AskStatus`], [`Message::Status`] | any ⇄ storage | a peer asks for the node's status |
 
 use crate::limits::{HISTORY_MAX, MESSAGE_MAX_BYTES};
 use crate::{

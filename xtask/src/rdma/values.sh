@@ -1,5 +1,5 @@
 # Large values over RDMA. They are sent from the memory in which a function has written them, and received
-# into the memory from which a function reads them. So nobody copies them.
+# into the memory from which a function reads them. So they are never copied.
 export HALFMOON_DATA_DIR=/srv/values
 /mnt/halfmoon dev --transport rdma --engines 1 --segment-mib 4 >output 2>&1 &
 dev=$!

@@ -24,7 +24,7 @@ enum CallKind {
     Wait,
     /// The caller goes on, and joins the call later.
     Begin,
-    /// Nobody waits for the result.
+    /// The caller goes on, and never takes the result.
     Spawn,
 }
 

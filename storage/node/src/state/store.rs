@@ -200,7 +200,7 @@ impl Drop for Store {
         self.files = StoreFiles(Vec::new());
         self.view.drop_view();
         for thread in self.threads.drain(..) {
-            // If the thread panicked, nobody is left to report that to.
+            // If the thread panicked, there is nowhere left to report that.
             thread.join().ok();
         }
     }
