@@ -79,7 +79,7 @@ pub enum Reload<V> {
 /// The identity of an instance: everything that an attempt knows of its place in the tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// This instance.
+    /// The id of the instance.
     pub instance: InstanceId,
     /// The root of its tree.
     pub root: InstanceId,
@@ -417,8 +417,8 @@ fn last_init<V, E>(
         let entry = parse(step)?;
         let Some(init) = entry.init_of(root) else { continue };
         let (run, init) = (ids::run_of_record(&entry, init), init.clone());
-        let checkpoint = if let Body::Checkpoint { began, chosen, history } = entry.body {
-            Some(Checkpoint { began, chosen_version: chosen, history })
+        let checkpoint = if let Body::Checkpoint { began, resume_seq, history } = entry.body {
+            Some(Checkpoint { began, chosen_version: resume_seq, history })
         } else {
             None
         };

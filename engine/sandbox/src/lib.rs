@@ -19,7 +19,7 @@
 mod calls;
 mod enter;
 mod filter;
-mod places;
+mod paths;
 mod program;
 mod report;
 mod rules;
@@ -105,7 +105,7 @@ pub struct Protection {
     /// How it is protected, or why it is not.
     pub how: String,
     /// Whether it is protected.
-    pub applies: bool,
+    pub is_active: bool,
 }
 
 /// The sandbox of all functions of an engine.
@@ -128,7 +128,7 @@ pub struct Sandbox {
 enum Part {
     /// Functions have a root directory of their own.
     View,
-    /// That directory has a `/proc` with the functions' own processes only.
+    /// The functions' root directory has a `/proc` with their own processes only.
     OwnProcesses,
     /// Functions run as another user than the engine.
     User,

@@ -118,7 +118,7 @@ struct SafePointMove {
 /// What the log says about an engine.
 #[derive(Clone, Debug, Default)]
 struct Engine {
-    /// This incarnation and all before it are evicted. 0 if none is.
+    /// The latest evicted incarnation. All before it are evicted, too. 0 if none is.
     evicted: Incarnation,
     /// The position of the Evict record.
     evicted_at: SeqNum,
@@ -388,15 +388,15 @@ impl Order {
             return Err(ReplayError::EpochWentBack { seq, found, least, new: self.epoch });
         }
 
-        let is_damaged = |source| ReplayError::Payload { seq, source };
+        let payload_error = |source| ReplayError::Payload { seq, source };
         match record.kind() {
             RecordKind::Data => self.note_origin(record.origin()),
             RecordKind::Open => {}
             RecordKind::Evict => {
-                self.note_evict(&Evict::parse(record.payload()).map_err(is_damaged)?, seq);
+                self.note_evict(&Evict::parse(record.payload()).map_err(payload_error)?, seq);
             }
             RecordKind::SafePoint => {
-                let to = SafePoint::parse(record.payload()).map_err(is_damaged)?;
+                let to = SafePoint::parse(record.payload()).map_err(payload_error)?;
                 self.note_safe_point(seq, to);
             }
         }

@@ -45,7 +45,7 @@ pub enum MetaError {
     },
     /// The process was asked to end, and stopped waiting for the store.
     #[error("metadata store: it had not answered when this process was asked to end")]
-    NotWaitedFor,
+    ShuttingDown,
     /// The address names no metadata store.
     #[error(
         "{address:?} is not the address of a metadata store: {why}; give a directory, or \
@@ -83,7 +83,7 @@ pub enum MetaError {
         ours = Versions::OURS,
         release = env!("CARGO_PKG_VERSION")
     )]
-    TooOld {
+    ReleaseTooOld {
         /// The active version.
         active: u16,
     },
@@ -109,7 +109,7 @@ pub enum MetaError {
 impl MetaError {
     /// Whether the store has not answered, so that the same request may succeed later.
     #[must_use]
-    pub const fn is_silence(&self) -> bool {
+    pub const fn is_unanswered(&self) -> bool {
         matches!(self, Self::Etcd { .. } | Self::Busy { .. } | Self::Io { .. })
     }
 }
@@ -184,8 +184,9 @@ pub enum ClusterError {
     /// Too few members of an earlier set would stay. Until the change from that set is in effect, a sequencer
     /// that takes over needs a quorum of the set to recover the log.
     #[error(
-        "an earlier change of members is not in effect yet: of the members that a recovery asks until then, \
-         {kept} would stay, and {needed} must. Wait until `halfmoon node list` shows no node as leaving"
+        "an earlier change of members is not in effect yet. This change would keep only {kept} of the \
+         earlier members, but {needed} are needed to recover the log. Wait until `halfmoon node list` shows \
+         no node as leaving"
     )]
     WouldLoseLog {
         /// How many would stay.
@@ -209,7 +210,7 @@ pub enum ClusterError {
     },
     /// A node that is to be added has stored something before.
     #[error("storage node {node} has been a member before: give the new member a new number")]
-    DiskKnown {
+    WasMember {
         /// The node.
         node: u32,
     },
@@ -278,7 +279,7 @@ impl ClusterError {
     /// level `debug`. The node reports such an outage once, so the failed requests need not report it again.
     pub fn log(&self, consequence: &str) {
         if let Self::Store(error) | Self::Unknown(error) = self
-            && (error.is_silence() || matches!(error, MetaError::NotWaitedFor))
+            && (error.is_unanswered() || matches!(error, MetaError::ShuttingDown))
         {
             tracing::debug!(error = %self, "{consequence}");
         } else {

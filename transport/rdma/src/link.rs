@@ -77,13 +77,13 @@ const NOTE_SLOT_BYTES: usize = 64;
 /// The offset of the staging area in a link's buffers. The slots come before it.
 const STAGING_OFFSET: usize = NOTES_DEPTH as usize * NOTE_SLOT_BYTES;
 
-/// This bit marks the ids of work requests that receive a note. Their other bits are the slot.
+/// The bit that marks the ids of work requests that receive a note. Their other bits are the slot.
 const RECEIVE_BIT: u64 = 1 << 63;
 
 /// One end of a connection.
 pub(crate) struct Link {
-    /// This field comes before `buffers`, so that it is dropped first: notes arrive in that memory for as
-    /// long as the queue pair exists.
+    /// `pair` comes before `buffers`, so that it is dropped first: notes arrive in that memory for as long as
+    /// the queue pair exists.
     pair: QueuePair,
     completions: Rc<CompletionQueue>,
     device: Rc<Device>,
@@ -104,7 +104,7 @@ pub(crate) struct Link {
     /// Notes that do not wait for writes before them.
     urgent: VecDeque<NoteKind>,
     /// How many notes in `queue` answer the peer.
-    answers: usize,
+    queued_answers: usize,
     /// Which part of the staging area is in use.
     staging: Staging,
     /// How many writes in `queue` still wait for room in the staging area. Later writes get their room after
@@ -117,7 +117,7 @@ pub(crate) struct Link {
     /// When the adapter last made progress for this link, or was given work while it had none.
     last_progress: Instant,
     /// The number of work requests in `batches`.
-    unfinished: usize,
+    unfinished_requests: usize,
     /// The id of the next work request.
     next_id: u64,
     /// Tokens of writes that have not completed yet, in order.
@@ -197,7 +197,7 @@ struct Batch {
     requests: usize,
     /// The position up to which `staging` is free when these requests have ended.
     staged_until: u64,
-    /// These registrations are held until the requests have ended.
+    /// Registrations that are held until the requests have ended.
     _sources: Vec<Rc<Registration>>,
 }
 
@@ -233,13 +233,13 @@ impl Link {
             queue: VecDeque::new(),
             queued_bytes: 0,
             urgent: VecDeque::new(),
-            answers: 0,
+            queued_answers: 0,
             staging: Staging::new(STAGING_BYTES as u64),
             unstaged: 0,
             batches: VecDeque::new(),
             chain: Chain::default(),
             last_progress: Instant::now(),
-            unfinished: 0,
+            unfinished_requests: 0,
             next_id: 0,
             tokens: VecDeque::new(),
             counts: Counts::default(),
@@ -249,7 +249,7 @@ impl Link {
     }
 
     /// What the peer has to know about this end.
-    pub(crate) fn end(&self) -> End {
+    pub(crate) fn local_end(&self) -> End {
         End {
             gid: self.address.gid,
             queue_pair: self.pair.number(),
