@@ -241,12 +241,6 @@ impl TagIndex {
         self.findable(self.tags.get(&tag).map_or(&[], TagRecords::since_restart))
     }
 
-    /// The number of tags.
-    #[must_use]
-    pub fn tag_count(&self) -> usize {
-        self.tags.len()
-    }
-
     /// How many places are taken in all tags together. Trimmed records do not count.
     #[must_use]
     pub fn place_count(&self) -> u64 {

@@ -12,9 +12,9 @@ pub(super) fn findings() -> Vec<Finding> {
     }
 }
 
-fn finding(Protection { what, how, applies }: &Protection) -> Finding {
+fn finding(Protection { what, how, is_active }: &Protection) -> Finding {
     let found = format!("{what}: {how}");
-    match (applies, *what) {
+    match (is_active, *what) {
         (true, _) => Finding::ok("sandbox", found),
         (false, "files") => {
             let change = "allow user namespaces, or use kernel 5.13 or later with Landlock";
