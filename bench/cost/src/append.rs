@@ -6,7 +6,7 @@ use halfmoon_index::{Limits, NewAppend, Outcome, Submissions, View};
 use halfmoon_log::limits::WRITE_MAX_BYTES;
 use halfmoon_log::{Contents, LogConfig, LogId, Recovered, SegmentId};
 use halfmoon_order::{Order, Verdict, Window};
-use halfmoon_wire::{Epoch, EpochStart, Incarnation, NodeId, Open, SeqNum, Tag, append_view};
+use halfmoon_wire::{Epoch, EpochStart, Incarnation, NodeId, Open, SeqNum, Tag, append_views};
 
 const EPOCH: Epoch = Epoch(1);
 const ENGINE: NodeId = NodeId(21);
@@ -90,10 +90,11 @@ impl Log {
 
             self.submissions.submit(self.appended, &append)?;
             let message =
-                self.submissions.next_to_send(NOW_NS).context("the engine sends nothing")?;
-            let (_, append) = append_view(message).context("the message is not an append")??;
+                self.submissions.next_to_send(NOW_NS, 0).context("the engine sends nothing")?;
+            let mut appends = append_views(message).context("the message is of another kind")?;
+            let (_, append) = appends.next().context("the message is empty")??;
             let verdict = self.order.append(NOW_NS, ENGINE, INCARNATION, &append, &mut self.window);
-            self.submissions.sent(NOW_NS);
+            self.submissions.sent();
             let Verdict::Ordered(seq) = verdict else {
                 anyhow::bail!("the sequencer did not order an append: {verdict:?}")
             };

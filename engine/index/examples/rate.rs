@@ -61,7 +61,7 @@ fn main() {
         let since = Instant::now();
         stream.clear();
         let first = record.seq.next();
-        while let Some(bytes) = submissions.next_to_send(0) {
+        while let Some(bytes) = submissions.next_to_send(0, 0) {
             let Message::Append { append, .. } = Message::parse(bytes).unwrap() else { return };
             record.seq = record.seq.next();
             record.origin = Origin { engine, incarnation, local: append.local };
@@ -71,7 +71,7 @@ fn main() {
                 TagPlace::new(append.tags[1], append.local.0 - 1),
             ];
             NewRecord { tags: &tags, payload: append.payload, ..record }.encode(&mut stream);
-            submissions.sent(0);
+            submissions.sent();
         }
         sequencer_ns += since.elapsed().as_nanos();
 

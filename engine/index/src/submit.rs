@@ -8,6 +8,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
+use std::ops::Range;
 
 use halfmoon_wire::{
     APPEND_EPOCH_AT, AppendParts, Condition, Epoch, Evict, Incarnation, LocalId, NodeId,
@@ -117,6 +118,10 @@ pub struct Submissions {
     /// The local ids of appends that were refused because of a safe point or an eviction. They wait until the
     /// record of that safe point or eviction is applied. There are few such appends.
     refused: Vec<u64>,
+    /// The message that [`Self::next_to_send`] has returned last.
+    outgoing: Vec<u8>,
+    /// The local ids of the appends in `outgoing`.
+    outgoing_ids: Range<u64>,
     /// The answers that the caller has not taken yet.
     answers: VecDeque<Answer>,
     /// Buffers for new appends.
@@ -133,7 +138,7 @@ pub struct Submissions {
 #[derive(Debug)]
 struct Pending {
     token: u64,
-    /// The whole message. The epoch is written into it when it is sent.
+    /// The encoded append. The epoch is written into it when it is sent.
     message: Vec<u8>,
     state: State,
     /// How long to pause if the sequencer has no room for the append.
@@ -168,6 +173,8 @@ impl Submissions {
             paused: BinaryHeap::new(),
             losers: BinaryHeap::new(),
             refused: Vec::new(),
+            outgoing: Vec::new(),
+            outgoing_ids: 0..0,
             answers: VecDeque::new(),
             spare: Vec::new(),
             bytes: 0,
@@ -271,26 +278,34 @@ impl Submissions {
     }
 
     /// The next message to send, if there is one. The caller sends the message, and then calls
-    /// [`sent`](Self::sent).
-    pub fn next_to_send(&mut self, now_ns: u64) -> Option<&[u8]> {
+    /// [`sent`](Self::sent). The message has one append, and those that wait right after it, as long as it
+    /// has at most `max_bytes`.
+    pub fn next_to_send(&mut self, now_ns: u64, max_bytes: usize) -> Option<&[u8]> {
         if !self.is_open {
             return None;
         }
-        let local = self.next_local(now_ns)?;
-        let epoch = self.epoch.0.to_le_bytes();
-        let pending = self.pending_mut(local)?;
-        pending.message.get_mut(APPEND_EPOCH_AT..APPEND_EPOCH_AT + 8)?.copy_from_slice(&epoch);
-        Some(&pending.message)
+        let first = self.next_local(now_ns)?;
+        let index = self.index(first)?;
+
+        self.outgoing.clear();
+        self.outgoing_ids = first..first;
+        for pending in self.pending.range_mut(index..).map_while(Option::as_mut) {
+            let fits = self.outgoing.len() + pending.message.len() <= max_bytes;
+            let may_join = fits && pending.state == State::Waiting;
+            if !self.outgoing.is_empty() && !may_join {
+                break;
+            }
+            pending.message[APPEND_EPOCH_AT..][..8].copy_from_slice(&self.epoch.0.to_le_bytes());
+            self.outgoing.extend_from_slice(&pending.message);
+            self.outgoing_ids.end += 1;
+        }
+
+        Some(&self.outgoing)
     }
 
     /// Notes that the message of the last [`next_to_send`](Self::next_to_send) was sent.
-    pub fn sent(&mut self, now_ns: u64) {
-        if let Some(local) = self.next_local(now_ns) {
-            if local == self.next_waiting {
-                self.next_waiting += 1;
-            } else {
-                self.paused.pop();
-            }
+    pub fn sent(&mut self) {
+        for local in std::mem::take(&mut self.outgoing_ids) {
             if let Some(pending) = self.pending_mut(local) {
                 pending.state = State::Sent;
             }

@@ -330,9 +330,9 @@ impl World {
             assert_eq!(self.answers.insert(answer.token, answer.outcome), None, "answered twice");
         }
 
-        while let Some(bytes) = self.submissions.next_to_send(0) {
+        while let Some(bytes) = self.submissions.next_to_send(0, 0) {
             self.to_sequencer.push(bytes.to_vec());
-            self.submissions.sent(0);
+            self.submissions.sent();
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 use halfmoon_order::{Order, Verdict, Window};
 use halfmoon_wire::{
     Append, Condition, Epoch, Incarnation, LocalId, Message, NodeId, RecordKind, SeqNum, Tag,
-    append_view,
+    append_views,
 };
 
 const APPENDS: u64 = 1_000_000;
@@ -52,7 +52,9 @@ fn measure(name: &str, shape: impl Fn(u64) -> Shape) {
 
     let start = Instant::now();
     for (number, bytes) in (1u64..).zip(&messages) {
-        let Some(Ok((_, append))) = append_view(bytes) else { return };
+        let Some(Ok((_, append))) = append_views(bytes).and_then(|mut all| all.next()) else {
+            return;
+        };
         let verdict = order.append(number, NodeId(1), Incarnation(1), &append, &mut window);
         assert_eq!(verdict, Verdict::Ordered(SeqNum(number)));
         if number % ANSWERED_EVERY == 0 {

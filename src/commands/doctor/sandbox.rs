@@ -31,12 +31,12 @@ mod tests {
 
     #[test]
     fn only_a_missing_protection_of_files_is_a_problem() {
-        for (what, applies, grade) in [
+        for (what, is_active, grade) in [
             ("files", true, Grade::Ok),
             ("files", false, Grade::Problem),
             ("processes", false, Grade::Note),
         ] {
-            let protection = Protection { what, how: "how".to_owned(), applies };
+            let protection = Protection { what, how: "how".to_owned(), is_active };
             assert_eq!(finding(&protection).grade, grade, "{what}");
         }
     }

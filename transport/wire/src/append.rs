@@ -152,15 +152,20 @@ impl<'a> Append<'a> {
 
     /// Takes an append from the front of `reader`.
     pub fn decode(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        let view = AppendView::decode(reader)?;
-        Ok(Self {
+        AppendView::decode(reader).map(Self::from)
+    }
+}
+
+impl<'a> From<AppendView<'a>> for Append<'a> {
+    fn from(view: AppendView<'a>) -> Self {
+        Self {
             local: view.local,
             kind: view.kind,
             horizon: view.horizon,
             conditions: view.conditions().collect(),
             tags: view.tags().collect(),
             payload: view.payload,
-        })
+        }
     }
 }
 

@@ -30,7 +30,8 @@ pub use ids::{
     Epoch, Incarnation, InstanceId, LocalId, NodeId, Origin, RunId, SeqNum, Tag, ValueId, WriteRank,
 };
 pub use message::{
-    APPEND_EPOCH_AT, EpochStart, Message, NodeStatus, agreement, append_view, encode_append,
+    APPEND_EPOCH_AT, AppendViews, EpochStart, Message, NodeStatus, agreement, append_views,
+    encode_append,
 };
 pub use record::{
     Evict, NewRecord, Open, RECORD_HEADER_BYTES, RecordKind, RecordRef, Records, SafePoint,

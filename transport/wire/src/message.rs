@@ -78,7 +78,8 @@ impl NodeStatus {
 /// A message between two nodes.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Message<'a> {
-    /// Asks for a record to be appended. Only the sequencer of this epoch orders it.
+    /// Asks for a record to be appended. Only the sequencer of this epoch orders it. Several of these may
+    /// travel as one message, which only [`append_views`] parses.
     Append {
         /// The epoch that the engine is in.
         epoch: Epoch,
@@ -363,20 +364,38 @@ pub fn encode_append(out: &mut Vec<u8>, epoch: Epoch, append: &AppendParts<'_>) 
 /// The offset of the epoch in an encoded [`Message::Append`]. It has eight bytes, little-endian.
 pub const APPEND_EPOCH_AT: usize = 1;
 
-/// The epoch and the append of a [`Message::Append`], parsed without allocating memory. `None`: the bytes are
-/// another message.
+/// The appends of one message, each with its epoch. They are parsed without allocating memory.
+///
+/// From version [`APPEND_BATCHES`](crate::version::APPEND_BATCHES) on, a message may consist of several
+/// [`Message::Append`], back to back. The iterator ends after its first error.
+#[derive(Clone, Debug)]
+pub struct AppendViews<'a>(Option<Reader<'a>>);
+
+/// The appends of a message. `None`: the message is of another kind.
 #[must_use]
-pub fn append_view(bytes: &[u8]) -> Option<Result<(Epoch, AppendView<'_>), DecodeError>> {
-    let (&APPEND, rest) = bytes.split_first()? else { return None };
-    Some(parse_append(rest))
+pub fn append_views(bytes: &[u8]) -> Option<AppendViews<'_>> {
+    (bytes.first() == Some(&APPEND)).then(|| AppendViews(Some(Reader::new(bytes, "message"))))
 }
 
-/// Parses a [`Message::Append`] without its first byte.
-fn parse_append(bytes: &[u8]) -> Result<(Epoch, AppendView<'_>), DecodeError> {
-    let mut reader = Reader::new(bytes, "message");
-    let parsed = (reader.epoch()?, AppendView::decode(&mut reader)?);
-    reader.finish()?;
-    Ok(parsed)
+impl<'a> Iterator for AppendViews<'a> {
+    type Item = Result<(Epoch, AppendView<'a>), DecodeError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut reader = self.0.take()?;
+        let parsed = take_append(&mut reader);
+        if parsed.is_ok() && !reader.rest().is_empty() {
+            self.0 = Some(reader);
+        }
+        Some(parsed)
+    }
+}
+
+/// Takes a [`Message::Append`] from the front of `reader`.
+fn take_append<'a>(reader: &mut Reader<'a>) -> Result<(Epoch, AppendView<'a>), DecodeError> {
+    match reader.u8()? {
+        APPEND => Ok((reader.epoch()?, AppendView::decode(reader)?)),
+        kind => Err(reader.invalid_value(kind.into())),
+    }
 }
 
 // The first byte of a message says which kind it is. The kinds below have names, because several functions

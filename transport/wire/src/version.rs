@@ -10,6 +10,7 @@
 //! |---|---|
 //! | 4 | an engine that stops says so ([`Message::Leave`](crate::Message::Leave)); an [`Evict`](crate::Evict) may name several heirs; backups ask storage nodes for a [view](crate::StateRequest::View) |
 //! | 5 | tables are [switched](crate::transition) to another protocol, and engines [list](crate::StateRequest::List) the objects of a table for that |
+//! | 6 | an engine sends [several appends](crate::AppendViews) in one message |
 //!
 //! To make another version, add a row, change [`Versions::OURS`], and remove what only the oldest version
 //! needed. Code that sends or writes something new first compares the version with a constant from this file.
@@ -28,6 +29,9 @@ pub const VIEWS: u16 = 4;
 /// From this version on, tables change their protocol.
 pub const SWITCHING: u16 = 5;
 
+/// From this version on, a message may have several appends.
+pub const APPEND_BATCHES: u16 = 6;
+
 /// The versions that a node speaks: the oldest one, the newest one, and all between them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Versions {
@@ -37,7 +41,7 @@ pub struct Versions {
 
 impl Versions {
     /// The versions that this release speaks.
-    pub const OURS: Self = Self { oldest: 3, newest: 5 };
+    pub const OURS: Self = Self { oldest: 3, newest: 6 };
 
     /// The version `oldest`, and the next `newer` versions after it.
     #[must_use]

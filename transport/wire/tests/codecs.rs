@@ -273,22 +273,37 @@ fn the_epoch_of_an_encoded_append_can_be_changed() {
 }
 
 #[test]
+fn a_message_may_have_several_appends_and_nothing_else() {
+    let sample = samples().into_iter().find(|message| matches!(message, Message::Append { .. }));
+    let append = sample.unwrap().to_bytes();
+    let parses = |parts: &[&[u8]]| -> Vec<bool> {
+        append_views(&parts.concat()).unwrap().map(|parsed| parsed.is_ok()).collect()
+    };
+    assert_eq!(parses(&[&append, &append, &append]), [true; 3]);
+
+    let mut of_other_kind = append.clone();
+    of_other_kind[0] += 1;
+    assert_eq!(parses(&[&append, &of_other_kind, &append]), [true, false]);
+    assert_eq!(parses(&[&append, &append[..append.len() - 1]]), [true, false]);
+}
+
+#[test]
 fn an_append_that_is_parsed_in_place_equals_the_one_that_was_sent() {
     for message in samples() {
         let bytes = message.to_bytes();
         let Message::Append { epoch, append } = message else {
-            assert_eq!(append_view(&bytes), None);
+            assert!(append_views(&bytes).is_none());
             continue;
         };
 
-        let (view_epoch, view) = append_view(&bytes).unwrap().unwrap();
+        let (view_epoch, view) = append_views(&bytes).unwrap().next().unwrap().unwrap();
         assert_eq!((view_epoch, view.local, view.horizon), (epoch, append.local, append.horizon));
         assert_eq!(view.conditions().collect::<Vec<_>>(), append.conditions);
         assert_eq!(view.tags().collect::<Vec<_>>(), append.tags);
         assert_eq!(view.payload, append.payload);
 
         for cut in 1..bytes.len() {
-            assert!(append_view(&bytes[..cut]).unwrap().is_err());
+            assert!(append_views(&bytes[..cut]).unwrap().next().unwrap().is_err());
         }
     }
 }

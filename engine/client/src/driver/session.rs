@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use halfmoon_index::Outcome;
 use halfmoon_transport::{Endpoint, Event, LaneId, SendError, Source, Transport};
-use halfmoon_wire::version::LEAVING;
+use halfmoon_wire::version::{APPEND_BATCHES, LEAVING};
 use halfmoon_wire::{Message, NodeId, Refusal, Role, SeqNum, broken};
 
 use crate::core::{Core, Ended, Item, Outbox, bump};
@@ -29,6 +29,10 @@ const STALL_NS: u64 = 100_000_000;
 /// An engine sends its next report early once it has applied this many bytes of records since the last one.
 /// Storage nodes cannot fold these records before the report, and have only limited memory for them.
 const REPORT_AFTER_BYTES: u64 = 8 << 20;
+
+/// Appends that wait at the same time travel in one message of up to this many bytes. They share its
+/// checksum, and with RDMA its write.
+const BATCH_MAX_BYTES: usize = 32 << 10;
 
 /// All lanes of a client.
 pub(super) struct Session<D> {
@@ -273,9 +277,12 @@ impl<D: Directory> Session<D> {
             return;
         }
 
-        while let Some(message) = submissions.next_to_send(now_ns) {
+        let takes_batches = endpoint.version(lane) >= APPEND_BATCHES;
+        let batch_max_bytes =
+            if takes_batches { BATCH_MAX_BYTES.min(endpoint.max_message_bytes(lane)) } else { 0 };
+        while let Some(message) = submissions.next_to_send(now_ns, batch_max_bytes) {
             match endpoint.send(lane, &[message]) {
-                Ok(()) => submissions.sent(now_ns),
+                Ok(()) => submissions.sent(),
                 Err(SendError::Full | SendError::Dead) => return,
                 Err(error @ SendError::TooLong { .. }) => {
                     tracing::error!(%error, "the sequencer's ring is too small for a record");

@@ -39,6 +39,8 @@ pub struct SharedLog {
     pub members: Option<Vec<NodeId>>,
     /// The most places that the records of the log may have in tags; `None` if there is no limit.
     pub places_max: Option<u64>,
+    /// The versions that sequencers speak. `None`: those of this release.
+    pub sequencer_versions: Option<Versions>,
 }
 
 impl SharedLog {

@@ -48,15 +48,19 @@ pub struct Sequencer {
     pub overloaded: usize,
     /// The number of appends that have arrived, including those that were dropped or refused.
     pub appends_seen: usize,
+    /// The number of messages in which those appends have arrived.
+    pub append_messages_seen: usize,
 }
 
 impl Sequencer {
     pub(super) fn new(reactor: &SharedReactor, node: NodeId, log: &LogHandle) -> Self {
+        let versions = log.borrow().sequencer_versions.unwrap_or(Versions::OURS);
         let epoch = log.borrow().epoch;
         let role = Role::Sequencer;
         let incarnation = Incarnation(epoch);
         let hello = Hello { cluster: CLUSTER, role, node, incarnation }.to_bytes();
-        let mut endpoint = Endpoint::new(Tcp::new(reactor.clone()), EndpointOptions::new(hello));
+        let options = EndpointOptions { versions, ..EndpointOptions::new(hello) };
+        let mut endpoint = Endpoint::new(Tcp::new(reactor.clone()), options);
         let address = endpoint.listen("127.0.0.1:0").unwrap();
 
         Self {
@@ -75,6 +79,7 @@ impl Sequencer {
             recovering: false,
             overloaded: 0,
             appends_seen: 0,
+            append_messages_seen: 0,
         }
     }
 
@@ -116,7 +121,7 @@ impl Sequencer {
                     self.engines.insert(lane, (hello.node, hello.incarnation));
                     self.welcome(lane);
                 }
-                LaneEvent::Message(bytes) => self.message(lane, Message::parse(&bytes).unwrap()),
+                LaneEvent::Message(bytes) => self.message(lane, &bytes),
                 LaneEvent::Down => {
                     self.followers.retain(|(follower, _)| *follower != lane);
                     self.lanes.retain(|known| *known != lane);
@@ -167,11 +172,19 @@ impl Sequencer {
         self.endpoint.send(lane, &[&message.to_bytes()]).unwrap();
     }
 
-    fn message(&mut self, lane: LaneId, message: Message<'_>) {
+    fn message(&mut self, lane: LaneId, bytes: &[u8]) {
         if self.recovering {
             return;
         }
-        match message {
+        if let Some(appends) = append_views(bytes) {
+            self.append_messages_seen += 1;
+            for (epoch, append) in appends.map(Result::unwrap) {
+                self.order(lane, epoch, &append.into());
+            }
+            return;
+        }
+
+        match Message::parse(bytes).unwrap() {
             Message::Follow { from } => self.followers.push((lane, from.0)),
             Message::Report { applied, least_horizon, answered } => {
                 self.reports.push(Report {
@@ -183,7 +196,6 @@ impl Sequencer {
             Message::Leave => self.has_heard_leave = true,
             Message::AskTail { token } if self.holds_tails => self.tails.push((lane, token)),
             Message::AskTail { token } => self.answer_tail(lane, token),
-            Message::Append { epoch, append } => self.order(lane, epoch, &append),
             other => panic!("{other:?}"),
         }
     }

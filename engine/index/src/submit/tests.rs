@@ -1,7 +1,7 @@
 //! Each test plays both sides: it submits appends, and gives their records or refusals back. An append is
 //! named by its token and by its local id, which begins at 1.
 
-use halfmoon_wire::{Message, NewRecord, Origin};
+use halfmoon_wire::{NewRecord, Origin, append_views};
 
 use super::*;
 
@@ -18,15 +18,22 @@ fn append(submissions: &mut Submissions, token: u64) -> LocalId {
 
 /// Sends all appends that have to be sent. Returns the epoch and the local id of each.
 fn send(submissions: &mut Submissions, now_ns: u64) -> Vec<(u64, u64)> {
-    let mut sent = Vec::new();
-    while let Some(bytes) = submissions.next_to_send(now_ns) {
-        let Message::Append { epoch, append } = Message::parse(bytes).unwrap() else {
-            panic!("not an append")
-        };
-        sent.push((epoch.0, append.local.0));
-        submissions.sent(now_ns);
+    send_messages(submissions, now_ns, usize::MAX).concat()
+}
+
+/// Like [`send`], but keeps the messages apart. Each has at most `max_bytes`.
+fn send_messages(
+    submissions: &mut Submissions,
+    now_ns: u64,
+    max_bytes: usize,
+) -> Vec<Vec<(u64, u64)>> {
+    let mut messages = Vec::new();
+    while let Some(bytes) = submissions.next_to_send(now_ns, max_bytes) {
+        let appends = append_views(bytes).unwrap().map(Result::unwrap);
+        messages.push(appends.map(|(epoch, append)| (epoch.0, append.local.0)).collect());
+        submissions.sent();
     }
-    sent
+    messages
 }
 
 /// Applies the record of an append.
@@ -231,7 +238,36 @@ fn an_append_that_was_refused_for_lack_of_room_is_sent_again_after_a_pause() {
 
     apply(&mut submissions, 4, ENGINE, INCARNATION, 1);
     assert_eq!(answers(&mut submissions).len(), 1);
-    assert_eq!(submissions.next_to_send(u64::MAX), None);
+    assert_eq!(submissions.next_to_send(u64::MAX, 0), None);
+}
+
+#[test]
+fn waiting_appends_share_a_message_up_to_its_limit() {
+    let mut submissions = in_epoch(1);
+    for token in 1..=5 {
+        append(&mut submissions, token);
+    }
+
+    // This message is not sent, so its append still waits afterwards.
+    let append_bytes = submissions.next_to_send(0, 0).unwrap().len();
+    let messages = send_messages(&mut submissions, 0, 2 * append_bytes);
+    assert_eq!(messages, [vec![(1, 1), (1, 2)], vec![(1, 3), (1, 4)], vec![(1, 5)]]);
+}
+
+#[test]
+fn a_message_that_is_sent_again_leaves_out_answered_and_paused_appends() {
+    let mut submissions = in_epoch(1);
+    for token in 1..=6 {
+        append(&mut submissions, token);
+    }
+    send(&mut submissions, 0);
+    apply(&mut submissions, 4, ENGINE, INCARNATION, 2);
+    submissions.refused(Epoch(1), LocalId(4), Refusal::Overloaded, 0);
+
+    submissions.lane_lost();
+    let messages = send_messages(&mut submissions, 0, usize::MAX);
+    assert_eq!(messages, [vec![(1, 1)], vec![(1, 3)], vec![(1, 5), (1, 6)]]);
+    assert_eq!(send(&mut submissions, PAUSE_FIRST_NS), [(1, 4)]);
 }
 
 #[test]

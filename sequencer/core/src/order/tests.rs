@@ -2,7 +2,7 @@
 
 mod model;
 
-use halfmoon_wire::{Message, Records, append_view};
+use halfmoon_wire::{Message, Records, append_views};
 
 use super::*;
 
@@ -90,7 +90,7 @@ impl Machine {
         };
 
         let bytes = Message::Append { epoch: self.order.epoch(), append }.to_bytes();
-        let (_, view) = append_view(&bytes).unwrap().unwrap();
+        let (_, view) = append_views(&bytes).unwrap().next().unwrap().unwrap();
         let (engine, incarnation) = (NodeId(request.engine), Incarnation(request.incarnation));
         self.order.append(9, engine, incarnation, &view, &mut self.window)
     }
@@ -373,7 +373,7 @@ fn an_append_is_refused_while_the_window_is_full_and_ordered_later() {
 
     let send = |machine: &mut Machine, local| {
         let bytes = Message::Append { epoch: Epoch(1), append: append(local) }.to_bytes();
-        let view = append_view(&bytes).unwrap().unwrap().1;
+        let view = append_views(&bytes).unwrap().next().unwrap().unwrap().1;
         machine.order.append(0, ENGINE, INCARNATION, &view, &mut machine.window)
     };
     let mut local = 1;

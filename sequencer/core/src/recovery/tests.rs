@@ -3,7 +3,7 @@
 
 use halfmoon_wire::{
     Append, Condition, Incarnation, LocalId, RecordKind, RecordRef, Refusal, SafePoint, Tag,
-    agreement, append_view,
+    agreement, append_views,
 };
 use proptest::prelude::*;
 
@@ -107,7 +107,7 @@ impl Sequencer {
 
         let order = &mut self.recovered.order;
         let bytes = Message::Append { epoch: order.epoch(), append }.to_bytes();
-        let (_, view) = append_view(&bytes).unwrap().unwrap();
+        let (_, view) = append_views(&bytes).unwrap().next().unwrap().unwrap();
         order.append(0, NodeId(9), Incarnation(1), &view, &mut self.recovered.window)
     }
 }

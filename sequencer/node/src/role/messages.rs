@@ -4,7 +4,7 @@ use halfmoon_order::SealedLog;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{
     AppendView, DecodeError, Epoch, Incarnation, Message, NodeId, Role as WireRole, SeqNum,
-    append_view,
+    append_views,
 };
 
 use super::{Core, Stage, Violation};
@@ -31,12 +31,14 @@ impl Core {
         let (role, node, incarnation) = (peer.role, peer.node, peer.incarnation);
 
         // Appends are the most frequent messages. They are parsed without an allocation.
-        if let Some(parsed) = append_view(bytes) {
-            let (epoch, append) = parsed?;
+        if let Some(appends) = append_views(bytes) {
             if role != WireRole::Engine {
                 return Err(Violation::NotAllowed { role });
             }
-            self.append(now, Sender { lane, node, incarnation }, epoch, &append);
+            for parsed in appends {
+                let (epoch, append) = parsed?;
+                self.append(now, Sender { lane, node, incarnation }, epoch, &append);
+            }
             return Ok(());
         }
 

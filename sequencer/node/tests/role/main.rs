@@ -170,6 +170,22 @@ fn all_nodes_get_the_appended_records_in_the_same_order() {
 }
 
 #[test]
+fn each_append_of_a_message_is_judged_by_itself() {
+    let mut world = World::new();
+    world.wait_until_open();
+    world.connect_engine(ENGINE, 1);
+
+    // The second append loses against the first one, and the third one follows the first one.
+    let appends = [(1, 0), (2, 0), (3, 1)]
+        .map(|(local, tag_length)| append_bytes(1, local, &[length(tag_length)], b"x"));
+    world.engine(ENGINE).send_bytes(&appends.concat());
+
+    world.wait_until(|world| world.role.status().committed == SeqNum(3));
+    let counted = world.role.metrics().snapshot();
+    assert_eq!((counted.ordered, counted.refused, counted.violations), (2, 1, 0));
+}
+
+#[test]
 fn the_log_is_trimmed_once_two_storage_nodes_have_folded_it() {
     let mut world = World::new();
     world.storage[0].folds_log = true;

@@ -261,21 +261,17 @@ impl Client {
     }
 
     pub fn send(&mut self, message: &Message<'_>) {
-        self.endpoint.send(self.lane, &[&message.to_bytes()]).unwrap();
+        self.send_bytes(&message.to_bytes());
+    }
+
+    pub fn send_bytes(&mut self, message: &[u8]) {
+        self.endpoint.send(self.lane, &[message]).unwrap();
         self.endpoint.flush();
     }
 
-    /// Sends an append to tag 1. `local` is its id.
+    /// Sends the append of [`append_bytes`].
     pub fn append(&mut self, epoch: u64, local: u64, conditions: &[Condition], payload: &[u8]) {
-        let append = Append {
-            local: LocalId(local),
-            kind: RecordKind::Data,
-            horizon: SeqNum::MAX,
-            conditions: conditions.to_vec(),
-            tags: vec![Tag(1)],
-            payload,
-        };
-        self.send(&Message::Append { epoch: Epoch(epoch), append });
+        self.send_bytes(&append_bytes(epoch, local, conditions, payload));
     }
 
     pub fn messages(&self) -> impl Iterator<Item = Message<'_>> {
@@ -341,4 +337,17 @@ pub fn start_standby(
     let mut role = Role::new(Tcp::new(reactor.clone()), options);
     let address = role.listen("127.0.0.1:0").unwrap();
     (role, address)
+}
+
+/// Encodes an append to tag 1. `local` is its id.
+pub fn append_bytes(epoch: u64, local: u64, conditions: &[Condition], payload: &[u8]) -> Vec<u8> {
+    let append = Append {
+        local: LocalId(local),
+        kind: RecordKind::Data,
+        horizon: SeqNum::MAX,
+        conditions: conditions.to_vec(),
+        tags: vec![Tag(1)],
+        payload,
+    };
+    Message::Append { epoch: Epoch(epoch), append }.to_bytes()
 }
