@@ -6,7 +6,7 @@
 //!   `halfmoon bench ops` is in `operations`, and `halfmoon bench travel` is in `sweep`.
 //! - Loads: `load` makes calls, `log_client` makes appends, and `work` has the functions that are called.
 //!   `rounds` repeats loads, `floors` measures the least latency that the machine allows, and `takeover`
-//!   measures how soon other engines finish the work of a dead one.
+//!   measures how soon other engines finish the work of a dead one. `steal` notices a busy host.
 //! - Reports of benchmarks: `benchmark` has what all of them need, `page` and `plot` draw their figures, and
 //!   `compare` compares two reports.
 
@@ -36,6 +36,7 @@ pub mod recovery;
 pub mod report;
 pub mod rounds;
 pub mod scale;
+pub mod steal;
 pub mod sweep;
 pub mod switching;
 pub mod takeover;

@@ -13,10 +13,12 @@ mod replace;
 mod scale;
 mod transport;
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
+use halfmoon_bench::steal::ProcessorTime;
 use halfmoon_cluster::supervisor::Options;
 use halfmoon_cluster::{EnginePorts, Layout, stop};
 use halfmoon_wire::NodeId;
@@ -29,6 +31,20 @@ const BENCH_NODE: NodeId = NodeId(99);
 const READER_NODE: NodeId = NodeId(98);
 
 pub(crate) fn run(what: &Bench, common: &Common) -> anyhow::Result<ExitCode> {
+    let before = ProcessorTime::now();
+    let code = run_benchmark(what, common)?;
+
+    let has_measured = !matches!(what, Bench::Compare(_));
+    if has_measured
+        && let Some((before, after)) = before.zip(ProcessorTime::now())
+        && let Some(warning) = before.warning_until(after)
+    {
+        drop(writeln!(std::io::stderr(), "warning: {warning}"));
+    }
+    Ok(code)
+}
+
+fn run_benchmark(what: &Bench, common: &Common) -> anyhow::Result<ExitCode> {
     match what {
         Bench::All(options) => all::run(options, common),
         Bench::Compare(options) => compare::run(options),

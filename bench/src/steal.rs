@@ -1,0 +1,68 @@
+//! *Steal time*: the time for which a virtual machine wanted a processor, but its host ran something else.
+//! Nodes wait for each other, so a little steal time lowers the figures of a benchmark a lot.
+
+/// The share of steal time from which on a benchmark warns, in percent.
+const WARN_FROM_PERCENT: u64 = 2;
+
+/// The time of all processors since the machine has started, in ticks of the kernel's clock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ProcessorTime {
+    total: u64,
+    stolen: u64,
+}
+
+impl ProcessorTime {
+    /// Asks the kernel. `None` if it does not say.
+    #[must_use]
+    pub fn now() -> Option<Self> {
+        Self::parse(&std::fs::read_to_string("/proc/stat").ok()?)
+    }
+
+    /// Parses `/proc/stat`. Its first eight numbers add up to the total, and the eighth is the steal time.
+    fn parse(stat: &str) -> Option<Self> {
+        let numbers = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
+        let ticks: Vec<u64> = numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
+        Some(Self { total: ticks.iter().sum(), stolen: *ticks.get(7)? })
+    }
+
+    /// A warning for the user, if much time was stolen between this moment and `later`.
+    #[must_use]
+    pub fn warning_until(self, later: Self) -> Option<String> {
+        let stolen = later.stolen.checked_sub(self.stolen)?;
+        let percent = (100 * stolen).checked_div(later.total.checked_sub(self.total)?)?;
+        (percent >= WARN_FROM_PERCENT).then(|| {
+            format!(
+                "the host of this virtual machine took {percent} % of its processor time (steal time), so \
+                 these figures are worse than those of a quiet machine"
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn time(idle: u64, stolen: u64) -> ProcessorTime {
+        // The last two numbers are the time of guests, which the first two include already.
+        let stat =
+            format!("cpu  500 0 300 {idle} 7 0 9 {stolen} 400 0\ncpu0 1 2 3 4 5 6 7 8 9 0\n");
+        ProcessorTime::parse(&stat).unwrap()
+    }
+
+    #[test]
+    fn only_time_that_was_stolen_during_the_benchmark_leads_to_a_warning() {
+        let start = time(0, 5000);
+        assert_eq!(start.warning_until(start), None);
+        assert_eq!(start.warning_until(time(990, 5010)), None);
+
+        let warning = start.warning_until(time(880, 5120)).unwrap();
+        assert!(warning.contains(" 12 % "), "{warning}");
+    }
+
+    #[test]
+    fn a_kernel_that_reports_no_steal_time_gives_no_figure() {
+        assert_eq!(ProcessorTime::parse("cpu  500 0 300 900\n"), None);
+        assert_eq!(ProcessorTime::parse(""), None);
+    }
+}
