@@ -183,7 +183,7 @@ pub(crate) struct LocalCluster {
 
     /// The address of the cluster's metadata: a directory, or `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`
     /// [default: DATA_DIR/meta]. It cannot be changed after the first start.
-    #[arg(long, env = "HALFMOON_META", value_parser = paths::meta())]
+    #[arg(long, env = "HALFMOON_META", hide_env_values = true, value_parser = paths::meta())]
     pub(crate) meta: Option<String>,
 
     /// Number of engines. Each serves HTTP and runs functions.
@@ -272,7 +272,7 @@ pub(crate) struct Dev {
 pub(crate) struct Found {
     /// The address of the cluster's metadata: `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`, or a directory that
     /// all nodes share.
-    #[arg(long, env = "HALFMOON_META", value_parser = paths::meta())]
+    #[arg(long, env = "HALFMOON_META", hide_env_values = true, value_parser = paths::meta())]
     pub(crate) meta: String,
 
     /// The numbers of the storage nodes that hold the log.
@@ -424,7 +424,7 @@ pub(crate) struct Target {
 
     /// The address of the cluster's metadata: a directory, or `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`
     /// [default: found in the data directory].
-    #[arg(long, env = "HALFMOON_META", value_parser = paths::meta())]
+    #[arg(long, env = "HALFMOON_META", hide_env_values = true, value_parser = paths::meta())]
     pub(crate) meta: Option<String>,
 
     /// Data directory of a cluster on this machine [default: $XDG_DATA_HOME/halfmoon/dev].
@@ -495,6 +495,20 @@ mod tests {
     use std::ffi::OsString;
 
     use super::*;
+
+    #[test]
+    fn help_shows_no_value_of_a_variable_that_may_hold_a_secret() {
+        let mut commands = vec![<Cli as clap::CommandFactory>::command()];
+        while let Some(command) = commands.pop() {
+            for argument in command.get_arguments() {
+                let variable = argument.get_env().unwrap_or_default();
+                if variable == "HALFMOON_META" || variable == "HALFMOON_TOKEN" {
+                    assert!(argument.is_hide_env_values_set(), "{variable:?} in `{command}`");
+                }
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
+    }
 
     #[test]
     fn dev_passes_its_options_on_to_its_nodes() {

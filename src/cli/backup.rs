@@ -50,7 +50,7 @@ pub(crate) struct Restore {
 
     /// With --node, where the metadata of the new cluster will be: `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`,
     /// or a directory that all nodes share.
-    #[arg(long, env = "HALFMOON_META", value_parser = paths::meta())]
+    #[arg(long, env = "HALFMOON_META", hide_env_values = true, value_parser = paths::meta())]
     pub(crate) meta: Option<String>,
 
     /// The numbers of the storage nodes that hold the log [default: 1, 2, …, as many as the old cluster had].

@@ -112,6 +112,6 @@ pub(crate) struct MetaTarget {
 
     /// Where the cluster's metadata is: a directory, or `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]` [default:
     /// found in the data directory].
-    #[arg(long, env = "HALFMOON_META", value_parser = paths::meta())]
+    #[arg(long, env = "HALFMOON_META", hide_env_values = true, value_parser = paths::meta())]
     pub(crate) meta: Option<String>,
 }

@@ -75,7 +75,7 @@ pub struct Run {
 
     /// The metadata store that all nodes share: a directory, or
     /// `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`.
-    #[arg(long, env = "HALFMOON_META", value_parser = paths::meta())]
+    #[arg(long, env = "HALFMOON_META", hide_env_values = true, value_parser = paths::meta())]
     pub meta: String,
 
     /// The address at which a sequencer or storage node takes connections from other nodes: an address of
