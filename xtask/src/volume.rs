@@ -174,8 +174,8 @@ impl Volume {
         self.folder.join("image")
     }
 
-    /// Cuts the power of the volume first, and then kills the processes that write to it. Any write that
-    /// succeeds for them in between counts as acknowledged.
+    /// Cuts the power of the volume first, and then kills the processes that write to it. If one of their
+    /// writes succeeds between these two steps, it counts as acknowledged.
     pub(crate) fn lose_power(&mut self, writers: ProcessTree) -> anyhow::Result<()> {
         self.losses += 1;
         match self.kind {

@@ -242,8 +242,8 @@ impl<O: Ops> Attempt<O> {
         &self.ops
     }
 
-    /// How far the attempt has seen the log. A client can send the cursor at which a root has ended with its
-    /// next request. That request then sees the root's writes, on any engine.
+    /// How far the attempt has seen the log. A client's next request can name the cursor at which a root has
+    /// ended. That request then sees the root's writes, on any engine.
     #[must_use]
     pub const fn point(&self) -> Point {
         self.point
@@ -279,8 +279,10 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Set if an operator has resumed the root with a later version of its function. The root then runs the
-    /// version that was deployed at this position. A new attempt takes the position from the last checkpoint.
-    /// Later choices are in the log ([`root::chosen_version`]).
+    /// version that was deployed at this position.
+    ///
+    /// A new attempt knows only the choice that the last checkpoint has carried over. If an operator has
+    /// chosen a version since then, [`root::chosen_version`] finds that choice in the log.
     #[must_use]
     pub const fn chosen_version(&self) -> Option<SeqNum> {
         self.chosen_version
@@ -309,8 +311,8 @@ impl<O: Ops> Attempt<O> {
         matches!(self.init, InitState::Unknown) && !self.has_effects
     }
 
-    /// Reads an object. Inside a transaction, the answer is what the transaction has written to the object,
-    /// or else the value at the position where its body reads.
+    /// Reads an object. A transaction sees its own writes. It reads all other objects at one position in the
+    /// log.
     pub async fn read(
         &mut self,
         table: &TableSpec,
@@ -396,8 +398,11 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Ends the body of the transaction, and forgets its writes. All that the body has read is from one
-    /// position in the log. There is a record only if a run of the body has met a conflict or has waited for
-    /// its reservation, or if a log-free write came before the transaction (T2).
+    /// position in the log.
+    ///
+    /// The transaction leaves a record in two cases only (T2). One is that the body had to run again, after a
+    /// conflict or a wait for its reservation. The other is that a log-free write came before the
+    /// transaction.
     pub async fn abandon(&mut self) -> ProtocolResult<Commit, O> {
         transaction::end(self, Writes::Forgotten).await
     }
@@ -446,10 +451,9 @@ impl<O: Ops> Attempt<O> {
     /// Begins a *detached* call: a function runs as a root of its own, and this instance does not wait for
     /// it. Returns the id of that root.
     ///
-    /// The Init of the new root is in a step of this instance. The driver then starts the root with
-    /// [`root::start`] and no request. If the driver fails to do so, an engine finds the root among the
-    /// unfinished ones. Under [`Mode::Unlogged`] nothing is recorded, and the driver starts the root with the
-    /// same request.
+    /// The Init of the new root is in a step of this instance. So an engine finds the root among the
+    /// unfinished ones, and starts it with [`root::start`] and no request. Under [`Mode::Unlogged`] nothing
+    /// is recorded, so the driver has to start the root with `request`.
     pub async fn call_detached(
         &mut self,
         request: Request<O::Value>,
@@ -582,8 +586,7 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Asks storage nodes to keep the result of this root, even if the root has no idempotency key. This has
-    /// no effect once the root has an Init. From then on, only its Finish can ask for it: see
-    /// [`crate::finish::Finish::keep_result`].
+    /// no effect once the root has an Init. From then on, use [`crate::finish::Finish::keep_result`].
     pub const fn keep_result(&mut self) {
         if matches!(self.init, InitState::Unknown) {
             self.keeps_result = true;
@@ -659,8 +662,8 @@ impl<O: Ops> Attempt<O> {
             return Err(Refused::LoggedTable.into());
         }
 
-        // A table that changes its protocol is not transactional. But a root that began during the change may
-        // be resumed after the table was declared transactional. So both are checked.
+        // A table in a switch is not transactional. But a root that began during the switch may be resumed
+        // after the table was declared transactional. So it is not enough to check `transactional`.
         let can_be_in_transaction = table.transactional && table.switching.is_none();
         if self.transaction.is_some() && !can_be_in_transaction {
             return Err(Refused::NotTransactional.into());

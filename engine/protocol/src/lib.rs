@@ -38,7 +38,7 @@
 //! | stop | root | callee |
 //! |---|---|---|
 //! | `RunLost` | calls [`root::start`] again, with the same request | ends without an outcome |
-//! | `Ended` | replies with this end | returns this end |
+//! | `Ended` | replies with the outcome of the attempt that ended first | returns that outcome |
 //! | `Cancelled` | calls [`Attempt::finish_cancelled`] | the same; the caller is then cancelled, too |
 //! | `KeyReused` | refuses the request | – |
 //! | `RootGone`, `SnapshotTooOld` | applies the log to its end, then calls [`root::reload`] | hands it on |
@@ -47,8 +47,8 @@
 //! | `Ops` | makes another attempt after a pause | hands it on |
 //!
 //! While the driver of a root waits for its worker or for a callee, it also waits for
-//! [`Attempt::watch_init`]. A callee may wait for the root's Init. If the log refuses that Init, only the
-//! driver of the root learns of it.
+//! [`Attempt::watch_init`]. The reason is that a callee may need the root's Init. If the log refuses that
+//! Init, only the driver of the root learns of it. So without this watch, the callee would wait for ever.
 
 #![forbid(unsafe_code)]
 

@@ -44,7 +44,7 @@ impl Doorbell {
     /// Resets the doorbell. This is needed only if nothing else reads the descriptor.
     pub fn drain(&self) {
         let mut count = [0; 8];
-        // A non-blocking eventfd fails only if it is empty, and that is what is wanted here.
+        // The read fails only if the eventfd is empty, and then the doorbell is reset already.
         _ = rustix::io::read(&self.0, &mut count);
     }
 }

@@ -47,7 +47,7 @@ impl WorkerBuffers {
         Ok(Draft { buffers: Arc::clone(self), buffer, is_lent: false })
     }
 
-    /// Whether the engine still has buffers that it will release.
+    /// Whether the worker has lent buffers to the engine, and still waits for their release.
     pub(crate) fn has_lent(&self) -> bool {
         lock(&self.drafts).any_given()
     }

@@ -39,7 +39,8 @@ pub(super) struct Base {
     _lock: File,
 }
 
-/// Returns the base system, and makes it if it is not there. If that fails, returns the reason.
+/// Returns the base system, and makes it if it is not there. The inner `Err` says why this machine cannot
+/// make one.
 pub(super) fn prepare(folder: &Path) -> anyhow::Result<Result<Base, String>> {
     fs::create_dir_all(folder)?;
     let base = folder.join("base");
@@ -95,8 +96,8 @@ pub(super) fn prepare(folder: &Path) -> anyhow::Result<Result<Base, String>> {
     Ok(Ok(Base { folder: base, _lock: lock }))
 }
 
-/// Finds the Debian release that this machine runs. Returns the URL of its mirror, and its name. `None`: apt
-/// has no source for that release.
+/// Finds the Debian release that this machine runs. Returns the URL of a mirror, and the name of the release.
+/// `None`: apt has no source for that release.
 fn mirror_and_release() -> anyhow::Result<Option<(String, String)>> {
     let system = fs::read_to_string("/etc/os-release").context("cannot read /etc/os-release")?;
     let Some(release) = system.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME="))

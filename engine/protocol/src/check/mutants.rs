@@ -8,8 +8,8 @@ use super::takeover::{self, Mistake};
 use crate::broken::{self, Broken};
 use crate::reservations;
 
-/// The most states that are explored of a test program (see `scenarios.rs`). A broken rule has to show within
-/// these.
+/// How many states of a test program (see `scenarios.rs`) are explored at most. A broken rule has to be
+/// noticed within this limit.
 const STATES_MAX: usize = 200_000;
 
 /// The result for one broken rule.

@@ -31,7 +31,7 @@ use crate::{Object, switching};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Never {}
 
-/// The request that a strand waits for.
+/// What a strand has asked for. The strand waits until the request is answered.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     /// The start of an attempt, once [`When`] allows it. The answer is an initial cursor.
@@ -91,7 +91,7 @@ pub(super) enum Answer {
 
 /// A strand of the stage.
 pub(super) struct Strand {
-    /// The name of the strand in hashes. It does not depend on the moves before.
+    /// The name of the strand in hashes. A strand has the same name, whichever moves have led to it.
     pub(super) name: u64,
     /// The strand of the caller.
     pub(super) parent: Option<usize>,
@@ -154,7 +154,8 @@ impl Move {
 pub(crate) struct Reply {
     pub(crate) root: usize,
     pub(crate) status: u8,
-    /// What the root has observed. `None`: the reply is from a Finish that does not say it.
+    /// What the root has observed. `None`: the root was cancelled, and the reply is taken from its Finish,
+    /// which has no observations.
     pub(crate) observed: Option<Vec<super::program::Observed>>,
 }
 
@@ -441,8 +442,8 @@ impl StageState {
                 let first = self.world.garbage.first_begun();
                 usize::from(switching::is_drained(*since, self.world.safe(), first))
             }
-            // An engine that converts a table may write a cell too late. Such a write fails. Here, it never
-            // gets an answer.
+            // An engine that converts a table may write a cell too late. In a real cluster, such a write
+            // fails. On the stage no operation fails, so the write is never answered.
             Request::PutCell(_, (_, at), _) if self.switchers.contains(&strand) => {
                 usize::from(!self.world.is_late(*at))
             }
