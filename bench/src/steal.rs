@@ -1,7 +1,7 @@
 //! *Steal time*: the time for which a virtual machine wanted a processor, but its host ran something else.
 //! Nodes wait for each other, so a little steal time lowers the figures of a benchmark a lot.
 
-/// The share of steal time from which on a benchmark warns, in percent.
+/// A benchmark warns if steal time is at least this share of all processor time, in percent.
 const WARN_FROM_PERCENT: u64 = 2;
 
 /// The time of all processors since the machine has started, in ticks of the kernel's clock.

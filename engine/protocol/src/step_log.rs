@@ -134,9 +134,8 @@ impl<O: Ops> Attempt<O> {
 
                 self.init = InitState::Known(seq);
 
-                // The record has this root's Init, but may be no step of this root. If the root is detached,
-                // the record is a step of the instance that has started it. A standalone Init and a
-                // checkpoint are no steps at all.
+                // Three kinds of records have this root's Init, but are not steps of this root: a standalone
+                // Init, a checkpoint, and the step with which another instance has started a detached root.
                 let is_no_step = entry.instance != instance
                     || matches!(entry.body, Body::Init | Body::Checkpoint { .. });
                 if is_no_step {
@@ -259,7 +258,8 @@ impl<O: Ops> Attempt<O> {
         Entry { instance: self.identity.instance, run: self.identity.run, init: None, body }
     }
 
-    /// Makes a value ready to be named by a record: a large one is durable when this returns (R2).
+    /// Prepares a value for a record. A small value goes into the record itself. A large one goes into the
+    /// state store, and is durable when this function returns (rule R2 in `halfmoon_read.rs`).
     pub(crate) async fn store_value(
         &self,
         object: &Object,
@@ -269,7 +269,7 @@ impl<O: Ops> Attempt<O> {
         self.store_value_with_limit(INLINE_MAX_BYTES, object, id, value).await
     }
 
-    /// Makes a value ready like [`Attempt::store_value`]. Values of up to `inline_max` bytes go into the
+    /// Prepares a value as [`Attempt::store_value`] does. Values of up to `inline_max` bytes go into the
     /// record.
     pub(crate) async fn store_value_with_limit(
         &self,
@@ -298,7 +298,7 @@ impl<O: Ops> Attempt<O> {
         load(&self.ops, object, stored).await
     }
 
-    /// The error of a function that does another operation than an earlier attempt has recorded. `now` names
+    /// The error for an operation that differs from the one that an earlier attempt has recorded. `now` names
     /// the operation of this attempt.
     pub(crate) fn nondeterministic<T>(
         &self,
