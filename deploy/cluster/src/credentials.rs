@@ -1,4 +1,4 @@
-//! The token that a command sends, and the authorities that it trusts.
+//! The token that a command sends, and the certificate authorities that it trusts.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -70,15 +70,17 @@ impl Token {
 pub struct Credentials {
     /// The header with the token, if there is one.
     authorization: Option<HeaderValue>,
-    /// The authorities that the command trusts. `None`: the public ones.
+    /// The certificate authorities that the command trusts. `None`: it trusts the public authorities.
     authorities: Option<Arc<ClientConfig>>,
-    /// This process's certificate, from which the names of engines are derived. `None`: the process has no
-    /// certificate, or the command was given a file with the authority to trust.
+    /// This process's certificate. It names the cluster, and so tells which name an engine's certificate must
+    /// have. `None`: the process has no certificate, or the command was given a file with the authority to
+    /// trust.
     own: Option<Arc<LoadedCertificates>>,
 }
 
 impl Credentials {
-    /// The credentials of a command that was given a token, or a file with the authority of servers.
+    /// The credentials of a command. `authority` is a file with the certificate authority to trust. Without
+    /// it, the command trusts the same authorities as [`Self::own`].
     pub fn new(token: Option<&Token>, authority: Option<&Path>) -> anyhow::Result<Self> {
         let authorization = token.map(Token::header).transpose()?;
         let Some(file) = authority else { return Ok(Self { authorization, ..Self::own() }) };

@@ -13,9 +13,11 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// functions to end. No other process is left to kill a node that hangs.
 const ORPHAN_MAX: Duration = Duration::from_secs(30);
 
-/// Calls `stop` when this node is asked to end. If `until_stdin_ends` is set, the end of standard input is
-/// such a request, too. That is for the nodes of a supervisor. Their standard input is a pipe, which closes
-/// when the supervisor ends, even if it is killed. `drain` is the time that the node's functions get to end.
+/// Calls `stop` when this node is asked to end. `drain` is the time that the node's functions get to end.
+///
+/// If `until_stdin_ends` is set, the end of standard input is such a request, too. Nodes that a supervisor
+/// starts use this option. Their standard input is a pipe, which closes when the supervisor ends, even if it
+/// is killed.
 pub fn on_request(
     until_stdin_ends: bool,
     drain: Duration,

@@ -17,9 +17,9 @@
 //!   of its own old store. The old store is used only if another member fails as a source, for example
 //!   because that member is damaged, too.
 //! - C6. The sources go on folding the log while they are copied, each at its own pace. For each key, this
-//!   node gets the value of the source that has folded furthest. So each key is folded up to some position,
-//!   and this node goes on folding from the lowest of these positions. The log still has all records after
-//!   that lowest position, because at least one source has folded everything that was trimmed.
+//!   node gets the value of the source that has folded furthest. Keys are copied at different times, so they
+//!   are folded up to different positions. This node goes on folding from the lowest of these positions. The
+//!   log still has all records after it, because at least one source has folded everything that was trimmed.
 
 mod feed;
 
@@ -41,7 +41,7 @@ pub use feed::PageError;
 pub(crate) struct StateCopy {
     /// The number of this node.
     own_node: NodeId,
-    /// Nodes that are no longer members. They have the state as members do.
+    /// Nodes that are no longer members, but still have their state.
     replaced: Vec<NodeId>,
     /// Whether this node's own old store is a source, too.
     has_own_store: bool,
@@ -139,8 +139,8 @@ impl StateCopy {
         Self { has_own_store: true, ..self }
     }
 
-    /// Creates a copy that merges the views which these nodes keep for a backup. Each of the nodes has all of
-    /// the state.
+    /// Creates a copy that merges the views which these nodes keep for a backup. None of the nodes is still
+    /// copying the state itself.
     pub(crate) fn of_views(mut nodes: Vec<NodeId>, sources_needed: usize, now: Instant) -> Self {
         let no_node = NodeId(u32::MAX);
         let mut copy = Self::new(no_node, Vec::new());

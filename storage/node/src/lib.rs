@@ -1,8 +1,10 @@
 //! The storage role: keeps the log and the state of a cluster on the disk of one node.
 //!
-//! [`run`] is a whole node, with a thread, a reactor and a transport of its own. [`Role`] is the role alone.
-//! The program that runs it (its *host*) brings an endpoint and a [`Disk`], or all [`NodeParts`]. The package
-//! `halfmoon-log` defines the bytes of the log on the disk, and this one reads and writes them.
+//! [`run`] is a whole node, with a thread, a reactor and a transport of its own. [`Role`] is the same node
+//! without these, for another program to run. That program is the role's *host*. The host provides an
+//! endpoint, and either a [`Disk`] or all [`NodeParts`].
+//!
+//! The package `halfmoon-log` defines the bytes of the log on the disk. This package reads and writes them.
 
 #![forbid(unsafe_code)]
 

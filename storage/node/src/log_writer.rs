@@ -19,7 +19,7 @@ pub(crate) struct LogWriter<F> {
     files: BTreeMap<SegmentId, Segment<F>>,
     /// The newest segment that is prepared.
     newest: SegmentId,
-    /// Whether the helper is preparing a segment.
+    /// Whether the [`Helper`], which does slow work in the background, is preparing a segment.
     is_preparing: bool,
     /// Buffers that are not in use.
     free_buffers: Vec<AlignedBuffer>,
@@ -60,8 +60,8 @@ impl<F: Clone> LogWriter<F> {
         self.files.values().all(|segment| segment.direct)
     }
 
-    /// Begins as many writes as possible. `lay_out` puts the next one into a buffer. Its first argument is
-    /// the newest segment that is prepared.
+    /// Begins as many writes as possible. `lay_out` gets the newest prepared segment and a buffer, and puts
+    /// the next write into the buffer.
     pub(crate) fn begin_writes(
         &mut self,
         disk: &mut impl Disk<File = F>,

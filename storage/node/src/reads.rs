@@ -141,8 +141,8 @@ impl Reads {
         }
     }
 
-    /// Handles the end of a read from disk. If the data does not read back, the disk has lost flushed
-    /// records, and the node has to stop.
+    /// Handles the end of a read from disk. If the read has failed, or the data is not what was written, the
+    /// disk has lost flushed records. The node then has to stop.
     pub(crate) fn finish_read(
         &mut self,
         number: u64,
@@ -209,7 +209,8 @@ impl Reads {
     }
 }
 
-/// Finds the place on disk of the requested records. `None` if the log is not in the state that is wanted.
+/// Finds the place on disk of the requested records. `None` if the log is not in the state that is wanted, or
+/// if the first of the records is not on disk.
 fn find_run(request: &ReadRequest, replica: &Replica) -> Option<Run> {
     replica.readable(request.epoch, request.log_state)?;
     replica.log().find(request.from, request.disk_max())
@@ -222,8 +223,8 @@ impl ReadRequest {
         requested.min(MESSAGE_MAX_BYTES - MESSAGE_HEAD_BYTES)
     }
 
-    /// The most bytes that are read from disk. The first record lies in a series of batches ([`Run`]). That
-    /// series is always read whole, even if it is longer.
+    /// The most bytes that are read from disk. There is one exception: the series of batches ([`Run`]) that
+    /// has the first requested record is always read whole, even if it exceeds this limit.
     fn disk_max(&self) -> u64 {
         let answer_max = self.answer_max() as u64;
         match self.requester {

@@ -1,8 +1,9 @@
 //! The exported functions of libibverbs. They are looked up while the program runs, and not linked, so the
 //! program also starts where the library is not installed.
 //!
-//! `rdma-sys` has the types of these functions. Some functions of libibverbs are inline in C, and not
-//! exported. They go through a table in the context of an open adapter, and `rdma-sys` has them, too.
+//! The crate `rdma-sys` provides the types that these functions use. It also provides the functions of
+//! libibverbs that are inline in C, and therefore not exported. Each inline function calls through a table in
+//! the context of an open adapter.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::io;

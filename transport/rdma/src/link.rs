@@ -1,4 +1,4 @@
-//! One RDMA connection: writes and notes that have to leave, and what comes back.
+//! One RDMA connection. It queues writes and notes for the peer, and handles what the adapter reports.
 //!
 //! A posted write is not handed to the adapter at once. `flush` makes a *chain* of everything that may leave:
 //! work requests that are handed over together. If there are writes, the chain ends with a note.
@@ -6,9 +6,10 @@
 //! The adapter does the requests in order, and does not report the end of each. When it reports one, all
 //! requests before it have ended, too.
 //!
-//! Each end has registered memory for two purposes. Each note that arrives takes a *slot*, so a note may
-//! leave only if the peer has a free slot. The *staging area* holds copies of data that is about to
-//! be sent.
+//! The registered memory of each end has two parts:
+//!
+//! - The *slots* receive notes, one note each. So a note may leave only if the peer has a free slot.
+//! - The *staging area* holds copies of data that is about to be sent.
 
 mod inbound;
 mod outbound;
@@ -53,16 +54,16 @@ pub(crate) const DIRECT_BYTES: usize = 16 << 10;
 /// one after the other.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// In a long chain, the adapter also reports its progress each time after this many bytes. So an adapter that
-/// is busy is not taken for one that has stalled, even at 1 MB/s.
+/// The number of bytes between two reports of progress within a long chain. With these reports, a busy
+/// adapter is not mistaken for one that has stalled, even at 1 MB/s.
 const REPORT_BYTES: usize = 4 << 20;
 
-/// The most answers that may wait for a free slot at the peer. Some notes of the peer need a note as an
-/// answer, such as the question where a region is. If more answers wait, the lane ends.
+/// Some notes of the peer are questions, for example where a region is. Each answer is a note, too, and needs
+/// a free slot at the peer. If more than this many answers wait for a slot, the lane ends.
 const ANSWERS_MAX: usize = 1024;
 
-/// How long the adapter may take for its work. Adapters give up by themselves long before, except for some
-/// that are made of software.
+/// How long the adapter may have work and make no progress. After that, the lane ends. Most adapters report a
+/// failure much earlier, but some software adapters do not.
 const STALL_TIME: Duration = Duration::from_secs(5);
 
 /// The *first word*: each side begins by writing it into the other's memory, to show that writes arrive.
@@ -93,7 +94,7 @@ pub(crate) struct Link {
     is_connected: bool,
     /// The slots for notes, followed by the staging area.
     buffers: Registration,
-    /// The word that the peer writes first. `None` once the lane is up.
+    /// The memory into which the peer writes [`FIRST_WORD`]. `None` once the lane is up.
     first_word: Option<Registration>,
     /// Where the peer's regions are, as far as it has said.
     remotes: FxHashMap<u32, Remote>,
@@ -123,8 +124,8 @@ pub(crate) struct Link {
     /// Tokens of writes that have not completed yet, in order.
     tokens: VecDeque<Token>,
     counts: Counts,
-    /// The region that the peer was asked about. Nothing in `queue` leaves until the peer answers. A write
-    /// past the end of a region stops the queue in the same way, and the peer then ends the lane.
+    /// The region that the peer was asked about. Nothing in `queue` leaves until the peer answers. This
+    /// field is also set when a write would go past the end of a region. The peer then ends the lane.
     asked_region: Option<u32>,
     /// The last region about which the peer has answered that it is withdrawn. Writes to it are dropped.
     dropped_region: Option<u32>,
@@ -316,8 +317,8 @@ impl Link {
         self.queue.is_empty() && self.batches.is_empty()
     }
 
-    /// Whether the adapter has not done its work in time. This is never the fault of a peer whose process
-    /// hangs, because its adapter answers by itself.
+    /// Whether the adapter has not done its work in time. A peer whose process hangs cannot cause this,
+    /// because the peer's adapter answers without the process.
     pub(crate) fn is_stalled(&self, now: Instant) -> bool {
         !self.batches.is_empty() && now > self.last_progress + STALL_TIME
     }
@@ -327,7 +328,7 @@ impl Link {
         self.queued_bytes <= QUEUE_BYTES
     }
 
-    /// The content of a slot for notes. Returns `None` if there is no such slot.
+    /// The content of a slot for notes. Returns `None` if the slot would lie outside `buffers`.
     fn note_bytes(&self, slot: usize) -> Option<[u8; NOTE_BYTES]> {
         let mut bytes = [0; NOTE_BYTES];
         let offset = (slot * NOTE_SLOT_BYTES) as u64;

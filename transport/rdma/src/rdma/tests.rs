@@ -310,7 +310,7 @@ fn a_peer_cannot_write_any_more_once_its_lane_is_closed() {
     assert!(bytes_of(&memory).iter().all(|byte| *byte == 0));
 }
 
-/// An adapter made of software, for tests that remove it. It is on an interface of its own.
+/// A software adapter, for tests that remove it. It has a network interface of its own.
 pub(super) struct RemovableDevice;
 
 impl RemovableDevice {
@@ -572,8 +572,8 @@ fn a_lane_carries_many_more_batches_in_both_directions_than_there_is_room_for_at
             end.transport.flush();
             end.transport.poll(&mut end.occurrences);
         }
-
         posted += u64::from(posted < batches);
+
         for (end, count) in [&mut peer, &mut node].into_iter().zip(&mut completed) {
             for occurrence in end.occurrences.drain(..) {
                 let Occurrence::Completed { token, .. } = occurrence else {
