@@ -544,7 +544,7 @@ impl<O: Ops> Attempt<O> {
             return self.nondeterministic(&step.body, "a side effect");
         };
 
-        if !step.adopted || broken!(SideEffectNotAdopted) {
+        if !step.by_other_attempt || broken!(SideEffectNotAdopted) {
             return Ok(result);
         }
 

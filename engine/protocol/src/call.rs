@@ -243,7 +243,7 @@ async fn log_done<O: Ops>(
         return attempt.nondeterministic(&step.body, "the end of another call");
     }
 
-    if !step.adopted {
+    if !step.by_other_attempt {
         return Ok(ended);
     }
 

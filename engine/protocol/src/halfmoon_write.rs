@@ -63,7 +63,7 @@ where
         return attempt.nondeterministic(&step.body, "a read of another object");
     }
 
-    if !step.adopted {
+    if !step.by_other_attempt {
         return Ok(looked_up.take());
     }
 

@@ -37,7 +37,7 @@ pub(crate) struct Step {
     pub(crate) body: Body,
     /// Whether another attempt has made the step. The values in the record may then differ from this
     /// attempt's own.
-    pub(crate) adopted: bool,
+    pub(crate) by_other_attempt: bool,
 }
 
 /// The result of trying to log a step.
@@ -111,7 +111,7 @@ impl<O: Ops> Attempt<O> {
             return Err(Stop::Ended(Box::new(Ended { status, result, point })));
         }
         self.advance_past(seq);
-        Ok(Some(Step { seq, body: entry.body, adopted: true }))
+        Ok(Some(Step { seq, body: entry.body, by_other_attempt: true }))
     }
 
     /// The next step with its position in the log, if it is known.
@@ -171,7 +171,6 @@ impl<O: Ops> Attempt<O> {
         let place_is_free =
             Condition::Length { tag: tag::step(identity.instance), length: self.log.next };
         let not_cancelled = Condition::Length { tag: tag::cancel(identity.root), length: 0 };
-        let mut tags = vec![tag::step(identity.instance)];
         let mut conditions = vec![place_is_free];
         if !self.is_root() && !broken!(ConditionNamesRoot) && !broken!(NoInitCondition) {
             // A callee's step needs the Init of this run in the log. The Init of another run does not count.
@@ -185,6 +184,7 @@ impl<O: Ops> Attempt<O> {
 
         conditions.extend_from_slice(own);
 
+        let mut tags = vec![tag::step(identity.instance)];
         let mut entry = self.entry(body.clone());
         if self.is_root() && matches!(self.init, InitState::Unknown) {
             entry.init = Some(self.first_init().await?);
@@ -202,7 +202,7 @@ impl<O: Ops> Attempt<O> {
                     self.init = InitState::Known(seq);
                 }
                 self.advance_past(seq);
-                Ok(Logged::Step(Step { seq, body, adopted: false }))
+                Ok(Logged::Step(Step { seq, body, by_other_attempt: false }))
             }
             AppendOutcome::Conflict { condition, winner } => match judged.get(condition) {
                 Some(failed) if *failed == place_is_free => self.adopt(winner, body),
@@ -238,7 +238,7 @@ impl<O: Ops> Attempt<O> {
             if broken!(AdoptedNothing) {
                 self.point = point;
             }
-            return Ok(Logged::Step(Step { seq, body, adopted: false }));
+            return Ok(Logged::Step(Step { seq, body, by_other_attempt: false }));
         }
 
         Ok(Logged::PlaceTaken)

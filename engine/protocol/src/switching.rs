@@ -275,18 +275,18 @@ pub(crate) async fn write<O: Ops>(
     // cell already.
     let was_put = attempt.is_before_checkpoint();
     let step = record(attempt, object, value).await?;
-    if was_put || step.adopted && broken!(ReplayNotPut) {
+    if was_put || step.by_other_attempt && broken!(ReplayNotPut) {
         return Ok(());
     }
 
     // If another attempt has made the record, the value in the record counts.
     let recorded = if let Body::Write { value: Some(stored), .. } = &step.body
-        && step.adopted
+        && step.by_other_attempt
     {
         Some(attempt.load(object, stored).await?)
     } else {
         None
     };
-    let value = if step.adopted { recorded.as_ref() } else { value };
+    let value = if step.by_other_attempt { recorded.as_ref() } else { value };
     attempt.ops.put_cell(object, rank_of(step.seq), value).await.map_err(Stop::Ops)
 }

@@ -398,7 +398,7 @@ fn when_a_device_is_removed_its_lanes_go_down_and_the_next_ones_use_tcp() {
 }
 
 #[test]
-fn a_device_that_reports_the_end_of_its_events_is_closed_at_once() {
+fn a_device_whose_events_cannot_be_read_is_closed_at_once() {
     let (mut node, address) = listening();
     let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
     node.transport.devices[0].break_events();
