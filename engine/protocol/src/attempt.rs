@@ -242,8 +242,10 @@ impl<O: Ops> Attempt<O> {
         &self.ops
     }
 
-    /// How far the attempt has seen the log. A client's next request can name the cursor at which a root has
-    /// ended. That request then sees the root's writes, on any engine.
+    /// The attempt's cursor and counter. The cursor says how far the attempt has seen the log.
+    ///
+    /// The last cursor of a root is of use to its client. If the client's next request names that cursor, the
+    /// request sees the root's writes, on any engine.
     #[must_use]
     pub const fn point(&self) -> Point {
         self.point
@@ -609,8 +611,8 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Ends a cancelled root without running its function. Its steps are skipped. Call this on a new attempt,
-    /// once the log is applied here up to the request to cancel. Neither the root nor its callees have a step
-    /// after that request.
+    /// once this engine has applied the log up to the request to cancel. Neither the root nor its callees
+    /// have a step after that request.
     pub async fn cancel_without_running(mut self) -> ProtocolResult<Ending<O>, O> {
         self.go_on_after_checkpoint();
         while self.replay().await?.is_some() {}
@@ -662,8 +664,8 @@ impl<O: Ops> Attempt<O> {
             return Err(Refused::LoggedTable.into());
         }
 
-        // A table in a switch is not transactional. But a root that began during the switch may be resumed
-        // after the table was declared transactional. So it is not enough to check `transactional`.
+        // Transactional tables do not switch, but a root can still see both fields set. That happens if the
+        // root began during a switch, and is resumed after the table was declared transactional.
         let can_be_in_transaction = table.transactional && table.switching.is_none();
         if self.transaction.is_some() && !can_be_in_transaction {
             return Err(Refused::NotTransactional.into());

@@ -51,8 +51,9 @@ pub struct TableSpec {
     /// Whether the system chooses the protocol that leaves fewer bytes in the log, rather than the faster
     /// one.
     pub prefers_space: bool,
-    /// Set if a switch of the table was under way when the root began. During a switch, `protocol` is the
-    /// table's old protocol. Once the switch is over, `protocol` is the one that the table has now.
+    /// How far the table's switch has come, for a root that began during a switch. `None` for all other
+    /// roots. While the switch is under way, `protocol` is the table's old protocol. Once the switch is over,
+    /// `protocol` is the one that the table has now.
     pub switching: Option<Switching>,
 }
 

@@ -3,7 +3,7 @@
 //!
 //! The crate `rdma-sys` provides the types that these functions use. It also provides the functions of
 //! libibverbs that are inline in C, and therefore not exported. Each inline function calls through a table in
-//! the context of an open adapter.
+//! the `ibv_context` of an open adapter.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::io;

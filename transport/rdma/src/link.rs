@@ -1,4 +1,5 @@
-//! One RDMA connection. It queues writes and notes for the peer, and handles what the adapter reports.
+//! A *link* is this node's end of the RDMA connection that carries a lane. The link queues writes and notes
+//! for the peer, and handles what the adapter reports.
 //!
 //! A posted write is not handed to the adapter at once. `flush` makes a *chain* of everything that may leave:
 //! work requests that are handed over together. If there are writes, the chain ends with a note.
@@ -142,7 +143,7 @@ struct Counts {
     notes_taken: u32,
     /// The value of `notes_taken` that the peer knows.
     reported_taken: u32,
-    /// *Signalled* writes, those with a token, that were handed to the adapter or dropped.
+    /// Signalled writes that were handed to the adapter or dropped. A write is *signalled* if it has a token.
     signalled: u64,
     /// How many of `signalled` the peer has reported as in place.
     placed: u64,

@@ -171,7 +171,7 @@ pub(crate) struct StageState {
     pub(crate) violation: Option<String>,
     /// The detached roots that an engine has taken up.
     pub(crate) detached: BTreeSet<InstanceId>,
-    /// The time that a strand has read last. Each reading adds one.
+    /// The clock that all strands share. Each reading advances it by one.
     pub(super) clock: u64,
     /// Whether transactions wait for their reservation before they commit.
     pub(crate) has_reservations: bool,
@@ -347,8 +347,9 @@ impl Stage {
         hash_of(&(state.world.fingerprint(), state.hash_of_strands()))
     }
 
-    /// Like [`Stage::fingerprint`], but for the state after a move. It is computed without making the move:
-    /// what a strand does until it waits again depends only on its history and on the answer.
+    /// A hash of the state after a move. The hash is computed without making the move: what a strand does
+    /// until it waits again depends only on its history and on the answer. The result can be compared with
+    /// other results of this method, but not with those of [`Stage::fingerprint`].
     pub(crate) fn fingerprint_after(&self, chosen: Move) -> u64 {
         let state = self.0.borrow();
         let (strand, world, history, delivered) = match chosen {
@@ -414,7 +415,8 @@ impl StageState {
 
     /// The number of ways in which a request can be answered now.
     fn ways(&self, strand: usize, request: &Request) -> usize {
-        // An engine whose index ends before the safe point starts no roots: it can never catch up.
+        // A root can start at each position from the safe point to the end of the log. An engine whose index
+        // ends before the safe point starts no roots, because it can never catch up.
         let starts = self.world.log.len() + 1 - record_count(self.world.safe());
         let replied = |root: usize| self.replies.iter().any(|reply| reply.root == root);
         match request {
@@ -442,8 +444,9 @@ impl StageState {
                 let first = self.world.garbage.first_begun();
                 usize::from(switching::is_drained(*since, self.world.safe(), first))
             }
-            // An engine that converts a table may write a cell too late. In a real cluster, such a write
-            // fails. On the stage no operation fails, so the write is never answered.
+            // An engine that switches a table may write a cell after the safe point has passed `at`. In a
+            // real cluster, such a write fails. On the stage no operation fails, so the write is never
+            // answered.
             Request::PutCell(_, (_, at), _) if self.switchers.contains(&strand) => {
                 usize::from(!self.world.is_late(*at))
             }

@@ -1,8 +1,8 @@
 //! Tests with peers that break the rules, and with adapters that fail or are removed. They need an adapter:
 //! `cargo xtask rdma` runs them.
 //!
-//! In most tests, a node has lanes with two peers. A `rogue` hands requests to its adapter that no transport
-//! would. A `friend` keeps to the rules, and its lane must not be harmed.
+//! In most tests, a node has lanes with two peers. A `rogue` bypasses its transport, and hands forbidden
+//! requests to its adapter. A `friend` keeps to the rules, and its lane must not be harmed.
 
 use std::time::Instant;
 
@@ -278,8 +278,9 @@ fn a_peer_that_sends_more_notes_than_there_is_room_for_loses_its_lane() {
     let (mut node, address) = listening();
     let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
     let before = node.unreturned_notes(to_peer);
-    // The notes come in two parts, so that the adapter always has room for them. The node takes them, but
-    // does not flush. So it never tells the peer that there is room again.
+    // The peer may send 128 notes (`NOTES_DEPTH`) before it hears that there is room again. The node takes
+    // the notes but does not flush, so it never says that. The notes come in two parts, so that the node's
+    // adapter does not run out of slots.
     for count in [100, 60] {
         let link = peer.link(to_node);
         (0..count).for_each(|_| link.send_uncounted_note());
