@@ -26,8 +26,11 @@ pub(super) struct GarbageCounter {
 /// merge by themselves.
 const SHORT_MAX_BYTES: usize = 64;
 
-/// How often a merge checks whether the database has written its newest table.
-const FLUSH_CHECK_EVERY: Duration = Duration::from_millis(10);
+/// How often a merge checks whether the database has written its newest table, or whether readers have ended.
+const CHECK_EVERY: Duration = Duration::from_millis(10);
+
+/// The most checks whether the readers of old files have ended. The checks take at least a second in all.
+const READER_CHECKS_MAX: usize = 100;
 
 /// The number of snapshots that the embedded database closes before it checks which old files it can delete.
 const SNAPSHOTS_BETWEEN_CHECKS: usize = 10_000;
@@ -91,7 +94,7 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
     while keyspace.tree.sealed_memtable_count() > 0 {
         // This fails if the thread that writes the table has failed.
         embedded.database.persist(PersistMode::Buffer)?;
-        std::thread::sleep(FLUSH_CHECK_EVERY);
+        std::thread::sleep(CHECK_EVERY);
     }
 
     let version = keyspace.tree.current_version();
@@ -114,13 +117,28 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
         last_garbage = garbage;
     }
 
-    // The old files stay for readers that began before the merge. The database checks for such readers only
-    // when it writes a table, or has closed `SNAPSHOTS_BETWEEN_CHECKS` snapshots. So open and close that
-    // many, to make it check now.
-    for _ in 0..SNAPSHOTS_BETWEEN_CHECKS {
-        drop(embedded.database.snapshot());
+    delete_old_files(embedded, keyspace)
+}
+
+/// Deletes the files that a merge has replaced. They have to stay for readers that began before its end, so
+/// this waits for those readers. If one takes too long, the files stay until the database writes a table.
+fn delete_old_files(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
+    let readers = &embedded.database.supervisor.snapshot_tracker;
+    let last_change = readers.get().saturating_sub(1);
+
+    for _ in 0..READER_CHECKS_MAX {
+        // The database checks for readers only when it writes a table, or has closed many snapshots. So open
+        // and close that many, to make it check now.
+        for _ in 0..SNAPSHOTS_BETWEEN_CHECKS {
+            drop(embedded.database.snapshot());
+        }
+        if readers.get_seqno_safe_to_gc() >= last_change {
+            break;
+        }
+        std::thread::sleep(CHECK_EVERY);
     }
-    let oldest_needed = embedded.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+
+    let oldest_needed = readers.get_seqno_safe_to_gc();
     keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), oldest_needed)?;
     Ok(())
 }
