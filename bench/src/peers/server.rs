@@ -126,6 +126,8 @@ fn redis(directory: &Path, address: SocketAddr) -> anyhow::Result<Command> {
     let mut command = program("redis-server")?;
     command.args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string()]);
     command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
+    // A rewrite of the file cannot make a stream smaller, and would slow down this load and the next one.
+    command.args(["--auto-aof-rewrite-percentage", "0"]);
     command.arg("--dir").arg(directory);
     Ok(command)
 }
