@@ -121,7 +121,7 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
 }
 
 /// Deletes the files that a merge has replaced. They have to stay for readers that began before its end, so
-/// this waits for those readers. If one takes too long, the files stay until the database writes a table.
+/// the merge waits for them. If a reader takes too long, the files stay until the database writes a table.
 fn delete_old_files(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
     let readers = &embedded.database.supervisor.snapshot_tracker;
     let last_change = readers.get().saturating_sub(1);
