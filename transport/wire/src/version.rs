@@ -41,7 +41,7 @@ pub struct Versions {
 
 impl Versions {
     /// The versions that this release speaks.
-    pub const OURS: Self = Self { oldest: 3, newest: 6 };
+    pub const OURS: Self = Self { oldest: 3, newest: 7 };
 
     /// The version `oldest`, and the next `newer` versions after it.
     #[must_use]
