@@ -38,6 +38,12 @@ const ELSEWHERE: &[Rule] = &[
     Rule::VersionFalls,
     // `sequencer/core/src/leases.rs`
     Rule::SeveralHeirsTooEarly,
+    // `sequencer/core/src/takeover/tests.rs`
+    Rule::TakeoverUnasked,
+    Rule::OneMemberDeposes,
+    Rule::OldAnswerCounts,
+    Rule::OldMemberObjects,
+    Rule::NeverGivesWay,
     // `sequencer/core/src/order/tests.rs`. Only a cluster that has known a thousand engines forgets one.
     Rule::EvictedReturns,
     Rule::StartUncommitted,

@@ -8,6 +8,7 @@
 //!   point.
 //! - [`learner`]: follows a log record by record, for a standby or a recovery.
 //! - [`recovery`]: begins an epoch: chooses the log that the epoch continues, and builds the tables from it.
+//! - [`takeover`]: decides when a standby takes over, and when the active sequencer gives way.
 //! - [`commit`]: knows how far a quorum of storage nodes has flushed the log.
 //! - [`folds`]: knows how far storage nodes have folded the log into their state stores, and so how far the
 //!   log can be trimmed.
@@ -34,6 +35,7 @@ pub mod order;
 pub mod recovery;
 mod tags;
 pub mod tails;
+pub mod takeover;
 pub mod window;
 
 pub use audit::{LogAudit, LogCounts, LogFlaw};

@@ -284,7 +284,7 @@ impl Recovery {
     /// Chooses the log to read, once a quorum of every member set is sealed. A log that is already being read
     /// stays the chosen one, because a quorum had answered when it was chosen.
     fn choose_log(&mut self) -> Result<(), RecoveryError> {
-        if self.reading.is_some() || !self.has_quorums() {
+        if self.reading.is_some() || !self.has_quorums(|_| true) {
             return Ok(());
         }
 
@@ -315,10 +315,17 @@ impl Recovery {
         Ok(())
     }
 
-    /// Whether a quorum of every member set is sealed.
-    fn has_quorums(&self) -> bool {
+    /// Whether a log could be chosen at once if this node were lost.
+    #[must_use]
+    pub fn can_do_without(&self, node: NodeId) -> bool {
+        self.has_quorums(|other| other != node)
+    }
+
+    /// Whether a quorum of every member set is sealed, among the nodes that `counts` selects.
+    fn has_quorums(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let is_sealed = |node: &&NodeId| counts(**node) && self.sealed.contains_key(node);
         let has_quorum = |set: &Vec<NodeId>| {
-            let sealed = set.iter().filter(|node| self.sealed.contains_key(node)).count();
+            let sealed = set.iter().filter(is_sealed).count();
             sealed > set.len() / 2 || (sealed > 0 && broken!(RecoveryWithoutQuorum))
         };
 

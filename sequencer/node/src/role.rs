@@ -1,6 +1,7 @@
 //! The sequencer role, without a thread, a clock or a metadata store.
 
 mod failover;
+mod heartbeats;
 mod messages;
 
 use std::collections::VecDeque;
@@ -22,17 +23,14 @@ use crate::metrics::{Metrics, Snapshot};
 use crate::peers::{Delivery, Peers};
 use crate::standby::{Standby, TakeoverBackoff};
 use crate::storage_lanes::StorageLanes;
+use heartbeats::Heartbeats;
 
-/// The time between two heartbeats, in ns. The interval is far shorter than the time after which a standby
-/// takes over. An idle main thread wakes up this often anyway.
-const HEARTBEAT_NS: u64 = 20_000_000;
-
-/// How long a storage node may take to send records of the log during a takeover, in ns.
+/// How long a storage node may take to send records of the log during a takeover, in ns. The time doubles
+/// whenever a node is late, so that a slow disk or a long way does not keep the epoch from opening.
 const READ_TIMEOUT_NS: u64 = 1_000_000_000;
 
-/// How long a sequencer sends heartbeats without a quorum of storage nodes, in ns. This is long enough for
-/// storage nodes that start at the same time.
-const SEAL_TIMEOUT_NS: u64 = 2_000_000_000;
+/// The longest such time, in ns.
+const READ_TIMEOUT_MAX_NS: u64 = 64_000_000_000;
 
 /// A sequencer that finds more epochs than this in the log waits before it begins another one. The active
 /// sequencer trims old epochs from the log within seconds. So the log has this many only if sequencers crash
@@ -62,14 +60,14 @@ struct Core {
     /// The active version of the cluster, as of the last epoch of this sequencer; 0 before the first one.
     version: u16,
     stage: Stage,
-    /// The time of the next heartbeat. `None` if there are no standbys.
-    next_heartbeat_ns: Option<u64>,
-    /// The time of the first turn in this epoch.
-    began_at_ns: Option<u64>,
+    /// `None` for a standby.
+    heartbeats: Option<Heartbeats>,
     /// The time at which the epoch may open, once the number of epochs in the log is known.
     opens_at_ns: Option<u64>,
     backoff: TakeoverBackoff,
     pending_read: Option<PendingRead>,
+    /// How long a storage node may take to send records in this takeover, in ns.
+    read_timeout_ns: u64,
     storage_lanes: StorageLanes,
     peers: Peers,
     /// The lanes that the endpoint has to close.
@@ -94,6 +92,7 @@ enum Stage {
 /// A storage node that has to send records of the log during a takeover.
 #[derive(Clone, Copy, Debug)]
 struct PendingRead {
+    node: NodeId,
     lane: LaneId,
     /// The time by which the records have to be here.
     deadline_ns: u64,
@@ -143,11 +142,11 @@ impl<T: Transport> Role<T> {
             members: Vec::new(),
             version: 0,
             stage: Stage::Standby(Box::new(standby)),
-            next_heartbeat_ns: None,
-            began_at_ns: None,
+            heartbeats: None,
             opens_at_ns: None,
             backoff: TakeoverBackoff::default(),
             pending_read: None,
+            read_timeout_ns: READ_TIMEOUT_NS,
             storage_lanes: StorageLanes::new(),
             options,
             peers: Peers::new(),
@@ -360,11 +359,7 @@ impl Core {
 
         self.peers.add(lane, hello, version);
         if hello.role == WireRole::Storage {
-            self.storage_lanes.note_up(hello.node, lane);
-            if !matches!(self.stage, Stage::Standby(_)) {
-                self.peers.tell(lane, &Message::Seal { epoch: self.epoch });
-            }
-            return;
+            return self.storage_up(hello.node, lane);
         }
 
         if hello.role == WireRole::Sequencer {
@@ -377,6 +372,17 @@ impl Core {
             }
             let welcome = open.welcome();
             self.peers.tell(lane, &welcome);
+        }
+    }
+
+    /// Notes that the lane to a storage node is up.
+    fn storage_up(&mut self, node: NodeId, lane: LaneId) {
+        self.storage_lanes.note_up(node, lane);
+        if let Some(heartbeats) = &mut self.heartbeats {
+            heartbeats.note_answer(node);
+            self.peers.tell(lane, &Message::Seal { epoch: self.epoch });
+        } else if matches!(&self.stage, Stage::Standby(standby) if standby.has_suspicion()) {
+            self.ask_for_contact(lane);
         }
     }
 
@@ -503,7 +509,7 @@ impl Core {
         let deadlines = [
             stage_deadline,
             self.storage_lanes.next_lookup_ns(),
-            self.next_heartbeat_ns,
+            self.heartbeats.as_ref().map(Heartbeats::deadline_ns),
             self.pending_read.map(|read| read.deadline_ns),
             self.opens_at_ns.filter(|at_ns| *at_ns > now.mono_ns),
         ];
@@ -535,6 +541,9 @@ impl Core {
             }
         }
 
+        if let Some(heartbeats) = &mut self.heartbeats {
+            heartbeats.note_open(&self.members);
+        }
         self.stage = Stage::Open(Box::new(open));
         self.requests.push_back(Request::Publish);
     }

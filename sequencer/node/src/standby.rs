@@ -8,8 +8,8 @@
 //!   The sequencer is gone only if that fails, too. If the sequencer's machine refuses the connection, the
 //!   standby knows at once.
 //!
-//! A standby takes over from a sequencer that is silent or gone, but only if it reaches a quorum of storage
-//! nodes.
+//! A standby takes over from a sequencer that is silent or gone, but only if a quorum of storage nodes says
+//! that it has lost the sequencer, too. Until then, the standby keeps trying to hear the sequencer.
 //!
 //! If a sequencer is suspected wrongly, it loses its epoch and nothing else. The compare-and-set, the
 //! promises of storage nodes and the epoch in every message make sure that only one of two sequencers has an
@@ -17,6 +17,7 @@
 
 mod backoff;
 mod learning;
+mod suspicion;
 
 use halfmoon_order::Learner;
 use halfmoon_transport::LaneId;
@@ -26,6 +27,7 @@ use crate::host::{ClusterView, StandbyStatus};
 pub(crate) use backoff::TakeoverBackoff;
 use learning::CatchUp;
 pub(crate) use learning::{FollowedLog, READ_MAX_BYTES, ReadAnswer};
+use suspicion::Suspicion;
 
 /// One turn adds at most this much silence, in ns. This is several times the length of a turn, so it only
 /// matters after a pause of this process.
@@ -33,6 +35,9 @@ const SILENCE_PER_TURN_MAX_NS: u64 = 50_000_000;
 
 /// The pause before the active sequencer is looked up again if none could be reached, in ns.
 const LOOKUP_RETRY_NS: u64 = 20_000_000;
+
+/// The same pause once it is clear that only the link to the active sequencer is broken, in ns.
+const BROKEN_LINK_RETRY_NS: u64 = 200_000_000;
 
 /// The pause after a failure of the metadata store, in ns.
 const STORE_RETRY_NS: u64 = 200_000_000;
@@ -53,13 +58,15 @@ pub(crate) struct Standby {
     state: State,
     /// How long the active sequencer has been silent.
     silence_ns: u64,
+    /// `None` unless the active sequencer is silent or gone.
+    suspicion: Option<Suspicion>,
     last_turn_ns: Option<u64>,
     /// Whether this standby takes over as soon as the active sequencer is gone. Otherwise it waits for others
     /// first.
     takes_over_at_once: bool,
     /// Whether the watched sequencer has sent a heartbeat since it was dialled.
     is_heard: bool,
-    /// While a sequencer is watched: when to check that it is still the active one.
+    /// While a sequencer is dialled or watched: when to check that it is still the active one.
     next_check_ns: u64,
     /// Whether a lookup of the active sequencer is not answered yet.
     is_lookup_pending: bool,
@@ -93,17 +100,6 @@ pub(crate) enum Due {
     Nothing,
     /// The active sequencer has to be looked up.
     Lookup,
-    /// The active sequencer has been silent for too long, so this standby must take over.
-    TakeOver,
-}
-
-/// What follows from a lookup of the active sequencer.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct AfterLookup {
-    /// The lane to a sequencer that is no longer active.
-    pub(crate) lane_to_close: Option<LaneId>,
-    /// Whether this standby must take over.
-    pub(crate) must_take_over: bool,
 }
 
 impl Standby {
@@ -122,6 +118,7 @@ impl Standby {
             view: ClusterView { epoch: Epoch(0), active: None, members: Vec::new() },
             state: State::Waiting { lookup_at_ns: 0 },
             silence_ns: 0,
+            suspicion: None,
             last_turn_ns: None,
             takes_over_at_once: !waits_for_first_heartbeat,
             is_heard: false,
@@ -190,14 +187,14 @@ impl Standby {
         self.last_turn_ns = Some(now_ns);
 
         if self.lane().is_some() && self.is_active_silent() {
-            return Due::TakeOver;
+            self.suspect(now_ns, "it is silent");
         }
 
         match self.state {
             State::Waiting { lookup_at_ns } if lookup_at_ns <= now_ns => {
                 self.state = State::LookingUp;
             }
-            State::Watching(_) if self.next_check_ns <= now_ns => {
+            State::Dialling(_) | State::Watching(_) if self.next_check_ns <= now_ns => {
                 self.next_check_ns = now_ns.saturating_add(LOOKUP_EVERY_NS);
             }
             State::Waiting { .. }
@@ -217,34 +214,35 @@ impl Standby {
     pub(crate) fn deadline_ns(&self) -> Option<u64> {
         let last_turn_ns = self.last_turn_ns.unwrap_or(0);
         let left_ns = self.suspect_ns.saturating_sub(self.silence_ns);
-        let silent_at_ns = last_turn_ns.saturating_add(left_ns);
+        let silent_at_ns = if self.has_suspicion() { u64::MAX } else { last_turn_ns.saturating_add(left_ns) };
         let next_step_ns = match self.state {
             State::Waiting { lookup_at_ns } => Some(lookup_at_ns),
             State::ReadyToDial => Some(last_turn_ns),
-            State::Dialling(_) => Some(silent_at_ns),
-            State::Watching(_) => Some(silent_at_ns.min(self.next_check_ns)),
+            State::Dialling(_) | State::Watching(_) => Some(silent_at_ns.min(self.next_check_ns)),
             State::LookingUp | State::TakingEpoch => None,
         };
 
-        next_step_ns.into_iter().chain(self.catch_up.deadline_ns()).min()
+        let question_ns = self.suspicion.as_ref().map(|suspicion| suspicion.inquiry.next_question_ns());
+        [next_step_ns, question_ns, self.catch_up.deadline_ns()].into_iter().flatten().min()
     }
 
-    /// Notes what the metadata store says about the active sequencer.
-    pub(crate) fn note_view(&mut self, now_ns: u64, view: ClusterView) -> AfterLookup {
+    /// Notes what the metadata store says about the active sequencer. Returns the lane to a sequencer that is
+    /// no longer active.
+    pub(crate) fn note_view(&mut self, now_ns: u64, view: ClusterView) -> Option<LaneId> {
         self.is_lookup_pending = false;
         let lane = self.lane();
         let is_busy = lane.is_some() || matches!(self.state, State::TakingEpoch);
         let is_later = view.epoch > self.view.epoch;
         if is_busy && !is_later {
-            return AfterLookup { lane_to_close: None, must_take_over: false };
+            return None;
         }
 
         if is_later {
             // The sequencer that has taken this epoch needs time to send its first heartbeat.
-            self.silence_ns = 0;
+            (self.silence_ns, self.suspicion) = (0, None);
         }
 
-        if is_busy {
+        if is_busy || (is_later && self.view.epoch > Epoch(0)) {
             // Another sequencer was faster.
             self.takes_over_at_once = false;
         }
@@ -254,10 +252,11 @@ impl Standby {
         let other = self.view.active.as_ref().filter(|active| active.node != self.own);
         if other.is_some_and(|active| active.address.is_some()) {
             self.state = State::ReadyToDial;
-            return AfterLookup { lane_to_close: lane, must_take_over: false };
+        } else {
+            self.note_gone(now_ns, "there is no active sequencer");
         }
 
-        AfterLookup { lane_to_close: lane, must_take_over: self.note_gone(now_ns) }
+        lane
     }
 
     /// Returns the address to dial, if that is due.
@@ -269,8 +268,9 @@ impl Standby {
     }
 
     /// Notes the lane on which the active sequencer was dialled.
-    pub(crate) const fn note_dialled(&mut self, lane: LaneId) {
+    pub(crate) const fn note_dialled(&mut self, now_ns: u64, lane: LaneId) {
         self.state = State::Dialling(lane);
+        self.next_check_ns = now_ns.saturating_add(LOOKUP_EVERY_NS);
     }
 
     /// Notes that the lane to the active sequencer is up.
@@ -282,57 +282,53 @@ impl Standby {
 
     /// Notes a heartbeat of the watched sequencer, or another sign of life. It does not count if it is of an
     /// epoch that is over.
-    pub(crate) const fn note_heartbeat(&mut self, epoch: Epoch) {
+    pub(crate) fn note_heartbeat(&mut self, epoch: Epoch) {
         if epoch.0 >= self.view.epoch.0 {
             self.view.epoch = epoch;
-            self.silence_ns = 0;
+            (self.silence_ns, self.suspicion) = (0, None);
             self.takes_over_at_once = true;
             self.is_heard = true;
         }
     }
 
-    /// Notes that the lane to the active sequencer is down. Returns whether this standby must take over.
-    pub(crate) fn note_lane_down(&mut self, now_ns: u64) -> bool {
+    /// Notes that the lane to the active sequencer is down.
+    pub(crate) fn note_lane_down(&mut self, now_ns: u64) {
         self.stop_following();
         if !matches!(self.state, State::Watching(_)) {
-            return self.note_gone(now_ns);
-        }
-
-        self.state = if self.is_heard {
-            State::ReadyToDial
+            self.note_gone(now_ns, "it cannot be reached");
+        } else if self.is_heard {
+            self.state = State::ReadyToDial;
         } else {
-            State::Waiting { lookup_at_ns: now_ns.saturating_add(LOOKUP_RETRY_NS) }
-        };
-        false
-    }
-
-    /// Notes that there is no sequencer to watch. Returns whether this standby must take over.
-    pub(crate) fn note_gone(&mut self, now_ns: u64) -> bool {
-        if self.takes_over_at_once || self.is_active_silent() {
-            return true;
+            self.look_up_later(now_ns);
         }
-        self.state = State::Waiting { lookup_at_ns: now_ns.saturating_add(LOOKUP_RETRY_NS) };
-        false
     }
 
-    /// Notes that this standby cannot take over, because it reaches no quorum of storage nodes. It looks up
-    /// the active sequencer again.
-    pub(crate) const fn note_no_quorum(&mut self, now_ns: u64) {
-        self.stop_following();
-        self.state = State::Waiting { lookup_at_ns: now_ns.saturating_add(LOOKUP_RETRY_NS) };
+    /// Notes that there is no sequencer to watch, and why.
+    pub(crate) fn note_gone(&mut self, now_ns: u64, why: &'static str) {
+        if self.takes_over_at_once || self.is_active_silent() {
+            self.suspect(now_ns, why);
+        }
+        self.look_up_later(now_ns);
+    }
+
+    fn look_up_later(&mut self, now_ns: u64) {
+        let is_link_broken = self.suspicion.as_ref().is_some_and(|suspicion| suspicion.has_warned);
+        let pause_ns = if is_link_broken { BROKEN_LINK_RETRY_NS } else { LOOKUP_RETRY_NS };
+        self.state = State::Waiting { lookup_at_ns: now_ns.saturating_add(pause_ns) };
     }
 
     /// Notes that the next epoch is being taken.
-    pub(crate) const fn note_takeover(&mut self) {
+    pub(crate) fn note_takeover(&mut self) {
+        self.suspicion = None;
         self.stop_following();
         self.state = State::TakingEpoch;
     }
 
     /// Notes that the metadata store has failed.
-    pub(crate) const fn note_store_failure(&mut self, now_ns: u64) {
+    pub(crate) fn note_store_failure(&mut self, now_ns: u64) {
         self.is_lookup_pending = false;
         // The standby could not find out which sequencer is active, so the silence so far does not count.
-        self.silence_ns = 0;
+        (self.silence_ns, self.suspicion) = (0, None);
         if matches!(self.state, State::LookingUp | State::TakingEpoch) {
             self.state = State::Waiting { lookup_at_ns: now_ns.saturating_add(STORE_RETRY_NS) };
         }
@@ -362,21 +358,22 @@ mod tests {
         standby
             .note_view(0, ClusterView { epoch: Epoch(5), active: Some(active), members: vec![] });
         assert_eq!(standby.address_to_dial(), Some("somewhere"));
-        standby.note_dialled(lane);
+        standby.note_dialled(0, lane);
         standby.note_lane_up(0, lane);
         standby
     }
 
     #[test]
     fn heartbeats_of_an_epoch_that_is_over_do_not_count() {
-        for (epoch, expected) in [(4, Due::TakeOver), (5, Due::Nothing), (6, Due::Nothing)] {
+        for (epoch, expected) in [(4, true), (5, false), (6, false)] {
             let mut standby = watching(LaneId::from_raw(1));
             for ms in (0..260).step_by(10) {
                 standby.note_heartbeat(Epoch(epoch));
-                let due = standby.pass_time(ms * MS);
-                assert!(due == Due::Nothing || ms >= u64::from(SUSPECT_MS), "after {ms} ms");
+                standby.pass_time(ms * MS);
+                assert!(!standby.has_suspicion() || ms >= u64::from(SUSPECT_MS), "after {ms} ms");
             }
-            assert_eq!(standby.pass_time(260 * MS), expected, "heartbeats of epoch {epoch}");
+            standby.pass_time(260 * MS);
+            assert_eq!(standby.has_suspicion(), expected, "heartbeats of epoch {epoch}");
         }
     }
 }

@@ -13,6 +13,10 @@ const BACKOFF_MIN_NS: u64 = 5_000_000;
 /// The longest pause, in ns.
 const BACKOFF_MAX_NS: u64 = 500_000_000;
 
+/// The longest pause while no quorum is connected, in ns. Appends wait then. And a storage node that has
+/// started should hear the active sequencer before it counts that as lost.
+const BACKOFF_WITHOUT_QUORUM_MAX_NS: u64 = 100_000_000;
+
 /// The pause is doubled at most this many times, so that it does not overflow.
 const DOUBLINGS_MAX: u32 = 16;
 
@@ -86,8 +90,13 @@ impl StorageLanes {
         self.nodes.iter().find(|known| known.lane() == Some(lane)).map(|known| known.node)
     }
 
+    /// Lists all nodes, each with its lane, which may still be coming up.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, Option<LaneId>)> + '_ {
+        self.nodes.iter().map(|known| (known.node, known.lane()))
+    }
+
     /// Whether more than half of the nodes are connected.
-    pub(crate) fn has_quorum(&self) -> bool {
+    fn has_quorum(&self) -> bool {
         let is_up = |node: &&StorageNode| matches!(node.state, State::Up(_) | State::Sealed(_));
         self.nodes.iter().filter(is_up).count() > self.nodes.len() / 2
     }
@@ -133,9 +142,10 @@ impl StorageLanes {
 
     /// Notes that a node could not be found or dialled, or that its lane is down.
     pub(crate) fn note_failure(&mut self, now_ns: u64, node: NodeId) {
+        let longest_ns = if self.has_quorum() { BACKOFF_MAX_NS } else { BACKOFF_WITHOUT_QUORUM_MAX_NS };
         if let Some(node) = self.nodes.iter_mut().find(|known| known.node == node) {
             let pause_ns = BACKOFF_MIN_NS.saturating_mul(1 << node.failures.min(DOUBLINGS_MAX));
-            let lookup_at_ns = now_ns.saturating_add(pause_ns.min(BACKOFF_MAX_NS));
+            let lookup_at_ns = now_ns.saturating_add(pause_ns.min(longest_ns));
             node.failures = node.failures.saturating_add(1);
             node.state = State::Waiting { lookup_at_ns };
         }
@@ -191,7 +201,9 @@ mod tests {
     fn the_pause_between_two_lookups_of_a_node_doubles_up_to_a_limit() {
         let node = NodeId(4);
         let mut storage_lanes = StorageLanes::new();
-        storage_lanes.set_nodes(&[node]);
+        storage_lanes.set_nodes(&[node, NodeId(5), NodeId(6)]);
+        storage_lanes.note_up(NodeId(5), LaneId::from_raw(1));
+        storage_lanes.note_up(NodeId(6), LaneId::from_raw(2));
 
         let (mut now_ns, mut pauses) = (0, Vec::new());
         for _ in 0..10 {
@@ -205,5 +217,9 @@ mod tests {
         }
         assert_eq!((pauses[0], pauses[1]), (BACKOFF_MIN_NS, 2 * BACKOFF_MIN_NS));
         assert_eq!(pauses[9], BACKOFF_MAX_NS);
+
+        storage_lanes.note_dialled(NodeId(5), LaneId::from_raw(3));
+        storage_lanes.note_failure(now_ns, node);
+        assert_eq!(storage_lanes.next_lookup_ns(), Some(now_ns + BACKOFF_WITHOUT_QUORUM_MAX_NS));
     }
 }

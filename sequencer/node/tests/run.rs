@@ -55,7 +55,9 @@ fn run_storage_counting(
                     checks.fetch_add(1, Ordering::Relaxed);
                     Message::Status(NodeStatus::default())
                 }
-                Message::Progress { .. } => return,
+                Message::Confirm { epoch, token } => Message::Confirmed { epoch, token },
+                Message::AskContact => Message::Contact { epoch: Epoch(0), silence_ns: u64::MAX },
+                Message::Progress { .. } | Message::Heartbeat { .. } => return,
                 other => panic!("{other:?}"),
             };
             answers.push((lane, answer.to_bytes()));

@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 mod config;
+mod contact;
 mod copy;
 mod data_dir;
 mod disk;

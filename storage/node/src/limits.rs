@@ -30,6 +30,9 @@ pub const MARK_AFTER: Duration = Duration::from_secs(1);
 /// The most bytes that wait to be sent on one lane. If there are more, the peer does not accept what it has
 /// asked for, and the lane is closed.
 pub const OUTBOX_MAX_BYTES: usize = 128 << 20;
+/// One turn adds at most this much to the silence of the active sequencer. A longer gap means that this node
+/// was paused, and unread heartbeats may be waiting.
+pub const SILENCE_PER_TURN_MAX: Duration = SLEEP_MAX.saturating_mul(2);
 /// The bytes that a message needs besides its records or its value.
 pub const MESSAGE_HEAD_BYTES: usize = 256;
 /// The default size of a lane's *staging region*: the memory into which an engine writes a large value before

@@ -22,6 +22,7 @@ use halfmoon_transport::{
 };
 use halfmoon_wire::{Epoch, Message, NodeId, SeqNum};
 
+use crate::contact::Contact;
 use crate::data_dir::{DataDir, Identity};
 use crate::disk::{Disk, DiskDone};
 use crate::fetch::{Fetch, FetchStep};
@@ -60,6 +61,7 @@ struct Core<D: Disk> {
     lanes: Lanes,
     /// The lane of the sequencer whose epoch this node follows.
     sequencer: Option<LaneId>,
+    contact: Contact,
     /// The last watermark, with its epoch, if the sequencer has not been told yet.
     unreported: Option<(Epoch, SeqNum)>,
     last_report: Option<Report>,
@@ -209,6 +211,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
         let state = StateParts { log: state_log, puts, database, flushes, has_all_state };
 
         let core = Core {
+            contact: Contact::new(log.log.accepted().promised, now),
             replica: Replica::new(watermark_rule, log.log),
             log_writer: LogWriter::new(LogKind::Log, log.segments, flushes),
             reads: Reads::default(),
@@ -266,6 +269,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
     pub fn turn(&mut self, now: Instant) -> Result<bool, NodeError> {
         let Self { endpoint, core, .. } = self;
         core.now = now;
+        core.contact.pass_time(now);
 
         // Handle what has happened.
         let turn = endpoint.poll(&mut |event| core.handle(event));

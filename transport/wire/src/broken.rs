@@ -95,6 +95,16 @@ rules! {
     StartUncommitted,
     /// The sequencer reports the end of the log without asking storage nodes whether its epoch is over.
     TailUnconfirmed,
+    /// A standby that misses the active sequencer takes over, whatever the members say.
+    TakeoverUnasked,
+    /// A standby takes over once one member has lost the active sequencer.
+    OneMemberDeposes,
+    /// A standby counts the answer of a member, however old it is.
+    OldAnswerCounts,
+    /// A member of an earlier release counts as if it heard the active sequencer.
+    OldMemberObjects,
+    /// A sequencer that no quorum answers goes on with its heartbeats.
+    NeverGivesWay,
     /// If two nodes have different values of a cell, the newer one is returned without being written back.
     CellNotWrittenBack,
     /// A cell is read from one node.

@@ -10,7 +10,8 @@
 //! | [`Message::Refused`] | sequencer → engine | an append was not ordered |
 //! | [`Message::Welcome`] | sequencer → all | a lane is new, or an epoch begins |
 //! | [`Message::Stream`] | sequencer → all | there are new records |
-//! | [`Message::Heartbeat`] | sequencer → standby | regularly, as long as the sequencer works |
+//! | [`Message::Heartbeat`] | sequencer → standby, storage | regularly, as long as the sequencer works |
+//! | [`Message::AskContact`], [`Message::Contact`] | standby ⇄ storage | the standby misses the active sequencer |
 //! | [`Message::Seal`], [`Message::Sealed`] | sequencer ⇄ storage | an epoch begins |
 //! | [`Message::Durable`] | storage → sequencer | the node has flushed records |
 //! | [`Message::Folded`], [`Message::Progress`] | storage ⇄ sequencer | garbage is collected |
@@ -161,12 +162,23 @@ pub enum Message<'a> {
         records: &'a [u8],
     },
     /// Tells a standby that the sequencer works. The loop that orders appends sends this message itself, so
-    /// heartbeats stop when the loop hangs.
+    /// heartbeats stop when the loop hangs. Since version [`CONTACTS`](crate::version::CONTACTS), storage
+    /// nodes get heartbeats, too.
     Heartbeat {
         /// The epoch.
         epoch: Epoch,
         /// The last position that the sequencer knows to be committed. 0: there is none yet.
         committed: SeqNum,
+    },
+    /// Asks a storage node how long it has not heard the active sequencer. Since version
+    /// [`CONTACTS`](crate::version::CONTACTS).
+    AskContact,
+    /// The answer to `AskContact`. It promises nothing.
+    Contact {
+        /// The highest epoch that the node knows.
+        epoch: Epoch,
+        /// How long the sequencer of that epoch has been silent, in ns. [`u64::MAX`]: its lane is down.
+        silence_ns: u64,
     },
     /// Asks a storage node to promise an epoch. After that promise, the node accepts nothing of earlier
     /// epochs.
@@ -452,6 +464,12 @@ impl<'a> Message<'a> {
             Self::Heartbeat { epoch, committed } => {
                 out.u8(19).epoch(*epoch).seq(*committed);
             }
+            Self::AskContact => {
+                out.u8(40);
+            }
+            Self::Contact { epoch, silence_ns } => {
+                out.u8(41).epoch(*epoch).u64(*silence_ns);
+            }
             Self::WatermarkHere { epoch, region } => {
                 out.u8(11).epoch(*epoch).u32(*region);
             }
@@ -565,6 +583,8 @@ impl<'a> Message<'a> {
             22 => Self::Leave,
             30 => Self::AskStatus,
             31 => Self::Status(NodeStatus::decode(&mut reader)?),
+            40 => Self::AskContact,
+            41 => Self::Contact { epoch: reader.epoch()?, silence_ns: reader.u64()? },
             WELCOME | STREAM | SEALED | READ_LOG | LOG_CHUNK => Self::parse_log(kind, &mut reader)?,
             other => {
                 return Err(DecodeError::Value { what: "message kind", value: u64::from(other) });

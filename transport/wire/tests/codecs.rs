@@ -124,6 +124,8 @@ fn samples() -> Vec<Message<'static>> {
         Message::Confirm { epoch: Epoch(4), token: 6 },
         Message::Confirmed { epoch: Epoch(4), token: 6 },
         Message::Heartbeat { epoch: Epoch(4), committed: SeqNum(10) },
+        Message::AskContact,
+        Message::Contact { epoch: Epoch(4), silence_ns: 1 << 40 },
         Message::WatermarkHere { epoch: Epoch(4), region: 7 },
         Message::Staging { region: 4, len: 1 << 24 },
         Message::Leave,

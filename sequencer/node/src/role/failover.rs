@@ -1,23 +1,26 @@
 //! What the role does as a standby, during a takeover, and for the standbys that watch it.
 
 use halfmoon_order::Recovery;
+use halfmoon_order::takeover::Connection;
 use halfmoon_transport::{Endpoint, LaneId, Transport};
 use halfmoon_wire::limits::HISTORY_MAX;
+use halfmoon_wire::version::CONTACTS;
 use halfmoon_wire::{Epoch, Message, Role as WireRole, SeqNum};
 
 use super::{
-    Core, EPOCHS_WITHOUT_WAIT_MAX, HEARTBEAT_NS, NewLane, PendingRead, READ_TIMEOUT_NS,
-    SEAL_TIMEOUT_NS, Stage, Violation, WAIT_PER_EPOCH_NS, new_standby,
+    Core, EPOCHS_WITHOUT_WAIT_MAX, Heartbeats, NewLane, PendingRead, READ_TIMEOUT_MAX_NS,
+    READ_TIMEOUT_NS, Stage, Violation, WAIT_PER_EPOCH_NS, new_standby,
 };
 use crate::host::{ClusterView, NewEpoch, Now, Request};
 use crate::peers::Peers;
-use crate::standby::{AfterLookup, Due, FollowedLog, READ_MAX_BYTES, ReadAnswer};
+use crate::standby::{Due, FollowedLog, READ_MAX_BYTES, ReadAnswer};
 
 /// The beginning and the end of an epoch.
 impl Core {
     pub(super) fn begin_epoch(&mut self, new: NewEpoch) {
         let NewEpoch { epoch, member_sets, version } = new;
         let members = member_sets.last().cloned().unwrap_or_default();
+        let heartbeats = Heartbeats::new(&member_sets);
         let mut recovery = Recovery::new(epoch, member_sets, self.options.window_bytes);
         match &mut self.stage {
             Stage::Standby(standby) => {
@@ -43,8 +46,8 @@ impl Core {
         }
 
         self.stage = Stage::Recovering(Box::new(recovery));
-        self.next_heartbeat_ns = Some(0);
-        (self.began_at_ns, self.opens_at_ns, self.pending_read) = (None, None, None);
+        self.heartbeats = Some(heartbeats);
+        (self.opens_at_ns, self.pending_read, self.read_timeout_ns) = (None, None, READ_TIMEOUT_NS);
     }
 
     /// Reads the log that the new epoch continues. A storage node may hang while its lane is up. If the node
@@ -59,17 +62,25 @@ impl Core {
             && let Some(lane) = self.storage_lanes.sealed_lane_to(node)
         {
             self.peers.tell(lane, &request);
-            let deadline_ns = now.mono_ns.saturating_add(READ_TIMEOUT_NS);
-            self.pending_read = Some(PendingRead { lane, deadline_ns });
+            let deadline_ns = now.mono_ns.saturating_add(self.read_timeout_ns);
+            self.pending_read = Some(PendingRead { node, lane, deadline_ns });
             return;
         }
 
         let is_late = |read: &mut PendingRead| read.deadline_ns <= now.mono_ns;
-        if let Some(PendingRead { lane, .. }) = self.pending_read.take_if(is_late) {
-            tracing::warn!(%lane, "a storage node sends no records, another one is asked");
-            self.closing.push(lane);
-            self.lane_down(now, lane);
+        let Some(late) = self.pending_read.take_if(is_late) else { return };
+        let may_wait = self.read_timeout_ns < READ_TIMEOUT_MAX_NS;
+        self.read_timeout_ns = (2 * self.read_timeout_ns).min(READ_TIMEOUT_MAX_NS);
+        if may_wait && !recovery.can_do_without(late.node) {
+            // No other node could be asked instead, so a late answer counts.
+            let deadline_ns = now.mono_ns.saturating_add(self.read_timeout_ns);
+            self.pending_read = Some(PendingRead { deadline_ns, ..late });
+            return;
         }
+
+        tracing::warn!(lane = %late.lane, "a storage node sends no records, another one is asked");
+        self.closing.push(late.lane);
+        self.lane_down(now, late.lane);
     }
 
     /// Reads the log, and then opens the epoch.
@@ -140,7 +151,7 @@ impl Core {
     /// Closes all lanes, and forgets what was to be done in this epoch.
     fn abandon_epoch(&mut self) {
         self.epoch = Epoch(0);
-        self.next_heartbeat_ns = None;
+        (self.heartbeats, self.pending_read) = (None, None);
         self.closing.extend(self.storage_lanes.set_nodes(&[]));
         self.closing.extend_from_slice(self.peers.lanes());
         self.peers = Peers::new();
@@ -155,7 +166,7 @@ impl Core {
     }
 }
 
-/// The lanes between sequencers, and the heartbeats on them.
+/// The lanes between sequencers.
 impl Core {
     /// Whether a lane to another sequencer is expected. Either this one watches the other, or the other
     /// watches this one.
@@ -179,41 +190,8 @@ impl Core {
                 standby.note_lane_up(now.mono_ns, lane);
             }
             Stage::Standby(_) => {}
-            // A standby has connected, and gets a heartbeat at once.
-            Stage::Recovering(_) | Stage::Open(_) => self.next_heartbeat_ns = Some(0),
-        }
-    }
-
-    /// Sends heartbeats to the standbys. They show that the main thread still runs.
-    pub(super) fn send_heartbeats(&mut self, now: Now) {
-        let began_at_ns = *self.began_at_ns.get_or_insert(now.mono_ns);
-        if self.next_heartbeat_ns.is_none_or(|at_ns| at_ns > now.mono_ns) {
-            return;
-        }
-
-        let next_heartbeat_ns = now.mono_ns.saturating_add(HEARTBEAT_NS);
-        let committed = match &self.stage {
-            Stage::Standby(_) => return,
-            Stage::Recovering(recovery) => {
-                // If this sequencer has found no quorum for a while, it stops its heartbeats. Then a standby
-                // takes over, which may be able to reach a quorum.
-                let recovering_ns = now.mono_ns.saturating_sub(began_at_ns);
-                if recovery.progress().is_none() && recovering_ns > SEAL_TIMEOUT_NS {
-                    self.next_heartbeat_ns = Some(next_heartbeat_ns);
-                    return;
-                }
-                SeqNum::ZERO
-            }
-            Stage::Open(open) => open.commit.committed(),
-        };
-
-        self.next_heartbeat_ns = None;
-        for index in 0..self.peers.lanes().len() {
-            let lane = self.peers.lanes()[index];
-            let Some(peer) = self.peers.find_mut(lane) else { continue };
-            if peer.role == WireRole::Sequencer {
-                peer.outbox.push(&Message::Heartbeat { epoch: self.epoch, committed });
-                self.next_heartbeat_ns = Some(next_heartbeat_ns);
+            Stage::Recovering(_) | Stage::Open(_) => {
+                self.heartbeats.iter_mut().for_each(Heartbeats::note_standby);
             }
         }
     }
@@ -239,22 +217,47 @@ impl Core {
             self.peers.tell(request.lane, &read);
         }
 
-        match standby.pass_time(now.mono_ns) {
-            Due::Nothing => {}
-            Due::Lookup => self.requests.push_back(Request::FindActiveSequencer),
-            Due::TakeOver => self.take_over(now, "it is silent"),
+        if standby.pass_time(now.mono_ns) == Due::Lookup {
+            self.requests.push_back(Request::FindActiveSequencer);
+        }
+        if standby.has_suspicion() {
+            self.inquire(now);
+        }
+    }
+
+    /// Asks the members whether they have lost the active sequencer, too. Takes over if they have.
+    fn inquire(&mut self, now: Now) {
+        let connection = |lane: Option<LaneId>| match lane.and_then(|lane| self.peers.find(lane)) {
+            None => Connection::None,
+            Some(peer) if peer.version < CONTACTS => Connection::TooOld,
+            Some(_) => Connection::Askable,
+        };
+        let members: Vec<_> =
+            self.storage_lanes.all().map(|(node, lane)| (node, connection(lane))).collect();
+
+        let Stage::Standby(standby) = &mut self.stage else { return };
+        if let Some(why) = standby.reason_to_take_over(now.mono_ns, &members) {
+            self.take_over(now, why);
+        } else if standby.take_question(now.mono_ns) {
+            for lane in self.storage_lanes.unsealed_lanes() {
+                self.ask_for_contact(lane);
+            }
+        }
+    }
+
+    /// Asks a storage node how long it has not heard the active sequencer, if it knows the question.
+    pub(super) fn ask_for_contact(&mut self, lane: LaneId) {
+        if let Some(peer) = self.peers.find_mut(lane).filter(|peer| peer.version >= CONTACTS) {
+            peer.outbox.push(&Message::AskContact);
         }
     }
 
     pub(super) fn note_view(&mut self, now: Now, view: ClusterView) {
         let Stage::Standby(standby) = &mut self.stage else { return };
         let members = view.members.clone();
-        let AfterLookup { lane_to_close, must_take_over } = standby.note_view(now.mono_ns, view);
+        let lane_to_close = standby.note_view(now.mono_ns, view);
         for lane in lane_to_close.into_iter().chain(self.storage_lanes.set_nodes(&members)) {
             self.close_lane(lane);
-        }
-        if must_take_over {
-            self.take_over(now, "there is no active sequencer");
         }
     }
 
@@ -268,13 +271,10 @@ impl Core {
         let Stage::Standby(standby) = &mut self.stage else { return false };
         let Some(address) = standby.address_to_dial() else { return false };
         match endpoint.dial(address) {
-            Ok(lane) => standby.note_dialled(lane),
+            Ok(lane) => standby.note_dialled(now.mono_ns, lane),
             Err(error) => {
                 tracing::warn!(%error, "the active sequencer cannot be dialled");
-                let must_take_over = standby.note_gone(now.mono_ns);
-                if must_take_over {
-                    self.take_over(now, "it cannot be dialled");
-                }
+                standby.note_gone(now.mono_ns, "it cannot be dialled");
             }
         }
 
@@ -284,31 +284,21 @@ impl Core {
     /// Notes that a lane is down. This matters if it is the one to the active sequencer.
     pub(super) fn active_lane_down(&mut self, now: Now, lane: LaneId) {
         let Stage::Standby(standby) = &mut self.stage else { return };
-        if standby.lane() != Some(lane) {
-            return;
-        }
-        let must_take_over = standby.note_lane_down(now.mono_ns);
-        if must_take_over {
-            self.take_over(now, "it cannot be reached");
+        if standby.lane() == Some(lane) {
+            standby.note_lane_down(now.mono_ns);
         }
     }
 
-    /// Asks the host for the next epoch, if a quorum of storage nodes is connected. `why` says what is wrong
-    /// with the active sequencer.
+    /// Asks the host for the next epoch. `why` says what is wrong with the active sequencer.
     fn take_over(&mut self, now: Now, why: &'static str) {
         let Stage::Standby(standby) = &mut self.stage else { return };
         let (after, lane) = (standby.epoch(), standby.lane());
-        if self.storage_lanes.has_quorum() {
-            tracing::info!(after = after.0, why, "taking over");
-            if standby.is_active_silent() {
-                self.backoff.note_takeover(now.mono_ns);
-            }
-            standby.note_takeover();
-            self.requests.push_back(Request::TakeEpoch { after });
-        } else {
-            tracing::debug!(after = after.0, why, "no quorum of storage nodes, not taking over");
-            standby.note_no_quorum(now.mono_ns);
+        tracing::info!(after = after.0, why, "taking over");
+        if standby.is_active_silent() {
+            self.backoff.note_takeover(now.mono_ns);
         }
+        standby.note_takeover();
+        self.requests.push_back(Request::TakeEpoch { after });
 
         if let Some(lane) = lane {
             self.close_lane(lane);
@@ -332,6 +322,7 @@ impl Core {
         match message {
             Message::Heartbeat { epoch, committed } => {
                 standby.note_heartbeat(*epoch);
+                self.backoff.note_heartbeat(now.mono_ns);
                 standby.note_committed(*epoch, *committed)?;
             }
             Message::Stream { epoch, first, records } => {

@@ -1,6 +1,7 @@
 //! Handles the messages of peers.
 
 use halfmoon_order::SealedLog;
+use halfmoon_order::takeover::Contact;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{
     AppendView, DecodeError, Epoch, Incarnation, Message, NodeId, Role as WireRole, SeqNum,
@@ -108,7 +109,14 @@ impl Core {
         message: &Message<'_>,
     ) -> Result<(), Violation> {
         let own = self.epoch;
+        if let (Message::Confirmed { .. }, Some(heartbeats)) = (message, &mut self.heartbeats) {
+            heartbeats.note_answer(node);
+        }
+
         match (message, &mut self.stage) {
+            (&Message::Contact { epoch, silence_ns }, Stage::Standby(standby)) => {
+                standby.note_contact(now.mono_ns, node, Contact { epoch, silence_ns });
+            }
             (message, Stage::Standby(_)) => self.learn_from_storage(now, message)?,
 
             (Message::Sealed { promised, .. }, _) if *promised > own => {
@@ -139,7 +147,8 @@ impl Core {
                 Message::LogChunk { .. }
                 | Message::Durable { .. }
                 | Message::Folded { .. }
-                | Message::Confirmed { .. },
+                | Message::Confirmed { .. }
+                | Message::Contact { .. },
                 _,
             ) => {}
             _ => return Err(Violation::NotAllowed { role: WireRole::Storage }),

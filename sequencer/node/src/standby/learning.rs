@@ -18,8 +18,12 @@ const FOLLOW_WITHIN: u64 = 4096;
 /// One request is for at most this many bytes of the log. Storage nodes have other work to do.
 pub(crate) const READ_MAX_BYTES: u32 = 128 * 1024;
 
-/// How long a storage node may take to send records of the log, in ns.
+/// How long a storage node may take to send records of the log before another one is asked, in ns. A late
+/// answer still counts. The time doubles with each late answer, so that requests do not pile up.
 const READ_TIMEOUT_NS: u64 = 250_000_000;
+
+/// The longest such time, in ns.
+const READ_TIMEOUT_MAX_NS: u64 = 8_000_000_000;
 
 /// The pause before another storage node is asked, in ns.
 const OTHER_NODE_PAUSE_NS: u64 = 5_000_000;
@@ -50,6 +54,13 @@ pub(super) struct CatchUp {
     state: ReadState,
     /// The token of the last request.
     last_token: u64,
+    /// The token of the first request for the records that are needed now. Any later request asks for the same
+    /// records.
+    first_token: u64,
+    /// The time of the last request, in ns.
+    asked_ns: u64,
+    /// How long a storage node may take at present, in ns.
+    timeout_ns: u64,
     /// The index of the storage node that is asked next, among those that are connected.
     next_node: usize,
 }
@@ -62,7 +73,7 @@ enum ReadState {
     /// A request is due at this time.
     Planned { at_ns: u64 },
     /// A request was sent on this lane, and is not answered.
-    Pending { lane: LaneId, since_ns: u64 },
+    Pending { lane: LaneId },
 }
 
 /// A request to a storage node for records.
@@ -87,18 +98,25 @@ pub(crate) struct ReadAnswer<'a> {
 
 impl CatchUp {
     pub(super) const fn new() -> Self {
-        Self { state: ReadState::Idle, last_token: 0, next_node: 0 }
+        Self { state: ReadState::Idle, last_token: 0, first_token: 1, asked_ns: 0, timeout_ns: READ_TIMEOUT_NS, next_node: 0 }
     }
 
     pub(super) const fn stop(&mut self) {
         self.state = ReadState::Idle;
+        self.timeout_ns = READ_TIMEOUT_NS;
+        self.forget_requests();
+    }
+
+    /// Makes sure that no answer to an earlier request counts.
+    const fn forget_requests(&mut self) {
+        self.first_token = self.last_token + 1;
     }
 
     /// The time at which a request is due, or has waited for too long, in ns.
     pub(super) const fn deadline_ns(&self) -> Option<u64> {
         match self.state {
             ReadState::Planned { at_ns } => Some(at_ns),
-            ReadState::Pending { since_ns, .. } => Some(since_ns.saturating_add(READ_TIMEOUT_NS)),
+            ReadState::Pending { .. } => Some(self.asked_ns.saturating_add(self.timeout_ns)),
             ReadState::Idle => None,
         }
     }
@@ -160,8 +178,8 @@ impl Standby {
         now_ns: u64,
         answer: ReadAnswer<'_>,
     ) -> Result<Option<SeqNum>, LearnError> {
-        let ReadState::Pending { since_ns, .. } = self.catch_up.state else { return Ok(None) };
-        if answer.token != self.catch_up.last_token || !self.follows(answer.epoch) {
+        let CatchUp { first_token, last_token, asked_ns, .. } = self.catch_up;
+        if !(first_token..=last_token).contains(&answer.token) || !self.follows(answer.epoch) {
             return Ok(None);
         }
 
@@ -178,7 +196,7 @@ impl Standby {
         }
 
         self.learn(answer.records)?;
-        let duration_ns = now_ns.saturating_sub(since_ns);
+        let duration_ns = now_ns.saturating_sub(asked_ns);
         let pause_ns = duration_ns.saturating_mul(PAUSE_PER_READ).min(PAUSE_MAX_NS);
         Ok(self.follow_or_read(now_ns.saturating_add(pause_ns)))
     }
@@ -190,8 +208,12 @@ impl Standby {
         lanes: &[LaneId],
     ) -> Option<ReadRequest> {
         match self.catch_up.state {
-            ReadState::Pending { lane, since_ns } => {
-                let is_late = since_ns.saturating_add(READ_TIMEOUT_NS) <= now_ns;
+            ReadState::Pending { lane } => {
+                let CatchUp { asked_ns, timeout_ns, .. } = self.catch_up;
+                let is_late = asked_ns.saturating_add(timeout_ns) <= now_ns;
+                if is_late {
+                    self.catch_up.timeout_ns = (2 * timeout_ns).min(READ_TIMEOUT_MAX_NS);
+                }
                 if is_late || !lanes.contains(&lane) {
                     self.catch_up.ask_next_node(now_ns);
                 }
@@ -209,7 +231,8 @@ impl Standby {
 
         let lane = lanes[self.catch_up.next_node % lanes.len()];
         self.catch_up.last_token += 1;
-        self.catch_up.state = ReadState::Pending { lane, since_ns: now_ns };
+        self.catch_up.state = ReadState::Pending { lane };
+        self.catch_up.asked_ns = now_ns;
         let (token, from) = (self.catch_up.last_token, self.learner.next_to_read());
         Some(ReadRequest { lane, token, epoch, from })
     }
@@ -228,6 +251,7 @@ impl Standby {
     /// Returns the position from which to follow the stream, if the end of the log is near. Otherwise plans
     /// the next request to a storage node.
     fn follow_or_read(&mut self, read_at_ns: u64) -> Option<SeqNum> {
+        self.catch_up.forget_requests();
         let is_near = self.next_to_learn()?.0.saturating_add(FOLLOW_WITHIN) > self.followed?.tail.0;
         if is_near && let Some(from) = self.follow_stream() {
             return Some(from);

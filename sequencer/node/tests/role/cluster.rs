@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use halfmoon_reactor::{Options as ReactorOptions, Reactor, SharedReactor};
 use halfmoon_sequencer::{ActiveSequencer, ClusterView, Now, Request, Role};
 use halfmoon_tcp::Tcp;
-use halfmoon_wire::{Epoch, NodeId, Role as WireRole, SeqNum};
+use halfmoon_wire::version::CONTACTS;
+use halfmoon_wire::{Epoch, NodeId, Role as WireRole, SeqNum, Versions};
 
 use crate::peers::*;
 
@@ -65,8 +66,17 @@ impl Cluster {
     }
 
     pub fn with_window(window_bytes: usize) -> Self {
+        Self::with(window_bytes, Versions::OURS)
+    }
+
+    /// A cluster whose storage nodes are of a release that knows no heartbeats.
+    pub fn with_old_storage() -> Self {
+        Self::with(WINDOW_BYTES, Versions::up_to(CONTACTS - 1))
+    }
+
+    fn with(window_bytes: usize, storage_versions: Versions) -> Self {
         let reactor = Reactor::shared(ReactorOptions::default()).unwrap();
-        let storage = STORAGE.map(|node| Storage::new(&reactor, node)).into();
+        let storage = STORAGE.map(|node| Storage::with_versions(storage_versions, &reactor, node)).into();
         let (mut role, address) = start_standby(&reactor, FIRST, window_bytes);
         role.begin_epoch(new_epoch(1));
         let store = Store {
@@ -158,7 +168,10 @@ impl Cluster {
 
     /// Lets every process that is not paused do one turn.
     pub fn turn(&mut self) {
-        self.storage.iter_mut().for_each(Storage::turn);
+        for storage in &mut self.storage {
+            storage.now_ns = self.now.mono_ns;
+            storage.turn();
+        }
         self.engines.iter_mut().for_each(Client::turn);
 
         let mut requests = Vec::new();

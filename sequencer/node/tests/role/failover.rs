@@ -1,5 +1,7 @@
 //! Tests of standbys and takeovers.
 
+use std::net::TcpListener;
+
 use halfmoon_sequencer::{Now, Request, Turn};
 use halfmoon_wire::{Condition, Epoch, Message, SeqNum, Tag};
 
@@ -126,6 +128,7 @@ fn a_sequencer_that_has_just_taken_over_gets_the_whole_suspicion_timeout() {
     cluster.wait_until(|cluster| cluster.store.epoch_requests.len() == 2);
     cluster.turns(50);
     assert_eq!(cluster.store.epoch_requests.len(), 2, "no time has passed");
+    cluster.pause(cluster.store.active);
 
     cluster.pass_time(SUSPECT_MS - 30);
     assert_eq!(cluster.store.epoch, 2);
@@ -295,17 +298,15 @@ fn another_standby_takes_over_if_the_first_one_finds_no_quorum_of_storage() {
     cluster.add_standby(SECOND);
     cluster.add_standby(THIRD);
 
-    // The storage nodes hang during the takeover.
-    cluster.hang_storage();
+    // The storage nodes do not hear the winner any more once it has taken the epoch.
     cluster.kill(FIRST);
     cluster.wait_until(|cluster| cluster.store.epoch == 2);
+    let winner = cluster.store.active;
+    cluster.storage.iter_mut().for_each(|node| node.deaf_to = Some(winner));
     cluster.wait_while_time_passes(|cluster| cluster.store.epoch > 2);
 
-    cluster.resume_storage();
-    cluster.wait_while_time_passes(|cluster| {
-        let active = cluster.store.active;
-        cluster.role(active).status().is_open
-    });
+    assert_ne!(cluster.store.active, winner);
+    cluster.wait_until_open(cluster.store.active);
 }
 
 #[test]
@@ -372,21 +373,119 @@ fn a_standby_reads_a_long_log_from_storage_and_only_its_end_from_the_active_sequ
     assert!(sent_bytes(&mut cluster) - before > sent_to_second);
 }
 
-#[test]
-fn two_sequencers_that_cannot_reach_each_other_take_over_less_and_less_often() {
-    let mut cluster = Cluster::new();
-    // Both sequencers dial an address that accepts connections and sends nothing.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+/// Starts the second sequencer, and breaks the link between the two: both dial an address that accepts
+/// connections and sends nothing. The link stays silent as long as the listener lives. After that, connections
+/// are refused.
+fn start_behind_broken_link(cluster: &mut Cluster) -> TcpListener {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let nowhere = silent.local_addr().unwrap().to_string();
     cluster.start(SECOND);
     cluster.store.addresses = [FIRST, SECOND].map(|node| (node, nowhere.clone())).into();
-    cluster.pass_seconds(60);
-    let epochs = cluster.store.epoch;
-    assert!((10..30).contains(&epochs), "the first minute has {epochs} epochs");
+    silent
+}
 
-    cluster.pass_seconds(60);
+#[test]
+fn a_standby_does_not_take_over_while_a_quorum_of_storage_hears_the_active_sequencer() {
+    let mut cluster = Cluster::new();
+    let silent = start_behind_broken_link(&mut cluster);
+    // Each sequencer has also lost the storage node beside the other one.
+    cluster.storage[0].deaf_to = Some(SECOND);
+    cluster.storage[1].deaf_to = Some(FIRST);
+    cluster.pass_seconds(3);
+    drop(silent);
+    cluster.pass_seconds(2);
+    assert_eq!(cluster.store.epoch_requests, []);
+
+    cluster.kill(FIRST);
+    cluster.wait_while_time_passes(|cluster| cluster.role(SECOND).status().is_open);
+    assert_eq!(cluster.store.epoch, 2);
+}
+
+#[test]
+fn a_sequencer_without_a_quorum_gives_way_to_one_that_has_it() {
+    for mut cluster in [Cluster::new(), Cluster::with_old_storage()] {
+        cluster.add_standby(SECOND);
+        // The standby needs the one storage node that still hears the active sequencer.
+        cluster.storage[1].deaf_to = Some(FIRST);
+        cluster.storage[2].is_hanging = true;
+        cluster.wait_while_time_passes(|cluster| cluster.role(SECOND).status().is_open);
+
+        cluster.pass_seconds(3);
+        assert_eq!(cluster.store.epoch_requests, [EpochRequest { node: SECOND, after: 1 }]);
+    }
+}
+
+#[test]
+fn a_sequencer_that_has_given_way_goes_on_if_no_other_has_a_quorum() {
+    let mut cluster = Cluster::new();
+    cluster.add_standby(SECOND);
+    cluster.storage[1].is_hanging = true;
+    cluster.storage[2].is_hanging = true;
+    cluster.pass_seconds(2);
+
+    cluster.storage[1].deaf_to = Some(SECOND);
+    cluster.storage[1].is_hanging = false;
+    cluster.pass_seconds(1);
+    cluster.storage[1].deaf_to = None;
+    cluster.pass_seconds(1);
+    assert_eq!(cluster.store.epoch_requests, []);
+}
+
+#[test]
+fn with_old_storage_nodes_a_broken_link_causes_ever_fewer_takeovers_and_is_soon_forgotten() {
+    let mut cluster = Cluster::with_old_storage();
+    let _silent = start_behind_broken_link(&mut cluster);
+    cluster.pass_seconds(40);
+    let epochs = cluster.store.epoch;
+    assert!((10..30).contains(&epochs), "the first 40 s have {epochs} epochs");
+
+    cluster.pass_seconds(20);
     let more = cluster.store.epoch - epochs;
-    assert!(more < 5, "the second minute has {more} epochs");
+    assert!(more < 4, "the next 20 s have {more} epochs");
+
+    // The link works again. The standby dials anew when it learns of the next epoch.
+    let addresses = cluster.processes.iter().map(|(node, process)| (*node, process.address.clone()));
+    cluster.store.addresses = addresses.collect();
+    let (active, epoch) = (cluster.store.active, cluster.store.epoch + 1);
+    cluster.store.epoch = epoch;
+    cluster.role(active).begin_epoch(new_epoch(epoch));
+    cluster.pass_seconds(9);
+
+    cluster.pause(active);
+    cluster.pass_time(2 * SUSPECT_MS);
+    assert_eq!(cluster.store.epoch, epoch + 1);
+}
+
+#[test]
+fn a_standby_learns_the_log_from_storage_nodes_that_are_slow() {
+    let mut cluster = Cluster::new();
+    let engine = cluster.connect_engine(FIRST);
+    for local in 1..=4100 {
+        cluster.engines[engine].append(1, local, &length(local - 1), b"");
+        if local % 100 == 0 {
+            cluster.wait_until(|cluster| cluster.role(FIRST).status().committed == SeqNum(local + 1));
+        }
+    }
+
+    cluster.storage.iter_mut().for_each(|node| node.read_ms = 600);
+    cluster.start(SECOND);
+    let learned = |cluster: &mut Cluster| cluster.role(SECOND).status().standby.unwrap().learned;
+    cluster.wait_while_time_passes(|cluster| learned(cluster) >= SeqNum(4101));
+}
+
+#[test]
+fn an_epoch_opens_although_all_storage_nodes_are_slow() {
+    for hanging in [0, 1] {
+        let mut cluster = Cluster::new();
+        cluster.kill(FIRST);
+        cluster.storage.iter_mut().for_each(|node| node.read_ms = 3000);
+        cluster.storage[..hanging].iter_mut().for_each(|node| node.is_hanging = true);
+        cluster.start(SECOND);
+        cluster.wait_while_time_passes(|cluster| cluster.role(SECOND).status().is_open);
+        if hanging > 0 {
+            assert_eq!(cluster.recovery_reads(), 1, "no other node can be asked, so the late answer counts");
+        }
+    }
 }
 
 #[test]
@@ -402,11 +501,11 @@ fn a_sequencer_without_a_quorum_sleeps_between_its_turns() {
 
     // The other sequencer watches the first one on a new lane, and is then paused, so that it does not take
     // over.
-    cluster.pass_time(1500);
+    cluster.pass_time(SUSPECT_MS / 2);
     assert_eq!(cluster.role(SECOND).status().standby.unwrap().watched, Some(FIRST));
 
     cluster.pause(SECOND);
-    cluster.pass_time(1500);
+    cluster.pass_time(4 * SUSPECT_MS);
     let now = cluster.now;
     let without_sleep = (0..100).filter(|turn| {
         let now = Now { mono_ns: now.mono_ns + turn * MS, ..now };

@@ -1,9 +1,12 @@
 //! The nodes around a sequencer under test: storage nodes, and nodes that dial it.
 
+use std::collections::BTreeMap;
+
 use halfmoon_reactor::SharedReactor;
 use halfmoon_sequencer::{NewEpoch, Options, PLACES_MAX_DEFAULT, Role, SAFE_POINT_PERIOD_NS};
 use halfmoon_tcp::Tcp;
 use halfmoon_transport::{Endpoint, EndpointOptions, Event, LaneId};
+use halfmoon_wire::version::CONTACTS;
 use halfmoon_wire::{
     Append, Condition, Epoch, EpochStart, Hello, Incarnation, LocalId, Message, NodeId, RecordKind,
     RecordRef, Records, Refusal, Role as WireRole, SafePoint, SeqNum, Tag, Versions, agreement,
@@ -39,10 +42,6 @@ pub fn new_epoch(epoch: u64) -> NewEpoch {
     NewEpoch { epoch: Epoch(epoch), member_sets, version: VERSION }
 }
 
-pub fn endpoint(reactor: &SharedReactor, hello: &Hello) -> Endpoint<Tcp> {
-    Endpoint::new(Tcp::new(reactor.clone()), EndpointOptions::new(hello.to_bytes()))
-}
-
 /// A fake storage node, which keeps its log in a vector.
 pub struct Storage {
     pub endpoint: Endpoint<Tcp>,
@@ -71,11 +70,41 @@ pub struct Storage {
     pub standby_reads: usize,
     /// The number of messages from epochs that were over.
     pub late_messages: usize,
+    /// The sequencer whose messages are lost, although its lane stays up.
+    pub deaf_to: Option<NodeId>,
+    /// How long a read of the log takes.
+    pub read_ms: u64,
+    /// The time, which the test sets.
+    pub now_ns: u64,
+    /// The sequencer on each lane.
+    sequencers: BTreeMap<LaneId, NodeId>,
+    /// The last heartbeat. `None` if its lane is down.
+    heard: Option<Heard>,
+    /// The answers that are not sent yet.
+    late: Vec<Late>,
+}
+
+struct Heard {
+    lane: LaneId,
+    at_ns: u64,
+}
+
+struct Late {
+    due_ns: u64,
+    lane: LaneId,
+    bytes: Vec<u8>,
 }
 
 impl Storage {
     pub fn new(reactor: &SharedReactor, node: NodeId) -> Self {
-        let mut endpoint = endpoint(reactor, &hello(WireRole::Storage, node, 1));
+        Self::with_versions(Versions::OURS, reactor, node)
+    }
+
+    /// Starts a node that speaks these versions.
+    pub fn with_versions(versions: Versions, reactor: &SharedReactor, node: NodeId) -> Self {
+        let hello = hello(WireRole::Storage, node, 1).to_bytes();
+        let options = EndpointOptions { versions, ..EndpointOptions::new(hello) };
+        let mut endpoint = Endpoint::new(Tcp::new(reactor.clone()), options);
         let address = endpoint.listen("127.0.0.1:0").unwrap();
         Self {
             endpoint,
@@ -93,6 +122,12 @@ impl Storage {
             recovery_reads: 0,
             standby_reads: 0,
             late_messages: 0,
+            deaf_to: None,
+            read_ms: 0,
+            now_ns: 0,
+            sequencers: BTreeMap::new(),
+            heard: None,
+            late: Vec::new(),
         }
     }
 
@@ -142,22 +177,48 @@ impl Storage {
 
     pub fn turn(&mut self) {
         let mut messages = Vec::new();
-        self.endpoint.poll(&mut |event| {
-            if let Event::Message { lane, bytes } = event {
-                messages.push((lane, bytes.to_vec()));
+        self.endpoint.poll(&mut |event| match event {
+            Event::Up { lane, hello, .. } => {
+                self.sequencers.insert(lane, Hello::parse(hello).unwrap().node);
             }
+            Event::Message { lane, bytes } => messages.push((lane, Some(bytes.to_vec()))),
+            Event::Down { lane, .. } => messages.push((lane, None)),
+            Event::Written { .. } | Event::Room { .. } => {}
         });
-        if self.is_hanging {
-            messages.clear();
-        }
 
-        for (lane, bytes) in &messages {
-            if let Some(answer) = self.answer(&Message::parse(bytes).unwrap()) {
-                self.endpoint.send(*lane, &[&answer]).unwrap();
+        for (lane, bytes) in messages {
+            let Some(bytes) = bytes else {
+                self.heard.take_if(|heard| heard.lane == lane);
+                continue;
+            };
+            if !self.is_hanging && self.deaf_to != self.sequencers.get(&lane).copied() {
+                self.receive(lane, &Message::parse(&bytes).unwrap());
             }
         }
 
+        let now_ns = self.now_ns;
+        for late in self.late.extract_if(.., |late| late.due_ns <= now_ns) {
+            // The sequencer may have closed the lane meanwhile.
+            self.endpoint.send(late.lane, &[&late.bytes]).ok();
+        }
         self.endpoint.flush();
+    }
+
+    fn receive(&mut self, lane: LaneId, message: &Message<'_>) {
+        if let Message::Heartbeat { epoch, .. } | Message::Seal { epoch } = message
+            && epoch.0 >= self.promised
+        {
+            self.heard = Some(Heard { lane, at_ns: self.now_ns });
+        }
+
+        let is_new = matches!(message, Message::Heartbeat { .. } | Message::AskContact);
+        assert!(!is_new || !(1..CONTACTS).contains(&self.endpoint.version(lane)), "{message:?}");
+
+        let is_read = matches!(message, Message::ReadLog { .. });
+        let due_ns = self.now_ns + if is_read { self.read_ms * MS } else { 0 };
+        if let Some(bytes) = self.answer(message) {
+            self.late.push(Late { due_ns, lane, bytes });
+        }
     }
 
     pub fn answer(&mut self, message: &Message<'_>) -> Option<Vec<u8>> {
@@ -217,7 +278,11 @@ impl Storage {
                 let seq = self.fold(*committed);
                 Message::Folded { epoch: *epoch, seq }.to_bytes()
             }
-            Message::Progress { .. } => return None,
+            Message::AskContact => {
+                let silence_ns = self.heard.as_ref().map_or(u64::MAX, |heard| self.now_ns - heard.at_ns);
+                Message::Contact { epoch: Epoch(self.promised), silence_ns }.to_bytes()
+            }
+            Message::Progress { .. } | Message::Heartbeat { .. } => return None,
             other => panic!("{other:?}"),
         };
         Some(answer)

@@ -44,6 +44,7 @@ impl<D: Disk> Core<D> {
     /// Drops everything that waits for a lane that is down.
     fn lane_down(&mut self, lane: LaneId) {
         self.replica.forget_seal(lane.raw());
+        self.contact.lane_down(lane);
         self.state.lane_down(lane);
         self.reads.lane_down(lane);
         if let Some(fetch) = &mut self.fetch {
@@ -110,7 +111,12 @@ impl<D: Disk> Core<D> {
                     self.lanes.close(lane, &error);
                 }
             }
-            Message::Seal { epoch } if from_sequencer => self.replica.seal(lane.raw(), epoch),
+            Message::Seal { epoch } if from_sequencer => {
+                self.contact.note_seal(lane, epoch);
+                self.replica.seal(lane.raw(), epoch);
+            }
+            Message::Heartbeat { epoch, .. } if from_sequencer => self.contact.hear(lane, epoch),
+            Message::AskContact => self.lanes.send(lane, &self.contact.answer()),
             Message::Welcome { epoch, start, ref history, window_start, tail, members, .. }
                 if from_sequencer =>
             {
@@ -118,18 +124,12 @@ impl<D: Disk> Core<D> {
                 let info = WelcomeInfo { epoch, start, peers, history, window_start, tail };
                 self.handle_welcome(lane, info, members);
             }
-            Message::Confirm { epoch, token } => {
-                if self.replica.log().accepted().promised <= epoch {
-                    self.lanes.send(lane, &Message::Confirmed { epoch, token });
-                }
-            }
+            Message::Confirm { epoch, token } => self.confirm(lane, epoch, token),
             Message::WatermarkHere { epoch, region } => {
                 self.lanes.set_watermark_region(lane, epoch, RegionId(region));
             }
             Message::Progress { epoch, committed, folded_by_all } if from_sequencer => {
-                if self.replica.epoch() == Some(epoch) {
-                    self.collecting.note_progress(committed, folded_by_all);
-                }
+                self.handle_progress(lane, epoch, committed, folded_by_all);
             }
             Message::ReadLog { token, epoch, as_sealed, from, max_bytes } => {
                 let requester = Requester::Peer(RequestId { lane, token });
@@ -163,6 +163,7 @@ impl<D: Disk> Core<D> {
             | Message::Seal { .. }
             | Message::Sealed { .. }
             | Message::Heartbeat { .. }
+            | Message::Contact { .. }
             | Message::Durable { .. }
             | Message::Confirmed { .. }
             | Message::Folded { .. }
@@ -170,6 +171,22 @@ impl<D: Disk> Core<D> {
             | Message::Staging { .. }
             | Message::StateAnswer { .. }
             | Message::Status(_) => self.refuse_message(lane, &message),
+        }
+    }
+
+    /// Confirms an epoch, unless a higher one is promised.
+    fn confirm(&mut self, lane: LaneId, epoch: Epoch, token: u64) {
+        if self.replica.log().accepted().promised <= epoch {
+            self.lanes.send(lane, &Message::Confirmed { epoch, token });
+        }
+    }
+
+    /// Notes how far the log is committed, and how far all members have folded it.
+    fn handle_progress(&mut self, lane: LaneId, epoch: Epoch, committed: SeqNum, folded: SeqNum) {
+        // A sequencer of an earlier release sends no heartbeats, but its commits show that it works.
+        self.contact.hear(lane, epoch);
+        if self.replica.epoch() == Some(epoch) {
+            self.collecting.note_progress(committed, folded);
         }
     }
 
