@@ -1,5 +1,7 @@
 //! The handle to the log.
 
+mod reading;
+
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -8,12 +10,13 @@ use std::task::{Context, Poll};
 
 use halfmoon_index::{LogStats, NewAppend, Outcome, SubmitError};
 use halfmoon_wire::{
-    Epoch, Message, NodeId, RecordRef, Refusal, SeqNum, Tag, broken, limits::RECORD_MAX_BYTES,
+    Epoch, Message, RecordRef, Refusal, SeqNum, Tag, broken, limits::RECORD_MAX_BYTES,
 };
 use thiserror::Error;
 
 use crate::core::{Backoff, Core, Ended, SequencerLane, bump};
 use crate::requests::{Hold, Peer, Reply};
+pub(crate) use reading::{LogPart, LogRead};
 
 /// A record to append: see [`NewAppend`].
 pub type AppendRequest<'a> = NewAppend<'a>;
@@ -23,9 +26,6 @@ const READ_ONE_BYTES: u32 = 4 * 1024;
 
 /// How long an append by [`Log::append_later`] waits for another one with which it can be sent, in ns.
 const GATHER_NS: u64 = 2_000_000;
-
-/// How long one node may take to answer a read before another one is asked, in ns.
-const READ_TIMEOUT_NS: u64 = 250_000_000;
 
 /// A handle to the log, for tasks of one thread. Its clones belong to the same client.
 #[derive(Clone)]
@@ -113,16 +113,6 @@ enum AppendState {
     Ready(Result<Appended, LogError>),
     /// The future has returned the answer.
     Over,
-}
-
-/// What a storage node answers if it is asked for the log from some position on.
-pub(crate) enum LogPart {
-    /// The node's epoch, and records. The first record is at the requested position.
-    Records(Epoch, Vec<u8>),
-    /// The requested record is trimmed. The node's log begins after this position.
-    Trimmed(SeqNum),
-    /// The node has no record at the requested position, or did not answer.
-    Nothing,
 }
 
 /// A whole record, copied.
@@ -475,10 +465,12 @@ impl Log {
     async fn fetch(&self, seq: SeqNum) -> Result<Record, LogError> {
         bump(&self.0.counts.remote_records);
         let mut backoff = Backoff::new();
+        let mut read = LogRead::new(&self.0, seq, READ_ONE_BYTES);
         loop {
             let mut is_trimmed = false;
-            for node in self.0.storage_nodes_from_random() {
-                match self.0.read_log(node, seq, READ_ONE_BYTES).await {
+            read.begin_round();
+            while let Some((_, part)) = read.next_answer().await {
+                match part {
                     LogPart::Records(_, records) => {
                         if let Some(record) = Record::first_of(records, seq) {
                             return Ok(record);
@@ -500,37 +492,6 @@ impl Log {
             }
 
             self.0.executor.sleep(backoff.next_ns(&self.0)).await;
-        }
-    }
-}
-
-impl Core {
-    /// Asks a storage node for the records that begin at position `from`. This works only if the node is in
-    /// the current epoch, because a node in another epoch may have another log.
-    pub(crate) async fn read_log(
-        self: &Rc<Self>,
-        node: NodeId,
-        from: SeqNum,
-        max_bytes: u32,
-    ) -> LogPart {
-        let epoch = self.epoch();
-        let ask = self.ask(Peer::Storage(node), Hold::default(), None, |token, out| {
-            Message::ReadLog { token, epoch, as_sealed: false, from, max_bytes }.encode(out);
-        });
-
-        let Some(ask) = ask else { return LogPart::Nothing };
-        let until_ns = self.executor.now_ns().saturating_add(READ_TIMEOUT_NS);
-        match self.executor.timeout_at(until_ns, ask).await {
-            Ok(Ok(Reply::Log { epoch: theirs, first, records })) if theirs == epoch => {
-                if first > from {
-                    LogPart::Trimmed(first.prev())
-                } else if first == from && !records.is_empty() {
-                    LogPart::Records(epoch, records)
-                } else {
-                    LogPart::Nothing
-                }
-            }
-            Ok(_) | Err(_) => LogPart::Nothing,
         }
     }
 }

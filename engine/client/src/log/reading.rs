@@ -85,7 +85,8 @@ impl LogRead {
         let is_to_node = |question: &Question| question.node == node;
         if let Some(latest) = self.questions.iter().rposition(is_to_node) {
             let count = self.questions.iter().filter(|question| is_to_node(question)).count();
-            if now_ns.saturating_sub(self.questions[latest].asked_ns) < ASK_AGAIN_NS << (count - 1) {
+            if now_ns.saturating_sub(self.questions[latest].asked_ns) < ASK_AGAIN_NS << (count - 1)
+            {
                 return;
             }
             if count >= QUESTIONS_PER_NODE_MAX {
@@ -97,12 +98,18 @@ impl LogRead {
         let answer = self.core.ask(Peer::Storage(node), Hold::default(), None, |token, out| {
             Message::ReadLog { token, epoch, as_sealed: false, from, max_bytes }.encode(out);
         });
-        self.questions.extend(answer.map(|answer| Question { node, epoch, asked_ns: now_ns, answer }));
+        self.questions.extend(answer.map(|answer| Question {
+            node,
+            epoch,
+            asked_ns: now_ns,
+            answer,
+        }));
     }
 
     fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<(NodeId, LogPart)> {
         for index in 0..self.questions.len() {
-            let Poll::Ready(reply) = Pin::new(&mut self.questions[index].answer).poll(context) else {
+            let Poll::Ready(reply) = Pin::new(&mut self.questions[index].answer).poll(context)
+            else {
                 continue;
             };
             let Question { node, epoch, .. } = self.questions.remove(index);

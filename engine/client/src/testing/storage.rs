@@ -49,7 +49,7 @@ pub struct Storage {
     pub store: Store,
     /// Whether requests get no answer.
     pub mute: bool,
-    /// The number of rounds that an answer of the state store takes.
+    /// The number of rounds that an answer takes.
     pub slow: usize,
     /// The number of rounds so far.
     round: usize,
@@ -173,7 +173,7 @@ impl Storage {
                 let first = SeqNum(from.0.max(log.start + 1));
                 let end = SeqNum(log.records.len() as u64);
                 let chunk = Message::LogChunk { token, epoch, first, end, records: &records };
-                self.endpoint.send(lane, &[&chunk.to_bytes()]).unwrap();
+                self.late.push_back((self.round + self.slow, lane, chunk.to_bytes()));
             }
             Message::State { token, epoch, request } => {
                 self.requests += 1;

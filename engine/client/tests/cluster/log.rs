@@ -49,6 +49,26 @@ fn a_new_client_reads_old_records_from_storage_nodes() {
 }
 
 #[test]
+fn a_client_catches_up_although_every_storage_node_is_late() {
+    let mut world = World::with(
+        |log| {
+            log.open();
+            let origin = Origin { engine: NodeId(4), incarnation: INCARNATION, local: LocalId(1) };
+            log.put(RecordKind::Data, origin, &[TAG], b"payload");
+            log.window_start = 3;
+        },
+        Limits::default(),
+    );
+    for node in 0..3 {
+        world.node(node).slow = 900;
+    }
+
+    world.ready();
+    assert_eq!(world.driver.log().tag_len(TAG), 1);
+    assert!((0..3).all(|node| world.node(node).log_reads <= 1), "a slow node is not asked again");
+}
+
+#[test]
 fn a_read_of_a_tag_waits_until_its_bound_is_applied() {
     let mut world = World::new();
     world.ready();

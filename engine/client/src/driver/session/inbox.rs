@@ -2,6 +2,7 @@
 //! nodes for the part of the log that the sequencer no longer has in memory.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use halfmoon_index::{EnterError, Entered, StreamError};
@@ -14,7 +15,7 @@ use thiserror::Error;
 use super::{ReportTimes, Session};
 use crate::core::{Backoff, Core, Ended, bump};
 use crate::directory::Directory;
-use crate::log::LogPart;
+use crate::log::{LogPart, LogRead};
 use crate::requests::{Bytes, Peer, ReadCell, ReadValue, Reply};
 use crate::staging::Staging;
 use crate::state::KeyPage;
@@ -241,7 +242,7 @@ impl CatchUp {
                     tracing::warn!(%error, "records from a storage node do not fit the log");
                     core.executor.sleep(backoff.next_ns(core)).await;
                 }
-                None => core.executor.sleep(backoff.next_ns(core)).await,
+                None => return,
             }
         }
     }
@@ -251,37 +252,42 @@ impl CatchUp {
         self.sequencer_changes.get() == self.changes_at_start
     }
 
-    /// Reads records from `next` on, from the first node that has some. Returns `None` if no node has any, or
-    /// if this task is no longer needed. If more than half of the nodes have trimmed the record at `next`,
-    /// the client can never catch up, so it ends.
+    /// Reads records from `next` on, from the first node that has some. Returns `None` if this task is no longer
+    /// needed. If more than half of the nodes have trimmed the record at `next`, the client can never catch up,
+    /// so it ends.
     async fn read_some(&self, next: SeqNum) -> Option<Result<(), StreamError>> {
         let core = &self.core;
-        let nodes = core.storage_nodes_from_random();
-        let mut trimmed = 0;
-        for node in &nodes {
-            let read = core.read_log(*node, next, CATCH_UP_BYTES).await;
-            if !self.is_needed() {
+        let mut read = LogRead::new(core, next, CATCH_UP_BYTES);
+        let mut backoff = Backoff::new();
+        let mut trimmed = BTreeSet::new();
+        while self.is_needed() && core.ended.get().is_none() {
+            read.begin_round();
+            while let Some((node, part)) = read.next_answer().await {
+                if !self.is_needed() {
+                    return None;
+                }
+                match part {
+                    LogPart::Records(epoch, records) => {
+                        return Some(core.view.borrow_mut().extend(epoch, next, &records));
+                    }
+                    LogPart::Trimmed(start) => {
+                        if core.view.borrow_mut().skip_trimmed(start) {
+                            core.applied_alarms.borrow_mut().fire(core.applied().0);
+                            return Some(Ok(()));
+                        }
+                        trimmed.insert(node);
+                    }
+                    LogPart::Nothing => {}
+                }
+            }
+
+            if self.is_needed() && trimmed.len() > core.storage_nodes().len() / 2 {
+                let applied = core.applied();
+                tracing::error!(%applied, "the log was trimmed past this engine's position");
+                core.end(Ended::Behind);
                 return None;
             }
-            match read {
-                LogPart::Records(epoch, records) => {
-                    return Some(core.view.borrow_mut().extend(epoch, next, &records));
-                }
-                LogPart::Trimmed(start) => {
-                    if core.view.borrow_mut().skip_trimmed(start) {
-                        core.applied_alarms.borrow_mut().fire(core.applied().0);
-                        return Some(Ok(()));
-                    }
-                    trimmed += 1;
-                }
-                LogPart::Nothing => {}
-            }
-        }
-
-        if trimmed > nodes.len() / 2 {
-            let applied = core.applied();
-            tracing::error!(%applied, "the log was trimmed past this engine's position");
-            core.end(Ended::Behind);
+            core.executor.sleep(backoff.next_ns(core)).await;
         }
 
         None
