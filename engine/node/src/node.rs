@@ -5,16 +5,15 @@
 
 mod bell;
 mod error;
+mod publication;
 mod start;
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use halfmoon_client::{Driver, MetaDirectory, Pace};
-use halfmoon_meta::{NodeEntry, nodes, versions};
 use halfmoon_rdma::Wire;
 use halfmoon_reactor::SharedReactor;
 use halfmoon_roots::command::{Command, Commands};
@@ -29,6 +28,7 @@ use crate::workers::{Expose, Workers};
 
 use bell::WatchedBell;
 pub use error::RunError;
+use publication::Publication;
 
 /// The longest sleep. An idle engine notices a request to stop after this time at the latest.
 const SLEEP_MAX: Duration = Duration::from_millis(20);
@@ -59,8 +59,8 @@ pub fn run(mut config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
     loop {
         let mut node = Node::start(config.clone(), Arc::clone(&sandbox))?;
         tracing::info!(
-            http = %node.entry.address,
-            incarnation = node.entry.incarnation().0,
+            http = %node.publication.entry.address,
+            incarnation = node.publication.entry.incarnation().0,
             "engine started"
         );
 
@@ -99,16 +99,13 @@ struct Node {
     workers: Rc<Workers>,
     commands: Arc<Commands>,
     gateway: Option<Gateway>,
-    entry: NodeEntry,
     constants: Constants,
     /// The beginning of the engine's clock.
     began: Instant,
-    /// Whether the gateway's address is in the metadata store.
-    is_published: bool,
+    /// The gateway's address in the metadata store.
+    publication: Publication,
     /// Finds out whether another process has this engine's number.
     successor: SuccessorWatch,
-    /// The thread that removes this engine's address from the metadata store.
-    withdrawal: Option<JoinHandle<()>>,
 }
 
 /// Exposes memory to the other nodes, over their lanes.
@@ -183,7 +180,7 @@ impl Node {
         if let Some(gateway) = &self.gateway {
             gateway.drain();
         }
-        self.withdraw();
+        self.publication.withdraw();
     }
 
     /// Runs one turn: takes the requests of workers and clients, lets the tasks run, sends, and then waits.
@@ -203,8 +200,7 @@ impl Node {
         let pace = self.driver.turn(now_ns);
         self.engine.after_turn();
 
-        if self.engine.is_caught_up() && !self.engine.is_draining() {
-            self.publish()?;
+        if self.engine.is_caught_up() && !self.engine.is_draining() && self.publish()? {
             self.commands.set_ready(self.engine.lease().is_recent(now_ns));
         }
 
@@ -267,16 +263,15 @@ impl Node {
         metrics.lane_bytes_copied_total.store(copied, Ordering::Relaxed);
     }
 
-    /// Publishes the gateway's address, once. This blocks for a moment, but it happens before the engine
-    /// reports that it is ready.
-    fn publish(&mut self) -> Result<(), RunError> {
-        if !self.is_published {
-            versions::publish(&*self.config.meta, &self.entry, self.config.versions)?;
-            nodes::publish(&*self.config.meta, &self.entry)?;
-            self.is_published = true;
-            tracing::info!(applied = self.engine.log().applied().0, "engine ready");
+    /// Publishes the gateway's address, once. Returns whether that is done.
+    fn publish(&mut self) -> Result<bool, RunError> {
+        if !self.publication.is_published() {
+            self.publication.publish()?;
+            if self.publication.is_published() {
+                tracing::info!(applied = self.engine.log().applied().0, "engine ready");
+            }
         }
-        Ok(())
+        Ok(self.publication.is_published())
     }
 
     fn carry_out(&mut self, command: Command) {
@@ -308,10 +303,7 @@ impl Node {
 
         // The address is withdrawn last, because the metadata store may be slow. No caller waits for this
         // engine any more.
-        self.withdraw();
-        if self.withdrawal.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread that withdraws this engine's address has panicked");
-        }
+        self.publication.end();
     }
 
     /// Waits until the last messages have left. They let other engines take over the unfinished roots at
@@ -323,28 +315,6 @@ impl Node {
             if self.reactor.borrow_mut().wait(LAST_MESSAGES_WITHIN / 20).is_err() {
                 return;
             }
-        }
-    }
-
-    /// Removes this engine's address from the metadata store, so that no client is sent here. This happens
-    /// once, in the background.
-    fn withdraw(&mut self) {
-        if !std::mem::take(&mut self.is_published) {
-            return;
-        }
-
-        let (meta, entry) = (Arc::clone(&self.config.meta), self.entry.clone());
-        let warn = |error: &dyn std::fmt::Display| {
-            tracing::warn!(%error, "the engine's address stays in the metadata store");
-        };
-        let withdraw = move || {
-            if let Err(error) = nodes::withdraw(&*meta, &entry) {
-                warn(&error);
-            }
-        };
-        match std::thread::Builder::new().name("withdrawal".to_owned()).spawn(withdraw) {
-            Ok(thread) => self.withdrawal = Some(thread),
-            Err(error) => warn(&error),
         }
     }
 }

@@ -16,7 +16,8 @@ use crate::engine::Engine;
 /// How long the lease lasts, in ns. So a root with `Consistency::Sequential` sees all that was committed at
 /// least this long before it began.
 pub const TAIL_LEASE_NS: u64 = 1_000_000_000;
-/// The pause between two questions, in ns.
+/// The time from one question to the next, in ns. If the answer takes longer, the next question follows it at
+/// once.
 const ASK_EVERY_NS: u64 = TAIL_LEASE_NS / 4;
 
 /// How long an engine counts as ready after it last renewed its lease, in ns. This is longer than the lease.
@@ -31,6 +32,8 @@ pub struct TailLease {
     /// When the present lease began, in ns of the engine's own clock. That is when the engine asked for the
     /// latest tail that it has reached.
     asked_ns: Cell<Option<u64>>,
+    /// When the lease was last renewed, in ns. A slow answer delays roots, but the engine stays ready.
+    renewed_ns: Cell<Option<u64>>,
 }
 
 impl TailLease {
@@ -43,11 +46,14 @@ impl TailLease {
     /// Whether requests should be sent here rather than to another engine.
     #[must_use]
     pub fn is_recent(&self, now_ns: u64) -> bool {
-        self.asked_ns.get().is_some_and(|asked_ns| now_ns.saturating_sub(asked_ns) <= READY_NS)
+        self.renewed_ns
+            .get()
+            .is_some_and(|renewed_ns| now_ns.saturating_sub(renewed_ns) <= READY_NS)
     }
 
     /// Notes that the log is applied up to the tail that was asked for at `asked_ns`.
-    fn renewed(&self, asked_ns: u64) {
+    fn renewed(&self, asked_ns: u64, now_ns: u64) {
+        self.renewed_ns.set(Some(now_ns));
         self.asked_ns.set(self.asked_ns.get().max(Some(asked_ns)));
     }
 }
@@ -57,14 +63,18 @@ pub(crate) async fn renew(engine: &Rc<Engine>) -> Result<(), LogError> {
     let asked_ns = engine.executor.now_ns();
     engine.log.catch_up().await?;
     engine.know_deployments().await?;
-    engine.lease.renewed(asked_ns);
+    engine.lease.renewed(asked_ns, engine.executor.now_ns());
     Ok(())
 }
 
 /// Renews the lease for as long as the log is used.
 pub(crate) async fn run(engine: Rc<Engine>) {
-    while renew(&engine).await.is_ok() {
+    loop {
+        let next_ns = engine.executor.now_ns().saturating_add(ASK_EVERY_NS);
+        if renew(&engine).await.is_err() {
+            return;
+        }
         engine.caught_up.set(true);
-        engine.executor.sleep(ASK_EVERY_NS).await;
+        engine.executor.sleep_until(next_ns).await;
     }
 }

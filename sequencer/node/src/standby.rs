@@ -214,7 +214,8 @@ impl Standby {
     pub(crate) fn deadline_ns(&self) -> Option<u64> {
         let last_turn_ns = self.last_turn_ns.unwrap_or(0);
         let left_ns = self.suspect_ns.saturating_sub(self.silence_ns);
-        let silent_at_ns = if self.has_suspicion() { u64::MAX } else { last_turn_ns.saturating_add(left_ns) };
+        let silent_at_ns =
+            if self.has_suspicion() { u64::MAX } else { last_turn_ns.saturating_add(left_ns) };
         let next_step_ns = match self.state {
             State::Waiting { lookup_at_ns } => Some(lookup_at_ns),
             State::ReadyToDial => Some(last_turn_ns),
@@ -222,7 +223,8 @@ impl Standby {
             State::LookingUp | State::TakingEpoch => None,
         };
 
-        let question_ns = self.suspicion.as_ref().map(|suspicion| suspicion.inquiry.next_question_ns());
+        let question_ns =
+            self.suspicion.as_ref().map(|suspicion| suspicion.inquiry.next_question_ns());
         [next_step_ns, question_ns, self.catch_up.deadline_ns()].into_iter().flatten().min()
     }
 

@@ -142,7 +142,8 @@ impl StorageLanes {
 
     /// Notes that a node could not be found or dialled, or that its lane is down.
     pub(crate) fn note_failure(&mut self, now_ns: u64, node: NodeId) {
-        let longest_ns = if self.has_quorum() { BACKOFF_MAX_NS } else { BACKOFF_WITHOUT_QUORUM_MAX_NS };
+        let longest_ns =
+            if self.has_quorum() { BACKOFF_MAX_NS } else { BACKOFF_WITHOUT_QUORUM_MAX_NS };
         if let Some(node) = self.nodes.iter_mut().find(|known| known.node == node) {
             let pause_ns = BACKOFF_MIN_NS.saturating_mul(1 << node.failures.min(DOUBLINGS_MAX));
             let lookup_at_ns = now_ns.saturating_add(pause_ns.min(longest_ns));

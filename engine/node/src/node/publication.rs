@@ -39,7 +39,8 @@ impl Publication {
     pub(super) fn publish(&mut self) -> Result<(), RunError> {
         self.stage = match mem::replace(&mut self.stage, Stage::Unpublished) {
             Stage::Unpublished => {
-                let (meta, entry, speaks) = (Arc::clone(&self.meta), self.entry.clone(), self.versions);
+                let (meta, entry, speaks) =
+                    (Arc::clone(&self.meta), self.entry.clone(), self.versions);
                 let publish = move || {
                     versions::publish(&*meta, &entry, speaks)?;
                     nodes::publish(&*meta, &entry)
@@ -121,8 +122,13 @@ mod tests {
             self.store.list(prefix)
         }
 
-        fn compare_and_set(&self, key: &str, expected: Expected, value: &[u8]) -> Result<Revision, CasError> {
-            let _open = self.gate.read().unwrap();
+        fn compare_and_set(
+            &self,
+            key: &str,
+            expected: Expected,
+            value: &[u8],
+        ) -> Result<Revision, CasError> {
+            let _open = self.gate.read();
             self.store.compare_and_set(key, expected, value)
         }
 

@@ -24,6 +24,7 @@ use halfmoon_wire::{Incarnation, Role};
 
 use super::bell::WatchedBell;
 use super::error::{RunError, system};
+use super::publication::Publication;
 use super::{Lanes, Node, WORK_MAX, nanos};
 use crate::binaries::Binaries;
 use crate::config::Config;
@@ -110,6 +111,7 @@ impl Node {
         let gateway = Gateway::start(wanted, context)?;
 
         let entry = node_entry(&config, incarnation, gateway.addresses());
+        let publication = Publication::new(Arc::clone(&config.meta), entry, config.versions);
         let constants = constants(cluster.durability, &reactor.borrow(), &sandbox);
         let bell = WatchedBell::new(doorbell, &workers, &reactor)?;
         let successor = SuccessorWatch::new(Arc::clone(&config.meta), config.node, incarnation)
@@ -124,12 +126,10 @@ impl Node {
             workers,
             commands,
             gateway: Some(gateway),
-            entry,
             constants,
             began,
-            is_published: false,
+            publication,
             successor,
-            withdrawal: None,
         })
     }
 }

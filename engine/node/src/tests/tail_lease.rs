@@ -59,3 +59,17 @@ fn a_root_waits_for_all_records_that_the_log_had_when_the_lease_was_renewed() {
     engine.answer(answer);
     assert!(engine.inner.log().applied() >= end);
 }
+
+#[test]
+fn an_engine_is_ready_again_as_soon_as_a_late_answer_has_come() {
+    let mut engine = engine();
+    engine.commit_up_to(engine.inner.log().applied().0);
+    engine.world.log.borrow_mut().move_safe_point(0);
+    let end = SeqNum(engine.end_of_log());
+    (0..2).for_each(|_| outlast_lease(&mut engine));
+    assert!(!engine.inner.lease().is_recent(engine.world.now_ns));
+
+    engine.commit_all();
+    engine.until("the record", |engine| engine.inner.log().applied() >= end);
+    assert!(engine.inner.lease().is_recent(engine.world.now_ns));
+}

@@ -99,7 +99,8 @@ impl Links {
     }
 
     fn has_quorum(self, sequencer: usize) -> bool {
-        let answering = (0..self.size.members).filter(|member| self.is_answered(sequencer, *member));
+        let answering =
+            (0..self.size.members).filter(|member| self.is_answered(sequencer, *member));
         answering.count() > self.size.members / 2
     }
 
@@ -263,7 +264,10 @@ fn with_nodes_of_an_earlier_release_a_takeover_that_helps_still_comes() {
             let must_stay = links.has_quorum(0) && (links.connects(0, 1) || is_protected);
 
             Cluster::new(size, old).explore(links, 2 * SETTLE_TICKS, &mut |end| {
-                assert!(!must_take_over || (end.takeovers, end.active) == (1, 1), "{old:?} {links:?}");
+                assert!(
+                    !must_take_over || (end.takeovers, end.active) == (1, 1),
+                    "{old:?} {links:?}"
+                );
                 assert!(!must_stay || end.takeovers == 0, "{old:?} {links:?}");
             });
         }
@@ -307,7 +311,10 @@ fn each_planted_bug_is_found() {
         (Broken::OneMemberDeposes, every_graph),
         (Broken::NeverGivesWay, every_graph),
         (Broken::OldAnswerCounts, what_a_member_has_said_long_ago_does_not_count),
-        (Broken::OldMemberObjects, with_nodes_of_an_earlier_release_a_takeover_that_helps_still_comes),
+        (
+            Broken::OldMemberObjects,
+            with_nodes_of_an_earlier_release_a_takeover_that_helps_still_comes,
+        ),
     ];
     for (bug, test) in bugs {
         broken::set(Some(bug));

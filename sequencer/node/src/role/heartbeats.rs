@@ -111,7 +111,8 @@ impl Core {
                 if peer.version >= CONTACTS && !heartbeats.gives_way {
                     peer.outbox.push(&heartbeat);
                 }
-            } else if peer.role == WireRole::Sequencer && are_standbys_due && !heartbeats.gives_way {
+            } else if peer.role == WireRole::Sequencer && are_standbys_due && !heartbeats.gives_way
+            {
                 peer.outbox.push(&heartbeat);
                 heartbeats.next_to_standbys_ns = Some(now.mono_ns.saturating_add(HEARTBEAT_NS));
             }

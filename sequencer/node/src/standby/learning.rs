@@ -98,7 +98,14 @@ pub(crate) struct ReadAnswer<'a> {
 
 impl CatchUp {
     pub(super) const fn new() -> Self {
-        Self { state: ReadState::Idle, last_token: 0, first_token: 1, asked_ns: 0, timeout_ns: READ_TIMEOUT_NS, next_node: 0 }
+        Self {
+            state: ReadState::Idle,
+            last_token: 0,
+            first_token: 1,
+            asked_ns: 0,
+            timeout_ns: READ_TIMEOUT_NS,
+            next_node: 0,
+        }
     }
 
     pub(super) const fn stop(&mut self) {

@@ -76,7 +76,8 @@ impl Cluster {
 
     fn with(window_bytes: usize, storage_versions: Versions) -> Self {
         let reactor = Reactor::shared(ReactorOptions::default()).unwrap();
-        let storage = STORAGE.map(|node| Storage::with_versions(storage_versions, &reactor, node)).into();
+        let storage =
+            STORAGE.map(|node| Storage::with_versions(storage_versions, &reactor, node)).into();
         let (mut role, address) = start_standby(&reactor, FIRST, window_bytes);
         role.begin_epoch(new_epoch(1));
         let store = Store {

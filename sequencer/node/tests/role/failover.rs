@@ -444,7 +444,8 @@ fn with_old_storage_nodes_a_broken_link_causes_ever_fewer_takeovers_and_is_soon_
     assert!(more < 4, "the next 20 s have {more} epochs");
 
     // The link works again. The standby dials anew when it learns of the next epoch.
-    let addresses = cluster.processes.iter().map(|(node, process)| (*node, process.address.clone()));
+    let addresses =
+        cluster.processes.iter().map(|(node, process)| (*node, process.address.clone()));
     cluster.store.addresses = addresses.collect();
     let (active, epoch) = (cluster.store.active, cluster.store.epoch + 1);
     cluster.store.epoch = epoch;
@@ -463,7 +464,8 @@ fn a_standby_learns_the_log_from_storage_nodes_that_are_slow() {
     for local in 1..=4100 {
         cluster.engines[engine].append(1, local, &length(local - 1), b"");
         if local % 100 == 0 {
-            cluster.wait_until(|cluster| cluster.role(FIRST).status().committed == SeqNum(local + 1));
+            cluster
+                .wait_until(|cluster| cluster.role(FIRST).status().committed == SeqNum(local + 1));
         }
     }
 
@@ -483,7 +485,11 @@ fn an_epoch_opens_although_all_storage_nodes_are_slow() {
         cluster.start(SECOND);
         cluster.wait_while_time_passes(|cluster| cluster.role(SECOND).status().is_open);
         if hanging > 0 {
-            assert_eq!(cluster.recovery_reads(), 1, "no other node can be asked, so the late answer counts");
+            assert_eq!(
+                cluster.recovery_reads(),
+                1,
+                "no other node can be asked, so the late answer counts"
+            );
         }
     }
 }

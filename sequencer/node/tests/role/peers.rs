@@ -279,7 +279,8 @@ impl Storage {
                 Message::Folded { epoch: *epoch, seq }.to_bytes()
             }
             Message::AskContact => {
-                let silence_ns = self.heard.as_ref().map_or(u64::MAX, |heard| self.now_ns - heard.at_ns);
+                let silence_ns =
+                    self.heard.as_ref().map_or(u64::MAX, |heard| self.now_ns - heard.at_ns);
                 Message::Contact { epoch: Epoch(self.promised), silence_ns }.to_bytes()
             }
             Message::Progress { .. } | Message::Heartbeat { .. } => return None,
