@@ -200,6 +200,7 @@ impl Node {
         let pace = self.driver.turn(now_ns);
         self.engine.after_turn();
 
+        self.commands.set_caught_up(self.engine.is_caught_up());
         if self.engine.is_caught_up() && !self.engine.is_draining() && self.publish()? {
             self.commands.set_ready(self.engine.lease().is_recent(now_ns));
         }
@@ -286,6 +287,7 @@ impl Node {
     /// Ends the engine. First answers all callers, with `why` as the reason.
     fn end(mut self, why: &'static str) {
         self.commands.set_ready(false);
+        self.commands.set_caught_up(false);
         self.workers.stop();
 
         // Tasks keep each other's shared data alive, so all of them are dropped together. Only then is it

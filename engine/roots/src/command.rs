@@ -382,6 +382,8 @@ pub struct Commands {
     wake: Box<dyn Fn() + Send + Sync>,
     /// Whether functions can be run.
     ready: AtomicBool,
+    /// Whether the engine has seen the end of the log since it last started.
+    caught_up: AtomicBool,
     /// Why the engine's thread takes no more commands.
     closed: OnceLock<&'static str>,
 }
@@ -393,6 +395,7 @@ impl Commands {
             queue: ArrayQueue::new(COMMANDS_MAX),
             wake: Box::new(wake),
             ready: AtomicBool::new(false),
+            caught_up: AtomicBool::new(false),
             closed: OnceLock::new(),
         })
     }
@@ -446,6 +449,18 @@ impl Commands {
     /// Notes whether functions can be run.
     pub fn set_ready(&self, ready: bool) {
         self.ready.store(ready, Ordering::Release);
+    }
+
+    /// Whether the engine has seen the end of the log since it last started. Before that, it does not know
+    /// which functions, tables and invocations there are.
+    #[must_use]
+    pub fn is_caught_up(&self) -> bool {
+        self.caught_up.load(Ordering::Acquire)
+    }
+
+    /// Notes whether the engine has seen the end of the log.
+    pub fn set_caught_up(&self, caught_up: bool) {
+        self.caught_up.store(caught_up, Ordering::Release);
     }
 }
 

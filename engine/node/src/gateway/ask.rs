@@ -41,6 +41,17 @@ pub(super) async fn ask<T>(
     ask_until(context, Instant::now() + ANSWER_WITHIN, command).await
 }
 
+/// Asks the main thread for a list of what the log has. An engine that starts would give an incomplete one.
+pub(super) async fn ask_for_list<T>(
+    context: &Context,
+    command: impl FnOnce(oneshot::Sender<T>) -> Command,
+) -> Result<T, Problem> {
+    if !context.commands.is_caught_up() {
+        return Err(Problem::unavailable("the engine has not seen the end of the log yet"));
+    }
+    Ok(ask(context, command).await?)
+}
+
 /// Sends a command to the main thread, and waits for its answer until `deadline`.
 pub(super) async fn ask_until<T>(
     context: &Context,

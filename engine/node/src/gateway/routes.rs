@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::access::RequiredRight::{self, Everywhere, InNamespace, Nothing};
 use super::access::{self, Caller, Guard};
 use super::answer::{self, Problem};
-use super::ask::ask;
+use super::ask::{ask, ask_for_list};
 use super::bodies::BodyMemory;
 use super::tokens::Right;
 use super::{Context, deploy, invocations, invoke, tables};
@@ -149,14 +149,14 @@ async fn show_list(
     list_name: &str,
     may_see: impl FnMut(&Value) -> bool,
 ) -> Response {
-    match ask(context, |reply| Command::Show(document, reply)).await {
+    match ask_for_list(context, |reply| Command::Show(document, reply)).await {
         Ok(mut document) => {
             if let Some(list) = document[list_name].as_array_mut() {
                 list.retain(may_see);
             }
             answer::document(StatusCode::OK, &document)
         }
-        Err(unanswered) => Problem::from(unanswered).into_response(),
+        Err(problem) => problem.into_response(),
     }
 }
 

@@ -51,6 +51,8 @@ struct Setup {
     tokens: Option<Arc<Tokens>>,
     certificates: Option<Certificates>,
     has_admin_address: bool,
+    /// Whether the engine has not seen the end of the log yet.
+    is_starting: bool,
 }
 
 struct Fixture {
@@ -82,7 +84,8 @@ impl Fixture {
         let (wake, wakes) = mpsc::sync_channel(1024);
         let waker = wake.clone();
         let commands = Commands::new(move || waker.send(()).unwrap());
-        commands.set_ready(true);
+        commands.set_ready(!setup.is_starting);
+        commands.set_caught_up(!setup.is_starting);
         let main_commands = Arc::clone(&commands);
         let main_thread = thread::spawn(move || {
             while wakes.recv().is_ok() {

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::Requester;
 use crate::gateway::Context;
 use crate::gateway::answer::{self, Problem};
-use crate::gateway::ask::ask;
+use crate::gateway::ask::ask_for_list;
 use crate::gateway::peers::{PeerAnswer, PeerError, Reply};
 
 /// The most invocations in a list, unless the request has a limit of its own.
@@ -74,7 +74,7 @@ async fn try_list(
 
     let is_from_peer =
         context.peers.is_from_peer(&requester.headers).map_err(Problem::unavailable)?;
-    let own_list = ask(context, |reply| Command::List(filter.clone(), reply)).await?;
+    let own_list = ask_for_list(context, |reply| Command::List(filter.clone(), reply)).await?;
     let Listing { mut listed, mut more, mut unfinished } = own_list;
     if is_from_peer {
         return Ok(json!({ "invocations": listed, "more": more }));

@@ -210,3 +210,17 @@ fn documents_metrics_and_health_are_shown() {
     assert_eq!(fixture.send("GET", "/healthz", "", "").status, 200);
     assert_eq!(fixture.send("GET", "/readyz", "", "").status, 200);
 }
+
+#[test]
+fn an_engine_that_has_not_seen_the_end_of_the_log_gives_no_lists() {
+    let fixture = Fixture::start(Setup { is_starting: true, ..Setup::default() }, |command| {
+        let Command::Show(_, reply) = command else { panic!("{command:?}") };
+        reply.send(json!({})).unwrap();
+    });
+    for path in ["/v1/functions", "/v1/tables", "/v1/invocations"] {
+        let reply = fixture.send("GET", path, "", "");
+        assert_eq!(reply.status, 503, "{path}");
+        assert!(reply.body.contains("has not seen the end of the log"), "{path}: {}", reply.body);
+    }
+    assert_eq!(fixture.send("GET", "/v1/status", "", "").status, 200);
+}
