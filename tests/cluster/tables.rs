@@ -165,6 +165,17 @@ fn a_table_that_the_system_has_switched_is_ready_for_transactions() {
 }
 
 #[test]
+fn a_new_cluster_switches_a_table_at_the_first_request() {
+    let scratch = Scratch::new();
+    let dev = Dev::start(&scratch.path("data"));
+    dev.deploy(&example("each_kind"));
+    let server = dev.server();
+    let set = ["table", "set", "reads_free", "--protocol", "halfmoon-write", "--server", &server];
+    let output = halfmoon(&set);
+    assert!(output.status.success(), "{}", text(&output.stderr));
+}
+
+#[test]
 fn a_table_that_transactions_use_is_not_switched() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));

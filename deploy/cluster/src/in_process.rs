@@ -51,6 +51,7 @@ impl InProcess {
         let Options { settings, ports, spares, .. } = options;
         let listen = listen(None, settings.transport)?;
         choose_class(settings);
+        crate::version::choose_first(&*opened.meta, settings)?;
         let (mut engines, mut others) = (Group::default(), Group::default());
         let mut directories = Vec::new();
 

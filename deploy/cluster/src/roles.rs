@@ -110,6 +110,7 @@ fn check_before_start(
         RoleName::Sequencer | RoleName::Storage => role_options.listen,
     };
     reach::check(options, role_options.advertise.unwrap_or(own_address), meta)?;
+    version::hold(meta, &options.settings)?;
     let info = cluster::read(meta)?;
     certificate::check(options, role_options.listen, &info)?;
     version::check(&info, &options.settings)?;

@@ -124,6 +124,7 @@ impl Supervisor {
     /// Starts all nodes. They find each other through the metadata store.
     pub fn start(layout: Layout, opened: OpenCluster, options: Options) -> anyhow::Result<Self> {
         let binary = std::env::current_exe().context("cannot find the path of this program")?;
+        crate::version::choose_first(&*opened.meta, &options.settings)?;
         let storage = layout.storage_nodes(&*opened.meta, options.spares)?;
         let mut by_id: BTreeMap<_, _> =
             storage.into_iter().map(|id| (id, Node::new(Kind::Storage, id, ANY))).collect();

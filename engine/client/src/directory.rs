@@ -112,8 +112,10 @@ pub fn look_up(store: &dyn MetaStore) -> Result<Addresses, ClusterError> {
     let published = nodes::list(store)?;
     let with_role = |role| published.iter().filter(move |entry| entry.role() == role);
 
-    let sequencers =
-        with_role(Role::Sequencer).map(|entry| (entry.node(), entry.address.to_string())).collect();
+    // An engine has to know the version of a new cluster before it starts a call. So it finds no sequencer
+    // until that is chosen.
+    let sequencers = with_role(Role::Sequencer).filter(|_| !info.awaits_first_version());
+    let sequencers = sequencers.map(|entry| (entry.node(), entry.address.to_string())).collect();
 
     let address_of = |node| {
         let entry = with_role(Role::Storage).find(|entry| entry.node() == node)?;

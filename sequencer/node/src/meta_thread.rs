@@ -24,6 +24,10 @@ const ROUND_EVERY: Duration = Duration::from_secs(1);
 /// a moment may come back with an older release.
 const VERSION_AFTER: Duration = Duration::from_secs(10);
 
+/// How long the first sequencer of a new cluster waits before it chooses the version. Nodes that start at the
+/// same time may be held at an older one.
+const FIRST_VERSION_AFTER: Duration = Duration::from_secs(1);
+
 /// A result for the main thread.
 #[derive(Debug)]
 pub(crate) enum Notice {
@@ -217,7 +221,8 @@ impl MetaWorker {
 
     fn take_epoch(&mut self, after: Epoch) -> Notice {
         self.publish_once();
-        match cluster::take_epoch(&*self.store, self.node, after) {
+        let chosen = if after == Epoch(0) { self.choose_first_version() } else { Ok(()) };
+        match chosen.and_then(|()| cluster::take_epoch(&*self.store, self.node, after)) {
             Ok(info) => self.note_epoch(&info),
             Err(error @ ClusterError::EpochTaken { .. }) => {
                 tracing::info!(%error, "another sequencer was faster");
@@ -228,6 +233,18 @@ impl MetaWorker {
                 Notice::StoreFailed
             }
         }
+    }
+
+    /// Gives a new cluster its first version, unless it has one.
+    fn choose_first_version(&self) -> Result<(), ClusterError> {
+        let newest = self.versions.newest();
+        let info = cluster::read(&*self.store)?;
+        if !info.awaits_first_version() || info.lane_version >= newest {
+            return Ok(());
+        }
+
+        std::thread::sleep(FIRST_VERSION_AFTER);
+        versions::choose_first(&*self.store, newest)
     }
 
     /// Notes that this sequencer has taken the last epoch.

@@ -173,6 +173,12 @@ pub struct ClusterInfo {
 }
 
 impl ClusterInfo {
+    /// Whether the cluster is new, and may still get [its first version](crate::versions::choose_first).
+    #[must_use]
+    pub const fn awaits_first_version(&self) -> bool {
+        self.holder.is_none() && self.lane_version == Versions::OURS.oldest()
+    }
+
     /// The id of the cluster. Nodes of different clusters refuse each other's lanes.
     #[must_use]
     pub fn id(&self) -> u128 {

@@ -2,15 +2,21 @@
 //!
 //! Each node writes them into a *note* before it publishes its [`NodeEntry`]. The note has a key of its own,
 //! because nodes that speak only version 3 refuse an entry with more fields. Such old nodes write no note.
+//!
+//! A new cluster gets its first version before its first epoch. Engines publish themselves only after that.
+//! So a node that is held at an older version writes a *hold* when it starts.
 
-use halfmoon_wire::{NodeId, Role, Versions};
+use halfmoon_wire::{Epoch, NodeId, Role, Versions};
 use serde::{Deserialize, Serialize};
 
 use crate::typed::{self, Change};
-use crate::{CasError, ClusterError, ClusterInfo, MetaStore, NodeEntry, nodes};
+use crate::{CasError, ClusterError, ClusterInfo, MetaStore, NodeEntry, cluster, nodes};
 
 /// The prefix of the keys of notes. The role and the number of the node follow.
 const PREFIX: &str = "versions/";
+
+/// The key of the hold.
+const HOLD_KEY: &str = "versions/hold";
 
 /// The oldest version that nodes can negotiate. Nodes without a note speak this one.
 pub(crate) const FIRST: u16 = 3;
@@ -34,6 +40,12 @@ struct Note {
     oldest: u16,
     newest: u16,
     release: String,
+}
+
+/// The newest version with which a new cluster may begin.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Hold {
+    newest: u16,
 }
 
 impl Note {
@@ -119,6 +131,33 @@ pub fn spoken_by_all(store: &dyn MetaStore, info: &ClusterInfo) -> Result<u16, C
     }
     let common = all.iter().map(|(_, program)| program.versions.newest()).min();
     Ok(common.unwrap_or(info.lane_version))
+}
+
+/// Keeps a new cluster from beginning with a version after `newest`.
+///
+/// # Errors
+/// Errors of the store.
+pub fn hold_new_cluster(store: &dyn MetaStore, newest: u16) -> Result<(), ClusterError> {
+    typed::change(store, HOLD_KEY, |known: Option<Hold>| match known {
+        Some(known) if known.newest <= newest => Ok(Change::Keep(())),
+        Some(_) | None => Ok(Change::Write(Hold { newest }, ())),
+    })
+}
+
+/// Gives a new cluster its first version: the newest one up to `newest` that all known nodes speak. Does
+/// nothing if the cluster has had an epoch.
+///
+/// # Errors
+/// Those of [`list`].
+pub fn choose_first(store: &dyn MetaStore, newest: u16) -> Result<(), ClusterError> {
+    let held = typed::read::<Hold>(store, HOLD_KEY)?.map(|hold| hold.newest);
+    let published = list(store)?.into_iter().map(|(_, program)| program.versions.newest());
+    let version = published.chain(held).fold(newest, u16::min);
+
+    match cluster::raise_version(store, Epoch(0), version) {
+        Ok(_) | Err(ClusterError::EpochTaken { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 fn key(role: Role, node: NodeId) -> String {

@@ -471,6 +471,26 @@ fn only_the_last_sequencer_can_raise_the_active_version_which_never_falls() {
 }
 
 #[test]
+fn a_new_cluster_begins_with_the_newest_version_unless_a_node_is_held() {
+    let (oldest, newest) = (Versions::OURS.oldest(), Versions::OURS.newest());
+    let first_version = |holds: &[u16], has_begun: bool| {
+        let (_directory, store) = store_with_cluster();
+        for hold in holds {
+            versions::hold_new_cluster(&store, *hold).unwrap();
+        }
+        if has_begun {
+            cluster::next_epoch(&store, NODE_14).unwrap();
+        }
+        versions::choose_first(&store, newest).unwrap();
+        cluster::read(&store).unwrap().lane_version
+    };
+
+    assert_eq!(first_version(&[], false), newest);
+    assert_eq!(first_version(&[newest - 2, newest - 1], false), newest - 2);
+    assert_eq!(first_version(&[], true), oldest, "this cluster is upgraded");
+}
+
+#[test]
 fn the_error_for_the_record_of_a_later_release_says_what_to_install() {
     let (_directory, store) = store_with_cluster();
     let found = store.get("cluster").unwrap().unwrap();
