@@ -16,6 +16,8 @@ mod client;
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use halfmoon_tls::Certificates;
@@ -27,15 +29,16 @@ use address::{Address, without_user};
 use api::{Compare, KeyValue, Op, Range, RangeReply, Transaction, TransactionReply};
 use client::{Client, Unanswered, User};
 
-/// How long one call tries the endpoints, one after another. Each endpoint gets an equal share of this time,
-/// between [`ENDPOINT_MIN`] and [`ENDPOINT_MAX`], so that an endpoint that hangs leaves time for the others.
-const CALL_MAX: Duration = Duration::from_secs(10);
+/// How long an endpoint may take for a request. etcd itself gives up after 7 s by default, and the rest is for
+/// a long or slow way to it.
+const REQUEST_MAX: Duration = Duration::from_secs(10);
 
-/// The shortest time that one endpoint gets.
-const ENDPOINT_MIN: Duration = Duration::from_secs(1);
+/// If an endpoint has not answered a read within this time, the next one is asked, too. So one that hangs
+/// delays the read only a little, and the answer of one that is slow still counts.
+const NEXT_AFTER: Duration = Duration::from_secs(1);
 
-/// The longest time that one endpoint gets.
-const ENDPOINT_MAX: Duration = Duration::from_secs(4);
+/// After this time, a change is not offered to further endpoints.
+const CHANGE_MAX: Duration = Duration::from_secs(10);
 
 /// How long a call keeps asking endpoints that refuse. etcd elects a leader within a second or two. The
 /// caller has to wait out longer outages.
@@ -71,12 +74,15 @@ impl fmt::Debug for Access {
     }
 }
 
+/// How one endpoint has answered a read.
+type ReadOutcome = Result<RangeReply, Unanswered>;
+
 /// A [`MetaStore`] in etcd.
 pub struct EtcdStore {
-    client: Client,
+    client: Arc<Client>,
     endpoints: Vec<String>,
     /// The index of the endpoint that is asked first: the last one that answered, or the next one after an
-    /// endpoint that failed.
+    /// endpoint at which a change failed.
     preferred: AtomicUsize,
     /// The prefix of all keys, with slashes at its ends.
     prefix: String,
@@ -105,7 +111,7 @@ impl EtcdStore {
 
         let password = access.password.unwrap_or_default();
         let user = user.map(|name| User { name, password });
-        let client = Client::new(access.certificates.filter(|_| has_tls), user);
+        let client = Arc::new(Client::new(access.certificates.filter(|_| has_tls), user));
         let prefix = format!("/{prefix}/");
         Ok(Self { client, endpoints, preferred: AtomicUsize::new(0), prefix })
     }
@@ -119,25 +125,16 @@ impl EtcdStore {
         [self.prefix.as_bytes(), key.as_bytes()].concat()
     }
 
-    /// Sends a request to one endpoint after another until one answers. If none does, this begins again with
-    /// the first one, for some time. `may_repeat` says whether the request may be sent again after a failure.
-    /// Returns the last failure if no endpoint has answered.
-    fn ask<Request: serde::Serialize, Answer: serde::de::DeserializeOwned>(
-        &self,
-        path: &str,
-        request: &Request,
-        may_repeat: impl Fn(&Unanswered) -> bool,
-    ) -> Result<Answer, Unanswered> {
+    /// Sends a transaction to one endpoint after another, until one may have received it. If none has, this
+    /// begins again with the first one, for some time. Returns the last failure if no endpoint has answered.
+    fn transact(&self, transaction: &Transaction) -> Result<TransactionReply, Unanswered> {
         let (began, count) = (Instant::now(), self.endpoints.len());
-        let share =
-            (CALL_MAX / u32::try_from(count).unwrap_or(u32::MAX)).clamp(ENDPOINT_MIN, ENDPOINT_MAX);
-
         let first = self.preferred.load(Ordering::Relaxed);
         let mut failures = 0;
         loop {
             let index = (first + failures) % count;
-            let timeout = share.min(CALL_MAX.saturating_sub(began.elapsed()));
-            let failure = match self.client.post(&self.endpoints[index], path, request, timeout) {
+            let endpoint = &self.endpoints[index];
+            let failure = match self.client.post(endpoint, "/v3/kv/txn", transaction, REQUEST_MAX) {
                 Ok(answer) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     return Ok(answer);
@@ -148,7 +145,9 @@ impl EtcdStore {
             // The next request goes to another endpoint first, because this one may hang.
             self.preferred.store((index + 1) % count, Ordering::Relaxed);
             failures += 1;
-            if began.elapsed() >= CALL_MAX || !may_repeat(&failure) {
+            // If etcd has made the change already, a second try would look like a conflict with another
+            // process.
+            if failure.was_sent() || began.elapsed() >= CHANGE_MAX {
                 return Err(failure);
             }
 
@@ -162,9 +161,59 @@ impl EtcdStore {
         }
     }
 
-    fn range(&self, range: &Range) -> Result<RangeReply, MetaError> {
-        // A read has no effect, so any member may answer it.
-        Ok(self.ask("/v3/kv/range", range, |_| true)?)
+    /// Reads keys. A read has no effect, so several endpoints may have it at once, and the first answer
+    /// counts. It fails once each endpoint has failed, and there is no reason to go on asking.
+    fn range(&self, range: Range) -> Result<RangeReply, MetaError> {
+        let (began, count) = (Instant::now(), self.endpoints.len());
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut unasked = (0..count).map(|offset| (first + offset) % count);
+        let range = Arc::new(range);
+        let (sender, answers) = channel();
+        // For each endpoint that has failed: whether its last failure was temporary.
+        let mut failed = vec![None; count];
+
+        loop {
+            if let Some(index) = unasked.next() {
+                self.begin_read(index, Arc::downgrade(&range), sender.clone());
+            }
+            let Ok((index, answer)) = answers.recv_timeout(NEXT_AFTER) else { continue };
+            let failure = match answer {
+                Ok(reply) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return Ok(reply);
+                }
+                Err(failure) => failure,
+            };
+
+            failed[index] = Some(failure.is_temporary());
+            let may_pass = failed.contains(&Some(true)) && began.elapsed() < REFUSED_MAX;
+            if !failed.contains(&None) && !may_pass {
+                return Err(failure.into());
+            }
+        }
+    }
+
+    /// Starts a thread that sends a read to one endpoint, and again after each temporary failure, as long as
+    /// the caller holds the `range`. Each outcome goes to `answers`, with the endpoint's index.
+    fn begin_read(&self, index: usize, range: Weak<Range>, answers: Sender<(usize, ReadOutcome)>) {
+        let (client, endpoint) = (Arc::clone(&self.client), self.endpoints[index].clone());
+        let outcomes = answers.clone();
+        let thread = std::thread::Builder::new().name("etcd".into()).spawn(move || {
+            // The thread has a copy of its own, so that it does not keep the others asking.
+            while let Some(range) = range.upgrade().map(|range| Range::clone(&range)) {
+                let outcome: ReadOutcome =
+                    client.post(&endpoint, "/v3/kv/range", &range, REQUEST_MAX);
+                let is_temporary = outcome.as_ref().is_err_and(Unanswered::is_temporary);
+                if outcomes.send((index, outcome)).is_err() || !is_temporary {
+                    return;
+                }
+                std::thread::sleep(PAUSE);
+            }
+        });
+
+        if let Err(error) = thread {
+            answers.send((index, Err(Unanswered::unsent(&self.endpoints[index], &error)))).ok();
+        }
     }
 
     /// Carries out `change` if the key is in the `expected` state, and returns the revision of the change.
@@ -181,10 +230,7 @@ impl EtcdStore {
             failure: vec![Op::Range(Range::one(&full_key))],
         };
 
-        // Another endpoint may be tried only if this one has not received the request. Otherwise etcd might
-        // have made the change already, and the second try would look like a conflict with another process.
-        let may_repeat = |failure: &Unanswered| !failure.was_sent();
-        let reply: TransactionReply = self.ask("/v3/kv/txn", &transaction, may_repeat)?;
+        let reply = self.transact(&transaction)?;
         if reply.succeeded {
             return Ok(Revision(reply.header.revision));
         }
@@ -198,7 +244,7 @@ impl EtcdStore {
     /// That does no harm, because the limit only bounds the size of a list of all keys.
     fn check_room(&self) -> Result<(), MetaError> {
         let all = Range { count_only: true, ..Range::under(self.prefix.as_bytes()) };
-        let count = usize::try_from(self.range(&all)?.count).unwrap_or(usize::MAX);
+        let count = usize::try_from(self.range(all)?.count).unwrap_or(usize::MAX);
         if count >= ENTRIES_MAX { Err(MetaError::Full) } else { Ok(()) }
     }
 }
@@ -206,13 +252,13 @@ impl EtcdStore {
 impl MetaStore for EtcdStore {
     fn get(&self, key: &str) -> Result<Option<Entry>, MetaError> {
         check_key(key)?;
-        let reply = self.range(&Range::one(&self.full_key(key)))?;
+        let reply = self.range(Range::one(&self.full_key(key)))?;
         reply.kvs.into_iter().next().map(KeyValue::entry).transpose()
     }
 
     fn list(&self, prefix: &str) -> Result<Vec<(String, Entry)>, MetaError> {
         let all = Range { limit: ENTRIES_MAX as u64 + 1, ..Range::under(&self.full_key(prefix)) };
-        let reply = self.range(&all)?;
+        let reply = self.range(all)?;
         if reply.kvs.len() > ENTRIES_MAX {
             return Err(MetaError::Full);
         }

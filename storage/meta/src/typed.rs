@@ -10,6 +10,10 @@ use crate::{CasError, ClusterError, Entry, Expected, MetaError, MetaStore};
 /// process succeeded. If a change loses this many times in a row, another process misbehaves.
 const ATTEMPTS_MAX: u32 = 256;
 
+/// How many writes of one change may have an unknown outcome while the value stays the same. A store that is
+/// full gives no other answer, and its error has to reach the user.
+const UNKNOWN_MAX: usize = 8;
+
 /// What to do with the current value.
 pub(crate) enum Change<T, R> {
     /// Leaves the value as it is. The field is the result of the operation.
@@ -76,6 +80,8 @@ where
     T: Serialize + DeserializeOwned,
 {
     let mut current = store.get(key)?;
+    // The writes of unknown outcome that may still take effect, because the value has not changed since.
+    let mut unknown = 0;
     for _ in 0..ATTEMPTS_MAX {
         let value = current.as_ref().map(|entry| decode(key, entry)).transpose()?;
         let (next, result) = match decide(value)? {
@@ -84,11 +90,19 @@ where
         };
 
         let bytes = encode(key, &next)?;
-        match store.compare_and_set(key, Expected::of(current.as_ref()), &bytes) {
+        let expected = Expected::of(current.as_ref());
+        match store.compare_and_set(key, expected, &bytes) {
             Ok(_) => return Ok(result),
-            Err(CasError::Conflict { current: found }) => current = found,
-            Err(CasError::Unknown { .. }) => {
+            Err(CasError::Conflict { current: found }) => (current, unknown) = (found, 0),
+            Err(CasError::Unknown { source }) => {
                 current = store.get(key).map_err(ClusterError::Unknown)?;
+                unknown = if Expected::of(current.as_ref()) == expected { unknown + 1 } else { 0 };
+                if unknown == UNKNOWN_MAX {
+                    return Err(ClusterError::Unknown(source));
+                }
+            }
+            Err(CasError::Failed(error)) if unknown > 0 => {
+                return Err(ClusterError::Unknown(error));
             }
             Err(CasError::Failed(error)) => return Err(error.into()),
         }

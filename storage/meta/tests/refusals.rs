@@ -8,13 +8,26 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use halfmoon_meta::{EtcdStore, MetaError, MetaStore as _};
+use halfmoon_meta::{
+    CasError, ClusterError, EtcdStore, Expected, MetaError, MetaStore as _, Revision, nodes,
+};
+use halfmoon_wire::NodeId;
 
 /// An HTTP answer.
 #[derive(Clone, Copy)]
 struct Answer {
     status: &'static str,
     body: &'static str,
+}
+
+impl Answer {
+    fn send(self, mut stream: &TcpStream) {
+        let Self { status, body } = self;
+        let len = body.len();
+        let head =
+            format!("HTTP/1.1 {status}\r\ncontent-length: {len}\r\nconnection: close\r\n\r\n");
+        write!(stream, "{head}{body}").unwrap();
+    }
 }
 
 /// A server in the place of a member of etcd.
@@ -28,12 +41,8 @@ impl Member {
     /// A member that gives these answers one after another, and then repeats the last one.
     fn answering<const N: usize>(answers: [Answer; N]) -> Self {
         Self::start(move |stream, index| {
-            let Answer { status, body } = answers[index.min(N - 1)];
             read_request(&stream);
-            let len = body.len();
-            let head =
-                format!("HTTP/1.1 {status}\r\ncontent-length: {len}\r\nconnection: close\r\n\r\n");
-            write!(&stream, "{head}{body}").unwrap();
+            answers[index.min(N - 1)].send(&stream);
         })
     }
 
@@ -63,9 +72,11 @@ impl Member {
     }
 }
 
-fn read_request(stream: &TcpStream) {
+/// Reads a request, and returns its first line.
+fn read_request(stream: &TcpStream) -> String {
     let mut reader = BufReader::new(stream);
-    let (mut line, mut len) = (String::new(), 0);
+    let (mut first_line, mut line, mut len) = (String::new(), String::new(), 0);
+    reader.read_line(&mut first_line).unwrap();
     while reader.read_line(&mut line).unwrap() > 2 {
         if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
             len = value.trim().parse().unwrap();
@@ -73,6 +84,7 @@ fn read_request(stream: &TcpStream) {
         line.clear();
     }
     reader.take(len).read_to_end(&mut Vec::new()).unwrap();
+    first_line
 }
 
 fn store(members: &[&Member]) -> EtcdStore {
@@ -97,13 +109,94 @@ fn a_request_is_sent_again_if_etcd_has_no_leader() {
 #[test]
 fn after_one_member_has_hung_only_the_others_are_asked() {
     let (hanging, answering) = (Member::hanging(), Member::answering([NO_VALUE]));
-    // The endpoints share the time of a call. The answering member is listed eight times, so the hanging one
-    // gets only a ninth of that time.
-    let store = store(&[&[&hanging][..], &[&answering; 8]].concat());
+    let store = store(&[&hanging, &answering]);
     for _ in 0..3 {
         assert_eq!(store.get("a").unwrap(), None);
     }
     assert_eq!((hanging.requests(), answering.requests()), (1, 3));
+}
+
+#[test]
+fn the_late_answer_of_a_member_counts_although_the_next_one_was_asked() {
+    let (was_asked, next_was_asked) = std::sync::mpsc::channel();
+    let next = Member::start(move |stream, _| drop(was_asked.send(stream)));
+    let slow = Member::start(move |stream, index| {
+        read_request(&stream);
+        if index == 0 {
+            let _unanswered = next_was_asked.recv().unwrap();
+            NO_VALUE.send(&stream);
+        }
+    });
+    assert_eq!(store(&[&slow, &next]).get("a").unwrap(), None);
+}
+
+/// The answer to a change that has taken effect.
+const CHANGED: Answer =
+    Answer { status: "200 OK", body: r#"{"header":{"revision":"2"},"succeeded":true}"# };
+
+/// The answer to a change while etcd is full, and to the one that fills it.
+const FULL: Answer = Answer {
+    status: "429 Too Many Requests",
+    body: r#"{"message":"etcdserver: mvcc: database space exceeded"}"#,
+};
+
+const FORBIDDEN: Answer =
+    Answer { status: "403 Forbidden", body: r#"{"message":"etcdserver: permission denied"}"# };
+
+fn change(store: &EtcdStore) -> Result<Revision, CasError> {
+    store.compare_and_set("a", Expected::At(Revision(1)), b"")
+}
+
+#[test]
+fn a_change_has_failed_only_if_etcd_cannot_have_made_it() {
+    let cancelled = r#"{"message":"etcdserver: request canceled"}"#;
+    for answer in [
+        FULL,
+        NO_LEADER,
+        Answer { status: "408 Request Timeout", body: cancelled },
+        Answer { status: "499 Client Closed Request", body: cancelled },
+    ] {
+        let member = Member::answering([answer]);
+        let error = change(&store(&[&member])).unwrap_err();
+        assert!(matches!(error, CasError::Unknown { .. }), "{error}");
+        assert_eq!(member.requests(), 1);
+    }
+
+    let error = change(&store(&[&Member::answering([FORBIDDEN])])).unwrap_err();
+    assert!(matches!(error, CasError::Failed(_)), "{error}");
+
+    let busy = Answer { body: r#"{"message":"etcdserver: too many requests"}"#, ..FULL };
+    assert_eq!(change(&store(&[&Member::answering([busy, CHANGED])])).unwrap(), Revision(2));
+}
+
+#[test]
+fn a_change_stays_unknown_as_long_as_one_of_its_writes_may_take_effect() {
+    for (first, later, reason) in [(FULL, FULL, "etcd is full"), (NO_LEADER, FORBIDDEN, "denied")] {
+        let mut next = first;
+        let member = Member::start(move |stream, _| match read_request(&stream).contains("txn") {
+            true => std::mem::replace(&mut next, later).send(&stream),
+            false => NO_VALUE.send(&stream),
+        });
+        let error = nodes::next_incarnation(&store(&[&member]), NodeId(1)).unwrap_err();
+        assert!(matches!(error, ClusterError::Unknown(_)), "{error}");
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn the_user_logs_in_again_if_etcd_calls_its_token_old() {
+    let login = Answer { status: "200 OK", body: r#"{"token":"new"}"# };
+    for (status, body) in [
+        ("400 Bad Request", r#"{"message":"etcdserver: revision of auth store is old"}"#),
+        ("500 Internal Server Error", r#"{"error":"auth: revision in header is old"}"#),
+    ] {
+        // The first login comes while etcd elects a leader.
+        let stale = Answer { status, body };
+        let member = Member::answering([stale, NO_LEADER, stale, login, CHANGED]);
+        let store = EtcdStore::new(&format!("etcd://user@{}", member.address)).unwrap();
+        assert_eq!(change(&store).unwrap(), Revision(2));
+        assert_eq!(member.requests(), 5);
+    }
 }
 
 /// Returns the error for a read that gets this answer.

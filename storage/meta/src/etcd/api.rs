@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::{Entry, MetaError, Revision};
 
 /// A request for one key, or for the keys from `key` to before `range_end`.
-#[derive(Serialize, Default)]
+#[derive(Clone, Serialize, Default)]
 pub(super) struct Range {
     pub(super) key: String,
     #[serde(skip_serializing_if = "String::is_empty")]

@@ -33,6 +33,12 @@ pub(super) struct Unanswered {
 }
 
 impl Unanswered {
+    /// A request that this process could not send, and does not try again.
+    pub(super) fn unsent(endpoint: &str, error: &dyn std::error::Error) -> Self {
+        let (endpoint, why) = (endpoint.to_owned(), error.to_string());
+        Self { endpoint, why, sent: false, is_temporary: false, wants_user: false }
+    }
+
     pub(super) const fn was_sent(&self) -> bool {
         self.sent
     }
@@ -124,7 +130,10 @@ impl Client {
         match (first, &self.user) {
             (Err(failure), Some(user)) if failure.wants_user => {
                 let login_path = "/v3/auth/authenticate";
-                let Login { token } = self.post_once(endpoint, login_path, user, timeout, None)?;
+                // etcd has refused the request itself, whatever becomes of the login.
+                let Login { token } = self
+                    .post_once(endpoint, login_path, user, timeout, None)
+                    .map_err(|failure| Unanswered { sent: false, ..failure })?;
                 let second = self.post_once(endpoint, path, request, timeout, Some(&token));
                 *self.token.lock().unwrap_or_else(PoisonError::into_inner) = Some(token);
                 second
@@ -150,8 +159,8 @@ impl Client {
             wants_user: false,
         };
 
-        let body = serde_json::to_vec(request)
-            .map_err(|error| Unanswered { sent: false, ..unanswered(error.to_string()) })?;
+        let body =
+            serde_json::to_vec(request).map_err(|error| Unanswered::unsent(endpoint, &error))?;
         let scheme = if self.certificates.is_some() { "https" } else { "http" };
         let mut post = self
             .agent()
@@ -174,14 +183,10 @@ impl Client {
 
         let status = response.status();
         if !status.is_success() {
-            // A request that etcd refuses as wrong has no effect, and would be refused again. After other
-            // failures, etcd itself may not know whether it has carried out the request.
-            let is_wrong = status.is_client_error();
             let reason = refusal_reason(&answer);
             let wants_user = wants_user(status.as_u16(), &reason);
-            let hint = hint(status.as_u16(), &reason, wants_user);
-            let why = format!("{status}: {reason}{hint}");
-            let (sent, is_temporary) = (!is_wrong, !is_wrong);
+            let (sent, is_temporary) = consequences(status.as_u16(), &reason);
+            let why = format!("{status}: {reason}{}", hint(status.as_u16(), &reason));
             return Err(Unanswered { sent, is_temporary, wants_user, ..unanswered(why) });
         }
 
@@ -246,21 +251,49 @@ fn refusal_reason(answer: &[u8]) -> String {
     first.unwrap_or("it gives no reason").chars().take(REASON_MAX_CHARS).collect()
 }
 
-/// Whether etcd asks for a user, or no longer knows the token of the last login.
+/// Whether etcd asks for a user, or no longer takes the token of the last login.
 fn wants_user(status: u16, reason: &str) -> bool {
-    matches!(status, 400 | 401 | 403)
-        && (reason.contains("user name is empty") || reason.contains("token"))
+    is_token_stale(reason)
+        || matches!(status, 400 | 401 | 403)
+            && (reason.contains("user name is empty") || reason.contains("token"))
+}
+
+/// Whether a user or a role has changed since the login. That ends all tokens in the format JWT. The second
+/// text is that of etcd 3.4, which sends it with the status 500.
+fn is_token_stale(reason: &str) -> bool {
+    reason.contains("revision of auth store is old") || reason.contains("revision in header is old")
+}
+
+/// Returns whether etcd may have carried out a request that it has answered with an error, and whether the
+/// same request may succeed a little later.
+fn consequences(status: u16, reason: &str) -> (bool, bool) {
+    match status {
+        _ if is_token_stale(reason) => (false, true),
+        // etcd is behind, and has not even proposed the change.
+        429 if reason.contains("etcdserver: too many requests") => (false, true),
+        // etcd carries out the change that takes it over its quota, and then gives this answer.
+        429 if reason.contains("space exceeded") => (true, false),
+        // The request was given up on its way, perhaps by a proxy. etcd may still carry it out.
+        408 | 409 | 429 | 499 => (true, true),
+        // A request that etcd refuses as wrong has no effect, and would be refused again.
+        400..500 => (false, false),
+        // etcd itself may not know whether it has carried out the request.
+        _ => (true, true),
+    }
 }
 
 /// Returns what to do about a refusal, if that is known.
-fn hint(status: u16, reason: &str, wants_user: bool) -> &'static str {
+fn hint(status: u16, reason: &str) -> &'static str {
     match status {
         404 => {
             "; its JSON gateway seems to be off: an etcd with --config-file needs \
              `enable-grpc-gateway: true` in that file"
         }
         400 if reason.contains("HTTPS") => "; it wants TLS: begin its address with etcds://",
-        _ if wants_user => {
+        429 if reason.contains("space exceeded") => {
+            "; etcd is full: compact and defragment it, and then run `etcdctl alarm disarm`"
+        }
+        _ if wants_user(status, reason) && !is_token_stale(reason) => {
             "; it wants a user and a password: name the user in its address (etcd://USER@HOST:PORT), and \
              set HALFMOON_ETCD_PASSWORD"
         }
