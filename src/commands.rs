@@ -65,7 +65,7 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Doctor(options) => doctor::run(&options),
         Command::Bench(what) => bench::run(&what, &common),
         Command::Generate(options) => generate::run(&options),
-        Command::Run(options) => Ok(roles::run(&options)),
+        Command::Run(options) => Ok(roles::run(&options, |error| origins.explain(error))),
     }
 }
 

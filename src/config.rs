@@ -5,6 +5,10 @@
 //! and `--segment-mib` on the command line. The file's values become the defaults of the command line, so
 //! that the same rules check all of them.
 
+#[cfg(test)]
+mod page_tests;
+mod sources;
+
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -14,9 +18,11 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use halfmoon_cluster::paths;
+use halfmoon_cluster::variables::unquoted;
 use toml::{Spanned, Value};
 
 use crate::cli::{Cli, Command};
+use sources::Source;
 
 /// The settings that are paths. In the file, a relative path is relative to the file, wherever the command is
 /// run.
@@ -41,12 +47,19 @@ pub(crate) struct Origins {
     pub(crate) path: Option<PathBuf>,
     pub(crate) file_exists: bool,
     settings: BTreeMap<String, Origin>,
+    /// The settings that are from a variable or from the file.
+    sources: Vec<Source>,
 }
 
 impl Origins {
     /// Returns the source of a setting's value.
     pub(crate) fn of(&self, setting: &str) -> Origin {
         self.settings.get(setting).copied().unwrap_or(Origin::Default)
+    }
+
+    /// Adds to an error the variables or the file that have set the values which it is about.
+    pub(crate) fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+        sources::explained(error, &self.sources)
     }
 }
 
@@ -59,24 +72,42 @@ pub(crate) fn parse() -> anyhow::Result<(Cli, Origins)> {
         Err(error) if error.kind() == ErrorKind::MissingRequiredArgument => {
             command.ignore_errors(true).get_matches()
         }
-        matches => matches.unwrap_or_else(|error| error.exit()),
+        matches => matches.unwrap_or_else(|error| exit(&error)),
     };
 
     let chosen_path = without_file.get_one::<PathBuf>("config").cloned();
     let must_exist = chosen_path.is_some();
     let path = chosen_path.or_else(default_path);
     let values = match &path {
-        Some(path) => read(path, must_exist)?,
+        Some(path) => read(path, must_exist).map_err(|error| {
+            sources::explained(error, &sources::unflagged_variables(["config"].into_iter()))
+        })?,
         None => None,
     };
     let file_exists = values.is_some();
     let values = values.unwrap_or_default();
 
-    let matches = with_defaults(Cli::command(), &values).get_matches();
-    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let origins = Origins { path, file_exists, settings: origins(&matches, &values) };
+    let matches = with_defaults(Cli::command(), &values).try_get_matches();
+    let matches = matches.unwrap_or_else(|error| exit(&error));
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit(&error));
+
+    let settings = origins(&matches, &values);
+    let source = |(name, origin): (&String, &Origin)| match origin {
+        Origin::Environment => Source::in_environment(name),
+        Origin::File => Some(Source::in_file(name, values.get(name)?, path.as_deref()?)),
+        Origin::Default | Origin::Flag => None,
+    };
+    let sources = settings.iter().filter_map(source).collect();
+    let origins = Origins { path, file_exists, settings, sources };
     drop_overruled(&mut cli, &origins);
     Ok((cli, origins))
+}
+
+/// Ends the process because of an error in the command line, or after the help.
+fn exit(error: &clap::Error) -> ! {
+    let settings = settings();
+    let names = settings.get_arguments().map(|arg| arg.get_id().as_str()).chain(["config"]);
+    sources::exit(error, &sources::unflagged_variables(names))
 }
 
 /// Resolves conflicts between settings that exclude each other, such as `server` and `data_dir`: the setting
@@ -240,14 +271,13 @@ fn settings() -> clap::Command {
 /// variable, so other arguments stay as they are, even if they have the name of a setting.
 fn with_defaults(command: clap::Command, values: &Values) -> clap::Command {
     let prepared = command.mut_args(|mut arg| {
-        let Some(variable) = arg.get_env().map(OsStr::to_owned) else { return arg };
+        let Some(name) = arg.get_env().map(OsStr::to_owned) else { return arg };
         let mut default = values.get(arg.get_id().as_str()).map(OsString::from);
 
         // `clap` reads the variable itself, but takes quotes and white space literally. If the variable has
         // either, its cleaned value becomes the default instead.
-        let raw = std::env::var_os(&variable);
-        let clean = raw.as_deref().and_then(unquoted);
-        if clean != raw {
+        let clean = variable(&name);
+        if clean != std::env::var_os(&name) {
             arg = arg.env(None::<&str>);
             default = clean.or(default);
         }
@@ -260,16 +290,16 @@ fn with_defaults(command: clap::Command, values: &Values) -> clap::Command {
     prepared.mut_subcommands(|subcommand| with_defaults(subcommand, values))
 }
 
-/// Returns the value of an environment variable. An empty variable has none. Quotes around the value are
-/// removed, because some programs keep the quotes when they read variables from a file.
-fn unquoted(raw: &OsStr) -> Option<OsString> {
-    let Some(text) = raw.to_str() else { return Some(raw.to_owned()) };
-    let text = text.trim();
-    let value = ['"', '\'']
-        .into_iter()
-        .find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
-        .unwrap_or(text);
-    (!value.is_empty()).then(|| value.into())
+/// Returns the value of a setting's environment variable.
+fn variable(name: &OsStr) -> Option<OsString> {
+    let value = unquoted(&std::env::var_os(name)?)?;
+    // For a Service with the name `halfmoon`, Kubernetes sets HALFMOON_PORT=tcp://ADDRESS:PORT in each pod of
+    // the namespace. Docker does the same for a linked container.
+    let is_of_service = name.to_string_lossy().ends_with("_PORT")
+        && ["tcp://", "udp://", "sctp://"]
+            .iter()
+            .any(|scheme| value.to_string_lossy().starts_with(scheme));
+    (!is_of_service).then_some(value)
 }
 
 /// Returns the source of each setting that the command takes.
@@ -278,11 +308,6 @@ fn origins(matches: &ArgMatches, values: &Values) -> BTreeMap<String, Origin> {
     while let Some((_, subcommand)) = innermost.subcommand() {
         innermost = subcommand;
     }
-
-    let is_in_environment = |name: &str| {
-        let raw = std::env::var_os(format!("HALFMOON_{}", name.to_uppercase()));
-        raw.as_deref().and_then(unquoted).is_some()
-    };
 
     let mut origins = BTreeMap::new();
     for setting in settings().get_arguments() {
@@ -293,7 +318,7 @@ fn origins(matches: &ArgMatches, values: &Values) -> BTreeMap<String, Origin> {
         }
         let origin = match innermost.value_source(name) {
             Some(ValueSource::CommandLine) => Origin::Flag,
-            _ if is_in_environment(name) => Origin::Environment,
+            _ if Source::in_environment(name).is_some() => Origin::Environment,
             _ if values.contains_key(name) => Origin::File,
             _ => Origin::Default,
         };
@@ -427,20 +452,6 @@ mod tests {
             for part in parts {
                 assert!(error.contains(part), "{part:?} in {error}");
             }
-        }
-    }
-
-    #[test]
-    fn a_variable_is_read_without_quotes_and_an_empty_one_is_not_set() {
-        for (raw, expected) in [
-            ("", None),
-            ("  ", None),
-            ("\"\"", None),
-            ("8080", Some("8080")),
-            (" '8080' ", Some("8080")),
-            ("\"a b\"", Some("a b")),
-        ] {
-            assert_eq!(unquoted(OsStr::new(raw)), expected.map(OsString::from), "{raw:?}");
         }
     }
 

@@ -30,7 +30,7 @@ fn main() -> ExitCode {
             cli.common.log.as_deref(),
             cli.command.node(),
         );
-        commands::run(cli, &origins)
+        commands::run(cli, &origins).map_err(|error| origins.explain(error))
     });
     match result {
         Ok(code) => code,

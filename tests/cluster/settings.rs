@@ -84,6 +84,64 @@ fn an_error_in_the_file_names_the_file_the_line_and_the_allowed_settings() {
 }
 
 #[test]
+fn an_error_names_the_variable_or_the_file_that_has_set_the_value() {
+    let scratch = Scratch::new();
+    let file = scratch.path("config.toml");
+    let error = |settings: &str, environment: &[(&str, &str)], arguments: &str| {
+        std::fs::write(&file, settings).unwrap();
+        let mut command = Command::new(HALFMOON);
+        command.env_clear().env("HALFMOON_CONFIG", &file).envs(environment.iter().copied());
+        let output =
+            command.current_dir(scratch.path("")).args(arguments.split(' ')).output().unwrap();
+        assert!(!output.status.success(), "{arguments}");
+        text(&output.stderr)
+    };
+
+    let node = "run --role storage --node 1 --data-dir node";
+    for (name, value, arguments) in [
+        ("HALFMOON_PORT", "many", "config"),
+        ("HALFMOON_ENGINES", "\"17\"", "config"),
+        ("HALFMOON_TRANSPORT", "udp", "config"),
+        ("HALFMOON_LOG", "loud", "config"),
+        ("HALFMOON_CONFIG", "missing.toml", "config"),
+        ("HALFMOON_NODE", "1", "restore backups"),
+        ("HALFMOON_SEGMENT_MIB", "4", "demo --cluster meta"),
+        ("HALFMOON_TLS_DIR", "no-certificates", "status"),
+        ("HALFMOON_META", "no-metadata", node),
+    ] {
+        let message = error("", &[(name, value)], arguments);
+        assert!(message.contains(&format!("is set by the variable {name}")), "{name}: {message}");
+    }
+
+    let message = error("tls_dir = \"no-certificates\"", &[], "status");
+    assert!(
+        message.contains(&format!("`tls_dir` is set by the file {}", file.display())),
+        "{message}"
+    );
+
+    // The flag has overridden the variable.
+    let message = error("", &[("HALFMOON_PORT", "1")], "config --port=many");
+    assert!(message.contains("--port") && !message.contains("HALFMOON_PORT"), "{message}");
+}
+
+#[test]
+fn the_variables_of_a_kubernetes_service_are_not_settings() {
+    let scratch = Scratch::new();
+    let file = scratch.path("config.toml");
+    std::fs::write(&file, "port = 7\ndata_dir = \"data\"\n").unwrap();
+    let environment = [
+        ("HALFMOON_PORT", "tcp://127.0.0.1:8080"),
+        ("HALFMOON_PORT_8080_TCP", "tcp://127.0.0.1:8080"),
+        ("HALFMOON_SERVICE_HOST", "127.0.0.1"),
+        ("HALFMOON_SERVICE_PORT", "8080"),
+    ];
+
+    let shown: Value =
+        serde_json::from_slice(&config(&file, &environment, &["--json"]).stdout).unwrap();
+    assert_eq!(shown["settings"]["port"], json!({"value": 7, "from": "file"}));
+}
+
+#[test]
 fn the_file_in_the_home_directory_is_read_if_it_exists() {
     let scratch = Scratch::new();
     let home = scratch.path("home");

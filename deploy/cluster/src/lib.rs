@@ -30,6 +30,7 @@ pub mod settings;
 pub mod stop;
 pub mod supervisor;
 mod traces;
+pub mod variables;
 mod version;
 mod watched_store;
 

@@ -30,17 +30,19 @@ use crate::{
     certificate, child_messages, exposure, logging, notify, private, reach, stop, version,
 };
 
-/// Runs one node in the foreground. The exit code shows whether a restart can help.
-pub fn run(options: &Run) -> ExitCode {
+/// Runs one node in the foreground. The exit code shows whether a restart can help. `explain` may add to an
+/// error before it is printed.
+pub fn run(options: &Run, explain: impl FnOnce(anyhow::Error) -> anyhow::Error) -> ExitCode {
     logging::be_quiet(options.quiet_start);
     let Err(error) = run_until_asked(options) else { return ExitCode::SUCCESS };
+    let reason = ExitReason::of(&error);
     if options.until_stdin_ends {
         // The supervisor logs the reason, and does so only once.
         print(&child_messages::end_message(&error));
     } else {
-        complain(&error);
+        complain(&explain(error));
     }
-    ExitReason::of(&error).code().into()
+    reason.code().into()
 }
 
 /// Runs one node until it is asked to stop, or fails.

@@ -27,8 +27,8 @@ pub enum Caller {
     /// The request says nothing. Whether it is traced is decided here.
     #[default]
     Silent,
-    /// The request is not traced.
-    Untraced,
+    /// The caller does not record its trace, in which the request has this place.
+    Untraced(Trace),
     /// The request belongs to this place in a trace.
     Traced(Trace),
 }
@@ -75,6 +75,8 @@ pub struct Spans {
     /// lower 64 bits of its id are below this. Ids are random, so this sets the share of such requests that
     /// are traced.
     traced_below: u64,
+    /// Whether the threshold also holds for requests whose caller has decided.
+    overrules_callers: bool,
 }
 
 impl Caller {
@@ -100,7 +102,8 @@ impl Caller {
             return Self::Silent;
         }
         let is_sampled = flags & 1 == 1;
-        if is_sampled { Self::Traced(Trace { id, span }) } else { Self::Untraced }
+        let place = Trace { id, span };
+        if is_sampled { Self::Traced(place) } else { Self::Untraced(place) }
     }
 }
 
@@ -112,7 +115,14 @@ impl Spans {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
         #[expect(clippy::cast_precision_loss, reason = "a share need not be exact")]
         let traced_below = (share * u64::MAX as f64) as u64;
-        Self { ended: ArrayQueue::new(SPANS_MAX), lost: AtomicU64::new(0), traced_below }
+        let ended = ArrayQueue::new(SPANS_MAX);
+        Self { ended, lost: AtomicU64::new(0), traced_below, overrules_callers: false }
+    }
+
+    /// Makes the share hold for all requests, whatever their callers say.
+    #[must_use]
+    pub fn overruling_callers(self) -> Self {
+        Self { overrules_callers: true, ..self }
     }
 
     /// The next span to send.
@@ -134,14 +144,14 @@ impl Spans {
     /// The place of a request in a trace, if it is traced. A trace that begins here has the id of the
     /// invocation, so that an operator can find the trace by that id.
     fn place(&self, caller: Caller, root: InstanceId) -> Option<Trace> {
-        match caller {
-            Caller::Traced(place) => Some(place),
-            Caller::Untraced => None,
-            Caller::Silent => {
-                let low = u64::try_from(root.0 & u128::from(u64::MAX)).unwrap_or(0);
-                (low < self.traced_below).then_some(Trace { id: root.0, span: 0 })
-            }
-        }
+        let place = match caller {
+            Caller::Traced(place) | Caller::Untraced(place) if self.overrules_callers => place,
+            Caller::Traced(place) => return Some(place),
+            Caller::Untraced(_) => return None,
+            Caller::Silent => Trace { id: root.0, span: 0 },
+        };
+        let low = u64::try_from(place.id & u128::from(u64::MAX)).unwrap_or(0);
+        (low < self.traced_below || self.traced_below == u64::MAX).then_some(place)
     }
 }
 
@@ -258,7 +268,7 @@ mod tests {
         assert_eq!(parse(format!("00-{id}-00f067aa0ba902b7-01")), Caller::Traced(place));
         assert_eq!(parse(format!(" 00-{id}-00f067aa0ba902b7-03 ")), Caller::Traced(place));
         assert_eq!(parse(format!("01-{id}-00f067aa0ba902b7-01-more")), Caller::Traced(place));
-        assert_eq!(parse(format!("00-{id}-00f067aa0ba902b7-00")), Caller::Untraced);
+        assert_eq!(parse(format!("00-{id}-00f067aa0ba902b7-00")), Caller::Untraced(place));
 
         for wrong in [
             String::new(),
@@ -280,9 +290,20 @@ mod tests {
         let (place, root) = (Trace { id: 1, span: 2 }, InstanceId(7 << 64 | 9));
         for spans in [&all, &none] {
             assert_eq!(spans.place(Caller::Traced(place), root), Some(place));
-            assert_eq!(spans.place(Caller::Untraced, root), None);
+            assert_eq!(spans.place(Caller::Untraced(place), root), None);
         }
         assert_eq!(all.place(Caller::Silent, root), Some(Trace { id: root.0, span: 0 }));
         assert_eq!(none.place(Caller::Silent, root), None);
+    }
+
+    #[test]
+    fn a_share_that_overrules_callers_goes_by_the_id_of_their_trace() {
+        let half = Spans::new(0.5).overruling_callers();
+        let (low, high) = (Trace { id: 1, span: 2 }, Trace { id: u128::MAX, span: 2 });
+        assert_eq!(half.place(Caller::Untraced(low), InstanceId(u128::MAX)), Some(low));
+        assert_eq!(half.place(Caller::Traced(high), InstanceId(1)), None);
+
+        let all = Spans::new(1.0).overruling_callers();
+        assert_eq!(all.place(Caller::Untraced(high), InstanceId(1)), Some(high));
     }
 }
