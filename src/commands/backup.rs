@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use halfmoon_backup::save::{Progress, save};
 use halfmoon_backup::{Manifest, Target, check, utc};
+use halfmoon_cluster::output::complain;
 use halfmoon_cluster::private;
 use serde_json::json;
 
@@ -16,10 +17,10 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(options: &cli::Backup) -> anyhow::Result<ExitCode> {
     private::by_default();
-    let target = Target::open(&options.target)?;
+    let target = open(&options.target)?;
     let mut lines = ProgressLines::new(!options.json);
     let backup = if options.check {
-        let backup = target.newest()?;
+        let backup = target.newest_of_any_cluster()?;
         check::check(&backup, |bytes| lines.progress("read", bytes))?;
         backup
     } else {
@@ -42,6 +43,11 @@ pub(crate) fn run(options: &cli::Backup) -> anyhow::Result<ExitCode> {
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// Opens a place for backups. Its warnings go to standard error.
+pub(crate) fn open(address: &str) -> anyhow::Result<Target> {
+    Ok(Target::open(address)?.with_warnings(|line| complain(&anyhow::anyhow!("{line}"))))
 }
 
 /// Describes a backup as JSON. `place` says where the backup is.

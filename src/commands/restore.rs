@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use halfmoon_backup::Manifest;
 use halfmoon_backup::restore::{NewCluster, restore};
-use halfmoon_backup::{Manifest, Target};
 use halfmoon_cluster::{Layout, private};
 use halfmoon_wire::NodeId;
 
 use crate::cli::Restore;
-use crate::commands::backup::{ProgressLines, as_json, describe};
+use crate::commands::backup::{ProgressLines, as_json, describe, open};
 use crate::commands::print;
 
 /// What one run of the command does.
@@ -25,7 +25,7 @@ struct Plan {
 
 pub(crate) fn run(options: &Restore) -> anyhow::Result<ExitCode> {
     private::by_default();
-    let backup = Target::open(&options.source)?.newest()?;
+    let backup = open(&options.source)?.newest()?;
     let (manifest, place) = (&backup.manifest, backup.place());
     let members = members(options, manifest)?;
     let Plan { meta, directories, next_step } = plan(options, &members)?;

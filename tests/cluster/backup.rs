@@ -290,9 +290,9 @@ fn a_backup_can_be_in_a_bucket() {
     let (data, new) = (scratch.path("data"), scratch.path("new"));
     let dev = Dev::start_with(&data, &SMALL_SEGMENTS);
     dev.deploy(&example("each_kind"));
-    block_on(store(&dev, "first", |count| count == 5));
     let (target, data) = ("s3://bucket/halfmoon/prod", data.to_str().unwrap());
-    for _ in 0..2 {
+    for stage in ["first", "second"] {
+        block_on(store(&dev, stage, |count| count == 3));
         let message = expect_success(&with_bucket(&["backup", target, "--data-dir", data]));
         assert!(message.contains("is whole") && message.contains(target), "{message}");
     }
@@ -301,11 +301,23 @@ fn a_backup_can_be_in_a_bucket() {
     let manifests =
         objects.lock().unwrap().keys().filter(|key| key.ends_with("backup.json")).count();
     assert_eq!(manifests, 2, "each backup has files of its own");
-    expect_success(&with_bucket(&["backup", target, "--check"]));
+
+    // Both backups are renamed. The name of the newer one sorts first, and has characters that keys avoid.
+    let mut stored = objects.lock().unwrap();
+    let directory = |key: &String| key.rsplit_once('/').unwrap().0.to_owned();
+    let newer = stored.keys().map(directory).max().unwrap();
+    for (key, object) in std::mem::take(&mut *stored) {
+        let name = if directory(&key) == newer { "0~new" } else { "old" };
+        let file = key.rsplit('/').next().unwrap();
+        stored.insert(format!("/bucket/halfmoon/prod/{name}/{file}"), object);
+    }
+    drop(stored);
+    let message = expect_success(&with_bucket(&["backup", target, "--check"]));
+    assert!(message.contains("prod/0~new is sound"), "{message}");
     expect_success(&with_bucket(&["restore", target, "--data-dir", new.to_str().unwrap()]));
 
     let dev = Dev::start_with(&new, &SMALL_SEGMENTS);
-    assert_eq!(block_on(look(&dev, "large-first-0")), "whole whole");
+    assert_eq!(block_on(look(&dev, "large-second-0")), "whole whole");
     assert!(dev.stop());
 
     let untouched = scratch.path("untouched");

@@ -24,6 +24,51 @@ pub enum BackupError {
         /// What the system or the server said.
         why: String,
     },
+    /// The user may not read or write the place for backups.
+    #[error("cannot {action} {place}: {why}")]
+    Forbidden {
+        /// The operation that failed.
+        action: &'static str,
+        /// The file or directory.
+        place: String,
+        /// What the system or the server said.
+        why: String,
+    },
+    /// The store of a bucket was away for too long.
+    #[error("cannot {action} {place}: {why}")]
+    Unreachable {
+        /// The operation that failed.
+        action: &'static str,
+        /// The file or directory.
+        place: String,
+        /// The last failure.
+        why: String,
+    },
+    /// The manifest of a backup cannot be read, and that backup may be the newest one.
+    #[error("{why}; this may be the newest backup, so name the one that you want")]
+    Undecided {
+        /// Why the manifest cannot be read.
+        why: String,
+    },
+    /// The backups in one place are not all of the same cluster.
+    #[error(
+        "{place} holds backups of several clusters, so name the one to restore; the newest of each are \
+         {newest}"
+    )]
+    SeveralClusters {
+        /// The place.
+        place: String,
+        /// The newest backup of each cluster.
+        newest: String,
+    },
+    /// The directory of a backup has a newer backup in it.
+    #[error("{place} is a backup, and holds the newer one {newer}; name that one, or move it away")]
+    Nested {
+        /// The outer backup.
+        place: String,
+        /// The inner backup.
+        newer: String,
+    },
     /// There is no complete backup.
     #[error("{place} holds no whole backup")]
     NoBackup {

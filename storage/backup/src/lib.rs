@@ -9,7 +9,9 @@
 
 #![forbid(unsafe_code)]
 
+mod bucket;
 pub mod check;
+mod choice;
 mod cut;
 mod error;
 pub mod limits;

@@ -32,3 +32,27 @@ pub const LOG_ATTEMPTS_MAX: usize = 100;
 pub const LOG_RETRY: Duration = Duration::from_millis(50);
 /// How many times a backup is tried. An attempt fails if the log is trimmed faster than it is read.
 pub const TRIMMED_ATTEMPTS_MAX: u32 = 5;
+/// How many manifests are read at once. A bucket may have thousands of backups, and be far away.
+pub const MANIFESTS_AT_ONCE: usize = 16;
+/// The most directories that are named as passed over. More would hide the result of the command.
+pub const PASSED_OVER_MAX: usize = 10;
+/// The most bytes of the name of a bucket with its prefix. S3 has no longer keys.
+pub const BUCKET_ADDRESS_MAX_BYTES: usize = 1024;
+/// How long it may take to connect to the store of a bucket, with TLS.
+pub const STORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// A request to a bucket fails if no bytes move for this long.
+pub const STALL_MAX: Duration = Duration::from_secs(60);
+/// How often [`STALL_MAX`] doubles after requests have stalled.
+pub const STALL_DOUBLINGS_MAX: u32 = 2;
+/// How long a request to a bucket is sent again. A store restarts within this time, and storage nodes keep
+/// their views for longer.
+pub const STORE_RETRY_MAX: Duration = Duration::from_secs(300);
+/// The same, before the store has ever answered. Its address may be wrong, so the user is told sooner.
+pub const FIRST_RETRY_MAX: Duration = Duration::from_secs(60);
+/// The same, before the service with the keys of the machine's role has ever answered. Only machines in a
+/// cloud have that service, and there it answers at once.
+pub const ROLE_RETRY_MAX: Duration = Duration::from_secs(3);
+/// The first pause before a request to a bucket is sent again. The pause doubles each time.
+pub const STORE_PAUSE_MIN: Duration = Duration::from_millis(100);
+/// The longest such pause.
+pub const STORE_PAUSE_MAX: Duration = Duration::from_secs(5);

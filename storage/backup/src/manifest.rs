@@ -117,3 +117,28 @@ fn checksum(manifest: &Manifest) -> String {
     let text = serde_json::to_vec(manifest).expect("a manifest has only strings and numbers");
     blake3::hash(&text).to_hex().to_string()
 }
+
+#[cfg(test)]
+impl Manifest {
+    /// The manifest of a backup without files.
+    pub(crate) fn without_files() -> Self {
+        Self {
+            format: Self::FORMAT,
+            cluster: "0".repeat(32),
+            members: 3,
+            durability: Durability::Flush,
+            authentication: Authentication::NotRequired,
+            lane_version: halfmoon_wire::Versions::OURS.newest(),
+            cut_ns: 1,
+            cut: 1,
+            start: 0,
+            start_epoch: [1, 1],
+            folded: 0,
+            epoch: 1,
+            sequencer: 10,
+            incarnations: BTreeMap::new(),
+            log: Vec::new(),
+            state: Vec::new(),
+        }
+    }
+}

@@ -154,7 +154,7 @@ impl Nodes {
 
     /// Polls the endpoint, and queues its events. If nothing has arrived, waits for something until the
     /// deadline.
-    fn turn(&mut self, deadline: Instant) -> Result<(), BackupError> {
+    pub(crate) fn turn(&mut self, deadline: Instant) -> Result<(), BackupError> {
         let Self { endpoint, lanes, events, problems, .. } = self;
         let turn = endpoint.poll(&mut |event| match event {
             Event::Up { lane, version, .. } if version < VIEWS => {

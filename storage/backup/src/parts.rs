@@ -3,10 +3,10 @@
 //!
 //! A thread of its own writes the parts, so the backup can go on reading from the storage nodes.
 
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
 
-use crate::limits::PART_BYTES;
+use crate::limits::{LOG_RETRY, PART_BYTES};
 use crate::manifest::Part;
 use crate::{BackupError, Target};
 
@@ -45,29 +45,46 @@ impl PartWriter {
 
     /// Adds bytes to the current part. They must be whole records or entries, because the part may end after
     /// them. Returns the writer for further use, unless writing has failed.
-    pub(crate) fn write(mut self, pieces: &[&[u8]]) -> Result<Self, BackupError> {
+    pub(crate) fn write(self, pieces: &[&[u8]]) -> Result<Self, BackupError> {
+        self.write_or_wait(pieces, pause)
+    }
+
+    /// Like [`Self::write`]. As long as the thread is behind, this calls `wait` again and again.
+    pub(crate) fn write_or_wait(
+        mut self,
+        pieces: &[&[u8]],
+        wait: impl FnMut() -> Result<(), BackupError>,
+    ) -> Result<Self, BackupError> {
         for piece in pieces {
             self.buffer.extend_from_slice(piece);
         }
-        if self.buffer.len() >= PART_BYTES { self.end_part() } else { Ok(self) }
+        if self.buffer.len() >= PART_BYTES { self.end_part(wait) } else { Ok(self) }
     }
 
     /// Writes the last part. Returns all parts.
     pub(crate) fn finish(mut self) -> Result<Vec<Part>, BackupError> {
         if !self.buffer.is_empty() {
-            self = self.end_part()?;
+            self = self.end_part(pause)?;
         }
         drop(self.to_thread);
         self.thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     /// Gives the current part to the thread, and begins the next one.
-    fn end_part(mut self) -> Result<Self, BackupError> {
+    fn end_part(
+        mut self,
+        mut wait: impl FnMut() -> Result<(), BackupError>,
+    ) -> Result<Self, BackupError> {
         self.count += 1;
         let name = format!("{}-{:06}", self.kind, self.count);
-        let content = std::mem::take(&mut self.buffer);
-        if self.to_thread.send(FullPart { name, content }).is_ok() {
-            return Ok(self);
+        let mut part = FullPart { name, content: std::mem::take(&mut self.buffer) };
+        loop {
+            match self.to_thread.try_send(part) {
+                Ok(()) => return Ok(self),
+                Err(TrySendError::Full(refused)) => part = refused,
+                Err(TrySendError::Disconnected(_)) => break,
+            }
+            wait()?;
         }
 
         // The thread has ended with an error.
@@ -77,6 +94,12 @@ impl PartWriter {
             Err(panic) => std::panic::resume_unwind(panic),
         }
     }
+}
+
+/// Waits for the thread a little, for a caller that has nothing else to do.
+fn pause() -> Result<(), BackupError> {
+    std::thread::sleep(LOG_RETRY);
+    Ok(())
 }
 
 /// Reads a part, and compares its length and checksum with those in the manifest.

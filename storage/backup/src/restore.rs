@@ -166,41 +166,16 @@ impl Manifest {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use halfmoon_meta::{Authentication, Durability, FileStore};
-    use halfmoon_wire::Versions;
+    use halfmoon_meta::FileStore;
 
     use super::*;
-
-    /// The manifest of a backup without files.
-    fn manifest() -> Manifest {
-        Manifest {
-            format: Manifest::FORMAT,
-            cluster: "0".repeat(32),
-            members: 3,
-            durability: Durability::Flush,
-            authentication: Authentication::NotRequired,
-            lane_version: Versions::OURS.newest(),
-            cut_ns: 1,
-            cut: 1,
-            start: 0,
-            start_epoch: [1, 1],
-            folded: 0,
-            epoch: 1,
-            sequencer: 10,
-            incarnations: BTreeMap::new(),
-            log: Vec::new(),
-            state: Vec::new(),
-        }
-    }
 
     #[test]
     fn a_restore_with_other_members_names_those_of_the_founded_cluster() {
         let directory = tempfile::tempdir().unwrap();
         let meta = FileStore::open(directory.path()).unwrap();
         let target = Target::open(directory.path().to_str().unwrap()).unwrap();
-        let backup = Backup { manifest: manifest(), target };
+        let backup = Backup { manifest: Manifest::without_files(), target };
         let founders = [NodeId(1), NodeId(2), NodeId(3)];
         restore(&backup, &meta, &founders, &[], |_| {}).unwrap();
 

@@ -371,7 +371,7 @@ fn read_log(
         writer = writer.write(&[&records[..len]])?;
         failed_attempts = 0;
         bytes += len as u64;
-        output.note_read(len, Progress::Log(bytes));
+        std::thread::sleep(output.note_read(len, Progress::Log(bytes)));
     }
 
     let parts = writer.finish()?;
@@ -451,12 +451,19 @@ fn read_state(
         while let Some(put) = merged.take() {
             let (key, value) = (&put.key, &put.value);
             len += key.len() + value.len();
-            writer = writer.write(&[&parts::entry_head(key, value), key, value])?;
+            // A slow target may take minutes for a part. A node ends a connection that is not read for some
+            // seconds, and its view with it.
+            let receive = || nodes.turn(Instant::now() + LOG_RETRY);
+            writer =
+                writer.write_or_wait(&[&parts::entry_head(key, value), key, value], receive)?;
         }
 
         if len > 0 {
             bytes += len as u64;
-            output.note_read(len, Progress::State(bytes));
+            let pause_ends = Instant::now() + output.note_read(len, Progress::State(bytes));
+            while Instant::now() < pause_ends {
+                nodes.turn(pause_ends)?;
+            }
             last_answer = Instant::now();
         } else if !merged.is_over() {
             match nodes.next(Instant::now() + LOG_RETRY)? {
@@ -491,14 +498,13 @@ fn pass_on(event: &NodeEvent, merged: &mut MergedViews) -> Result<(), BackupErro
 }
 
 impl Output<'_> {
-    /// Counts the bytes that were read, and reports the progress. Sleeps as long as is needed to stay below
-    /// `max_bytes_per_second`.
-    fn note_read(&mut self, bytes: usize, progress: Progress) {
+    /// Counts the bytes that were read, and reports the progress. Returns the pause that is needed to stay
+    /// below `max_bytes_per_second`.
+    fn note_read(&mut self, bytes: usize, progress: Progress) -> Duration {
         (self.progress)(progress);
         self.bytes += bytes as u64;
         let least_seconds = self.bytes as f64 / self.max_bytes_per_second as f64;
-        let pause = Duration::from_secs_f64(least_seconds).saturating_sub(self.began.elapsed());
-        std::thread::sleep(pause);
+        Duration::from_secs_f64(least_seconds).saturating_sub(self.began.elapsed())
     }
 }
 

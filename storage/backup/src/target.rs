@@ -6,42 +6,44 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use object_store::aws::AmazonS3Builder;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload, path};
-use tokio::runtime::Runtime;
+use object_store::path::Path as Key;
 
 use crate::BackupError;
-use crate::manifest::{self, Manifest};
+use crate::bucket::{Bucket, Failure, FailureKind, OnRetry, Variables};
+use crate::limits::BUCKET_ADDRESS_MAX_BYTES;
+use crate::manifest::Manifest;
 
 /// A directory, in the file system or in a bucket. The directory holds either several backups, or the files
 /// of one.
 #[derive(Clone)]
 pub struct Target {
     place: Place,
+    warn: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
 #[derive(Clone)]
 enum Place {
     Directory(PathBuf),
-    Bucket { name: String, prefix: String, store: Arc<dyn ObjectStore>, runtime: Arc<Runtime> },
+    /// `address` is for messages. `key` is the same directory, as requests name it.
+    Bucket {
+        bucket: Arc<Bucket>,
+        address: String,
+        key: Key,
+    },
 }
 
 impl Place {
     /// Creates the client for a bucket, and sends no request yet. An error says what is wrong with the
     /// settings.
-    fn bucket(name: &str, prefix: &str) -> Result<Self, String> {
-        // The connection has TLS, unless the user has set an endpoint that begins with `http://`.
-        let store = AmazonS3Builder::from_env().with_allow_http(true).with_bucket_name(name);
-        let store = store.build().map_err(|error| error.to_string())?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| error.to_string())?;
-        Ok(Self::Bucket {
-            name: name.to_owned(),
-            prefix: prefix.trim_matches('/').to_owned(),
-            store: Arc::new(store),
-            runtime: Arc::new(runtime),
-        })
+    fn bucket(name: &str, prefix: &str, variables: &Variables) -> Result<Self, String> {
+        if name.len() + prefix.len() > BUCKET_ADDRESS_MAX_BYTES {
+            return Err(format!("it has more than {BUCKET_ADDRESS_MAX_BYTES} bytes"));
+        }
+        let prefix = prefix.trim_matches('/');
+        let (address, key) = (format!("s3://{name}/{prefix}"), Key::from(prefix));
+        Ok(Self::Bucket { bucket: Arc::new(Bucket::open(name, variables)?), address, key })
     }
 }
 
@@ -62,79 +64,71 @@ impl Backup {
 }
 
 impl Target {
-    /// Opens the target at `address`: a directory, `file:///DIRECTORY`, or `s3://BUCKET/PREFIX`. The usual
-    /// environment variables, which begin with `AWS_`, give access to a bucket.
+    /// Opens the target at `address`: a directory, `file:///DIRECTORY`, or `s3://BUCKET/PREFIX`. Environment
+    /// variables give access to a bucket; `docs/operating/backup.md` lists them.
     ///
     /// # Errors
     /// [`BackupError::Address`] if the address has none of these forms. [`BackupError::Target`] if a variable
     /// has a wrong value. This function sends no request yet.
     pub fn open(address: &str) -> Result<Self, BackupError> {
+        Self::open_with(address, &Variables::of(std::env::vars_os()))
+    }
+
+    fn open_with(address: &str, variables: &Variables) -> Result<Self, BackupError> {
         let wrong_address = || BackupError::Address { address: address.to_owned() };
+        let at = |place| Self { place, warn: Arc::new(|_| {}) };
         if address.is_empty() {
             return Err(wrong_address());
         }
         let Some((scheme, rest)) = address.split_once("://") else {
-            return Ok(Self { place: Place::Directory(address.into()) });
+            return Ok(at(Place::Directory(address.into())));
         };
 
         match scheme.to_ascii_lowercase().as_str() {
-            "file" if rest.starts_with('/') => Ok(Self { place: Place::Directory(rest.into()) }),
+            "file" if rest.starts_with('/') => Ok(at(Place::Directory(rest.into()))),
             "s3" => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
                 if bucket.is_empty() {
                     return Err(wrong_address());
                 }
-                let place = Place::bucket(bucket, prefix).map_err(|why| BackupError::Target {
-                    action: "use",
-                    place: address.to_owned(),
-                    why,
-                })?;
-                Ok(Self { place })
+                Place::bucket(bucket, prefix, variables).map(at).map_err(|why| {
+                    BackupError::Target { action: "use", place: address.to_owned(), why }
+                })
             }
             _ => Err(wrong_address()),
         }
     }
 
-    /// Finds the newest complete backup in this directory. If the directory is itself a backup, returns that
-    /// one.
-    ///
-    /// # Errors
-    /// [`BackupError::NoBackup`] if there is no complete backup. Other errors if the backup is damaged, or if
-    /// the place cannot be read.
-    pub fn newest(&self) -> Result<Backup, BackupError> {
-        if let Some(backup) = self.clone().into_backup()? {
-            return Ok(backup);
-        }
-
-        // Later backups have later names.
-        for name in self.names()?.iter().rev() {
-            if let Some(backup) = self.below(name).into_backup()? {
-                return Ok(backup);
-            }
-        }
-
-        Err(BackupError::NoBackup { place: self.described("") })
+    /// Makes the target call `warn` with what the user should know, although the work goes on: a request is
+    /// sent again, or a backup is passed over.
+    #[must_use]
+    pub fn with_warnings(self, warn: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self { warn: Arc::new(warn), ..self }
     }
 
-    /// Returns the backup whose files are directly in this directory, if it is complete.
-    fn into_backup(self) -> Result<Option<Backup>, BackupError> {
-        let Some(bytes) = self.read(manifest::NAME)? else { return Ok(None) };
-        let manifest = Manifest::parse(&bytes, &self.described(manifest::NAME))?;
-        Ok(Some(Backup { manifest, target: self }))
+    pub(crate) fn warn(&self, line: &str) {
+        (self.warn)(line);
     }
 
     /// Returns the subdirectory with this name.
     pub(crate) fn below(&self, name: &str) -> Self {
-        let place = match &self.place {
+        self.at(match &self.place {
             Place::Directory(path) => Place::Directory(path.join(name)),
-            Place::Bucket { name: bucket, prefix, store, runtime } => Place::Bucket {
-                name: bucket.clone(),
-                prefix: joined(prefix, name),
-                store: Arc::clone(store),
-                runtime: Arc::clone(runtime),
+            Place::Bucket { bucket, key, .. } => Place::Bucket {
+                bucket: Arc::clone(bucket),
+                address: self.described(name),
+                key: key.clone().join(name),
             },
-        };
-        Self { place }
+        })
+    }
+
+    fn at(&self, place: Place) -> Self {
+        Self { place, warn: Arc::clone(&self.warn) }
+    }
+
+    /// The name of this directory in the one above it.
+    pub(crate) fn name(&self) -> String {
+        self.described("").rsplit('/').next().unwrap_or_default().to_owned()
     }
 
     /// Returns the address of a file in this directory, for messages. An empty `name` stands for the
@@ -144,21 +138,20 @@ impl Target {
         match &self.place {
             Place::Directory(path) if name.is_empty() => path.display().to_string(),
             Place::Directory(path) => path.join(name).display().to_string(),
-            Place::Bucket { name: bucket, prefix, .. } => {
-                format!("s3://{bucket}/{}", joined(prefix, name))
-            }
+            Place::Bucket { address, .. } if name.is_empty() => address.clone(),
+            Place::Bucket { address, .. } => format!("{}/{name}", address.trim_end_matches('/')),
         }
     }
 
     /// Writes a file, durably. Readers never see a partly written file.
     pub(crate) fn write(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
         match &self.place {
-            Place::Directory(path) => write(path, name, &bytes).map_err(self.failed("write", name)),
-            Place::Bucket { prefix, store, runtime, .. } => {
-                let at = path::Path::from(joined(prefix, name));
-                let written = runtime.block_on(store.put(&at, PutPayload::from(bytes)));
-                written.map(drop).map_err(self.failed("write", name))
+            Place::Directory(path) => {
+                write(path, name, &bytes).map_err(|error| self.io_error("write", name, &error))
             }
+            Place::Bucket { bucket, key, .. } => self.ask("write", name, |on_retry| {
+                bucket.put(&key.clone().join(name), bytes, on_retry)
+            }),
         }
     }
 
@@ -168,54 +161,84 @@ impl Target {
             Place::Directory(path) => match fs::read(path.join(name)) {
                 Ok(bytes) => Ok(Some(bytes)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-                Err(error) => Err(self.failed("read", name)(error)),
+                Err(error) => Err(self.io_error("read", name, &error)),
             },
-            Place::Bucket { prefix, store, runtime, .. } => {
-                let at = path::Path::from(joined(prefix, name));
-                let read = runtime.block_on(async { store.get(&at).await?.bytes().await });
-                match read {
-                    Ok(bytes) => Ok(Some(bytes.into())),
-                    Err(object_store::Error::NotFound { .. }) => Ok(None),
-                    Err(error) => Err(self.failed("read", name)(error)),
-                }
+            Place::Bucket { bucket, key, .. } => {
+                self.ask("read", name, |on_retry| bucket.get(&key.clone().join(name), on_retry))
             }
         }
     }
 
-    /// Lists the names of the subdirectories, in order.
-    fn names(&self) -> Result<Vec<String>, BackupError> {
-        let mut names = match &self.place {
-            Place::Directory(path) => directories(path).map_err(self.failed("list", ""))?,
-            Place::Bucket { prefix, store, runtime, .. } => {
-                let at = path::Path::from(prefix.as_str());
-                let listed = runtime.block_on(store.list_with_delimiter(Some(&at)));
-                let listed = listed.map_err(self.failed("list", ""))?;
-                let name = |path: &path::Path| path.filename().map(str::to_owned);
-                listed.common_prefixes.iter().filter_map(name).collect()
+    /// The length of a file; `None` if there is none, or if it cannot be found out.
+    pub(crate) fn len(&self, name: &str) -> Option<u64> {
+        match &self.place {
+            Place::Directory(path) => fs::metadata(path.join(name)).ok().map(|file| file.len()),
+            Place::Bucket { bucket, key, .. } => self
+                .ask("read", name, |on_retry| bucket.len(&key.clone().join(name), on_retry))
+                .ok(),
+        }
+    }
+
+    /// Lists the subdirectories, in the order of their names.
+    pub(crate) fn subdirectories(&self) -> Result<Vec<Self>, BackupError> {
+        let mut found: Vec<Self> = match &self.place {
+            Place::Directory(path) => {
+                let paths = directories(path).map_err(|error| self.io_error("list", "", &error))?;
+                paths.into_iter().map(|path| self.at(Place::Directory(path))).collect()
+            }
+            Place::Bucket { bucket, key, .. } => {
+                let keys = self.ask("list", "", |on_retry| bucket.directories(key, on_retry))?;
+                // A key is used as it was listed. `below` would escape some characters of its name.
+                let directory = |key: Key| {
+                    let address = self.described(key.filename().unwrap_or_default());
+                    self.at(Place::Bucket { bucket: Arc::clone(bucket), address, key })
+                };
+                keys.into_iter().map(directory).collect()
             }
         };
 
-        names.sort_unstable();
-        Ok(names)
+        found.sort_by_cached_key(Self::name);
+        Ok(found)
     }
 
-    /// Returns a function that turns the error of an action on a file into a [`BackupError`].
-    fn failed<E: std::fmt::Display>(
+    /// Makes a request to a bucket, which carries out an action on a file.
+    fn ask<T>(
         &self,
         action: &'static str,
         name: &str,
-    ) -> impl FnOnce(E) -> BackupError {
+        request: impl FnOnce(OnRetry<'_>) -> Result<T, Failure>,
+    ) -> Result<T, BackupError> {
         let place = self.described(name);
-        move |error| BackupError::Target { action, place, why: error.to_string() }
-    }
-}
+        let on_retry = |failure: &Failure, time: Duration| {
+            let seconds = time.as_secs();
+            self.warn(&format!(
+                "cannot {action} {place} yet, and tries for {seconds} s: {failure}"
+            ));
+        };
 
-/// Joins a prefix and a file name to a key in a bucket.
-fn joined(prefix: &str, name: &str) -> String {
-    if prefix.is_empty() || name.is_empty() {
-        return format!("{prefix}{name}");
+        let result = request(&on_retry);
+        result.map_err(|Failure { kind, why }| match kind {
+            FailureKind::Temporary => BackupError::Unreachable { action, place, why },
+            FailureKind::Forbidden => BackupError::Forbidden { action, place, why },
+            FailureKind::NotUnderstood | FailureKind::Lasting => {
+                BackupError::Target { action, place, why }
+            }
+        })
     }
-    format!("{prefix}/{name}")
+
+    /// Turns the error of an action on a file into a [`BackupError`].
+    pub(crate) fn io_error(
+        &self,
+        action: &'static str,
+        name: &str,
+        error: &io::Error,
+    ) -> BackupError {
+        let (place, why) = (self.described(name), error.to_string());
+        if error.kind() == io::ErrorKind::PermissionDenied {
+            return BackupError::Forbidden { action, place, why };
+        }
+        BackupError::Target { action, place, why }
+    }
 }
 
 /// Writes a file under a temporary name, and renames it once it is durable.
@@ -236,27 +259,39 @@ fn write(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Lists the names of the subdirectories of `path`. The list is empty if `path` does not exist.
-fn directories(path: &Path) -> io::Result<Vec<String>> {
+/// Lists the subdirectories of `path`. The list is empty if `path` does not exist.
+fn directories(path: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
-    let mut names = Vec::new();
-    for entry in entries {
-        let entry = entry?;
-        if entry.path().is_dir() {
-            names.extend(entry.file_name().into_string().ok());
-        }
-    }
-
-    Ok(names)
+    let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    paths.retain(|path| path.is_dir());
+    Ok(paths)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Opens a target. No test here sends a request.
+    fn open(address: &str) -> Result<Target, BackupError> {
+        let variables = [
+            ("AWS_ENDPOINT_URL", "http://127.0.0.1:0"),
+            ("AWS_ACCESS_KEY_ID", "dummy"),
+            ("AWS_SECRET_ACCESS_KEY", "dummy"),
+        ];
+        let variables = Variables::of(variables.map(|(name, value)| (name.into(), value.into())));
+        Target::open_with(address, &variables)
+    }
+
+    #[test]
+    fn a_bucket_that_does_not_fit_into_a_request_is_refused() {
+        for wrong in ["s3://my bucket/x", "s3://a?b", &format!("s3://a/{}", "x".repeat(70_000))] {
+            assert!(matches!(open(wrong), Err(BackupError::Target { .. })));
+        }
+    }
 
     #[test]
     fn an_address_names_a_directory_or_a_bucket_and_others_are_refused() {
@@ -267,11 +302,11 @@ mod tests {
             ("s3://bucket", "s3://bucket/x"),
             ("S3://bucket/a/b/", "s3://bucket/a/b/x"),
         ] {
-            assert_eq!(Target::open(address).unwrap().described("x"), described);
+            assert_eq!(open(address).unwrap().described("x"), described);
         }
 
         for wrong in ["", "s3://", "s3:///prefix", "file://host/path", "ftp://host/x"] {
-            let refused = Target::open(wrong).map(|target| target.described("x"));
+            let refused = open(wrong).map(|target| target.described("x"));
             assert!(matches!(refused, Err(BackupError::Address { .. })), "{wrong}: {refused:?}");
         }
     }

@@ -14,6 +14,12 @@ pub(crate) fn name(ns: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}-{minute:02}-{second:02}-{ms:03}Z")
 }
 
+/// Whether a name has the form of those from [`name`].
+pub(crate) fn is_name(text: &str) -> bool {
+    let form = |text: &str| text.replace(|letter: char| letter.is_ascii_digit(), "0");
+    form(text) == form(&name(0))
+}
+
 /// Returns the year, month, day, hour, minute and second.
 fn parts(ns: u64) -> [u64; 6] {
     let seconds = ns / 1_000_000_000;
