@@ -7,7 +7,9 @@ use crate::support::text;
 fn nodes_only_talk_to_nodes_and_commands_with_a_certificate() {
     let cluster = ManualCluster::new(&[]);
     cluster.certificate("alice");
-    let _nodes = NODES.map(|node| cluster.node_with_certificate(node, &[]));
+    let tokens = cluster.path("tokens");
+    cluster.succeed(&["token", "add", "root", "--rights", "admin", "--tokens", &tokens]);
+    let _nodes = NODES.map(|node| cluster.node_with_certificate(node, &["--tokens", &tokens]));
     cluster.until_up(Some("alice"), NODES.len());
 
     // The same command without a certificate says why it gets no answer.
@@ -32,4 +34,12 @@ fn nodes_only_talk_to_nodes_and_commands_with_a_certificate() {
         unprotected.contains("requires authentication") && unprotected.contains("--tls-dir"),
         "{unprotected}"
     );
+
+    // An engine needs tokens even if only this machine reaches it.
+    let own = cluster.certificate("engine-22");
+    for more in [&["--tls-dir", &own][..], &["--tls-dir", &own, "--http", "127.0.0.1:0"]] {
+        let output = cluster.run("engine", "22", more).output().unwrap();
+        let why = text(&output.stderr);
+        assert!(!output.status.success() && why.contains("--tokens"), "{why}");
+    }
 }

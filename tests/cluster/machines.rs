@@ -67,7 +67,7 @@ fn a_cluster_is_founded_once_and_a_node_that_is_gone_is_forgotten() {
     let scratch = Scratch::new();
     let meta = scratch.path("meta").to_str().unwrap().to_owned();
     let found = || {
-        let output = halfmoon(&["found", "--meta", &meta, "--json"]);
+        let output = halfmoon(&["found", "--meta", &meta, "--without-authentication", "--json"]);
         serde_json::from_slice::<Value>(&output.stdout).unwrap()
     };
 

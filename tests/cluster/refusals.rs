@@ -367,7 +367,10 @@ fn a_cluster_without_authentication_can_be_protected_once_its_nodes_are_stopped(
     assert!(!open.status.success() && refused.contains("requires authentication"), "{refused}");
 
     cluster.certificate("alice");
-    let _nodes = NODES.map(|node| cluster.node_with_certificate(node, &[]));
+    let tokens = cluster.path("tokens");
+    let token = cluster.succeed(&["token", "add", "ci", "--rights", "invoke", "--tokens", &tokens]);
+    let count = [&count[..], &["--token", token.trim()]].concat();
+    let _nodes = NODES.map(|node| cluster.node_with_certificate(node, &["--tokens", &tokens]));
     cluster.until_up(Some("alice"), NODES.len());
     assert_eq!(
         text(&cluster.command(Some("alice"), &count).stdout),

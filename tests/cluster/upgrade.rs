@@ -222,7 +222,7 @@ fn until_all_are_up(meta: &str) -> Value {
 fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
     let scratch = Scratch::new();
     let meta = scratch.path("meta").to_str().unwrap().to_owned();
-    assert!(halfmoon(&["found", "--meta", &meta]).status.success());
+    assert!(halfmoon(&["found", "--meta", &meta, "--without-authentication"]).status.success());
 
     let mut running: BTreeMap<(Role, u32), Node> =
         NODES.iter().map(|node| (*node, Node::start(&scratch, *node, true))).collect();

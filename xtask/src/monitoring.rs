@@ -90,7 +90,8 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
 fn watch(folder: &Path) -> anyhow::Result<()> {
     let program = build::program()?;
     let meta = folder.join("meta");
-    let output = Command::new(&program).args(["found", "--meta"]).arg(&meta).output()?;
+    let found = ["found", "--without-authentication", "--meta"];
+    let output = Command::new(&program).args(found).arg(&meta).output()?;
     anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
     let collector = Collector::start()?;

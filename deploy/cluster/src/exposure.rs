@@ -5,16 +5,27 @@ use std::net::SocketAddr;
 use halfmoon_meta::{Authentication, ClusterInfo};
 use halfmoon_tls::Certificates;
 
-use crate::options::Run;
+use crate::options::{RoleName, Run};
 
 /// Refuses a node that would take requests from other machines without tokens or without encryption, if its
 /// cluster requires authentication. In other clusters, this only logs a warning.
+///
+/// An engine of such a cluster needs tokens even if it listens on this machine only. Functions reach it
+/// there, and so does a proxy.
 pub(crate) fn check(options: &Run, info: &ClusterInfo) -> anyhow::Result<()> {
     let addresses: Vec<SocketAddr> = [options.http, options.admin].into_iter().flatten().collect();
     let protection = Protection {
         has_tokens: options.settings.tokens.is_some(),
         has_certificate: Certificates::chosen().is_some(),
     };
+    let is_required = info.authentication == Authentication::Required;
+    if is_required && options.role == RoleName::Engine && !protection.has_tokens {
+        anyhow::bail!(
+            "this engine would take HTTP requests from any client that reaches it, and its cluster requires \
+             authentication: name a file of tokens with --tokens (`halfmoon token` makes one)"
+        );
+    }
+
     let Some(danger) = danger(&addresses, protection) else { return Ok(()) };
     match info.authentication {
         Authentication::Required => {
