@@ -4,7 +4,8 @@
 //! whether a function may have another one. The pool adds these rules:
 //!
 //! - P1. A worker runs functions of one binary. An isolated function has its worker to itself, and other
-//!   functions share theirs. An invocation gets a worker of its own only if no shared one has room.
+//!   functions share theirs. An invocation gets a worker of its own only if no shared one has room. For all
+//!   its life, a worker belongs to the namespace of its first invocation.
 //! - P2. Calls never deadlock because all workers are taken. Rule S2 sets aside [`DEPTH_MAX`] workers for
 //!   callees, so the deepest callee always finds one. Each of these workers runs one invocation at a time.
 //! - P3. The number of invocations that wait is bounded. Further ones are refused at once.
@@ -77,7 +78,16 @@ pub enum Action {
 #[derive(Debug)]
 struct Worker {
     version: Version,
+    /// The namespace of the worker's invocations; `None` until it gets its first one.
+    namespace: Option<String>,
     state: WorkerState,
+}
+
+impl Worker {
+    /// Whether P1 lets the worker run a function of its binary.
+    fn may_run(&self, function: &FunctionName) -> bool {
+        self.namespace.as_ref().is_none_or(|own| own == function.namespace())
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -234,7 +244,7 @@ impl Pool {
 
     /// Gives a busy worker no further invocations. `close` decides whether that is for now or for good.
     fn close_by(&mut self, id: WorkerId, close: fn(&mut Capacity)) {
-        if let Some(Worker { state: WorkerState::Busy(assigned), version }) =
+        if let Some(Worker { state: WorkerState::Busy(assigned), version, .. }) =
             self.workers.get_mut(&id)
         {
             close(&mut assigned.capacity);
@@ -244,7 +254,7 @@ impl Pool {
 
     /// Notes that a process is gone.
     pub fn exited(&mut self, id: WorkerId) {
-        let Some(Worker { version, state }) = self.workers.remove(&id) else { return };
+        let Some(Worker { version, state, .. }) = self.workers.remove(&id) else { return };
         match state {
             WorkerState::Busy(assigned) => {
                 remove_open(&mut self.open_workers, version, id);
@@ -311,7 +321,7 @@ impl Pool {
 
         self.last_worker += 1;
         let id = WorkerId(self.last_worker);
-        self.workers.insert(id, Worker { version, state: WorkerState::Starting });
+        self.workers.insert(id, Worker { version, namespace: None, state: WorkerState::Starting });
         self.actions.push_back(Action::Spawn(id, version));
     }
 

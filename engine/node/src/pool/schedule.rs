@@ -21,6 +21,8 @@ struct Plan {
 
 struct PlannedWorker {
     version: Version,
+    /// The function of the first invocation that is promised a place.
+    first: FunctionName,
     capacity: Capacity,
     /// The root function whose share the worker counts towards.
     root: FunctionName,
@@ -79,7 +81,7 @@ impl Pool {
             };
 
             self.worker_shares.take(&key.root, place);
-            if let Some(id) = self.idle_workers.get_mut(&version).and_then(Vec::pop) {
+            if let Some(id) = self.take_idle(version, &key.function) {
                 self.use_idle(id, &key, place);
                 self.assign(&key, ticket, id);
                 continue;
@@ -90,7 +92,13 @@ impl Pool {
                 Some(_) | None => missing.push(version),
             }
             let (root, capacity) = (key.root.clone(), Capacity::new(place));
-            plan.workers.push(PlannedWorker { version, capacity, root, place });
+            plan.workers.push(PlannedWorker {
+                version,
+                first: key.function.clone(),
+                capacity,
+                root,
+                place,
+            });
             let index = plan.workers.len() - 1;
             self.promise(&mut plan, index, key);
         }
@@ -163,20 +171,22 @@ impl Pool {
 
     /// Finds a worker for an invocation, if it may have one now.
     fn find_placement(&self, plan: &Plan, key: &QueueKey, version: Version) -> Option<Placement> {
-        let has_room = |id: &&WorkerId| match self.workers.get(id).map(|worker| &worker.state) {
-            Some(WorkerState::Busy(assigned)) => assigned.capacity.free_for(key) > 0,
-            Some(WorkerState::Starting | WorkerState::Idle { .. } | WorkerState::Stopping)
-            | None => false,
+        let has_room = |id: &&WorkerId| match self.workers.get(id) {
+            Some(worker @ Worker { state: WorkerState::Busy(assigned), .. }) => {
+                assigned.capacity.free_for(key) > 0 && worker.may_run(&key.function)
+            }
+            Some(_) | None => false,
         };
         let open = self.open_workers.get(&version);
         if let Some(id) = open.and_then(|open| open.iter().find(has_room)) {
             return Some(Placement::Busy(*id));
         }
 
-        let planned = plan
-            .workers
-            .iter()
-            .position(|worker| worker.version == version && worker.capacity.free_for(key) > 0);
+        let planned = plan.workers.iter().position(|worker| {
+            worker.version == version
+                && worker.first.namespace() == key.function.namespace()
+                && worker.capacity.free_for(key) > 0
+        });
         if let Some(index) = planned {
             return Some(Placement::Planned(index));
         }
@@ -194,9 +204,18 @@ impl Pool {
         *plan.promised.entry(key).or_default() += count;
     }
 
+    /// Takes the most recently used idle worker that may run this function.
+    fn take_idle(&mut self, version: Version, function: &FunctionName) -> Option<WorkerId> {
+        let idle = self.idle_workers.get_mut(&version)?;
+        let may_run = |id| self.workers.get(id).is_some_and(|worker| worker.may_run(function));
+        let index = idle.iter().rposition(may_run)?;
+        Some(idle.remove(index))
+    }
+
     /// Begins to use an idle worker.
     fn use_idle(&mut self, id: WorkerId, key: &QueueKey, place: Place) {
         if let Some(worker) = self.workers.get_mut(&id) {
+            worker.namespace.get_or_insert_with(|| key.function.namespace().to_owned());
             let assignments = Assignments::new(key.root.clone(), place);
             worker.state = WorkerState::Busy(Box::new(assignments));
             self.open_workers.entry(worker.version).or_default().insert(id);
@@ -206,7 +225,7 @@ impl Pool {
     /// Gives an invocation to a worker that has room for it.
     fn assign(&mut self, key: &QueueKey, ticket: Ticket, id: WorkerId) {
         self.queues.remove_served(key, ticket);
-        if let Some(Worker { state: WorkerState::Busy(assigned), version }) =
+        if let Some(Worker { state: WorkerState::Busy(assigned), version, .. }) =
             self.workers.get_mut(&id)
         {
             assigned.add(ticket, key);

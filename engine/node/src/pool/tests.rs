@@ -87,6 +87,44 @@ fn a_worker_is_started_on_demand_and_used_again() {
 }
 
 #[test]
+fn namespaces_with_the_same_binary_share_no_worker_neither_at_once_nor_in_turn() {
+    for runs_as in RunsAs::ALL {
+        let mut pool = Pool::new(LARGER);
+        let mut namespace_of = BTreeMap::new();
+        let mut tickets = (1..).map(Ticket);
+        // Both namespaces wait for new workers, then each finds only workers of the other, and so on.
+        for functions in
+            [&["shop.f", "bank.f"][..], &["shop.f"], &["bank.f"], &["bank.g", "shop.g"]]
+        {
+            let mut requested = BTreeMap::new();
+            let mut assigned = Vec::new();
+            for is_settled in [false, true] {
+                for function in functions {
+                    // The callee's namespace counts, and not that of its root.
+                    let request = sharing_root(function, runs_as);
+                    let request = WorkerRequest { root: name("shop.f"), ..request };
+                    let ticket = tickets.next().unwrap();
+                    requested.insert(ticket, name(function).namespace().to_owned());
+                    pool.request(ticket, request).unwrap();
+                    if is_settled {
+                        assigned.extend(settle(&mut pool));
+                    }
+                }
+            }
+
+            assert_eq!(assigned.len(), requested.len());
+            for (ticket, id) in assigned {
+                let first = namespace_of.entry(id).or_insert_with(|| requested[&ticket].clone());
+                assert_eq!(*first, requested[&ticket], "{runs_as:?}, {id:?}");
+                leave(&mut pool, (ticket, id));
+            }
+        }
+        let needed = if runs_as == RunsAs::Process { 4 } else { 2 };
+        assert_eq!(namespace_of.len(), needed, "each namespace uses its workers again");
+    }
+}
+
+#[test]
 fn one_worker_is_started_for_each_isolated_invocation_and_no_more() {
     let mut pool = Pool::new(CONFIG);
     pool.request(Ticket(1), request(1, 0)).unwrap();
