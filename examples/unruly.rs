@@ -38,6 +38,13 @@ fn stumble(ctx: &mut Ctx, input: &[u8]) -> Result<Vec<u8>> {
     Ok(counted)
 }
 
+/// Calls whichever function the first word of the input names, with the rest of the input.
+fn forward(ctx: &mut Ctx, input: &[u8]) -> Result<Vec<u8>> {
+    let input = String::from_utf8_lossy(input);
+    let (function, rest) = input.split_once(' ').unwrap_or((&input, ""));
+    Ok(ctx.call(function, rest)?.to_vec())
+}
+
 /// Kills its own process.
 fn crash(_: &mut Ctx, _: &[u8]) -> Result<Vec<u8>> {
     std::process::abort()
@@ -131,6 +138,7 @@ fn main() {
         .function_with(
             Function::new("linger", linger).timeout(Duration::from_secs(600)).max_attempts(2),
         )
+        .function("forward", forward)
         .function("measure", measure)
         .function("shout", shout)
         .function("grow", halfmoon::json(grow))

@@ -64,6 +64,8 @@ const ELSEWHERE: &[Rule] = &[
     // `engine/roots/src/tests.rs`
     Rule::TooOldIsAbsent,
     Rule::DeploymentTooLate,
+    Rule::ReachOfLatestDeployment,
+    Rule::WallsBeforeUpgrade,
     Rule::OldBinaryAsked,
     Rule::UnaskedEffect,
 ];

@@ -42,6 +42,11 @@ pub(crate) struct TokenAdd {
     #[arg(long, value_delimiter = ',')]
     pub(crate) namespaces: Vec<String>,
 
+    /// Further namespaces, or single functions (NAMESPACE.FUNCTION), that may be called by the functions
+    /// which this token deploys. The token itself gets no right there.
+    #[arg(long, value_delimiter = ',', requires = "namespaces")]
+    pub(crate) calls: Vec<String>,
+
     #[command(flatten)]
     pub(crate) file: TokensFile,
 

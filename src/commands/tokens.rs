@@ -20,7 +20,8 @@ pub(crate) fn run(options: &Tokens) -> anyhow::Result<ExitCode> {
 
 fn add(options: &TokenAdd) -> anyhow::Result<()> {
     let namespaces = (!options.namespaces.is_empty()).then(|| options.namespaces.clone());
-    let (grant, token) = Grant::new(&options.name, options.rights.clone(), namespaces)?;
+    let (grant, token) =
+        Grant::new(&options.name, options.rights.clone(), namespaces, options.calls.clone())?;
     let file = &options.file.path;
     tokens::add(file, &grant)?;
 
@@ -52,7 +53,10 @@ fn list(options: &TokenList) -> anyhow::Result<()> {
 
     for grant in &grants {
         let namespaces = match &grant.namespaces {
-            Some(namespaces) => namespaces.join(", "),
+            Some(namespaces) if grant.calls.is_empty() => namespaces.join(", "),
+            Some(namespaces) => {
+                format!("{}; calls {}", namespaces.join(", "), grant.calls.join(", "))
+            }
             None => "all namespaces".to_owned(),
         };
         print(&format!("{:<24} {:<24} {namespaces}", grant.name, rights(grant).join(", ")));
@@ -63,7 +67,8 @@ fn list(options: &TokenList) -> anyhow::Result<()> {
 
 /// Describes a token as JSON.
 fn as_json(grant: &Grant) -> Value {
-    json!({ "name": grant.name, "rights": rights(grant), "namespaces": grant.namespaces })
+    let Grant { name, namespaces, calls, .. } = grant;
+    json!({ "name": name, "rights": rights(grant), "namespaces": namespaces, "calls": calls })
 }
 
 fn rights(grant: &Grant) -> Vec<&'static str> {

@@ -7,7 +7,7 @@ use halfmoon_meta::{FileStore, nodes};
 use halfmoon_wire::{NodeId, Role};
 use serde_json::Value;
 
-use crate::support::{Dev, HALFMOON, Scratch, block_on, get, halfmoon, text};
+use crate::support::{Dev, HALFMOON, Scratch, block_on, example, get, halfmoon, text};
 use crate::waiting::until_changed;
 
 #[test]
@@ -54,6 +54,48 @@ fn commands_send_their_token_and_the_log_says_who_has_deployed() {
     assert!(halfmoon(&["token", "remove", "ci", "--tokens", tokens]).status.success());
     assert!(text(&run_with(&ci, &order).stderr).contains("not valid here"));
     assert!(!dev.log().contains(&ci) && !dev.log().contains(&root), "no token is in the log");
+}
+
+#[test]
+fn a_function_keeps_the_reach_of_the_token_that_has_deployed_it_also_after_a_restore() {
+    let scratch = Scratch::new();
+    let path = |name: &str| scratch.path(name).to_str().unwrap().to_owned();
+    let succeed = |arguments: &[&str]| {
+        let output = halfmoon(arguments);
+        assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
+        text(&output.stdout).trim().to_owned()
+    };
+    let tokens = ["--tokens", &path("tokens")];
+    let add_token = |name: &str, more: &[&str]| {
+        succeed(&[&["token", "add", name, "--rights", "deploy,invoke"], more, &tokens].concat())
+    };
+    let root = add_token("root", &[]);
+    let shop = add_token("shop", &["--namespaces", "shop", "--calls", "bank.count"]);
+
+    let dev = Dev::start_with(&scratch.path("data"), &tokens);
+    for (namespace, token) in [("bank", &root), ("shop", &shop)] {
+        let target = ["--namespace", namespace, "--token", token, "--server", &dev.server()];
+        succeed(&[&["deploy", &example("unruly")][..], &target].concat());
+    }
+
+    let check = |dev: &Dev, counts: [&str; 2]| {
+        for (engine, count) in dev.engines.iter().zip(counts) {
+            let target = ["--token", &shop, "--server", &engine.to_string()];
+            let invoke = |call: &[&str]| halfmoon(&[&["invoke"], call, &target].concat());
+            assert_eq!(text(&invoke(&["shop.forward", "bank.count a"]).stdout).trim(), count);
+
+            let refused = text(&invoke(&["shop.forward", "bank.forward count a"]).stderr);
+            assert!(refused.contains("shop.forward may not call bank.forward"), "{refused}");
+            let direct = text(&invoke(&["bank.count", "a"]).stderr);
+            assert!(direct.contains("not valid in the namespace bank"), "{direct}");
+        }
+    };
+    check(&dev, ["1", "2"]);
+
+    succeed(&["backup", &path("backups"), "--data-dir", &path("data")]);
+    drop(dev);
+    succeed(&["restore", &path("backups"), "--data-dir", &path("restored")]);
+    check(&Dev::start_with(&scratch.path("restored"), &tokens), ["3", "4"]);
 }
 
 #[test]

@@ -220,6 +220,7 @@ impl TestEngine {
         let deploy = DeployBinary {
             namespace: DEFAULT_NAMESPACE.to_owned(),
             protocol,
+            reach: None,
             manifest: Manifest::parse(manifest.as_bytes()).unwrap(),
             version: Version::of(binary),
             binary: binary.into(),

@@ -16,6 +16,7 @@ use crate::manifest::{Deploy, Manifest, Protocol, Version};
 use crate::names::FunctionName;
 use crate::switching::SetFailed;
 use crate::trace::Caller;
+use crate::walls::Reach;
 
 /// The most commands that may wait for the engine's thread. Beyond that, the gateway refuses requests with
 /// status 503.
@@ -72,6 +73,8 @@ pub struct DeployBinary {
     /// The protocol that the client asks for. Without one, an existing namespace keeps its protocol, and a
     /// new one gets `auto`.
     pub protocol: Option<Protocol>,
+    /// The reach of the client's token; `None` means everything.
+    pub reach: Option<Reach>,
     /// The manifest of the binary.
     pub manifest: Manifest,
     /// The hash of the binary.

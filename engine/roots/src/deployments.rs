@@ -16,7 +16,7 @@ use crate::command::{DeployBinary, DeployFailed, Deployed};
 use crate::engine::Engine;
 use crate::manifest::Deploy;
 use crate::ops::{EngineOps, OpsError};
-use crate::{names, switching, tail_lease};
+use crate::{names, switching, tail_lease, walls};
 
 /// How long storing a binary may take, in ns.
 const BINARY_WITHIN_NS: u64 = 60_000_000_000;
@@ -48,6 +48,10 @@ impl Engine {
                 Err(error) => tracing::warn!(%seq, %error, "a change of a table is skipped"),
             }
             return self.switches.changed();
+        }
+
+        if payload == walls::RECORD {
+            return self.registry.borrow_mut().raise_walls(seq);
         }
 
         match self.registry.borrow_mut().apply(seq, payload) {
@@ -133,9 +137,14 @@ impl Engine {
     /// Makes a binary's functions available: stores the binary, and then appends the deployment to the log.
     pub(crate) async fn deploy(self: Rc<Self>, binary: DeployBinary) -> Deployed {
         let unavailable = |why: String| DeployFailed::Unavailable(why);
-        let DeployBinary { namespace, protocol, manifest, version, binary } = binary;
+        let DeployBinary { namespace, protocol, reach, manifest, version, binary } = binary;
         if self.early_deployments.borrow().is_some() {
             tail_lease::renew(&self).await.map_err(|error| unavailable(error.to_string()))?;
+        }
+
+        if reach.is_some() {
+            let raised = walls::raise_for_deployment(&self).await;
+            raised.map_err(|error| unavailable(error.to_string()))?;
         }
 
         // A table may have to be switched before transactions can use it, and the switch may wait for the
@@ -163,6 +172,7 @@ impl Engine {
                 version,
                 bytes: binary.len() as u64,
                 protocol: protocol.or(known).unwrap_or_default(),
+                reach: reach.clone(),
                 manifest: manifest.clone(),
             };
 

@@ -186,6 +186,7 @@ impl Engine {
         engine.follow_log();
         engine.executor.spawn_reserved(tail_lease::run(Rc::clone(&engine))).map(drop).ok();
         engine.executor.spawn_reserved(switching::run(Rc::clone(&engine))).map(drop).ok();
+        engine.executor.spawn(crate::walls::raise_after_upgrade(Rc::clone(&engine))).map(drop).ok();
         engine
     }
 

@@ -60,6 +60,7 @@ mod tests;
 pub mod trace;
 mod tree;
 pub mod value;
+pub mod walls;
 
 pub use commands::carry_out;
 pub use engine::{Engine, Parts};

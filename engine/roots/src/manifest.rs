@@ -5,6 +5,7 @@ pub use halfmoon_channel::limits::{FUNCTIONS_MAX, TABLES_MAX, TIMEOUT_MAX_MS};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::names::{self, BadName};
+use crate::walls::Reach;
 
 /// The most bytes of a manifest, and of a deployment's record.
 pub const DEPLOY_MAX_BYTES: usize = 128 * 1024;
@@ -130,6 +131,9 @@ pub struct Deploy {
     pub bytes: u64,
     /// The protocol of the namespace's tables, unless they declare one of their own.
     pub protocol: Protocol,
+    /// What the functions may call in other namespaces; `None` means everything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Reach>,
     /// The manifest of the binary.
     #[serde(flatten)]
     pub manifest: Manifest,
@@ -451,6 +455,7 @@ mod tests {
             version: Version::of(b"binary"),
             bytes: 6,
             protocol: Protocol::Boki,
+            reach: Some(Reach(vec!["travel".into(), "bank.pay".into()])),
             manifest,
         };
 
@@ -474,7 +479,8 @@ mod tests {
         let functions = r#"[{"name":"a","max_attempts":10},{"name":"b","max_attempts":3}]"#;
         let manifest = parse(&format!(r#"{{"functions":{functions}}}"#)).unwrap();
         let (version, protocol) = (Version::of(b"binary"), Protocol::Auto);
-        let deploy = Deploy { namespace: "n".into(), version, bytes: 6, protocol, manifest };
+        let deploy =
+            Deploy { namespace: "n".into(), version, bytes: 6, protocol, reach: None, manifest };
         let limits = |bytes: &[u8]| {
             let functions = Deploy::parse(bytes).unwrap().manifest.functions;
             functions.iter().map(|function| function.max_attempts).collect::<Vec<_>>()

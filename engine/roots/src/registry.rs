@@ -19,12 +19,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use halfmoon_protocol::{self as protocol, Mode, TableSpec, Transitions};
 use halfmoon_wire::registry::{Deployment, UNUSED_MAX};
 use halfmoon_wire::transition::{Phase, Transition};
-use halfmoon_wire::{DecodeError, SeqNum};
+use halfmoon_wire::{DecodeError, SeqNum, broken};
 
 use crate::manifest::{
     Deploy, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Version,
 };
 use crate::names::{self, BadName, FunctionName};
+use crate::walls::Reach;
 
 /// The most functions of a cluster. A deployment beyond that is refused.
 pub const CLUSTER_FUNCTIONS_MAX: usize = 16 * 1024;
@@ -57,6 +58,10 @@ pub struct Registry {
     unused: BTreeSet<Version>,
     /// Tables that were not always logged as they are declared.
     transitions: Transitions,
+    /// The reach of each deployment that has one, by the deployment's position.
+    reaches: BTreeMap<SeqNum, Reach>,
+    /// The position from which on reaches count.
+    walls_from: Option<SeqNum>,
 }
 
 /// Why a deployment cannot be made.
@@ -140,6 +145,7 @@ impl Registry {
         self.unused.extend(unused.into_iter().map(Version));
         self.unused.remove(&deploy.version);
         self.namespaces.entry(deploy.namespace.clone()).or_insert(deploy.protocol);
+        self.reaches.extend(deploy.reach.clone().map(|reach| (seq, reach)));
         for table in &deploy.manifest.tables {
             let settings =
                 self.tables.entry(names::table(&deploy.namespace, &table.name)).or_default();
@@ -270,6 +276,39 @@ impl Registry {
     pub fn function_in(&self, name: &FunctionName, version: Version) -> Option<&Function> {
         let versions = self.functions.get(name)?;
         versions.iter().map(|(_, function)| function).rfind(|function| function.version == version)
+    }
+
+    /// What `function` may call in other namespaces, in a root that sees functions as of `cursor`. `None`
+    /// means everything. See the rules in [`walls`](crate::walls).
+    #[must_use]
+    pub fn reach(&self, function: &Function, cursor: SeqNum) -> Option<&Reach> {
+        let cursor = if broken!(ReachOfLatestDeployment) { SeqNum::MAX } else { cursor };
+        if self.walls_from.is_none_or(|from| cursor < from) {
+            return None;
+        }
+
+        // A spawned root may run an older version than the one at its cursor. That version must not get the
+        // reach of the deployment which has replaced it.
+        let versions = self.functions.get(&function.name)?.iter();
+        let same_version = versions.filter(|(_, other)| other.version == function.version);
+        let mut deployed = same_version.map(|(seq, _)| *seq);
+        let seq = deployed.clone().rfind(|seq| *seq <= cursor).or_else(|| deployed.next())?;
+        self.reaches.get(&seq)
+    }
+
+    /// Notes the record at `seq` from which on reaches count.
+    pub(crate) fn raise_walls(&mut self, seq: SeqNum) {
+        self.walls_from.get_or_insert(seq);
+    }
+
+    /// Whether reaches count for roots that begin now.
+    pub(crate) const fn has_walls(&self) -> bool {
+        self.walls_from.is_some()
+    }
+
+    /// Whether any deployment has a reach.
+    pub(crate) fn has_reaches(&self) -> bool {
+        !self.reaches.is_empty()
     }
 
     /// Notes the change of a table at `seq`. Changes come in ascending order.
@@ -442,6 +481,7 @@ mod tests {
             version: Version::of(binary.as_bytes()),
             bytes: binary.len() as u64,
             protocol,
+            reach: None,
             manifest: Manifest::parse(manifest.as_bytes()).unwrap(),
         };
         deploy.to_bytes().unwrap()

@@ -1,6 +1,7 @@
 //! Documents about an engine, for `halfmoon status` and other commands.
 
 use halfmoon_client::SequencerLane;
+use halfmoon_wire::SeqNum;
 use serde_json::{Value, json};
 
 use crate::command::Document;
@@ -34,6 +35,7 @@ fn functions(engine: &Engine) -> Value {
                 "retry_for_ms": function.spec.retried_for_ms(),
                 "concurrency": function.spec.concurrency,
                 "runs_as": function.spec.runs_as.name(),
+                "reach": registry.reach(function, SeqNum::MAX),
             })
         })
         .collect();

@@ -115,7 +115,7 @@ pub(crate) fn deployment(manifest: &[u8], binary: &[u8]) -> Box<DeployBinary> {
     let manifest = Manifest::parse(manifest).expect("the manifest is correct");
     let (version, binary) = (Version::of(binary), Arc::from(binary));
     let namespace = DEFAULT_NAMESPACE.to_owned();
-    Box::new(DeployBinary { namespace, protocol: None, manifest, version, binary })
+    Box::new(DeployBinary { namespace, protocol: None, reach: None, manifest, version, binary })
 }
 
 /// The name of a function in the default namespace.

@@ -3,6 +3,7 @@
 
 mod deployments;
 mod long;
+mod walls;
 
 use std::rc::Rc;
 
@@ -99,12 +100,20 @@ fn a_long_error_is_not_kept_in_memory() {
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
     // Each bug, and the test that has to fail with it.
-    let bugs: [(Broken, fn()); 4] = [
+    let bugs: [(Broken, fn()); 6] = [
         (Broken::TooOldIsAbsent, long::an_invocation_whose_snapshot_is_trimmed_starts_over),
         (Broken::DeploymentTooLate, deployments::a_late_deployment_is_refused),
         (
             Broken::OldBinaryAsked,
             long::an_invocation_without_effects_does_not_hold_the_log_back_while_it_rests,
+        ),
+        (
+            Broken::ReachOfLatestDeployment,
+            walls::a_later_deployment_does_not_change_the_reach_of_a_root_that_has_begun,
+        ),
+        (
+            Broken::WallsBeforeUpgrade,
+            walls::a_reach_counts_once_no_engine_of_an_older_release_is_left,
         ),
         (Broken::UnaskedEffect, long::side_effects_made_without_asking_are_replayed),
     ];

@@ -130,6 +130,7 @@ fn application(namespace: &str, protocol: Protocol, manifest: &str, salt: &str) 
     DeployBinary {
         namespace: namespace.to_owned(),
         protocol: Some(protocol),
+        reach: None,
         manifest: Manifest::parse(manifest.as_bytes()).expect("the manifest keeps the rules"),
         version: Version::of(binary.as_bytes()),
         binary: binary.into_bytes().into(),

@@ -161,6 +161,10 @@ rules! {
     BinaryPutForgotten,
     /// A deployment gets into the log although storage nodes may have deleted its binary by then.
     DeploymentTooLate,
+    /// A function has the reach of its latest deployment, and not of the one that its root sees.
+    ReachOfLatestDeployment,
+    /// The walls between namespaces are raised while engines of an older release may run.
+    WallsBeforeUpgrade,
     /// A root that begins anew runs the binary that was deployed when its request came.
     OldBinaryAsked,
     /// A function makes a side effect without first asking whether its result is recorded, and the engine

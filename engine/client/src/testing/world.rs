@@ -172,7 +172,13 @@ impl World {
             (node, address)
         });
         let storage = storage.collect();
-        directory.addresses = Addresses { sequencers, storage, version: 0 };
+        let version = directory.addresses.version;
+        directory.addresses = Addresses { sequencers, storage, version };
+    }
+
+    /// Sets the active lane version. The client learns it at its next look-up.
+    pub fn set_version(&mut self, version: u16) {
+        self.directory.borrow_mut().addresses.version = version;
     }
 
     /// Ends the engine abruptly, without a last message. Another engine, or a later incarnation, takes its

@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
+use halfmoon_roots::walls::Reach;
 
 use super::answer::Problem;
 use super::headers;
@@ -182,6 +183,11 @@ impl Caller {
     /// The namespaces that the caller may see; `None` means all.
     pub(super) fn namespaces(&self) -> Option<&[String]> {
         self.grant.as_ref()?.namespaces.as_deref()
+    }
+
+    /// What the functions that the caller deploys may call; `None` means everything.
+    pub(super) fn reach(&self) -> Option<Reach> {
+        self.grant.as_ref()?.reach()
     }
 
     /// The name of the caller in the audit log.

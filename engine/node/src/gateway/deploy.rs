@@ -86,7 +86,7 @@ pub(super) async fn deploy(
         return Problem::from(denied).into_response();
     }
 
-    match try_deploy(&context, query, &body_memory, request).await {
+    match try_deploy(&context, &caller, query, &body_memory, request).await {
         Ok(response) => response,
         Err(problem) => problem.into_response(),
     }
@@ -94,6 +94,7 @@ pub(super) async fn deploy(
 
 async fn try_deploy(
     context: &Context,
+    caller: &Caller,
     query: DeployQuery,
     body_memory: &BodyMemory,
     request: Request,
@@ -117,7 +118,8 @@ async fn try_deploy(
         manifest.tables.iter_mut().for_each(|table| table.transactional = false);
     }
 
-    let deploy = DeployBinary { namespace, protocol, manifest, version, binary };
+    let deploy =
+        DeployBinary { namespace, protocol, reach: caller.reach(), manifest, version, binary };
     let command = |reply| Command::Deploy(Box::new(deploy), reply);
     match ask_until(context, deadline, command).await? {
         Ok((cursor, deploy)) => {

@@ -32,7 +32,7 @@ use super::ask::ask;
 use super::peers::{Peer, PeerError, Reply};
 
 pub(super) use list::list;
-use locate::{Location, check_access, find};
+use locate::{Location, find};
 
 /// How long a cancel request waits for the invocation to end. If no attempt is under way, it ends at once.
 const CANCEL_WITHIN: Duration = Duration::from_secs(2);
@@ -197,11 +197,10 @@ async fn try_cancel(
     requester: &Requester,
 ) -> Result<Response, Problem> {
     let id = parse_id(id)?;
-    if let Location::OtherEngine(peer) = find(context, requester, id).await? {
-        if let Ok(response) = post_to(peer, context, requester, id, "/cancel").await {
-            return Ok(response);
-        }
-        check_access(context, requester, id).await?;
+    if let Location::OtherEngine(peer) = find(context, requester, id).await?
+        && let Ok(response) = post_to(peer, context, requester, id, "/cancel").await
+    {
+        return Ok(response);
     }
 
     // Cancelling works even if the invocation's engine does not answer. This engine appends the request to

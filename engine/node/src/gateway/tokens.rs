@@ -4,6 +4,7 @@
 //! # name      rights          namespaces  hash of the token
 //! shop-ci     deploy,invoke   shop        5b0c…
 //! prometheus  metrics         *           91aa…
+//! till-ci     deploy          till        calls=shop,bank.pay  07f3…
 //! ```
 //!
 //! The file has hashes of the tokens, but not the tokens. So a person who can read it cannot send requests.
@@ -16,7 +17,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use blake3::Hash;
-use halfmoon_roots::names;
+use halfmoon_roots::names::{self, DEFAULT_NAMESPACE, FunctionName};
+use halfmoon_roots::walls::Reach;
 use halfmoon_tls::WatchedFiles;
 
 /// The most tokens in a file. Each request is compared with all of them.
@@ -27,6 +29,8 @@ const PREFIX: &str = "hm_";
 const SECRET_BYTES: usize = 32;
 /// What a line has in place of namespaces if the token is valid in all of them.
 const ALL_NAMESPACES: &str = "*";
+/// What a line has in front of [`Grant::calls`], if there are any.
+const CALLS: &str = "calls=";
 /// The first lines of a new file.
 const FILE_HEAD: &str = "# Tokens for Halfmoon's HTTP API. `halfmoon token` adds and removes them.\n\
     # name  rights  namespaces  hash\n";
@@ -81,6 +85,8 @@ pub struct Grant {
     pub rights: Vec<Right>,
     /// The namespaces in which the token is valid; `None` means all.
     pub namespaces: Option<Vec<String>>,
+    /// Further namespaces and functions that may be called by the functions which the token deploys.
+    pub calls: Vec<String>,
     /// The hash of the token.
     hash: Hash,
 }
@@ -91,6 +97,7 @@ impl Grant {
         name: &str,
         rights: Vec<Right>,
         namespaces: Option<Vec<String>>,
+        calls: Vec<String>,
     ) -> Result<(Self, String), TokensError> {
         let mut secret = [0; SECRET_BYTES];
         File::open("/dev/urandom")
@@ -100,7 +107,7 @@ impl Grant {
         let token = format!("{PREFIX}{digits}");
 
         let hash = blake3::hash(token.as_bytes());
-        let grant = Self { name: name.to_owned(), rights, namespaces, hash };
+        let grant = Self { name: name.to_owned(), rights, namespaces, calls, hash };
         grant.check().map_err(TokensError::Refused)?;
         Ok((grant, token))
     }
@@ -120,6 +127,13 @@ impl Grant {
         }
     }
 
+    /// What the functions that the token deploys may call; `None` means everything.
+    #[must_use]
+    pub fn reach(&self) -> Option<Reach> {
+        let namespaces = self.namespaces.as_ref()?;
+        Some(Reach(namespaces.iter().chain(&self.calls).cloned().collect()))
+    }
+
     fn check(&self) -> Result<(), String> {
         names::check(&self.name).map_err(|error| format!("the name of a token: {error}"))?;
         for namespace in self.namespaces.iter().flatten() {
@@ -133,6 +147,17 @@ impl Grant {
                         `metrics` has to be valid in all namespaces"
                 .to_owned());
         }
+
+        for callee in &self.calls {
+            // The name of a namespace keeps to the same rule as that of a function.
+            FunctionName::parse(callee, DEFAULT_NAMESPACE)
+                .map_err(|error| format!("calls are NAMESPACE or NAMESPACE.FUNCTION: {error}"))?;
+        }
+        if !self.calls.is_empty() && (self.namespaces.is_none() || !self.has(Right::Deploy)) {
+            return Err("calls are for the functions that a token deploys, so it needs the right \
+                        `deploy`, in some namespaces only"
+                .to_owned());
+        }
         Ok(())
     }
 }
@@ -142,10 +167,19 @@ impl FromStr for Grant {
     type Err = String;
 
     fn from_str(line: &str) -> Result<Self, String> {
-        let fields: Vec<&str> = line.split_whitespace().collect();
+        let mut fields: Vec<&str> = line.split_whitespace().collect();
+        let mut calls = Vec::new();
+        if let Some((key, list)) =
+            fields.get(3).and_then(|field| field.split_at_checked(CALLS.len()))
+            && key.eq_ignore_ascii_case(CALLS)
+        {
+            calls.extend(split_list(list).map(str::to_owned));
+            fields.remove(3);
+        }
+
         let [name, rights, namespaces, hash] = fields[..] else {
             return Err(format!(
-                "a token has a name, rights, namespaces and a hash, but this line has {} parts",
+                "a token has a name, rights, namespaces, perhaps {CALLS}…, and a hash, but this line has {} parts",
                 fields.len()
             ));
         };
@@ -159,7 +193,7 @@ impl FromStr for Grant {
         let hash = Hash::from_hex(hash).map_err(|_| {
             "the hash has to be 64 hexadecimal digits; is this the token?".to_owned()
         })?;
-        let grant = Self { name: name.to_owned(), rights, namespaces, hash };
+        let grant = Self { name: name.to_owned(), rights, namespaces, calls, hash };
         grant.check()?;
         Ok(grant)
     }
@@ -178,7 +212,11 @@ impl fmt::Display for Grant {
             Some(namespaces) => namespaces.join(","),
             None => ALL_NAMESPACES.to_owned(),
         };
-        write!(f, "{}  {}  {namespaces}  {}", self.name, rights.join(","), self.hash)
+        write!(f, "{}  {}  {namespaces}  ", self.name, rights.join(","))?;
+        if !self.calls.is_empty() {
+            write!(f, "{CALLS}{}  ", self.calls.join(","))?;
+        }
+        write!(f, "{}", self.hash)
     }
 }
 
@@ -384,7 +422,7 @@ mod tests {
     /// Makes a token, with its line.
     fn make_token(name: &str, rights: &[Right], namespaces: Option<&[&str]>) -> (Grant, String) {
         let namespaces = namespaces.map(|own| own.iter().map(ToString::to_string).collect());
-        Grant::new(name, rights.to_vec(), namespaces).unwrap()
+        Grant::new(name, rights.to_vec(), namespaces, Vec::new()).unwrap()
     }
 
     #[test]
@@ -425,6 +463,16 @@ mod tests {
     }
 
     #[test]
+    fn the_reach_of_a_token_has_its_namespaces_and_its_calls() {
+        let line = format!("ci deploy shop,till Calls=audit,bank.pay {}", blake3::hash(b"x"));
+        let ci: Grant = line.parse().unwrap();
+        assert_eq!(ci.reach().unwrap().0, ["shop", "till", "audit", "bank.pay"]);
+        assert!(!ci.covers("audit"), "the holder of the token gets no right there");
+        assert_eq!(ci.to_string().parse(), Ok(ci));
+        assert_eq!(make_token("root", &[Right::Admin], None).0.reach(), None);
+    }
+
+    #[test]
     fn a_line_may_have_any_spaces_and_capitals() {
         let hash = blake3::hash(b"x");
         let text = format!("\u{feff}# ours\r\n\r\n  ci\tInvoke,DEPLOY,  shop {hash} \r\n");
@@ -443,6 +491,10 @@ mod tests {
             (format!("a/b invoke * {hash}"), "name of a token"),
             (format!("ci invoke a/b {hash}"), "namespace"),
             (format!("ci metrics shop {hash}"), "all namespaces"),
+            (format!("ci deploy shop calls=a/b {hash}"), "NAMESPACE.FUNCTION"),
+            (format!("ci deploy * calls=bank {hash}"), "some namespaces only"),
+            (format!("ci invoke shop calls=bank {hash}"), "`deploy`"),
+            (format!("ci deploy shop {hash} calls=bank"), "5 parts"),
             ("ci invoke * hm_0123".to_owned(), "is this the token?"),
             (format!("a invoke * {hash}\na invoke * {hash}"), "two tokens"),
         ] {

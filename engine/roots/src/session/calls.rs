@@ -86,11 +86,32 @@ impl Session {
         }
     }
 
-    /// The callee as this attempt sees it: see [`Plan::declared_at`].
-    fn callee(&self, function: &str) -> Option<Function> {
-        let home = self.plan.function.name.namespace();
-        let name = FunctionName::parse(function, home).ok()?;
-        self.engine.registry.borrow().function(&name, self.plan.declared_at).cloned()
+    /// The callee as this attempt sees it: see [`Plan::declared_at`]. Returns `None` if there is no such
+    /// function, or if it is out of reach; the function is told so.
+    fn callee(&self, id: u64, function: &str) -> Result<Option<Function>, WorkerLost> {
+        let Plan { function: caller, declared_at, .. } = &self.plan;
+        let home = caller.name.namespace();
+        let Ok(name) = FunctionName::parse(function, home) else {
+            return self.refuse_unknown(id, function).map(|()| None);
+        };
+
+        // The reach is checked first, so that the answer does not tell which functions others have.
+        let registry = self.engine.registry.borrow();
+        if name.namespace() != home
+            && registry.reach(caller, *declared_at).is_some_and(|reach| !reach.includes(&name))
+        {
+            let text = format!(
+                "{} may not call {function}: the token that has deployed it does not reach there. \
+                 An administrator can allow that: halfmoon token add --calls {function}",
+                caller.name
+            );
+            return self.refuse(id, Refusal::NotAllowed, cut_text(&text)).map(|()| None);
+        }
+
+        match registry.function(&name, *declared_at) {
+            Some(callee) => Ok(Some(callee.clone())),
+            None => self.refuse_unknown(id, function).map(|()| None),
+        }
     }
 
     /// Begins a call. Returns `None` if the call is refused; the function is told so.
@@ -100,10 +121,7 @@ impl Session {
         function: &str,
         input: Value,
     ) -> Result<Option<Call>, Unanswered> {
-        let Some(callee) = self.callee(function) else {
-            self.refuse_unknown(id, function)?;
-            return Ok(None);
-        };
+        let Some(callee) = self.callee(id, function)? else { return Ok(None) };
 
         // Another attempt would nest its calls just as deeply. So the attempt goes on, and the function gets
         // an error that it can handle.
@@ -211,9 +229,7 @@ impl Session {
         function: &str,
         input: Value,
     ) -> Result<(), Unanswered> {
-        let Some(callee) = self.callee(function) else {
-            return Ok(self.refuse_unknown(id, function)?);
-        };
+        let Some(callee) = self.callee(id, function)? else { return Ok(()) };
 
         let bytes = input.bytes();
         let mode = self.attempt.identity().mode;

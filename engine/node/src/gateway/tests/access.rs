@@ -27,7 +27,7 @@ impl TokenFile {
     /// Adds a token. Returns the header with which requests send it.
     fn add(&self, name: &str, right: Right, namespace: Option<&str>) -> String {
         let namespaces = namespace.map(|namespace| vec![namespace.to_owned()]);
-        let (grant, token) = Grant::new(name, vec![right], namespaces).unwrap();
+        let (grant, token) = Grant::new(name, vec![right], namespaces, Vec::new()).unwrap();
         tokens::add(&self.file, &grant).unwrap();
         format!("Authorization: bearer  {token}\r\n")
     }
@@ -150,6 +150,30 @@ fn a_token_of_another_namespace_is_refused_and_sees_nothing() {
 
     let tables = fixture.send("GET", "/v1/tables", &headers, "").json();
     assert_eq!(tables["tables"], json!([{ "name": "billing/t" }]));
+}
+
+#[test]
+fn a_request_about_an_invocation_of_unknown_namespace_or_of_another_one_changes_nothing() {
+    let token_file = TokenFile::new();
+    let headers = token_file.add("root", Right::Admin, Some("billing"));
+    let elsewhere = RootStatus::Elsewhere { engine: NodeId(21), function: Some("shop.f".into()) };
+    let starting = RootStatus::Unavailable("it starts".into());
+    for (status, expected) in [(RootStatus::Unknown, 404), (starting, 503), (elsewhere, 404)] {
+        // A further command would reach the invocation, if that has begun meanwhile.
+        let (sender, further) = std::sync::mpsc::channel();
+        let fixture = Fixture::start(token_file.setup(), move |command| {
+            if let Command::Status(_, reply) = command {
+                reply.send(status.clone()).unwrap();
+            } else {
+                sender.send(format!("{command:?}")).unwrap();
+            }
+        });
+        for route in ROUTES.iter().filter(|route| route.path.contains("{id}")) {
+            let answer = send(&fixture, route, &headers);
+            assert_eq!(further.try_recv().ok(), None, "{}", route.path);
+            assert_eq!(answer.status, expected, "{}: {}", route.path, answer.body);
+        }
+    }
 }
 
 #[test]

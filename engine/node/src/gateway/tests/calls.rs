@@ -178,6 +178,7 @@ fn a_binary_is_deployed_with_its_manifest() {
             version: binary.version,
             bytes: binary.binary.len() as u64,
             protocol: binary.protocol.unwrap_or_default(),
+            reach: binary.reach,
             manifest: binary.manifest,
         };
         reply.send(Ok((SeqNum(9), deploy))).unwrap();
