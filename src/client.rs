@@ -48,14 +48,20 @@ pub(crate) fn send(target: &Target, request: &Call<'_>) -> anyhow::Result<Reply>
     let servers = servers(target, request)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
 
-    let mut last_error = None;
+    let (mut last_error, mut insecure) = (None, None);
     for server in servers {
         match runtime.block_on(Client::new(server).send(request.clone())) {
             Ok(reply) => return Ok(reply),
             // Only a request that was never sent may go to another engine.
             Err(error @ RequestError::NotSent { .. }) => last_error = Some(error),
+            Err(error @ RequestError::Insecure { .. }) => insecure = Some(error),
             Err(error) => return Err(error.into()),
         }
+    }
+
+    // An engine has answered, so the cluster runs.
+    if let Some(error) = insecure {
+        return Err(error.into());
     }
 
     let error = last_error.context("no engine is running; start a cluster with `halfmoon dev`")?;

@@ -28,9 +28,10 @@ pub(crate) enum Cert {
     Issue(CertIssue),
     /// Revoke the certificates of a node or a user, for example after a theft.
     ///
-    /// The command writes AUTHORITY/crl.pem. Copy this file into the --tls-dir of all nodes, and pass it to
-    /// etcd with --client-crl-file. From then on, `halfmoon cert issue` also copies the file to its output
-    /// directory. A certificate that is issued for the same name after the revocation is valid.
+    /// The command writes AUTHORITY/crl.pem. Copy this file into the --tls-dir of all nodes, and pass
+    /// AUTHORITY/crl.der to etcd with --client-crl-file. From then on, `halfmoon cert issue` also copies both
+    /// files to its output directory. A certificate that is issued for the same name after the revocation is
+    /// valid.
     Revoke(CertRevoke),
     /// Show the holder of the certificate in a directory, and when it expires.
     Show(CertShow),

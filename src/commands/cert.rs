@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
-use halfmoon_tls::{Authority, CertificateRequest, Certificates, Content, Name};
+use halfmoon_tls::{Authority, CertificateRequest, Certificates, Content, Expiry, Flaw, Name};
 use serde_json::{Value, json};
 
 use crate::cli::{Cert, CertIssue, CertNew, CertRevoke, CertShow};
@@ -26,8 +26,9 @@ pub(crate) fn run(options: &Cert) -> anyhow::Result<ExitCode> {
 fn new(options: &CertNew) -> anyhow::Result<()> {
     let directory = &options.authority;
     let (authority, is_new) = Authority::create(directory, &options.cluster, DAY * options.days)?;
+    let expiry = authority.content().expiry();
     if options.json {
-        print(&as_json(authority.content(), directory, is_new).to_string());
+        print(&as_json(authority.content(), &expiry, directory, is_new).to_string());
         return Ok(());
     }
 
@@ -43,7 +44,7 @@ fn new(options: &CertNew) -> anyhow::Result<()> {
         print(&format!("{place} has the authority of the cluster {cluster} already"));
     }
 
-    warn_of_expiry(authority.content(), "the authority");
+    warn_of_expiry(&expiry, "the authority");
     Ok(())
 }
 
@@ -57,16 +58,18 @@ fn issue(options: &CertIssue) -> anyhow::Result<()> {
     let hosts = options.hosts.iter().map(|host| host.trim().to_owned()).collect();
     let request = CertificateRequest { names, hosts, lifetime: DAY * options.days };
     let (content, is_new) = authority.issue(&request, &directory)?;
+    let expiry = Certificates::open(&directory)?.current().expiry();
+    let expiry = expiry.context("the certificate is damaged")?;
 
     if options.json {
-        print(&as_json(&content, &directory, is_new).to_string());
+        print(&as_json(&content, &expiry, &directory, is_new).to_string());
         return Ok(());
     }
 
-    let (place, names, days) = (directory.display(), holders(&content), days_left(content.ends));
+    let (place, names, days) = (directory.display(), holders(&content), days_left(expiry.ends));
     let already = if is_new { "" } else { " already" };
     print(&format!("{place} has a certificate for {names}{already}, good for {days} days"));
-    warn_of_expiry(authority.content(), "the authority");
+    warn_of_expiry(&authority.content().expiry(), "the authority");
     Ok(())
 }
 
@@ -80,7 +83,8 @@ fn revoke(options: &CertRevoke) -> anyhow::Result<()> {
     } else {
         let place = options.authority.display();
         print(&format!(
-            "revoked the certificates of {name}; next: copy {place}/crl.pem into the --tls-dir of all nodes"
+            "revoked the certificates of {name}; next: copy {place}/crl.pem into the --tls-dir of all nodes, \
+             and give {place}/crl.der to etcd"
         ));
     }
 
@@ -89,9 +93,13 @@ fn revoke(options: &CertRevoke) -> anyhow::Result<()> {
 
 fn show(options: &CertShow) -> anyhow::Result<()> {
     let loaded = Certificates::open(&options.directory)?.current();
-    let content = loaded.content().context("the certificate is damaged")?;
+    let (content, expiry) =
+        loaded.content().zip(loaded.expiry()).context("the certificate is damaged")?;
+    let flaws = loaded.flaws(SystemTime::now());
     if options.json {
-        print(&as_json(content, &options.directory, false).to_string());
+        let mut object = as_json(content, &expiry, &options.directory, false);
+        object["problems"] = flaws.iter().map(ToString::to_string).collect();
+        print(&object.to_string());
         return Ok(());
     }
 
@@ -99,8 +107,11 @@ fn show(options: &CertShow) -> anyhow::Result<()> {
     print(&format!("cluster  {cluster}"));
     print(&format!("for      {}", holders(content)));
     print(&format!("hosts    {}", content.hosts.join(", ")));
-    print(&format!("days     {}", days_left(content.ends)));
-    warn_of_expiry(content, "the certificate");
+    print(&format!("days     {}", days_left(expiry.ends)));
+    warn_of_expiry(&expiry, "the certificate");
+    for flaw in flaws.iter().filter(|flaw| !matches!(flaw, Flaw::Expired(_))) {
+        print(&flaw.to_string());
+    }
     Ok(())
 }
 
@@ -116,16 +127,14 @@ fn days_left(ends: SystemTime) -> u64 {
 }
 
 /// Warns if a certificate has expired or soon will.
-fn warn_of_expiry(content: &Content, what: &str) {
-    if content.ends <= SystemTime::now() {
-        print(&format!("{what} has expired"));
-    } else if content.ends_soon(SystemTime::now()) {
-        print(&format!("{what} ends in {}: renew it", content.time_left(SystemTime::now())));
+fn warn_of_expiry(expiry: &Expiry, what: &str) {
+    if let Some(warning) = expiry.warning(what, SystemTime::now()) {
+        print(&warning);
     }
 }
 
 /// Describes a certificate as JSON. `is_new` says whether this command has made it.
-fn as_json(content: &Content, directory: &Path, is_new: bool) -> Value {
+fn as_json(content: &Content, expiry: &Expiry, directory: &Path, is_new: bool) -> Value {
     let names: Vec<&str> = content.names.iter().map(Name::holder).collect();
     json!({
         "made": is_new,
@@ -133,7 +142,7 @@ fn as_json(content: &Content, directory: &Path, is_new: bool) -> Value {
         "cluster": content.names.first().map(Name::cluster),
         "names": names,
         "hosts": content.hosts,
-        "ends_unix_s": content.ends.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-        "ends_soon": content.ends_soon(SystemTime::now()),
+        "ends_unix_s": expiry.ends.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+        "ends_soon": expiry.is_soon(SystemTime::now()),
     })
 }

@@ -82,7 +82,8 @@ fn a_function_keeps_the_reach_of_the_token_that_has_deployed_it_also_after_a_res
         for (engine, count) in dev.engines.iter().zip(counts) {
             let target = ["--token", &shop, "--server", &engine.to_string()];
             let invoke = |call: &[&str]| halfmoon(&[&["invoke"], call, &target].concat());
-            assert_eq!(text(&invoke(&["shop.forward", "bank.count a"]).stdout).trim(), count);
+            let allowed = invoke(&["shop.forward", "bank.count a"]);
+            assert_eq!(text(&allowed.stdout).trim(), count, "{}", text(&allowed.stderr));
 
             let refused = text(&invoke(&["shop.forward", "bank.forward count a"]).stderr);
             assert!(refused.contains("shop.forward may not call bank.forward"), "{refused}");
@@ -160,6 +161,16 @@ fn a_cluster_with_certificates_is_reached_over_https_by_those_who_trust_its_auth
     // Without the certificate's directory, the command does not know the cluster's authority.
     let refused = halfmoon(&[&order[..], &cluster].concat());
     assert!(!refused.status.success(), "{}", text(&refused.stdout));
+
+    // The engines run, so the error has the true reason, and only that.
+    succeed(&["cert", "new", &path("other"), "--cluster", "prod"]);
+    for (authority, why) in
+        [("other/ca.pem", "does not trust"), ("pki/ca.pem", "not valid for the name 127.0.0.1")]
+    {
+        let refused = halfmoon(&[&order[..], &cluster, &["--ca", &path(authority)]].concat());
+        let refused = text(&refused.stderr);
+        assert!(refused.matches(why).count() == 1 && !refused.contains("running"), "{refused}");
+    }
 }
 
 #[test]

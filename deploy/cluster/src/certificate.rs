@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
 use halfmoon_meta::{Authentication, ClusterInfo};
-use halfmoon_tls::{Certificates, Content, Name};
+use halfmoon_tls::{Certificates, Content, Flaw, Name};
 use halfmoon_wire::Role;
 
 use crate::options::Run;
@@ -27,7 +27,23 @@ pub(crate) fn check(options: &Run, listen: SocketAddr, info: &ClusterInfo) -> an
     if let Some(certificates) = &certificates {
         let loaded = certificates.current();
         let content = loaded.content().context("the certificate of this node is damaged")?;
-        return check_holder(content, &format!("{}-{}", role.name(), options.node));
+        let node = format!("{}-{}", role.name(), options.node);
+        check_holder(content, &node)?;
+        certificates.require_holder(&node);
+
+        let directory = certificates.directory().display();
+        for flaw in loaded.flaws(SystemTime::now()) {
+            match flaw {
+                // No node can check this certificate, whichever authorities it trusts.
+                Flaw::Unsupported(why) => anyhow::bail!("{directory} cannot be used: {why}"),
+                // The thread that watches the files warns of this.
+                Flaw::Expired(_) => {}
+                Flaw::NotValidYet(_) | Flaw::Revoked | Flaw::Untrusted(_) => {
+                    tracing::warn!("{directory}: {flaw}");
+                }
+            }
+        }
+        return Ok(());
     }
 
     // Other nodes do not connect to an engine. Its HTTP clients do, and the module `exposure` checks how
@@ -68,9 +84,9 @@ pub(crate) fn watch() -> std::io::Result<()> {
     let watch = move || {
         let mut last_warning: Option<Instant> = None;
         loop {
-            let loaded = certificates.current();
-            let warning =
-                loaded.content().and_then(|found| expiry_warning(found, SystemTime::now()));
+            let expiry = certificates.current().expiry();
+            let what = "the certificate of this node";
+            let warning = expiry.and_then(|expiry| expiry.warning(what, SystemTime::now()));
             if let Some(text) = warning
                 && last_warning.is_none_or(|at| at.elapsed() >= WARN_EVERY)
             {
@@ -82,19 +98,6 @@ pub(crate) fn watch() -> std::io::Result<()> {
     };
 
     std::thread::Builder::new().name("certificates".into()).spawn(watch).map(drop)
-}
-
-/// The warning about a certificate that has expired or expires soon.
-fn expiry_warning(content: &Content, now: SystemTime) -> Option<String> {
-    if !content.ends_soon(now) {
-        return None;
-    }
-    if content.ends <= now {
-        return Some(
-            "the certificate of this node has expired: no new connection can be made".into(),
-        );
-    }
-    Some(format!("the certificate of this node ends in {}: renew it", content.time_left(now)))
 }
 
 #[cfg(test)]
@@ -119,13 +122,5 @@ mod tests {
         let error = check_holder(&content(), "storage-2").unwrap_err().to_string();
         assert!(error.contains("this node is storage-2"), "{error}");
         assert!(error.contains("for storage-1"), "{error}");
-    }
-
-    #[test]
-    fn a_warning_says_when_a_certificate_ends() {
-        assert_eq!(expiry_warning(&content(), day(200)), None);
-        assert!(expiry_warning(&content(), day(350)).unwrap().contains("in 10 days"));
-        assert!(expiry_warning(&content(), day(359)).unwrap().contains("in a day:"));
-        assert!(expiry_warning(&content(), day(360)).unwrap().contains("has expired"));
     }
 }

@@ -186,7 +186,7 @@ async fn send(client: Option<Arc<Client>>, call: Call<'_>) -> Result<Reply, Requ
         Some(client) => client.send(call).await,
         None => Err(RequestError::NotSent {
             address: SocketAddr::from(([0, 0, 0, 0], 0)),
-            source: io::Error::new(io::ErrorKind::NotConnected, "no engine is listening"),
+            cause: io::Error::new(io::ErrorKind::NotConnected, "no engine is listening"),
         }),
     }
 }
@@ -206,7 +206,7 @@ pub async fn wait_until_up(gateways: &Gateways, within: Duration) -> anyhow::Res
     for engine in 0..gateways.cluster().engines() {
         loop {
             if let Some(client) = gateways.client(engine)
-                && is_healthy(&client).await
+                && is_healthy(&client).await?
             {
                 break;
             }
@@ -221,7 +221,8 @@ pub async fn wait_until_up(gateways: &Gateways, within: Duration) -> anyhow::Res
     Ok(())
 }
 
-async fn is_healthy(client: &Client) -> bool {
+/// Fails if the engine cannot be trusted, because waiting does not change that.
+async fn is_healthy(client: &Client) -> Result<bool, RequestError> {
     let call = Call {
         method: Method::GET,
         path: "/healthz",
@@ -229,5 +230,8 @@ async fn is_healthy(client: &Client) -> bool {
         body: Bytes::new(),
         timeout: Duration::from_secs(1),
     };
-    client.send(call).await.is_ok_and(|reply| reply.status == 200)
+    match client.send(call).await {
+        Err(error @ RequestError::Insecure { .. }) => Err(error),
+        reply => Ok(reply.is_ok_and(|reply| reply.status == 200)),
+    }
 }

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::{self, ClientConfig};
+use tokio_rustls::rustls::{self, CertificateError, ClientConfig};
 
 /// The most idle connections to a server. If there are more, a connection is closed after its request.
 const IDLE_MAX: usize = 512;
@@ -79,23 +79,31 @@ pub struct Reply {
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     /// The request was not sent, so it has had no effect.
-    #[error("cannot connect to {address}: {source}")]
+    #[error("cannot connect to {address}: {cause}")]
     NotSent {
         /// The server.
         address: SocketAddr,
         /// The error of the system.
-        source: io::Error,
+        cause: io::Error,
+    },
+    /// The server runs, but no encrypted connection came about. The request was not sent.
+    #[error("cannot make a secure connection to {address}: {why}")]
+    Insecure {
+        /// The server.
+        address: SocketAddr,
+        /// The reason, in which "it" is the server.
+        why: String,
     },
     /// The connection broke, and the server may have received the request before that. Whether the request
     /// took effect is unknown.
     #[error("the connection broke before the answer: {0}")]
-    Unknown(#[from] hyper::Error),
+    Unknown(hyper::Error),
     /// No answer came in time. Whether the request took effect is unknown.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
     /// The request itself is malformed.
     #[error("malformed request: {0}")]
-    Malformed(#[from] hyper::http::Error),
+    Malformed(hyper::http::Error),
 }
 
 /// A request.
@@ -153,9 +161,10 @@ impl Client {
             request = request.header(*name, value.as_bytes());
         }
 
-        let response = sender.send_request(request.body(Full::new(call.body))?).await?;
+        let request = request.body(Full::new(call.body)).map_err(RequestError::Malformed)?;
+        let response = sender.send_request(request).await.map_err(RequestError::Unknown)?;
         let (status, headers) = (response.status(), response.headers().clone());
-        let body = response.into_body().collect().await?.to_bytes();
+        let body = response.into_body().collect().await.map_err(RequestError::Unknown)?.to_bytes();
         self.give_back(sender);
 
         Ok(Reply { status, headers, body })
@@ -180,7 +189,7 @@ impl Client {
 
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, RequestError> {
         let address = self.server.address;
-        let not_sent = |source| RequestError::NotSent { address, source };
+        let not_sent = |cause| RequestError::NotSent { address, cause };
         let stream = TcpStream::connect(address).await.map_err(not_sent)?;
         stream.set_nodelay(true).map_err(not_sent)?;
         match &self.server.https {
@@ -199,7 +208,10 @@ async fn begin_https(
 ) -> Result<SendRequest<Full<Bytes>>, RequestError> {
     let connector = TlsConnector::from(Arc::clone(&https.config));
     let stream = connector.connect(https.name.clone(), stream).await;
-    let not_sent = |error| RequestError::NotSent { address, source: explained(error) };
+    let not_sent = |cause| match halfmoon_tls::tls_error(&cause) {
+        Some(error) => RequestError::Insecure { address, why: explain(error) },
+        None => RequestError::NotSent { address, cause },
+    };
     begin_http(stream.map_err(not_sent)?, address).await
 }
 
@@ -208,7 +220,8 @@ async fn begin_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     address: SocketAddr,
 ) -> Result<SendRequest<Full<Bytes>>, RequestError> {
-    let (sender, connection) = handshake(TokioIo::new(stream)).await?;
+    let (sender, connection) =
+        handshake(TokioIo::new(stream)).await.map_err(RequestError::Unknown)?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             tracing::debug!(%error, "connection to {address} ended");
@@ -217,13 +230,17 @@ async fn begin_http(
     Ok(sender)
 }
 
-/// Replaces the error by a clearer one if the server does not speak TLS.
-fn explained(error: io::Error) -> io::Error {
-    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    if let Some(rustls::Error::InvalidMessage(_)) = tls_error {
-        io::Error::new(error.kind(), "the server does not speak HTTPS there, perhaps HTTP")
+/// Says why TLS has failed. A command finds its authorities in other places than a node does.
+fn explain(error: &rustls::Error) -> String {
+    use CertificateError::{BadSignature, UnknownIssuer};
+    if matches!(error, rustls::Error::InvalidMessage(_)) {
+        "the server does not speak HTTPS there, perhaps HTTP".to_owned()
+    } else if matches!(error, rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)) {
+        "its certificate is from an authority that this command does not trust; name the cluster's `ca.pem` \
+         with --ca, or a directory that has it with --tls-dir"
+            .to_owned()
     } else {
-        error
+        halfmoon_tls::explain(error)
     }
 }
 

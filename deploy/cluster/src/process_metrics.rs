@@ -50,10 +50,10 @@ impl ProcessMetrics {
         let answers = u64::from(self.health.store_answers());
         print(&mut text, "halfmoon_metadata_answers", "gauge", help, answers);
 
-        if let Some(ends) = Certificates::chosen().and_then(|own| own.current().ends()) {
+        if let Some(expiry) = Certificates::chosen().and_then(|own| own.current().expiry()) {
             let name = "halfmoon_certificate_end_timestamp_seconds";
-            let help = "When the certificate of this node expires, in seconds since 1970.";
-            let ends_s = ends.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+            let help = "When the certificate of this node, or an authority above it, expires, in seconds since 1970.";
+            let ends_s = expiry.ends.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             print(&mut text, name, "gauge", help, ends_s);
         }
 

@@ -12,6 +12,8 @@ use etcd::Etcd;
 use halfmoon_meta::{Access, EtcdStore, Expected, MetaStore as _};
 use halfmoon_tls::{Authority, CertificateRequest, Certificates, Name};
 use serde_json::{Value, json};
+use ureq::Agent;
+use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 /// Creates a certificate authority in a directory, and a certificate that it has signed.
 fn create_certificate(directory: &Path) {
@@ -26,6 +28,17 @@ fn store(address: &str, certificates: Option<&Path>, password: Option<&str>) -> 
     let certificates = certificates.map(|place| Certificates::open(place).unwrap());
     let access = Access { certificates, password: password.map(str::to_owned) };
     EtcdStore::with(address, access).unwrap()
+}
+
+/// Makes the etcd at this URL require users, and gives it the user `root` with the password `secret`.
+fn enable_users(agent: &Agent, url: &str) {
+    let post = |path: &str, request: Value| {
+        agent.post(format!("{url}/v3/auth/{path}")).send(request.to_string()).unwrap();
+    };
+    post("user/add", json!({"name": "root", "password": "secret"}));
+    post("role/add", json!({"name": "root"}));
+    post("user/grant", json!({"user": "root", "role": "root"}));
+    post("enable", json!({}));
 }
 
 #[test]
@@ -55,17 +68,32 @@ fn an_etcd_with_tls_accepts_only_certificates_of_its_authority() {
 }
 
 #[test]
+fn an_etcd_with_tls_and_users_accepts_a_certificate_together_with_a_password() {
+    let own = tempfile::tempdir().unwrap();
+    create_certificate(own.path());
+    let test = "an_etcd_with_tls_and_users_accepts_a_certificate_together_with_a_password";
+    let Some(etcd) = Etcd::start_with(test, Some(own.path().to_owned())) else { return };
+    let loaded = Certificates::open(own.path()).unwrap().current();
+    let owned = |der: &[u8]| Certificate::from_der(der).to_owned();
+    let key = PrivateKey::from_pem(&std::fs::read(own.path().join("key.pem")).unwrap()).unwrap();
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(halfmoon_tls::provider())
+        .root_certs(RootCerts::new_with_certs(&[owned(&loaded.ca_certificates[0])]))
+        .client_cert(Some(ClientCert::new_with_certs(&[owned(&loaded.chain[0])], key)));
+    let agent = Agent::config_builder().tls_config(tls.build()).build().new_agent();
+    enable_users(&agent, &format!("https://{}", etcd.address()));
+
+    let store =
+        store(&format!("etcds://root@{}", etcd.address()), Some(own.path()), Some("secret"));
+    let revision = store.compare_and_set("a", Expected::Absent, b"one").unwrap();
+    assert_eq!(store.get("a").unwrap().unwrap().revision, revision);
+}
+
+#[test]
 fn an_etcd_with_users_accepts_the_user_in_the_address_with_the_right_password() {
     let test = "an_etcd_with_users_accepts_the_user_in_the_address_with_the_right_password";
     let Some(etcd) = Etcd::start(test) else { return };
-    let post = |path: &str, request: Value| {
-        let address = format!("http://{}/v3/auth/{path}", etcd.address());
-        ureq::post(address).send(request.to_string()).unwrap();
-    };
-    post("user/add", json!({"name": "root", "password": "secret"}));
-    post("role/add", json!({"name": "root"}));
-    post("user/grant", json!({"user": "root", "role": "root"}));
-    post("enable", json!({}));
+    enable_users(&ureq::agent(), &format!("http://{}", etcd.address()));
 
     let address = |user: &str| format!("etcd://{user}{}", etcd.address());
     let with_password = store(&address("root@"), None, Some("secret"));

@@ -12,8 +12,8 @@ use rcgen::{
 use rustls::pki_types::CertificateDer;
 
 use crate::files::{
-    AUTHORITY, CERTIFICATE, KEY, REVOKED, append, make_directory, read, read_certificates,
-    read_revoked, write,
+    AUTHORITY, CERTIFICATE, KEY, REVOKED, REVOKED_DER, append, make_directory, read,
+    read_certificates, read_revoked, write,
 };
 use crate::name::{Content, Name};
 use crate::{Certificates, TlsError};
@@ -69,11 +69,17 @@ impl Authority {
         }
 
         let mut params = params(std::slice::from_ref(&name), &[], lifetime)?;
-        params.distinguished_name.push(DnType::CommonName, format!("{} authority", name.cluster()));
+        // A list of revoked certificates is found by the name of its authority. So an authority and its
+        // successor need different names.
+        let key = new_key()?;
+        let id: String =
+            params.key_identifier(&key).iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+        params
+            .distinguished_name
+            .push(DnType::CommonName, format!("{} authority {id}", name.cluster()));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
-        let key = new_key()?;
         let certificate = params.self_signed(&key).map_err(failed)?;
 
         make_directory(directory)?;
@@ -132,8 +138,10 @@ impl Authority {
         }
 
         let mut params = params(&request.names, &request.hosts, request.lifetime)?;
-        let common_name = request.names.first().map_or("", Name::holder);
-        params.distinguished_name.push(DnType::CommonName, common_name);
+        // There is no common name, because an etcd with users refuses each client that has one.
+        let holder = request.names.first().map_or("", Name::holder);
+        params.distinguished_name.push(DnType::OrganizationName, self.cluster());
+        params.distinguished_name.push(DnType::OrganizationalUnitName, holder);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -157,17 +165,24 @@ impl Authority {
     /// Copies the certificates of the trusted authorities and the list of revoked certificates to a
     /// directory, if they have changed.
     fn copy_public_files(&self, directory: &Path) -> Result<(), TlsError> {
-        for name in [AUTHORITY, REVOKED] {
+        self.write_list_for_etcd()?;
+        for name in [AUTHORITY, REVOKED, REVOKED_DER] {
             let (original, copy) = (self.directory.join(name), directory.join(name));
             if !original.exists() {
                 continue;
             }
-            let text = read(&original)?;
-            if read(&copy).ok().as_ref() != Some(&text) {
-                write(&copy, &text)?;
-            }
+            write_if_changed(&copy, &read(&original)?)?;
         }
         Ok(())
+    }
+
+    /// Writes the list of revoked certificates in DER format, too, if there is one. Older releases have not
+    /// done so.
+    fn write_list_for_etcd(&self) -> Result<(), TlsError> {
+        match read_revoked(&self.directory.join(REVOKED))?.first() {
+            Some(list) => write_if_changed(&self.directory.join(REVOKED_DER), list),
+            None => Ok(()),
+        }
     }
 
     /// Revokes all certificates that were issued to a node or a user. Returns how many of them were not
@@ -195,6 +210,7 @@ impl Authority {
         if newly_revoked > 0 {
             write(&self.directory.join(REVOKED), self.signed_list(&all)?.as_bytes())?;
         }
+        self.write_list_for_etcd()?;
         Ok(newly_revoked)
     }
 
@@ -263,6 +279,10 @@ impl Authority {
         rustls::server::ParsedCertificate::try_from(certificate)
             .is_ok_and(|parsed| verify(&parsed, &own, &[], UnixTime::now(), algorithms).is_ok())
     }
+}
+
+fn write_if_changed(file: &Path, bytes: &[u8]) -> Result<(), TlsError> {
+    if read(file).is_ok_and(|old| old == bytes) { Ok(()) } else { write(file, bytes) }
 }
 
 fn sorted<T: Ord + Clone>(items: &[T]) -> Vec<T> {
@@ -384,6 +404,31 @@ mod tests {
         let other = create("other");
         let (_, is_new) = other.issue(&request(&other, "storage-1", "10.0.0.1"), &node).unwrap();
         assert!(is_new, "the certificate in the directory was from another authority");
+    }
+
+    #[test]
+    fn etcd_gets_the_list_of_revoked_certificates_in_der_format() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        let (authority, _) = Authority::create(directory.path(), "prod", YEAR).unwrap();
+        let issue =
+            |holder| authority.issue(&request(&authority, holder, "h"), &path(holder)).unwrap();
+        let count_revoked = |file| {
+            let der = fs::read(path(file)).unwrap();
+            x509_parser::parse_x509_crl(&der).unwrap().1.iter_revoked_certificates().count()
+        };
+
+        issue("etcd-1");
+        for (count, holder) in [(1, "alice"), (2, "bob")] {
+            issue(holder);
+            authority.revoke(holder).unwrap();
+            assert_eq!(count_revoked("crl.der"), count);
+        }
+
+        // An older release has written only `crl.pem`.
+        fs::remove_file(path("crl.der")).unwrap();
+        issue("etcd-1");
+        assert_eq!(count_revoked("etcd-1/crl.der"), 2);
     }
 
     #[test]

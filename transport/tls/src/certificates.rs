@@ -11,18 +11,21 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
 
+use crate::chain::{Chain, Expiry};
 use crate::files::{
     AUTHORITY, CERTIFICATE, KEY, REVOKED, read_certificates, read_key, read_revoked, unusable,
 };
 use crate::lanes::LaneConfig;
 use crate::name::{Content, Name};
-use crate::{TlsError, WatchedFiles};
+use crate::{TlsError, WatchedFiles, renewal};
 
 /// The certificates in a directory, as they are now.
 #[derive(Clone)]
 pub struct Certificates {
     directory: PathBuf,
     loaded: Arc<WatchedFiles<LoadedCertificates>>,
+    /// The name that a new certificate must have, if there is one.
+    holder: Arc<OnceLock<String>>,
 }
 
 /// The certificates that were chosen for this process, if any.
@@ -32,13 +35,23 @@ impl Certificates {
     /// Reads the files in a directory.
     pub fn open(directory: &Path) -> Result<Self, TlsError> {
         let files = [AUTHORITY, CERTIFICATE, KEY, REVOKED].map(|name| directory.join(name));
-        let directory = directory.to_owned();
-        let read = {
-            let directory = directory.clone();
-            move || LoadedCertificates::read(&directory)
+        let holder = Arc::<OnceLock<String>>::default();
+        let read_again = {
+            let (directory, holder) = (directory.to_owned(), Arc::clone(&holder));
+            move |old: &LoadedCertificates| {
+                let holder = holder.get().map(String::as_str);
+                renewal::read_again(&directory, old, holder, SystemTime::now())
+            }
         };
-        let loaded = Arc::new(WatchedFiles::new(files.into(), read)?);
-        Ok(Self { directory, loaded })
+        let read = || LoadedCertificates::read(directory);
+        let loaded = Arc::new(WatchedFiles::new(files.into(), read, read_again)?);
+        Ok(Self { directory: directory.to_owned(), loaded, holder })
+    }
+
+    /// From now on, only a certificate for this node replaces the one in use. Only the first call has an
+    /// effect.
+    pub fn require_holder(&self, node: &str) {
+        self.holder.get_or_init(|| node.to_owned());
     }
 
     /// The directory with the files.
@@ -79,6 +92,8 @@ pub struct LoadedCertificates {
     pub key: PrivateKeyDer<'static>,
     /// The content of `ca.pem`: the authorities that are trusted to sign the certificates of peers.
     pub ca_certificates: Vec<CertificateDer<'static>>,
+    /// The content of `crl.pem`.
+    pub(crate) revoked: Vec<CertificateRevocationListDer<'static>>,
     https_server: Arc<ServerConfig>,
     https_client: Arc<ClientConfig>,
     /// What the certificate says; `None` if it is damaged.
@@ -88,12 +103,26 @@ pub struct LoadedCertificates {
 }
 
 impl LoadedCertificates {
-    fn read(directory: &Path) -> Result<Self, TlsError> {
+    pub(crate) fn read(directory: &Path) -> Result<Self, TlsError> {
         let ca_certificates = read_certificates(&directory.join(AUTHORITY))?;
-        let trusted = Arc::new(trusted_in(&directory.join(AUTHORITY), &ca_certificates)?);
         let revoked = read_revoked(&directory.join(REVOKED))?;
         let chain = read_certificates(&directory.join(CERTIFICATE))?;
         let key = read_key(directory.join(KEY))?;
+        Self::new(directory, ca_certificates, revoked, chain, key)
+    }
+
+    /// Makes the settings from the content of the files. Errors name the files in `directory`.
+    pub(crate) fn new(
+        directory: &Path,
+        ca_certificates: Vec<CertificateDer<'static>>,
+        revoked: Vec<CertificateRevocationListDer<'static>>,
+        chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+    ) -> Result<Self, TlsError> {
+        let trusted = Arc::new(trusted_in(&directory.join(AUTHORITY), &ca_certificates)?);
+        if let Some(why) = Chain::of(&chain, &[]).and_then(|own| own.unsupported_own_key()) {
+            return Err(TlsError::Wrong { path: directory.join(CERTIFICATE), why });
+        }
 
         // The settings for HTTPS, and then those for lanes.
         let mut https_server = ServerConfig::builder_with_provider(provider())
@@ -110,7 +139,7 @@ impl LoadedCertificates {
         let content = chain.first().and_then(Content::of);
         let lanes = match content.as_ref().and_then(Content::cluster) {
             Some(cluster) => {
-                let lanes = LaneConfig::new(&trusted, revoked, &chain, &key, cluster);
+                let lanes = LaneConfig::new(&trusted, revoked.clone(), &chain, &key, cluster);
                 Some(lanes.map_err(|error| unusable(directory.join(CERTIFICATE), &error))?)
             }
             None => None,
@@ -120,6 +149,7 @@ impl LoadedCertificates {
             chain,
             key,
             ca_certificates,
+            revoked,
             https_server: Arc::new(https_server),
             https_client,
             content,
@@ -133,10 +163,10 @@ impl LoadedCertificates {
         self.content.as_ref()
     }
 
-    /// When the certificate expires.
+    /// When the certificate expires, or an authority above it; `None` if the certificate is damaged.
     #[must_use]
-    pub fn ends(&self) -> Option<SystemTime> {
-        self.content.as_ref().map(|content| content.ends)
+    pub fn expiry(&self) -> Option<Expiry> {
+        Chain::of(&self.chain, &self.ca_certificates).map(|chain| chain.expiry())
     }
 
     /// The settings for lanes between the nodes of a cluster.
@@ -282,8 +312,8 @@ mod tests {
     #[test]
     fn new_certificates_are_in_use_once_all_their_files_are_there() {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        write_files(old.path(), "old");
-        write_files(new.path(), "new");
+        write_files(old.path(), "host");
+        write_files(new.path(), "host");
         let certificates = Certificates::open(old.path()).unwrap();
         let first = certificates.current().chain.clone();
         for file in [AUTHORITY, CERTIFICATE, KEY] {

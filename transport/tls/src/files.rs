@@ -20,13 +20,15 @@ pub(crate) const CERTIFICATE: &str = "cert.pem";
 pub(crate) const KEY: &str = "key.pem";
 /// Lists of revoked certificates.
 pub(crate) const REVOKED: &str = "crl.pem";
+/// The same list in DER format. From its version 3.6 on, etcd reads no other.
+pub(crate) const REVOKED_DER: &str = "crl.der";
 
 /// The byte order mark that some editors put in front of a text.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The certificates in a file. The file must have at least one.
 pub(crate) fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = read(file)?;
+    let text = read_whole(file)?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
@@ -38,7 +40,7 @@ pub(crate) fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'stati
 pub(crate) fn read_revoked(
     file: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    let text = match read(file) {
+    let text = match read_whole(file) {
         Err(TlsError::Read { source, .. }) if source.kind() == ErrorKind::NotFound => {
             return Ok(Vec::new());
         }
@@ -55,9 +57,25 @@ pub(crate) fn read_revoked(
 
 /// The private key in a file.
 pub(crate) fn read_key(file: PathBuf) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = read(&file)?;
+    let text = read_whole(&file)?;
     PrivateKeyDer::from_pem_slice(&text)
         .map_err(|_| TlsError::Lacks { path: file, what: "private key without a password" })
+}
+
+/// Reads a file in PEM format, unless it ends in the middle of a section.
+fn read_whole(file: &Path) -> Result<Vec<u8>, TlsError> {
+    const BEGIN: &[u8] = b"-----BEGIN ";
+    let text = read(file)?;
+    let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+    let is_mark = |line: &&[u8]| line.starts_with(BEGIN) || line.starts_with(b"-----END ");
+    let is_end = |line: &[u8]| line.starts_with(b"-----END ") && line.ends_with(b"-----");
+
+    let is_open = lines.clone().rfind(is_mark).is_some_and(|mark| !is_end(mark));
+    let last_line = text.rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+    if is_open || !last_line.is_empty() && BEGIN.starts_with(last_line) {
+        return Err(TlsError::Wrong { path: file.to_owned(), why: "it is cut off".to_owned() });
+    }
+    Ok(text)
 }
 
 /// Reads a file, and leaves out a byte order mark.

@@ -18,6 +18,7 @@ use rustls::{
     ServerConnection, SignatureScheme,
 };
 
+use crate::chain::SUPPORTED;
 use crate::name::{Content, Name};
 use crate::provider;
 
@@ -43,13 +44,7 @@ impl LaneConfig {
         key: &PrivateKeyDer<'static>,
         cluster: &str,
     ) -> Result<Self, Error> {
-        let signature_verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::clone(trusted), provider())
-                .with_crls(revoked)
-                .only_check_end_entity_revocation()
-                .allow_unknown_revocation_status()
-                .build()
-                .map_err(|error| Error::General(error.to_string()))?;
+        let signature_verifier = signature_verifier(trusted, revoked)?;
         let cluster = cluster.to_owned();
         let verifier = Arc::new(PeerVerifier { cluster, signature_verifier });
 
@@ -82,6 +77,19 @@ impl LaneConfig {
     pub fn accept(&self) -> Result<Session, Error> {
         Ok(Session::new(ServerConnection::new(Arc::clone(&self.server))?.into()))
     }
+}
+
+/// Accepts certificates of these authorities, unless they are revoked.
+pub(crate) fn signature_verifier(
+    trusted: &Arc<RootCertStore>,
+    revoked: Vec<CertificateRevocationListDer<'static>>,
+) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+    WebPkiClientVerifier::builder_with_provider(Arc::clone(trusted), provider())
+        .with_crls(revoked)
+        .only_check_end_entity_revocation()
+        .allow_unknown_revocation_status()
+        .build()
+        .map_err(|error| Error::General(error.to_string()))
 }
 
 /// Accepts peers whose certificate is from a trusted authority, and for this node's cluster.
@@ -308,6 +316,12 @@ pub const fn is_refusal(error: &Error) -> bool {
     )
 }
 
+/// The error of TLS behind the error of a stream, if there is one.
+#[must_use]
+pub fn tls_error(error: &std::io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
+}
+
 /// Says why a connection has failed. In the text, "it" is the peer.
 #[must_use]
 pub fn explain(error: &Error) -> String {
@@ -323,14 +337,20 @@ pub fn explain(error: &Error) -> String {
     if matches!(error, Error::InvalidMessage(_)) {
         return "it does not use TLS".to_owned();
     }
+    if matches!(error, Error::InvalidCertRevocationList(_)) {
+        return "`crl.pem` has a list in the name of its authority, and the signature of that list is not \
+                accepted"
+            .to_owned();
+    }
     format!("the encrypted connection has failed ({error})")
 }
 
 /// Says why this node has refused the certificate of the peer.
 fn explain_bad_certificate(error: &CertificateError) -> String {
     use CertificateError::{
-        BadSignature, Expired, ExpiredContext, NotValidYet, NotValidYetContext, Other, Revoked,
-        UnknownIssuer,
+        BadSignature, Expired, ExpiredContext, NotValidForNameContext, NotValidYet,
+        NotValidYetContext, Other, Revoked, UnknownIssuer, UnsupportedSignatureAlgorithmContext,
+        UnsupportedSignatureAlgorithmForPublicKeyContext,
     };
     if matches!(error, Expired | ExpiredContext { .. }) {
         return "its certificate has expired".to_owned();
@@ -343,6 +363,22 @@ fn explain_bad_certificate(error: &CertificateError) -> String {
     }
     if matches!(error, Revoked) {
         return "its certificate was revoked".to_owned();
+    }
+    if matches!(
+        error,
+        UnsupportedSignatureAlgorithmContext { .. }
+            | UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+    ) {
+        return format!(
+            "its certificate is signed in a way that is not supported, such as with the curve P-521; \
+             {SUPPORTED}"
+        );
+    }
+    if let NotValidForNameContext { expected, .. } = error {
+        return format!(
+            "its certificate is not valid for the name {}; `halfmoon cert issue --host` adds names",
+            expected.to_str()
+        );
     }
     if let Other(error) = error {
         return error.to_string();

@@ -7,16 +7,19 @@
 //! | `key.pem` | the certificate's private key |
 //! | `crl.pem` | lists of revoked certificates; this file is optional |
 //!
-//! The files may change while a node runs. A connection uses them as they are when it begins.
-//! With [`WatchedFiles`], other files can be read again in the same way.
+//! The files may change while a node runs. A connection uses them as they are when it begins, unless they
+//! are worse than those in use. With [`WatchedFiles`], other files can be read again in the same way.
 
 #![forbid(unsafe_code)]
 
 mod authority;
 mod certificates;
+mod chain;
 mod files;
+mod flaws;
 mod lanes;
 mod name;
+mod renewal;
 mod watched_files;
 
 use std::io;
@@ -24,11 +27,13 @@ use std::path::PathBuf;
 
 pub use authority::{Authority, CertificateRequest};
 pub use certificates::{Certificates, LoadedCertificates, https_client, provider};
-pub use lanes::{LaneConfig, Session, explain, is_refusal};
+pub use chain::Expiry;
+pub use flaws::Flaw;
+pub use lanes::{LaneConfig, Session, explain, is_refusal, tls_error};
 pub use name::{BadName, Content, Name};
 pub use rustls::Error;
 pub use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-pub use watched_files::WatchedFiles;
+pub use watched_files::{Reread, WatchedFiles};
 
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -10,14 +10,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 
+use crate::Expiry;
+
 /// The last part of the name of each node and user. Without it, a host that is called `storage-1.prod` would
 /// be taken for a node.
 const LAST_PART: &str = "halfmoon";
 
 /// The longest part of a DNS name.
 const PART_BYTES_MAX: usize = 63;
-
-const DAY_S: u64 = 24 * 3600;
 
 /// A node or a user of a cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -141,38 +141,22 @@ impl Content {
         self.names.iter().all(|name| name.cluster() == first).then_some(first)
     }
 
-    /// Whether the certificate is in the last sixth of its lifetime. This never happens if certificates are
-    /// renewed in time.
+    /// When the certificate itself expires, whatever its authority does.
     #[must_use]
-    pub fn ends_soon(&self, now: SystemTime) -> bool {
-        self.has_left_at_most(now, 6)
-    }
-
-    /// The time until the certificate expires, in words: "12 days".
-    #[must_use]
-    pub fn time_left(&self, now: SystemTime) -> String {
-        match self.ends.duration_since(now).unwrap_or_default().as_secs() / DAY_S {
-            0 => "less than a day".to_owned(),
-            1 => "a day".to_owned(),
-            days => format!("{days} days"),
-        }
+    pub fn expiry(&self) -> Expiry {
+        let lifetime = self.ends.duration_since(self.begins).unwrap_or_default();
+        Expiry { ends: self.ends, authority: None, lifetime }
     }
 
     /// Whether it is time to renew the certificate, because it is in the last third of its lifetime.
     #[must_use]
     pub fn needs_renewal(&self, now: SystemTime) -> bool {
-        self.has_left_at_most(now, 3)
-    }
-
-    /// Whether at most this part of the certificate's lifetime is left: a third if `divisor` is 3.
-    fn has_left_at_most(&self, now: SystemTime, divisor: u32) -> bool {
-        let whole = self.ends.duration_since(self.begins).unwrap_or_default();
-        self.ends.duration_since(now).unwrap_or_default() <= whole / divisor
+        self.ends.duration_since(now).unwrap_or_default() <= self.expiry().lifetime / 3
     }
 }
 
 /// The time that is this many seconds after the beginning of 1970.
-fn time(seconds: i64) -> SystemTime {
+pub(crate) fn time(seconds: i64) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
@@ -229,7 +213,7 @@ mod tests {
             [(239, false, false), (240, true, false), (300, true, true), (400, true, true)]
         {
             assert_eq!(content.needs_renewal(at(day)), needs_renewal, "day {day}");
-            assert_eq!(content.ends_soon(at(day)), ends_soon, "day {day}");
+            assert_eq!(content.expiry().is_soon(at(day)), ends_soon, "day {day}");
         }
     }
 }

@@ -13,7 +13,7 @@ use axum::body::Bytes;
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 use halfmoon_meta::{MetaStore, nodes};
-use halfmoon_tls::Certificates;
+use halfmoon_tls::{Certificates, explain, tls_error};
 use halfmoon_wire::{NodeId, Role};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::client::conn::http1;
@@ -225,7 +225,8 @@ impl PeerClient {
         let name = certificates.name_of(&format!("engine-{}", peer.engine));
         let name = name.unwrap_or_else(|| address.ip().into());
         let stream = connector.connect(name, stream).await.map_err(|error| {
-            PeerError::NoAnswer(format!("{address} does not prove that it is an engine: {error}"))
+            let why = tls_error(&error).map_or_else(|| error.to_string(), explain);
+            PeerError::NoAnswer(format!("{address} does not prove that it is an engine: {why}"))
         })?;
         send_over(stream, request).await
     }

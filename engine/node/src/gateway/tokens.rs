@@ -15,6 +15,7 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
 use halfmoon_roots::names::{self, DEFAULT_NAMESPACE, FunctionName};
@@ -34,6 +35,11 @@ const CALLS: &str = "calls=";
 /// The first lines of a new file.
 const FILE_HEAD: &str = "# Tokens for Halfmoon's HTTP API. `halfmoon token` adds and removes them.\n\
     # name  rights  namespaces  hash\n";
+/// The last line of a file that this module has written. It shows that a copy is whole.
+const FILE_END: &str = "# end of tokens";
+/// A file that looks half-written counts once it has stayed so for this long. A copy takes less, and a person
+/// who has emptied the file means it.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(10);
 
 /// What a token allows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -251,15 +257,64 @@ pub enum TokensError {
     Random(io::Error),
 }
 
-/// The current tokens of a file. A change to the file takes effect with the next request.
-pub struct Tokens(WatchedFiles<Vec<Arc<Grant>>>);
+/// The current tokens of a file. A change to the file takes effect with the next request, unless the file
+/// looks half-written.
+pub struct Tokens(WatchedFiles<Content>);
+
+/// The text of a file, and its tokens.
+struct Content {
+    text: String,
+    grants: Vec<Arc<Grant>>,
+}
+
+impl Content {
+    fn read(file: &Path) -> Result<Self, TokensError> {
+        let bytes = fs::read(file).map_err(io_error(file, "read"))?;
+        let text = String::from_utf8_lossy(&bytes).into_owned();
+        Ok(Self { grants: parse(file, &text)?.into_iter().map(Arc::new).collect(), text })
+    }
+
+    /// Reads the file after a change.
+    fn read_again(&self, file: &Path) -> Result<Self, TokensError> {
+        // The time is taken on both sides of the reading, because a copy may begin or end meanwhile.
+        let was_settled = is_settled(file);
+        let new = Self::read(file)?;
+        if self.may_be_cut_to(&new.text) && !(was_settled && is_settled(file)) {
+            return Err(TokensError::Refused(format!(
+                "{} looks half-written, and counts only if it stays so for {WRITTEN_WITHIN:?}",
+                file.display()
+            )));
+        }
+        Ok(new)
+    }
+
+    /// Whether a text may be the beginning of a copy of this file, or of its next version.
+    fn may_be_cut_to(&self, new: &str) -> bool {
+        let has_end = |text: &str| text.lines().any(|line| line.trim() == FILE_END);
+        if has_end(new) {
+            return false;
+        }
+
+        let first_line = self.text.lines().next().unwrap_or_default();
+        let lacks_end = has_end(&self.text) && new.starts_with(first_line);
+        let ends_within_line = self.text.starts_with(new) && !new.ends_with('\n');
+        new.trim().is_empty() || lacks_end || ends_within_line
+    }
+}
+
+/// Whether a file has not been written for [`WRITTEN_WITHIN`]. Its time may be from a clock that is ahead.
+fn is_settled(file: &Path) -> bool {
+    let Ok(written) = fs::metadata(file).and_then(|file| file.modified()) else { return false };
+    let age = SystemTime::now().duration_since(written).unwrap_or_else(|ahead| ahead.duration());
+    age >= WRITTEN_WITHIN
+}
 
 impl Tokens {
     /// Reads the file.
     pub fn open(file: &Path) -> Result<Self, TokensError> {
         let path = file.to_owned();
-        let read = move || Ok(read(&path)?.into_iter().map(Arc::new).collect());
-        WatchedFiles::new(vec![file.to_owned()], read).map(Self)
+        let read_again = move |old: &Content| old.read_again(&path).into();
+        WatchedFiles::new(vec![file.to_owned()], || Content::read(file), read_again).map(Self)
     }
 
     /// What a token allows, if the file has it.
@@ -269,7 +324,7 @@ impl Tokens {
         let mut found = None;
         // An attacker must not learn from the time that this takes how close a guess was. So hashes are
         // compared in constant time, and the loop does not end early.
-        for grant in self.0.current().iter() {
+        for grant in &self.0.current().grants {
             if grant.hash == hash {
                 found = Some(Arc::clone(grant));
             }
@@ -286,8 +341,7 @@ impl fmt::Debug for Tokens {
 
 /// Reads the tokens in a file.
 pub fn read(file: &Path) -> Result<Vec<Grant>, TokensError> {
-    let text = fs::read(file).map_err(io_error(file, "read"))?;
-    parse(file, &String::from_utf8_lossy(&text))
+    Ok(Content::read(file)?.grants.into_iter().map(Arc::unwrap_or_clone).collect())
 }
 
 /// Adds a token to a file. Makes the file if there is none.
@@ -390,7 +444,10 @@ fn replace(
         Err(error) => return Err(io_error(file, "read")(error)),
     };
 
-    new_file.write_all(edit(&text)?.as_bytes()).map_err(io_error(new_path, "write"))?;
+    let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| line.trim() != FILE_END);
+    let text: String = lines.flat_map(|line| [line, "\n"]).collect();
+    let text = format!("{}{FILE_END}\n", edit(&text)?);
+    new_file.write_all(text.as_bytes()).map_err(io_error(new_path, "write"))?;
     if let Some(metadata) = metadata {
         copy_permissions(&metadata, &new_file)
             .map_err(io_error(new_path, "keep the owner and permissions of"))?;
@@ -450,6 +507,57 @@ mod tests {
         assert!(remove(&file, "ci").unwrap_err().to_string().contains("no token"));
         assert!(fs::read_to_string(&file).unwrap().starts_with(FILE_HEAD), "comments stay");
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 1, "nothing is left behind");
+    }
+
+    #[test]
+    fn the_tokens_stay_valid_while_their_file_is_copied() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("tokens");
+        let [first, last] = ["first", "last"].map(|name| {
+            let (grant, token) = make_token(name, &[Right::Invoke], None);
+            add(&file, &grant).unwrap();
+            token
+        });
+        let tokens = Tokens::open(&file).unwrap();
+        let is_valid = |token: &String| tokens.find(token.as_bytes()).is_some();
+
+        let whole = fs::read(&file).unwrap();
+        for len in 0..=whole.len() {
+            fs::write(&file, &whole[..len]).unwrap();
+            assert!(is_valid(&first) && is_valid(&last), "{len} bytes");
+        }
+
+        // A copy that lacks only the last token is whole, and counts at once.
+        let original = directory.path().join("original");
+        fs::write(&original, &whole).unwrap();
+        remove(&original, "last").unwrap();
+        fs::copy(&original, &file).unwrap();
+        assert!(is_valid(&first) && !is_valid(&last));
+    }
+
+    #[test]
+    fn the_last_token_can_be_revoked() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("tokens");
+        let (grant, token) = make_token("only", &[Right::Admin], None);
+        let ways: [fn(&Path); 3] = [
+            |file| remove(file, "only").unwrap(),
+            |file| fs::write(file, "# nobody\n").unwrap(),
+            // The file was emptied some time ago.
+            |file| {
+                let emptied = File::create(file).unwrap();
+                emptied.set_modified(SystemTime::now() - WRITTEN_WITHIN).unwrap();
+            },
+        ];
+
+        for (way, revoke) in ways.into_iter().enumerate() {
+            // A person has written this file, without comments.
+            fs::write(&file, format!("\u{feff}{grant}\r\n")).unwrap();
+            let tokens = Tokens::open(&file).unwrap();
+            assert!(tokens.find(token.as_bytes()).is_some());
+            revoke(&file);
+            assert_eq!(tokens.find(token.as_bytes()), None, "way {way}");
+        }
     }
 
     #[test]

@@ -42,7 +42,7 @@ impl Host for Witness {
 impl Worker for StepWorker {
     fn invoke(&self, invocation: &Invocation<'_>) -> Result<(), WorkerLost> {
         self.witness.0.borrow_mut().push(invocation.function.to_string());
-        let steps = String::from_utf8(invocation.input.bytes().to_vec()).unwrap();
+        let steps = String::from_utf8_lossy(&invocation.input.bytes()).into_owned();
         let (step, others) = steps.split_once(' ').unwrap_or((&steps, ""));
         let Some((how, function)) = step.split_once(':') else { return Ok(()) };
 

@@ -160,7 +160,7 @@ fn a_request_about_an_invocation_of_unknown_namespace_or_of_another_one_changes_
     let starting = RootStatus::Unavailable("it starts".into());
     for (status, expected) in [(RootStatus::Unknown, 404), (starting, 503), (elsewhere, 404)] {
         // A further command would reach the invocation, if that has begun meanwhile.
-        let (sender, further) = std::sync::mpsc::channel();
+        let (sender, further) = mpsc::channel();
         let fixture = Fixture::start(token_file.setup(), move |command| {
             if let Command::Status(_, reply) = command {
                 reply.send(status.clone()).unwrap();
