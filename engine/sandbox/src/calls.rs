@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::sync::{Mutex, PoisonError};
 
+use landlock::AccessFs;
 use libc::{c_int, c_long, mount_attr, sock_filter, sock_fprog};
 use rustix::io::Errno;
 use rustix::process::Pid;
@@ -192,6 +193,30 @@ pub(crate) fn drop_capabilities() {
         // SAFETY: this takes numbers only. Unknown ones are refused.
         unsafe { libc::prctl(libc::PR_CAPBSET_DROP, capability, 0, 0, 0) };
     }
+}
+
+/// Adds a rule to a Landlock domain that no process has entered: files below `directory` may be moved and
+/// linked into other directories.
+pub(crate) fn allow_moves(domain: BorrowedFd<'_>, directory: BorrowedFd<'_>) -> Result<(), Errno> {
+    /// The kernel's `landlock_path_beneath_attr`.
+    #[repr(C, packed)]
+    struct PathBeneath {
+        access: u64,
+        directory: c_int,
+    }
+    const PATH_BENEATH: c_int = 1;
+
+    let rule = PathBeneath { access: AccessFs::Refer as u64, directory: directory.as_raw_fd() };
+    // SAFETY: both descriptors are open for the duration of the call, and the kernel only reads the rule.
+    checked(unsafe {
+        libc::syscall(
+            libc::SYS_landlock_add_rule,
+            domain.as_raw_fd(),
+            PATH_BENEATH,
+            &raw const rule,
+            0,
+        )
+    })
 }
 
 /// Enters a Landlock domain. This cannot be undone.

@@ -15,6 +15,7 @@ use rustix::process::{Gid, Resource, Rlimit, Uid};
 use rustix::thread::UnshareFlags;
 
 use crate::calls;
+use crate::target::Identity;
 use crate::view::{Access, FileSystemView, OLD_ROOT, Step};
 
 /// Where the new root directory is mounted at first.
@@ -23,7 +24,6 @@ const NEW_ROOT: &CStr = c"/tmp";
 const OLD_ROOT_IN_NEW: &CStr = c"/tmp/.host";
 
 /// All restrictions that a process puts on itself.
-#[derive(Default)]
 pub(crate) struct Restrictions {
     pub(crate) limits: Vec<(Resource, u64)>,
     /// The root directory that the process gets.
@@ -33,7 +33,10 @@ pub(crate) struct Restrictions {
     /// Whether the process starts as root. If it does not become another user, it drops its capabilities.
     pub(crate) starts_as_root: bool,
     /// The Landlock domain that the process enters.
-    pub(crate) domain: Option<Arc<OwnedFd>>,
+    pub(crate) domain: Option<OwnedFd>,
+    /// Whether the process adds a rule to its domain that allows moves everywhere in its view. Only the
+    /// process can name the root directory of its view.
+    pub(crate) allows_moves: bool,
     /// The seccomp filter.
     pub(crate) filter: Option<Arc<[sock_filter]>>,
 }
@@ -92,6 +95,9 @@ impl Restrictions {
         // Without this flag, the kernel accepts neither a domain nor a filter.
         rustix::thread::set_no_new_privs(true).map_err(Stage::Filter.failure())?;
         if let Some(domain) = &self.domain {
+            if self.allows_moves {
+                allow_moves(domain).map_err(Stage::Domain.failure())?;
+            }
             calls::enter_domain(domain.as_fd()).map_err(Stage::Domain.failure())?;
         }
         if let Some(filter) = &self.filter {
@@ -99,6 +105,11 @@ impl Restrictions {
         }
         Ok(())
     }
+}
+
+fn allow_moves(domain: &OwnedFd) -> Result<(), Errno> {
+    let root = rustix::fs::open(c"/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    calls::allow_moves(domain.as_fd(), root.as_fd())
 }
 
 /// Changes the user and group of this process to `user`, and drops its supplementary groups.
@@ -181,8 +192,14 @@ impl Step {
                 rustix::fs::symlink(&**target, &**path).ok();
                 Ok(())
             }
-            Self::Show { from, path, access } => {
+            Self::Show { from, path, access, identity } => {
                 rustix::mount::mount_bind_recursive(&**from, &**path)?;
+                if let Some(identity) = identity {
+                    let shown = rustix::fs::stat(&**path)?;
+                    if *identity != (Identity { device: shown.st_dev, inode: shown.st_ino }) {
+                        return Err(Errno::STALE);
+                    }
+                }
                 match access {
                     Access::Read => calls::make_all_read_only(path),
                     Access::Write => Ok(()),

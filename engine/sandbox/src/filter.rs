@@ -189,16 +189,33 @@ fn check_clone() -> Vec<sock_filter> {
     ]
 }
 
-/// Refuses `socket` for all families but [`FAMILIES`].
-fn check_socket() -> Vec<sock_filter> {
+/// Refuses `socket` for all families but [`FAMILIES`], and also for Unix sockets if `refuses_unix` is true.
+fn check_socket(refuses_unix: bool) -> Vec<sock_filter> {
     let family = low_half(0);
     let mut program = vec![load(family)];
+    if refuses_unix {
+        program.push(equals(libc::AF_UNIX.cast_unsigned(), Skip { if_true: 0, if_false: 1 }));
+        program.push(refuse(libc::EACCES));
+    }
     for allowed in FAMILIES {
         program.push(equals(allowed.cast_unsigned(), Skip { if_true: 0, if_false: 1 }));
         program.push(ALLOW);
     }
     program.push(refuse(libc::EAFNOSUPPORT));
     program
+}
+
+/// Refuses `socketpair` for datagrams. Unlike the ends of other pairs, theirs can send to any socket.
+fn check_socketpair() -> Vec<sock_filter> {
+    let kind = low_half(1);
+    // `SOCK_RAW` makes datagrams, too. No other kind of Unix sockets has the bit that these two share.
+    let has_datagrams = (libc::SOCK_DGRAM & libc::SOCK_RAW).cast_unsigned();
+    vec![
+        load(kind),
+        compare(libc::BPF_JSET, has_datagrams, Skip { if_true: 0, if_false: 1 }),
+        refuse(libc::EACCES),
+        ALLOW,
+    ]
 }
 
 /// Refuses the two requests of `ioctl` that type into the terminal in which an engine runs.
@@ -227,19 +244,30 @@ fn check_utimensat() -> Vec<sock_filter> {
     ]
 }
 
-/// Builds the filter. If `protects_paths` is true, the filter also refuses system calls that change a file by
-/// its path.
-pub(crate) fn program(protects_paths: bool) -> Vec<sock_filter> {
+/// What a filter refuses where no other part of the sandbox does.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Extras {
+    /// System calls that change a file by its path.
+    pub(crate) changes_by_path: bool,
+    /// Unix sockets, but for connected pairs.
+    pub(crate) unix_sockets: bool,
+}
+
+/// Builds the filter.
+pub(crate) fn program(extras: Extras) -> Vec<sock_filter> {
     // System calls that need instructions of their own, mostly to check an argument. A filter cannot see the
     // flags of `clone3`. So that call fails as if it did not exist, and programs fall back to `clone`.
     let mut checked_calls = vec![
         (libc::SYS_clone3, vec![refuse(libc::ENOSYS)]),
         (libc::SYS_clone, check_clone()),
-        (libc::SYS_socket, check_socket()),
+        (libc::SYS_socket, check_socket(extras.unix_sockets)),
         (libc::SYS_ioctl, check_ioctl()),
     ];
     let mut refused_calls = REFUSED.to_vec();
-    if protects_paths {
+    if extras.unix_sockets {
+        checked_calls.push((libc::SYS_socketpair, check_socketpair()));
+    }
+    if extras.changes_by_path {
         checked_calls.push((libc::SYS_utimensat, check_utimensat()));
         refused_calls.extend(CHANGES_BY_PATH);
     }
@@ -348,7 +376,7 @@ mod tests {
     #[test]
     fn only_system_calls_that_no_function_needs_are_refused() {
         for protects_paths in [false, true] {
-            let program = program(protects_paths);
+            let program = program(Extras { changes_by_path: protects_paths, unix_sockets: false });
             let answer = |number, arguments| run(&program, Call::new(number, arguments));
             for call in REFUSED {
                 assert_eq!(answer(*call, [0; 2]), refused(libc::EPERM), "{call}");
@@ -370,7 +398,7 @@ mod tests {
 
     #[test]
     fn some_system_calls_are_refused_depending_on_their_arguments() {
-        let program = program(false);
+        let program = program(Extras::default());
         let answer = |number, arguments| run(&program, Call::new(number, arguments));
         assert_eq!(answer(libc::SYS_clone3, [0; 2]), refused(libc::ENOSYS));
         assert_eq!(answer(libc::SYS_clone, [libc::CLONE_VM as u64, 0]), ALLOWED);
@@ -386,8 +414,26 @@ mod tests {
     }
 
     #[test]
+    fn a_filter_without_unix_sockets_allows_only_pairs_that_reach_nothing_else() {
+        let program = program(Extras { unix_sockets: true, ..Extras::default() });
+        let answer = |number, family: i32, kind: i32| {
+            run(&program, Call::new(number, [family as u64, (kind | libc::SOCK_CLOEXEC) as u64]))
+        };
+        assert_eq!(answer(libc::SYS_socket, libc::AF_INET, libc::SOCK_DGRAM), ALLOWED);
+        for (kind, as_pair) in [
+            (libc::SOCK_STREAM, ALLOWED),
+            (libc::SOCK_SEQPACKET, ALLOWED),
+            (libc::SOCK_DGRAM, refused(libc::EACCES)),
+            (libc::SOCK_RAW, refused(libc::EACCES)),
+        ] {
+            assert_eq!(answer(libc::SYS_socket, libc::AF_UNIX, kind), refused(libc::EACCES));
+            assert_eq!(answer(libc::SYS_socketpair, libc::AF_UNIX, kind), as_pair, "{kind}");
+        }
+    }
+
+    #[test]
     fn system_calls_of_other_architectures_are_refused() {
-        let program = program(false);
+        let program = program(Extras::default());
         let read = Call::new(libc::SYS_read, [0; 2]);
         assert_eq!(run(&program, Call { architecture: 1, ..read }), refused(libc::EPERM));
         #[cfg(target_arch = "x86_64")]

@@ -6,6 +6,7 @@
 //!               in the child, before it runs the program: limits, root directory, user, Landlock, filter
 //! ```
 //! - `setup.rs` makes a sandbox of the parts that the host allows. `report.rs` says what it protects.
+//! - `start.rs` starts a process. For each one, `snapshot.rs` finds out what the paths of the settings mean.
 //! - `view.rs` plans the *view*, the root directory that a function sees. The view has the function's
 //!   program, the host's programs and libraries, and an empty `/tmp`.
 //! - `rules.rs` keeps functions away from other processes with Landlock, a security module of Linux. If the
@@ -24,37 +25,30 @@ mod program;
 mod report;
 mod rules;
 mod setup;
+mod snapshot;
+mod start;
+mod target;
 mod temporary;
 #[cfg(test)]
 mod tests;
 mod view;
 
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitStatus;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use libc::sock_filter;
-use rustix::process::{Pid, Resource, Signal, WaitOptions};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitOptions};
 
-use crate::enter::{Restrictions, Stage};
-use crate::program::{OutputPipes, Program};
-use crate::rules::AllowedFiles;
+use crate::rules::Abilities;
+use crate::snapshot::NamedPaths;
 use crate::temporary::TemporaryDirectory;
-use crate::view::FileSystemView;
+use crate::view::ViewOptions;
 
-/// The most descriptors that the functions of a worker may have open. The limit is high, because thousands of
-/// async functions may each have a connection to another service.
-const OPEN_FILES_MAX: u64 = 16 * 1024;
-/// The most processes and threads of all functions of an engine together. This limit applies only if root
-/// runs the engine.
-const PROCESSES_MAX: u64 = 32_768;
+pub use crate::snapshot::Snapshot;
 
 /// Whether functions run in a sandbox.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -116,11 +110,11 @@ pub struct Sandbox {
     files: FileProtection,
     /// The user that functions become.
     user: Option<u32>,
-    /// The Landlock domain that functions enter.
-    domain: Option<Arc<OwnedFd>>,
+    paths: Mutex<NamedPaths>,
+    landlock: Abilities,
     filter: Option<Arc<[sock_filter]>>,
-    /// Whether Landlock keeps functions from sending signals to other processes.
-    refuses_signals: bool,
+    /// Whether the filter refuses Unix sockets, because nothing else keeps functions from those of the host.
+    filters_unix_sockets: bool,
 }
 
 /// The parts of a sandbox that a host may refuse.
@@ -140,9 +134,9 @@ enum Part {
 /// How files outside the sandbox are protected.
 enum FileProtection {
     /// Functions have a root directory without these files.
-    ByView(FileSystemView),
-    /// Landlock refuses access to all files but these.
-    ByRules(AllowedFiles),
+    ByView(ViewOptions),
+    /// Landlock refuses access to these files.
+    ByRules,
     /// Functions can use all files of the user that runs them.
     None,
 }
@@ -151,6 +145,7 @@ enum FileProtection {
 #[derive(Debug)]
 pub struct Process {
     pid: Pid,
+    snapshot: Snapshot,
     /// The directory of temporary files, if the process has no `/tmp` of its own. The directory is removed
     /// when the `Process` is dropped.
     _temporary: Option<TemporaryDirectory>,
@@ -161,6 +156,22 @@ impl Process {
     #[must_use]
     pub const fn pid(&self) -> Pid {
         self.pid
+    }
+
+    /// What the paths of the sandbox meant when the process started.
+    #[must_use]
+    pub const fn snapshot(&self) -> &Snapshot {
+        &self.snapshot
+    }
+
+    /// Whether the process has ended. It stays a zombie until [`Self::wait`], so its id is not reused.
+    pub fn has_ended(&self) -> io::Result<bool> {
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        match rustix::process::waitid(WaitId::Pid(self.pid), options) {
+            Ok(status) => Ok(status.is_some()),
+            Err(rustix::io::Errno::INTR) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Kills the process, if it still runs. The caller still has to call [`Self::wait`].
@@ -192,89 +203,8 @@ impl Sandbox {
         !matches!(self.files, FileProtection::None)
     }
 
-    /// The restrictions that are the same for every program: limits, user and filter. The caller adds the
-    /// restrictions on files and on other processes.
-    fn common_restrictions(&self) -> Restrictions {
-        let mut limits = vec![(Resource::Core, 0), (Resource::Nofile, OPEN_FILES_MAX)];
-        if self.user.is_some() {
-            limits.push((Resource::Nproc, PROCESSES_MAX));
-        }
-        Restrictions {
-            limits,
-            user: self.user,
-            starts_as_root: !self.is_off && rustix::process::geteuid().is_root(),
-            filter: self.filter.clone(),
-            ..Restrictions::default()
-        }
+    /// Whether the sandbox has this part.
+    fn has(&self, part: Part) -> bool {
+        !self.is_off && !self.missing.contains_key(&part)
     }
-
-    /// Runs `program` with these arguments, and with nothing but this environment and these descriptors.
-    /// Also returns the pipes from which its output and its errors can be read.
-    pub fn start(
-        &self,
-        program: &Path,
-        arguments: &[&OsStr],
-        mut environment: Vec<(OsString, OsString)>,
-        inherited: Vec<Arc<OwnedFd>>,
-    ) -> io::Result<(Process, OutputPipes)> {
-        let mut restrictions = self.common_restrictions();
-        restrictions.domain = self.domain.clone();
-        if let Some(user) = self.user {
-            make_runnable(program, user)?;
-        }
-
-        let mut program_file = None;
-        let temporary = match &self.files {
-            FileProtection::None => None,
-            FileProtection::ByView(view) => {
-                restrictions.view = Some(view.with_program(program)?);
-                None
-            }
-            FileProtection::ByRules(files) => {
-                let temporary = TemporaryDirectory::new(self.user)?;
-                restrictions.domain = files.make_domain(program, temporary.path())?.map(Arc::new);
-                environment.push(("TMPDIR".into(), temporary.path().into()));
-                if self.user.is_some() {
-                    program_file = Some(File::open(program)?);
-                }
-                Some(temporary)
-            }
-        };
-
-        let path = match &program_file {
-            // The user that the function becomes may have no access to the program's directory. But it can
-            // run a file that is open.
-            Some(file) => format!("/proc/self/fd/{}", file.as_raw_fd()).into(),
-            None => program.as_os_str().to_owned(),
-        };
-        let arguments = [&[program.as_os_str()], arguments].concat();
-        let (program, output_pipes) = Program::new(&path, &arguments, environment, inherited)?;
-        let (pid, failure) = calls::start(&restrictions, Some(&program))?;
-        let process = Process { pid, _temporary: temporary };
-        let Some(failure) = failure else { return Ok((process, output_pipes)) };
-
-        process.wait()?;
-        if failure.stage == Stage::Program {
-            // The error is returned as it is, because its kind tells the caller whether to try again.
-            return Err(failure.errno.into());
-        }
-        Err(io::Error::other(self.describe(failure)))
-    }
-}
-
-/// Lets a user run a program that root has stored.
-fn make_runnable(program: &Path, user: u32) -> io::Result<()> {
-    /// The owner may read and run the program.
-    const FOR_OWNER: u32 = 0o500;
-    /// All other users may do so, too.
-    const FOR_OTHERS: u32 = 0o005;
-
-    let metadata = fs::metadata(program)?;
-    let permissions = metadata.mode() & 0o777;
-    let is_own = metadata.uid() == user && permissions == FOR_OWNER;
-    if is_own || permissions & FOR_OTHERS == FOR_OTHERS {
-        return Ok(());
-    }
-    std::os::unix::fs::chown(program, Some(user), Some(user))?;
-    fs::set_permissions(program, Permissions::from_mode(FOR_OWNER))
 }

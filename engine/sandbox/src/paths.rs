@@ -54,9 +54,14 @@ fn path_to_show(file: &Path) -> PathBuf {
     }
 }
 
+/// The canonical paths of those `paths` that exist.
+pub(crate) fn real_paths_of_each(paths: &[PathBuf]) -> Vec<PathBuf> {
+    paths.iter().filter_map(|path| fs::canonicalize(path).ok()).collect()
+}
+
 /// The canonical paths of those `paths` that exist. A path inside another one is left out.
 pub(crate) fn real_paths(paths: &[PathBuf]) -> Vec<PathBuf> {
-    let mut all: Vec<_> = paths.iter().filter_map(|path| fs::canonicalize(path).ok()).collect();
+    let mut all = real_paths_of_each(paths);
     all.sort_unstable();
     let mut topmost: Vec<PathBuf> = Vec::new();
     for path in all {

@@ -8,27 +8,48 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use landlock::{
-    ABI, Access as _, AccessFs, BitFlags, CompatLevel, Compatible as _, PathBeneath, PathFd,
-    Ruleset, RulesetAttr as _, RulesetCreated, RulesetCreatedAttr as _, RulesetError, Scope,
+    ABI, Access as _, AccessFs, BitFlags, CompatLevel, Compatible as _, PathBeneath, Ruleset,
+    RulesetAttr as _, RulesetCreated, RulesetCreatedAttr as _, RulesetError, Scope,
 };
+
+use crate::target::{self, Identity, Target};
+use crate::{Snapshot, paths};
 
 /// The version of Landlock that this code was written for. An older kernel knows fewer rules.
 const VERSION: ABI = ABI::V10;
 
-/// The files that a function may use.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct AllowedFiles {
-    pub(crate) read: Vec<PathBuf>,
-    pub(crate) write: Vec<PathBuf>,
+/// What the Landlock of a kernel can do, besides refusing to open files.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Abilities {
+    /// A rule can allow moving and linking files into other directories (Linux 5.19). Without such a rule,
+    /// each domain refuses that.
+    pub(crate) allows_moves: bool,
+    /// A domain can refuse signals to other processes, and connections to their abstract sockets (Linux 6.12).
+    pub(crate) has_scopes: bool,
+    /// A domain can refuse connections to socket files (Linux 7.1).
+    pub(crate) refuses_socket_files: bool,
+}
+
+impl Abilities {
+    pub(crate) fn of_kernel() -> Self {
+        let strict = || Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
+        let handles = |access| strict().handle_access(access).and_then(Ruleset::create).is_ok();
+        Self {
+            allows_moves: handles(AccessFs::Refer),
+            has_scopes: strict().scope(Scope::Signal).and_then(Ruleset::create).is_ok(),
+            refuses_socket_files: handles(AccessFs::ResolveUnix),
+        }
+    }
 }
 
 /// Makes a domain without rules for files. `None` if this kernel has no Landlock.
 pub(crate) fn make_domain() -> io::Result<Option<OwnedFd>> {
-    // A domain has to refuse something. This one refuses to make devices, which no function does.
-    let refused = AccessFs::MakeChar | AccessFs::MakeBlock;
+    // A domain has to refuse something. This one refuses to make devices, which no function does. It names
+    // moves, so that a rule can allow them.
+    let refused = AccessFs::MakeChar | AccessFs::MakeBlock | AccessFs::Refer;
     Ok(make_domain_without(refused).map_err(io::Error::other)?.into())
 }
 
@@ -37,31 +58,27 @@ fn make_domain_without(access: BitFlags<AccessFs>) -> Result<RulesetCreated, Rul
     Ruleset::default().handle_access(access)?.scope(Scope::from_all(VERSION))?.create()
 }
 
-/// Whether this kernel can refuse signals to processes outside a domain.
-pub(crate) fn can_refuse_signals() -> bool {
-    let ruleset = Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
-    ruleset.scope(Scope::Signal).and_then(Ruleset::create).is_ok()
-}
+/// Makes a domain in which a function can only use the files of a snapshot, its program and its temporary
+/// directory.
+pub(crate) fn make_domain_for(
+    snapshot: &Snapshot,
+    program: &Path,
+    temporary: &Path,
+) -> io::Result<Option<OwnedFd>> {
+    let (all, read) = (AccessFs::from_all(VERSION), AccessFs::from_read(VERSION));
+    let program = [Target::find(program)?];
+    let own = paths::DEVICES.iter().map(Path::new).chain([temporary]);
+    let own: Vec<_> = own.filter_map(|path| Target::find(path).ok()).collect();
+    let readable = snapshot.host.iter().chain(&snapshot.read).chain(&program);
+    let writable = snapshot.write.iter().chain(&own);
 
-impl AllowedFiles {
-    /// Makes a domain in which a function can only use these files, its program and its temporary directory.
-    pub(crate) fn make_domain(
-        &self,
-        program: &Path,
-        temporary: &Path,
-    ) -> io::Result<Option<OwnedFd>> {
-        let all = AccessFs::from_all(VERSION);
-        let read = AccessFs::from_read(VERSION);
-        let mut rules: Vec<(&Path, BitFlags<AccessFs>)> = vec![(program, read), (temporary, all)];
-        rules.extend(self.read.iter().map(|path| (path.as_path(), read)));
-        rules.extend(self.write.iter().map(|path| (path.as_path(), all)));
-
-        let mut domain = make_domain_without(all).map_err(io::Error::other)?;
-        for (path, access) in rules {
-            // A file that was removed meanwhile needs no rule.
-            let Ok(file) = PathFd::new(path) else { continue };
+    let mut domain = make_domain_without(all).map_err(io::Error::other)?;
+    for (target, access) in readable.map(|it| (it, read)).chain(writable.map(|it| (it, all))) {
+        // A file that was removed meanwhile needs no rule. One that has taken its place was not checked.
+        let Ok(file) = target::open(&target.real) else { continue };
+        if file.metadata().is_ok_and(|metadata| Identity::of(&metadata) == target.identity) {
             domain = domain.add_rule(PathBeneath::new(file, access)).map_err(io::Error::other)?;
         }
-        Ok(domain.into())
     }
+    Ok(domain.into())
 }

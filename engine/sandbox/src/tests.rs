@@ -4,11 +4,15 @@
 //! fail are repeated in another test, without the part of the sandbox that refuses them. There they must
 //! succeed, which shows that the sandbox is what stops them.
 
+mod changes;
+
 use std::collections::BTreeMap;
-use std::fs;
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
 use std::io::Read as _;
 use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener, UnixStream};
 use std::path::Path;
 use std::process::Command;
 
@@ -95,6 +99,14 @@ fn system_call(number: libc::c_long) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
+/// Makes a directory, and moves a file from there into a directory below.
+fn move_file(top: &Path) -> io::Result<()> {
+    fs::create_dir_all(top.join("done"))?;
+    fs::write(top.join("upload"), "x")?;
+    let moved = fs::rename(top.join("upload"), top.join("done/upload"));
+    fs::remove_dir_all(top).and(moved)
+}
+
 #[test]
 fn a_program_inside() {
     let Some(directory) = std::env::var_os(DIRECTORY).map(PathBuf::from) else { return };
@@ -114,6 +126,7 @@ fn a_program_inside() {
     print("open the engine's memory", File::open(proc_file("mem")));
     print("see the engine's arguments", fs::read(proc_file("cmdline")));
     print("signal the engine", rustix::process::test_kill_process(Pid::from_raw(engine).unwrap()));
+    print("make a Unix socket", UnixDatagram::unbound());
     print("set up io_uring", system_call(libc::SYS_io_uring_setup));
     print("use the kernel's keys", system_call(libc::SYS_keyctl));
 
@@ -127,6 +140,8 @@ fn a_program_inside() {
     // These attempts have to succeed: see `NEEDED`.
     let file = temporary.join(format!("halfmoon-pry-{engine}"));
     print("have a temporary file", fs::write(&file, "x").and_then(|()| fs::remove_file(&file)));
+    print("move a file to another directory", move_file(&file));
+    print("have a pair of sockets", UnixStream::pair());
     print("find a name server", fs::read("/etc/resolv.conf"));
     print("find users", fs::read("/etc/passwd"));
     print("draw random numbers", File::open("/dev/urandom"));
@@ -143,7 +158,8 @@ fn a_program_inside() {
 }
 
 /// Attempts that have to succeed, because functions need them.
-const NEEDED: [&str; 10] = [
+const NEEDED: [&str; 11] = [
+    "have a pair of sockets",
     "have a temporary file",
     "find a name server",
     "find users",
@@ -185,6 +201,9 @@ fn assert_outcome(outcomes: &Outcomes, attempt: &str, expected: &str) {
 fn assert_needed_succeed(outcomes: &Outcomes) {
     for attempt in NEEDED {
         assert_outcome(outcomes, attempt, "done");
+    }
+    if Abilities::of_kernel().allows_moves {
+        assert_outcome(outcomes, "move a file to another directory", "done");
     }
 }
 
@@ -253,6 +272,28 @@ fn landlock_closes_files_where_the_host_allows_no_other_root_directory() {
             assert_outcome(&outcomes, attempt, "PermissionDenied");
         }
         assert_outcome(&outcomes, "others' temporary files", "0");
+    }
+}
+
+#[test]
+fn the_filter_closes_the_sockets_that_an_older_landlock_cannot_or_the_report_names_the_gap() {
+    let resources = EngineResources::new();
+    for (write, is_filtered) in [(vec![], true), (vec!["/srv/sockets".into()], false)] {
+        let options = Options { write, ..resources.options() };
+        let mut sandbox = sandbox_without(&[Part::View, Part::User], &options);
+        let test = "the_filter_closes_the_sockets_that_an_older_landlock_cannot";
+        if is_skipped(test, &sandbox, &[Part::Landlock]) {
+            return;
+        }
+        sandbox.landlock.refuses_socket_files = false;
+        sandbox.make_filter(&options);
+
+        let sockets = sandbox.protections().pop().unwrap();
+        assert_eq!((sockets.what, sockets.is_active), ("Unix sockets", is_filtered));
+        let outcomes = resources.run_program(&sandbox);
+        assert_needed_succeed(&outcomes);
+        let expected = if is_filtered { "PermissionDenied" } else { "done" };
+        assert_outcome(&outcomes, "make a Unix socket", expected);
     }
 }
 

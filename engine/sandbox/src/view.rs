@@ -8,9 +8,10 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use crate::paths;
+use crate::enter::Stage;
+use crate::target::{Identity, Target, Way};
+use crate::{Snapshot, paths};
 
 /// The path of the old root directory while the new one is made.
 pub(crate) const OLD_ROOT: &CStr = c"/.host";
@@ -30,6 +31,8 @@ pub(crate) enum Step {
         from: CString,
         path: CString,
         access: Access,
+        /// For a path of the settings: the file that was checked. The step fails if `from` is another one.
+        identity: Option<Identity>,
     },
     /// Mounts an empty tmpfs.
     MountMemory {
@@ -60,32 +63,30 @@ impl Step {
             Self::OwnProcesses => c"/proc",
         }
     }
+
+    /// The file that the step shows, if the settings name it.
+    pub(crate) const fn identity(&self) -> Option<Identity> {
+        if let Self::Show { identity, .. } = self { *identity } else { None }
+    }
 }
 
 /// The root directory of one process.
-#[derive(Clone)]
 pub(crate) struct FileSystemView {
     /// Files that map the users and groups of a new user namespace, with their contents. `None` means that
     /// the process needs no such namespace.
     pub(crate) id_maps: Option<[(&'static CStr, CString); 3]>,
     /// The steps that are the same for all functions.
-    pub(crate) steps: Arc<[Step]>,
+    pub(crate) steps: Vec<Step>,
     /// The steps that show the program of this process.
     pub(crate) program_steps: Vec<Step>,
     /// Directories that become read-only at the end, besides the root.
-    pub(crate) read_only: Arc<[CString]>,
+    pub(crate) read_only: Vec<CString>,
     /// The directory in which the process starts, if the view has this directory.
-    pub(crate) start_directory: Arc<CStr>,
+    pub(crate) start_directory: CString,
 }
 
-/// What a view has to show and to hide.
-pub(crate) struct ViewOptions<'a> {
-    /// Paths that are opened for reading.
-    pub(crate) read: &'a [PathBuf],
-    /// Paths that are opened for writing.
-    pub(crate) write: &'a [PathBuf],
-    /// Paths that stay hidden, even inside others that are shown.
-    pub(crate) hidden: &'a [PathBuf],
+/// What the views of all functions have in common.
+pub(crate) struct ViewOptions {
     /// MiB that a function may have in temporary files. 0 means half of the machine's memory.
     pub(crate) temporary_mib: u32,
     /// Whether this host lets the view have a `/proc` with the function's own processes only.
@@ -119,25 +120,29 @@ struct ShownPath {
 }
 
 /// The view of all functions, without a program.
-pub(crate) fn make_view(options: &ViewOptions<'_>) -> io::Result<FileSystemView> {
+pub(crate) fn make_view(options: &ViewOptions, snapshot: &Snapshot) -> io::Result<FileSystemView> {
     let mut plan = Plan::default();
     for path in paths::PROGRAMS {
         plan.show_or_link(Path::new(path))?;
     }
-    for path in paths::lookup_paths() {
-        plan.show(&path, Access::Read)?;
+    for target in &snapshot.host {
+        plan.show_at(&target.named, target, Access::Read, None)?;
     }
     plan.show_devices()?;
     plan.show_processes(options.has_own_processes)?;
     plan.make_temporary_directories(options.temporary_mib)?;
 
-    for path in options.read {
-        plan.show(path, Access::Read)?;
-    }
-    for path in options.write {
-        plan.show(path, Access::Write)?;
-    }
-    plan.hide(options.hidden, options.new_user)?;
+    // A link in a writable directory can only be followed once that directory is shown.
+    let (late, early): (Vec<_>, Vec<_>) = snapshot.read.iter().partition(|read| {
+        let leads_out_of = |write: &Target| {
+            read.named.starts_with(&write.named) && !read.real.starts_with(&write.real)
+        };
+        snapshot.write.iter().any(leads_out_of)
+    });
+    early.into_iter().try_for_each(|target| plan.show_opened(target, Access::Read))?;
+    snapshot.write.iter().try_for_each(|target| plan.show_opened(target, Access::Write))?;
+    late.into_iter().try_for_each(|target| plan.show_opened(target, Access::Read))?;
+    plan.hide(&snapshot.hidden_paths(), options.new_user)?;
 
     let id_maps = options.mapped_ids.map(|(user, group)| {
         let keep_id = |id: u32| text(&format!("{id} {id} 1"));
@@ -151,19 +156,25 @@ pub(crate) fn make_view(options: &ViewOptions<'_>) -> io::Result<FileSystemView>
     let start_directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     Ok(FileSystemView {
         id_maps,
-        steps: plan.steps.into(),
+        steps: plan.steps,
         program_steps: Vec::new(),
-        read_only: plan.read_only.into(),
-        start_directory: c_path(&start_directory)?.into(),
+        read_only: plan.read_only,
+        start_directory: c_path(&start_directory)?,
     })
 }
 
 impl FileSystemView {
     /// Adds one file to the view: the program that is run.
-    pub(crate) fn with_program(&self, program: &Path) -> io::Result<Self> {
+    pub(crate) fn with_program(self, program: &Path) -> io::Result<Self> {
         let mut plan = Plan::default();
         plan.show(program, Access::Read)?;
-        Ok(Self { program_steps: plan.steps, ..self.clone() })
+        Ok(Self { program_steps: plan.steps, ..self })
+    }
+
+    /// The step at which a process has failed. `None` if the process failed at another stage, or at one of
+    /// the steps that mount its program.
+    pub(crate) fn step(&self, stage: Stage) -> Option<&Step> {
+        if let Stage::Step(index) = stage { self.steps.get(index) } else { None }
     }
 }
 
@@ -201,17 +212,38 @@ impl Plan {
 
     /// Shows a file or directory under its path, if it exists.
     fn show(&mut self, path: &Path, access: Access) -> io::Result<()> {
-        let Ok(real) = fs::canonicalize(path) else { return Ok(()) };
-        if real.is_dir() {
+        let Ok(target) = Target::find(path) else { return Ok(()) };
+        self.show_at(path, &target, access, None)
+    }
+
+    /// Shows a path of the settings. If the path leads through a link in a directory that is shown already,
+    /// the view has that link, too. Then the file is shown where the link leads.
+    fn show_opened(&mut self, target: &Target, access: Access) -> io::Result<()> {
+        let way = Way::follow(&target.named, &|path| {
+            let shown = self.shown.iter().rev().find(|shown| path.starts_with(&shown.inside))?;
+            fs::read_link(replace_prefix(path, &shown.inside, &shown.outside)).ok()
+        });
+        let path = if way.links.is_empty() { &target.named } else { &way.end };
+        self.show_at(path, target, access, Some(target.identity))
+    }
+
+    fn show_at(
+        &mut self,
+        path: &Path,
+        target: &Target,
+        access: Access,
+        identity: Option<Identity>,
+    ) -> io::Result<()> {
+        if target.is_directory {
             self.make_directory(path)?;
         } else {
             self.make_parent(path)?;
             self.steps.push(Step::MakeFile(c_path(path)?));
         }
 
-        let from = path_in_old_root(&real)?;
-        self.steps.push(Step::Show { from, path: c_path(path)?, access });
-        self.shown.push(ShownPath { outside: real, inside: path.to_owned() });
+        let from = path_in_old_root(&target.real)?;
+        self.steps.push(Step::Show { from, path: c_path(path)?, access, identity });
+        self.shown.push(ShownPath { outside: target.real.clone(), inside: path.to_owned() });
         Ok(())
     }
 
@@ -245,7 +277,7 @@ impl Plan {
         // engine's settings there.
         for (path, access) in [("/proc", Access::Read), ("/proc/self", Access::Write)] {
             let from = path_in_old_root(Path::new(path))?;
-            self.steps.push(Step::Show { from, path: text(path), access });
+            self.steps.push(Step::Show { from, path: text(path), access, identity: None });
         }
         Ok(())
     }
@@ -290,7 +322,7 @@ impl Plan {
                 self.read_only.push(path);
             } else {
                 let from = path_in_old_root(Path::new("/dev/null"))?;
-                self.steps.push(Step::Show { from, path, access: Access::Read });
+                self.steps.push(Step::Show { from, path, access: Access::Read, identity: None });
             }
         }
         Ok(())
