@@ -16,6 +16,7 @@ mod in_process;
 pub mod lanes;
 pub mod layout;
 pub mod logging;
+mod memory;
 mod monitor;
 pub mod notify;
 pub mod options;

@@ -13,6 +13,7 @@ use halfmoon_tls::Certificates;
 use halfmoon_wire::Versions;
 use serde_json::{Value, json};
 
+use crate::memory;
 use crate::paths::{self, Paths};
 
 /// Allowed seconds until a storage node that does not answer is replaced.
@@ -29,15 +30,13 @@ const LOG_TABLE_DIVISOR: u32 = 16;
 const DRAIN_S: std::ops::RangeInclusive<i64> = 0..=86_400;
 /// By default, a worker may take the machine's memory divided by this number.
 const WORKER_MEMORY_DIVISOR: u32 = 8;
-/// The lowest default limit for a worker's memory in MiB.
+/// The lowest default limit for a worker's memory in MiB, unless that is more than half of the machine's.
 const WORKER_MEMORY_MIB_LEAST: u32 = 512;
 /// Allowed seconds for which results are kept: up to ten years.
 const KEEP_RESULTS_S: std::ops::RangeInclusive<i64> = 0..=315_360_000;
 /// The versions that can be set as the newest one that a node speaks.
 const LANE_VERSIONS: std::ops::RangeInclusive<i64> =
     Versions::OURS.oldest() as i64..=Versions::OURS.newest() as i64;
-/// The memory that is assumed if a machine does not tell how much it has, in KiB.
-const MEMORY_KIB_ASSUMED: u64 = 4 << 20;
 
 /// The settings of a node. A new setting needs a field here, two lines in [`Self::named`], a line in the
 /// function that sets up its role, such as `set_up_engine`, and a row in `docs/operating/settings.md`.
@@ -97,8 +96,8 @@ pub struct NodeSettings {
         value_parser = clap::value_parser!(u32).range(DRAIN_S))]
     pub drain_s: u32,
 
-    /// Memory limit of a function's worker in MiB. A worker that needs more is killed, and its invocation is
-    /// attempted again. 0: no limit [usually an eighth of the machine's memory].
+    /// Memory limit of a function's worker with its processes, in MiB. A worker that needs more is killed, and
+    /// its invocation is attempted again. 0: no limit [usually an eighth of the machine's memory].
     #[arg(long, default_value_t = default_worker_memory_mib(), env = "HALFMOON_WORKER_MEMORY_MIB",
         value_name = "MIB")]
     pub worker_memory_mib: u32,
@@ -269,7 +268,10 @@ impl NodeSettings {
         {
             hidden.push(above.to_owned());
         }
-        hidden.extend(Certificates::chosen().map(|own| own.directory().to_owned()));
+        if let Some(own) = Certificates::chosen() {
+            // The key may be a link that leads out of its directory.
+            hidden.extend([own.directory().to_owned(), own.directory().join("key.pem")]);
+        }
         hidden.extend(self.tokens.clone());
 
         sandbox::Options {
@@ -293,11 +295,12 @@ impl NodeSettings {
 }
 
 fn default_log_table_mib() -> u32 {
-    (memory_mib() / LOG_TABLE_DIVISOR).clamp(1, 1_048_576)
+    (memory::available_mib() / LOG_TABLE_DIVISOR).clamp(1, 1_048_576)
 }
 
 fn default_worker_memory_mib() -> u32 {
-    (memory_mib() / WORKER_MEMORY_DIVISOR).max(WORKER_MEMORY_MIB_LEAST)
+    let memory_mib = memory::available_mib();
+    (memory_mib / WORKER_MEMORY_DIVISOR).max(WORKER_MEMORY_MIB_LEAST.min(memory_mib / 2))
 }
 
 fn default_keep_results_s() -> u32 {
@@ -306,16 +309,6 @@ fn default_keep_results_s() -> u32 {
 
 fn default_drain_s() -> u32 {
     u32::try_from(halfmoon_engine::DRAIN_DEFAULT.as_secs()).unwrap_or(0)
-}
-
-/// The machine's memory in MiB.
-fn memory_mib() -> u32 {
-    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let memory_kib: u64 = meminfo
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse().ok())
-        .unwrap_or(MEMORY_KIB_ASSUMED);
-    u32::try_from(memory_kib / 1024).unwrap_or(u32::MAX)
 }
 
 /// Whether functions run in a sandbox.

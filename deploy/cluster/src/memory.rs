@@ -1,0 +1,102 @@
+//! How much memory a node may use: that of its machine, or less in a container or a service with a limit.
+
+use std::path::{Path, PathBuf};
+
+/// The memory that is assumed if a machine does not tell how much it has, in bytes.
+const ASSUMED_BYTES: u64 = 4 << 30;
+
+/// The machine's memory in MiB, or the limit of this process's control group if that is lower.
+pub(crate) fn available_mib() -> u32 {
+    let bytes = available_bytes(&|path| std::fs::read_to_string(path).unwrap_or_default());
+    u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
+}
+
+/// `read` returns the text of a file, which is empty if there is none.
+fn available_bytes(read: &dyn Fn(&Path) -> String) -> u64 {
+    let total_kib = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
+        line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
+    });
+
+    let (groups, mounts) =
+        (read("/proc/self/cgroup".as_ref()), read("/proc/self/mountinfo".as_ref()));
+    let files = mounts.lines().filter_map(|mount| limit_files(mount, &groups)).flatten();
+    // A group without a limit has `max` or a huge number there.
+    let limits = files.filter_map(|file| read(&file).trim().parse().ok());
+    limits.fold(total_kib.map_or(ASSUMED_BYTES, |kib| kib * 1024), u64::min)
+}
+
+/// The files with the limits of this process's group and of the groups above it, as far as one mount shows
+/// them. `mount` is a line of `mountinfo`. `None` if the mount has no groups that limit memory.
+fn limit_files(mount: &str, groups: &str) -> Option<Vec<PathBuf>> {
+    let (place, file_system) = mount.split_once(" - ")?;
+    let has = |list: &str, name: &str| list.split(',').any(|item| item == name);
+    // The line of version 2 in `groups` names no controller.
+    let (controller, file) = match file_system.split(' ').collect::<Vec<_>>()[..] {
+        ["cgroup2", ..] => ("", "memory.max"),
+        ["cgroup", _, options] if has(options, "memory") => ("memory", "memory.limit_in_bytes"),
+        _ => return None,
+    };
+    let group = groups.lines().find_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        has(controllers, controller).then_some(Path::new(group))
+    })?;
+
+    // In a container, the mount often begins at the container's own group.
+    let mut fields = place.split(' ').skip(3).map(unescape);
+    let (top_group, mount_point) = (fields.next()?, PathBuf::from(fields.next()?));
+    let below_top = group.strip_prefix(top_group).ok()?;
+    Some(below_top.ancestors().map(|group| mount_point.join(group).join(file)).collect())
+}
+
+/// A path of `mountinfo` as it really is. The names that systemd gives to groups may have backslashes.
+fn unescape(path: &str) -> String {
+    path.replace("\\040", " ").replace("\\134", "\\")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VERSION_1: &str = "31 25 0:27 / /c/cpu rw - cgroup cgroup rw,cpu\n\
+                             32 25 0:28 /docker/a\\134x2db /c/memory rw shared:9 - cgroup cgroup rw,memory";
+    const VERSION_2: &str =
+        "24 1 8:1 / / rw - ext4 /dev/sda1 rw\n30 25 0:26 / /c rw - cgroup2 none rw";
+
+    /// The memory of a process in these groups, on a machine with 8192 bytes.
+    fn available(mounts: &str, groups: &str, limits: &[(&str, &str)]) -> u64 {
+        let machine = [
+            ("/proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n"),
+            ("/proc/self/mountinfo", mounts),
+            ("/proc/self/cgroup", groups),
+        ];
+        available_bytes(&|path| {
+            let file = machine.iter().chain(limits).find(|(name, _)| Path::new(name) == path);
+            file.map_or("", |(_, text)| text).to_owned()
+        })
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_own_group_and_those_above_it_counts() {
+        let limits = [
+            ("/c/a/b/memory.max", "max\n"),
+            ("/c/a/memory.max", "2000\n"),
+            ("/c/other/memory.max", "1000\n"),
+        ];
+        assert_eq!(available(VERSION_2, "0::/a/b\n", &limits), 2000);
+        assert_eq!(available(VERSION_2, "0::/\n", &[("/c/memory.max", "3000\n")]), 3000);
+
+        let groups = "5:cpu:/\n4:memory:/docker/a\\x2db\n0::/\n";
+        assert_eq!(
+            available(VERSION_1, groups, &[("/c/memory/memory.limit_in_bytes", "4000\n")]),
+            4000
+        );
+    }
+
+    #[test]
+    fn the_memory_of_the_machine_counts_if_no_limit_is_lower() {
+        let no_limit = [("/c/memory/memory.limit_in_bytes", "9223372036854771712\n")];
+        assert_eq!(available(VERSION_1, "4:memory:/docker/a\\x2db\n", &no_limit), 8192);
+        assert_eq!(available("", "", &[]), 8192);
+        assert_eq!(available_bytes(&|_| String::new()), ASSUMED_BYTES);
+    }
+}
