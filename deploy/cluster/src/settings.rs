@@ -96,8 +96,8 @@ pub struct NodeSettings {
         value_parser = clap::value_parser!(u32).range(DRAIN_S))]
     pub drain_s: u32,
 
-    /// Memory limit of a function's worker with its processes, in MiB. A worker that needs more is killed, and
-    /// its invocation is attempted again. 0: no limit [usually an eighth of the machine's memory].
+    /// Memory limit of a function's worker with its processes, in MiB. A worker that needs more is killed,
+    /// and its invocation is attempted again. 0: no limit [usually an eighth of the machine's memory].
     #[arg(long, default_value_t = default_worker_memory_mib(), env = "HALFMOON_WORKER_MEMORY_MIB",
         value_name = "MIB")]
     pub worker_memory_mib: u32,

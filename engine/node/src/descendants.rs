@@ -3,11 +3,12 @@
 //!
 //! Each worker leads a process group. So Ctrl-C in a terminal does not reach the worker, and the engine can
 //! kill the whole group at once. Daemons leave their group. But a descendant that has left it still has the
-//! worker's *mark* in its environment, and is found by that. Only a process that has also cleared its
-//! environment is missed.
+//! worker's *mark* in its environment, and is found by that. A process that has also cleared its environment
+//! is only found if the spawner has seen it while its parent lived.
 
 use std::fs;
 use std::io::{self, Write as _};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -57,12 +58,58 @@ impl WorkerMarker {
 
     /// Kills the processes that a worker has left behind.
     pub(crate) fn kill_descendants_of(&self, worker: WorkerId) {
-        kill_marked(format!("{MARK_ENV}={}.{}\0", self.0, worker.0).as_bytes());
+        self.kill_marked(|marked| marked == worker);
     }
 
     /// Kills the processes that all workers have left behind.
     pub(crate) fn kill_all(&self) {
-        kill_marked(format!("{MARK_ENV}={}.", self.0).as_bytes());
+        self.kill_marked(|_| true);
+    }
+
+    /// What the mark of a process says.
+    pub(crate) fn origin(&self, pid: Pid) -> Origin {
+        let directory = format!("/proc/{}", pid.as_raw_nonzero());
+        // The environment of another user's process cannot be read. Such a process is not the worker's.
+        let Ok(environment) = fs::read(format!("{directory}/environ")) else {
+            return Origin::Elsewhere;
+        };
+        if environment.is_empty() {
+            // The kernel's own threads run no program, and neither do dead processes.
+            let runs_program = fs::read_link(format!("{directory}/exe")).is_ok();
+            return if runs_program { Origin::Unknown } else { Origin::Elsewhere };
+        }
+
+        let prefix = format!("{MARK_ENV}={}.", self.0);
+        let number = environment.split(|byte| *byte == 0).find_map(|variable| {
+            str::from_utf8(variable.strip_prefix(prefix.as_bytes())?).ok()?.parse().ok()
+        });
+        number.map_or(Origin::Elsewhere, |number| Origin::Worker(WorkerId(number)))
+    }
+
+    /// Kills all processes with the mark of a worker that `is_meant` selects.
+    fn kill_marked(&self, is_meant: impl Fn(WorkerId) -> bool) {
+        for pass in 0..PASSES_MAX {
+            let Ok(all) = fs::read_dir("/proc") else { return };
+            let pids = all.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+            let (mut killed, mut unknown) = (0, 0);
+            for pid in pids.filter_map(Pid::from_raw) {
+                match self.origin(pid) {
+                    marked @ Origin::Worker(worker) if is_meant(worker) => {
+                        killed += usize::from(kill_if(pid, || self.origin(pid) == marked));
+                    }
+                    Origin::Worker(_) | Origin::Elsewhere => {}
+                    Origin::Unknown => unknown += 1,
+                }
+            }
+
+            if killed > 0 {
+                tracing::info!(killed, "killed processes that a worker had left behind");
+            } else if unknown == 0 || pass >= UNKNOWN_PASSES_MAX {
+                return;
+            } else {
+                std::thread::sleep(Duration::from_millis(1 << pass));
+            }
+        }
     }
 }
 
@@ -76,57 +123,28 @@ pub(crate) fn kill_group(worker: Pid) {
 }
 
 /// What the environment of a process says about its origin.
-enum Origin {
-    Worker,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Worker(WorkerId),
     Elsewhere,
     /// The process has no environment, or none yet.
     Unknown,
 }
 
-/// Kills all processes whose environment contains the mark.
-fn kill_marked(mark: &[u8]) {
-    for pass in 0..PASSES_MAX {
-        let Ok(all) = fs::read_dir("/proc") else { return };
-        let pids = all.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-        let (mut killed, mut unknown) = (0, 0);
-        for pid in pids.filter_map(Pid::from_raw) {
-            match origin(pid, mark) {
-                Origin::Worker => killed += usize::from(kill_if_marked(pid, mark)),
-                Origin::Elsewhere => {}
-                Origin::Unknown => unknown += 1,
-            }
+/// Kills a process if it is still the one that is meant. Another process may have got its id meanwhile. So
+/// this opens the process first, then asks `is_meant`, and sends the signal to the open process.
+pub(crate) fn kill_if(pid: Pid, is_meant: impl FnOnce() -> bool) -> bool {
+    let opened = open(pid);
+    is_meant()
+        && match opened {
+            Some(process) => rustix::process::pidfd_send_signal(&process, Signal::KILL).is_ok(),
+            None => rustix::process::kill_process(pid, Signal::KILL).is_ok(),
         }
-
-        if killed > 0 {
-            tracing::info!(killed, "killed processes that a worker had left behind");
-        } else if unknown == 0 || pass >= UNKNOWN_PASSES_MAX {
-            return;
-        } else {
-            std::thread::sleep(Duration::from_millis(1 << pass));
-        }
-    }
 }
 
-fn origin(pid: Pid, mark: &[u8]) -> Origin {
-    let directory = format!("/proc/{}", pid.as_raw_nonzero());
-    match fs::read(format!("{directory}/environ")) {
-        Ok(environment) if environment.is_empty() => {
-            // The kernel's own threads run no program, and neither do dead processes.
-            let runs_program = fs::read_link(format!("{directory}/exe")).is_ok();
-            if runs_program { Origin::Unknown } else { Origin::Elsewhere }
-        }
-        Ok(environment) if environment.windows(mark.len()).any(|part| part == mark) => {
-            Origin::Worker
-        }
-        // The environment of another user's process cannot be read. Such a process is not the worker's.
-        Ok(_) | Err(_) => Origin::Elsewhere,
-    }
-}
-
-/// Kills a process if it has the mark. Another process may have got this process id since the mark was read.
-/// So this opens the process first, reads the mark again, and sends the signal to the open process.
-fn kill_if_marked(pid: Pid, mark: &[u8]) -> bool {
-    let Ok(process) = rustix::process::pidfd_open(pid, PidfdFlags::empty()) else { return false };
-    matches!(origin(pid, mark), Origin::Worker)
-        && rustix::process::pidfd_send_signal(&process, Signal::KILL).is_ok()
+/// A descriptor of a process, which becomes readable when the process ends. `None` if the process is gone,
+/// and before Linux 5.3.
+pub(crate) fn open(pid: Pid) -> Option<OwnedFd> {
+    // Linux before 5.10 takes no flags.
+    rustix::process::pidfd_open(pid, PidfdFlags::empty()).ok()
 }

@@ -6,20 +6,24 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use halfmoon_roots::manifest::DEPLOY_MAX_BYTES;
 use halfmoon_sandbox::{Process, Sandbox};
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::process::PidfdFlags;
 
-use crate::binaries;
 use crate::gateway::{ManifestReader, ReadManifestError};
+use crate::own_time::OwnTime;
+use crate::{binaries, descendants};
 
 /// The environment variable that makes a function binary print its manifest and exit.
 const DESCRIBE_ENV: &str = "HALFMOON_DESCRIBE";
-/// How long a binary may take to print its manifest.
+/// How much [own time](crate::own_time) a binary may take to print its manifest.
 const PRINT_WITHIN: Duration = Duration::from_secs(10);
+/// How long that may take on an overloaded machine. A client waits two minutes for a deployment.
+const WAIT_MAX: Duration = Duration::from_secs(100);
+/// The pause between two looks at the process.
+const LOOK_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// The most bytes of the binary's error output that are passed on to the client.
 const ERRORS_MAX_BYTES: u64 = 1024;
 
@@ -37,14 +41,12 @@ impl ManifestReader for SandboxedManifestReader {
         let output = read_on_thread(output, DEPLOY_MAX_BYTES as u64 + 1);
         let errors = read_on_thread(errors, ERRORS_MAX_BYTES);
 
-        let ended = ends_in_time(&process);
-        if !matches!(ended, Ok(true)) {
-            process.kill();
-        }
+        let ended = wait_for_end(&process);
+        // Processes that the binary has started would keep its pipes open.
+        process.kill();
+        descendants::kill_group(process.pid());
         let status = process.wait().map_err(ReadManifestError::Start)?;
-        if !ended.map_err(ReadManifestError::Start)? {
-            return Err(ReadManifestError::Timeout(PRINT_WITHIN));
-        }
+        ended?;
 
         let output = output.join().unwrap_or_default();
         let errors = errors.join().unwrap_or_default();
@@ -56,13 +58,24 @@ impl ManifestReader for SandboxedManifestReader {
     }
 }
 
-/// Waits for the end of the process, for [`PRINT_WITHIN`] at most. Returns whether it has ended.
-fn ends_in_time(process: &Process) -> io::Result<bool> {
-    let pidfd = rustix::process::pidfd_open(process.pid(), PidfdFlags::empty())?;
-    let seconds = i64::try_from(PRINT_WITHIN.as_secs()).unwrap_or(i64::MAX);
-    let timeout = Timespec { tv_sec: seconds, tv_nsec: 0 };
-    let mut fds = [PollFd::new(&pidfd, PollFlags::IN)];
-    Ok(rustix::event::poll(&mut fds, Some(&timeout))? > 0)
+/// Waits for the end of the process, unless that takes too long.
+fn wait_for_end(process: &Process) -> Result<(), ReadManifestError> {
+    let began = Instant::now();
+    let mut own_time = OwnTime::new(process.pid(), began);
+    let pidfd = descendants::open(process.pid());
+    let mut fds: Vec<_> = pidfd.iter().map(|pidfd| PollFd::new(pidfd, PollFlags::IN)).collect();
+
+    while !process.has_ended().map_err(ReadManifestError::Start)? {
+        if own_time.measure(Instant::now()) >= PRINT_WITHIN {
+            return Err(ReadManifestError::Timeout(PRINT_WITHIN));
+        }
+        if began.elapsed() >= WAIT_MAX {
+            return Err(ReadManifestError::Overloaded(WAIT_MAX));
+        }
+        // If the poll is interrupted, the loop simply runs once more.
+        rustix::event::poll(&mut fds, Some(&LOOK_EVERY)).ok();
+    }
+    Ok(())
 }
 
 /// Reads a pipe to its end, and keeps the first `limit` bytes.
@@ -100,6 +113,12 @@ mod tests {
     fn what_a_binary_prints_is_its_manifest() {
         let (_directory, path) = write_script("echo manifest $HALFMOON_DESCRIBE");
         assert_eq!(reader().read_manifest(&path).unwrap(), b"manifest 1\n");
+    }
+
+    #[test]
+    fn a_process_that_a_binary_leaves_behind_is_not_waited_for() {
+        let (_directory, path) = write_script("sleep 1000 & echo manifest");
+        assert_eq!(reader().read_manifest(&path).unwrap(), b"manifest\n");
     }
 
     #[test]

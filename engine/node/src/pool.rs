@@ -242,6 +242,26 @@ impl Pool {
         self.close_by(id, Capacity::close_for_good);
     }
 
+    /// Replaces a worker as soon as that harms no invocation. A busy worker may stay in use for now, so call
+    /// this again later. The last invocations of a closed worker may take long, and such workers must not use
+    /// up the pool.
+    pub fn retire(&mut self, id: WorkerId) {
+        let is_unfit = |worker: &&Worker| match &worker.state {
+            WorkerState::Busy(assigned) => assigned.capacity.is_unfit(),
+            WorkerState::Starting | WorkerState::Idle { .. } | WorkerState::Stopping => false,
+        };
+        match self.workers.get(&id).map(|worker| &worker.state) {
+            Some(WorkerState::Idle { .. }) => self.stop(id),
+            Some(WorkerState::Busy(assigned)) => {
+                let unfit_count = self.workers.values().filter(is_unfit).count();
+                if !assigned.capacity.is_shared() || unfit_count * 4 < self.config.workers_max {
+                    self.close(id);
+                }
+            }
+            Some(WorkerState::Starting | WorkerState::Stopping) | None => {}
+        }
+    }
+
     /// Gives a busy worker no further invocations. `close` decides whether that is for now or for good.
     fn close_by(&mut self, id: WorkerId, close: fn(&mut Capacity)) {
         if let Some(Worker { state: WorkerState::Busy(assigned), version, .. }) =

@@ -5,14 +5,17 @@
 //! workers have started are killed with them: see [`descendants`](crate::descendants). Workers run in a
 //! [`Sandbox`].
 
+mod census;
 mod child;
 mod output;
+mod path_watch;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -29,11 +32,16 @@ use crate::binaries::{self, Binaries, StoreError};
 use crate::descendants::WorkerMarker;
 use crate::pool::WorkerId;
 
+use census::Census;
 use child::Child;
+use path_watch::PathWatch;
 
-/// The pause between two checks of the memory that workers take. A function that allocates as fast as it can
-/// gains about 100 MiB in that time.
-const CHECK_MEMORY_EVERY: Duration = Duration::from_millis(100);
+/// The pause between two checks of the workers and their descendants. A function that allocates as fast as it
+/// can gains about 100 MiB in that time.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// Gives the threads of a Rust program 8 MiB of stack, unless it chooses a size. Older SDKs do not choose one
+/// for async functions, which would get a quarter of the stack of other functions.
+const STACK_VARIABLE: (&str, &str) = ("RUST_MIN_STACK", "8388608");
 /// Variables that workers get from the engine's own environment.
 const INHERITED_VARIABLES: [&str; 6] =
     ["PATH", "LANG", "TZ", "RUST_LOG", "RUST_BACKTRACE", "HALFMOON_SPIN"];
@@ -43,8 +51,20 @@ pub(crate) type Label = Arc<Mutex<String>>;
 
 /// Starts and ends the processes of workers. No call blocks. [`Spawner::poll`] reports the results.
 pub(crate) trait Spawner {
-    /// Starts a worker from the program at `path`. The worker connects to `channel`.
-    fn spawn(&self, id: WorkerId, path: PathBuf, channel: &EngineSide, label: Label);
+    /// Starts a worker from the program at `path`. The worker connects to `channel`. Once it has had the
+    /// [own time](crate::own_time) `within`, [`Event::StartIsOver`] follows.
+    fn spawn(
+        &self,
+        id: WorkerId,
+        path: PathBuf,
+        channel: &EngineSide,
+        label: Label,
+        within: Duration,
+    );
+
+    /// Reports [`Event::HasDescendant`] if a worker has a descendant that may be from `oldest` to `youngest`
+    /// old.
+    fn look_for_descendants(&self, id: WorkerId, oldest: Duration, youngest: Duration);
 
     /// Ends a worker.
     fn kill(&self, id: WorkerId);
@@ -73,6 +93,13 @@ pub(crate) enum Event {
         id: WorkerId,
         error: io::Error,
     },
+    /// The worker has had all the time that it gets for its start.
+    StartIsOver(WorkerId),
+    /// A path of the sandbox leads to another file than when the worker started. This is reported again and
+    /// again, until the worker is gone.
+    Outdated(WorkerId),
+    /// The answer to [`Spawner::look_for_descendants`].
+    HasDescendant(WorkerId),
     /// The worker's process is gone. `how` says how it ended.
     Exited {
         id: WorkerId,
@@ -96,7 +123,8 @@ pub(crate) struct ThreadedSpawner {
 
 /// An order to the spawner thread.
 enum Order {
-    Spawn { id: WorkerId, program: PathBuf, channel: Inheritance, label: Label },
+    Spawn { id: WorkerId, program: PathBuf, channel: Inheritance, label: Label, within: Duration },
+    LookForDescendants { id: WorkerId, begun: Range<Instant> },
     Kill(WorkerId),
     Store { version: Version, binary: Vec<u8> },
     Keep(BTreeSet<Version>),
@@ -112,10 +140,14 @@ struct SpawnerThread {
     binaries: Binaries,
     sandbox: Arc<Sandbox>,
     marker: WorkerMarker,
-    /// Memory that one worker may take, in MiB; 0 means no limit.
+    /// Memory that one worker may take with its descendants, in MiB; 0 means no limit.
     memory_mib: u32,
     children: BTreeMap<WorkerId, Child>,
-    check_memory_at: Instant,
+    census: Census,
+    /// The orders to look for descendants. They wait for the next update of the census.
+    searches: Vec<(WorkerId, Range<Instant>)>,
+    path_watch: PathWatch,
+    check_at: Instant,
 }
 
 impl ThreadedSpawner {
@@ -143,7 +175,10 @@ impl ThreadedSpawner {
             marker,
             memory_mib,
             children: BTreeMap::new(),
-            check_memory_at: Instant::now(),
+            census: Census::new(),
+            searches: Vec::new(),
+            path_watch: PathWatch::new(),
+            check_at: Instant::now(),
         };
 
         let thread = std::thread::Builder::new()
@@ -169,8 +204,23 @@ impl ThreadedSpawner {
 }
 
 impl Spawner for ThreadedSpawner {
-    fn spawn(&self, id: WorkerId, program: PathBuf, channel: &EngineSide, label: Label) {
-        self.order(Order::Spawn { id, program, channel: channel.inheritance(), label });
+    fn spawn(
+        &self,
+        id: WorkerId,
+        program: PathBuf,
+        channel: &EngineSide,
+        label: Label,
+        within: Duration,
+    ) {
+        self.order(Order::Spawn { id, program, channel: channel.inheritance(), label, within });
+    }
+
+    fn look_for_descendants(&self, id: WorkerId, oldest: Duration, youngest: Duration) {
+        // The caller has measured the ages a moment ago.
+        let now = Instant::now();
+        let [first, last] =
+            [oldest + CHECK_EVERY, youngest].map(|age| now.checked_sub(age).unwrap_or(now));
+        self.order(Order::LookForDescendants { id, begun: first..last });
     }
 
     fn kill(&self, id: WorkerId) {
@@ -219,6 +269,7 @@ impl SpawnerThread {
 
         self.children.values().for_each(Child::kill);
         self.children.values().for_each(Child::wait);
+        self.children.keys().for_each(|id| self.census.kill_descendants_of(*id));
         self.marker.kill_all();
     }
 
@@ -226,8 +277,8 @@ impl SpawnerThread {
     fn carry_out_orders(&mut self) -> bool {
         while let Ok(order) = self.orders.try_recv() {
             match order {
-                Order::Spawn { id, program, channel, label } => {
-                    match self.start_child(id, &program, channel, label) {
+                Order::Spawn { id, program, channel, label, within } => {
+                    match self.start_child(id, &program, channel, label, within) {
                         Ok(child) => {
                             let pid = child.pid().as_raw_nonzero().get().unsigned_abs();
                             self.children.insert(id, child);
@@ -236,6 +287,7 @@ impl SpawnerThread {
                         Err(error) => self.report(Event::NotStarted { id, error }),
                     }
                 }
+                Order::LookForDescendants { id, begun } => self.searches.push((id, begun)),
                 Order::Kill(id) => {
                     if let Some(child) = self.children.get(&id) {
                         child.kill();
@@ -269,8 +321,10 @@ impl SpawnerThread {
         program: &Path,
         channel: Inheritance,
         label: Label,
+        within: Duration,
     ) -> io::Result<Child> {
-        let mut environment: Vec<(OsString, OsString)> = Vec::new();
+        let mut environment: Vec<(OsString, OsString)> =
+            vec![(STACK_VARIABLE.0.into(), STACK_VARIABLE.1.into())];
         for name in INHERITED_VARIABLES {
             if let Some(value) = std::env::var_os(name) {
                 environment.push((name.into(), value));
@@ -282,23 +336,25 @@ impl SpawnerThread {
 
         let (process, outputs) =
             binaries::start(&self.sandbox, program, &environment, &channel.fds)?;
-        Child::new(process, outputs, label)
+        Child::new(process, outputs, label, within)
     }
 
-    /// Waits for an order, for something that a worker prints, or for the end of a worker. If the memory of
-    /// workers is limited, the wait ends in time to check it.
+    /// Waits for an order, for something that a worker prints, or for the end of a worker. If there are
+    /// workers, the wait ends in time to check them.
     fn wait(&self) {
         let mut fds = vec![PollFd::new(&self.bell, PollFlags::IN)];
         for child in self.children.values() {
-            fds.push(PollFd::new(&child.pidfd, PollFlags::IN));
+            fds.extend(child.pidfd.iter().map(|pidfd| PollFd::new(pidfd, PollFlags::IN)));
             for pipe in child.outputs.iter().filter_map(|output| output.pipe()) {
                 fds.push(PollFd::new(pipe, PollFlags::IN));
             }
         }
 
-        let timeout = self.must_check_memory().then(|| {
-            let pause = self.check_memory_at.saturating_duration_since(Instant::now());
-            Timespec { tv_sec: 0, tv_nsec: pause.min(CHECK_MEMORY_EVERY).subsec_nanos().into() }
+        let timeout = (!self.children.is_empty()).then(|| {
+            fds.extend(self.path_watch.descriptor().map(|fd| PollFd::new(fd, PollFlags::IN)));
+            let due_at = self.check_at.min(self.path_watch.due_at());
+            let pause = due_at.saturating_duration_since(Instant::now());
+            Timespec { tv_sec: 0, tv_nsec: pause.min(CHECK_EVERY).subsec_nanos().into() }
         });
         // If the poll is interrupted, the thread's loop simply runs once more.
         rustix::event::poll(&mut fds, timeout.as_ref()).ok();
@@ -308,7 +364,7 @@ impl SpawnerThread {
         rustix::io::read(&self.bell, &mut counter).ok();
     }
 
-    /// Reads what the workers have printed, and handles those that have ended or take too much memory.
+    /// Reads what the workers have printed, and handles those that have ended or are out of date.
     fn look_after_children(&mut self) {
         let mut ended = Vec::new();
         for (id, child) in &mut self.children {
@@ -320,6 +376,7 @@ impl SpawnerThread {
 
         for (id, how) in ended {
             let child = self.children.remove(&id);
+            self.census.kill_descendants_of(id);
             self.marker.kill_descendants_of(id);
             // Dropping the child removes its directory for temporary files, which the descendants may have
             // used until now.
@@ -327,18 +384,43 @@ impl SpawnerThread {
             self.report(Event::Exited { id, how });
         }
 
-        if self.must_check_memory() && self.check_memory_at <= Instant::now() {
-            for child in self.children.values_mut() {
-                child.limit_memory(self.memory_mib.into());
-            }
-            self.check_memory_at = Instant::now() + CHECK_MEMORY_EVERY;
+        if self.children.is_empty() {
+            return;
+        }
+        if let Some(snapshot) = self.path_watch.poll(&self.sandbox) {
+            let outdated = self.children.iter().filter(|(_, child)| *child.snapshot() != snapshot);
+            outdated.for_each(|(id, _)| self.report(Event::Outdated(*id)));
+        }
+        if self.check_at <= Instant::now() {
+            self.check_children();
+            self.check_at = Instant::now() + CHECK_EVERY;
         }
     }
 
-    /// Whether there are workers, and their memory is limited. Idle ones count too, because this thread does
-    /// not know when a worker begins to run something.
-    fn must_check_memory(&self) -> bool {
-        self.memory_mib > 0 && !self.children.is_empty()
+    /// Checks the memory and the start of each worker, and answers the orders to look for descendants. Idle
+    /// workers are checked too, because this thread does not know when a worker begins to run something.
+    fn check_children(&mut self) {
+        let by_pid =
+            self.children.iter().map(|(id, child)| (child.pid().as_raw_nonzero().get(), *id));
+        self.census.update(&by_pid.collect(), &self.marker);
+
+        let mut events = Vec::new();
+        for (id, child) in &mut self.children {
+            if self.memory_mib > 0
+                && let Some(excess) =
+                    self.census.excess_of(*id, child.pid(), self.memory_mib.into())
+            {
+                child.kill_for(excess);
+            }
+            if child.has_used_up_start(Instant::now()) {
+                events.push(Event::StartIsOver(*id));
+            }
+        }
+
+        let found =
+            self.searches.drain(..).filter(|(id, begun)| self.census.has_begun_in(*id, begun));
+        events.extend(found.map(|(id, _)| Event::HasDescendant(id)));
+        events.into_iter().for_each(|event| self.report(event));
     }
 }
 

@@ -12,6 +12,7 @@ mod greedy;
 mod inherited;
 mod keys;
 mod large_values;
+mod neighbours;
 mod outages;
 mod status;
 mod stops;
@@ -67,8 +68,7 @@ struct TestEngine {
     inner: Rc<Engine>,
     workers: Rc<Workers>,
     app: App,
-    /// Whether workers that start from now on send nothing.
-    workers_are_silent: Rc<Cell<bool>>,
+    control: Rc<WorkerControl>,
     arenas: Arenas,
     /// The engine's data directory.
     directory: tempfile::TempDir,
@@ -78,11 +78,20 @@ struct TestEngine {
 struct ThreadWorkers {
     app: App,
     binaries: Binaries,
-    are_silent: Rc<Cell<bool>>,
+    control: Rc<WorkerControl>,
     event_sender: Sender<Event>,
     events: Receiver<Event>,
     /// Workers that were killed, so that each kill is reported once.
     killed: RefCell<BTreeSet<WorkerId>>,
+}
+
+/// How the workers of a test behave.
+#[derive(Default)]
+struct WorkerControl {
+    /// The own time that a worker needs to start. If it gets less, it sends nothing.
+    start_takes: Cell<Duration>,
+    /// Whether each invocation seems to have started a process that goes on.
+    have_descendants: Cell<bool>,
 }
 
 /// A gate at which functions wait until the test opens it.
@@ -127,17 +136,30 @@ impl Gate {
 }
 
 impl Spawner for ThreadWorkers {
-    fn spawn(&self, id: WorkerId, _path: PathBuf, channel: &EngineSide, _label: Label) {
+    fn spawn(
+        &self,
+        id: WorkerId,
+        _path: PathBuf,
+        channel: &EngineSide,
+        _label: Label,
+        within: Duration,
+    ) {
         let (events, app) = (self.event_sender.clone(), self.app.clone());
         events.send(Event::Started { id, pid: 1 }).unwrap();
-        if self.are_silent.get() {
-            return;
+        if within <= self.control.start_takes.get() {
+            return events.send(Event::StartIsOver(id)).unwrap();
         }
         let [memory, doorbell] = channel.spawn_fds().map(|fd| fd.try_clone_to_owned().unwrap());
         std::thread::spawn(move || {
             halfmoon::testing::serve_in_process(&app, &memory, doorbell);
             events.send(Event::Exited { id, how: "gone".to_owned() }).ok();
         });
+    }
+
+    fn look_for_descendants(&self, id: WorkerId, _oldest: Duration, _youngest: Duration) {
+        if self.control.have_descendants.get() {
+            self.event_sender.send(Event::HasDescendant(id)).unwrap();
+        }
     }
 
     fn kill(&self, id: WorkerId) {
@@ -240,12 +262,12 @@ impl TestEngine {
         let binaries = Binaries::open(directory.path()).unwrap();
         binaries.store(Version::of(BINARY), BINARY).unwrap();
 
-        let workers_are_silent = Rc::new(Cell::new(false));
+        let control = Rc::<WorkerControl>::default();
         let (event_sender, events) = channel();
         let threads = ThreadWorkers {
             app: app.clone(),
             binaries: binaries.clone(),
-            are_silent: Rc::clone(&workers_are_silent),
+            control: Rc::clone(&control),
             event_sender,
             events,
             killed: RefCell::default(),
@@ -269,7 +291,7 @@ impl TestEngine {
             spans: None,
         });
         let arenas = Arenas::default();
-        Self { world, inner, workers, app, workers_are_silent, arenas, directory }
+        Self { world, inner, workers, app, control, arenas, directory }
     }
 
     /// Ends this engine without a message to the others. Another one takes its place in the same cluster.

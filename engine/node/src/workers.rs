@@ -9,15 +9,18 @@
 //! still does has an effect.
 //!
 //! The module `start` starts processes, and `end` handles their end. `departure` handles invocations that
-//! leave their worker.
+//! leave their worker, and `cancelled` those that have to. `held_up` notes when invocations wait for each
+//! other.
 //!
 //! [`AcquiredWorker`]: acquired::AcquiredWorker
 
 mod acquired;
 mod arena;
 mod buffers;
+mod cancelled;
 mod departure;
 mod end;
+mod held_up;
 mod long_value;
 mod message;
 mod process;
@@ -47,6 +50,7 @@ use crate::spawner::{Event, Spawner};
 use departure::AbandonedInvocation;
 use end::{ExitedProcess, LostWorker};
 use process::WorkerProcess;
+use start::SlowStarts;
 
 /// Gives other nodes access to memory.
 pub(crate) trait Expose {
@@ -103,6 +107,8 @@ pub(crate) struct Workers {
     missing_binaries: RefCell<Vec<Version>>,
     /// The error of each binary's last failed start.
     start_errors: RefCell<BTreeMap<Version, AcquireError>>,
+    /// For each binary, how often its start or its fetch has taken too long.
+    slow_starts: RefCell<BTreeMap<Version, SlowStarts>>,
     /// Binaries with a function that seems to have failed because it could not use a file. The operator is
     /// warned once for each binary.
     missed_files: RefCell<BTreeSet<Version>>,
@@ -111,6 +117,8 @@ pub(crate) struct Workers {
     abandoned: RefCell<VecDeque<AbandonedInvocation>>,
     /// Abandoned invocations that have ended since the last turn, each with its worker.
     ended_abandoned: RefCell<Vec<(WorkerId, Ticket)>>,
+    /// When to search for invocations of cancelled roots next.
+    search_cancelled_at: Cell<Duration>,
     /// Workers that have ended or were killed. They are remembered so that their sessions can learn why.
     lost_workers: RefCell<VecDeque<LostWorker>>,
     /// Processes that are gone, but have left messages. They are kept for one turn, so that sessions can take
@@ -145,9 +153,11 @@ impl Workers {
             without_binary: RefCell::default(),
             missing_binaries: RefCell::default(),
             start_errors: RefCell::default(),
+            slow_starts: RefCell::default(),
             missed_files: RefCell::default(),
             abandoned: RefCell::default(),
             ended_abandoned: RefCell::default(),
+            search_cancelled_at: Cell::default(),
             lost_workers: RefCell::default(),
             exited_with_messages: RefCell::default(),
             withdrawn_regions: RefCell::default(),
@@ -189,6 +199,7 @@ impl Workers {
             self.note_left(id, ticket);
         }
         self.end_overdue_invocations(now);
+        self.stop_cancelled(now);
     }
 
     /// Handles what the spawner reports.
@@ -196,6 +207,9 @@ impl Workers {
         match event {
             Event::Started { id, pid } => self.note_started(id, pid),
             Event::NotStarted { id, error } => self.handle_failed_start(id, &error),
+            Event::StartIsOver(id) => self.note_start_is_over(id),
+            Event::Outdated(id) => self.pool.borrow_mut().retire(id),
+            Event::HasDescendant(id) => self.kill_for_descendant(id),
             Event::Exited { id, how } => self.handle_exit(id, how),
             Event::Stored { version, outcome } => {
                 let outcome =
@@ -216,12 +230,15 @@ impl Workers {
             }
 
             let was_greeted = process.channel.is_greeted();
-            process.begin_turn();
+            process.begin_turn(now);
+            process.watch_async_thread();
             let result =
                 self.take_messages(*id, process).and_then(|()| process.send_delayed_answers(now));
             match result {
                 Ok(()) if !was_greeted && process.channel.is_greeted() => greeted.push(*id),
-                Ok(()) if process.is_silent(now) => silent.push((*id, process.version)),
+                Ok(()) if process.is_silent() => {
+                    silent.push((*id, process.version, process.slow_hellos))
+                }
                 Ok(()) => {}
                 Err(error) => broken.push((*id, error)),
             }
@@ -230,8 +247,8 @@ impl Workers {
         for id in greeted {
             self.pool.borrow_mut().ready(id);
         }
-        for (id, version) in silent {
-            self.kill_silent(id, version);
+        for (id, version, slow_hellos) in silent {
+            self.kill_silent(id, version, slow_hellos);
         }
         for (id, error) in broken {
             self.kill_broken(id, &error);

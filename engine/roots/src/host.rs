@@ -3,13 +3,16 @@
 //! A real engine runs functions in worker processes. The simulator runs them as small programs in its own
 //! thread. Both implement [`Host`], so all other code about roots is the same for both.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
+use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use halfmoon_channel::{AllocError, Buffer, Data, Outcome, Refusal, RunsAs};
 use halfmoon_transport::{Memory, RegionId};
@@ -143,6 +146,46 @@ pub struct Invocation<'a> {
     pub time_limit_ms: u64,
     /// The input.
     pub input: &'a Value,
+    /// The notes of the invocation's tree.
+    pub tree: &'a Rc<TreeNotes>,
+}
+
+/// What a tree and the host of its functions tell each other. The host keeps this for as long as a function
+/// of the tree may run, which can be longer than its attempt.
+#[derive(Default, Debug)]
+pub struct TreeNotes {
+    /// For how long invocations of other trees have held up this tree.
+    held_up: Cell<Duration>,
+    /// The end of the last such time, by the host's clock.
+    held_up_until: Cell<Duration>,
+    /// The number of invocations in the worker where that happened.
+    held_up_among: Cell<usize>,
+    is_cancelled: Cell<bool>,
+}
+
+impl TreeNotes {
+    /// Notes that a function of the tree may have lost this time to others, in a worker with this many
+    /// invocations. Times that overlap count once.
+    pub fn note_held_up(&self, time: Range<Duration>, invocations: usize) {
+        let counted_until = self.held_up_until.replace(time.end);
+        self.held_up.update(|sum| sum + time.end.saturating_sub(time.start.max(counted_until)));
+        self.held_up_among.set(invocations);
+    }
+
+    /// For how long the tree was held up in all, and among how many invocations the last time.
+    pub(crate) const fn held_up(&self) -> (Duration, usize) {
+        (self.held_up.get(), self.held_up_among.get())
+    }
+
+    /// Whether the root has ended as cancelled. Then the host stops all that its functions still do.
+    #[must_use]
+    pub const fn is_cancelled(&self) -> bool {
+        self.is_cancelled.get()
+    }
+
+    pub(crate) fn note_cancelled(&self) {
+        self.is_cancelled.set(true);
+    }
 }
 
 /// The worker is lost, and the attempt with it.

@@ -8,6 +8,7 @@ mod operations;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::time::Duration;
 
 use halfmoon_channel::{EndReason, Outcome as Answer, Refusal};
 use halfmoon_protocol::finish::Ending;
@@ -33,6 +34,9 @@ const UNWIND_WITHIN_NS: u64 = 2_000_000_000;
 /// counts as such an outage if the attempt has waited this long for an answer, in ns. For a short time limit,
 /// half of the limit is enough.
 const OUTAGE_AFTER_NS: u64 = 1_000_000_000;
+/// Nor is the attempt to blame if other invocations have held it up for this long. For a short time limit, a
+/// quarter of the limit is enough.
+const HELD_UP_AFTER: Duration = Duration::from_secs(1);
 /// The shortest pause between two checks of an attempt's deadline, in ns. The deadline moves on while the
 /// attempt waits for reservations.
 const CHECK_AGAIN_NS: u64 = 10_000_000;
@@ -174,6 +178,7 @@ async fn run_on_worker(
     let limit_ms = plan.function.spec.timeout_ms.max(1);
     let deadline_ns = engine.executor.now_ns() + limit_ms * 1_000_000;
     let name = plan.function.name.clone();
+    let (invocations_max, (held_up_before, _)) = (plan.invocations_max, tree.notes.held_up());
     let session = Session {
         engine: Rc::clone(engine),
         tree: Rc::clone(tree),
@@ -195,11 +200,22 @@ async fn run_on_worker(
     // The session is dropped at the end of this function, which ends the worker.
     let late = format!("{name} did not end within {limit_ms} ms");
     let timeout_ns = OUTAGE_AFTER_NS.min(limit_ms * 1_000_000 / 2);
-    if tree.longest_wait_ns(engine.executor.now_ns()) < timeout_ns {
-        return Err(AttemptLost::Failed(late));
+    if tree.longest_wait_ns(engine.executor.now_ns()) >= timeout_ns {
+        let why = "as it waited for the log, the state store or a worker";
+        return Err(AttemptLost::Outage(format!("{late}, {why}")));
     }
-    let why = "as it waited for the log, the state store or a worker";
-    Err(AttemptLost::Outage(format!("{late}, {why}")))
+
+    // The function may be the one that holds up the others. Its attempts get fewer neighbours each time, so
+    // it is blamed in the end.
+    let (held_up, invocations) = tree.notes.held_up();
+    let is_held_up =
+        held_up - held_up_before >= HELD_UP_AFTER.min(Duration::from_millis(limit_ms) / 4);
+    if is_held_up && invocations_max != Some(1) {
+        let why = format!("{late}, and others in the same worker may have held it up");
+        let invocations = invocations.min(invocations_max.unwrap_or(usize::MAX));
+        return Err(AttemptLost::SharedWorker { why, invocations });
+    }
+    Err(AttemptLost::Failed(late))
 }
 
 /// Waits for a session until its deadline. Returns `None` if the deadline passes first. The time in which its
@@ -252,6 +268,7 @@ impl Session {
             attempt: self.plan.attempt_number,
             time_limit_ms: limit_ms,
             input: self.attempt.input(),
+            tree: &self.tree.notes,
         };
         self.worker.invoke(&invocation)?;
 

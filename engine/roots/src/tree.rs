@@ -12,6 +12,7 @@ use halfmoon_protocol::ops::Object;
 use halfmoon_wire::{InstanceId, WriteRank};
 
 use crate::command::Appends;
+use crate::host::TreeNotes;
 use crate::ops::Pending;
 use crate::sync::Notify;
 use crate::value::Value;
@@ -21,6 +22,7 @@ use crate::value::Value;
 pub(crate) struct Tree {
     /// Notified when a callee has to log something. The root's Init has to be in the log before that.
     pub(crate) need_init: Notify,
+    pub(crate) notes: Rc<TreeNotes>,
     /// The tree's appends so far.
     pub(crate) appends: Cell<Appends>,
     /// Whether the tree may have effects that are not in the log: a write to a cell, a side effect, or the

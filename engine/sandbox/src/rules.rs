@@ -27,7 +27,8 @@ pub(crate) struct Abilities {
     /// A rule can allow moving and linking files into other directories (Linux 5.19). Without such a rule,
     /// each domain refuses that.
     pub(crate) allows_moves: bool,
-    /// A domain can refuse signals to other processes, and connections to their abstract sockets (Linux 6.12).
+    /// A domain can refuse signals to other processes, and connections to their abstract sockets (Linux
+    /// 6.12).
     pub(crate) has_scopes: bool,
     /// A domain can refuse connections to socket files (Linux 7.1).
     pub(crate) refuses_socket_files: bool,

@@ -41,7 +41,8 @@ pub(crate) struct NamedPaths {
     hidden: Vec<PathBuf>,
     /// The links on the ways of `read` and `write` when the engine started.
     first_links: Vec<Link>,
-    /// All that the hidden paths have led to, the latest last. Each file is open, so it is found after a move.
+    /// All that the hidden paths have led to, the latest last. Each file is open, so it is found after a
+    /// move.
     ever_hidden: VecDeque<(Target, File)>,
     /// The paths that are not opened now, and why. The log says so once.
     closed: BTreeMap<PathBuf, String>,

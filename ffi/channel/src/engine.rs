@@ -561,6 +561,13 @@ impl EngineSide {
         self.mapping.sleep_flag(ENGINE_SLEEPS).store(0, std::sync::atomic::Ordering::Relaxed);
     }
 
+    /// Whether the worker's thread for async functions sleeps, because none of them can go on.
+    #[must_use]
+    pub fn does_async_thread_sleep(&self) -> bool {
+        let sleeps = self.mapping.sleep_flag(sleep_word(Slot::ANY_TASK));
+        sleeps.load(std::sync::atomic::Ordering::Relaxed) != 0
+    }
+
     /// Whether the worker has sent something that was not taken yet.
     #[must_use]
     pub fn has_request(&self) -> bool {

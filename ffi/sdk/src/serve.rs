@@ -15,7 +15,7 @@ use crate::{App, AppError, Ctx, DESCRIBE_ENV, Error, Result, SDK};
 
 /// The stack size of a thread that runs functions. A process's main thread usually has the same size. Only
 /// the used part of a stack takes memory.
-const STACK_BYTES: usize = 8 * 1024 * 1024;
+pub(crate) const STACK_BYTES: usize = 8 * 1024 * 1024;
 
 /// Why a program has stopped serving.
 #[derive(Debug, thiserror::Error)]

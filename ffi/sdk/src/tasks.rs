@@ -23,7 +23,7 @@ use tokio::task::LocalSet;
 use crate::app::Handler;
 use crate::link::{Link, Port as AnyPort};
 use crate::ops::Ops;
-use crate::serve::{RunOutcome, conclude, panic_text};
+use crate::serve::{RunOutcome, STACK_BYTES, conclude, panic_text};
 use crate::{App, AsyncCtx, Result};
 
 /// If the arena has no room for a value, the function tries again after this pause.
@@ -120,11 +120,13 @@ pub(crate) fn start(app: &App, tasks: TaskSide) -> io::Result<()> {
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("async drivers")
+        .thread_stack_size(STACK_BYTES)
         .enable_all()
         .build()?;
     let app = app.clone();
     let serve = move || serve(app, tasks, &runtime);
-    std::thread::Builder::new().name("async functions".to_owned()).spawn(serve).map(drop)
+    let thread = std::thread::Builder::new().name("async functions".to_owned());
+    thread.stack_size(STACK_BYTES).spawn(serve).map(drop)
 }
 
 /// The loop of the thread: takes all messages, and then runs the functions that can go on.
@@ -207,13 +209,14 @@ async fn run(
 /// Runs an async function on a thread that has nothing else to do. Gives `ops` back.
 pub(crate) fn run_alone(handler: &dyn AsyncHandler, ops: Ops, input: &[u8]) -> (Ops, RunOutcome) {
     let mut ctx = AsyncCtx { ops };
-    let outcome = match Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => {
-            let invocation = pin!(handler.run(&mut ctx, input));
-            let run = || LocalSet::new().block_on(&runtime, invocation);
-            catch_unwind(AssertUnwindSafe(run)).map_err(|panic| panic_text(&*panic))
-        }
-        Err(error) => Err(format!("there is no runtime for async functions: {error}")),
-    };
+    let outcome =
+        match Builder::new_current_thread().thread_stack_size(STACK_BYTES).enable_all().build() {
+            Ok(runtime) => {
+                let invocation = pin!(handler.run(&mut ctx, input));
+                let run = || LocalSet::new().block_on(&runtime, invocation);
+                catch_unwind(AssertUnwindSafe(run)).map_err(|panic| panic_text(&*panic))
+            }
+            Err(error) => Err(format!("there is no runtime for async functions: {error}")),
+        };
     (ctx.ops, outcome)
 }

@@ -281,3 +281,16 @@ fn an_async_function_also_runs_in_an_engine_that_lets_only_one_invocation_run_at
         assert_eq!(engine.invoke("double", b"21").unwrap(), Ended::Returned(b"42".to_vec()));
     }
 }
+
+#[test]
+fn an_async_function_has_as_much_stack_as_a_blocking_one() {
+    fn use_stack() -> Vec<u8> {
+        let large = [1_u8; 3 << 20];
+        std::hint::black_box(&large)[..1].to_vec()
+    }
+    let app = App::new().async_function("deep", async |_: &mut AsyncCtx, _: &[u8]| Ok(use_stack()));
+    let mut engine = Engine::new(app);
+    let slot = engine.invoke(RunsAs::Task, "deep", b"");
+    engine.serve_until(|engine| engine.ends.contains_key(&slot));
+    assert_eq!(engine.ends[&slot], End::Returned(vec![1]));
+}

@@ -32,7 +32,7 @@ const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
 /// Gets the manifests of binaries.
 pub trait ManifestReader: Send + Sync {
     /// Runs the executable at `path` so that it prints its manifest, and returns what it prints. Blocks for a
-    /// few seconds at most.
+    /// few seconds at most, unless the machine is overloaded.
     fn read_manifest(&self, path: &Path) -> Result<Vec<u8>, ReadManifestError>;
 }
 
@@ -45,6 +45,9 @@ pub enum ReadManifestError {
     /// The binary took too long.
     #[error("it did not describe itself within {0:?}")]
     Timeout(Duration),
+    /// The machine did not let the binary get far enough.
+    #[error("this machine is overloaded: the binary has waited {0:?} for processors or disks")]
+    Overloaded(Duration),
     /// The binary ended with an error.
     #[error("it ended with {status} when asked to describe itself{}", after_colon(stderr))]
     Failed {
@@ -172,6 +175,9 @@ async fn read_manifest(context: &Context, binary: Arc<[u8]>) -> Result<Manifest,
     });
     let printed = match read.await {
         Ok(Ok(printed)) => printed,
+        Ok(Err(error @ ReadManifestError::Overloaded(_))) => {
+            return Err(Problem::unavailable(error.to_string()));
+        }
         Ok(Err(error)) => {
             let why = format!("the binary does not describe itself: {error}");
             return Err(Problem::bad_request(why).hint(HINT));

@@ -442,3 +442,26 @@ fn an_invocation_that_must_be_alone_finds_a_worker_while_others_keep_coming() {
     }
     panic!("the invocation never got a worker");
 }
+
+#[test]
+fn retired_workers_end_when_they_are_idle_and_do_not_use_up_the_pool() {
+    let mut pool = Pool::new(LARGER);
+    let mut running = Vec::new();
+    for ticket in 0..100 {
+        pool.request(Ticket(ticket), sharing_root("ns.f", RunsAs::Task)).unwrap();
+        let [assignment] = settle(&mut pool)[..] else { panic!("{ticket} gets no worker") };
+        pool.retire(assignment.1);
+        running.push(assignment);
+    }
+    assert_eq!(pool.worker_count(), LARGER.workers_max / 4 + 1);
+
+    let (ticket, first) = running[0];
+    assert!(pool.left(first, ticket), "it has to end");
+    let (_, last) = running[99];
+    running
+        .iter()
+        .filter(|(_, id)| *id == last)
+        .for_each(|assignment| leave(&mut pool, *assignment));
+    pool.retire(last);
+    assert_eq!(take_actions(&mut pool), [Action::Stop(last)]);
+}

@@ -1,14 +1,16 @@
 //! One worker process, as the thread that has started it sees it.
 
 use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use halfmoon_sandbox::Process;
-use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions};
+use halfmoon_sandbox::{Process, Snapshot};
+use rustix::process::Pid;
 
 use super::Label;
 use super::output::{Output, OutputKind};
 use crate::descendants;
+use crate::own_time::OwnTime;
 
 /// The `oom_score_adj` of workers; the maximum is 1000. When memory is short, the kernel should kill a worker
 /// rather than a node.
@@ -16,8 +18,10 @@ const OOM_SCORE: &str = "500";
 
 pub(super) struct Child {
     process: Process,
-    /// Becomes readable when the process ends.
-    pub(super) pidfd: OwnedFd,
+    /// Becomes readable when the process ends. Without it, the end is noticed at the next check.
+    pub(super) pidfd: Option<OwnedFd>,
+    /// The own time of the process, and how much of it the start may take. `None` once that is over.
+    start: Option<(OwnTime, Duration)>,
     /// Why the spawner thread has killed the process, if the process has broken a limit.
     fault: Option<String>,
     pub(super) outputs: [Output; 2],
@@ -30,22 +34,16 @@ impl Child {
         process: Process,
         [standard_output, standard_error]: [OwnedFd; 2],
         label: Label,
+        start_within: Duration,
     ) -> io::Result<Self> {
-        let pidfd = match rustix::process::pidfd_open(process.pid(), PidfdFlags::NONBLOCK) {
-            Ok(pidfd) => pidfd,
-            Err(error) => {
-                process.kill();
-                process.wait()?;
-                return Err(error.into());
-            }
-        };
-
+        let pidfd = descendants::open(process.pid());
+        let start = Some((OwnTime::new(process.pid(), Instant::now()), start_within));
         raise_oom_score(process.pid());
         let outputs = [
             Output::new(OutputKind::Standard, standard_output)?,
             Output::new(OutputKind::Error, standard_error)?,
         ];
-        Ok(Self { process, pidfd, fault: None, outputs, label })
+        Ok(Self { process, pidfd, start, fault: None, outputs, label })
     }
 
     pub(super) const fn pid(&self) -> Pid {
@@ -65,18 +63,20 @@ impl Child {
         descendants::kill_group(self.pid());
     }
 
-    /// Kills the process if it takes more memory than it may.
-    pub(super) fn limit_memory(&mut self, max_mib: u64) {
-        if self.fault.is_some() {
-            return;
-        }
-        let taken_mib = memory_mib(self.pid());
-        if taken_mib > max_mib {
-            self.fault = Some(format!(
-                "it used {taken_mib} MiB of memory, but the limit is {max_mib} (worker_memory_mib)"
-            ));
-            self.kill();
-        }
+    /// Kills the process because it has broken a limit. [`Self::reap`] returns the first such reason.
+    pub(super) fn kill_for(&mut self, fault: String) {
+        self.fault.get_or_insert(fault);
+        self.kill();
+    }
+
+    /// Returns true once: when the process has used up the time for its start.
+    pub(super) fn has_used_up_start(&mut self, now: Instant) -> bool {
+        self.start.take_if(|(own_time, limit)| own_time.measure(now) >= *limit).is_some()
+    }
+
+    /// What the paths of the sandbox meant when the process started.
+    pub(super) const fn snapshot(&self) -> &Snapshot {
+        self.process.snapshot()
     }
 
     /// Waits for the end of the process.
@@ -86,12 +86,11 @@ impl Child {
 
     /// If the process has ended, says how, and kills the rest of its process group.
     pub(super) fn reap(&mut self) -> Option<String> {
-        // `NOWAIT` leaves the process a zombie. So the number of its group cannot be reused before the group
-        // is killed below.
-        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        match rustix::process::waitid(WaitId::Pid(self.pid()), options) {
-            Ok(None) | Err(rustix::io::Errno::INTR) => return None,
-            Ok(Some(_)) => {}
+        // The process stays a zombie. So the number of its group cannot be reused before the group is killed
+        // below.
+        match self.process.has_ended() {
+            Ok(false) => return None,
+            Ok(true) => {}
             Err(error) => tracing::error!(%error, "cannot check whether a worker has ended"),
         }
 
@@ -105,19 +104,6 @@ impl Child {
             Err(error) => error.to_string(),
         })
     }
-}
-
-/// Memory that a process has to itself, in MiB. Memory that it shares with the engine is not counted.
-fn memory_mib(pid: Pid) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero()));
-    let status = status.unwrap_or_default();
-    let mut own_kib = 0;
-    for line in status.lines() {
-        let count = line.strip_prefix("RssAnon:").or_else(|| line.strip_prefix("VmSwap:"));
-        let count = count.and_then(|count| count.trim().strip_suffix(" kB"));
-        own_kib += count.and_then(|count| count.parse::<u64>().ok()).unwrap_or(0);
-    }
-    own_kib / 1024
 }
 
 /// Makes the kernel kill a worker rather than a node when memory is short.

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, BufRead as _, Read as _, Write as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
@@ -23,13 +24,17 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
+        // The scripts and this test share pipes in the test's directory.
+        Self::with(&Options { mode: Mode::Off, ..Options::default() })
+    }
+
+    fn with(options: &Options) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let binaries = Binaries::open(directory.path()).unwrap();
-        let marker =
-            WorkerMarker::create(directory.path(), u128::from(std::process::id())).unwrap();
-        // The scripts and this test share pipes in the test's directory.
-        let options = Options { mode: Mode::Off, ..Options::default() };
-        let sandbox = Arc::new(Sandbox::new(&options).unwrap());
+        let name = blake3::hash(directory.path().as_os_str().as_encoded_bytes());
+        let name = u128::from_le_bytes(name.as_bytes()[..16].try_into().unwrap());
+        let marker = WorkerMarker::create(directory.path(), name).unwrap();
+        let sandbox = Arc::new(Sandbox::new(options).unwrap());
         let (wake, wakes) = channel();
         let wake = move || {
             wake.send(()).ok();
@@ -53,7 +58,7 @@ impl Fixture {
     fn spawn(&self, id: u64, program: PathBuf) {
         let doorbell = Doorbell::new().unwrap();
         let channel = EngineSide::create(&ChannelConfig::default(), &doorbell).unwrap();
-        self.spawner.spawn(WorkerId(id), program, &channel, Label::default());
+        self.spawner.spawn(WorkerId(id), program, &channel, Label::default(), Duration::MAX);
     }
 
     /// Waits until a worker has started.
@@ -201,6 +206,85 @@ fn a_worker_that_takes_too_much_memory_is_killed_alone_and_the_reason_is_reporte
     let how = fixture.exited(2);
     assert!(how.contains("MiB of memory, but the limit is 64"), "{how}");
     assert!(is_alive(other));
+}
+
+#[test]
+fn the_memory_of_descendants_counts_for_their_worker() {
+    // Each of these processes takes half of the limit, and then waits until its output is read.
+    let tool = "dd if=/dev/zero bs=32M count=1 iflag=fullblock | sleep 1000";
+    for prefix in ["", "setsid", "setsid env -i"] {
+        let fixture = Fixture::new();
+        fixture
+            .spawn_script(1, &format!("for n in 1 2 3; do {prefix} sh -c '{tool}' & done; wait"));
+        fixture.started();
+        let how = fixture.exited(1);
+        assert!(how.contains("its processes used") && how.contains("limit is 64"), "{how}");
+    }
+}
+
+#[test]
+fn memory_that_forked_processes_share_counts_once() {
+    let script = "x=$(head -c 8000000 /dev/zero | tr '\\0' x); \
+                  for n in 1 2 3 4 5 6 7 8; do (sleep 1000; :) & done; echo up; wait";
+    let mut command = Command::new("sh");
+    let mut worker =
+        command.args(["-c", script]).process_group(0).stdout(Stdio::piped()).spawn().unwrap();
+    worker.stdout.as_mut().unwrap().read_exact(&mut [0; 2]).unwrap();
+
+    let (id, pid) = (WorkerId(1), Pid::from_child(&worker));
+    let directory = tempfile::tempdir().unwrap();
+    let marker = WorkerMarker::create(directory.path(), 3).unwrap();
+    let mut census = Census::new();
+    // A process that was only forked counts from the second update on.
+    (0..2).for_each(|_| census.update(&[(pid.as_raw_nonzero().get(), id)].into(), &marker));
+    let excesses = [4, 48].map(|max_mib| census.excess_of(id, pid, max_mib));
+
+    crate::descendants::kill_group(pid);
+    worker.wait().unwrap();
+    assert!(matches!(excesses, [Some(_), None]), "{excesses:?}");
+}
+
+#[test]
+fn a_descendant_without_group_and_mark_is_found_and_ends_with_its_worker() {
+    let fixture = Fixture::new();
+    let descendant = fixture.spawn_parent("setsid env -i");
+    fixture.started();
+    fixture.spawner.look_for_descendants(WorkerId(1), Duration::from_secs(600), Duration::ZERO);
+    assert!(matches!(fixture.next_event(), Event::HasDescendant(WorkerId(1))));
+
+    fixture.let_parent_end();
+    fixture.exited(1);
+    descendant.wait_for_end();
+}
+
+#[test]
+fn a_worker_is_reported_as_outdated_when_an_opened_file_is_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    let [key, new_key] = ["key", "new"].map(|name| directory.path().join(name));
+    fs::write(&key, "old").unwrap();
+    let fixture = Fixture::with(&Options { read: vec![key.clone()], ..Options::default() });
+    if !fixture.spawner.restricts_files() {
+        if let Some(file) = std::env::var_os("HALFMOON_SKIP_FILE") {
+            let mut file = fs::File::options().create(true).append(true).open(file).unwrap();
+            writeln!(file, "a_worker_is_reported_as_outdated: this host allows no sandbox")
+                .unwrap();
+        }
+        return;
+    }
+    fixture.spawn_script(1, "exec sleep 1000");
+    fixture.started();
+
+    fs::write(&new_key, "new").unwrap();
+    fs::rename(new_key, key).unwrap();
+    assert!(matches!(fixture.next_event(), Event::Outdated(WorkerId(1))));
+}
+
+#[test]
+fn a_worker_of_an_older_sdk_is_told_how_much_stack_its_threads_get() {
+    let fixture = Fixture::new();
+    fixture.spawn_script(1, "exit $((RUST_MIN_STACK >> 20))");
+    fixture.started();
+    assert_eq!(fixture.exited(1), "exit status: 8");
 }
 
 #[test]

@@ -26,14 +26,22 @@ fn hanging(gate: &Gate) -> App {
 fn a_worker_that_never_says_hello_is_killed() {
     let function = Function::new("f", |_, _| Ok(vec![])).max_attempts(2);
     let mut engine = TestEngine::new(App::new().function_with(function));
-    engine.workers_are_silent.set(true);
+    engine.control.start_takes.set(Duration::MAX);
     let outcome = engine.call(unkeyed("f", b""));
     let Invoked::GaveUp { error } = &outcome else { panic!("{outcome:?}") };
     assert!(error.contains("no hello"), "{error}");
     assert_eq!(engine.counted(|m| &m.workers_killed_total), 2);
 
-    engine.workers_are_silent.set(false);
+    engine.control.start_takes.take();
     assert_eq!(returned(&engine.call(unkeyed("f", b""))), Some(&b""[..]));
+}
+
+#[test]
+fn a_worker_that_is_slow_to_start_gets_more_time_at_each_start() {
+    let mut engine = TestEngine::new(App::new().function("f", |_, _| Ok(vec![])));
+    engine.control.start_takes.set(Duration::from_secs(30));
+    assert_eq!(returned(&engine.call(unkeyed("f", b""))), Some(&b""[..]));
+    assert_eq!(engine.counted(|m| &m.workers_killed_total), 2);
 }
 
 #[test]

@@ -62,6 +62,7 @@ impl Host for Workers {
     }
 
     fn deployed(&self, binaries: &BTreeSet<Version>) {
+        self.slow_starts.borrow_mut().retain(|version, _| binaries.contains(version));
         let processes = self.processes.borrow();
         let running = processes.values().map(|process| process.version);
         self.spawner.keep(binaries.iter().copied().chain(running).collect());
@@ -156,7 +157,8 @@ impl AcquiredWorker {
         self.slot.set(Some(slot));
 
         let instance = FunctionInstance { function: function.clone(), id: instance };
-        let running = RunningInvocation::new(self.ticket, instance, Rc::clone(&self.notify));
+        let (notify, tree) = (Rc::clone(&self.notify), Rc::clone(invocation.tree));
+        let running = RunningInvocation::new(self.ticket, instance, notify, tree, process.now);
         process.session_count += 1;
         process.invocations.insert(slot, running);
         process.update_label();

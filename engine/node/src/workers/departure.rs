@@ -10,11 +10,12 @@ use std::time::Duration;
 use halfmoon_channel::{SendError, Slot};
 
 use super::Workers;
+use super::held_up::AsyncThread;
 use super::process::{AfterAbandon, WorkerProcess};
 use crate::pool::{Ticket, WorkerId};
 
 /// How long an abandoned invocation may take to end. Until then, its worker is used as usual.
-const END_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const END_WITHIN: Duration = Duration::from_secs(2);
 
 /// After a panic, a worker that has other sessions is only replaced if it is at least this old. A panic may
 /// leave its memory in a bad state, such as a lock that is poisoned for good. But a function that panics
@@ -141,7 +142,8 @@ impl Workers {
 
         let end_by = self.now.get() + END_WITHIN;
         self.abandoned.borrow_mut().push_back(AbandonedInvocation { end_by, place });
-        if lacks_room {
+        // The next attempt must not come back to a thread that is kept.
+        if lacks_room || matches!(process.async_thread, AsyncThread::Kept { .. }) {
             self.pool.borrow_mut().close(place.worker);
         }
         Ok(Departure::Later)
@@ -173,7 +175,7 @@ impl Workers {
     fn end_overdue(&self, InvocationPlace { worker, slot, ticket }: InvocationPlace) {
         let is_async = slot.thread().is_none();
         if is_async {
-            self.kill_broken(worker, &"an async function holds up the thread of all others");
+            self.kill_shared(worker, "an async function holds up the thread of all others");
         } else {
             self.note_left_unfit(worker, ticket);
         }

@@ -24,8 +24,9 @@ const LOST_WORKERS_MAX: usize = 256;
 pub(super) struct LostWorker {
     id: WorkerId,
     why: WorkerLost,
-    /// The number of invocations in the worker that had sessions.
-    session_count: usize,
+    /// The number of invocations in the worker at its end. Abandoned ones count, because they may be to
+    /// blame.
+    invocations: usize,
 }
 
 /// A process that has ended by itself.
@@ -62,7 +63,7 @@ impl Workers {
 
         // Messages that the process has sent before its end still count.
         for _ in 0..TURNS_TO_EMPTY_RING {
-            process.begin_turn();
+            process.begin_turn(self.now.get());
             if self.take_messages(id, process).is_err() || !process.channel.has_request() {
                 break;
             }
@@ -109,6 +110,19 @@ impl Workers {
         self.kill_because(id, WorkerLost::Broke(error.to_string()));
     }
 
+    /// Ends a worker because of an invocation that has lost its session. So the others are not to blame.
+    pub(super) fn kill_shared(&self, id: WorkerId, why: &str) {
+        let processes = self.processes.borrow();
+        let Some(process) = processes.get(&id).filter(|process| !process.is_killed) else { return };
+        let invocations = process.invocations.len();
+        drop(processes);
+
+        tracing::warn!(worker = id.0, invocations, "a worker is killed: {why}");
+        self.kill_because(id, WorkerLost::Shared { why: why.to_owned(), invocations });
+        // An idle worker must not get an invocation before it is gone.
+        self.pool.borrow_mut().retire(id);
+    }
+
     /// Ends a worker that has not broken a rule, but cannot be used any more.
     pub(super) fn kill(&self, id: WorkerId) {
         self.kill_because(id, was_killed());
@@ -129,21 +143,22 @@ impl Workers {
     /// Tells the sessions of a worker that it has ended, or will end in a moment.
     fn tell_sessions(&self, id: WorkerId, process: &WorkerProcess, why: WorkerLost) {
         let mut lost_workers = self.lost_workers.borrow_mut();
-        lost_workers.push_back(LostWorker { id, why, session_count: process.session_count });
+        lost_workers.push_back(LostWorker { id, why, invocations: process.invocations.len() });
         if lost_workers.len() > LOST_WORKERS_MAX {
             lost_workers.pop_front();
         }
+        process.note_time_lost();
         process.invocations.values().for_each(|invocation| invocation.notify.notify());
     }
 
-    /// Why a session has lost its worker. If the worker had several sessions, any of them may be to blame.
+    /// Why a session has lost its worker. If the worker had several invocations, any of them may be to blame.
     pub(super) fn why_lost(&self, id: WorkerId) -> WorkerLost {
         let lost_workers = self.lost_workers.borrow();
         let Some(lost) = lost_workers.iter().find(|lost| lost.id == id) else {
             return was_killed();
         };
 
-        let invocations = lost.session_count;
+        let invocations = lost.invocations;
         if invocations > 1
             && let WorkerLost::Died(why) | WorkerLost::Broke(why) = &lost.why
         {

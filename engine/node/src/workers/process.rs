@@ -12,13 +12,15 @@ use bytes::Bytes;
 use halfmoon_channel::{
     AllocError, EndReason, EngineSide, Inbox, Level, Outcome, Request, SendError, Slot,
 };
-use halfmoon_roots::host::ValueAnswer;
+use halfmoon_roots::host::{TreeNotes, ValueAnswer};
 use halfmoon_roots::manifest::Version;
-use halfmoon_roots::operation::{Message, Operation};
+use halfmoon_roots::operation::{Finished, Message, Operation};
 use halfmoon_roots::sync::Notify;
 use halfmoon_transport::RegionId;
 
 use super::FunctionInstance;
+use super::cancelled::Unfinished;
+use super::held_up::AsyncThread;
 use super::message::{FunctionMessage, WorkerMessage};
 use crate::pool::Ticket;
 use crate::spawner::Label;
@@ -41,8 +43,12 @@ pub(super) struct WorkerProcess {
     /// The name by which storage nodes write to the channel's memory.
     pub(super) region: Option<RegionId>,
     pub(super) pid: Option<u32>,
-    /// The deadline for the worker's first message, its *hello*. `None` until its process runs.
-    pub(super) hello_by: Option<Duration>,
+    /// Whether the time for the worker's first message, its *hello*, is over.
+    pub(super) is_hello_due: bool,
+    /// How often that time was doubled for this worker.
+    pub(super) slow_hellos: u32,
+    /// When the present turn of the main thread began.
+    pub(super) now: Duration,
     /// When the process was started.
     pub(super) started: Duration,
     /// The version of the binary that the process runs.
@@ -54,6 +60,9 @@ pub(super) struct WorkerProcess {
     pub(super) invocations: BTreeMap<Slot, RunningInvocation>,
     /// The number of invocations that have a session.
     pub(super) session_count: usize,
+    /// The latest invocations that have left without a result.
+    pub(super) unfinished: VecDeque<Unfinished>,
+    pub(super) async_thread: AsyncThread,
     /// Answers whose values wait for room.
     pub(super) delayed_answers: VecDeque<DelayedAnswer>,
     /// Whether the engine has killed the process. Its messages are ignored then.
@@ -66,6 +75,12 @@ pub(super) struct WorkerProcess {
 pub(super) struct RunningInvocation {
     pub(super) ticket: Ticket,
     pub(super) instance: FunctionInstance,
+    pub(super) tree: Rc<TreeNotes>,
+    pub(super) began: Duration,
+    /// When the last message went to or came from the function, up to the moment when it was abandoned.
+    pub(super) heard_at: Duration,
+    /// Whether the function has ended with a result or an error of its own, and its session gets that.
+    pub(super) has_result: bool,
     /// Messages that the session has not taken yet.
     pub(super) messages: VecDeque<FunctionMessage>,
     /// The ids of operations that the function waits for.
@@ -103,10 +118,16 @@ impl RunningInvocation {
         ticket: Ticket,
         instance: FunctionInstance,
         notify: Rc<Notify>,
+        tree: Rc<TreeNotes>,
+        began: Duration,
     ) -> Self {
         Self {
             ticket,
             instance,
+            tree,
+            began,
+            heard_at: began,
+            has_result: false,
             messages: VecDeque::new(),
             unanswered: Vec::new(),
             notify,
@@ -128,13 +149,17 @@ impl WorkerProcess {
             channel,
             region: Some(region),
             pid: None,
-            hello_by: None,
+            is_hello_due: false,
+            slow_hellos: 0,
+            now: started,
             started,
             version,
             label: Label::default(),
             messages_taken_this_turn: 0,
             invocations: BTreeMap::new(),
             session_count: 0,
+            unfinished: VecDeque::new(),
+            async_thread: AsyncThread::Free,
             delayed_answers: VecDeque::new(),
             is_killed: false,
             has_exited: false,
@@ -142,13 +167,14 @@ impl WorkerProcess {
     }
 
     /// Notes that a turn of the main thread begins.
-    pub(super) const fn begin_turn(&mut self) {
+    pub(super) const fn begin_turn(&mut self, now: Duration) {
+        self.now = now;
         self.messages_taken_this_turn = 0;
     }
 
     /// Whether the process should have said hello by now.
-    pub(super) fn is_silent(&self, now: Duration) -> bool {
-        !self.channel.is_greeted() && self.hello_by.is_some_and(|by| by <= now)
+    pub(super) const fn is_silent(&self) -> bool {
+        self.is_hello_due && !self.channel.is_greeted()
     }
 
     /// Takes messages for the sessions of this worker. Abandoned invocations that have ended are added to
@@ -181,15 +207,20 @@ impl WorkerProcess {
                 let ticket = invocation.ticket;
                 self.refuse(slot, &message)?;
                 if matches!(message.message, Message::Finish(_)) {
-                    self.invocations.remove(&slot);
+                    self.remove(slot)?;
                     ended_abandoned.push(ticket);
                 }
                 continue;
             }
 
-            if let Message::Ask(id, _) = message.message {
-                invocation.unanswered.push(id);
+            match message.message {
+                Message::Ask(id, _) => invocation.unanswered.push(id),
+                Message::Finish(Finished::Returned(_) | Finished::Failed(_)) => {
+                    invocation.has_result = true
+                }
+                Message::Finish(_) => {}
             }
+            invocation.heard_at = self.now;
             invocation.messages.push_back(message);
             invocation.notify.notify();
         }
@@ -227,6 +258,7 @@ impl WorkerProcess {
             && let Some(index) = invocation.unanswered.iter().position(|id| *id == operation_id)
         {
             invocation.unanswered.swap_remove(index);
+            invocation.heard_at = self.now;
         }
         self.channel.reply_in(slot, operation_id, outcome)
     }
@@ -262,6 +294,11 @@ impl WorkerProcess {
         invocation.is_abandoned = true;
         let messages = std::mem::take(&mut invocation.messages);
         let unanswered = std::mem::take(&mut invocation.unanswered);
+        let is_async = slot.thread().is_none();
+        let learns_soon = is_async || !unanswered.is_empty();
+        if learns_soon {
+            invocation.heard_at = self.now;
+        }
 
         for message in &messages {
             self.give_back(message)?;
@@ -270,18 +307,18 @@ impl WorkerProcess {
             self.channel.reply_in(slot, *id, &Outcome::Ended(EndReason::Restart))?;
         }
 
-        let is_async = slot.thread().is_none();
         if is_async {
             self.channel.give_up(slot)?;
         }
-        let learns_soon = is_async || !unanswered.is_empty();
         Ok(if learns_soon { AfterAbandon::LearnsSoon } else { AfterAbandon::MayGoOn })
     }
 
     /// Removes an invocation that has ended.
     pub(super) fn remove(&mut self, slot: Slot) -> Result<(), SendError> {
         let Some(removed) = self.invocations.remove(&slot) else { return Ok(()) };
-        removed.messages.iter().try_for_each(|message| self.give_back(message))
+        removed.messages.iter().try_for_each(|message| self.give_back(message))?;
+        self.remember_if_unfinished(removed);
+        Ok(())
     }
 
     pub(super) fn first_invocation(&self) -> Option<&FunctionInstance> {

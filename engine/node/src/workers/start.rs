@@ -19,12 +19,29 @@ use super::process::WorkerProcess;
 use super::{Expose, Workers};
 use crate::pool::WorkerId;
 
-/// How long fetching a binary may take, in ns.
+/// How long fetching a binary may take at first, in ns.
 const FETCH_WITHIN_NS: u64 = 60_000_000_000;
+/// How often that time is doubled: up to about an hour, which is enough for the largest binary over a very
+/// slow link.
+const FETCH_DOUBLINGS_MAX: u32 = 6;
 
-/// How long a process may take from its start to its hello. A healthy process needs far less, even on a busy
-/// machine. An invocation that waits for the worker may wait this long.
+/// How much [own time](crate::own_time) a process may take from its start to its hello, at first. A healthy
+/// process needs far less. An invocation that waits for the worker may wait this long.
 const HELLO_WITHIN: Duration = Duration::from_secs(10);
+/// How often that time is doubled. It stays short, because each call of a binary that hangs waits for it.
+const HELLO_DOUBLINGS_MAX: u32 = 3;
+
+/// How often a binary has exceeded the limits of a start. Each time doubles the limit, so that what is only
+/// slow succeeds in the end.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SlowStarts {
+    fetches: u32,
+    hellos: u32,
+}
+
+fn hello_within(slow_hellos: u32) -> Duration {
+    HELLO_WITHIN * (1 << slow_hellos)
+}
 
 impl Workers {
     /// Makes a worker, and starts its process once its binary is here.
@@ -57,10 +74,16 @@ impl Workers {
 
     /// Starts the process of a worker.
     fn spawn(&self, id: WorkerId, path: PathBuf) {
-        let processes = self.processes.borrow();
-        let Some(process) = processes.get(&id) else { return };
+        let mut processes = self.processes.borrow_mut();
+        let Some(process) = processes.get_mut(&id) else { return };
         count(&self.metrics.workers_started_total);
-        self.spawner.spawn(id, path, &process.channel, Arc::clone(&process.label));
+        process.slow_hellos = self.slow_starts_of(process.version).hellos;
+        let (label, within) = (Arc::clone(&process.label), hello_within(process.slow_hellos));
+        self.spawner.spawn(id, path, &process.channel, label, within);
+    }
+
+    fn slow_starts_of(&self, version: Version) -> SlowStarts {
+        self.slow_starts.borrow().get(&version).copied().unwrap_or_default()
     }
 
     /// Lets a worker wait until its binary is fetched.
@@ -76,10 +99,16 @@ impl Workers {
     /// Fetches a binary from the storage nodes. The workers that wait for the binary start when the spawner
     /// reports that it is stored.
     pub(crate) async fn fetch(self: Rc<Self>, state: State, now_ns: u64, version: Version) {
-        let error = match state.get_binary(version.0, now_ns + FETCH_WITHIN_NS).await {
+        let slow_fetches = self.slow_starts_of(version).fetches;
+        let deadline_ns = now_ns + (FETCH_WITHIN_NS << slow_fetches);
+        let error = match state.get_binary(version.0, deadline_ns).await {
             Ok(Some(binary)) => return self.spawner.store(version, binary),
             Ok(None) => AcquireError::DoesNotStart(format!("no storage node has binary {version}")),
-            Err(error) => AcquireError::NoBinary(format!("cannot fetch binary {version}: {error}")),
+            Err(error) => {
+                let fetches = FETCH_DOUBLINGS_MAX.min(slow_fetches + 1);
+                self.slow_starts.borrow_mut().entry(version).or_default().fetches = fetches;
+                AcquireError::NoBinary(format!("cannot fetch binary {version}: {error}"))
+            }
         };
         self.start_waiting(version, Err(error));
     }
@@ -99,7 +128,13 @@ impl Workers {
     pub(super) fn note_started(&self, id: WorkerId, pid: u32) {
         if let Some(process) = self.processes.borrow_mut().get_mut(&id) {
             process.pid = Some(pid);
-            process.hello_by = Some(self.now.get() + HELLO_WITHIN);
+        }
+    }
+
+    /// Notes that a worker has had all the time for its hello.
+    pub(super) fn note_start_is_over(&self, id: WorkerId) {
+        if let Some(process) = self.processes.borrow_mut().get_mut(&id) {
+            process.is_hello_due = true;
         }
     }
 
@@ -125,8 +160,13 @@ impl Workers {
     }
 
     /// Kills a worker that should have said hello by now.
-    pub(super) fn kill_silent(&self, id: WorkerId, version: Version) {
-        let why = format!("it sent no hello within {} s", HELLO_WITHIN.as_secs());
+    pub(super) fn kill_silent(&self, id: WorkerId, version: Version, slow_hellos: u32) {
+        let mut slow_starts = self.slow_starts.borrow_mut();
+        let hellos = &mut slow_starts.entry(version).or_default().hellos;
+        *hellos = HELLO_DOUBLINGS_MAX.min(slow_hellos + 1).max(*hellos);
+        drop(slow_starts);
+
+        let why = format!("it sent no hello within {} s", hello_within(slow_hellos).as_secs());
         tracing::warn!(worker = id.0, %version, why, "a worker is killed");
         self.start_errors.borrow_mut().insert(version, AcquireError::DoesNotStart(why));
         self.kill(id);

@@ -516,6 +516,9 @@ fn reply(engine: &Engine, root: &Root, end: &call::Ended<Value>) -> bool {
     if matches!(ended, Ended::Failed(_)) {
         count(&engine.metrics.roots_failed_total);
     }
+    if end.status == Status::Cancelled {
+        root.tree.notes.note_cancelled();
+    }
     // A client that passes this cursor with its next request sees all that the root wrote to the log. Cells
     // need no such bound: a later read gets the latest value.
     let cursor = end.point.cursor;

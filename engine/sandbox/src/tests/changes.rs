@@ -1,4 +1,5 @@
-//! Paths of the settings that change while an engine runs. Each test runs with a view, and with Landlock alone.
+//! Paths of the settings that change while an engine runs. Each test runs with a view, and with Landlock
+//! alone.
 
 use std::os::unix::fs::symlink;
 
