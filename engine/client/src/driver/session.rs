@@ -225,14 +225,17 @@ impl<D: Directory> Session<D> {
     pub(super) fn wake_at_ns(&self) -> Option<u64> {
         let core = &self.core;
         let is_stalled_at_ns = self.last_progress.at_ns + STALL_NS;
+        // Reports and appends are only due while there is an active sequencer. Appends also wait until its
+        // epoch is open, which takes a flush on a quorum.
+        let reports = self.report_times.filter(|_| self.role == Role::Engine);
+        let may_append = self.report_times.is_some() && core.submissions.borrow().is_open();
         let times = [
             core.executor.next_deadline_ns(),
             core.needs_sequencer().then_some(is_stalled_at_ns),
             self.sequencers.wake_at_ns(),
-            // Reports and appends are only due while there is an active sequencer.
-            self.report_times.map(|report| report.next_ns),
-            self.report_times.map(|_| core.send_by_ns.get()),
-            self.report_times.and_then(|_| core.submissions.borrow().next_retry_ns()),
+            reports.map(|report| report.next_ns),
+            may_append.then(|| core.send_by_ns.get()),
+            core.submissions.borrow().next_retry_ns().filter(|_| may_append),
         ];
         let dials = self.storage.iter().map(|storage| storage.link.retry_at_ns());
         times.into_iter().chain(dials).flatten().min()

@@ -69,6 +69,19 @@ fn a_client_catches_up_although_every_storage_node_is_late() {
 }
 
 #[test]
+fn a_client_sleeps_while_the_opening_record_is_not_committed() {
+    let mut world = World::new();
+    for node in 0..3 {
+        world.node(node).flushed = Some(0);
+    }
+    world.until("the epoch", |world| world.driver.metrics().epochs > 0);
+    world.driver.log().post(&request(&[], &[TAG])).unwrap();
+
+    let pace = world.driver.turn(world.now_ns);
+    assert!(pace.wake_at_ns.is_none_or(|at_ns| at_ns > world.now_ns), "{pace:?}");
+}
+
+#[test]
 fn a_read_of_a_tag_waits_until_its_bound_is_applied() {
     let mut world = World::new();
     world.ready();
