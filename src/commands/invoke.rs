@@ -9,6 +9,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use halfmoon_cluster::http::{Call, Reply};
 use halfmoon_engine::gateway::put_result;
+use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -16,8 +17,6 @@ use crate::cli::Invoke;
 use crate::client::{percent_encode, send};
 use crate::commands::{print, status::error_text};
 
-/// The longest input, in bytes. The engine has the same limit, so a longer input is not sent.
-const INPUT_MAX_BYTES: usize = 8 * 1024 * 1024;
 /// The exit code if the function has not ended. The function goes on, and its result can be asked for later.
 const STILL_RUNNING: u8 = 75;
 

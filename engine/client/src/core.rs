@@ -66,6 +66,8 @@ pub(crate) struct Core {
     pub(crate) places_max: Cell<u64>,
     /// The lane version that all nodes of the cluster speak, as far as it is known here.
     pub(crate) lane_version: Cell<u16>,
+    /// The last time that a sequencer has told, in ns since 1970, and when that was by the executor's clock.
+    pub(crate) told_time_ns: Cell<Option<(u64, u64)>>,
     /// Whether the directory is to be asked again.
     pub(crate) needs_look_up: Cell<bool>,
     /// The number of tasks that wait for the sequencer to say where the log ends.
@@ -196,6 +198,7 @@ impl Core {
             counts: Counts::default(),
             places_max: Cell::new(u64::MAX),
             lane_version: Cell::new(0),
+            told_time_ns: Cell::new(None),
             needs_look_up: Cell::new(false),
             tail_questions: Cell::new(0),
             tombstone_deletions: Cell::new(0),

@@ -372,6 +372,15 @@ impl Log {
         Ok(self.0.view.borrow().clock().time(since, seq, timestamp_ns))
     }
 
+    /// The time of the sequencer's clock, in ns since 1970. It is behind by the time that the last answer to
+    /// [`Self::tail`] was under way. `None` until the version [`SEEDS`](halfmoon_wire::version::SEEDS) is
+    /// active.
+    #[must_use]
+    pub fn sequencer_time_ns(&self) -> Option<u64> {
+        let (time_ns, told_at_ns) = self.0.told_time_ns.get()?;
+        Some(time_ns.saturating_add(self.0.executor.now_ns().saturating_sub(told_at_ns)))
+    }
+
     /// How many places the records in the log have in tags.
     #[must_use]
     pub fn places(&self) -> TagPlaces {

@@ -23,13 +23,13 @@ use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::marker::LastMarker;
 use crate::ops::Value;
-use crate::payload::{Body, Init};
+use crate::payload::{Body, Init, Stored};
 use crate::root::{Identity, Request};
 use crate::step_log::StepLog;
 use crate::transaction::{Commit, Frame, Open, Run, Writes};
 use crate::{
-    Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, call, fence,
-    finish, halfmoon_read, halfmoon_write, ids, root, switching, transaction, unlogged,
+    Fault, Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, call,
+    fence, finish, halfmoon_read, halfmoon_write, ids, root, switching, transaction, unlogged,
 };
 
 /// The outcome of a callee's start.
@@ -101,8 +101,8 @@ pub struct Attempt<O: Ops> {
     pub(crate) outstanding: BTreeSet<u32>,
     /// The number of random draws.
     pub(crate) draws: u64,
-    /// A lower bound for the times that [`Attempt::now`] returns, in ns since 1970. It keeps time from going
-    /// backwards across a checkpoint.
+    /// A lower bound for the times that [`Attempt::now`] returns, in ns since 1970. At first, it is the time
+    /// at which the root began. It also keeps time from going backwards across a checkpoint.
     pub(crate) earliest_now_ns: u64,
 
     // Checkpoints of a root.
@@ -138,6 +138,7 @@ pub struct Progress {
 impl<O: Ops> Attempt<O> {
     pub(crate) fn new(ops: O, identity: Identity, input: Input<O::Value>, point: Point) -> Self {
         let began = identity.horizon;
+        let earliest_now_ns = identity.seed.map_or(0, |seed| seed.began_ns);
         Self {
             ops,
             identity,
@@ -156,7 +157,7 @@ impl<O: Ops> Attempt<O> {
             chosen_version: None,
             wants_checkpoint: false,
             last_marker: LastMarker::at(began),
-            earliest_now_ns: 0,
+            earliest_now_ns,
             answers: Answers::default(),
             last_checkpoint: None,
             calls: 0,
@@ -194,6 +195,7 @@ impl<O: Ops> Attempt<O> {
             mode: envelope.mode,
             read_only: envelope.read_only,
             trace: None,
+            seed: envelope.seed,
         };
 
         let input = Input { value: envelope.input, fingerprint: 0 };
@@ -364,7 +366,7 @@ impl<O: Ops> Attempt<O> {
         }
 
         if self.transaction.is_some() {
-            return transaction::write(self, object, value);
+            return transaction::write(self, object, value).await;
         }
 
         let value = value.as_ref();
@@ -492,6 +494,7 @@ impl<O: Ops> Attempt<O> {
             read_only: request.read_only,
             keeps_result: true,
             trace: request.trace,
+            seed: self.identity.seed.map(|above| ids::detached_seed(above, callee)),
         };
 
         let step = self.step(async |_, _| Ok(Body::Detached(init.clone()))).await?;
@@ -503,8 +506,12 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Begins a side effect: an action outside the tables, whose result is recorded. If the result is
-    /// recorded already, this returns it. Otherwise, the Init is durable when this returns.
-    pub async fn begin_side_effect(&mut self) -> ProtocolResult<SideEffect<O::Value>, O> {
+    /// recorded already, this returns it. Otherwise, the Init is durable when this returns. `name`
+    /// is the name that the function gives to the effect.
+    pub async fn begin_side_effect(
+        &mut self,
+        name: Option<&[u8]>,
+    ) -> ProtocolResult<SideEffect<O::Value>, O> {
         self.check_may_log()?;
         self.check_may_have_effects()?;
         if self.identity.mode == Mode::Unlogged {
@@ -517,17 +524,18 @@ impl<O: Ops> Attempt<O> {
         }
 
         let Some(step) = self.replay().await? else { return Ok(SideEffect::Run) };
-        let Body::SideEffect { result } = &step.body else {
-            return self.nondeterministic(&step.body, "a side effect");
-        };
-
+        let result = self.result_of_side_effect(&step.body, name)?;
         let object = Object::of_instance(self.identity.instance);
         self.load(&object, result).await.map(SideEffect::Recorded)
     }
 
     /// Records the result of a side effect. Returns the result that counts: if a rival attempt has recorded
     /// one first, it is the rival's.
-    pub async fn record_side_effect(&mut self, result: O::Value) -> ProtocolResult<O::Value, O> {
+    pub async fn record_side_effect(
+        &mut self,
+        name: Option<&[u8]>,
+        result: O::Value,
+    ) -> ProtocolResult<O::Value, O> {
         self.check_may_log()?;
         if self.identity.mode == Mode::Unlogged {
             return Ok(result);
@@ -536,21 +544,44 @@ impl<O: Ops> Attempt<O> {
         let (run, instance) = (self.identity.run, self.identity.instance);
         let object = Object::of_instance(instance);
         let own = &result;
+        // A seed shows that all nodes can read a record with a name.
+        let logged_name = name.filter(|_| self.identity.seed.is_some());
         let step = self.step(async |attempt, place| {
             let id = ids::unique_value_id(run, instance, place, attempt.ops.nonce());
-            Ok(Body::SideEffect { result: attempt.store_value(&object, id, own).await? })
+            let result = attempt.store_value(&object, id, own).await?;
+            Ok(Body::SideEffect { name: logged_name.map(<[u8]>::to_vec), result })
         });
 
         let step = step.await?;
-        let Body::SideEffect { result: recorded } = &step.body else {
-            return self.nondeterministic(&step.body, "a side effect");
-        };
-
+        let recorded = self.result_of_side_effect(&step.body, name)?;
         if !step.by_other_attempt || broken!(SideEffectNotAdopted) {
             return Ok(result);
         }
 
         self.load(&object, recorded).await
+    }
+
+    /// The result in `step`, which has to be the step of the side effect with this name. A step without a
+    /// name fits any side effect: an earlier release, or an earlier version of the function, may have made
+    /// it.
+    fn result_of_side_effect<'a>(
+        &self,
+        step: &'a Body,
+        name: Option<&[u8]>,
+    ) -> ProtocolResult<&'a Stored, O> {
+        let Body::SideEffect { name: recorded, result } = step else {
+            return self.nondeterministic(step, "a side effect");
+        };
+        if recorded.is_none() || recorded.as_deref() == name {
+            return Ok(result);
+        }
+
+        let describe = |name: Option<&[u8]>| match name.map(String::from_utf8_lossy) {
+            Some(name) => format!("the side effect {name:?}").into(),
+            None => "a side effect without a name".into(),
+        };
+        let (recorded, now) = (describe(recorded.as_deref()), describe(name));
+        Err(Fault::OtherSideEffect { place: self.log.next.saturating_sub(1), recorded, now }.into())
     }
 
     /// Makes an empty step. Other instances see the writes before the fence no later than those after it.
@@ -562,8 +593,8 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// The time at the cursor, in ns since 1970. It is the same in every attempt. It is never earlier than a
-    /// time that this root or one of its callees was told before.
+    /// The time at the cursor, in ns since 1970. It is the same in every attempt. It is never earlier than
+    /// the root's beginning, or than a time that this root or one of its callees was told before.
     pub async fn now(&mut self) -> ProtocolResult<u64, O> {
         if let Some(time_ns) = self.time_before_checkpoint() {
             return Ok(time_ns);
@@ -579,12 +610,12 @@ impl<O: Ops> Attempt<O> {
         Ok(time_ns)
     }
 
-    /// 32 random bytes. Every attempt gets the same ones, because they are a hash of the instance and of the
-    /// number of this draw.
+    /// 32 random bytes. Every attempt gets the same ones, because they are a hash of the root's seed, the
+    /// instance, and the number of this draw.
     pub fn random(&mut self) -> [u8; 32] {
         let index = self.draws;
         self.draws += 1;
-        ids::draw(self.identity.instance, index)
+        ids::draw(self.identity.seed, self.identity.instance, index)
     }
 
     /// Asks storage nodes to keep the result of this root, even if the root has no idempotency key. This has

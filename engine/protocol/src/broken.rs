@@ -38,6 +38,10 @@ pub enum Broken {
     SideEffectValueIdWithoutNonce,
     /// Attempts with different inputs share a run if they begin at the same cursor.
     RunWithoutInput,
+    /// Attempts with different seeds share a run if they begin at the same cursor.
+    RunWithoutSeed,
+    /// The Init in a checkpoint has no seed.
+    CheckpointWithoutSeed,
     /// The Finish of an instance has the counter 0.
     FinishWithoutCounter,
     /// The cursor of an attempt that replays a callee moves to the callee's Finish.
@@ -89,6 +93,8 @@ pub enum Broken {
     SideEffectNotAdopted,
     /// When the body of a transaction runs again, its calls and random draws get new numbers.
     IndicesRunOn,
+    /// A transaction does not see its own write if that is in the state store already.
+    StoredWriteUnseen,
     /// A callee in a transaction does not see what its caller has written there.
     BufferStaysAbove,
     /// The commit of a transaction without writes has no conditions, although a log-free write came before

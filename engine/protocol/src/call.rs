@@ -8,7 +8,7 @@ pub use halfmoon_wire::payload::{Point, Status};
 use halfmoon_wire::{InstanceId, RunId, SeqNum};
 
 use crate::checkpoint::NextOperation;
-use crate::payload::Body;
+use crate::payload::{Body, Seed};
 use crate::step_log::parse;
 use crate::transaction::Frame;
 use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop, ids};
@@ -34,6 +34,8 @@ pub struct Envelope<V> {
     pub run: RunId,
     /// The root's initial cursor: the horizon of every append of the tree.
     pub horizon: SeqNum,
+    /// The root's seed.
+    pub seed: Option<Seed>,
     /// The position at which the root began.
     pub began: SeqNum,
     /// The caller's number for this call.
@@ -155,6 +157,7 @@ pub(crate) async fn begin<O: Ops>(
         root: identity.root,
         run: identity.run,
         horizon: identity.horizon,
+        seed: identity.seed,
         began: attempt.began,
         call,
         function: function.to_owned(),

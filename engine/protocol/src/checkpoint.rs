@@ -405,8 +405,7 @@ impl<O: Ops> Attempt<O> {
         let (horizon, run_before) = (self.ops.applied(), self.identity.run);
         // The checkpoint carries over the latest choice of a version. Any later choice comes after the new
         // horizon, so it stays in the log.
-        let resume_seq =
-            root::chosen_version(&self.ops, self.identity.root, self.chosen_version).await?;
+        let resume_seq = root::chosen_version(self).await?;
         let (root, run) = (self.identity.root, ids::run_after(run_before, horizon));
         let init = self.init_for_run(run, horizon).await?;
 
@@ -506,7 +505,7 @@ impl<O: Ops> Attempt<O> {
             Body::Read { object, value: Some(value) } => {
                 *value = Stored::Inline(self.load(object, value).await?.to_vec());
             }
-            Body::SideEffect { result } | Body::CallDone { result, .. } => {
+            Body::SideEffect { result, .. } | Body::CallDone { result, .. } => {
                 *result = Stored::Inline(self.load(&own, result).await?.to_vec());
             }
             Body::Init

@@ -67,6 +67,16 @@ pub enum Fault {
         /// The kind of the operation.
         now: &'static str,
     },
+    /// A side effect has another name than the one that an earlier attempt has recorded at its place.
+    #[error("step {place} was {recorded} in an earlier attempt and is {now} in this one")]
+    OtherSideEffect {
+        /// The place among the instance's steps.
+        place: u64,
+        /// The recorded side effect, in words.
+        recorded: Box<str>,
+        /// The side effect of this attempt, in words.
+        now: Box<str>,
+    },
     /// A record does not parse.
     #[error("the record at {seq} does not parse")]
     Corrupt {

@@ -6,7 +6,7 @@
 use halfmoon_wire::{InstanceId, RunId, SeqNum, ValueId, WriteRank};
 
 use crate::Object;
-use crate::payload::{Body, Entry, Init};
+use crate::payload::{Body, Entry, Init, Seed};
 
 /// Hashes the parts of an id. Ids for different purposes differ, even if they have the same parts.
 struct Hasher(blake3::Hasher);
@@ -47,7 +47,8 @@ pub fn root(function: &str, key: &[u8]) -> InstanceId {
 ///
 /// Two attempts may begin at one cursor with different functions, versions or inputs: if a key is used twice,
 /// or if a function is deployed in between. Such attempts belong to different runs. Otherwise, they would
-/// share callees and stored values.
+/// share callees and stored values. The same holds for attempts with different seeds, because these get other
+/// times and random numbers.
 #[must_use]
 pub fn run(
     root: InstanceId,
@@ -55,20 +56,28 @@ pub fn run(
     function: &str,
     version: &[u8; 32],
     fingerprint: u128,
+    seed: Option<Seed>,
 ) -> RunId {
     let hasher = Hasher::new("halfmoon run").u128(root.0).u64(cursor.0);
     if broken!(RunWithoutInput) {
         return RunId(hasher.id());
     }
-    RunId(hasher.bytes(function.as_bytes()).bytes(version).u128(fingerprint).id())
+
+    let hasher = hasher.bytes(function.as_bytes()).bytes(version).u128(fingerprint);
+    match seed.filter(|_| !broken!(RunWithoutSeed)) {
+        Some(Seed { secret, began_ns, .. }) => RunId(hasher.u128(secret).u64(began_ns).id()),
+        None => RunId(hasher.id()),
+    }
 }
 
 /// The run that an Init begins.
 #[must_use]
 pub fn run_of(init: &Init) -> RunId {
-    let Init { root, function, version, fingerprint, .. } = init;
-    init.cursor
-        .map_or_else(|| detached_run(*root), |at| run(*root, at, function, version, *fingerprint))
+    let Init { root, function, version, fingerprint, seed, .. } = init;
+    init.cursor.map_or_else(
+        || detached_run(*root),
+        |at| run(*root, at, function, version, *fingerprint, *seed),
+    )
 }
 
 /// The run that `init` belongs to. `entry` is the record with this Init. In a checkpoint or a Finish, the
@@ -90,6 +99,27 @@ pub fn run_after(before: RunId, horizon: SeqNum) -> RunId {
 #[must_use]
 pub fn detached_run(root: InstanceId) -> RunId {
     RunId(Hasher::new("halfmoon detached run").u128(root.0).id())
+}
+
+/// The seed of the detached root `root`, which a function of a tree with the seed `above` starts.
+pub(crate) fn detached_seed(above: Seed, root: InstanceId) -> Seed {
+    let secret = Hasher::new("halfmoon detached seed").u128(above.secret).u128(root.0).id();
+    Seed { secret, began_ns: 0, has_key: false }
+}
+
+/// The id of the root that is started when the root `failed`, which has this seed, is started again.
+///
+/// A later call may have the same key as `failed`, and so the same id. The seed tells the two apart. Without
+/// a key, the id is enough, and still leads to the new root when nothing is kept of `failed`.
+#[must_use]
+pub fn restart(failed: InstanceId, seed: Option<Seed>) -> InstanceId {
+    match seed.filter(|seed| seed.has_key) {
+        Some(seed) => {
+            InstanceId(Hasher::new("halfmoon restart").u128(failed.0).u128(seed.secret).id())
+        }
+        // No function can be called "again: ", so no other root gets this id.
+        None => root("again: ", &failed.0.to_le_bytes()),
+    }
 }
 
 /// The id of a callee. `call` is the number of the call among those that `caller` has begun.
@@ -153,8 +183,12 @@ pub fn input_value_id(run: RunId) -> ValueId {
     ValueId(Hasher::new("halfmoon input").u128(run.0).id())
 }
 
-/// The random bytes of draw number `index` of an instance.
+/// The random bytes of draw number `index` of an instance. `seed` is that of its root.
 #[must_use]
-pub(crate) fn draw(instance: InstanceId, index: u64) -> [u8; 32] {
-    *Hasher::new("halfmoon draw").u128(instance.0).u64(index).0.finalize().as_bytes()
+pub(crate) fn draw(seed: Option<Seed>, instance: InstanceId, index: u64) -> [u8; 32] {
+    let mut hasher = Hasher::new("halfmoon draw").u128(instance.0).u64(index);
+    if let Some(seed) = seed {
+        hasher = hasher.u128(seed.secret);
+    }
+    *hasher.0.finalize().as_bytes()
 }

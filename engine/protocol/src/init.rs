@@ -166,6 +166,7 @@ impl<O: Ops> Attempt<O> {
             read_only: identity.read_only,
             keeps_result: self.keeps_result,
             trace: identity.trace,
+            seed: identity.seed.filter(|_| run == identity.run || !broken!(CheckpointWithoutSeed)),
         })
     }
 

@@ -83,7 +83,7 @@ mod unlogged;
 
 pub use attempt::Attempt;
 pub use error::{Fault, ProtocolResult, Refused, Stop};
-pub use halfmoon_wire::limits::INLINE_MAX_BYTES;
+pub use halfmoon_wire::limits::{INLINE_MAX_BYTES, TXN_WRITES_MAX};
 pub use halfmoon_wire::payload::{self, Mode};
 pub use ops::{Object, Ops};
 pub use table::{Order, Protocol, Switching, TableSpec, Transitions};
@@ -101,5 +101,6 @@ pub const REMEMBERED_MAX: usize = 64 * 1024;
 pub const HISTORY_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// The most objects that a transaction may read. Its commit has a condition for each.
 pub const TXN_READS_MAX: usize = 96;
-/// The most objects that a transaction may write. Its commit has a tag for each.
-pub const TXN_WRITES_MAX: usize = 48;
+/// The most bytes of written values that a transaction holds in the engine until its commit. Further values
+/// go to the state store at once, unless they fit into a record.
+pub const TXN_HELD_MAX_BYTES: usize = 16 * 1024 * 1024;

@@ -10,7 +10,7 @@ use crate::checkpoint::LastCheckpoint;
 use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
-use crate::payload::{Body, Entry, Init, Stored, Trace};
+use crate::payload::{Body, Entry, Init, Seed, Stored, Trace};
 use crate::step_log::{collision, parse};
 use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids, kept_root, step_log};
 
@@ -52,6 +52,9 @@ pub struct Start<V> {
     /// It is never below the lower bound that the client has passed. If the root has a random id and no
     /// idempotency key, all attempts on one engine use the same position.
     pub cursor: SeqNum,
+    /// The root's seed, if the log has no Init of it. Attempts on one engine that use the same position use
+    /// the same seed. `None`: some node does not know seeds.
+    pub seed: Option<Seed>,
     /// The client's request. `None`: this is a takeover, and the log has the request.
     pub request: Option<Request<V>>,
 }
@@ -97,7 +100,22 @@ pub struct Identity {
     pub read_only: bool,
     /// The root's place in a trace, if it is traced.
     pub trace: Option<Trace>,
+    /// The root's seed.
+    pub seed: Option<Seed>,
 }
+
+/// How a root began.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Beginning {
+    /// The root's Init, or that of its last checkpoint.
+    pub init: Init,
+    /// The position at which the root began. For a detached root, this may be 0.
+    pub position: SeqNum,
+}
+
+/// How often a request to cancel is tried on the condition that its root has made no further step. A root
+/// that has made one each time is busy, and could keep such a request out of the log for ever.
+const CANCEL_TRIES_MAX: u32 = 4;
 
 /// Starts an attempt of a root: loads the root's steps from the local index, and decides on a run.
 ///
@@ -106,7 +124,7 @@ pub struct Identity {
 /// with another input is refused with [`crate::Stop::KeyReused`]. Without an Init, the attempt belongs to the
 /// run that starts at `start.cursor`. The driver calls this again after [`crate::Stop::RunLost`].
 pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Started<O>, O> {
-    let Start { root, cursor, request } = start;
+    let Start { root, cursor, seed, request } = start;
     let is_logged = request.as_ref().is_none_or(|request| request.mode != Mode::Unlogged);
     let steps = match is_logged {
         true => ops.stream(tag::step(root)).await.map_err(Stop::Ops)?,
@@ -114,7 +132,7 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
     };
 
     let mut attempt = match (last_init(root, &steps)?, request) {
-        (None, Some(request)) => attempt_of_new_run(ops, root, cursor, request),
+        (None, Some(request)) => attempt_of_new_run(ops, root, cursor, seed, request),
         (None, None) => return start_without_steps(&ops, root).await,
         (Some(last), request) => {
             let init = match &last {
@@ -148,7 +166,7 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
 /// log can then be trimmed. This is for roots that are parked, or wait for their next attempt. Returns
 /// whether there is a new checkpoint.
 pub async fn renew<O: Ops>(ops: O, root: InstanceId) -> ProtocolResult<bool, O> {
-    match start(ops, Start { root, cursor: SeqNum::ZERO, request: None }).await? {
+    match start(ops, Start { root, cursor: SeqNum::ZERO, seed: None, request: None }).await? {
         Started::Run(attempt) => attempt.renew_checkpoint().await,
         Started::Ended(_) | Started::Nothing => Ok(false),
     }
@@ -222,41 +240,58 @@ pub fn requested(root: InstanceId, payload: &[u8]) -> Option<Requested> {
     Some(Requested { function: init.function.clone(), fingerprint: init.fingerprint })
 }
 
-/// The function that a root runs, and its input. `None`: the log has no Init of the root, and storage nodes
-/// keep nothing of it.
-pub async fn function_and_input<O: Ops>(
-    ops: &O,
-    root: InstanceId,
-) -> ProtocolResult<Option<(String, O::Value)>, O> {
+/// How a root began. `None`: the log has no Init of the root, and storage nodes keep nothing of it.
+pub async fn beginning<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<Option<Beginning>, O> {
     let steps = ops.stream(tag::step(root)).await.map_err(Stop::Ops)?;
-    let init = match last_init(root, &steps)? {
-        Some(LastInit::Shown(shown)) => Some(shown.init),
-        Some(LastInit::Trimmed(_)) | None => {
-            kept_root::find(ops, root).await?.map(|kept| kept.init)
-        }
+    let (init, checkpoint) = match last_init(root, &steps)? {
+        Some(LastInit::Shown(shown)) => (shown.init, shown.checkpoint),
+        Some(LastInit::Trimmed(_)) | None => match kept_root::find(ops, root).await? {
+            Some(kept) => (kept.init, None),
+            None => return Ok(None),
+        },
     };
-    let Some(init) = init else { return Ok(None) };
-    let input = step_log::load(ops, &Object::of_instance(root), &init.input).await?;
-    Ok(Some((init.function, input)))
+
+    let position = checkpoint.map(|checkpoint| checkpoint.began).or(init.cursor);
+    Ok(Some(Beginning { init, position: position.unwrap_or_default() }))
 }
 
-/// Puts a request to cancel a root into the log. The root may still end with a result, if it was faster.
+/// The input of the root with this Init.
+pub async fn input<O: Ops>(ops: &O, init: &Init) -> ProtocolResult<O::Value, O> {
+    step_log::load(ops, &Object::of_instance(init.root), &init.input).await
+}
+
+/// Puts a request to cancel a root into the log, unless the log has the root's Finish. The root may still end
+/// with a result, if it was faster.
+///
+/// A request after the Finish could stay in the log for longer than the root's result is kept. It would then
+/// cancel the next call with the same idempotency key.
 pub async fn cancel<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<(), O> {
     let entry = Entry { instance: root, run: RunId(0), init: None, body: Body::Cancel };
-    let append = Append {
-        tags: vec![tag::cancel(root)],
-        conditions: vec![Condition::Length { tag: tag::cancel(root), length: 0 }],
-        horizon: SeqNum::MAX,
-        payload: entry.encode(),
-    };
-
-    match ops.append(append).await.map_err(Stop::Ops)? {
-        // A conflict means that the log has such a request already. That one may even be trimmed by now.
-        AppendOutcome::Appended(_) | AppendOutcome::Conflict { .. } | AppendOutcome::RootGone => {
-            Ok(())
+    for tries in 0..=CANCEL_TRIES_MAX {
+        let applied = ops.applied();
+        if let Some(last) = ops.last(tag::step(root), applied).await.map_err(Stop::Ops)?
+            && last.seq > ops.safe_point()
+            && parse::<O::Value, O::Error>(&last)
+                .is_ok_and(|last| matches!(last.body, Body::Finish { .. }))
+        {
+            return Ok(());
         }
-        AppendOutcome::Gap { .. } => Err(Stop::RootGone),
+
+        let mut conditions = vec![Condition::Length { tag: tag::cancel(root), length: 0 }];
+        if tries < CANCEL_TRIES_MAX {
+            conditions.push(Condition::NothingAfter { tag: tag::step(root), after: applied });
+        }
+        let (tags, payload) = (vec![tag::cancel(root)], entry.encode());
+        let append = Append { tags, conditions, horizon: SeqNum::MAX, payload };
+
+        match ops.append(append).await.map_err(Stop::Ops)? {
+            // A conflict means that the log has such a request already.
+            AppendOutcome::Appended(_) | AppendOutcome::Conflict { condition: 0, .. } => break,
+            AppendOutcome::Conflict { .. } | AppendOutcome::RootGone => {}
+            AppendOutcome::Gap { .. } => return Err(Stop::RootGone),
+        }
     }
+    Ok(())
 }
 
 /// Chooses the version of the function that further attempts of a root run, on any engine. Returns the
@@ -289,15 +324,12 @@ pub async fn choose_version<O: Ops>(
 /// The version that further attempts of a root run. `Some(seq)`: the version that was deployed at `seq`.
 /// `None`: the version in the root's Init.
 ///
-/// If the log has no choice for this root, the result is `before`, the choice that the root's last checkpoint
-/// has carried over.
-pub async fn chosen_version<O: Ops>(
-    ops: &O,
-    root: InstanceId,
-    before: Option<SeqNum>,
-) -> ProtocolResult<Option<SeqNum>, O> {
-    let choices = ops.stream(tag::resume(root)).await.map_err(Stop::Ops)?;
-    for choice in choices.iter().rev() {
+/// If the log has no choice for this root, the result is the choice that the root's last checkpoint has
+/// carried over. A choice from before the root began was made for an earlier call with the same key.
+pub async fn chosen_version<O: Ops>(attempt: &Attempt<O>) -> ProtocolResult<Option<SeqNum>, O> {
+    let root = attempt.identity.root;
+    let choices = attempt.ops.stream(tag::resume(root)).await.map_err(Stop::Ops)?;
+    for choice in choices.iter().rev().take_while(|choice| choice.seq > attempt.began) {
         let entry = parse(choice)?;
         // Another root may share the tag.
         if let Body::Resume { current } = entry.body
@@ -306,7 +338,7 @@ pub async fn chosen_version<O: Ops>(
             return Ok(current.then_some(choice.seq));
         }
     }
-    Ok(before)
+    Ok(attempt.chosen_version)
 }
 
 /// An attempt of a run that has no Init in the log. Another run of the root may still win.
@@ -314,18 +346,21 @@ fn attempt_of_new_run<O: Ops>(
     ops: O,
     root: InstanceId,
     cursor: SeqNum,
+    seed: Option<Seed>,
     request: Request<O::Value>,
 ) -> Attempt<O> {
+    let fingerprint = request.input.fingerprint;
     let identity = Identity {
         instance: root,
         root,
-        run: ids::run(root, cursor, &request.function, &request.version, request.input.fingerprint),
+        run: ids::run(root, cursor, &request.function, &request.version, fingerprint, seed),
         horizon: cursor,
         function: request.function,
         version: request.version,
         mode: request.mode,
         read_only: request.read_only,
         trace: request.trace,
+        seed,
     };
 
     let mut attempt = Attempt::new(ops, identity, request.input, Point { cursor, counter: 0 });
@@ -359,6 +394,7 @@ async fn attempt_of_logged_run<O: Ops>(
         mode: init.mode,
         read_only: init.read_only,
         trace: init.trace,
+        seed: init.seed,
     };
 
     let input = Input { value, fingerprint: init.fingerprint };

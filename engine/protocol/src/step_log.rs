@@ -41,6 +41,7 @@ pub(crate) struct Step {
 }
 
 /// The result of trying to log a step.
+#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(crate) enum Logged {
     /// The step is in the log.
     Step(Step),

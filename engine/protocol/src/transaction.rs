@@ -20,19 +20,22 @@
 //!   conditions, because the reads have to take effect after that write.
 //! - T7. If a checkpoint is due when the transaction commits, the checkpoint is made before the transaction.
 //!   The body then runs again, as if for the first time.
+//! - T8. The buffered writes take at most [`TXN_HELD_MAX_BYTES`] of the engine's memory. A large value beyond
+//!   that is stored at once, under an id of its own. Only the commit names it, so no other reader finds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use halfmoon_wire::{Condition, SeqNum, Tag, tag};
+use halfmoon_wire::{Condition, SeqNum, Tag, ValueId, tag};
 
 use crate::attempt::BeginTransaction;
 use crate::checkpoint::NextOperation;
+use crate::ops::Value;
 use crate::payload::{Body, Stored};
 use crate::reservations::Reservation as _;
 use crate::step_log::Logged;
 use crate::{
-    Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop, TXN_READS_MAX, TXN_WRITES_MAX,
-    halfmoon_read, ids,
+    Attempt, INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult, Refused, Stop,
+    TXN_HELD_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX, halfmoon_read, ids,
 };
 
 /// The reads and writes of an open transaction, so far. A caller passes them to its callee, and gets them
@@ -44,7 +47,16 @@ pub struct Frame<V> {
     /// The objects that were read from the log, including those that do not exist.
     pub reads: BTreeSet<Object>,
     /// The buffered writes. `None`: the object is deleted.
-    pub writes: BTreeMap<Object, Option<V>>,
+    pub writes: BTreeMap<Object, Option<Buffered<V>>>,
+}
+
+/// A value that a transaction has written, and not committed yet.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Buffered<V> {
+    /// The value is in memory.
+    Held(V),
+    /// The value is durable in the state store, under this id (T8).
+    Stored(ValueId),
 }
 
 /// The outcome of a commit.
@@ -88,6 +100,17 @@ impl<V> Frame<V> {
     /// The tags of all objects that were read or written.
     fn objects(&self) -> BTreeSet<Tag> {
         self.reads.iter().chain(self.writes.keys()).map(Object::tag).collect()
+    }
+}
+
+impl<V: Value> Frame<V> {
+    /// The bytes of the written values that are in memory.
+    fn held_bytes(&self) -> usize {
+        let held = self.writes.values().flatten().map(|written| match written {
+            Buffered::Held(value) => value.len_bytes(),
+            Buffered::Stored(_) => 0,
+        });
+        held.sum()
     }
 }
 
@@ -155,7 +178,12 @@ pub(crate) async fn read<O: Ops>(
 ) -> ProtocolResult<Option<O::Value>, O> {
     let Some(open) = &attempt.transaction else { return Err(Refused::NoTransaction.into()) };
     if let Some(written) = open.frame.writes.get(object) {
-        return Ok(written.clone());
+        return match written {
+            Some(Buffered::Held(value)) => Ok(Some(value.clone())),
+            Some(Buffered::Stored(_)) if broken!(StoredWriteUnseen) => Ok(None),
+            Some(Buffered::Stored(id)) => attempt.load(object, &Stored::Large(*id)).await.map(Some),
+            None => Ok(None),
+        };
     }
 
     let cursor = open.frame.cursor;
@@ -173,17 +201,28 @@ pub(crate) async fn read<O: Ops>(
 }
 
 /// Buffers a write.
-pub(crate) fn write<O: Ops>(
+pub(crate) async fn write<O: Ops>(
     attempt: &mut Attempt<O>,
     object: Object,
     value: Option<O::Value>,
 ) -> ProtocolResult<(), O> {
-    let Some(open) = &mut attempt.transaction else { return Err(Refused::NoTransaction.into()) };
-    let writes = &mut open.frame.writes;
-    if writes.len() == TXN_WRITES_MAX && !writes.contains_key(&object) {
+    let Attempt { transaction, ops, identity, log, .. } = attempt;
+    let Some(Open { frame, .. }) = transaction else { return Err(Refused::NoTransaction.into()) };
+    if frame.writes.len() == TXN_WRITES_MAX && !frame.writes.contains_key(&object) {
         return Err(Refused::TransactionTooLarge.into());
     }
-    writes.insert(object, value);
+
+    let may_hold = |len| len <= INLINE_MAX_BYTES || frame.held_bytes() + len <= TXN_HELD_MAX_BYTES;
+    let written = match value {
+        Some(value) if may_hold(value.len_bytes()) => Some(Buffered::Held(value)),
+        Some(value) => {
+            let id = ids::unique_value_id(identity.run, identity.instance, log.next, ops.nonce());
+            ops.put_value(&object, id, &value).await.map_err(Stop::Ops)?;
+            Some(Buffered::Stored(id))
+        }
+        None => None,
+    };
+    frame.writes.insert(object, written);
     Ok(())
 }
 
@@ -370,7 +409,8 @@ async fn append_commit<O: Ops>(
     let mut writes: Vec<(Object, Option<Stored>)> = Vec::with_capacity(frame.writes.len());
     for (object, value) in &frame.writes {
         let stored = match value {
-            Some(value) => {
+            Some(Buffered::Stored(id)) => Some(Stored::Large(*id)),
+            Some(Buffered::Held(value)) => {
                 let id = ids::transaction_value_id(run_id, instance, place, object, frame.cursor);
                 Some(attempt.store_value(object, id, value).await?)
             }

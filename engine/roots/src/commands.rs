@@ -12,7 +12,7 @@ use crate::command::{Cancelled, Choice, Command, Document, Invoke, Invoked, Resu
 use crate::engine::{Engine, client_end};
 use crate::listing;
 use crate::ops::EngineOps;
-use crate::roots;
+use crate::roots::{self, Newest};
 use crate::switching;
 use crate::tree::Tree;
 
@@ -36,7 +36,7 @@ pub fn carry_out(
             Some(_) | None => roots::invoke(engine, *invoke, reply),
         },
         Command::Status(id, reply) => {
-            answer_later(engine, reply, async move { status(&own, id).await });
+            answer_later(engine, reply, async move { roots::newest_root(&own, id).await.status });
         }
         Command::Function(id, reply) => {
             answer_later(engine, reply, async move { function_of(&own, id).await });
@@ -83,12 +83,10 @@ fn answer_later<T: 'static>(
     engine.executor.spawn(task).map(drop).ok();
 }
 
-/// The state of the newest root of the invocation `id`. If this engine does not know it, the log and the
+/// The state of a root, whether it was started again or not. If this engine does not know it, the log and the
 /// state store are asked.
-pub(crate) async fn status(engine: &Rc<Engine>, id: InstanceId) -> RootStatus {
-    let id = roots::newest_root(engine, id);
-    let is_newest = engine.roots.borrow().contains_key(&id) || roots::is_surely_newest(engine, id);
-    if is_newest && let Some(status) = status_here(engine, id) {
+pub(crate) async fn status_of_root(engine: &Rc<Engine>, id: InstanceId) -> RootStatus {
+    if let Some(status) = status_here(engine, id) {
         return status;
     }
 
@@ -100,7 +98,7 @@ pub(crate) async fn status(engine: &Rc<Engine>, id: InstanceId) -> RootStatus {
         );
     }
 
-    if status_here(engine, id).is_none() && engine.log.tag_len(tag::step(id)) == 0 {
+    if engine.log.tag_len(tag::step(id)) == 0 {
         let until_ns = engine.executor.now_ns() + TAIL_WITHIN_NS;
         match engine.executor.timeout_at(until_ns, engine.log.catch_up()).await {
             Ok(Ok(())) => {}
@@ -110,11 +108,6 @@ pub(crate) async fn status(engine: &Rc<Engine>, id: InstanceId) -> RootStatus {
             }
         }
     }
-
-    let id = match roots::newest_root_ever(engine, id).await {
-        Ok(newest) => newest,
-        Err(error) => return RootStatus::Unavailable(error.to_string()),
-    };
 
     if let Some(status) = status_here(engine, id) {
         return status;
@@ -130,7 +123,7 @@ pub(crate) async fn status(engine: &Rc<Engine>, id: InstanceId) -> RootStatus {
         }
         // The log has steps of the root and no Finish, so it is running.
         Ok(None) | Err(Stop::Fault(_)) if is_logged => unfinished_status(engine, id),
-        Ok(None) => RootStatus::Unknown,
+        Ok(None) => remembered(engine, id, true).unwrap_or(RootStatus::Unknown),
         Err(stop) => RootStatus::Unavailable(stop.to_string()),
     }
 }
@@ -138,13 +131,13 @@ pub(crate) async fn status(engine: &Rc<Engine>, id: InstanceId) -> RootStatus {
 /// The name of a root's function. If this engine does not know it, the log is asked.
 async fn function_of(engine: &Rc<Engine>, id: InstanceId) -> Option<String> {
     let running = engine.roots.borrow().get(&id).and_then(|root| root.function.borrow().clone());
-    if let Some(function) = running.or_else(|| engine.remembered_function(id)) {
+    let remembered = || engine.ended_roots.borrow().find(id)?.function.clone();
+    if let Some(function) = running.or_else(remembered) {
         return Some(function);
     }
 
     let ops = EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()));
-    let (function, _input) = root::function_and_input(&ops, id).await.ok()??;
-    Some(function)
+    Some(root::beginning(&ops, id).await.ok()??.init.function)
 }
 
 /// The state of a root that is unfinished in the log, and that has no task here.
@@ -163,10 +156,10 @@ fn unfinished_status(engine: &Engine, id: InstanceId) -> RootStatus {
 
 /// Makes the next attempt of the newest root of the invocation `id`, if this engine has that root.
 async fn resume(engine: &Rc<Engine>, id: InstanceId, choice: Option<Choice>) -> Resumed {
-    let id = match roots::newest_root_ever(engine, id).await {
-        Ok(newest) => newest,
-        Err(error) => return Resumed::Unavailable(error.to_string()),
-    };
+    let Newest { id, status, .. } = roots::newest_root(engine, id).await;
+    if let RootStatus::Unavailable(why) = status {
+        return Resumed::Unavailable(why);
+    }
 
     let root = engine.roots.borrow().get(&id).cloned();
     match root {
@@ -177,12 +170,8 @@ async fn resume(engine: &Rc<Engine>, id: InstanceId, choice: Option<Choice>) -> 
 
 /// Logs a request to cancel the newest root of the invocation `id`, if that root exists and has not ended.
 async fn cancel(engine: &Rc<Engine>, id: InstanceId) -> Cancelled {
-    let id = match roots::newest_root_ever(engine, id).await {
-        Ok(newest) => newest,
-        Err(error) => return Cancelled::Unavailable(error.to_string()),
-    };
-
-    match status(engine, id).await {
+    let Newest { id, status, .. } = roots::newest_root(engine, id).await;
+    match status {
         RootStatus::Unknown => return Cancelled::Unknown,
         RootStatus::Unavailable(why) => return Cancelled::Unavailable(why),
         ended @ RootStatus::Ended { .. } => return Cancelled::Ended(ended),
@@ -200,10 +189,19 @@ async fn cancel(engine: &Rc<Engine>, id: InstanceId) -> Cancelled {
     Cancelled::Asked(root.map(|root| root.note_cancel()))
 }
 
+/// How a root has ended, if this engine remembers that. `has_key` says whether the root has to be one with an
+/// idempotency key, or one without.
+fn remembered(engine: &Engine, id: InstanceId, has_key: bool) -> Option<RootStatus> {
+    let ended_roots = engine.ended_roots.borrow();
+    let root = ended_roots.find(id).filter(|root| root.has_key == has_key)?;
+    Some(RootStatus::Ended { ended: root.ended.clone(), cursor: root.cursor })
+}
+
 /// The state of a root, if this engine knows it without reading the log.
 fn status_here(engine: &Engine, id: InstanceId) -> Option<RootStatus> {
     let Some(root) = engine.roots.borrow().get(&id).cloned() else {
-        return engine.remembered(id).map(|(ended, cursor)| RootStatus::Ended { ended, cursor });
+        // The key of a remembered root may belong to a later call by now. So the log comes first for those.
+        return remembered(engine, id, false);
     };
 
     let function = root.function.borrow().clone();

@@ -22,7 +22,7 @@ use crate::ids::RandomSource;
 use crate::metrics::{Metrics, count};
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::registry::Registry;
-use crate::roots::{self, Origin, Root, Unsuccessful};
+use crate::roots::{self, EndedRoots, Origin, Root, Unsuccessful};
 use crate::scratch::Scratch;
 use crate::seats::{Seat, Seats};
 use crate::switching::{self, Switches};
@@ -40,23 +40,10 @@ const LOG_RESERVE: u64 = 8;
 /// The most roots on an engine that may be parked, or wait long for their next attempt. Each of them takes a
 /// task. Beyond this, further requests are refused.
 pub(crate) const RESTING_MAX: usize = 32 * 1024;
-/// The most ended roots that an engine remembers, to answer how they ended.
-const ENDED_MAX: usize = 1024;
-/// Results and errors longer than this are not remembered. The log has them, unless nothing is logged of the
-/// root.
-const ENDED_MAX_BYTES: usize = 16 * 1024;
 /// The pause after the first of several failures in a row, in ns. It doubles with each further one.
 const BACKOFF_FIRST_NS: u64 = 5_000_000;
 /// The longest such pause, in ns.
 const BACKOFF_MAX_NS: u64 = 5_000_000_000;
-
-/// A root that has ended here.
-struct EndedRoot {
-    id: InstanceId,
-    function: Option<String>,
-    ended: Ended,
-    cursor: SeqNum,
-}
 
 /// One incarnation of an engine. All of its tasks run on one thread, the engine's.
 pub struct Engine {
@@ -108,7 +95,7 @@ pub struct Engine {
     /// started by a step of this engine.
     to_take_up: RefCell<BTreeMap<FunctionName, VecDeque<InstanceId>>>,
     /// The latest roots that have ended, with their results.
-    ended_roots: RefCell<VecDeque<EndedRoot>>,
+    pub(crate) ended_roots: RefCell<EndedRoots>,
     /// The latest roots that failed or were cancelled, for lists.
     pub(crate) unsuccessful: RefCell<Unsuccessful>,
 
@@ -350,6 +337,13 @@ impl Engine {
     /// Handles the Init of a root, which belongs to `owner` from here on.
     fn note_init(&self, root: InstanceId, owner: Owner, record: RecordRef<'_>) {
         let known = self.roots.borrow().get(&root).cloned();
+        // What is remembered under this id is of an earlier call with the same key. But a root that has just
+        // answered here may get its Init only now.
+        if known.as_ref().is_none_or(|known| known.end().is_none()) {
+            self.ended_roots.borrow_mut().forget_call_with_key(root);
+            self.unsuccessful.borrow_mut().forget(root);
+        }
+
         if let Some(known) = known {
             roots::note_init(self, &known);
         } else if owner == self.me {
@@ -512,43 +506,6 @@ impl Engine {
         // once from colliding again.
         let jitter_ns = self.random.draw() % u128::from(pause_ns / 2 + 1);
         pause_ns / 2 + u64::try_from(jitter_ns).unwrap_or(0)
-    }
-
-    /// Remembers how a root ended.
-    pub(crate) fn remember(
-        &self,
-        id: InstanceId,
-        function: Option<String>,
-        ended: &Ended,
-        cursor: SeqNum,
-    ) {
-        let bytes = match ended {
-            Ended::Returned(result) => result.len(),
-            Ended::Failed(error) => error.len(),
-            Ended::Cancelled => 0,
-        };
-        if bytes > ENDED_MAX_BYTES {
-            return;
-        }
-
-        let mut all = self.ended_roots.borrow_mut();
-        all.push_back(EndedRoot { id, function, ended: ended.clone(), cursor });
-        if all.len() > ENDED_MAX {
-            all.pop_front();
-        }
-    }
-
-    /// How a root has ended, with its cursor at the end, if this engine remembers it.
-    pub(crate) fn remembered(&self, id: InstanceId) -> Option<(Ended, SeqNum)> {
-        let all = self.ended_roots.borrow();
-        let root = all.iter().rev().find(|root| root.id == id)?;
-        Some((root.ended.clone(), root.cursor))
-    }
-
-    /// The function of a root whose end is remembered.
-    pub(crate) fn remembered_function(&self, id: InstanceId) -> Option<String> {
-        let all = self.ended_roots.borrow();
-        all.iter().rev().find(|root| root.id == id)?.function.clone()
     }
 
     /// Counts a root that is parked, and frees its seat.

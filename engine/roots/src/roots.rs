@@ -3,6 +3,7 @@
 
 mod attempts;
 mod dismiss;
+mod ended;
 mod limits;
 mod rest;
 mod restart;
@@ -18,8 +19,9 @@ use crate::engine::Engine;
 use crate::seats::Seat;
 
 pub use dismiss::dismiss;
+pub(crate) use ended::EndedRoots;
 pub(crate) use rest::resume;
-pub(crate) use restart::{is_surely_newest, newest_root, newest_root_ever, restart};
+pub(crate) use restart::{Newest, newest_root, restart};
 use root::{KeyUse, requested};
 pub(crate) use root::{Origin, Root};
 pub(crate) use unsuccessful::Unsuccessful;
@@ -30,11 +32,7 @@ const OTHER_INPUTS_MAX: usize = 64;
 
 /// Handles a client's request. The request joins its root if that is here already. Otherwise, it begins the
 /// root.
-pub(crate) fn invoke(engine: &Rc<Engine>, mut request: Invoke, reply: oneshot::Sender<Invoked>) {
-    if request.keyed {
-        request.id = newest_root(engine, request.id);
-    }
-
+pub(crate) fn invoke(engine: &Rc<Engine>, request: Invoke, reply: oneshot::Sender<Invoked>) {
     let known = engine.roots.borrow().get(&request.id).cloned();
     if let Some(root) = known {
         join(engine, &root, request, reply);

@@ -4,6 +4,7 @@
 
 mod calls;
 mod operations;
+mod unjoined;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -27,6 +28,7 @@ use crate::tree::Tree;
 use crate::value::Value;
 
 use calls::{Call, Handles};
+use operations::BegunEffect;
 
 /// How long a worker may take to unwind an attempt that is over, in ns.
 const UNWIND_WITHIN_NS: u64 = 2_000_000_000;
@@ -95,8 +97,10 @@ struct Session {
     /// Calls that the function has begun and not joined, by the id of the request that began each.
     calls: BTreeMap<u64, Call>,
     handles: Handles,
-    /// Whether the function was told to make a side effect, and has not sent the result yet.
-    awaits_effect_result: bool,
+    /// The bytes of the inputs of the callees that run.
+    input_bytes: usize,
+    /// The side effect that the function was told to make, until it has sent the result.
+    begun_effect: Option<BegunEffect>,
     /// The object that the function wrote last, if no read came after that write.
     last_written: Option<Tag>,
     /// When a checkpoint was last asked for, in ns; 0 if there was no need yet.
@@ -187,7 +191,8 @@ async fn run_on_worker(
         attempt,
         calls: BTreeMap::new(),
         handles: Handles::default(),
-        awaits_effect_result: false,
+        input_bytes: 0,
+        begun_effect: None,
         last_written: None,
         checkpoint_wanted_ns: 0,
     };

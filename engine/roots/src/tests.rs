@@ -6,15 +6,17 @@ mod long;
 mod walls;
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
 use halfmoon_client::Limits;
 use halfmoon_client::testing::{SharedLog, World};
+use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use halfmoon_wire::{InstanceId, RecordKind, SeqNum, Tag};
 
 use crate::command::{Command, Ended, Invoked};
 use crate::engine::RESTING_MAX;
 use crate::host::Host;
-use crate::operation::{Finished, Message};
+use crate::operation::{Finished, Message, Operation};
 use crate::roots::{Origin, Root};
 use crate::seats::Seat;
 use crate::testing::{Scripted, TestEngine, name};
@@ -87,12 +89,28 @@ fn very_many_parked_roots_leave_no_room_for_others() {
 }
 
 #[test]
-fn a_long_error_is_not_kept_in_memory() {
-    let engine = TestEngine::with_echo();
-    for (root, length, is_kept) in [(1, 1024, true), (2, 1024 * 1024, false)] {
-        let (root, error) = (InstanceId(root), Ended::Failed("e".repeat(length)));
-        engine.inner.remember(root, None, &error, SeqNum::ZERO);
-        assert_eq!(engine.inner.remembered(root).is_some(), is_kept, "{length} bytes");
+fn the_engine_refuses_a_call_and_a_spawn_whose_input_is_too_long() {
+    /// The root calls with an input that is longer than the limit by the length of its own. Then it spawns
+    /// with one that is too long.
+    fn pass_on(input: &Value, messages_before: u64) -> Message {
+        let len = input.bytes().len();
+        let (function, long) =
+            ("g".to_owned(), |excess: usize| vec![0; INPUT_MAX_BYTES + excess].into());
+        match messages_before {
+            0 if len < 2 => Message::Ask(1, Operation::Call { function, input: long(len) }),
+            1 => Message::Ask(2, Operation::Spawn { function, input: long(1) }),
+            _ => Message::Finish(Finished::Returned(Value::default())),
+        }
+    }
+
+    let manifest = br#"{"functions":[{"name":"f"},{"name":"g"}]}"#;
+    for (excess, started) in [(&b"x"[..], 0), (b"", 1)] {
+        let mut engine = TestEngine::new(World::new(), Rc::new(Scripted(pass_on)), manifest);
+        let invoke = engine.request("f", excess);
+        let outcome = engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
+        let Invoked::Ended { appends, .. } = outcome else { panic!("{outcome:?}") };
+        assert_eq!(engine.inner.metrics.calls_total.load(Ordering::Relaxed), started, "calls");
+        assert_eq!(appends.steps, 0, "spawns");
     }
 }
 

@@ -30,6 +30,8 @@ pub(crate) struct Tree {
     has_unlogged_effects: Cell<bool>,
     /// Other ids under which the state store may have the result of the call with the root's key.
     pub(crate) other_ids: RefCell<Vec<InstanceId>>,
+    /// The bytes of large results that wait in memory until their callers join them.
+    pub(crate) result_bytes: Cell<usize>,
     /// When the root got its present horizon, in ns. Since then, the log could not be trimmed beyond it.
     held_since_ns: Cell<u64>,
     waits: Rc<Waits>,

@@ -157,7 +157,8 @@ size_t hm_value_len(const hm_value *value);
 /* Frees a value. Null is allowed. */
 void hm_value_free(hm_value *value);
 
-/* Gives the id of this invocation, 16 bytes. It is the same in every attempt. */
+/* Gives the id of this invocation, 16 bytes. It is the same in every attempt, and for later
+ * calls with the same idempotency key. hm_uuid gives an id that does not repeat. */
 int32_t hm_instance(hm_ctx *ctx, uint8_t *out);
 
 /* Gives the number of this attempt, from 1. It differs between attempts, so it must not decide
@@ -238,6 +239,11 @@ int32_t hm_uuid(hm_ctx *ctx, uint8_t *out);
 
 /* Sets the result of a side effect. */
 int32_t hm_output_set(hm_output *output, const uint8_t *data, size_t len);
+
+/* Gives the next side effect a name of at most 1024 bytes. If an earlier attempt has recorded a
+ * side effect with another name at that place, the call is parked. Without names, side effects
+ * that come in another order get each other's results. */
+int32_t hm_name_next_effect(hm_ctx *ctx, const uint8_t *name, size_t name_len);
 
 /* Runs `effect` and records its result. `out` gets the recorded result. Once the result is
  * recorded, no attempt runs `effect` again. Until then, it may run more than once. */

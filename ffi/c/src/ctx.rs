@@ -217,7 +217,8 @@ pub unsafe extern "C" fn hm_value_free(value: *mut hm_value) {
     }
 }
 
-/// Gives the id of this invocation, 16 bytes. It is the same in every attempt.
+/// Gives the id of this invocation, 16 bytes. It is the same in every attempt, and for later
+/// calls with the same idempotency key. hm_uuid gives an id that does not repeat.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_instance(ctx: *mut hm_ctx<'_>, out: *mut u8) -> i32 {
     let ctx = context!(ctx);
@@ -541,6 +542,23 @@ pub unsafe extern "C" fn hm_uuid(ctx: *mut hm_ctx<'_>, out: *mut u8) -> i32 {
 pub unsafe extern "C" fn hm_output_set(output: *mut hm_output, data: *const u8, len: usize) -> i32 {
     context!(output).0 = parse!(bytes(data, len)).to_vec();
     HM_OK
+}
+
+/// Gives the next side effect a name of at most 1024 bytes. If an earlier attempt has recorded a
+/// side effect with another name at that place, the call is parked. Without names, side effects
+/// that come in another order get each other's results.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_name_next_effect(
+    ctx: *mut hm_ctx<'_>,
+    name: *const u8,
+    name_len: usize,
+) -> i32 {
+    let name = parse!(bytes(name, name_len));
+    let give_name = |ctx: &mut Ctx| {
+        ctx.name_next_effect(name);
+        Ok(())
+    };
+    context!(ctx).run(give_name, |()| HM_OK)
 }
 
 /// Runs `effect` and records its result. `out` gets the recorded result. Once the result is

@@ -37,10 +37,26 @@ static int32_t charge(hm_ctx *ctx, const uint8_t *input, size_t input_len, void 
     return status;
 }
 
+/* Gives its side effect another name in each attempt, and asks for a second attempt. */
+static int32_t renamed(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *user) {
+    (void)input, (void)input_len, (void)user;
+    uint32_t attempt = 0, succeeds = 2;
+    hm_value *receipt = NULL;
+    hm_attempt(ctx, &attempt);
+    hm_name_next_effect(ctx, (const uint8_t *)(attempt == 1 ? "ada" : "bob"), 3);
+    int32_t status = hm_try_side_effect(ctx, pay, &succeeds, &receipt);
+    if (status != HM_OK) {
+        return status;
+    }
+    hm_value_free(receipt);
+    return attempt == 1 ? hm_retry(ctx, "once more", 5) : HM_OK;
+}
+
 int main(void) {
     hm_app *app = hm_app_new();
     if (hm_app_retry_for(app, 60000) != HM_OK ||
         hm_app_function(app, "later", later, NULL, NULL) != HM_OK ||
+        hm_app_function(app, "renamed", renamed, NULL, NULL) != HM_OK ||
         hm_app_thread_safe(app, true) != HM_OK ||
         hm_app_function(app, "charge", charge, NULL, NULL) != HM_OK) {
         return EXIT_FAILURE;

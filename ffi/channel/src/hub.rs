@@ -41,6 +41,8 @@ pub(crate) struct Hub {
     pub(crate) supports_many: bool,
     /// Whether a function may make a side effect directly after another one, without asking the engine first.
     pub(crate) may_skip_effect_begin: bool,
+    /// Whether the engine takes names of side effects.
+    pub(crate) takes_effect_names: bool,
     /// The number of parallel requests; see [`PARALLEL_REQUESTS_MAX`].
     parallel_requests: AtomicUsize,
     /// The number of invocations that have not ended.
@@ -105,6 +107,7 @@ impl Hub {
             buffers: WorkerBuffers::new(Arc::clone(&mapping), layout),
             supports_many: Layout::supports_many_invocations(&mapping),
             may_skip_effect_begin: Layout::may_skip_effect_begin(&mapping),
+            takes_effect_names: Layout::takes_effect_names(&mapping),
             mapping,
             doorbell,
             sending: Mutex::new(sending),

@@ -40,6 +40,10 @@ pub const MANY_INVOCATIONS_VERSION: u32 = 3;
 /// this version in the header. The worker does not name it in its hello.
 const EFFECTS_VERSION: u32 = 4;
 
+/// From this version of the messages on, a side effect may have a name. The engine names this version in the
+/// header. The worker does not name it in its hello.
+const NAMED_EFFECTS_VERSION: u32 = 5;
+
 /// The first word of the memory.
 const MAGIC: u64 = u64::from_le_bytes(*b"halfmoon");
 
@@ -172,7 +176,7 @@ impl Layout {
             self.total_bytes() as u64,
             RING_BYTES as u64,
             self.arena_bytes as u64,
-            u64::from(EFFECTS_VERSION),
+            u64::from(NAMED_EFFECTS_VERSION),
         ];
         for (word, value) in words[1..].iter().zip(header) {
             word.store(value, Ordering::Relaxed);
@@ -190,6 +194,11 @@ impl Layout {
     /// one, without asking first.
     pub(crate) fn may_skip_effect_begin(mapping: &Mapping) -> bool {
         Self::knows(mapping, EFFECTS_VERSION)
+    }
+
+    /// Whether the engine that wrote this header takes names of side effects.
+    pub(crate) fn takes_effect_names(mapping: &Mapping) -> bool {
+        Self::knows(mapping, NAMED_EFFECTS_VERSION)
     }
 
     fn knows(mapping: &Mapping, version: u32) -> bool {

@@ -70,6 +70,12 @@ pub enum OperationOf<Name, Key, Value> {
     },
     /// Begins a side effect. → `Value`, if an earlier attempt has recorded its result, or `Go`.
     SideEffectBegin,
+    /// Begins a side effect, as `SideEffectBegin` does. If an earlier attempt has recorded a side effect with
+    /// another name at this place, the attempt ends.
+    NamedEffectBegin {
+        /// The name of the side effect. It has the limit of a key.
+        name: Key,
+    },
     /// Sends the result of the side effect that was begun last. → `Done`, if this result is recorded now, or
     /// `Value`, if another attempt has recorded its result first.
     SideEffectDone {
@@ -135,6 +141,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::TxnAbort
             | Self::Join { .. }
             | Self::SideEffectBegin
+            | Self::NamedEffectBegin { .. }
             | Self::Fence
             | Self::Now
             | Self::Random => None,
@@ -171,6 +178,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
                 OperationOf::Spawn { function: to_name(function), input: to_value(input) }
             }
             Self::SideEffectBegin => OperationOf::SideEffectBegin,
+            Self::NamedEffectBegin { name } => OperationOf::NamedEffectBegin { name: to_key(name) },
             Self::SideEffectDone { result } => {
                 OperationOf::SideEffectDone { result: to_value(result) }
             }
@@ -211,6 +219,10 @@ impl<'a> Operation<'a> {
             Self::Fence => to.0.u8(12),
             Self::Now => to.0.u8(13),
             Self::Random => to.0.u8(14),
+            Self::NamedEffectBegin { name } => {
+                to.0.u8(15);
+                return to.key(name);
+            }
         };
         Ok(())
     }
@@ -235,6 +247,7 @@ impl<'a> Operation<'a> {
             12 => Self::Fence,
             13 => Self::Now,
             14 => Self::Random,
+            15 => Self::NamedEffectBegin { name: from.key()? },
             other => return from.invalid_value(other),
         })
     }

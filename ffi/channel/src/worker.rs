@@ -380,6 +380,12 @@ impl Sender {
         self.hub.may_skip_effect_begin
     }
 
+    /// Whether the engine knows [`Operation::NamedEffectBegin`].
+    #[must_use]
+    pub fn takes_effect_names(&self) -> bool {
+        self.hub.takes_effect_names
+    }
+
     /// Sends an operation. Returns the id of its answer.
     pub fn ask(&self, operation: &Operation<'_>) -> Result<u64, WorkerError> {
         self.hub.ask(self.slot, operation)

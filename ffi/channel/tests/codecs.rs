@@ -86,6 +86,7 @@ impl Parts {
             Operation::Join { call: self.number },
             Operation::Spawn { function, input },
             Operation::SideEffectBegin,
+            Operation::NamedEffectBegin { name: key },
             Operation::SideEffectDone { result: self.data() },
             Operation::Fence,
             Operation::Now,

@@ -49,6 +49,9 @@ pub struct AsyncCtx {
 /// The current execution of the function.
 impl Ctx {
     /// The id of this execution of the function. It is the same in every attempt.
+    ///
+    /// The id repeats: it comes from the call's idempotency key, if there is one, and a later call may have
+    /// the same key. For an id that does not repeat, use [`Ctx::uuid`].
     #[must_use]
     pub const fn instance(&self) -> u128 {
         self.ops.instance
@@ -75,7 +78,8 @@ impl Ctx {
 /// The current execution of the function.
 #[cfg(feature = "async")]
 impl AsyncCtx {
-    /// The id of this execution of the function. It is the same in every attempt.
+    /// The id of this execution of the function. It is the same in every attempt, and for later calls with
+    /// the same idempotency key.
     #[must_use]
     pub const fn instance(&self) -> u128 {
         self.ops.instance

@@ -161,6 +161,11 @@ impl Link {
         self.port.sender().supports_many_invocations()
     }
 
+    /// Whether the engine takes names of side effects.
+    pub(crate) fn takes_effect_names(&self) -> bool {
+        self.port.sender().takes_effect_names()
+    }
+
     pub(crate) const fn end_reason(&self) -> Option<EndReason> {
         self.end_reason
     }

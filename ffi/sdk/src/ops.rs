@@ -34,11 +34,20 @@ pub(crate) struct Ops {
     pub(crate) time_limit: Option<Duration>,
     /// The ids of calls that were begun and not joined yet, the oldest first.
     begun_calls: Vec<u64>,
+    /// The name that the function has given to its next side effect.
+    effect_name: Option<Vec<u8>>,
 }
 
 impl Ops {
     pub(crate) const fn new(link: Link) -> Self {
-        Self { link, instance: 0, attempt: 0, time_limit: None, begun_calls: Vec::new() }
+        Self {
+            link,
+            instance: 0,
+            attempt: 0,
+            time_limit: None,
+            begun_calls: Vec::new(),
+            effect_name: None,
+        }
     }
 
     /// Prepares for the next invocation.
@@ -47,6 +56,7 @@ impl Ops {
         self.attempt = attempt;
         self.time_limit = (time_limit_ms != 0).then(|| Duration::from_millis(time_limit_ms));
         self.begun_calls.clear();
+        self.effect_name = None;
     }
 
     /// Joins the calls that the function has begun and not joined, and waits for all answers.

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use halfmoon::limits::VALUE_MAX_BYTES;
+use halfmoon::limits::{INPUT_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon::testing::{Ended, FakeError, harness, serve_in_process};
 use halfmoon::{App, Ctx, Error, Refusal, Result, Table};
 use halfmoon_channel::{
@@ -124,6 +124,63 @@ fn a_recorded_side_effect_is_not_made_again() {
     engine.interrupt_at(2);
     assert_eq!(engine.invoke("f", b"").unwrap(), returned(&[0]));
     assert_eq!((MADE.load(Ordering::SeqCst), engine.attempts()), (1, 2));
+}
+
+#[test]
+fn side_effects_with_names_are_replayed_only_in_the_same_order() {
+    let app = app_with(|ctx, later_order| {
+        let order = if ctx.attempt() == 1 { b"ab" } else { later_order };
+        let mut results = Vec::new();
+        for name in order {
+            let made = [*name, u8::try_from(ctx.attempt()).unwrap()];
+            results.extend(ctx.name_next_effect([*name]).side_effect(|| made.to_vec())?.to_vec());
+        }
+        if ctx.attempt() == 1 { Err(Error::retry("once more")) } else { Ok(results) }
+    });
+    let mut engine = harness(&app).unwrap();
+    assert_eq!(engine.invoke("f", b"ab").unwrap(), returned(b"a\x01b\x01"));
+
+    let error = engine.invoke("f", b"ba").unwrap_err();
+    let FakeError::NotDeterministic { recorded, now, .. } = error else { panic!("{error}") };
+    assert_eq!([recorded, now], ["the side effect \"a\"", "the side effect \"b\""]);
+}
+
+#[test]
+fn a_side_effect_whose_name_is_too_long_is_not_made() {
+    let app = app_with(|ctx, name| Ok(ctx.name_next_effect(name).side_effect(Vec::new)?.to_vec()));
+    let mut engine = harness(&app).unwrap();
+    assert_eq!(engine.invoke("f", &[b'n'; 1024]).unwrap(), returned(b""));
+    let error = b"the side effect's name has 1025 bytes; at most 1024 are allowed";
+    assert_eq!(engine.invoke("f", &[b'n'; 1025]).unwrap(), Ended::Failed(error.to_vec()));
+}
+
+#[test]
+fn a_transaction_is_refused_at_its_49th_object_even_if_the_body_ignores_that() {
+    let app = app_with(|ctx, _| {
+        let mut refused = None;
+        let committed = ctx.transaction(|txn| {
+            // One object may be written any number of times.
+            (0..100).try_for_each(|_| txn.write("t", "1", "v"))?;
+            refused = (1..1000).find(|key: &u32| txn.write("t", key.to_string(), "v").is_err());
+            Ok(())
+        });
+        let Err(Error::Refused { code, .. }) = committed else { return Err("committed".into()) };
+        Ok(format!("{refused:?} {code:?}").into_bytes())
+    });
+    let mut engine = harness(&app).unwrap();
+    assert_eq!(engine.invoke("f", b"").unwrap(), returned(b"Some(49) TransactionTooLarge"));
+    assert_eq!(engine.object("t", b"1"), None);
+}
+
+#[test]
+fn calls_and_spawns_have_the_same_limit_for_their_input() {
+    let app = app_with(|ctx, _| {
+        let input = vec![0; INPUT_MAX_BYTES + 1];
+        ctx.spawn("fail", &input[1..])?;
+        let errors = [ctx.call("echo", &input).err(), ctx.spawn("echo", &input).err()];
+        Ok(errors.map(|error| u8::from(matches!(error, Some(Error::TooLong(_))))).to_vec())
+    });
+    assert_eq!(harness(&app).unwrap().invoke("f", b"").unwrap(), returned(&[1, 1]));
 }
 
 /// Whether one call of `f` sends more than `count` operations to the engine.

@@ -489,7 +489,10 @@ impl Core {
         }
 
         while let Some((TailAsker { lane, token }, seq)) = open.tails.next_answer() {
-            self.peers.tell(lane, &Message::Tail { token, seq });
+            // An observer may be older than the active version.
+            let version = self.peers.find(lane).map_or(0, |peer| peer.version).min(self.version);
+            let time_ns = (version >= halfmoon_wire::version::SEEDS).then_some(now.wall_ns);
+            self.peers.tell(lane, &Message::Tail { token, seq, time_ns });
         }
 
         if let Some(progress) = open.next_progress(now) {

@@ -117,6 +117,7 @@ mod tests {
             read_only: false,
             keeps_result: true,
             trace: None,
+            seed: None,
         };
         let result = Stored::Inline(Vec::new());
         let end =

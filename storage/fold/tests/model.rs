@@ -217,6 +217,7 @@ fn init(root: u128, input: Stored) -> Init {
         read_only: false,
         keeps_result: true,
         trace: None,
+        seed: None,
     }
 }
 
@@ -399,7 +400,7 @@ fn a_root_leaves_its_result_for_as_long_as_it_is_kept() {
     let [input, result, step] = [11, 12, 13].map(ValueId);
     let log = [
         entry(1, 1, Some(init(1, Stored::Large(input))), Body::Init),
-        entry(2, 1, None, Body::SideEffect { result: Stored::Large(step) }),
+        entry(2, 1, None, Body::SideEffect { name: None, result: Stored::Large(step) }),
         finish(3, 1, Stored::Large(result)),
     ];
     let expiry = 3 + KEEP_RESULTS_NS;

@@ -37,6 +37,7 @@ pub struct Inspection {
 
 /// An item in the state store.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "one item exists at a time")]
 pub enum StateItem<'a> {
     /// The current value of an object that is written log-free. `None` if it was deleted.
     Cell {

@@ -455,6 +455,7 @@ fn the_result_of_a_root_with_an_idempotency_key_can_be_read_as_long_as_it_is_kep
         read_only: false,
         keeps_result: true,
         trace: None,
+        seed: None,
     };
 
     let (status, value) = (Status::Returned, Stored::Inline(vec![2]));

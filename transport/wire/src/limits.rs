@@ -6,6 +6,10 @@ pub const RECORD_MAX_BYTES: usize = 256 * 1024;
 pub const INLINE_MAX_BYTES: usize = 2 * 1024;
 /// The longest value of an object, in bytes.
 pub const VALUE_MAX_BYTES: usize = 16 * 1024 * 1024;
+/// The longest input of a function, in bytes.
+pub const INPUT_MAX_BYTES: usize = 8 * 1024 * 1024;
+/// The most objects that a transaction may write. Its commit has a tag for each.
+pub const TXN_WRITES_MAX: usize = 48;
 /// The most tags of a record.
 pub const TAGS_MAX: usize = 64;
 /// The most conditions of an append.

@@ -119,6 +119,9 @@ pub enum Message<'a> {
         token: u64,
         /// The last position that was ordered when the question came.
         seq: SeqNum,
+        /// The time of the sequencer's clock, in ns since 1970. `None` until the version
+        /// [`SEEDS`](crate::version::SEEDS) is active.
+        time_ns: Option<u64>,
     },
     /// An append was not ordered.
     Refused {
@@ -418,6 +421,7 @@ const STREAM: u8 = 7;
 const SEALED: u8 = 9;
 const READ_LOG: u8 = 12;
 const LOG_CHUNK: u8 = 13;
+const TAIL_WITH_TIME: u8 = 29;
 
 impl<'a> Message<'a> {
     /// Appends the encoding to `out`.
@@ -437,8 +441,9 @@ impl<'a> Message<'a> {
             Self::AskTail { token } => {
                 out.u8(3).u64(*token);
             }
-            Self::Tail { token, seq } => {
-                out.u8(4).u64(*token).seq(*seq);
+            Self::Tail { token, seq, time_ns: None } => drop(out.u8(4).u64(*token).seq(*seq)),
+            Self::Tail { token, seq, time_ns: Some(time_ns) } => {
+                out.u8(TAIL_WITH_TIME).u64(*token).seq(*seq).u64(*time_ns);
             }
             Self::Refused { epoch, local, refusal } => {
                 refusal.encode(out.u8(5).epoch(*epoch).u64(local.0));
@@ -554,7 +559,11 @@ impl<'a> Message<'a> {
             },
             2 => Self::Follow { from: reader.seq()? },
             3 => Self::AskTail { token: reader.u64()? },
-            4 => Self::Tail { token: reader.u64()?, seq: reader.seq()? },
+            4 | TAIL_WITH_TIME => Self::Tail {
+                token: reader.u64()?,
+                seq: reader.seq()?,
+                time_ns: (kind == TAIL_WITH_TIME).then(|| reader.u64()).transpose()?,
+            },
             5 => Self::Refused {
                 epoch: reader.epoch()?,
                 local: LocalId(reader.u64()?),

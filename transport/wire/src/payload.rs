@@ -53,6 +53,8 @@ const READ_ONLY: u8 = 1;
 const RESULT_FORGOTTEN: u8 = 2;
 /// A flag of an Init: the flags are followed by the root's place in a trace.
 const TRACED: u8 = 4;
+/// A flag of an Init: it ends with a seed.
+const SEEDED: u8 = 8;
 
 /// The kind of a record, for counts of appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -173,6 +175,19 @@ pub struct Trace {
     pub span: u64,
 }
 
+/// What one call has for itself, although an earlier call may have had the same idempotency key, and so the
+/// same id. Since version [`SEEDS`](crate::version::SEEDS).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Seed {
+    /// Random bits that no client learns. The random numbers of the root and its callees come from them.
+    pub secret: u128,
+    /// The time at which the root began, by the sequencer's clock, in ns since 1970. A detached root has 0
+    /// here, because it begins at a new record.
+    pub began_ns: u64,
+    /// Whether the root's id comes from an idempotency key.
+    pub has_key: bool,
+}
+
 /// An Init: the part of a record that begins a root.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Init {
@@ -196,6 +211,8 @@ pub struct Init {
     pub keeps_result: bool,
     /// Where the root belongs in a trace, if it is traced. Tracing changes nothing in what the root does.
     pub trace: Option<Trace>,
+    /// The root's seed. `None`: the root began before all nodes knew seeds.
+    pub seed: Option<Seed>,
 }
 
 /// The payload of one record.
@@ -256,8 +273,9 @@ pub enum Body {
     /// The transaction with this number was given up after many conflicts. Only earlier releases write this:
     /// now, a transaction runs until it commits.
     TooManyConflicts { transaction: u32 },
-    /// The result of a side effect.
-    SideEffect { result: Stored },
+    /// The result of a side effect, and the name that the function has given to the effect. Only a tree with
+    /// a [`Seed`] records names.
+    SideEffect { name: Option<Vec<u8>>, result: Stored },
     /// An empty step.
     Fence,
     /// The function has waited for the first of several calls to end, and `call` has ended first.
@@ -332,9 +350,15 @@ impl Init {
         if self.trace.is_some() {
             flags |= TRACED;
         }
+        if self.seed.is_some() {
+            flags |= SEEDED;
+        }
         out.u128(self.fingerprint).u8(self.mode as u8).u8(flags);
         if let Some(Trace { id, span }) = self.trace {
             out.u128(id).u64(span);
+        }
+        if let Some(Seed { secret, began_ns, has_key }) = self.seed {
+            out.u128(secret).u64(began_ns).u8(u8::from(has_key));
         }
     }
 
@@ -355,16 +379,21 @@ impl Init {
             read_only: false,
             keeps_result: true,
             trace: None,
+            seed: None,
         };
 
         let flags = reader.u8()?;
-        if flags > READ_ONLY | RESULT_FORGOTTEN | TRACED {
+        if flags > READ_ONLY | RESULT_FORGOTTEN | TRACED | SEEDED {
             return Err(reader.invalid_value(u64::from(flags)));
         }
         init.read_only = flags & READ_ONLY != 0;
         init.keeps_result = flags & RESULT_FORGOTTEN == 0;
         if flags & TRACED != 0 {
             init.trace = Some(Trace { id: reader.u128()?, span: reader.u64()? });
+        }
+        if flags & SEEDED != 0 {
+            let (secret, began_ns) = (reader.u128()?, reader.u64()?);
+            init.seed = Some(Seed { secret, began_ns, has_key: reader.flag()? });
         }
         Ok(init)
     }
@@ -493,7 +522,7 @@ impl Entry {
             for (object, value) in writes {
                 value.iter().for_each(|value| take_large(object, value));
             }
-        } else if let Body::SideEffect { result }
+        } else if let Body::SideEffect { result, .. }
         | Body::CallDone { result, .. }
         | Body::Finish { result, .. }
         | Body::Checkpoint { history: result, .. } = &self.body
@@ -555,7 +584,8 @@ impl Body {
                 }
             }
             Self::TooManyConflicts { transaction } => drop(out.u8(6).u32(*transaction)),
-            Self::SideEffect { result } => result.encode(out.u8(7)),
+            Self::SideEffect { name: None, result } => result.encode(out.u8(7)),
+            Self::SideEffect { name: Some(name), result } => result.encode(out.u8(20).bytes(name)),
             Self::Fence => drop(out.u8(8)),
             Self::Select { call } => drop(out.u8(9).u32(*call)),
             Self::Detached(init) => init.encode(out.u8(10)),
@@ -595,7 +625,7 @@ impl Body {
                 Self::Commit { transaction, cursor, writes }
             }
             6 => Self::TooManyConflicts { transaction: reader.u32()? },
-            7 => Self::SideEffect { result: Stored::decode(reader)? },
+            7 => Self::SideEffect { name: None, result: Stored::decode(reader)? },
             8 => Self::Fence,
             9 => Self::Select { call: reader.u32()? },
             10 => Self::Detached(Init::decode(reader)?),
@@ -621,6 +651,10 @@ impl Body {
             19 => {
                 Self::Import { object: take_object(reader)?, value: reader.option(Stored::decode)? }
             }
+            20 => Self::SideEffect {
+                name: Some(reader.bytes(KEY_MAX_BYTES)?.to_vec()),
+                result: Stored::decode(reader)?,
+            },
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }

@@ -41,6 +41,10 @@ pub struct SharedLog {
     pub places_max: Option<u64>,
     /// The versions that sequencers speak. `None`: those of this release.
     pub sequencer_versions: Option<Versions>,
+    /// The time of the sequencers' clocks, in ns since 1970. Records have the time 0 all the same.
+    pub clock_ns: u64,
+    /// Whether some node is too old for seeds, so that sequencers do not tell the time.
+    pub has_old_node: bool,
 }
 
 impl SharedLog {

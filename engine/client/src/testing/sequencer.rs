@@ -102,7 +102,8 @@ impl Sequencer {
 
     fn answer_tail(&mut self, lane: LaneId, token: u64) {
         let seq = SeqNum(self.log.borrow().records.len() as u64);
-        self.endpoint.send(lane, &[&Message::Tail { token, seq }.to_bytes()]).unwrap();
+        let time_ns = (!self.log.borrow().has_old_node).then(|| self.log.borrow().clock_ns);
+        self.endpoint.send(lane, &[&Message::Tail { token, seq, time_ns }.to_bytes()]).unwrap();
     }
 
     /// Closes all lanes. The sequencer keeps running.

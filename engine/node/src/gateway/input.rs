@@ -6,14 +6,13 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_ENCODING;
+use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use serde::de::IgnoredAny;
 
 use super::answer::Problem;
 use super::bodies::{BodyMemory, ReceivedBody};
 use super::headers;
 
-/// The largest input of an invocation, in bytes.
-pub(super) const INPUT_MAX_BYTES: usize = 8 * 1024 * 1024;
 /// How long a request's body may take to arrive.
 const BODY_WITHIN: Duration = Duration::from_secs(60);
 

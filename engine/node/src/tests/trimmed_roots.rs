@@ -3,8 +3,12 @@
 use std::sync::{Arc, Mutex};
 
 use halfmoon::{App, Error, Function, Table};
-use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, Restarted, RootStatus};
-use halfmoon_wire::{Incarnation, InstanceId};
+use halfmoon_client::AppendRequest;
+use halfmoon_roots::command::{
+    Command, Ended, Filter, Invoke, Invoked, Restarted, RootStatus, State,
+};
+use halfmoon_wire::payload::{Body, Entry};
+use halfmoon_wire::{Incarnation, InstanceId, NodeId, RunId, SeqNum, tag};
 use tokio::sync::oneshot;
 
 use super::{Gate, TestEngine, assert_cancelled, keyed, returned, unkeyed};
@@ -69,7 +73,7 @@ impl TestEngine {
     }
 
     /// Deletes the results that were kept until now.
-    fn forget_results(&mut self) {
+    pub(super) fn forget_results(&mut self) {
         self.world.log.borrow_mut().forgotten = self.end_of_log();
         for node in self.world.storage.iter_mut().flatten() {
             node.store.values.clear();
@@ -92,14 +96,157 @@ fn a_key_counts_as_new_once_its_result_is_no_longer_kept() {
         assert_eq!(engine.count_writes(), writes_before + 1);
 
         engine.forget_results();
-        // The engine itself remembers small results for a while.
-        let is_small = input.len() < 1000;
         let id = keyed("f", &key, &input).id;
-        assert!(is_small || engine.status(id) == RootStatus::Unknown);
+        assert_eq!(engine.status(id), RootStatus::Unknown);
 
         assert_eq!(engine.result("f", &key, &input), input);
         assert_eq!(engine.count_writes(), writes_before + 2);
     }
+}
+
+#[test]
+fn a_retry_does_not_answer_for_a_later_call_with_the_same_key() {
+    for (has_seeds, is_retry_trimmed) in
+        [(true, true), (true, false), (false, true), (false, false)]
+    {
+        let function = ControlledFunction::default();
+        let app = function.app();
+        let mut engine =
+            if has_seeds { TestEngine::new(app) } else { TestEngine::beside_old_node(app) };
+        let (old, new) = (keyed("f", "key", b"old"), keyed("f", "key", b"new"));
+        assert!(has_failed(&engine.call(old.clone())));
+        engine.trim();
+        let end_of_old = engine.end_of_log();
+
+        function.set(Behaviour::Return);
+        engine.retry(old.id);
+        assert_eq!(returned(&engine.call(old.clone())), Some(&b"old"[..]));
+        if is_retry_trimmed {
+            engine.trim();
+        }
+
+        // The key expires, and the result of the retry is still there.
+        engine.world.log.borrow_mut().forgotten = end_of_old;
+        function.set(Behaviour::Fail);
+        for _ in 0..2 {
+            assert!(has_failed(&engine.call(new.clone())));
+            let status = engine.status(new.id);
+            assert!(
+                matches!(status, RootStatus::Ended { ended: Ended::Failed(_), .. }),
+                "{status:?}"
+            );
+            engine.trim();
+        }
+
+        function.set(Behaviour::Return);
+        if has_seeds {
+            engine.retry(new.id);
+            assert_eq!(returned(&engine.call(new.clone())), Some(&b"new"[..]));
+        } else {
+            let (reply, started) = oneshot::channel();
+            engine.carry_out(Command::Restart(new.id, reply));
+            assert_eq!(engine.answer(started), Restarted::Gone);
+        }
+    }
+}
+
+#[test]
+fn the_retry_of_a_call_without_a_key_is_found_when_nothing_is_kept_of_the_call() {
+    let function = ControlledFunction::default();
+    let mut engine = TestEngine::new(function.app());
+    let request = unkeyed("f", b"in");
+    assert!(has_failed(&engine.call(request.clone())));
+    function.set(Behaviour::Return);
+    engine.retry(request.id);
+    engine.trim();
+
+    assert_eq!(result_in(&engine.status(request.id)), Some(&b"in"[..]));
+    assert_eq!(result_in(&engine.restarted(2).status(request.id)), Some(&b"in"[..]));
+}
+
+#[test]
+fn an_engine_does_not_show_its_own_call_once_another_engine_runs_a_later_one_with_the_key() {
+    let mut engine = TestEngine::new(ControlledFunction::default().app());
+    let request = keyed("f", "key", b"in");
+    let (id, before) = (request.id, engine.end_of_log());
+    assert!(has_failed(&engine.call(request)));
+    engine.trim();
+    engine.forget_results();
+    let failed =
+        || Filter { states: vec![State::Failed], function: None, namespaces: None, limit: 9 };
+    assert_eq!(engine.list(failed()).listed.len(), 1);
+
+    // Another engine begins a call with the same key. Its first record is like that of the old call.
+    {
+        let mut log = engine.world.log.borrow_mut();
+        let first = &log.records[usize::try_from(before).unwrap()];
+        let (tags, bytes) = (first.tags.clone(), first.bytes.clone());
+        let record = halfmoon_wire::RecordRef::parse(&bytes).unwrap();
+        let origin = halfmoon_wire::Origin { engine: NodeId(99), ..record.origin() };
+        log.put(record.kind(), origin, &tags, record.payload());
+    }
+
+    let status = engine.status(id);
+    assert!(matches!(status, RootStatus::Elsewhere { engine: NodeId(99), .. }), "{status:?}");
+    assert_eq!(engine.list(failed()).listed.len(), 0);
+}
+
+#[test]
+fn a_version_that_was_chosen_for_an_earlier_call_with_the_key_does_not_count() {
+    let app = App::new().function("f", |ctx, _| Ok(ctx.call("added", b"")?.to_vec()));
+    let without_callee = app.manifest();
+    let app = app.function("added", |_, _| Ok(b"found".to_vec()));
+    let mut engine = TestEngine::in_world(
+        halfmoon_client::testing::World::new(),
+        app.clone(),
+        crate::pool::PoolConfig::for_cores(2),
+        (ENGINE, Incarnation(1)),
+    );
+    engine.catch_up();
+    engine.deploy(&without_callee, None, super::BINARY);
+
+    // The earlier call was resumed, and then given up without a trace.
+    let request = keyed("f", "key", b"");
+    let body = Body::Resume { current: true };
+    let payload = &Entry { instance: request.id, run: RunId(0), init: None, body }.encode();
+    let tags = &[tag::resume(request.id)];
+    let choice = AppendRequest { horizon: SeqNum::MAX, conditions: &[], tags, payload };
+    engine.inner.log().post(&choice).unwrap();
+    engine.until("the choice", |engine| engine.inner.log().tag_len(tags[0]) == 1);
+
+    engine.deploy(&app.manifest(), None, super::BINARY);
+    assert_eq!(returned(&engine.call(request)), Some(&b"found"[..]));
+}
+
+#[test]
+fn a_request_to_cancel_does_not_get_into_the_log_after_the_end_of_its_call() {
+    let gate = Gate::default();
+    let at_gate = gate.clone();
+    let mut engine = TestEngine::new(App::new().function("f", move |ctx, _| {
+        ctx.fence()?;
+        at_gate.pass();
+        Ok(Vec::new())
+    }));
+    let request = keyed("f", "key", b"");
+    let id = request.id;
+    let _answer = engine.invoke(request);
+    engine.until_at_gate(&gate, 1);
+
+    // Another attempt has ended the call. The engine has not applied that yet.
+    engine.commit_up_to(engine.end_of_log());
+    let (result, point) = (halfmoon_wire::payload::Stored::Inline(Vec::new()), Default::default());
+    let body = Body::Finish { status: halfmoon_wire::payload::Status::Returned, result, point };
+    let finish = Entry { instance: id, run: RunId(0), init: None, body }.encode();
+    let (kind, tags) = (halfmoon_wire::RecordKind::Data, [tag::step(id), tag::intent()]);
+    engine.world.log.borrow_mut().put(kind, Default::default(), &tags, &finish);
+
+    let (reply, cancelled) = oneshot::channel();
+    engine.carry_out(Command::Cancel(id, reply));
+    engine.rounds(20);
+    engine.commit_all();
+    engine.answer(cancelled);
+    gate.open();
+    assert_eq!(engine.inner.log().tag_len(tag::cancel(id)), 0, "it could outlive the call");
 }
 
 #[test]

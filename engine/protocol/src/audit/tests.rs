@@ -27,6 +27,7 @@ fn init() -> Init {
         read_only: false,
         keeps_result: false,
         trace: None,
+        seed: None,
     }
 }
 

@@ -543,6 +543,13 @@ fn garbage() -> Vec<Scenario> {
         .collected()
         .with_lost_replies(),
         case(
+            "garbage: a transaction stores a value before its commit",
+            &[&[Transaction(ThroughCallee(S, 1)), Read(U)], &[Write(U, 1), Read(U)]],
+            &[rivals(0)],
+        )
+        .large()
+        .collected(),
+        case(
             "garbage: deletes",
             &[&[Write(X, 1), Delete(X), Read(X)], &[Read(X)]],
             &[root(0, true, &[When::AtOnce, When::AtOnce]), lagging(1)],
@@ -649,6 +656,8 @@ fn checkpoints_and_calls() -> Vec<Scenario> {
         )
         .checkpoints(2, 3)
         .slow(),
+        case("checkpoint: random numbers", &[&[Random, Write(A, 1), Random]], &[taken_over()])
+            .checkpoints(1, 1),
         case("checkpoint: boki", &[&[Call(1), Write(P, 1)], &[]], &[taken_over()])
             .boki()
             .checkpoints(1, 0),
@@ -665,6 +674,7 @@ fn others() -> Vec<Scenario> {
     two_inputs.roots[0].inputs = vec![1, 2];
     vec![
         two_inputs,
+        case("root: rivals with different seeds", &[&[Random, Write(A, 1), Random]], &[rivals(0)]),
         case(
             "side effect: rivals",
             &[&[Read(A), SideEffect, Write(A, 1)], &[Write(A, 2)]],

@@ -16,6 +16,7 @@ use super::world::TestValue;
 use crate::attempt::{BeginTransaction, Callee, SideEffect};
 use crate::call::{BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
 use crate::finish::Finish;
+use crate::payload::Seed;
 use crate::root::{Reload, Request, Start, Started};
 use crate::transaction::Commit;
 use crate::{Attempt, Mode, Stop, TableSpec, root};
@@ -157,10 +158,19 @@ impl RootSession<'_> {
         })
     }
 
+    /// The seed that this attempt's engine draws. It matters only to a function that draws random numbers.
+    /// The attempts of all others have the same seed, so that they may also meet in one run.
+    fn seed(&self) -> Seed {
+        let spec = &self.scenario.roots[self.index];
+        let draws = self.scenario.functions[usize::from(spec.function)].contains(&Op::Random);
+        let secret = if draws && spec.keyed { self.number as u128 } else { 0 };
+        Seed { secret, began_ns: 0, has_key: spec.keyed }
+    }
+
     /// Makes an attempt. It begins at `cursor`, unless the log has an Init of the root.
     async fn attempt(&self, cursor: SeqNum) -> Next {
         let Self { scenario, mock, index, root, .. } = *self;
-        let start = Start { root, cursor, request: self.request() };
+        let start = Start { root, cursor, seed: Some(self.seed()), request: self.request() };
         let mut attempt = match root::start(mock.clone(), start).await {
             Ok(Started::Run(attempt)) => attempt,
             Ok(Started::Ended(ended)) => return self.replied(&ended, None),
@@ -478,7 +488,7 @@ impl Session<'_> {
     }
 
     async fn side_effect(&mut self, attempt: &mut Attempt<Mock>, at: u8) -> Result<(), Stopped> {
-        let value = match attempt.begin_side_effect().await? {
+        let value = match attempt.begin_side_effect(Some(&[at])).await? {
             SideEffect::Recorded(value) => value,
             SideEffect::Run => {
                 self.mock.pause().await;
@@ -487,7 +497,7 @@ impl Session<'_> {
                 if self.scenario.mode != Mode::Unlogged {
                     self.mock.must_have_init(attempt.identity().root);
                 }
-                attempt.record_side_effect(value).await?
+                attempt.record_side_effect(Some(&[at]), value).await?
             }
         };
 

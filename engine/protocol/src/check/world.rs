@@ -95,7 +95,8 @@ pub(crate) fn encode(index: usize, record: &Record, bytes: &mut Vec<u8>) {
 
 impl Value for TestValue {
     fn len_bytes(&self) -> usize {
-        if self.large { 1 << 20 } else { self.bytes.len() }
+        // A transaction holds one large value, and has to store the second one.
+        if self.large { crate::TXN_HELD_MAX_BYTES } else { self.bytes.len() }
     }
 
     fn copy_to(&self, record: &mut Vec<u8>) {

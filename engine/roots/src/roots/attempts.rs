@@ -15,9 +15,11 @@ use halfmoon_protocol::{Attempt, Fault, Stop};
 use halfmoon_wire::{SeqNum, broken, tag};
 
 use super::dismiss::answer_when_leaving;
+use super::ended::EndedRoot;
 use super::limits::Failures;
 use super::rest::{Failure, is_cancelled, park, wait_after_failure, wait_for_forced_cancel};
-use super::{Origin, Root, newest_root_ever, note_init};
+use super::restart::{hand_callers_on, started_after};
+use super::{Origin, Root, note_init};
 use crate::command::{Consistency, Ended, Invoke, Invoked};
 use crate::engine::{Engine, client_end};
 use crate::host::{self, AcquireError};
@@ -338,12 +340,14 @@ async fn start(
         first => first,
     };
 
-    let start = Start { root: root.id, cursor, request };
+    let seed = request.as_ref().and_then(|request| root.seed_at(engine, cursor, request.keyed));
+    let start = Start { root: root.id, cursor, seed, request };
     match root::start(ops, start).await {
         Ok(Started::Run(attempt)) => {
             let identity = attempt.identity();
             root.horizon.set(identity.horizon);
             root.run.set(Some(identity.run));
+            root.has_key.set(identity.seed.map_or(root.is_keyed, |seed| seed.has_key));
             *root.function.borrow_mut() = Some(identity.function.clone());
             Ok(attempt)
         }
@@ -379,7 +383,7 @@ async fn end(engine: &Rc<Engine>, root: &Rc<Root>, ending: Ending<EngineOps>) ->
         return after_error(&error);
     }
 
-    let is_answered = reply(engine, root, &outcome.ended);
+    let is_answered = reply(engine, root, &outcome.ended, Source::Attempt);
     let Some(mut finish) = finish else { return Next::Done };
     if !is_answered {
         finish.keep_result();
@@ -441,10 +445,7 @@ async fn choose_function(
     attempt: &mut Attempt<EngineOps>,
 ) -> Result<Function, AttemptLost> {
     if engine.log.tag_len(tag::resume(root.id)) > 0 {
-        let before = attempt.chosen_version();
-        let chosen = root::chosen_version(attempt.ops(), root.id, before)
-            .await
-            .map_err(AttemptLost::Stop)?;
+        let chosen = root::chosen_version(attempt).await.map_err(AttemptLost::Stop)?;
         attempt.note_chosen_version(chosen);
     }
 
@@ -466,51 +467,50 @@ async fn choose_function(
 }
 
 /// Answers the callers with an end that the log has. An earlier attempt has reached this end, or an attempt
-/// on another engine has.
+/// on another engine has. If the root has failed and was started again, the callers wait for the new root
+/// instead.
 async fn answer_with_end(engine: &Rc<Engine>, root: &Root, end: call::Ended<Value>) -> Next {
-    match end_of_newest(engine, root, end).await {
-        Ok(end) => {
-            reply(engine, root, &end);
-            Next::Done
+    if end.status != Status::Returned {
+        match Box::pin(follow_restart(engine, root)).await {
+            Ok(true) => return Next::Done,
+            Ok(false) => {}
+            Err(Stop::Ops(error)) => return after_error(&error),
+            // The root's kept result was deleted a moment ago.
+            Err(Stop::SnapshotTooOld) => return Next::StartOver,
+            Err(stop) => return Next::Failed(stop.to_string().into()),
         }
-        Err(next) => next,
     }
+
+    reply(engine, root, &end, Source::Log);
+    Next::Done
 }
 
-/// How the newest root of an invocation has ended. An invocation that failed may have been started again.
-/// Then the end of its newest root counts, instead of `end`, the end of `root`. The error says what follows
-/// if the newest root's end is not available.
-async fn end_of_newest(
-    engine: &Rc<Engine>,
-    root: &Root,
-    end: call::Ended<Value>,
-) -> Result<call::Ended<Value>, Next> {
-    if end.status == Status::Returned {
-        return Ok(end);
-    }
-    let newest = newest_root_ever(engine, root.id).await.map_err(|error| after_error(&error))?;
-    if newest == root.id {
-        return Ok(end);
-    }
+/// Hands the callers of a root on, if another root was started in its place. Returns whether one was.
+async fn follow_restart(engine: &Rc<Engine>, root: &Root) -> Result<bool, Halt> {
+    let ops = EngineOps::new(Rc::clone(engine), Rc::clone(&root.tree));
+    let Some(beginning) = root::beginning(&ops, root.id).await? else {
+        let has_expired = root.is_keyed && root.is_from_client;
+        return if has_expired { Err(Stop::SnapshotTooOld) } else { Ok(false) };
+    };
 
-    // This lookup gets a new tree. With the tree of `root`, it would also ask for results under the other ids
-    // of `root`.
-    let ops = EngineOps::new(Rc::clone(engine), Rc::default());
-    match root::find_end(&ops, newest).await {
-        Ok(Some(end_of_newest)) => Ok(end_of_newest),
-        Ok(None) => {
-            root.answer(&Invoked::Running);
-            Err(Next::Done)
-        }
-        Err(Stop::Ops(error)) => Err(after_error(&error)),
-        // The newest root's kept result was deleted a moment ago.
-        Err(Stop::SnapshotTooOld) => Err(Next::StartOver),
-        Err(stop) => Err(Next::Failed(stop.to_string().into())),
-    }
+    // The call may be known under another form of its key, so the id is taken from the Init.
+    let next = started_after(engine, beginning.init.root, Some(&beginning)).await?;
+    let Some(next) = next else { return Ok(false) };
+    hand_callers_on(engine, root, &beginning, next).await?;
+    Ok(true)
+}
+
+/// Where the end of a root comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// An attempt here has just reached the end.
+    Attempt,
+    /// The log or the state store has the end.
+    Log,
 }
 
 /// Answers the callers with the root's end. Returns whether any caller still waited.
-fn reply(engine: &Engine, root: &Root, end: &call::Ended<Value>) -> bool {
+fn reply(engine: &Engine, root: &Root, end: &call::Ended<Value>, source: Source) -> bool {
     let ended = client_end(end.status, &end.result);
     count(&engine.metrics.roots_finished_total);
     if matches!(ended, Ended::Failed(_)) {
@@ -522,7 +522,13 @@ fn reply(engine: &Engine, root: &Root, end: &call::Ended<Value>) -> bool {
     // A client that passes this cursor with its next request sees all that the root wrote to the log. Cells
     // need no such bound: a later read gets the latest value.
     let cursor = end.point.cursor;
-    engine.remember(root.id, root.function.borrow().clone(), &ended, cursor);
+    let has_key = root.has_key.get();
+    let is_kept = has_key && (source == Source::Log || engine.log.tag_len(tag::step(root.id)) > 0);
+    if !is_kept {
+        let function = root.function.borrow().clone();
+        let ended = EndedRoot { id: root.id, function, ended: ended.clone(), cursor, has_key };
+        engine.ended_roots.borrow_mut().note(ended);
+    }
     engine.unsuccessful.borrow_mut().note(root, &ended);
     root.answer(&Invoked::Ended { ended, cursor, appends: root.tree.appends.get() })
 }
@@ -596,7 +602,8 @@ fn after_error(error: &OpsError) -> Next {
 /// Describes a fault, for the person who has to look at the parked root. If the root runs a different version
 /// from the one that it began with, that is probably the cause. The text then also says what to do.
 fn describe_fault(root: &Root, fault: &Fault) -> String {
-    if root.is_version_chosen.get() && matches!(fault, Fault::NotDeterministic { .. }) {
+    let differs = matches!(fault, Fault::NotDeterministic { .. } | Fault::OtherSideEffect { .. });
+    if root.is_version_chosen.get() && differs {
         return format!(
             "{fault}: the version that is deployed now does something else than the one that this \
              invocation began with. Resume it with version=recorded, or cancel it"
@@ -616,7 +623,7 @@ async fn after_cancel(engine: &Rc<Engine>, root: &Root) -> Next {
 
     let point = call::Point { cursor: root.horizon.get(), counter: 0 };
     let result = Value::from(Vec::new());
-    reply(engine, root, &call::Ended { status: Status::Cancelled, result, point });
+    reply(engine, root, &call::Ended { status: Status::Cancelled, result, point }, Source::Attempt);
     Next::Done
 }
 
@@ -629,10 +636,7 @@ async fn after_trim(engine: &Rc<Engine>, root: &Root) -> Next {
     }
 
     match root::reload(&ops, root.id, root.run.get()).await {
-        Ok(Reload::Ended(ended)) => {
-            reply(engine, root, &ended);
-            Next::Done
-        }
+        Ok(Reload::Ended(ended)) => answer_with_end(engine, root, ended).await,
         Ok(Reload::StartOver) => {
             root.horizon.set(engine.log.applied());
             Next::StartOver

@@ -1,91 +1,114 @@
 //! Starts an invocation once more if it failed or was cancelled.
 //!
-//! The id of the new root is derived from that of the old one. So two requests for a restart, even to two
-//! engines, start only one new root. From then on, the newest root *stands for* the old one: questions about
-//! the old root, and requests with its idempotency key, go to the newest root. The old root stays in the log
-//! as it was.
+//! The id of the new root is derived from the old root ([`ids::restart`]). So two requests for a restart,
+//! even to two engines, start only one new root. From then on, the newest root *stands for* the old one:
+//! questions about the old root, and requests with its idempotency key, go to the newest root. The old root
+//! stays in the log as it was.
+//!
+//! A restart belongs to one call, and not to its key. Once the key has expired, nothing leads from the key to
+//! the roots that were started for that call.
 
 use std::rc::Rc;
 
-use halfmoon_protocol::{Ops as _, Stop, ids, root};
+use halfmoon_protocol::root::{self, Beginning};
+use halfmoon_protocol::{Stop, ids};
 use halfmoon_wire::{InstanceId, SeqNum, tag};
 use tokio::sync::oneshot;
 
+use super::Root;
 use crate::command::{Appends, Consistency, Ended, Invoke, Invoked, Restarted, RootStatus, Wait};
 use crate::commands;
 use crate::engine::Engine;
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
-use crate::ops::{EngineOps, OpsError};
-use crate::tree::Tree;
+use crate::ops::EngineOps;
+use crate::session::Halt;
 
 /// How often one invocation can be started again. This is limited, because each question about the invocation
 /// goes through all of its roots.
 const RESTARTS_MAX: usize = 64;
 
-/// The id of the root that is started when `id` is started again. No function can be called "again: ", so no
-/// other root gets this id.
-fn next_root(id: InstanceId) -> InstanceId {
-    ids::root("again: ", &id.0.to_le_bytes())
+/// The newest root of an invocation.
+pub(crate) struct Newest {
+    pub(crate) id: InstanceId,
+    pub(crate) status: RootStatus,
+    /// How often the invocation was started again.
+    restarts: usize,
 }
 
-/// The root that stands for `id`. This is `id` itself, if it was never started again. Roots whose records are
-/// trimmed from the log are not found.
-pub(crate) fn newest_root(engine: &Engine, id: InstanceId) -> InstanceId {
-    let mut newest = id;
-    for _ in 0..RESTARTS_MAX {
-        let next = next_root(newest);
-        if engine.log.tag_len(tag::step(next)) == 0 && !engine.roots.borrow().contains_key(&next) {
-            break;
+/// The log and the state store, for questions that belong to no root.
+fn ops_of(engine: &Rc<Engine>) -> EngineOps {
+    EngineOps::new(Rc::clone(engine), Rc::default())
+}
+
+/// Finds the root that stands for the invocation `id`. This is `id` itself, if it was never started again.
+pub(crate) async fn newest_root(engine: &Rc<Engine>, mut id: InstanceId) -> Newest {
+    let mut restarts = 0;
+    loop {
+        let mut status = commands::status_of_root(engine, id).await;
+        // A root without a key may be forgotten, while the root that was started in its place is known.
+        let may_be_restarted = matches!(
+            status,
+            RootStatus::Ended { ended: Ended::Failed(_) | Ended::Cancelled, .. }
+                | RootStatus::Unknown
+        );
+
+        if may_be_restarted && restarts < RESTARTS_MAX {
+            match restarted_as(engine, id).await {
+                Ok(Some(next)) => {
+                    (id, restarts) = (next, restarts + 1);
+                    continue;
+                }
+                Ok(None) => {}
+                Err(stop) => status = RootStatus::Unavailable(stop.to_string()),
+            }
         }
-        newest = next;
+        return Newest { id, status, restarts };
     }
-    newest
 }
 
-/// Like [`newest_root`], but also finds roots whose records are trimmed from the log.
-pub(crate) async fn newest_root_ever(
+/// The root that was started in the place of `id`, if there is one.
+async fn restarted_as(engine: &Rc<Engine>, id: InstanceId) -> Result<Option<InstanceId>, Halt> {
+    let beginning = root::beginning(&ops_of(engine), id).await?;
+    started_after(engine, id, beginning.as_ref()).await
+}
+
+/// The root that was started in the place of `id`, if there is one. `beginning` is that of `id`, if it is
+/// still known.
+pub(super) async fn started_after(
     engine: &Rc<Engine>,
     id: InstanceId,
-) -> Result<InstanceId, OpsError> {
-    let ops = EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()));
-    let mut newest = newest_root(engine, id);
-    for _ in 0..RESTARTS_MAX {
-        let next = next_root(newest);
-        if is_surely_newest(engine, newest) || ops.kept_root(next).await?.is_none() {
-            break;
-        }
-        newest = newest_root(engine, next);
-    }
-    Ok(newest)
+    beginning: Option<&Beginning>,
+) -> Result<Option<InstanceId>, Halt> {
+    let next = ids::restart(id, beginning.and_then(|beginning| beginning.init.seed));
+    // If the log still has a root, it also has the next one, so the state store need not be asked.
+    let is_logged = |id| engine.log.tag_len(tag::step(id)) > 0;
+    let of_next = match is_logged(id) && !is_logged(next) {
+        true => None,
+        false => root::beginning(&ops_of(engine), next).await?,
+    };
+
+    let is_started = match of_next {
+        Some(of_next) => beginning.is_none_or(|own| !is_of_earlier_call(&of_next, own)),
+        // The root may have begun here, and have no Init yet.
+        None => engine.roots.borrow().contains_key(&next),
+    };
+    Ok(is_started.then_some(next))
 }
 
-/// Whether `id` is certainly the newest root of its invocation. `id` has to come from [`newest_root`]. If
-/// this returns false, only the state store can tell.
-pub(crate) fn is_surely_newest(engine: &Engine, id: InstanceId) -> bool {
-    // If the log still has a root, it also has the next one, and `newest_root` would have found that.
-    let is_logged = engine.log.tag_len(tag::step(id)) > 0;
-    // Only an invocation that failed or was cancelled is started again.
-    let has_returned = matches!(engine.remembered(id), Some((Ended::Returned(_), _)));
-    is_logged || has_returned
-}
-
-/// Whether fewer than [`RESTARTS_MAX`] restarts have led from `id` to `newest`.
-fn has_restarts_left(id: InstanceId, newest: InstanceId) -> bool {
-    let roots = std::iter::successors(Some(id), |root| Some(next_root(*root)));
-    roots.take(RESTARTS_MAX).any(|root| root == newest)
+/// Whether `restart` has the id for a restart of `root`, but belongs to an earlier call with the same key.
+/// This happens only to roots without a seed.
+fn is_of_earlier_call(restart: &Beginning, root: &Beginning) -> bool {
+    restart.position <= root.position
 }
 
 /// Starts the newest root of an invocation once more, if it failed or was cancelled.
 pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
-    let newest = match newest_root_ever(engine, id).await {
-        Ok(newest) => newest,
-        Err(error) => return Restarted::Started(Invoked::Unavailable(error.to_string())),
-    };
+    let Newest { id: newest, status, restarts } = newest_root(engine, id).await;
 
     // If the invocation was started again before, this may be the same request, sent twice. So the answer
     // describes the root that the earlier restart has started.
-    let was_restarted = newest != id;
-    match commands::status(engine, newest).await {
+    let was_restarted = restarts > 0;
+    match status {
         RootStatus::Ended { ended: Ended::Failed(_) | Ended::Cancelled, .. } => {}
         RootStatus::Ended { ended, cursor } if was_restarted => {
             return Restarted::Started(Invoked::Ended {
@@ -109,24 +132,46 @@ pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
     }
 
     // The invocation was started again as often as it may be.
-    if !has_restarts_left(id, newest) {
+    if restarts >= RESTARTS_MAX {
         return Restarted::Gone;
     }
 
-    let ops = EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()));
-    let (function, input) = match root::function_and_input(&ops, newest).await {
-        Ok(Some(began)) => began,
+    let invoke = match request_for_restart(engine, newest).await {
+        Ok(Some(invoke)) => invoke,
         Ok(None) | Err(Stop::SnapshotTooOld) => return Restarted::Gone,
         Err(stop) => return Restarted::Started(Invoked::Unavailable(stop.to_string())),
     };
 
-    let Ok(function) = FunctionName::parse(&function, DEFAULT_NAMESPACE) else {
-        return Restarted::Gone;
-    };
-
     let (reply, started) = oneshot::channel();
-    let invoke = Invoke {
-        id: next_root(newest),
+    super::invoke(engine, invoke, reply);
+    engine.unsuccessful.borrow_mut().forget(newest);
+    let answer = started.await.unwrap_or_else(|_closed| {
+        Invoked::Unsure("this engine is stopping; the invocation may go on".to_owned())
+    });
+    Restarted::Started(answer)
+}
+
+/// The request that starts `id` once more. `None`: that is not possible.
+async fn request_for_restart(engine: &Rc<Engine>, id: InstanceId) -> Result<Option<Invoke>, Halt> {
+    let Some(beginning) = root::beginning(&ops_of(engine), id).await? else { return Ok(None) };
+    let next = ids::restart(id, beginning.init.seed);
+    let of_next = root::beginning(&ops_of(engine), next).await?;
+    if of_next.is_some_and(|of_next| is_of_earlier_call(&of_next, &beginning)) {
+        return Ok(None);
+    }
+    same_request(engine, &beginning, next).await
+}
+
+/// A request for the root `id`, with the function and the input of the root that has this beginning.
+async fn same_request(
+    engine: &Rc<Engine>,
+    beginning: &Beginning,
+    id: InstanceId,
+) -> Result<Option<Invoke>, Halt> {
+    let input = root::input(&ops_of(engine), &beginning.init).await?;
+    let function = FunctionName::parse(&beginning.init.function, DEFAULT_NAMESPACE).ok();
+    Ok(function.map(|function| Invoke {
+        id,
         keyed: true,
         known_ids: Vec::new(),
         function,
@@ -135,12 +180,20 @@ pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
         cursor: SeqNum::ZERO,
         wait: Wait::Accepted,
         caller: Default::default(),
-    };
+    }))
+}
 
-    super::invoke(engine, invoke, reply);
-    engine.unsuccessful.borrow_mut().forget(newest);
-    let answer = started.await.unwrap_or_else(|_closed| {
-        Invoked::Unsure("this engine is stopping; the invocation may go on".to_owned())
-    });
-    Restarted::Started(answer)
+/// Lets the callers of `root` wait for `next`, which was started in its place. `beginning` is that of `root`.
+pub(super) async fn hand_callers_on(
+    engine: &Rc<Engine>,
+    root: &Root,
+    beginning: &Beginning,
+    next: InstanceId,
+) -> Result<(), Halt> {
+    if let Some(invoke) = same_request(engine, beginning, next).await? {
+        for (wait, reply) in root.waiters.take() {
+            super::invoke(engine, Invoke { wait, ..invoke.clone() }, reply);
+        }
+    }
+    Ok(())
 }

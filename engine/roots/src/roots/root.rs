@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use halfmoon_protocol::payload::Seed;
 use halfmoon_protocol::root::{Request, Requested};
 use halfmoon_wire::{InstanceId, RunId, SeqNum};
 use tokio::sync::oneshot;
@@ -45,6 +46,12 @@ pub(crate) struct Root {
     pub(super) requested: RefCell<Option<Requested>>,
     /// The run of the present attempt, or of the last one; `None` before the first has begun.
     pub(super) run: Cell<Option<RunId>>,
+    /// The position at which the last attempt was to begin if the log had no Init, and its seed for that
+    /// case. `None` before the first attempt with a request.
+    own_seed: Cell<Option<(SeqNum, Option<Seed>)>>,
+    /// Whether a later call may have the root's id, because the id comes from an idempotency key. This is
+    /// true as long as it is not known.
+    pub(super) has_key: Cell<bool>,
     /// The root sees functions and tables as they were declared at this position in the log.
     pub(super) declared_at: Cell<SeqNum>,
     /// Whether a person has resumed the root with the version of its function that was deployed at
@@ -143,6 +150,8 @@ impl Root {
             function: RefCell::new(function),
             requested: RefCell::new(requested),
             run: Cell::new(None),
+            own_seed: Cell::new(None),
+            has_key: Cell::new(is_keyed),
             declared_at: Cell::new(declared_at),
             is_version_chosen: Cell::new(false),
 
@@ -170,6 +179,26 @@ impl Root {
             is_keyed,
             is_from_client,
         })
+    }
+
+    /// The seed for an attempt that begins at `cursor`, if the log has no Init. `None`: some node does not
+    /// know seeds.
+    ///
+    /// Attempts at one position get the same seed, so they belong to one run: the Init of an earlier attempt
+    /// may still be on its way to the log. At a later position, only the time is new.
+    pub(super) fn seed_at(&self, engine: &Engine, cursor: SeqNum, has_key: bool) -> Option<Seed> {
+        let earlier = match self.own_seed.get() {
+            Some((position, seed)) if position == cursor => return seed,
+            Some((_, seed)) => seed,
+            None => None,
+        };
+
+        let seed = engine.log.sequencer_time_ns().map(|began_ns| {
+            let secret = earlier.map_or_else(|| engine.random.draw(), |seed| seed.secret);
+            Seed { secret, began_ns, has_key }
+        });
+        self.own_seed.set(Some((cursor, seed)));
+        seed
     }
 
     /// Ends the root's rest, if it rests.

@@ -1,6 +1,6 @@
 //! The latest roots that failed or were cancelled, so that `halfmoon invocations` can list them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use halfmoon_wire::InstanceId;
 
@@ -23,20 +23,26 @@ struct UnsuccessfulRoot {
     began_ns: u64,
 }
 
-/// The latest roots that failed or were cancelled, the oldest first.
+/// The latest roots that failed or were cancelled.
 #[derive(Default)]
-pub(crate) struct Unsuccessful(VecDeque<UnsuccessfulRoot>);
+pub(crate) struct Unsuccessful {
+    /// The roots, the oldest first.
+    latest: VecDeque<UnsuccessfulRoot>,
+    /// Their ids. Each Init in the log is looked up here.
+    ids: BTreeSet<InstanceId>,
+}
 
 impl Unsuccessful {
     /// Notes a root that has ended, if it failed or was cancelled.
     pub(super) fn note(&mut self, root: &Root, ended: &Ended) {
+        self.forget(root.id);
         let (state, error) = match ended {
             Ended::Returned(_) => return,
             Ended::Failed(error) => (State::Failed, Some(cut_error(error))),
             Ended::Cancelled => (State::Cancelled, None),
         };
-        self.forget(root.id);
-        self.0.push_back(UnsuccessfulRoot {
+        self.ids.insert(root.id);
+        self.latest.push_back(UnsuccessfulRoot {
             id: root.id,
             state,
             function: root.function.borrow().clone(),
@@ -44,19 +50,23 @@ impl Unsuccessful {
             error,
             began_ns: root.began_ns,
         });
-        if self.0.len() > REMEMBERED_MAX {
-            self.0.pop_front();
+        if self.latest.len() > REMEMBERED_MAX
+            && let Some(oldest) = self.latest.pop_front()
+        {
+            self.ids.remove(&oldest.id);
         }
     }
 
-    /// Forgets a root, for example because it was restarted.
-    pub(super) fn forget(&mut self, id: InstanceId) {
-        self.0.retain(|root| root.id != id);
+    /// Forgets a root, because it was restarted, or because a later call has its id now.
+    pub(crate) fn forget(&mut self, id: InstanceId) {
+        if self.ids.remove(&id) {
+            self.latest.retain(|root| root.id != id);
+        }
     }
 
     /// All remembered roots, for a list.
     pub(crate) fn listed(&self, engine: u32, now_ns: u64) -> impl Iterator<Item = ListedRoot> {
-        self.0.iter().map(move |root| ListedRoot {
+        self.latest.iter().map(move |root| ListedRoot {
             id: root.id.to_string(),
             state: root.state,
             function: root.function.clone(),

@@ -8,9 +8,12 @@ use halfmoon_client::{JoinHandle, TooManyTasks};
 use halfmoon_protocol::attempt::Callee;
 use halfmoon_protocol::call::{BeginCall, Ended, Envelope, Input, Outcome, Status};
 use halfmoon_protocol::finish::Ending;
+use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::root::Request;
 use halfmoon_protocol::{Attempt, Mode, Stop};
+use halfmoon_wire::limits::INPUT_MAX_BYTES;
 
+use super::unjoined::Unjoined;
 use super::{AttemptLost, Plan, Session, Unanswered, run, wait_and_send_init};
 use crate::engine::Engine;
 use crate::host::{AcquireError, DEPTH_MAX, Refused, ValueAnswer, WorkerLost, fewer_invocations};
@@ -27,15 +30,18 @@ const CALLEE_ATTEMPTS_MAX: u32 = 4;
 /// The most calls that a function may have begun and not joined. Each takes a task, and an engine has room
 /// for twice as many tasks.
 const CALLS_MAX: usize = 32 * 1024;
+/// The most bytes that the inputs of a function's running callees may have in the engine. A further call
+/// waits until earlier callees have ended. It is enough for eight inputs of the largest size.
+const INPUTS_HELD_MAX_BYTES: usize = 64 * 1024 * 1024;
 
-type CalleeHandle = JoinHandle<Result<Outcome<Value>, AttemptLost>>;
+type CalleeHandle = JoinHandle<Result<Unjoined, AttemptLost>>;
 
 /// A call that was begun and not joined.
 pub(super) enum Call {
-    /// The callee runs. This is its number in [`Handles`].
-    Runs(u32),
-    /// The callee has ended, as the log says.
-    Ended(Box<Outcome<Value>>),
+    /// The callee runs, as far as the caller knows. `number` is its number in [`Handles`].
+    Runs { number: u32, input_bytes: usize },
+    /// The callee has ended.
+    Ended(Box<Unjoined>),
 }
 
 /// The tasks of the callees under way, by the number that the caller's protocol gives each call. If the
@@ -137,13 +143,44 @@ impl Session {
             return Ok(None);
         }
 
+        if self.refuses_input(id, &input)? {
+            return Ok(None);
+        }
+        self.make_room_for_input(input.len_bytes()).await?;
+
         count(&self.engine.metrics.calls_total);
         let input = Input { value: input, fingerprint: 0 };
         let name = callee.name.to_string();
         match self.attempt.begin_call(&name, input, callee.spec.read_only).await? {
-            BeginCall::Recorded(outcome) => Ok(Some(Call::Ended(Box::new(outcome)))),
+            BeginCall::Recorded(outcome) => {
+                Ok(Some(Call::Ended(Box::new(Unjoined::in_memory(&self.tree, outcome)))))
+            }
             BeginCall::Run(envelope) => Ok(Some(self.spawn_callee(callee, *envelope)?)),
         }
+    }
+
+    /// Refuses an input that is too long. Returns whether it did.
+    fn refuses_input(&self, id: u64, input: &Value) -> Result<bool, WorkerLost> {
+        // An earlier release may attempt a tree without a seed, too, and it takes any value as an input. All
+        // attempts have to get the same answer.
+        let len = input.len_bytes();
+        if len <= INPUT_MAX_BYTES || self.attempt.identity().seed.is_none() {
+            return Ok(false);
+        }
+        let text = format!("the input has {len} bytes; at most {INPUT_MAX_BYTES} are allowed");
+        self.refuse(id, Refusal::TooLong, &text).map(|()| true)
+    }
+
+    /// Waits for the oldest callees to end, until there is room for an input of `len` bytes.
+    async fn make_room_for_input(&mut self, len: usize) -> Result<(), Unanswered> {
+        while self.input_bytes + len > INPUTS_HELD_MAX_BYTES {
+            let running = self.calls.iter().find(|(_, call)| matches!(call, Call::Runs { .. }));
+            let oldest = running.map(|(id, _)| *id).and_then(|id| self.calls.remove_entry(&id));
+            let Some((id, oldest)) = oldest else { break };
+            let ended = self.wait_for_end(oldest).await?;
+            self.calls.insert(id, Call::Ended(Box::new(ended)));
+        }
+        Ok(())
     }
 
     /// Runs a callee in a task of its own.
@@ -164,13 +201,19 @@ impl Session {
             trace: self.plan.trace,
         };
 
-        let number = envelope.call;
-        let task = run_callee(Rc::clone(&self.engine), Rc::clone(&self.tree), plan, envelope);
+        let (number, input_bytes) = (envelope.call, envelope.input.len_bytes());
+        let (engine, tree) = (Rc::clone(&self.engine), Rc::clone(&self.tree));
+        let task = async move {
+            let callee = envelope.instance;
+            let outcome = run_callee(Rc::clone(&engine), Rc::clone(&tree), plan, envelope).await?;
+            Ok(Unjoined::keep(&engine, &tree, callee, outcome).await)
+        };
         let handle = self.engine.executor.spawn(task).map_err(|error: TooManyTasks| {
             Unanswered::Attempt(AttemptLost::Outage(error.to_string()))
         })?;
         self.handles.0.insert(number, handle);
-        Ok(Call::Runs(number))
+        self.input_bytes += input_bytes;
+        Ok(Call::Runs { number, input_bytes })
     }
 
     /// Waits for the end of a call, and answers the function with it.
@@ -192,14 +235,20 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for the end of a callee. Meanwhile, a root sends its Init if a callee needs that.
+    /// Waits for the outcome of a callee.
     pub(super) async fn wait_for_callee(
         &mut self,
         call: Call,
     ) -> Result<Outcome<Value>, Unanswered> {
-        let number = match call {
-            Call::Ended(outcome) => return Ok(*outcome),
-            Call::Runs(number) => number,
+        let ended = self.wait_for_end(call).await?;
+        Ok(ended.take(&self.engine, &self.tree).await?)
+    }
+
+    /// Waits for the end of a callee. Meanwhile, a root sends its Init if a callee needs that.
+    async fn wait_for_end(&mut self, call: Call) -> Result<Unjoined, Unanswered> {
+        let (number, input_bytes) = match call {
+            Call::Ended(ended) => return Ok(*ended),
+            Call::Runs { number, input_bytes } => (number, input_bytes),
         };
 
         let is_root = self.is_root();
@@ -216,6 +265,7 @@ impl Session {
         };
 
         self.handles.0.remove(&number);
+        self.input_bytes -= input_bytes;
         match joined {
             Ok(outcome) => outcome.map_err(Unanswered::Attempt),
             Err(aborted) => Err(Unanswered::Attempt(AttemptLost::Failed(aborted.to_string()))),
@@ -230,6 +280,10 @@ impl Session {
         input: Value,
     ) -> Result<(), Unanswered> {
         let Some(callee) = self.callee(id, function)? else { return Ok(()) };
+
+        if self.refuses_input(id, &input)? {
+            return Ok(());
+        }
 
         let bytes = input.bytes();
         let mode = self.attempt.identity().mode;

@@ -17,6 +17,12 @@ use crate::ops::OpsError;
 use crate::switching::WaitKind;
 use crate::value::Value;
 
+/// A side effect that the function makes now.
+pub(super) struct BegunEffect {
+    /// The name that the function has given to the effect.
+    name: Option<Vec<u8>>,
+}
+
 impl Session {
     /// Carries out an operation, and answers the function. If this returns an error, the function has no
     /// answer yet.
@@ -41,7 +47,8 @@ impl Session {
             Operation::CallBegin { function, input } => self.call_later(id, &function, input).await,
             Operation::Join { call } => self.join_begun(id, call).await,
             Operation::Spawn { function, input } => self.spawn(id, &function, input).await,
-            Operation::SideEffectBegin => self.begin_side_effect(id).await,
+            Operation::SideEffectBegin => self.begin_side_effect(id, None).await,
+            Operation::NamedEffectBegin { name } => self.begin_side_effect(id, Some(name)).await,
             Operation::SideEffectDone { result } => self.record_side_effect(id, &result).await,
             Operation::Fence => {
                 self.attempt.fence().await?;
@@ -164,14 +171,18 @@ impl Session {
         Ok(())
     }
 
-    async fn begin_side_effect(&mut self, id: u64) -> Result<(), Unanswered> {
-        match self.attempt.begin_side_effect().await? {
+    async fn begin_side_effect(
+        &mut self,
+        id: u64,
+        name: Option<Vec<u8>>,
+    ) -> Result<(), Unanswered> {
+        match self.attempt.begin_side_effect(name.as_deref()).await? {
             SideEffect::Recorded(value) => {
                 Ok(self.worker.reply_value(id, &value, ValueAnswer::Value).map(drop)?)
             }
             SideEffect::Run => {
                 self.tree.note_effect();
-                self.awaits_effect_result = true;
+                self.begun_effect = Some(BegunEffect { name });
                 Ok(self.worker.reply(id, &Answer::Go)?)
             }
         }
@@ -181,9 +192,9 @@ impl Session {
         // If two side effects follow each other directly, the function makes the second one without sending
         // `SideEffectBegin`. So the engine begins it here. An earlier attempt may have recorded a result for
         // it.
-        let was_asked = std::mem::take(&mut self.awaits_effect_result);
-        if !was_asked && !broken!(UnaskedEffect) {
-            if let SideEffect::Recorded(value) = self.attempt.begin_side_effect().await? {
+        let begun = self.begun_effect.take();
+        if begun.is_none() && !broken!(UnaskedEffect) {
+            if let SideEffect::Recorded(value) = self.attempt.begin_side_effect(None).await? {
                 return Ok(self.worker.reply_value(id, &value, ValueAnswer::Value).map(drop)?);
             }
             self.tree.note_effect();
@@ -191,7 +202,8 @@ impl Session {
 
         // If a rival attempt was faster, its result counts.
         let own = result.bytes();
-        let recorded = self.attempt.record_side_effect(Value::Bytes(own.clone())).await?;
+        let name = begun.as_ref().and_then(|begun| begun.name.as_deref());
+        let recorded = self.attempt.record_side_effect(name, Value::Bytes(own.clone())).await?;
         if recorded.bytes() == own {
             return Ok(self.worker.reply(id, &Answer::Done)?);
         }

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::has_returned;
 use crate::carry_out;
-use crate::command::{Command, Invoke, Invoked, Resumed};
+use crate::command::{Command, Invoke, Invoked, Resumed, RootStatus};
 use crate::host::{
     Acquiring, Arena, Host, Invocation, ValueAnswer, Worker, WorkerLost, WorkerRequest,
 };
@@ -350,7 +350,8 @@ fn a_parked_invocation_does_not_hold_the_log_back() {
     host.open();
     engine.resume(id);
     engine.until("the end", |engine| engine.inner.roots.borrow().is_empty());
-    let (ended, _) = engine.inner.remembered(id).unwrap();
+    let status = engine.ask(|reply| Command::Status(id, reply));
+    let RootStatus::Ended { ended, .. } = status else { panic!("{status:?}") };
     assert_eq!(ended, crate::command::Ended::Returned(b"in".to_vec().into()));
     assert_eq!(engine.writes_of_a(), 1, "nothing was written again");
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Attempt, Ended, FakeEngine, FakeError, Instance, Object, TIME_AT_START_NS, Worker};
 use crate::engine::{ChannelError, SendError};
+use crate::limits::TXN_WRITES_MAX;
 use crate::message::{EndReason, Refusal};
 use crate::operation::{Operation, OperationOf, Outcome};
 
@@ -51,6 +52,11 @@ pub(super) fn describe(operation: &OwnedOperation) -> String {
     // The ids of calls differ between attempts.
     if matches!(operation, OwnedOperation::Join { .. }) {
         return "Join".to_owned();
+    }
+
+    // Two names may differ in their last bytes only, or in bytes that are no text.
+    if let OwnedOperation::NamedEffectBegin { name } = operation {
+        return format!("the side effect \"{}\"", name.escape_ascii());
     }
 
     let shown = |bytes: Vec<u8>| {
@@ -112,7 +118,9 @@ impl FakeEngine {
                 self.spawned.push(Instance { id, function, input });
                 OwnedOutcome::Instance(id)
             }
-            OwnedOperation::SideEffectBegin => OwnedOutcome::Go,
+            OwnedOperation::SideEffectBegin | OwnedOperation::NamedEffectBegin { .. } => {
+                OwnedOutcome::Go
+            }
             // The journal has the result already.
             OwnedOperation::SideEffectDone { .. } | OwnedOperation::Fence => OwnedOutcome::Done,
             OwnedOperation::Now => OwnedOutcome::Time(TIME_AT_START_NS + self.steps),
@@ -156,6 +164,10 @@ impl FakeEngine {
             return refused;
         }
         match &mut attempt.transaction {
+            Some(writes) if writes.len() == TXN_WRITES_MAX && !writes.contains_key(&object) => {
+                let text = format!("a transaction may write {TXN_WRITES_MAX} objects");
+                return OwnedOutcome::Refused(Refusal::TransactionTooLarge, text);
+            }
             Some(writes) => {
                 writes.insert(object, value);
             }

@@ -1,6 +1,7 @@
 //! Calls of other functions.
 
-use halfmoon_channel::{Answer, Operation};
+use halfmoon_channel::limits::INPUT_MAX_BYTES;
+use halfmoon_channel::{Answer, Operation, TooLong};
 
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
@@ -30,6 +31,11 @@ enum CallKind {
 
 impl Ops {
     async fn send_call(&mut self, kind: CallKind, function: &str, input: &[u8]) -> Result<u64> {
+        if input.len() > INPUT_MAX_BYTES {
+            let (what, len) = ("the input", input.len());
+            return Err(TooLong { what, len, limit: INPUT_MAX_BYTES }.into());
+        }
+
         let payload = self.link.payload(input).await?;
         let call = |input| match kind {
             CallKind::Wait => Operation::Call { function, input },

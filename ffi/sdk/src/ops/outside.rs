@@ -4,7 +4,8 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use halfmoon_channel::{Answer, Operation};
+use halfmoon_channel::limits::KEY_MAX_BYTES;
+use halfmoon_channel::{Answer, Operation, TooLong};
 
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
@@ -57,10 +58,19 @@ impl Ops {
     /// Begins a side effect. Returns its result if that is recorded already. Otherwise, the caller has to
     /// make the effect, and to pass its result to [`Self::end_side_effect`].
     async fn begin_side_effect(&mut self) -> Result<Option<Value>> {
-        if self.link.is_ahead()? {
-            return Ok(None);
-        }
-        match self.link.request(&Operation::SideEffectBegin).await? {
+        let name = self.effect_name.take();
+        let begin = match name.as_deref() {
+            // This does not depend on the engine, so all attempts get the error.
+            Some(name) if name.len() > KEY_MAX_BYTES => {
+                let what = "the side effect's name";
+                return Err(TooLong { what, len: name.len(), limit: KEY_MAX_BYTES }.into());
+            }
+            Some(name) if self.link.takes_effect_names() => Operation::NamedEffectBegin { name },
+            Some(_) | None if self.link.is_ahead()? => return Ok(None),
+            Some(_) | None => Operation::SideEffectBegin,
+        };
+
+        match self.link.request(&begin).await? {
             Answer::Value(recorded) => Ok(Some(Value::new(recorded))),
             Answer::Go => Ok(None),
             other => Err(unexpected("a side effect", &other)),
@@ -88,7 +98,7 @@ impl Ops {
 
 /// The time, random numbers and side effects.
 impl Ctx {
-    /// The time of the last record that this execution has seen, in ns since 1970. It is the same in every
+    /// The time at which the call began, or that of its last step, in ns since 1970. It is the same in every
     /// attempt, never goes back, and stands still between steps.
     pub fn now_ns(&mut self) -> Result<u64> {
         ready(self.ops.now_ns())
@@ -109,9 +119,31 @@ impl Ctx {
         ready(self.ops.random())
     }
 
-    /// A random UUID, the same in every attempt.
+    /// A random UUID, the same in every attempt. No other call gets it, not even one with the same
+    /// idempotency key, and no client can compute it.
     pub fn uuid(&mut self) -> Result<Uuid> {
         ready(self.ops.uuid())
+    }
+
+    /// Gives the next side effect a name of at most 1024 bytes, which is recorded with its result.
+    ///
+    /// Recorded results are handed out by their order alone. If an attempt makes its side effects in another
+    /// order, those without a name get each other's results, without an error. If a name differs from the
+    /// recorded one, the call is parked, and the error has both names. So choose a name that says what the
+    /// effect is about:
+    ///
+    /// ```no_run
+    /// # fn send_mail(_: &str) -> Vec<u8> { Vec::new() }
+    /// # fn invite(ctx: &mut halfmoon::Ctx, addresses: &[String]) -> halfmoon::Result<()> {
+    /// for address in addresses {
+    ///     ctx.name_next_effect(address).side_effect(|| send_mail(address))?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn name_next_effect(&mut self, name: impl AsRef<[u8]>) -> &mut Self {
+        self.ops.effect_name = Some(name.as_ref().to_vec());
+        self
     }
 
     /// Does something to the world outside, or takes something from it, and records the result.
@@ -154,7 +186,7 @@ impl Ctx {
 /// The time, random numbers and side effects.
 #[cfg(feature = "async")]
 impl AsyncCtx {
-    /// The time of the last record that this execution has seen, in ns since 1970.
+    /// The time at which the call began, or that of its last step, in ns since 1970.
     pub async fn now_ns(&mut self) -> Result<u64> {
         self.ops.now_ns().await
     }
@@ -177,6 +209,12 @@ impl AsyncCtx {
     /// A random UUID, the same in every attempt.
     pub async fn uuid(&mut self) -> Result<Uuid> {
         self.ops.uuid().await
+    }
+
+    /// Gives the next side effect a name, like [`Ctx::name_next_effect`].
+    pub fn name_next_effect(&mut self, name: impl AsRef<[u8]>) -> &mut Self {
+        self.ops.effect_name = Some(name.as_ref().to_vec());
+        self
     }
 
     /// Does something to the world outside, or takes something from it, and records the result. `effect` does

@@ -1,6 +1,7 @@
 //! Transactions.
 
-use halfmoon_channel::{Answer, Operation};
+use halfmoon_channel::limits::TXN_WRITES_MAX;
+use halfmoon_channel::{Answer, Operation, Refusal};
 
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
@@ -11,16 +12,55 @@ use crate::{Ctx, Error, Result, Value};
 /// The handle for the body of a transaction, see [`Ctx::transaction`].
 pub struct Txn<'a> {
     ops: &'a mut Ops,
-    /// The request ids of writes whose answers were not read yet.
-    writes: Vec<u64>,
+    writes: Writes,
 }
 
 /// The handle for the body of a transaction, see [`AsyncCtx::transaction`].
 #[cfg(feature = "async")]
 pub struct AsyncTxn<'a> {
     ops: &'a mut Ops,
+    writes: Writes,
+}
+
+/// The writes of one run of a transaction's body.
+#[derive(Default)]
+struct Writes {
+    /// The number of writes so far.
+    count: usize,
     /// The request ids of writes whose answers were not read yet.
-    writes: Vec<u64>,
+    unanswered: Vec<u64>,
+    /// Why the first write was refused, if one was.
+    refusal: Option<(Refusal, String)>,
+}
+
+impl Writes {
+    /// Notes that a write was sent. As long as there cannot be too many objects, this does not wait for the
+    /// answer. After that, it does, so that a body with too many writes ends at the first one that is
+    /// refused.
+    async fn add(&mut self, ops: &mut Ops, write: u64) -> Result<()> {
+        self.count += 1;
+        self.unanswered.push(write);
+        if self.count > TXN_WRITES_MAX { self.settle(ops).await } else { Ok(()) }
+    }
+
+    /// Waits for the answers to all writes. Fails if any write of the body has failed. The first failure
+    /// counts.
+    async fn settle(&mut self, ops: &mut Ops) -> Result<()> {
+        let mut other_failure = Ok(());
+        for write in self.unanswered.drain(..) {
+            match ops.wait_until_done(write).await {
+                Err(Error::Refused { code, text }) => {
+                    self.refusal.get_or_insert((code, text));
+                }
+                written => other_failure = other_failure.and(written),
+            }
+        }
+
+        match self.refusal.clone() {
+            Some((code, text)) => Err(Error::Refused { code, text }),
+            None => other_failure,
+        }
+    }
 }
 
 impl Ops {
@@ -34,14 +74,12 @@ impl Ops {
     /// Ends a run of a transaction's body. Returns `None` if the body has to run again.
     async fn end_transaction<T>(
         &mut self,
-        writes: Vec<u64>,
-        mut result: Result<T>,
+        mut writes: Writes,
+        result: Result<T>,
     ) -> Result<Option<T>> {
         // If a write has failed, so has the body. The first failure counts.
-        for write in writes {
-            let written = self.wait_until_done(write).await;
-            result = result.and_then(|value| written.map(|()| value));
-        }
+        let written = writes.settle(self).await;
+        let result = result.and_then(|value| written.map(|()| value));
 
         if self.link.end_reason().is_some() {
             return result.map(Some);
@@ -93,7 +131,7 @@ impl Ctx {
     pub fn transaction<T>(&mut self, mut body: impl FnMut(&mut Txn<'_>) -> Result<T>) -> Result<T> {
         loop {
             ready(self.ops.begin_transaction())?;
-            let mut txn = Txn { ops: &mut self.ops, writes: Vec::new() };
+            let mut txn = Txn { ops: &mut self.ops, writes: Writes::default() };
             let result = body(&mut txn);
             let writes = txn.writes;
             if let Some(done) = ready(self.ops.end_transaction(writes, result))? {
@@ -117,14 +155,14 @@ impl Txn<'_> {
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
     ) -> Result<()> {
-        self.writes.push(ready(self.ops.begin_write(table, key.as_ref(), value.as_ref()))?);
-        Ok(())
+        let write = ready(self.ops.begin_write(table, key.as_ref(), value.as_ref()))?;
+        ready(self.writes.add(self.ops, write))
     }
 
     /// Deletes an object when the transaction commits.
     pub fn delete(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<()> {
-        self.writes.push(ready(self.ops.begin_delete(table, key.as_ref()))?);
-        Ok(())
+        let write = ready(self.ops.begin_delete(table, key.as_ref()))?;
+        ready(self.writes.add(self.ops, write))
     }
 
     /// Calls a function that takes part in the transaction.
@@ -167,7 +205,7 @@ impl AsyncCtx {
     ) -> Result<T> {
         loop {
             self.ops.begin_transaction().await?;
-            let mut txn = AsyncTxn { ops: &mut self.ops, writes: Vec::new() };
+            let mut txn = AsyncTxn { ops: &mut self.ops, writes: Writes::default() };
             let result = body(&mut txn).await;
             let writes = txn.writes;
             if let Some(done) = self.ops.end_transaction(writes, result).await? {
@@ -193,15 +231,13 @@ impl AsyncTxn<'_> {
         value: impl AsRef<[u8]>,
     ) -> Result<()> {
         let write = self.ops.begin_write(table, key.as_ref(), value.as_ref()).await?;
-        self.writes.push(write);
-        Ok(())
+        self.writes.add(self.ops, write).await
     }
 
     /// Deletes an object when the transaction commits.
     pub async fn delete(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<()> {
         let write = self.ops.begin_delete(table, key.as_ref()).await?;
-        self.writes.push(write);
-        Ok(())
+        self.writes.add(self.ops, write).await
     }
 
     /// Calls a function that takes part in the transaction.

@@ -400,6 +400,23 @@ fn a_request_for_the_tail_is_answered_once_two_storage_nodes_confirm_the_epoch()
 }
 
 #[test]
+fn the_tail_comes_with_the_time_once_all_nodes_know_seeds() {
+    let mut world = World::new();
+    world.wait_until_open();
+    world.connect_engine(ENGINE, 1);
+    world.engine(ENGINE).send(&Message::AskTail { token: 4 });
+    world.wait_until(|world| world.engine(ENGINE).tails().len() == 1);
+    assert_eq!(world.engine(ENGINE).told_time_ns(), None);
+
+    world.role.use_version(halfmoon_wire::version::SEEDS);
+    world.now.wall_ns += 60_000 * MS;
+    world.engine(ENGINE).send(&Message::AskTail { token: 5 });
+    world.wait_until(|world| world.engine(ENGINE).tails().len() == 2);
+    let now_ns = world.now.wall_ns;
+    assert_eq!(world.engine(ENGINE).told_time_ns(), Some(now_ns));
+}
+
+#[test]
 fn a_storage_node_that_reconnects_is_asked_again_to_confirm_the_epoch() {
     let mut world = World::new();
     world.wait_until_open();

@@ -370,11 +370,20 @@ impl Client {
             .collect()
     }
 
+    /// The time that came with the last answer to a request for the tail.
+    pub fn told_time_ns(&self) -> Option<u64> {
+        let times = self.messages().filter_map(|message| match message {
+            Message::Tail { time_ns, .. } => Some(time_ns),
+            _ => None,
+        });
+        times.last().flatten()
+    }
+
     /// The answers to requests for the tail, each with the token of its request.
     pub fn tails(&self) -> Vec<(u64, SeqNum)> {
         self.messages()
             .filter_map(|message| match message {
-                Message::Tail { token, seq } => Some((token, seq)),
+                Message::Tail { token, seq, .. } => Some((token, seq)),
                 _ => None,
             })
             .collect()

@@ -107,6 +107,7 @@ pub(crate) fn parse_u64(stored: &[u8]) -> Option<u64> {
 }
 
 /// A key with its value, after parsing.
+#[expect(clippy::large_enum_variant, reason = "one entry exists at a time")]
 pub(crate) enum StateEntry<'a> {
     Cell {
         object: ObjectKey<'a>,

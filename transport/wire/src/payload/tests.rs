@@ -1,8 +1,8 @@
 //! Tests of the payloads of all records that engines append.
 
 use super::{
-    Body, End, Entry, Init, Intent, KeptRoot, Kind, Mode, Object, Point, Status, Stored, Trace,
-    intent, kind,
+    Body, End, Entry, Init, Intent, KeptRoot, Kind, Mode, Object, Point, Seed, Status, Stored,
+    Trace, intent, kind,
 };
 use crate::{InstanceId, RunId, SeqNum, ValueId};
 
@@ -23,6 +23,7 @@ fn init(root: u128) -> Init {
         read_only: true,
         keeps_result: root == 1,
         trace: (root == 1).then_some(Trace { id: 11, span: 12 }),
+        seed: (root == 1).then_some(Seed { secret: 13, began_ns: 14, has_key: true }),
     }
 }
 
@@ -41,7 +42,8 @@ fn bodies() -> Vec<Body> {
         Body::WriteDone { object: object() },
         Body::Commit { transaction: 3, cursor: SeqNum(9), writes },
         Body::TooManyConflicts { transaction: 4 },
-        Body::SideEffect { result: large() },
+        Body::SideEffect { name: None, result: large() },
+        Body::SideEffect { name: Some(b"mail".to_vec()), result: small() },
         Body::Fence,
         Body::Select { call: 1 },
         Body::Detached(init(2)),

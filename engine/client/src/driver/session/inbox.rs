@@ -90,7 +90,10 @@ impl<D: Directory> Session<D> {
                 submissions.refused(epoch, local, refusal, now_ns);
                 Ok(())
             }
-            Message::Tail { token, seq } => {
+            Message::Tail { token, seq, time_ns } => {
+                if let Some(time_ns) = time_ns {
+                    self.core.told_time_ns.set(Some((time_ns, self.core.executor.now_ns())));
+                }
                 self.core.take_answer(Peer::Sequencer, token, Reply::Tail(seq));
                 Ok(())
             }
