@@ -29,7 +29,9 @@ use crate::addresses::PortAddress;
 use crate::message::End;
 use crate::note::{NOTE_BYTES, NoteKind};
 use crate::staging::Staging;
-use crate::verbs::{CompletionQueue, Device, NOTES_DEPTH, QueuePair, Reach, Registration};
+use crate::verbs::{
+    CompletionQueue, Device, NOTES_DEPTH, QueuePair, Reach, Registration, SEND_DEPTH,
+};
 use crate::work::Failure;
 #[cfg(test)]
 use crate::work::{Operation, WorkRequest};
@@ -76,8 +78,11 @@ const FIRST_WORD_REGION: u32 = 0;
 
 /// The size of a slot for a note.
 const NOTE_SLOT_BYTES: usize = 64;
+/// The offset of the slots for notes that are sent, in a link's buffers. The slots for notes that arrive come
+/// before them.
+const SENT_NOTES_OFFSET: usize = NOTES_DEPTH as usize * NOTE_SLOT_BYTES;
 /// The offset of the staging area in a link's buffers. The slots come before it.
-const STAGING_OFFSET: usize = NOTES_DEPTH as usize * NOTE_SLOT_BYTES;
+const STAGING_OFFSET: usize = SENT_NOTES_OFFSET + SEND_DEPTH * NOTE_SLOT_BYTES;
 
 /// The bit that marks the ids of work requests that receive a note. Their other bits are the slot.
 const RECEIVE_BIT: u64 = 1 << 63;
@@ -368,8 +373,11 @@ impl Link {
         Some(RemoteKey { address, rkey })
     }
 
-    /// Hands a work request to the adapter directly.
-    fn post_uncounted(&mut self, operation: Operation<'_>, is_reported: bool) {
+    /// Hands the bytes of a note to the adapter directly. They leave from the end of the staging area.
+    fn post_uncounted(&mut self, note: &[u8; NOTE_BYTES], is_reported: bool) {
+        let offset = STAGING_OFFSET + STAGING_BYTES - NOTE_SLOT_BYTES;
+        memory::copy_in(self.buffers.memory().words(), offset as u64, note).unwrap();
+        let operation = Operation::Note { from: &self.buffers, offset };
         let request = WorkRequest { id: TEST_REQUEST_ID, is_reported, operation };
         self.pair.post([request].into_iter()).unwrap();
     }
@@ -396,11 +404,11 @@ impl Link {
             signalled: self.counts.signalled,
             placed: self.counts.peer_placed,
         };
-        self.post_uncounted(Operation::Note(&note.encode()), false);
+        self.post_uncounted(&note.encode(), false);
     }
 
     /// Sends bytes that are not a note.
     pub(crate) fn send_garbage(&mut self) {
-        self.post_uncounted(Operation::Note(&[0xa5; NOTE_BYTES]), true);
+        self.post_uncounted(&[0xa5; NOTE_BYTES], true);
     }
 }

@@ -20,7 +20,7 @@
 //! 40    8      length
 //! ```
 
-/// Bytes of a note. A note is so short that every adapter can send it inline, within the work request.
+/// Bytes of a note. A note is so short that most adapters send it inline, within the work request.
 pub(crate) const NOTE_BYTES: usize = 48;
 
 /// What a note says in addition to its counters.

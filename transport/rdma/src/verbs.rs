@@ -535,9 +535,8 @@ impl QueuePair {
         }
         let mut refused = ptr::null_mut();
         // SAFETY: the pair exists. The chain consists of the entries of `self.requests`. They stay where they
-        // are during the call, and are read during the call only. Notes always travel inline, so their bytes
-        // are read during the call, too. These bytes are borrowed for `'a`, which outlasts the call. All
-        // other bytes are in registered memory, which the adapter reads while it is registered.
+        // are during the call, and are read during the call only. The bytes that they send are in registered
+        // memory, which the adapter reads while it is registered.
         check_code(unsafe { rdma_sys::ibv_post_send(self.pair.as_ptr(), next, &raw mut refused) })
     }
 }
@@ -569,12 +568,15 @@ fn encode(work: &WorkRequest<'_>, inline_bytes: usize) -> (ibv_send_wr, ibv_sge)
             let length = u32::try_from(*len).unwrap_or(u32::MAX);
             ibv_sge { addr: from.address() + *offset as u64, length, lkey: from.lkey() }
         }
-        Operation::Note(bytes) => {
+        Operation::Note { from, offset } => {
+            assert!(offset.checked_add(NOTE_BYTES).is_some_and(|end| end <= from.len));
             request.opcode = ibv_wr_opcode::IBV_WR_SEND;
-            ibv_sge { addr: bytes.as_ptr() as u64, length: NOTE_BYTES as u32, lkey: 0 }
+            let length = NOTE_BYTES as u32;
+            ibv_sge { addr: from.address() + *offset as u64, length, lkey: from.lkey() }
         }
     };
 
+    // Some providers ignore this flag, and read the registered memory later.
     if place.length as usize <= inline_bytes {
         request.send_flags |= ibv_send_flags::IBV_SEND_INLINE.0;
     }

@@ -2,7 +2,6 @@
 
 use rdma_sys::{ibv_wc, ibv_wc_status};
 
-use crate::note::NOTE_BYTES;
 use crate::verbs::Registration;
 
 /// A work request: something that a queue pair has to do.
@@ -18,8 +17,8 @@ pub(crate) struct WorkRequest<'a> {
 pub(crate) enum Operation<'a> {
     /// Writes bytes of registered memory to an address of the peer.
     Write { from: &'a Registration, offset: usize, len: usize, address: u64, rkey: u32 },
-    /// Sends a note.
-    Note(&'a [u8; NOTE_BYTES]),
+    /// Sends the note that is at an offset in registered memory.
+    Note { from: &'a Registration, offset: usize },
 }
 
 /// A work request that has ended.

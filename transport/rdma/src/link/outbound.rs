@@ -11,8 +11,8 @@ use halfmoon_transport::memory::WORD;
 use halfmoon_transport::{HeapMemory, Memory as _, PostError, RemoteSpan, Source, Token, memory};
 
 use super::{
-    Batch, DIRECT_BYTES, Data, ITEM_BYTES, Item, Link, PIECE_BYTES, QUEUE_BYTES, QueuedWrite,
-    REPORT_BYTES, STAGING_OFFSET,
+    Batch, DIRECT_BYTES, Data, ITEM_BYTES, Item, Link, NOTE_SLOT_BYTES, PIECE_BYTES, QUEUE_BYTES,
+    QueuedWrite, REPORT_BYTES, SENT_NOTES_OFFSET, STAGING_OFFSET,
 };
 use crate::note::{NOTE_BYTES, Note, NoteKind};
 use crate::verbs::{NOTES_DEPTH, Reach, Registration, SEND_DEPTH};
@@ -364,7 +364,7 @@ impl Link {
         let (buffers, sources) = (&self.buffers, &chain.sources);
         let requests =
             chain.items.iter().zip(reported).zip(first_id..).map(|((item, is_reported), id)| {
-                let operation = item.operation(buffers, sources);
+                let operation = item.operation(id, buffers, sources);
                 WorkRequest { id, is_reported, operation }
             });
         self.pair.post(requests)?;
@@ -415,14 +415,24 @@ impl ChainItem {
         }
     }
 
-    /// What the adapter has to do. `buffers` are the link's own, and `sources` those of the chain.
+    /// What the adapter has to do in the request with this id. `buffers` are the link's own, and `sources`
+    /// those of the chain. A note is copied to its slot in `buffers`.
     fn operation<'a>(
-        &'a self,
+        &self,
+        id: u64,
         buffers: &'a Registration,
         sources: &'a [Rc<Registration>],
     ) -> Operation<'a> {
         match self {
-            Self::Note(bytes) => Operation::Note(bytes),
+            Self::Note(bytes) => {
+                // The slot is free: ids are consecutive, requests end in order, and at most `SEND_DEPTH` of
+                // them are unfinished.
+                let offset =
+                    SENT_NOTES_OFFSET + (id % SEND_DEPTH as u64) as usize * NOTE_SLOT_BYTES;
+                memory::copy_in(buffers.memory().words(), offset as u64, bytes)
+                    .expect("the buffers have a slot for each request");
+                Operation::Note { from: buffers, offset }
+            }
             Self::Write { source, offset, len, address, rkey } => Operation::Write {
                 from: source.map_or(buffers, |index| &sources[index]),
                 offset: *offset,
