@@ -1,8 +1,8 @@
 //! Chooses the newest of the backups in one place.
 //!
 //! People rename and copy backups, and keep other things beside them. So the manifests decide, not the names
-//! of the directories. A name counts only if a manifest cannot be read: the choice then fails, unless the name
-//! shows that the backup is an older one. An older backup is never taken in silence.
+//! of the directories. A name counts only if a manifest cannot be read: the choice then fails, unless the
+//! name shows that the backup is an older one. An older backup is never taken in silence.
 
 #[cfg(test)]
 mod tests;

@@ -29,8 +29,8 @@ use address::{Address, without_user};
 use api::{Compare, KeyValue, Op, Range, RangeReply, Transaction, TransactionReply};
 use client::{Client, Unanswered, User};
 
-/// How long an endpoint may take for a request. etcd itself gives up after 7 s by default, and the rest is for
-/// a long or slow way to it.
+/// How long an endpoint may take for a request. etcd itself gives up after 7 s by default, and the rest is
+/// for a long or slow way to it.
 const REQUEST_MAX: Duration = Duration::from_secs(10);
 
 /// If an endpoint has not answered a read within this time, the next one is asked, too. So one that hangs
