@@ -52,7 +52,8 @@ impl ProcessMetrics {
 
         if let Some(expiry) = Certificates::chosen().and_then(|own| own.current().expiry()) {
             let name = "halfmoon_certificate_end_timestamp_seconds";
-            let help = "When the certificate of this node, or an authority above it, expires, in seconds since 1970.";
+            let help = "When the certificate of this node expires, or an authority above it, in \
+                        seconds since 1970.";
             let ends_s = expiry.ends.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             print(&mut text, name, "gauge", help, ends_s);
         }

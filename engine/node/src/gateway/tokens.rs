@@ -185,7 +185,8 @@ impl FromStr for Grant {
 
         let [name, rights, namespaces, hash] = fields[..] else {
             return Err(format!(
-                "a token has a name, rights, namespaces, perhaps {CALLS}…, and a hash, but this line has {} parts",
+                "a token has a name, rights, namespaces, perhaps {CALLS}…, and a hash, but this \
+                 line has {} parts",
                 fields.len()
             ));
         };
