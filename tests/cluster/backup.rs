@@ -143,6 +143,35 @@ fn a_backup_under_load_restores_all_acknowledged_calls_and_no_partial_ones() {
 }
 
 #[test]
+fn a_backup_after_deletes_in_all_protocols_lacks_only_the_deleted_objects() {
+    let call = async |dev: &Dev, function: &str, key: &str| {
+        let path = format!("/v1/functions/{function}/invoke");
+        let reply = post(dev.engines[0], &path, &[], key).await.unwrap();
+        assert_eq!(reply.status, 200, "{}", text(&reply.body));
+        text(&reply.body)
+    };
+
+    let scratch = Scratch::new();
+    let (data, target) = (scratch.path("data"), scratch.path("backups"));
+    let dev = Dev::start_with(&data, &SMALL_SEGMENTS);
+    dev.deploy(&example("each_protocol"));
+    block_on(async {
+        call(&dev, "write", "deleted").await;
+        call(&dev, "delete", "deleted").await;
+        // These writes reach the storage nodes after the engine has repeated the tombstones.
+        call(&dev, "write", "kept").await;
+    });
+    backup(&target, &data);
+    dev.kill_everything();
+
+    let new = scratch.path("new");
+    expect_success(&restore(&target, &new, &[]));
+    let dev = Dev::start_with(&new, &SMALL_SEGMENTS);
+    assert_eq!(block_on(call(&dev, "count", "kept")), "4");
+    assert_eq!(block_on(call(&dev, "count", "deleted")), "0");
+}
+
+#[test]
 fn an_incomplete_or_damaged_backup_is_never_restored_and_no_cluster_is_overwritten() {
     let scratch = Scratch::new();
     let (data, target) = (scratch.path("data"), scratch.path("backups"));

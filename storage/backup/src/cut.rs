@@ -22,7 +22,7 @@
 //!   quorum has taken views, the position is not committed, so no function has seen it. So all views of this
 //!   quorum fit the position.
 
-use halfmoon_wire::{SeqNum, StateView, broken};
+use halfmoon_wire::{NodeId, SeqNum, StateView, broken};
 
 /// The end of a backup's log.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -54,6 +54,30 @@ pub(crate) fn choose(views: &[StateView], needed: usize) -> Option<Cut> {
     }
 
     None
+}
+
+/// Says why these views have no cut: one reason for each node whose view does not fit.
+pub(crate) fn misfits(views: &[(NodeId, StateView)]) -> Vec<String> {
+    let epoch = views.iter().map(|(_, view)| view.epoch).max().unwrap_or_default();
+    let of_epoch = views.iter().filter(|(_, view)| view.epoch == epoch);
+    let latest = of_epoch.filter(|(_, view)| view.latest <= view.end).map(|(_, view)| view.latest);
+    let latest = latest.max().unwrap_or_default();
+
+    let misfit = |(node, view): &(NodeId, StateView)| {
+        let why = if view.epoch < epoch {
+            format!("is still in epoch {}, and others are in epoch {epoch}", view.epoch)
+        } else if view.latest == SeqNum::MAX {
+            "runs release 0.2.0, which gives no state for a backup after a delete; upgrade it"
+                .into()
+        } else if view.end < view.latest.max(latest) {
+            let (end, needed) = (view.end, view.latest.max(latest));
+            format!("has the log only up to position {end}, but the state needs it up to {needed}")
+        } else {
+            return None;
+        };
+        Some(format!("{node} {why}"))
+    };
+    views.iter().filter_map(misfit).collect()
 }
 
 #[cfg(test)]

@@ -12,6 +12,9 @@ pub const PART_BYTES: usize = 32 << 20;
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a storage node may take to answer.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a storage node may take for a view without which there is no backup. Its embedded database may
+/// have to write 64 MiB first.
+pub const NEEDED_VIEW_TIMEOUT: Duration = Duration::from_secs(200);
 /// A backup fails if no storage node answers for this long while the state is read.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How many times storage nodes are asked for views that fit together.

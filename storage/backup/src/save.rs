@@ -17,8 +17,8 @@ use halfmoon_wire::{Epoch, Message, NodeId, Records, SeqNum, StateReply, StateRe
 
 use crate::cut;
 use crate::limits::{
-    AHEAD_MAX, AHEAD_MIN, ANSWER_TIMEOUT, LOG_ATTEMPTS_MAX, LOG_RETRY, SILENCE_MAX,
-    TRIMMED_ATTEMPTS_MAX, VIEWS_ATTEMPTS_MAX, VIEWS_RETRY,
+    AHEAD_MAX, AHEAD_MIN, ANSWER_TIMEOUT, LOG_ATTEMPTS_MAX, LOG_RETRY, NEEDED_VIEW_TIMEOUT,
+    SILENCE_MAX, TRIMMED_ATTEMPTS_MAX, VIEWS_ATTEMPTS_MAX, VIEWS_RETRY,
 };
 use crate::manifest::{Manifest, Part};
 use crate::nodes::{NodeEvent, Nodes};
@@ -180,7 +180,7 @@ fn take_views(
     let mut ahead = AHEAD_MIN;
 
     for _ in 0..VIEWS_ATTEMPTS_MAX {
-        let answers = ask_for_views(nodes, from)?;
+        let answers = ask_for_views(nodes, from, needed)?;
         refusals = answers.refusals;
         let views: Vec<StateView> = answers.views.iter().map(|answer| answer.view).collect();
 
@@ -190,6 +190,14 @@ fn take_views(
             if is_committed(nodes, info.members.quorum(), epoch, cut.position)? {
                 return Ok(Views { cut: cut.position, all, needed });
             }
+            refusals.push(format!("no quorum has flushed the log up to position {}", cut.position));
+        } else {
+            let views: Vec<_> = answers.views.iter().map(|view| (view.node, view.view)).collect();
+            refusals.extend(cut::misfits(&views));
+        }
+
+        if answers.has_timed_out && views.len() < needed {
+            break;
         }
 
         if views.len() < needed {
@@ -203,8 +211,7 @@ fn take_views(
     }
 
     let reasons: Vec<&str> = missing.iter().chain(&refusals).map(String::as_str).collect();
-    let why = if reasons.is_empty() { "their logs differ".to_owned() } else { reasons.join("; ") };
-    Err(BackupError::TooFewViews { why })
+    Err(BackupError::TooFewViews { why: reasons.join("; ") })
 }
 
 /// The answers to a request for views.
@@ -213,6 +220,8 @@ struct ViewAnswers {
     views: Vec<NodeView>,
     /// Why the other nodes have not given a view.
     refusals: Vec<String>,
+    /// Whether a node has not answered in time.
+    has_timed_out: bool,
 }
 
 /// A request for a view that is not answered yet.
@@ -222,8 +231,13 @@ struct ViewRequest {
     token: u64,
 }
 
-/// Asks all nodes for a view. Each node takes it once its log has reached `from`.
-fn ask_for_views(nodes: &mut Nodes, from: SeqNum) -> Result<ViewAnswers, BackupError> {
+/// Asks all nodes for a view. Each node takes it once its log has reached `from`. Slow nodes get more time if
+/// there are not `needed` views without them.
+fn ask_for_views(
+    nodes: &mut Nodes,
+    from: SeqNum,
+    needed: usize,
+) -> Result<ViewAnswers, BackupError> {
     let mut waiting = Vec::new();
     for (node, lane) in nodes.connected() {
         let token = nodes.ask_state(lane, StateRequest::View { from });
@@ -231,9 +245,12 @@ fn ask_for_views(nodes: &mut Nodes, from: SeqNum) -> Result<ViewAnswers, BackupE
     }
 
     let mut answers = ViewAnswers::default();
-    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let began = Instant::now();
     while !waiting.is_empty() {
-        match nodes.next(deadline)? {
+        let is_needed =
+            answers.views.len() < needed && answers.views.len() + waiting.len() >= needed;
+        let timeout = if is_needed { NEEDED_VIEW_TIMEOUT } else { ANSWER_TIMEOUT };
+        match nodes.next(began + timeout)? {
             Some(NodeEvent::Message(lane, message)) => {
                 let Ok(Message::StateAnswer { token, reply }) = Message::parse(&message) else {
                     continue;
@@ -255,6 +272,7 @@ fn ask_for_views(nodes: &mut Nodes, from: SeqNum) -> Result<ViewAnswers, BackupE
                 }
             }
             None => {
+                answers.has_timed_out = true;
                 for request in waiting.drain(..) {
                     answers.refusals.push(format!("{} does not answer", request.node));
                 }

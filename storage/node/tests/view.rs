@@ -160,6 +160,24 @@ fn a_view_waits_for_its_position_and_names_the_latest_position_that_a_writer_kne
 }
 
 #[test]
+fn a_tombstone_that_is_repeated_counts_with_its_cursor() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::open(dir.path(), 1);
+    let mut sequencer = Sequencer::open(1, &mut node);
+    sequencer.stream(9);
+    sequencer.wait_until_durable(&mut node);
+
+    let mut engine = Peer::dial(WireRole::Engine, 200, &mut node);
+    let object = ObjectKey { table: "t", key: b"k" };
+    let rank = WriteRank { cursor: SeqNum(4), ..WriteRank::default() };
+    engine.send_request(StateRequest::PutCell { object, rank, at: SeqNum::MAX, value: None });
+    wait_for_answer(&mut engine, &mut node);
+
+    let mut backup = Peer::dial(WireRole::Observer, OBSERVER, &mut node);
+    assert_eq!(take_view(&mut backup, &mut node, 0).unwrap().latest, SeqNum(4));
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::Broken;
     let test = a_view_has_what_was_accepted_before_it_and_nothing_later;

@@ -233,3 +233,24 @@ fn each_planted_bug_is_found() {
         assert!(!passed, "no seed finds the planted bug {rule:?}");
     }
 }
+
+#[test]
+fn the_reason_why_views_have_no_cut_names_the_node() {
+    let reasons = |views: [(u64, u64, u64); 2]| {
+        let views = views.map(|(epoch, latest, end)| StateView {
+            epoch: Epoch(epoch),
+            end: SeqNum(end),
+            latest: SeqNum(latest),
+            start: SeqNum::ZERO,
+            begins: EpochStart::default(),
+            folded: SeqNum::ZERO,
+        });
+        assert_eq!(choose(&views, 2), None);
+        misfits(&[(NodeId(1), views[0]), (NodeId(2), views[1])]).join("; ")
+    };
+
+    assert_eq!(reasons([(1, 5, 9), (2, 5, 9)]), "1 is still in epoch 1, and others are in epoch 2");
+    let behind = "2 has the log only up to position 7, but the state needs it up to 8";
+    assert_eq!(reasons([(1, 8, 9), (1, 5, 7)]), behind);
+    assert!(reasons([(1, 5, 9), (1, u64::MAX, 9)]).starts_with("2 runs release 0.2.0"));
+}

@@ -15,7 +15,8 @@ use crate::state::State;
 use crate::state::answer::{Pending, Wanted};
 
 /// A cell's cursor at or above this limit is not a position. Writes to `unlogged` tables use the time in ns
-/// since 1970 as their cursor. No log reaches the limit, and the current time is far above it.
+/// since 1970 as their cursor. No log reaches the limit, and the current time is far above it. An engine that
+/// repeats a tombstone names no position of its own either.
 const POSITIONS_MAX: SeqNum = SeqNum(1 << 56);
 
 /// The view, if there is one, and the position that the next view will report.
@@ -55,7 +56,8 @@ impl Views {
             StateRequest::PutCell { rank: WriteRank { cursor, .. }, at, .. } => {
                 // The writer may be passing on a cell that it has read from another node. The cell's original
                 // writer may have known more of the log, up to the cell's cursor.
-                if cursor < POSITIONS_MAX { at.max(cursor) } else { at }
+                self.note_known(cursor);
+                at
             }
             StateRequest::PutValue { at, .. } | StateRequest::PutBinary { at, .. } => at,
             StateRequest::GetCell { .. }
@@ -69,7 +71,15 @@ impl Views {
             | StateRequest::List { .. }
             | StateRequest::View { .. } => return,
         };
-        self.latest_known = self.latest_known.max(known);
+        self.note_known(known);
+    }
+
+    /// Notes that the writer of an accepted write may have known the log up to `known`, if that is a
+    /// position.
+    pub(super) fn note_known(&mut self, known: SeqNum) {
+        if known < POSITIONS_MAX {
+            self.latest_known = self.latest_known.max(known);
+        }
     }
 }
 
