@@ -19,6 +19,7 @@ use crate::appends::Appends;
 use crate::executor::{AlarmId, Alarms, Executor};
 use crate::requests::{Hold, LaneLost, Peer, Reply, Requests};
 use crate::staging::Staging;
+use crate::state::Pace;
 use crate::value::NewValue;
 
 /// The most messages to one peer that wait for room in its ring.
@@ -123,6 +124,7 @@ pub(crate) struct Member {
     /// The node's region for large values; `None` until the node has named it.
     pub(crate) staging: Option<Staging>,
     pub(crate) outbox: Outbox,
+    pub(crate) pace: Pace,
 }
 
 /// What waits to be sent to one peer, in order.
@@ -280,6 +282,9 @@ impl Core {
     /// region.
     pub(crate) fn take_answer(&self, peer: Peer, token: u64, reply: Reply) {
         let free_room = self.requests.borrow_mut().answer(peer, token, reply);
+        if let Peer::Storage(node) = peer {
+            self.with_pace(node, |pace| pace.note_answer(token, self.executor.now_ns()));
+        }
         if let (Some(room), Peer::Storage(node)) = (free_room, peer) {
             let mut outboxes = self.outboxes.borrow_mut();
             let staging = outboxes.member(node).and_then(|member| member.staging.as_mut());
@@ -311,6 +316,7 @@ impl Core {
             && let Some(member) = outboxes.member(node)
         {
             member.staging = None;
+            member.pace.note_lane_lost();
         }
 
         outboxes.change();
@@ -431,7 +437,7 @@ impl Outboxes {
 
 impl Member {
     pub(crate) fn new(node: NodeId) -> Self {
-        Self { node, staging: None, outbox: Outbox::default() }
+        Self { node, staging: None, outbox: Outbox::default(), pace: Pace::default() }
     }
 }
 
@@ -463,6 +469,17 @@ impl Backoff {
 impl Drop for TailQuestion {
     fn drop(&mut self) {
         self.0.tail_questions.set(self.0.tail_questions.get() - 1);
+    }
+}
+
+impl PendingAnswer {
+    pub(crate) const fn token(&self) -> u64 {
+        self.token
+    }
+
+    /// Whether the answer may still come.
+    pub(crate) fn is_open(&self) -> bool {
+        self.core.requests.borrow().is_open(self.token)
     }
 }
 

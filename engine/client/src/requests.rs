@@ -221,6 +221,12 @@ impl Requests {
         }
     }
 
+    /// Whether a request has neither an answer, nor lost its lane.
+    pub(crate) fn is_open(&self, token: u64) -> bool {
+        let request = self.index(token).and_then(|index| self.slots[index].request.as_ref());
+        request.is_some_and(|request| request.reply.is_none())
+    }
+
     fn index(&self, token: u64) -> Option<usize> {
         let index = usize::try_from(token & u64::from(u32::MAX)).ok()?;
         let slot = self.slots.get(index)?;

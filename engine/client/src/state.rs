@@ -10,29 +10,32 @@
 //!   if the nodes of a quorum say that they lack it.
 //! - All answers that make a quorum must come from the members of one epoch.
 //! - A base is read from any one node that has folded the log up to the start of the reader's index.
+//! - A deadline is extended while members answer slowly. So an operation that has failed at its deadline has
+//!   enough time when it is repeated.
 
+mod pace;
 mod quorum;
+mod read;
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::pin::pin;
 use std::rc::Rc;
 
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::limits::{BINARY_PIECE_BYTES, KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES};
 use halfmoon_wire::{
-    Epoch, InstanceId, NodeId, ObjectKey, SeqNum, StateRequest, ValueId, WriteRank, broken,
+    InstanceId, NodeId, ObjectKey, SeqNum, StateRequest, ValueId, WriteRank, broken,
 };
 use thiserror::Error;
 
 use crate::core::{Backoff, Core, Ended, bump};
 use crate::requests::{Bytes, ReadCell, ReadValue, Reply};
 use crate::value::{Base, BaseAnswer, Cell, LentMemory, NewValue, Value};
+pub(crate) use pace::Pace;
 pub use quorum::INLINE_PUT_BYTES;
-use quorum::{EpochNodes, NodeReply, Put, PutKind, quorum_of};
-
-/// How long a node may take to list objects, in ns. This is longer than for other reads, because the node
-/// reads a page of the table.
-const LIST_TIMEOUT_NS: u64 = 2_000_000_000;
+use quorum::{Put, PutKind, quorum_of};
+use read::Read;
 
 /// A handle to the state store, for tasks of one thread. Its clones belong to the same client.
 ///
@@ -155,7 +158,7 @@ impl State {
         let landing = lent.as_ref().map(LentMemory::landing);
         let read = async {
             let request = StateRequest::GetValue { object, id, landing };
-            let found = self.any_value(&request, lent.as_ref()).await?;
+            let found = self.any_value(request, lent.as_ref()).await?;
             Ok(found.and_then(|found| found.value).map(to_value))
         };
         self.read_until(deadline_ns, read).await
@@ -202,7 +205,7 @@ impl State {
         let landing = lent.as_ref().map(LentMemory::landing);
         let request = StateRequest::GetBase { object, min_folded, cursor, landing };
         #[expect(clippy::wildcard_enum_match_arm, reason = "no other reply fits this request")]
-        let read = self.one_answer(&request, lent.as_ref(), |reply| match reply {
+        let read = self.one_answer(request, lent.as_ref(), |reply| match reply {
             Reply::Value(None) => Some(BaseAnswer::Absent),
             Reply::Value(Some(ReadValue { seq, value })) => {
                 Some(BaseAnswer::Present(Base { seq, value: value.map(to_value) }))
@@ -228,7 +231,7 @@ impl State {
     ) -> Result<KeyPage, StateError> {
         let bases = listed == ListedKeys::Bases;
         let request = StateRequest::List { after: object(table, after)?, bases };
-        self.read_until(deadline_ns, self.list_by_quorum(&request)).await
+        self.read_until(deadline_ns, self.list_by_quorum(request)).await
     }
 
     /// What is kept of a root whose records are trimmed: an encoded
@@ -246,7 +249,7 @@ impl State {
     ) -> Result<Option<Vec<u8>>, StateError> {
         let request = StateRequest::GetResult { root, min_folded, landing: None };
         #[expect(clippy::wildcard_enum_match_arm, reason = "no other reply fits this request")]
-        let read = self.one_answer(&request, None, |reply| match reply {
+        let read = self.one_answer(request, None, |reply| match reply {
             Reply::Value(None | Some(ReadValue { value: None, .. })) => Some(None),
             Reply::Value(Some(ReadValue { value: Some(Bytes::Here(bytes)), .. })) => {
                 Some(Some(bytes))
@@ -258,7 +261,7 @@ impl State {
 
     /// Puts a function's binary on a quorum of nodes, under its BLAKE3 hash. `at` is the horizon of the
     /// record that deploys the binary. The nodes keep the binary at least until the safe point has passed
-    /// `at`.
+    /// `at`. Each piece that a node takes moves the deadline on.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unavailable`.
@@ -272,13 +275,13 @@ impl State {
         if bytes.is_empty() {
             return Err(StateError::Empty);
         }
-        let put_on_node =
-            move |node: NodeId| async move { self.put_binary_on(node, hash, bytes, at).await };
-        self.write_until(deadline_ns, self.on_quorum(put_on_node)).await
+        let deadline = Deadline::new(self.0.executor.now_ns(), deadline_ns);
+        let put = self.on_quorum(|node| self.put_binary_on(node, hash, bytes, at, &deadline));
+        self.until(&deadline, put).await.unwrap_or(Err(StateError::Unknown))
     }
 
     /// A function's binary, from any node that has all of it. `None` if a quorum of nodes lacks it. The
-    /// caller has to check the hash.
+    /// caller has to check the hash. Each piece that arrives moves the deadline on.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unknown`.
@@ -287,7 +290,9 @@ impl State {
         hash: [u8; 32],
         deadline_ns: u64,
     ) -> Result<Option<Vec<u8>>, StateError> {
-        self.read_until(deadline_ns, self.binary(hash)).await
+        let deadline = Deadline::new(self.0.executor.now_ns(), deadline_ns);
+        let binary = self.until(&deadline, self.binary(hash, &deadline)).await;
+        binary.unwrap_or(Err(StateError::Unavailable))
     }
 
     /// Ends a read that takes too long.
@@ -296,8 +301,8 @@ impl State {
         deadline_ns: u64,
         read: impl Future<Output = Result<T, StateError>>,
     ) -> Result<T, StateError> {
-        let result = self.0.executor.timeout_at(deadline_ns, read).await;
-        result.unwrap_or(Err(StateError::Unavailable))
+        let deadline = Deadline::new(self.0.executor.now_ns(), deadline_ns);
+        self.until(&deadline, read).await.unwrap_or(Err(StateError::Unavailable))
     }
 
     /// Ends a write that takes too long. Whether it takes effect is then unknown.
@@ -306,32 +311,44 @@ impl State {
         deadline_ns: u64,
         write: impl Future<Output = Result<(), StateError>>,
     ) -> Result<(), StateError> {
-        let result = self.0.executor.timeout_at(deadline_ns, write).await;
-        result.unwrap_or(Err(StateError::Unknown))
+        let deadline = Deadline::new(self.0.executor.now_ns(), deadline_ns);
+        self.until(&deadline, write).await.unwrap_or(Err(StateError::Unknown))
+    }
+
+    /// Returns the result of an operation. `None` once the deadline has passed, and the extra time that slow
+    /// members get.
+    async fn until<T>(&self, deadline: &Deadline, operation: impl Future<Output = T>) -> Option<T> {
+        let executor = &self.0.executor;
+        let mut operation = pin!(operation);
+        let mut until_ns = deadline.at_ns.get();
+        loop {
+            if let Ok(result) = executor.timeout_at(until_ns, &mut operation).await {
+                return Some(result);
+            }
+
+            let (outboxes, now_ns) = (self.0.outboxes.borrow(), executor.now_ns());
+            let extra_ns = outboxes.members.iter().map(|member| member.pace.extra_ns(now_ns)).max();
+            until_ns = deadline.at_ns.get().saturating_add(extra_ns.unwrap_or(0));
+            if until_ns <= now_ns {
+                return None;
+            }
+        }
     }
 
     /// Merges the lists of a quorum of nodes. An acknowledged write is on a quorum, so at least one of these
     /// nodes has it.
-    async fn list_by_quorum(&self, request: &StateRequest<'_>) -> Result<KeyPage, StateError> {
-        let mut backoff = Backoff::new();
+    async fn list_by_quorum(&self, request: StateRequest<'_>) -> Result<KeyPage, StateError> {
+        let pick = |reply| if let Reply::Keys(page) = reply { Some(page) } else { None };
         loop {
             let nodes = self.nodes_to_ask().await?;
-            let epoch = self.0.epoch();
             let quorum = quorum_of(nodes.len());
-
-            let mut pages = Vec::new();
-            for node in nodes {
-                let reply = self.ask_node_within(node, request, None, LIST_TIMEOUT_NS).await?;
-                if let NodeReply::Reply(Reply::Keys(page)) = reply {
-                    pages.push(page);
-                }
-                if pages.len() == quorum && self.0.epoch() == epoch {
+            let (mut read, mut pages) = (self.read(nodes, request, None), Vec::new());
+            while let Some((_, page)) = read.next(quorum - pages.len(), pick).await? {
+                pages.push(page);
+                if pages.len() == quorum {
                     return Ok(merged(pages));
                 }
             }
-
-            bump(&self.0.counts.state_retries);
-            self.0.executor.sleep(backoff.next_ns(&self.0)).await;
         }
     }
 
@@ -351,6 +368,7 @@ impl State {
             };
 
             let rank = cell.as_ref().map(|cell| cell.rank);
+            let newest_rank = other_rank.as_ref().and_then(|other| other.rank);
             // The node to fetch a newer cell from. `None`: `cell` is the newer one.
             let newer_on = match other_rank {
                 Some(other) if other.rank > rank => Some(other.node),
@@ -363,17 +381,19 @@ impl State {
             let newer = match newer_on {
                 None => cell,
                 Some(node) => {
-                    let request = get_cell(object, lent);
-                    match self.ask_node(node, &request, lent).await? {
-                        NodeReply::Reply(Reply::Cell(cell)) => cell,
-                        // The node cannot be asked any more, so the whole read starts over.
-                        NodeReply::Reply(_) | NodeReply::Failed => continue,
-                    }
+                    // Another node that has the newer cell may answer in the place of this one.
+                    let mut nodes = self.nodes_to_ask().await?;
+                    nodes.sort_by_key(|other| *other != node);
+                    let mut read = self.read(nodes, get_cell(object, lent), lent);
+                    let found = read.next(1, pick_cell).await?.and_then(|(_, cell)| cell);
+                    found.filter(|found| Some(found.rank) >= newest_rank)
                 }
             };
 
-            let Some(newer) = newer else { continue };
-            if self.write_back(object, &newer, applied, lent).await? {
+            // Without the newer cell, the whole read starts over.
+            if let Some(newer) = newer
+                && self.write_back(object, &newer, applied, lent).await?
+            {
                 return Ok(Some(to_cell(newer)));
             }
             self.0.executor.sleep(backoff.next_ns(&self.0)).await;
@@ -388,133 +408,29 @@ impl State {
         lent: Option<&LentMemory>,
     ) -> Result<Option<CellOnQuorum>, StateError> {
         let nodes = self.nodes_to_ask().await?;
-        let epoch = self.0.epoch();
-        if quorum_of(nodes.len()) > 2 && !broken!(CellFromOne) {
-            // The box keeps the future small for the usual three members.
-            let nodes = EpochNodes { epoch, nodes: &nodes };
-            return Box::pin(self.cell_on_large_quorum(nodes, object, lent)).await;
-        }
-
-        let request = get_cell(object, lent);
-        let cell =
-            self.first_answer(EpochNodes { epoch, nodes: &nodes }, &request, lent, |reply| {
-                if let Reply::Cell(cell) = reply { Some(cell) } else { None }
-            });
-
-        let rank = self.rank_on_one(EpochNodes { epoch, nodes: &nodes }, object);
-        let (Some((first, cell)), other_rank) = quorum::both(cell, rank).await? else {
-            return Ok(None);
-        };
-
-        if nodes.len() == 1 || broken!(CellFromOne) {
-            return Ok(Some(CellOnQuorum { cell, other_rank: None }));
-        }
-        if other_rank.as_ref().is_some_and(|other| other.node != first) {
-            return Ok(Some(CellOnQuorum { cell, other_rank }));
-        }
-
-        // Both answers came from one node, so another one has to be asked.
-        let others: Vec<_> = nodes.iter().copied().filter(|node| *node != first).collect();
-        let other_rank = self.rank_on_one(EpochNodes { epoch, nodes: &others }, object).await?;
-        Ok(other_rank.map(|other| CellOnQuorum { cell, other_rank: Some(other) }))
-    }
-
-    /// Like [`cell_on_quorum`](Self::cell_on_quorum), for a quorum of more than two nodes. Such a read needs
-    /// lists of requests and answers. The function is separate, so that smaller clusters do not pay for them.
-    async fn cell_on_large_quorum(
-        &self,
-        members: EpochNodes<'_>,
-        object: ObjectKey<'_>,
-        lent: Option<&LentMemory>,
-    ) -> Result<Option<CellOnQuorum>, StateError> {
-        let request = get_cell(object, lent);
-        let cell = self.first_answer(members, &request, lent, |reply| {
-            if let Reply::Cell(cell) = reply { Some(cell) } else { None }
-        });
+        let needed = if broken!(CellFromOne) { 0 } else { quorum_of(nodes.len()) - 1 };
 
         // The first node is asked last for the rank, because the cell itself is probably read from there.
-        let EpochNodes { epoch, nodes } = members;
-        let mut others = nodes.to_vec();
-        others.rotate_left(1);
-        let needed = quorum_of(nodes.len()) - 1;
-        let ranks = self.ranks_on(EpochNodes { epoch, nodes: &others }, object, needed);
-        let (Some((first, cell)), Some(mut ranks)) = quorum::both(cell, ranks).await? else {
+        let others = nodes.iter().skip(1).chain(nodes.first()).copied();
+        let mut rank_read = self.read(others, StateRequest::GetRank { object }, None);
+        let mut cell_read = self.read(nodes, get_cell(object, lent), lent);
+        let mut ranks = Vec::with_capacity(needed);
+        let (cell, has_ranks) =
+            (cell_read.next(1, pick_cell), add_ranks(&mut rank_read, &mut ranks, needed));
+        let (Some((first, cell)), true) = quorum::both(cell, has_ranks).await? else {
             return Ok(None);
         };
 
         // If one node has sent both the cell and a rank, another one has to be asked.
         ranks.retain(|other| other.node != first);
-        if ranks.len() < needed {
-            others.retain(|node| *node != first && ranks.iter().all(|other| other.node != *node));
-            let last = self.rank_on_one(EpochNodes { epoch, nodes: &others }, object).await?;
-            let Some(last) = last else { return Ok(None) };
-            ranks.push(last);
+        rank_read.leave_out(first);
+        if !add_ranks(&mut rank_read, &mut ranks, needed).await? {
+            return Ok(None);
         }
 
         let rank = cell.as_ref().map(|cell| cell.rank);
         let differing = ranks.into_iter().filter(|other| other.rank != rank);
         Ok(Some(CellOnQuorum { cell, other_rank: differing.max_by_key(|other| other.rank) }))
-    }
-
-    /// The ranks of a cell on `needed` of these nodes. Each round asks one node for each missing rank, all at
-    /// once. Returns `None` if another epoch has begun.
-    async fn ranks_on(
-        &self,
-        EpochNodes { epoch, nodes }: EpochNodes<'_>,
-        object: ObjectKey<'_>,
-        needed: usize,
-    ) -> Result<Option<Vec<RankOnNode>>, StateError> {
-        let request = StateRequest::GetRank { object };
-        let mut ranks = Vec::new();
-        let (mut unasked, mut failed) = (nodes.to_vec(), Vec::new());
-        let mut backoff = Backoff::new();
-
-        while ranks.len() < needed {
-            if unasked.is_empty() {
-                self.0.executor.sleep(backoff.next_ns(&self.0)).await;
-                unasked.append(&mut failed);
-            }
-            if self.0.epoch() != epoch {
-                return Ok(None);
-            }
-
-            let at_once = unasked.len().min(needed - ranks.len());
-            let asked: Vec<NodeId> = unasked.drain(..at_once).collect();
-            let reads = asked.iter().map(|node| self.ask_node(*node, &request, None));
-            let replies = quorum::all(reads).await?;
-            for (node, reply) in asked.into_iter().zip(replies) {
-                if let NodeReply::Reply(Reply::Rank(rank)) = reply {
-                    ranks.push(RankOnNode { node, rank });
-                } else {
-                    bump(&self.0.counts.state_retries);
-                    failed.push(node);
-                }
-            }
-        }
-
-        Ok(Some(ranks))
-    }
-
-    /// The rank of a cell, from one of these nodes. The first node is asked last, because the cell itself is
-    /// probably read from there. Returns `None` if another epoch has begun.
-    async fn rank_on_one(
-        &self,
-        nodes: EpochNodes<'_>,
-        object: ObjectKey<'_>,
-    ) -> Result<Option<RankOnNode>, StateError> {
-        let mut in_order = nodes.nodes.to_vec();
-        if in_order.len() > 1 {
-            in_order.rotate_left(1);
-        }
-
-        let nodes = EpochNodes { epoch: nodes.epoch, nodes: &in_order };
-        let request = StateRequest::GetRank { object };
-        let answer = self
-            .first_answer(nodes, &request, None, |reply| {
-                if let Reply::Rank(rank) = reply { Some(rank) } else { None }
-            })
-            .await?;
-        Ok(answer.map(|(node, rank)| RankOnNode { node, rank }))
     }
 
     /// Makes sure that a quorum has a cell that was just read, by writing it again. `applied` is the position
@@ -553,14 +469,13 @@ impl State {
     /// The answer of any one node. `pick` returns `None` for a reply that is no answer to the request.
     async fn one_answer<T>(
         &self,
-        request: &StateRequest<'_>,
+        request: StateRequest<'_>,
         lent: Option<&LentMemory>,
         pick: impl Fn(Reply) -> Option<T>,
     ) -> Result<T, StateError> {
         loop {
-            let nodes = self.nodes_to_ask().await?;
-            let nodes = EpochNodes { epoch: self.0.epoch(), nodes: &nodes };
-            if let Some((_, answer)) = self.first_answer(nodes, request, lent, &pick).await? {
+            let mut read = self.read(self.nodes_to_ask().await?, request, lent);
+            if let Some((_, answer)) = read.next(1, &pick).await? {
                 return Ok(answer);
             }
         }
@@ -569,29 +484,37 @@ impl State {
     /// A stored value, from any node that has it.
     async fn any_value(
         &self,
-        request: &StateRequest<'_>,
+        request: StateRequest<'_>,
         lent: Option<&LentMemory>,
     ) -> Result<Option<ReadValue>, StateError> {
-        let mut lacking = LackingNodes::new();
+        let pick = |reply| if let Reply::Value(found) = reply { Some(found) } else { None };
+        let found = self.present_on_any(None, request, lent, pick).await?;
+        Ok(found.map(|(_, value)| value))
+    }
+
+    /// The answer of any node that has what is asked for, and that node. `None` if a quorum lacks it. `first`
+    /// is asked first. `pick` returns `Some(None)` for a reply that says that the node lacks it.
+    async fn present_on_any<T>(
+        &self,
+        first: Option<NodeId>,
+        request: StateRequest<'_>,
+        lent: Option<&LentMemory>,
+        pick: impl Fn(Reply) -> Option<Option<T>>,
+    ) -> Result<Option<(NodeId, T)>, StateError> {
         loop {
             let mut nodes = self.nodes_to_ask().await?;
-            let epoch = self.0.epoch();
-            lacking.reset_if_new_epoch(epoch);
-            nodes.retain(|node| !lacking.nodes.contains(node));
+            nodes.sort_by_key(|node| first != Some(*node));
+            let quorum = quorum_of(nodes.len());
 
-            let answer = self
-                .first_answer(EpochNodes { epoch, nodes: &nodes }, request, lent, |reply| {
-                    if let Reply::Value(found) = reply { Some(found) } else { None }
-                })
-                .await?;
-            let Some((node, found)) = answer else { continue };
-            if found.is_some() {
-                return Ok(found);
-            }
-
-            lacking.nodes.push(node);
-            if lacking.are_enough(self.0.storage_nodes().len()) {
-                return Ok(None);
+            let (mut read, mut lacking) = (self.read(nodes, request, lent), 0);
+            while let Some((node, answer)) = read.next(1, &pick).await? {
+                if let Some(found) = answer {
+                    return Ok(Some((node, found)));
+                }
+                lacking += 1;
+                if lacking == quorum {
+                    return Ok(None);
+                }
             }
         }
     }
@@ -603,6 +526,7 @@ impl State {
         hash: [u8; 32],
         bytes: &[u8],
         at: SeqNum,
+        deadline: &Deadline,
     ) -> Result<(), StateError> {
         let total = bytes.len() as u64;
         let mut offset = 0;
@@ -610,98 +534,63 @@ impl State {
             let request = StateRequest::PutBinary { hash, total, offset, at, bytes: piece };
             self.until_done(node, &request).await?;
             offset += piece.len() as u64;
+            deadline.renew(self.0.executor.now_ns());
         }
         Ok(())
     }
 
-    /// Reads a binary piece by piece. A binary never changes, so the pieces can come from several nodes. If a
-    /// node does not answer, the next node goes on from there.
-    ///
-    /// Before a node sends the first piece, it reads the whole binary, and checks its hash. That may take
-    /// longer than the time that nodes get at first. So nodes get more time after each round in which none
-    /// has answered.
-    async fn binary(&self, hash: [u8; 32]) -> Result<Option<Vec<u8>>, StateError> {
-        let mut whole = Vec::new();
-        let mut lacking = LackingNodes::new();
-        let mut last_sender = None;
-        let mut timeout_ns = quorum::READ_TIMEOUT_NS;
-        let mut backoff = Backoff::new();
-
-        loop {
-            let mut nodes = self.nodes_to_ask().await?;
-            lacking.reset_if_new_epoch(self.0.epoch());
-            nodes.retain(|node| !lacking.nodes.contains(node));
-            // The node that sent the last piece is asked first, because it has already read the binary.
-            nodes.sort_by_key(|node| last_sender != Some(*node));
-
-            let mut has_answer = false;
-            for node in nodes {
-                match self.piece(node, hash, &mut whole, timeout_ns).await? {
-                    Piece::Last => return Ok(Some(whole)),
-                    Piece::More => last_sender = Some(node),
-                    Piece::Absent => lacking.nodes.push(node),
-                    Piece::Failed => {
-                        bump(&self.0.counts.state_retries);
-                        continue;
-                    }
-                }
-                has_answer = true;
-                break;
-            }
-
-            if lacking.are_enough(self.0.storage_nodes().len()) {
-                return Ok(None);
-            }
-            if has_answer {
-                backoff = Backoff::new();
-            } else {
-                last_sender = None;
-                timeout_ns = (timeout_ns * 2).min(quorum::BINARY_TIMEOUT_MAX_NS);
-                self.0.executor.sleep(backoff.next_ns(&self.0)).await;
-            }
-        }
-    }
-
-    /// Asks a node for the piece that follows `whole`, and adds it there.
-    async fn piece(
+    /// Reads a binary piece by piece. A binary never changes, so the pieces can come from several nodes.
+    async fn binary(
         &self,
-        node: NodeId,
         hash: [u8; 32],
-        whole: &mut Vec<u8>,
-        timeout_ns: u64,
-    ) -> Result<Piece, StateError> {
-        let request = StateRequest::GetBinary { hash, offset: whole.len() as u64 };
-        let reply = self.ask_node_within(node, &request, None, timeout_ns).await?;
+        deadline: &Deadline,
+    ) -> Result<Option<Vec<u8>>, StateError> {
         #[expect(clippy::wildcard_enum_match_arm, reason = "no other reply fits this request")]
-        Ok(match reply {
-            NodeReply::Reply(Reply::Binary { total, bytes }) if !bytes.is_empty() => {
-                whole.extend_from_slice(&bytes);
-                if whole.len() as u64 >= total { Piece::Last } else { Piece::More }
+        let pick = |reply| match reply {
+            Reply::Binary { total, bytes } if !bytes.is_empty() => Some(Some((total, bytes))),
+            Reply::NoBinary => Some(None),
+            _ => None,
+        };
+
+        // The node that sent the last piece is asked first, because it has already checked the whole binary.
+        let (mut whole, mut last_sender) = (Vec::new(), None);
+        loop {
+            let request = StateRequest::GetBinary { hash, offset: whole.len() as u64 };
+            let piece = self.present_on_any(last_sender, request, None, pick).await?;
+            let Some((node, (total, bytes))) = piece else { return Ok(None) };
+
+            whole.extend_from_slice(&bytes);
+            if whole.len() as u64 >= total {
+                return Ok(Some(whole));
             }
-            NodeReply::Reply(Reply::NoBinary) => Piece::Absent,
-            _ => Piece::Failed,
-        })
+            last_sender = Some(node);
+            deadline.renew(self.0.executor.now_ns());
+        }
     }
 }
 
-/// A node's answer to a request for a piece of a binary.
-enum Piece {
-    /// The node has sent a piece, and more pieces follow.
-    More,
-    /// The node has sent the last piece.
-    Last,
-    /// The node does not have the binary.
-    Absent,
-    /// The node did not answer, or gave another answer.
-    Failed,
+/// The time at which an operation fails, unless members are slow.
+struct Deadline {
+    at_ns: std::cell::Cell<u64>,
+    /// The time that the operation had when it began, in ns.
+    within_ns: u64,
+}
+
+impl Deadline {
+    const fn new(now_ns: u64, at_ns: u64) -> Self {
+        Self { at_ns: std::cell::Cell::new(at_ns), within_ns: at_ns.saturating_sub(now_ns) }
+    }
+
+    /// Gives the operation all of its time again, because it has made progress.
+    fn renew(&self, now_ns: u64) {
+        self.at_ns.set(now_ns.saturating_add(self.within_ns));
+    }
 }
 
 /// A cell as one node has it, compared with the rest of a quorum.
 struct CellOnQuorum {
     cell: Option<ReadCell>,
-    /// The rank to compare the cell with. In a quorum of two, this is the rank on the other node. In a larger
-    /// quorum, it is the highest rank that differs from the cell's. `None`: no rank in a larger quorum
-    /// differs, or there is no other node.
+    /// The highest rank in the rest of the quorum that differs from the cell's, if there is one.
     other_rank: Option<RankOnNode>,
 }
 
@@ -711,30 +600,25 @@ struct RankOnNode {
     rank: Option<WriteRank>,
 }
 
-/// The nodes that have answered that they lack a stored value or a binary.
-struct LackingNodes {
-    /// The epoch in which these nodes are members.
-    epoch: Epoch,
-    nodes: Vec<NodeId>,
+/// Reads ranks of a cell until there are `needed`. Returns `false` if another epoch has begun.
+async fn add_ranks(
+    read: &mut Read<'_>,
+    ranks: &mut Vec<RankOnNode>,
+    needed: usize,
+) -> Result<bool, StateError> {
+    let pick = |reply| if let Reply::Rank(rank) = reply { Some(rank) } else { None };
+    while ranks.len() < needed {
+        let answer = read.next(needed - ranks.len(), pick).await?;
+        let Some((node, rank)) = answer else { return Ok(false) };
+        ranks.push(RankOnNode { node, rank });
+    }
+    Ok(true)
 }
 
-impl LackingNodes {
-    const fn new() -> Self {
-        Self { epoch: Epoch(0), nodes: Vec::new() }
-    }
-
-    /// Forgets all nodes if another epoch has begun.
-    fn reset_if_new_epoch(&mut self, epoch: Epoch) {
-        if self.epoch != epoch {
-            self.epoch = epoch;
-            self.nodes.clear();
-        }
-    }
-
-    /// Whether these nodes are enough to conclude that the value or binary does not exist.
-    fn are_enough(&self, members: usize) -> bool {
-        self.nodes.len() >= quorum_of(members)
-    }
+/// The cell in a reply, which may say that there is none. `None` for any other reply.
+#[expect(clippy::option_option, reason = "a reply without a cell is an answer, too")]
+fn pick_cell(reply: Reply) -> Option<Option<ReadCell>> {
+    if let Reply::Cell(cell) = reply { Some(cell) } else { None }
 }
 
 /// Merges pages of several nodes. A page is *unfinished* if its node has more keys, which are still unknown.

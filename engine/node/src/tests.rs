@@ -341,7 +341,7 @@ impl TestEngine {
         self.until("a function at the gate", |_| gate.arrived() == count);
     }
 
-    /// Makes the storage nodes ignore all requests, until [`TestEngine::unmute_storage`].
+    /// Makes the storage nodes hold all requests back, until [`TestEngine::unmute_storage`].
     fn mute_storage(&mut self) {
         (0..3).for_each(|node| self.world.node(node).mute = true);
     }

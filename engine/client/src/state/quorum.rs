@@ -1,4 +1,4 @@
-//! Requests to single nodes, and how their answers make a quorum.
+//! Writes to single nodes, and how their answers make a quorum.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -12,49 +12,24 @@ use halfmoon_wire::{
     broken,
 };
 
+use super::pace::Asked;
 use super::{State, StateError, check_value};
-use crate::core::{Backoff, PendingAnswer, bump};
+use crate::core::{Backoff, bump};
 use crate::requests::{Hold, Peer, Reply};
-use crate::value::{LentMemory, NewValue};
+use crate::value::NewValue;
 
 /// The longest value that travels inside the message of a put, in bytes. A longer one is written to the node
 /// before the message, straight from its own memory.
 pub const INLINE_PUT_BYTES: u32 = 8 * 1024;
 
-/// How long one node may take to answer a read before another one is asked, in ns.
-pub(super) const READ_TIMEOUT_NS: u64 = 50_000_000;
-
-/// The longest time that one node may take to send a piece of a binary, in ns. The first limit is
-/// [`READ_TIMEOUT_NS`]. It doubles after each round without an answer, so that even a slow disk can answer in
-/// the end.
-pub(super) const BINARY_TIMEOUT_MAX_NS: u64 = 10_000_000_000;
-
-/// How long a node may take to answer a read for which it was lent memory, in ns. After that, its lane is
-/// closed. Only then is it certain that the node no longer writes to the memory.
-const LANDING_TIMEOUT_NS: u64 = 1_000_000_000;
-
-/// How long a node may take to answer a write before it is sent again, in ns.
-const WRITE_TIMEOUT_NS: u64 = 1_000_000_000;
+/// How often a write that waits checks whether the members have changed, in ns.
+const CHECK_MEMBERS_NS: u64 = 1_000_000_000;
 
 /// The most tombstones that are being deleted at once. Beyond that, tombstones stay.
 const TOMBSTONE_DELETIONS_MAX: usize = 1024;
 
 /// How long the deletion of a tombstone may take, in ns. If a member is away for longer, the tombstone stays.
 const FORGET_TIMEOUT_NS: u64 = 60_000_000_000;
-
-/// The answer of one node.
-pub(super) enum NodeReply {
-    Reply(Reply),
-    /// The node failed, did not answer, or was not there.
-    Failed,
-}
-
-/// Nodes to ask, and the epoch in which they are members.
-#[derive(Clone, Copy)]
-pub(super) struct EpochNodes<'a> {
-    pub(super) epoch: Epoch,
-    pub(super) nodes: &'a [NodeId],
-}
 
 /// A write of a value, or the deletion of one.
 pub(super) struct Put<'a> {
@@ -77,7 +52,7 @@ pub(super) enum PutKind {
 /// Whether a write could be sent.
 enum Sent {
     /// The write is sent. The future yields its answer.
-    Yes(PendingAnswer),
+    Yes(Asked),
     /// There is no lane, or no room in the node's staging region now.
     NotNow,
 }
@@ -98,97 +73,6 @@ impl Put<'_> {
 }
 
 impl State {
-    /// The members, in the order in which a read tries them. Those that can be asked now come first.
-    /// Otherwise, the order begins with a random one. Waits until the members are known.
-    pub(super) async fn nodes_to_ask(&self) -> Result<Vec<NodeId>, StateError> {
-        self.known_nodes().await?;
-        let outboxes = self.0.outboxes.borrow();
-        let mut members: Vec<_> = outboxes.members.iter().collect();
-        let first = self.0.random_index(members.len());
-        members.rotate_left(first);
-        members.sort_by_key(|member| !member.outbox.is_up);
-        Ok(members.into_iter().map(|member| member.node).collect())
-    }
-
-    /// The first answer that `pick` accepts, and the node that gave it. The nodes are asked one after
-    /// another, again and again, as long as the epoch lasts. Returns `None` if another epoch has begun. That
-    /// epoch may have other members, and answers from two epochs do not make a quorum.
-    pub(super) async fn first_answer<T>(
-        &self,
-        EpochNodes { epoch, nodes }: EpochNodes<'_>,
-        request: &StateRequest<'_>,
-        lent: Option<&LentMemory>,
-        pick: impl Fn(Reply) -> Option<T>,
-    ) -> Result<Option<(NodeId, T)>, StateError> {
-        let mut backoff = Backoff::new();
-        loop {
-            for node in nodes {
-                if self.0.epoch() != epoch {
-                    return Ok(None);
-                }
-                if let NodeReply::Reply(reply) = self.ask_node(*node, request, lent).await?
-                    && let Some(answer) = pick(reply)
-                {
-                    return Ok(Some((*node, answer)));
-                }
-                bump(&self.0.counts.state_retries);
-            }
-
-            self.0.executor.sleep(backoff.next_ns(&self.0)).await;
-        }
-    }
-
-    /// Sends a read to one node, and waits for the answer.
-    pub(super) async fn ask_node(
-        &self,
-        node: NodeId,
-        request: &StateRequest<'_>,
-        lent: Option<&LentMemory>,
-    ) -> Result<NodeReply, StateError> {
-        let timeout_ns = if lent.is_some() { LANDING_TIMEOUT_NS } else { READ_TIMEOUT_NS };
-        self.ask_node_within(node, request, lent, timeout_ns).await
-    }
-
-    /// Sends a read to one node, and waits for the answer for at most `timeout_ns`. If a node that was lent
-    /// memory does not answer in time, its lane is closed.
-    pub(super) async fn ask_node_within(
-        &self,
-        node: NodeId,
-        request: &StateRequest<'_>,
-        lent: Option<&LentMemory>,
-        timeout_ns: u64,
-    ) -> Result<NodeReply, StateError> {
-        if let Some(ended) = self.0.ended.get() {
-            return Err(ended.into());
-        }
-
-        let hold = Hold {
-            memory: lent.map(|lent| lent.hold.clone()),
-            landing_bytes: lent.map_or(0, |lent| lent.capacity),
-            room: None,
-        };
-
-        let asked = self.ask(node, hold, None, request);
-        let Some(mut pending) = asked else { return Ok(NodeReply::Failed) };
-        let executor = &self.0.executor;
-        let until_ns = executor.now_ns().saturating_add(timeout_ns);
-        let answer = match executor.timeout_at(until_ns, &mut pending).await {
-            Ok(answer) => answer,
-            Err(_) if lent.is_none() => return Ok(NodeReply::Failed),
-            Err(_) => {
-                // Until its lane is down, the node may still write to the memory.
-                self.0.outboxes.borrow_mut().to_close.push(node);
-                pending.await
-            }
-        };
-
-        match answer {
-            Ok(Reply::NeedRoom(len)) => Err(StateError::NeedRoom { len }),
-            Ok(Reply::Failed) | Err(_) => Ok(NodeReply::Failed),
-            Ok(reply) => Ok(NodeReply::Reply(reply)),
-        }
-    }
-
     /// Puts a value on a quorum of nodes.
     pub(super) async fn put(&self, put: &Put<'_>) -> Result<(), StateError> {
         check_value(put.value.as_ref())?;
@@ -324,8 +208,8 @@ impl State {
         .await
     }
 
-    /// Sends a write until it is done. After a failure, a lost lane or a long silence, the write is sent
-    /// again. That does no harm, because writes are idempotent.
+    /// Sends a write until it is done. After a failure or a lost lane, the write is sent again. That does no
+    /// harm, because writes are idempotent. A node that is only slow does not get the write a second time.
     async fn repeat(
         &self,
         node: NodeId,
@@ -340,12 +224,18 @@ impl State {
 
             let changes_seen = self.0.outboxes.borrow().change_count();
             match send()? {
-                Sent::Yes(answer) => {
-                    let until_ns = executor.now_ns().saturating_add(WRITE_TIMEOUT_NS);
-                    match executor.timeout_at(until_ns, answer).await {
-                        Ok(Ok(Reply::Done)) => return Ok(()),
+                Sent::Yes(mut asked) => {
+                    // Each timeout polls the caller, which then sees whether the members have changed.
+                    let answer = loop {
+                        let until_ns = executor.now_ns().saturating_add(CHECK_MEMBERS_NS);
+                        if let Ok(answer) = executor.timeout_at(until_ns, &mut asked).await {
+                            break answer;
+                        }
+                    };
+                    match answer {
+                        Ok(Reply::Done) => return Ok(()),
                         // The write comes too late for this node. Other nodes may have taken it.
-                        Ok(Ok(Reply::TooOld)) => return Err(StateError::Unknown),
+                        Ok(Reply::TooOld) => return Err(StateError::Unknown),
                         Ok(_) | Err(_) => {
                             bump(&self.0.counts.state_retries);
                             tracing::debug!(%node, "a write was not done and is sent again");
@@ -410,13 +300,13 @@ impl State {
 
     /// Sends a request to a node, with a value for its staging region if there is one. Returns `None` if the
     /// node cannot be asked now.
-    fn ask(
+    pub(super) fn ask(
         &self,
         node: NodeId,
         hold: Hold,
         value: Option<(RemoteSpan, NewValue)>,
         request: &StateRequest<'_>,
-    ) -> Option<PendingAnswer> {
+    ) -> Option<Asked> {
         let epoch = self.0.epoch();
         if epoch == Epoch(0) {
             // The members are not known yet.
@@ -424,13 +314,14 @@ impl State {
         }
 
         bump(&self.0.counts.state_calls);
-        self.0.ask(Peer::Storage(node), hold, value, |token, out| {
+        let answer = self.0.ask(Peer::Storage(node), hold, value, |token, out| {
             Message::State { token, epoch, request: *request }.encode(out);
-        })
+        })?;
+        Some(Asked::new(&self.0, node, answer))
     }
 
     /// The members. Waits until they are known.
-    async fn known_nodes(&self) -> Result<Vec<NodeId>, StateError> {
+    pub(super) async fn known_nodes(&self) -> Result<Vec<NodeId>, StateError> {
         loop {
             if let Some(ended) = self.0.ended.get() {
                 return Err(ended.into());
@@ -450,32 +341,6 @@ impl State {
 /// The number of nodes in a quorum: more than half of the members.
 pub(super) const fn quorum_of(members: usize) -> usize {
     members / 2 + 1
-}
-
-/// Runs futures at once. Returns their results in the order of the futures, or the first error.
-pub(super) async fn all<T, E, F: Future<Output = Result<T, E>>>(
-    futures: impl Iterator<Item = F>,
-) -> Result<Vec<T>, E> {
-    let mut running: Vec<(Pin<Box<F>>, Option<T>)> =
-        futures.map(|future| (Box::pin(future), None)).collect();
-    poll_fn(|context| {
-        for (future, value) in &mut running {
-            if value.is_none()
-                && let Poll::Ready(result) = future.as_mut().poll(context)
-            {
-                match result {
-                    Ok(ready) => *value = Some(ready),
-                    Err(error) => return Poll::Ready(Err(error)),
-                }
-            }
-        }
-
-        if running.iter().any(|(_, value)| value.is_none()) {
-            return Poll::Pending;
-        }
-        Poll::Ready(Ok(running.drain(..).filter_map(|(_, value)| value).collect()))
-    })
-    .await
 }
 
 /// Runs two futures at once. Returns both results, or the first error.

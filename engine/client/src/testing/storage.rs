@@ -47,8 +47,10 @@ pub struct Storage {
     /// How many records are flushed; `None` means all.
     pub flushed: Option<u64>,
     pub store: Store,
-    /// Whether requests get no answer.
+    /// Whether requests get no answer. Those to the state store are handled once this is `false` again.
     pub mute: bool,
+    /// The requests to the state store that wait for that.
+    held: Vec<(LaneId, Vec<u8>)>,
     /// The number of rounds that an answer takes.
     pub slow: usize,
     /// The number of rounds so far.
@@ -94,6 +96,7 @@ impl Storage {
             flushed: None,
             store: Store::default(),
             mute: false,
+            held: Vec::new(),
             slow: 0,
             round: 0,
             late: VecDeque::new(),
@@ -113,6 +116,14 @@ impl Storage {
 
     /// Handles all messages that have arrived, sends the answers that are due, and publishes the watermark.
     pub(super) fn turn(&mut self) {
+        if !self.mute {
+            for (lane, bytes) in std::mem::take(&mut self.held) {
+                // The request was counted when it arrived.
+                self.requests -= 1;
+                self.handle_message(lane, Message::parse(&bytes).unwrap());
+            }
+        }
+
         for (lane, event) in LaneEvent::poll(&mut self.endpoint) {
             match event {
                 LaneEvent::Up(_) => self.offer_staging(lane),
@@ -121,6 +132,7 @@ impl Storage {
                 }
                 LaneEvent::Down => {
                     self.lanes.retain(|known| *known != lane);
+                    self.held.retain(|(known, _)| *known != lane);
                     self.watermark_places.retain(|(known, ..)| *known != lane);
                 }
             }
@@ -178,7 +190,7 @@ impl Storage {
             Message::State { token, epoch, request } => {
                 self.requests += 1;
                 if self.mute {
-                    return;
+                    return self.held.push((lane, message.to_bytes()));
                 }
                 if epoch.0 < self.promised {
                     return self.answer(lane, token, StateReply::Failed("the epoch is over"));

@@ -7,6 +7,7 @@ mod binaries;
 mod cells;
 mod log;
 mod sequencers;
+mod slow;
 mod values;
 
 use halfmoon_client::testing::World;

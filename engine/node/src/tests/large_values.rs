@@ -47,7 +47,8 @@ fn a_worker_gets_its_buffer_back_once_the_third_node_has_the_value() {
 #[test]
 fn a_worker_that_changes_a_value_after_its_write_is_killed() {
     let mut engine = TestEngine::new(storing());
-    engine.mute_storage();
+    // The nodes refuse the write, so the engine has to send the value again.
+    (0..3).for_each(|node| engine.world.node(node).failing = true);
     let answer = engine.invoke(keyed("f", "key", b"in"));
     engine.until("the write", |engine| engine.counted(|m| &m.value_buffers_lent) == 1);
 
@@ -59,7 +60,7 @@ fn a_worker_that_changes_a_value_after_its_write_is_killed() {
         memory::copy_in(arena.words(), first_value + 1000, b"changed").unwrap();
     }
 
-    engine.unmute_storage();
+    (0..3).for_each(|node| engine.world.node(node).failing = false);
     assert_eq!(returned(&engine.answer(answer)), Some(&b"in"[..]), "another worker succeeds");
     assert!(count_copies(&mut engine) >= 2);
     assert_eq!(engine.counted(|m| &m.workers_killed_total), 1);
