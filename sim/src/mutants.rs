@@ -49,7 +49,10 @@ const ELSEWHERE: &[Rule] = &[
     Rule::StartUncommitted,
     // `storage/fold/tests/model.rs`. No simulated root runs long enough for a checkpoint.
     Rule::BinaryOfCheckpointDeleted,
+    // `storage/core/tests/replica.rs`
+    Rule::UnknownRecordsKept,
     // `storage/node/tests/fold.rs`
+    Rule::TombstoneDeletedDuringRefill,
     Rule::BaseNewerThanCursor,
     Rule::TombstoneDeletedEarly,
     Rule::LateCellTaken,

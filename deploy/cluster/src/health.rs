@@ -20,6 +20,9 @@ pub(crate) enum Unready {
     /// The node waits for something, such as room on its disk.
     #[error("{0}")]
     Waiting(String),
+    /// A storage node serves, but lacks some of the log or of the state.
+    #[error(transparent)]
+    Incomplete(halfmoon_storage::Unready),
     /// The node's thread has made no progress for this long.
     #[error("the node's thread has not answered for {} s", .0.as_secs())]
     Stuck(Duration),
@@ -30,6 +33,8 @@ pub(crate) struct Health {
     traffic: Arc<TrafficGauge>,
     /// Why the node does not serve; `None` if it does.
     unready: Mutex<Option<Unready>>,
+    /// What a storage node lacks; `None` if nothing.
+    incomplete: Mutex<Option<halfmoon_storage::Unready>>,
     /// Whether the metadata store has answered the last request.
     store_answers: AtomicBool,
 }
@@ -38,7 +43,8 @@ impl Health {
     /// The health of a node that is starting. The node's thread updates `traffic` in each turn.
     pub(crate) fn new(traffic: Arc<TrafficGauge>) -> Arc<Self> {
         let unready = Mutex::new(Some(Unready::Starting));
-        Arc::new(Self { traffic, unready, store_answers: AtomicBool::new(true) })
+        let incomplete = Mutex::default();
+        Arc::new(Self { traffic, unready, incomplete, store_answers: AtomicBool::new(true) })
     }
 
     /// The traffic gauge, which the node's thread updates in each turn.
@@ -54,6 +60,11 @@ impl Health {
     /// Notes what the node waits for. `None` if it serves.
     pub(crate) fn note_waiting(&self, why: Option<String>) {
         *self.unready() = why.map(Unready::Waiting);
+    }
+
+    /// Notes what a storage node lacks. `None` if it has the log and the state.
+    pub(crate) fn note_incomplete(&self, why: Option<halfmoon_storage::Unready>) {
+        *self.incomplete.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
 
     /// Notes whether the metadata store has answered a request.
@@ -81,7 +92,8 @@ impl Health {
     /// Checks whether the node serves.
     pub(crate) fn check_ready(&self, now: Instant) -> Result<(), Unready> {
         self.check(now)?;
-        self.unready().clone().map_or(Ok(()), Err)
+        let incomplete = *self.incomplete.lock().unwrap_or_else(PoisonError::into_inner);
+        self.unready().clone().or(incomplete.map(Unready::Incomplete)).map_or(Ok(()), Err)
     }
 }
 
@@ -106,7 +118,11 @@ mod tests {
         let full = Unready::Waiting("the disk is full".to_owned());
         assert_eq!((health.check(now), health.check_ready(now)), (Ok(()), Err(full)));
 
+        let copying = halfmoon_storage::Unready::Copying;
+        health.note_incomplete(Some(copying));
         health.note_waiting(None);
+        assert_eq!(health.check_ready(now), Err(Unready::Incomplete(copying)));
+
         let later = now + 2 * STUCK_AFTER;
         assert!(matches!(health.check(later), Err(Unready::Stuck(_))));
         assert!(matches!(health.check_ready(later), Err(Unready::Stuck(_))));

@@ -341,6 +341,9 @@ fn run_storage(
     let metrics = Arc::clone(&config.metrics);
     let _monitor = resources.serve(&options, move || metrics.to_prometheus())?;
 
+    let health = Arc::clone(&options.health);
+    config.on_unready = Arc::new(move |why| health.note_incomplete(why));
+
     // The node calls this when it begins to wait for something, and with `None` when it serves again.
     let RoleOptions { health, is_supervised, .. } = options;
     config.on_wait = Arc::new(move |why| {

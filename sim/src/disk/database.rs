@@ -6,7 +6,7 @@ use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
 use halfmoon_fold::{Key, Outcome, StoreContents, Task, TaskResult};
-use halfmoon_storage::{BinaryPiece, KeyValue, KeyValueEvent, Page, Put, Synced};
+use halfmoon_storage::{BinaryPiece, KeyValue, KeyValueEvent, Page, Put, Selection, Synced};
 use halfmoon_wire::SeqNum;
 
 use super::{Drive, DriveState};
@@ -86,6 +86,7 @@ enum Wanted {
     Binary { hash: [u8; 32], offset: u64 },
     Page { after: Arc<[u8]> },
     PageOfView { after: Arc<[u8]> },
+    Selection(Selection),
 }
 
 impl DatabaseFiles {
@@ -166,6 +167,10 @@ impl DatabaseFiles {
                 KeyValueEvent::Binary { id, piece: self.current.binary(&hash, offset) }
             }
             Wanted::Page { after } => KeyValueEvent::Page { id, page: self.current.page(after) },
+            Wanted::Selection(selection) => {
+                let Ok::<_, Infallible>(page) = selection.page(&self.current);
+                KeyValueEvent::Page { id, page }
+            }
             Wanted::PageOfView { after } => {
                 let page = self.view.as_ref().map(|view| view.page(after));
                 KeyValueEvent::Page { id, page: page.unwrap_or_default() }
@@ -299,6 +304,10 @@ impl KeyValue for SimDatabase {
 
     fn scan(&mut self, id: u64, after: Arc<[u8]>) {
         self.start_read(id, Wanted::Page { after });
+    }
+
+    fn select(&mut self, id: u64, selection: Selection) {
+        self.start_read(id, Wanted::Selection(selection));
     }
 
     fn keep_view(&mut self) {

@@ -66,6 +66,9 @@ pub struct WelcomeInfo<'a> {
     pub window_start: SeqNum,
     /// The last position that the sequencer has ordered.
     pub tail: SeqNum,
+    /// The node has folded its log up to here, or is doing so. So these records are committed. `None` if the
+    /// node copies the state. The sequencer does not send this: the node adds it.
+    pub folded: Option<SeqNum>,
 }
 
 /// What has happened to records that a sequencer or another storage node has sent.

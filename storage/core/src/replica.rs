@@ -10,10 +10,14 @@
 //! - W1. The log may have records at its end that the log of the new epoch lacks. The node cuts them when it
 //!   gets the welcome. It publishes a watermark in the new epoch only once that cut is durable.
 //! - B1. The log of the new epoch may be trimmed so far that it begins after the end of the node's log. A
-//!   node that only lags behind asks other storage nodes for the records in between. In two cases it cannot
-//!   catch up: these records are gone, or its log has nothing in common with the epoch's log. In both cases
-//!   the node drops its records, and its log begins again where the epoch's log begins. Promises stay in
-//!   force.
+//!   node that only lags behind asks other storage nodes for the records in between. If these records are
+//!   gone, the node drops its records, and its log begins again where the epoch's log begins. Promises stay
+//!   in force.
+//! - B2. The welcome names only the epochs from the start of the log on. If the node's log has none of them,
+//!   the node cannot tell which of its last records the epoch's log has. So it keeps only the records that it
+//!   knows to be committed, and asks for all others again. No commit depends on the records that it cuts: the
+//!   record at the start of the log is committed, and this node lacks it. So a quorum without this node has
+//!   flushed that record and all before it, and each later recovery finds it there.
 //!
 //! The shell (the code that does the I/O) passes in messages and completed writes, and carries out the
 //! [`Effect`]s in order.
@@ -165,7 +169,7 @@ impl Replica {
     /// Handles the welcome of a sequencer. A sequencer sends one when it has opened its epoch, and on each
     /// new lane.
     pub fn welcome(&mut self, info: WelcomeInfo<'_>) -> Result<(), StreamError> {
-        let WelcomeInfo { epoch, start, peers, history, window_start, tail } = info;
+        let WelcomeInfo { epoch, start, peers, history, window_start, tail, folded } = info;
         let [oldest, ..] = history else { return Err(StreamError::Welcome { epoch }) };
         let covers_start = start == SeqNum::ZERO || oldest.first <= start;
         if history.last().is_none_or(|last| last.epoch != epoch) || !covers_start {
@@ -196,18 +200,30 @@ impl Replica {
             return Err(StreamError::Trimmed { epoch, agreed });
         }
 
-        // The node can catch up from other storage nodes only if its log ends in an epoch that the welcome's
-        // history names. Otherwise, their records could not be checked against that history.
-        let can_catch_up = agreed > SeqNum::ZERO && accepted.last_epoch() >= oldest.epoch;
+        // The position up to which the log is kept. `None`: it begins again. A node that copies the state has
+        // no use for trimmed records.
+        let kept = if !is_far_behind {
+            Some(agreed)
+        } else if broken!(UnknownRecordsKept) {
+            folded.map(|_| accepted.end)
+        } else {
+            let committed = folded.map(|folded| folded.max(accepted.trimmed).min(accepted.end));
+            committed.filter(|_| peers > 0)
+        };
         self.promise(epoch);
 
         let known = self.followed.take().filter(|followed| followed.epoch == epoch);
         let mut agreed_at_ticket =
             known.map_or(self.last_promise, |followed| followed.agreed_at_ticket);
-        if agreed < start && !can_catch_up {
-            agreed_at_ticket = self.begin_anew(start, epoch_of(start, history).unwrap_or(*oldest));
-        } else if agreed < self.log.accepted().end {
-            agreed_at_ticket = self.log.cut(epoch, agreed);
+        match kept {
+            None => {
+                let epoch_start = epoch_of(start, history).unwrap_or(*oldest);
+                agreed_at_ticket = self.begin_anew(start, epoch_start);
+            }
+            Some(kept) if kept < self.log.accepted().end => {
+                agreed_at_ticket = self.log.cut(epoch, kept);
+            }
+            Some(_) => {}
         }
 
         self.followed = Some(FollowedEpoch {
@@ -439,7 +455,8 @@ impl Replica {
         let checked = accepted.check(records)?;
         let is_in_records =
             |start: &&EpochStart| start.first > accepted.end && start.first <= checked.last;
-        if !followed.history.iter().filter(is_in_records).eq(&checked.starts) {
+        let named = checked.starts.iter().skip_while(|start| followed.has_forgotten(start));
+        if !followed.history.iter().filter(is_in_records).eq(named) {
             return Err(StreamError::History { epoch: followed.epoch, last: checked.last });
         }
         if records.is_empty() {
@@ -509,6 +526,15 @@ impl Replica {
             followed.published = Some(seq);
             self.effects.push_back(Effect::Watermark { epoch, seq });
         }
+    }
+}
+
+impl FollowedEpoch {
+    /// Whether this epoch ended before those that the welcome names, in the trimmed part of the log (B2).
+    fn has_forgotten(&self, start: &EpochStart) -> bool {
+        self.history.first().is_some_and(|oldest| {
+            start.epoch < oldest.epoch && start.first < oldest.first && oldest.first <= self.start
+        })
     }
 }
 

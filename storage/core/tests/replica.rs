@@ -55,10 +55,13 @@ struct Welcome<'a> {
     window_start: u64,
     /// The last position of the log.
     tail: u64,
+    /// How far the node has folded the log. `None`: it copies the state.
+    folded: Option<u64>,
 }
 
 /// A welcome to an empty log. Tests replace what differs.
-const WELCOME: Welcome<'_> = Welcome { history: &[(1, 1)], start: 0, window_start: 1, tail: 0 };
+const WELCOME: Welcome<'_> =
+    Welcome { history: &[(1, 1)], start: 0, window_start: 1, tail: 0, folded: None };
 
 /// A storage node, with a disk in memory.
 struct Node {
@@ -167,6 +170,7 @@ impl Node {
             history: &history,
             window_start: SeqNum(welcome.window_start),
             tail: SeqNum(welcome.tail),
+            folded: welcome.folded.map(SeqNum),
         })
     }
 
@@ -406,6 +410,10 @@ enum Step {
     BeginEpoch { without: usize },
     /// A node gets the welcome of the current epoch.
     Welcome { node: usize },
+    /// A node folds all that it knows to be committed.
+    Fold { node: usize },
+    /// The log is trimmed as far as a quorum has folded it.
+    Trim,
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -416,6 +424,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         8 => node.clone().prop_map(|node| Step::Write { node }),
         8 => (node.clone(), 0usize..4).prop_map(|(node, write)| Step::Complete { node, write }),
         1 => node.clone().prop_map(|without| Step::BeginEpoch { without }),
+        3 => node.clone().prop_map(|node| Step::Fold { node }),
+        2 => Just(Step::Trim),
         3 => node.prop_map(|node| Step::Welcome { node }),
     ]
 }
@@ -430,13 +440,18 @@ struct Cluster {
     watermarks: Vec<(u64, u64)>,
     /// The epochs of all records that were ever committed.
     committed: Vec<u64>,
+    /// How far each node has folded the log.
+    folded: Vec<u64>,
+    /// Welcomes say that the log begins after this position. The nodes keep all records on their disks.
+    start: u64,
 }
 
 impl Cluster {
     fn new() -> Self {
         let nodes = (0..3).map(|_| Node::new(WatermarkRule::AfterFlush)).collect();
         let watermarks = vec![(0, 0); 3];
-        Self { nodes, epoch: 0, log: Vec::new(), watermarks, committed: Vec::new() }
+        let (log, committed, folded) = (Vec::new(), Vec::new(), vec![0; 3]);
+        Self { nodes, epoch: 0, log, watermarks, committed, folded, start: 0 }
     }
 
     /// The epochs in the log, each with its first position.
@@ -481,11 +496,31 @@ impl Cluster {
         self.log.push(epoch);
     }
 
+    /// Checks that a node has the log of the current epoch up to its watermark in that epoch.
+    fn check_log(&self, node: usize, epoch: u64, watermark: u64) {
+        let history = &self.nodes[node].replica.log().accepted().history;
+        for seq in (1..=watermark).filter(|_| epoch == self.epoch) {
+            let start = history.iter().rfind(|start| start.first.0 <= seq);
+            let expected = self.log.get(usize::try_from(seq).unwrap() - 1).copied();
+            assert_eq!(start.map(|start| start.epoch.0), expected, "record {seq} of node {node}");
+        }
+    }
+
+    /// Welcomes a node. The welcome names only the epochs from the start of the log on.
+    fn welcome(&mut self, node: usize) {
+        let (history, start, tail) = (self.history(), self.start, self.log.len() as u64);
+        let begun = history.partition_point(|(_, first)| *first <= start);
+        let (history, folded) = (&history[begun.saturating_sub(1)..], Some(self.folded[node]));
+        self.nodes[node].welcome(Welcome { history, start, tail, folded, ..WELCOME });
+        self.note_watermarks(node);
+    }
+
     /// Notes the watermarks of a node, and checks that no committed record has changed.
     fn note_watermarks(&mut self, node: usize) {
         for effect in self.nodes[node].take_effects() {
             if let Effect::Watermark { epoch, seq } = effect {
                 self.watermarks[node] = (epoch.0, seq.0);
+                self.check_log(node, epoch.0, seq.0);
             }
         }
 
@@ -515,10 +550,20 @@ impl Cluster {
             Step::BeginEpoch { without } => self.begin_epoch(without),
             Step::Welcome { node } => {
                 if self.epoch > 0 {
-                    let (history, tail) = (self.history(), self.log.len() as u64);
-                    self.nodes[node].welcome(Welcome { history: &history, tail, ..WELCOME });
-                    self.note_watermarks(node);
+                    self.welcome(node);
                 }
+            }
+            Step::Fold { node } => {
+                let (epoch, watermark) = self.watermarks[node];
+                if epoch == self.epoch {
+                    let committed = watermark.min(self.committed.len() as u64);
+                    self.folded[node] = self.folded[node].max(committed);
+                }
+            }
+            Step::Trim => {
+                let mut folded = self.folded.clone();
+                folded.sort_unstable();
+                self.start = folded[1];
             }
             Step::Stream { node } => {
                 let first = self.nodes[node].replica.log().accepted().end.0 + 1;
@@ -554,6 +599,105 @@ proptest! {
     }
 }
 
+/// Something that happens to a cluster whose nodes come and go.
+#[derive(Clone, Copy, Debug)]
+enum Round {
+    /// One node gets records that are not committed.
+    OnlyTo(usize),
+    /// All nodes but one get records, and fold them. Then the log is trimmed.
+    AllBut(usize),
+    /// A new epoch begins, without the help of one node.
+    TakeoverWithout(usize),
+    /// A node gets the welcome, and no records.
+    WelcomeOf(usize),
+}
+
+impl Round {
+    fn steps(self) -> Vec<Step> {
+        let flush = |node| {
+            let complete = Step::Complete { node, write: 0 };
+            [Step::Write { node }, complete.clone(), complete]
+        };
+        let follow =
+            |node| [Step::Welcome { node }, Step::Stream { node }].into_iter().chain(flush(node));
+        let order = [Step::Order { count: 2 }].into_iter();
+        match self {
+            Self::OnlyTo(node) => order.chain(follow(node)).collect(),
+            Self::AllBut(away) => {
+                let others = || (0..3).filter(|node| *node != away);
+                let folds = others().map(|node| Step::Fold { node });
+                order.chain(others().flat_map(follow)).chain(folds).chain([Step::Trim]).collect()
+            }
+            Self::TakeoverWithout(without) => vec![Step::BeginEpoch { without }],
+            Self::WelcomeOf(node) => {
+                [Step::Welcome { node }].into_iter().chain(flush(node)).collect()
+            }
+        }
+    }
+}
+
+/// Runs each sequence of this many rounds after one start.
+fn run_all_rounds(count: u32) {
+    let kinds = [Round::OnlyTo, Round::AllBut, Round::TakeoverWithout, Round::WelcomeOf];
+    let rounds: Vec<_> = kinds.iter().flat_map(|kind| (0..3).map(kind)).collect();
+    // Node 0 has records at its end that are not committed, and misses a takeover.
+    let start =
+        [Round::TakeoverWithout(2), Round::AllBut(2), Round::OnlyTo(0), Round::TakeoverWithout(0)];
+    // The last takeover checks that the node's log does not hide a committed record.
+    let end = [Round::WelcomeOf(0), Round::TakeoverWithout(1)];
+
+    for number in 0..rounds.len().pow(count) {
+        let chosen =
+            (0..count).map(|place| rounds[number / rounds.len().pow(place) % rounds.len()]);
+        let mut cluster = Cluster::new();
+        for round in start.into_iter().chain(chosen).chain(end) {
+            round.steps().iter().for_each(|step| cluster.apply(step));
+        }
+    }
+}
+
+#[test]
+fn nodes_that_were_away_catch_up_across_takeovers_and_no_committed_record_is_lost() {
+    run_all_rounds(3);
+}
+
+#[test]
+fn a_node_that_keeps_records_of_forgotten_epochs_is_found_out() {
+    broken::set(Some(broken::Broken::UnknownRecordsKept));
+    let has_passed = std::panic::catch_unwind(|| run_all_rounds(1)).is_ok();
+    broken::set(None);
+    assert!(!has_passed);
+}
+
+#[test]
+fn a_node_whose_epochs_the_sequencer_has_forgotten_fetches_all_that_it_has_not_folded() {
+    let mut node = Node::following(2);
+    node.stream(2, 1, &records(1..=20, 2));
+    node.replica.log_mut().trim(SeqNum(10));
+    node.complete_writes();
+    node.take_effects();
+
+    // Epoch 3 began at position 18, and the sequencer knows only the epochs from 5 on.
+    let (named, folded) = ([(5, 40), (7, 60)], Some(15));
+    let welcome = Welcome { history: &named, start: 50, window_start: 60, tail: 60, folded };
+    node.welcome(welcome);
+    node.complete_writes();
+    assert_eq!(node.take_effects(), [fetch(7, 16), watermark(7, 15)]);
+
+    let first = [records(16..=17, 2), records(18..=30, 3)].concat();
+    assert_eq!(node.replica.fetched(Epoch(7), SeqNum(16), &first), Ok(StreamOutcome::Accepted));
+    // Another welcome to the same epoch costs no progress.
+    node.welcome(welcome);
+    assert_eq!(node.take_effects(), [fetch(7, 31), fetch(7, 31), watermark(7, 15)]);
+
+    let too_early = node.replica.fetched(Epoch(7), SeqNum(31), &records(31..=45, 5));
+    assert!(matches!(too_early, Err(StreamError::History { .. })), "{too_early:?}");
+    let rest = [records(31..=39, 3), records(40..=59, 5)].concat();
+    assert_eq!(node.replica.fetched(Epoch(7), SeqNum(31), &rest), Ok(StreamOutcome::Accepted));
+    assert_eq!(node.take_effects(), [follow(7, 60)]);
+    assert_eq!(node.replica.log().accepted().history, history(&[(2, 1), (3, 18), (5, 40)]));
+}
+
 /// Messages on different lanes may arrive in any order. So a welcome that was sent on an old lane may arrive
 /// after the node has continued the epoch on a new one.
 #[test]
@@ -579,7 +723,13 @@ fn a_late_welcome_to_the_same_epoch_removes_no_records() {
 fn the_log_of_a_new_member_begins_where_that_of_the_cluster_does() {
     let mut node = Node::new(WatermarkRule::AfterFlush);
     let history_of_4 = [(3, 40), (4, 53)];
-    node.welcome(Welcome { history: &history_of_4, start: 50, window_start: 45, tail: 60 });
+    node.welcome(Welcome {
+        history: &history_of_4,
+        start: 50,
+        window_start: 45,
+        tail: 60,
+        ..WELCOME
+    });
     assert_eq!(node.take_effects(), [began_anew(50), follow(4, 51)]);
     node.complete_writes();
     assert_eq!(node.take_effects(), [watermark(4, 50)]);
@@ -603,7 +753,13 @@ fn a_log_that_begins_anew_leaves_earlier_epochs_out_of_its_history() {
     let mut node = Node::new(WatermarkRule::AfterFlush);
     // The sequencer has read the log of a node that was not trimmed yet, and still names epoch 1.
     let long_history = [(1, 1), (3, 40), (4, 53)];
-    node.welcome(Welcome { history: &long_history, start: 50, window_start: 45, tail: 60 });
+    node.welcome(Welcome {
+        history: &long_history,
+        start: 50,
+        window_start: 45,
+        tail: 60,
+        ..WELCOME
+    });
     node.complete_writes();
     node.stream(4, 51, &[records(51..=52, 3), records(53..=55, 4)].concat());
     node.complete_writes();

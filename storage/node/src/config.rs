@@ -61,6 +61,20 @@ pub struct RoleConfig {
 /// A callback that gets the reason when the node has to wait, and `None` once it serves.
 pub type OnWait = Arc<dyn Fn(Option<&NodeError>) + Send + Sync>;
 
+/// Why the cluster cannot count on a node that serves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Unready {
+    /// The node lacks some of the state.
+    #[error("the node copies the state from the other members")]
+    Copying,
+    /// The node lacks some of the log, or does not know yet whether it does.
+    #[error("the node catches up with the log")]
+    CatchingUp,
+}
+
+/// A callback that gets the reason when the cluster cannot count on the node, and `None` once it can.
+pub type OnUnready = Arc<dyn Fn(Option<Unready>) + Send + Sync>;
+
 /// The settings of a node with a thread of its own.
 #[derive(Clone)]
 pub struct Config {
@@ -88,6 +102,8 @@ pub struct Config {
     pub metrics: Arc<Metrics>,
     /// Called when the node has to wait, for example for room on its disk, and when it serves again.
     pub on_wait: OnWait,
+    /// Called before the node serves, and each time that its readiness changes.
+    pub on_unready: OnUnready,
 }
 
 impl RoleConfig {
@@ -166,6 +182,7 @@ impl Config {
             traffic: Arc::default(),
             metrics: Arc::default(),
             on_wait: Arc::new(|_| {}),
+            on_unready: Arc::new(|_| {}),
         }
     }
 }

@@ -21,7 +21,7 @@
 //!   are folded up to different positions. This node goes on folding from the lowest of these positions. The
 //!   log still has all records after it, because at least one source has folded everything that was trimmed.
 
-mod feed;
+pub(crate) mod feed;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,6 +32,7 @@ use halfmoon_transport::LaneId;
 use halfmoon_wire::{Epoch, Hello, Message, NodeId, Role, SeqNum, StateReply, broken};
 
 use crate::limits::{COPY_RETRY_MAX, COPY_RETRY_MIN, COPY_TIMEOUT};
+use crate::patience::Patience;
 use crate::state::{Put, PutRule};
 use feed::Feed;
 pub use feed::PageError;
@@ -71,6 +72,7 @@ struct Source {
     due: Instant,
     /// How long to wait after the next failure.
     retry_after: Duration,
+    patience: Patience,
     /// What the source has sent.
     feed: Feed,
 }
@@ -294,6 +296,7 @@ impl StateCopy {
 
         let result = source.feed.add_page(items, *end, *folded);
         if result.is_ok() {
+            source.patience.answered(now);
             source.due = now;
             source.retry_after = COPY_RETRY_MIN;
         } else {
@@ -365,7 +368,7 @@ impl StateCopy {
         match source.stage {
             Stage::Waiting => {
                 source.stage = Stage::LookingUp;
-                source.due = now + COPY_TIMEOUT;
+                source.due = source.patience.begin(now);
                 Some(CopyStep::LookUp(source.node))
             }
             Stage::Ready(route) => {
@@ -382,11 +385,12 @@ impl StateCopy {
                     }
                 };
                 source.stage = Stage::Asked { route, token };
-                source.due = now + COPY_TIMEOUT;
+                source.due = source.patience.begin(now);
                 Some(step)
             }
             Stage::LookingUp | Stage::Dialling(_) | Stage::Asked { .. } => {
                 tracing::warn!(node = %source.node, "a peer does not answer requests for state");
+                source.patience.timed_out();
                 self.fail(index, now);
                 None
             }
@@ -408,8 +412,8 @@ impl StateCopy {
 impl Source {
     /// Creates a source that is asked for the keys after `after`.
     fn new(node: NodeId, after: Arc<[u8]>, now: Instant) -> Self {
-        let feed = Feed::after(after);
-        Self { node, stage: Stage::Waiting, due: now, retry_after: COPY_RETRY_MIN, feed }
+        let (feed, patience) = (Feed::after(after), Patience::new(COPY_TIMEOUT, now));
+        Self { node, stage: Stage::Waiting, due: now, retry_after: COPY_RETRY_MIN, patience, feed }
     }
 
     /// Delays the next step with this source, with exponential backoff.

@@ -15,6 +15,9 @@ use crate::NodeError;
 /// is folded. The higher number makes that release refuse the directory.
 const FORMAT: u32 = 2;
 
+/// The format of a directory while the cells of its store are being moved. Release 0.2.0 would not find them.
+const FORMAT_WHILE_MOVING: u32 = 3;
+
 /// What the file `identity` says: the node and cluster that a directory belongs to, the ids of its logs, and
 /// whether it has all of the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -71,7 +74,7 @@ impl DataDir {
         let path = self.path("identity");
         let Some(found) = Identity::read(&path)? else { return Ok(None) };
         if (found.node, found.cluster) == (node, cluster) {
-            let identity = Identity { format: FORMAT, ..found };
+            let identity = Identity { format: found.format.max(FORMAT), ..found };
             if identity != found {
                 self.set_identity(&identity)?;
             }
@@ -90,6 +93,20 @@ impl DataDir {
     /// segments.
     pub(crate) fn set_identity(&self, identity: &Identity) -> Result<(), NodeError> {
         self.write_identity("identity", identity)
+    }
+
+    /// Notes in the identity whether the cells of the store are being moved, if that has changed.
+    pub(crate) fn note_moving(
+        &self,
+        identity: &mut Identity,
+        is_moving: bool,
+    ) -> Result<(), NodeError> {
+        let format = if is_moving { FORMAT_WHILE_MOVING } else { FORMAT };
+        if identity.format == format {
+            return Ok(());
+        }
+        identity.format = format;
+        self.set_identity(identity)
     }
 
     /// Writes an identity to the file with this name, durably.
@@ -133,7 +150,7 @@ impl Identity {
     pub(crate) fn read(path: &Path) -> Result<Option<Self>, NodeError> {
         match fs::read_to_string(path) {
             Ok(text) => match Self::parse(&text) {
-                Ok(Self { format, .. }) if format > FORMAT => {
+                Ok(Self { format, .. }) if format > FORMAT_WHILE_MOVING => {
                     Err(NodeError::LaterFormat { path: path.to_owned(), format })
                 }
                 Ok(identity) => Ok(Some(identity)),

@@ -7,6 +7,7 @@ use halfmoon_transport::LaneId;
 use halfmoon_wire::{Epoch, NodeId, SeqNum};
 
 use crate::limits::{FETCH_RETRY, FETCH_TIMEOUT};
+use crate::patience::Patience;
 
 /// The state of a fetch.
 #[derive(Debug)]
@@ -20,6 +21,7 @@ pub(crate) struct Fetch {
     stage: Stage,
     /// When to give up on the current peer, or to begin with it.
     deadline: Instant,
+    patience: Patience,
     /// The token of the last request. Answers to earlier requests are ignored.
     pub(crate) token: u64,
     /// Lanes to peers that are no longer asked.
@@ -60,6 +62,7 @@ impl Fetch {
             failures: 0,
             stage: Stage::Waiting,
             deadline: now,
+            patience: Patience::new(FETCH_TIMEOUT, now),
             token: 0,
             unused_lanes: Vec::new(),
         }
@@ -70,7 +73,10 @@ impl Fetch {
         self.epoch = epoch;
         self.from = from;
         match self.stage {
-            Stage::Asked(lane) => self.ask(lane, now),
+            Stage::Asked(lane) => {
+                self.patience.answered(now);
+                self.ask(lane, now)
+            }
             Stage::Waiting | Stage::LookingUp | Stage::Dialling(_) => FetchStep::Wait,
         }
     }
@@ -82,12 +88,13 @@ impl Fetch {
         };
         if self.stage != Stage::Waiting {
             // The peer has not answered in time.
+            self.patience.timed_out();
             self.fail(now);
             return FetchStep::Wait;
         }
 
         self.stage = Stage::LookingUp;
-        self.deadline = now + FETCH_TIMEOUT;
+        self.deadline = self.patience.begin(now);
         FetchStep::LookUp(peer)
     }
 
@@ -147,8 +154,33 @@ impl Fetch {
 
     fn ask(&mut self, lane: LaneId, now: Instant) -> FetchStep {
         self.stage = Stage::Asked(lane);
-        self.deadline = now + FETCH_TIMEOUT;
+        self.deadline = self.patience.begin(now);
         self.token += 1;
         FetchStep::Ask(lane)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peers_that_are_slower_than_the_first_time_limit_get_enough_time_in_the_end() {
+        let (mut now, lane, slow) = (Instant::now(), LaneId::new(1, 0), 7 * FETCH_TIMEOUT);
+        let mut fetch = Fetch::new(Epoch(1), SeqNum(1), vec![NodeId(2), NodeId(3)], now);
+        let mut is_answered = |fetch: &mut Fetch| {
+            now += FETCH_RETRY;
+            assert!(matches!(fetch.next_step(now), FetchStep::LookUp(_)));
+            fetch.dialled(lane);
+            assert_eq!(fetch.lane_up(lane, now), FetchStep::Ask(lane));
+            now += slow;
+            fetch.next_step(now);
+            fetch.stage == Stage::Asked(lane)
+        };
+        assert!((0..5).any(|_| is_answered(&mut fetch)));
+
+        assert_eq!(fetch.continue_from(Epoch(1), SeqNum(2), now), FetchStep::Ask(lane));
+        fetch.next_step(now + slow);
+        assert_eq!(fetch.stage, Stage::Asked(lane), "the next request gets as much time");
     }
 }

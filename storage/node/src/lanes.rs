@@ -9,7 +9,7 @@ use halfmoon_transport::{
 };
 use halfmoon_wire::{Epoch, Hello, Message, NodeId, Role, SeqNum, StateReply, broken};
 
-use crate::limits::OUTBOX_MAX_BYTES;
+use crate::limits::{OUTBOX_BUSY_BYTES, OUTBOX_MAX_BYTES};
 
 /// Identifies a request of a peer, so that it can be answered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -114,6 +114,11 @@ impl Lanes {
     /// The number of lanes with a staging region.
     pub(crate) fn staging_count(&self) -> usize {
         self.up.values().filter(|lane| lane.staging.is_some()).count()
+    }
+
+    /// Whether so much waits to be sent on a lane that no large value may be added.
+    pub(crate) fn is_busy(&self, lane: LaneId) -> bool {
+        self.get(lane).is_some_and(|lane| lane.outbox_bytes >= OUTBOX_BUSY_BYTES)
     }
 
     /// Sends a message. If the lane is gone, the message is dropped.

@@ -23,7 +23,9 @@ pub mod limits;
 mod locks;
 mod log_writer;
 mod metrics;
+mod patience;
 mod reads;
+mod refill;
 mod repair;
 mod reserve;
 mod restore;
@@ -35,7 +37,7 @@ mod spare;
 mod state;
 mod views;
 
-pub use config::{Config, Durability, OnWait, RoleConfig};
+pub use config::{Config, Durability, OnUnready, OnWait, RoleConfig, Unready};
 pub use copy::PageError;
 pub use disk::{Disk, DiskDone, ReactorDisk};
 pub use error::NodeError;
@@ -47,5 +49,7 @@ pub use restore::{DirectoryFiller, FilledDirectory, LogBeginning, Restoration};
 pub use role::Role;
 pub use run::{run, run_with};
 pub use scrub::ScrubPace;
-pub use state::{BinaryPiece, KeyValue, KeyValueEvent, Page, Pair, Put, PutRule, Synced};
+pub use state::{
+    BinaryPiece, KeyValue, KeyValueEvent, Page, Pair, Put, PutRule, Selection, Synced,
+};
 pub use views::MergedViews;

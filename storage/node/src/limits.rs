@@ -17,8 +17,11 @@ pub const READS_MAX: usize = 8;
 pub const READS_WAITING_MAX: usize = 1024;
 /// The pause before the next peer is asked for records, if one does not have them.
 pub const FETCH_RETRY: Duration = Duration::from_millis(50);
-/// How long a peer may take to answer a request for records.
+/// How long a peer may take at first to answer a request for records. Slow peers get more time.
 pub const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most time that a slow peer gets for one message with records or state. That is enough for a link of
+/// 1 KiB/s.
+pub const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// The shortest time between two reports to the sequencer of how far the log is durable.
 pub const REPORT_EVERY: Duration = Duration::from_millis(2);
 /// A log gets a *mark* once nothing was written for this long. A mark is an empty batch, which says on disk
@@ -33,6 +36,9 @@ pub const OUTBOX_MAX_BYTES: usize = 128 << 20;
 /// One turn adds at most this much to the silence of the active sequencer. A longer gap means that this node
 /// was paused, and unread heartbeats may be waiting.
 pub const SILENCE_PER_TURN_MAX: Duration = SLEEP_MAX.saturating_mul(2);
+/// While this many bytes wait to be sent on a lane, reads of large values fail as busy. So a slow link does
+/// not reach [`OUTBOX_MAX_BYTES`].
+pub const OUTBOX_BUSY_BYTES: usize = OUTBOX_MAX_BYTES / 2;
 /// The bytes that a message needs besides its records or its value.
 pub const MESSAGE_HEAD_BYTES: usize = 256;
 /// The default size of a lane's *staging region*: the memory into which an engine writes a large value before
@@ -51,6 +57,9 @@ pub const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 pub const LOCK_RETRY: Duration = Duration::from_millis(10);
 /// How often a waiting node logs that it waits for old writes.
 pub const LOCK_LOG_EVERY: Duration = Duration::from_secs(10);
+/// How long a node that has started waits to hear from a sequencer whether it has missed records. Until then,
+/// it is not ready.
+pub const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
 /// The shortest time between two starts that a node makes by itself.
 pub const RESTART_LEAST: Duration = Duration::from_secs(1);
 /// The longest sleep of the main thread. A request to stop is noticed within this time.
@@ -127,6 +136,8 @@ pub const STORE_BUFFER_BYTES: u64 = 16 << 20;
 pub const STORE_JOURNAL_BYTES: u64 = 64 << 20;
 /// The embedded database keeps values from this length on apart from their keys, in files of their own.
 pub const STORE_APART_BYTES: u32 = 4 << 10;
+/// Values from this length on are read on a thread of their own, so that short reads do not wait for them.
+pub const STORE_LONG_READ_BYTES: u32 = 256 << 10;
 /// Once deleted values make up this fraction of such a file, the file is rewritten without them.
 pub const STORE_STALE_SHARE: f32 = 0.4;
 /// One merge (compaction) rewrites at most this fraction of those files, because it delays the database's
@@ -148,7 +159,8 @@ pub const STORE_MERGED_MAX_BYTES: u64 = 256 << 20;
 pub const COPY_OVERLAY_MAX_BYTES: usize = 8 << 20;
 /// The most bytes of state that are copied in one turn of the main thread.
 pub const COPY_TURN_BYTES: usize = 1 << 20;
-/// How long a source of a copy may take to answer. Its embedded database may have to write much first.
+/// How long a source of a copy may take at first to answer. Its embedded database may have to write much
+/// before. Slow sources get more time.
 pub const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first pause before a source that could not answer is asked again. The pause doubles each time.
 pub const COPY_RETRY_MIN: Duration = Duration::from_millis(20);
@@ -156,6 +168,21 @@ pub const COPY_RETRY_MIN: Duration = Duration::from_millis(20);
 pub const COPY_RETRY_MAX: Duration = Duration::from_secs(2);
 /// How often the progress of a copy is logged.
 pub const COPY_LOG_EVERY: Duration = Duration::from_secs(1);
+
+// Refills of the state.
+
+/// A refill begins this long after its cause, so that the writes that are under way have arrived.
+pub const REFILL_AFTER: Duration = Duration::from_secs(1);
+/// A node whose main thread has stood still for this long may have missed writes.
+pub const REFILL_AFTER_PAUSE: Duration = Duration::from_secs(2);
+/// The longest time between two refills. A node that is slower than the others can miss a write without
+/// noticing.
+pub const REFILL_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
+/// After a refill, the next one waits this many times as long as the peers took to answer. So a lane that
+/// keeps failing does not keep the disks busy.
+pub const REFILL_REST_FACTOR: u32 = 4;
+/// The longest pause after a peer has failed in a refill. The first one is [`COPY_RETRY_MIN`].
+pub const REFILL_RETRY_MAX: Duration = Duration::from_secs(30);
 
 // Garbage collection.
 

@@ -24,6 +24,7 @@ halfmoon_transport::define_metrics! {
     deleted_versions: counter "Stored values that garbage collection has deleted.";
     deleted_binaries: counter "Binaries of functions that garbage collection has deleted.";
     copied_bytes: counter "Bytes of state that this node has copied from its peers as a new member.";
+    refilled_bytes: counter "Bytes of state that this node had missed, and has got from other members.";
     state_whole: gauge "1 if this node has all of the state, 0 while it is copied.";
     views: counter "Views of the state that this node has taken for backups.";
     scrubs: counter "How often the logs on the disk were read to look for damage.";

@@ -20,7 +20,7 @@ use halfmoon_wire::SeqNum;
 
 use crate::data_dir::{DataDir, Identity, sync_dir};
 use crate::host::LostState;
-use crate::state::{Store, clear, is_given_up};
+use crate::state::{CellsPlace, Store, clear, is_given_up, separate_cells};
 use crate::{KeyValue as _, NodeError};
 
 /// The directory of a store that was set aside. It is kept until the node has all of the state again.
@@ -63,10 +63,27 @@ pub(crate) fn open(
             replace_store(directory, identity, logs, may_copy, &error)?;
             Store::open(&path, wake.clone())?
         }
+        Ok(store) if store.cells_place() != CellsPlace::Separated => {
+            drop(store);
+            directory.note_moving(identity, true)?;
+            update_store(&path);
+            Store::open(&path, wake.clone())?
+        }
         result => result?,
     };
+    directory.note_moving(identity, database.cells_place() == CellsPlace::Moved)?;
+
     let lost_state = identity.has_lost_state.then(|| open_old_store(directory, wake));
     Ok(OpenedStore { database, lost_state })
+}
+
+/// Rewrites the cells of a store that an earlier release has created. If that fails, the node uses the store
+/// as it is, and tries again at its next start.
+fn update_store(path: &Path) {
+    tracing::info!(store = %path.display(), "the cells of the state store are rewritten, once");
+    if let Err(error) = separate_cells(path) {
+        tracing::warn!(%error, "the cells are not rewritten, so reads beside large values stay slow");
+    }
 }
 
 /// Opens the store. Fails if it is damaged, or lacks entries that the state log has trimmed.

@@ -4,6 +4,8 @@
 mod collecting;
 mod copying;
 mod messages;
+mod readiness;
+mod refilling;
 mod room;
 mod viewing;
 
@@ -33,12 +35,14 @@ use crate::limits::{MARK_AFTER, MESSAGE_HEAD_BYTES, REPORT_EVERY, STAGINGS_MAX};
 use crate::log_writer::{LogWriter, TOKEN_SHIFT};
 use crate::metrics::{Metrics, add, set};
 use crate::reads::{READ_KIND, Reads};
+use crate::refill::Refill;
 use crate::reserve::Reserve;
 use crate::segment_dir::{EmptyLog, SegmentDir};
 use crate::state::{State, StateParts, StoreFiles};
-use crate::{Durability, NodeError, RoleConfig, repair};
+use crate::{Durability, NodeError, RoleConfig, Unready, repair};
 use collecting::Collecting;
 use copying::Copying;
+use readiness::Readiness;
 use room::Room;
 use viewing::Viewing;
 
@@ -70,6 +74,8 @@ struct Core<D: Disk> {
     /// The fetch of records that the sequencer can no longer send.
     fetch: Option<Fetch>,
     copying: Copying,
+    refill: Refill,
+    readiness: Readiness,
     collecting: Collecting,
     viewing: Viewing,
     room: Room,
@@ -212,6 +218,8 @@ impl<T: Transport, D: Disk> Role<T, D> {
 
         let core = Core {
             contact: Contact::new(log.log.accepted().promised, now),
+            refill: Refill::new(config.node, now),
+            readiness: Readiness::new(log.log.accepted().end, now),
             replica: Replica::new(watermark_rule, log.log),
             log_writer: LogWriter::new(LogKind::Log, log.segments, flushes),
             reads: Reads::default(),
@@ -268,6 +276,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
     /// error nothing more is acknowledged, and the role cannot be used any more.
     pub fn turn(&mut self, now: Instant) -> Result<bool, NodeError> {
         let Self { endpoint, core, .. } = self;
+        core.refill.note_pause(now.saturating_duration_since(core.now), now);
         core.now = now;
         core.contact.pass_time(now);
 
@@ -284,6 +293,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
         // Continue the work in the background.
         core.take_view();
         core.copy_state()?;
+        core.refill_state()?;
         let has_more_garbage = core.collect_garbage();
 
         // Write to the disk, and send the answers.
@@ -314,6 +324,12 @@ impl<T: Transport, D: Disk> Role<T, D> {
     /// Why the node cannot prepare its next segment, if its disk is full. The node continues with other work.
     pub(crate) fn full_disk(&self) -> Option<&NodeError> {
         self.core.room.error()
+    }
+
+    /// Why the cluster cannot count on this node yet. `None` if it has the log and the state.
+    #[must_use]
+    pub fn unready(&self) -> Option<Unready> {
+        self.core.unready()
     }
 
     /// The id of the log, which was chosen at random when the directory was created.
@@ -373,6 +389,7 @@ impl<D: Disk> Core<D> {
                 }
                 Effect::Watermark { epoch, seq } => {
                     set(&self.metrics.durable_seq, seq.0);
+                    self.readiness.note_watermark(seq);
                     self.unreported = Some((epoch, seq));
                 }
                 Effect::Follow { from, .. } => {
@@ -382,6 +399,7 @@ impl<D: Disk> Core<D> {
                     }
                 }
                 Effect::BeganAnew { start } => {
+                    self.copying.note_skipped_records();
                     tracing::info!(node = %self.config.node, %start, "the log begins anew");
                 }
                 Effect::Fetch { epoch, from } => self.fetch_records(epoch, from),
@@ -462,7 +480,7 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Dials a peer whose address was looked up, for the fetch of records or for the copy of the state.
+    /// Dials a peer whose address was looked up, for the fetch of records, or to copy or refill the state.
     fn dial_peer<T: Transport>(
         &mut self,
         node: NodeId,
@@ -471,7 +489,7 @@ impl<D: Disk> Core<D> {
     ) {
         let fetch = self.fetch.as_mut().filter(|fetch| fetch.wants_address(node));
         let copy = self.copying.under_way().filter(|copy| copy.wants_address(node));
-        if fetch.is_none() && copy.is_none() {
+        if fetch.is_none() && copy.is_none() && !self.refill.wants_address(node) {
             return;
         }
 
@@ -485,7 +503,7 @@ impl<D: Disk> Core<D> {
             (Some(fetch), _, Some(lane)) => fetch.dialled(lane),
             (Some(fetch), _, None) => fetch.fail(self.now),
             (None, Some(copy), lane) => copy.dialled(node, lane, self.now),
-            (None, None, _) => {}
+            (None, None, lane) => self.refill.dialled(lane, self.now),
         }
     }
 

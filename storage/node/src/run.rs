@@ -165,6 +165,9 @@ fn serve(
     // The cluster's entry in the metadata store is read only after the claim. A node that has claimed a disk
     // is never added as a new member again. So the entry will not tell it later to copy the state.
     role.learn(&cluster::read(meta)?);
+    role.turn(Instant::now())?;
+    let mut unready = role.unready();
+    (config.on_unready)(unready);
 
     let address = config.published(role.endpoint_mut().listen(&config.listen)?)?;
     let entry = NodeEntry::new(RoleKind::Storage, node, incarnation, address);
@@ -180,6 +183,10 @@ fn serve(
     let scrubber = Scrubber::start(&config.role, config.scrub, files, metrics.clone())?;
     while !stop.load(Ordering::Relaxed) {
         turn(&mut role, &reactor, &config.traffic)?;
+        if role.unready() != unready {
+            unready = role.unready();
+            (config.on_unready)(unready);
+        }
         match role.full_disk() {
             Some(error) => status.report_full_disk(error),
             None => status.report_serving(),

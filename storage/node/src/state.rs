@@ -8,11 +8,13 @@
 mod answer;
 mod cache;
 mod collecting;
+mod comparing;
 pub(crate) mod entry;
 mod key_value;
 mod reading;
 mod request;
 mod scan;
+pub(crate) mod selection;
 mod store;
 mod view;
 mod writing;
@@ -38,6 +40,7 @@ use crate::metrics::{Metrics, add, set};
 use crate::state::answer::{Pending, ValueForm, Wanted};
 use crate::state::cache::Cache;
 use crate::state::collecting::GarbageNotes;
+use crate::state::comparing::OwnOutline;
 use crate::state::reading::BinaryRead;
 use crate::state::request::RequestError;
 use crate::state::scan::Scans;
@@ -49,9 +52,10 @@ pub(crate) use entry::{PutAssembler, StateEntry};
 pub use key_value::{BinaryPiece, KeyValue, KeyValueEvent, Synced};
 pub(crate) use request::PeerRequest;
 pub use scan::{Page, Pair};
+pub use selection::Selection;
 pub(crate) use store::{
-    DamagedFile, LoggedWrites, Store, StoreFiles, clear, damaged_files, give_up, is_given_up,
-    visit_contents,
+    CellsPlace, DamagedFile, LoggedWrites, Store, StoreFiles, clear, damaged_files, give_up,
+    is_given_up, separate_cells, visit_contents,
 };
 
 /// The state store of one node.
@@ -101,6 +105,7 @@ pub(crate) struct State<F> {
     has_all_state: bool,
     scans: Scans,
     views: Views,
+    own_outline: OwnOutline,
     /// Damage that was found and not taken yet ([`Self::take_damage`]).
     damage: Option<NodeError>,
     metrics: Arc<Metrics>,
@@ -186,6 +191,7 @@ impl<F: Clone> State<F> {
             has_all_state: parts.has_all_state,
             scans: Scans::default(),
             views: Views::default(),
+            own_outline: OwnOutline::None,
             damage: None,
             metrics,
         };
@@ -378,6 +384,8 @@ impl<F: Clone> State<F> {
                 KeyValueEvent::Page { id, page } => {
                     if let Some(read) = self.database_reads.remove(&id) {
                         self.finish_page(&read, &page, lanes);
+                    } else {
+                        self.own_outline.finish(id, page);
                     }
                 }
                 KeyValueEvent::ViewKept { folded } => self.finish_view(folded, lanes),
@@ -482,8 +490,9 @@ impl<F: Clone> State<F> {
                 self.scan(Pending { id, wanted }, epoch, offset, lanes);
             }
             StateRequest::List { after, bases } => self.list_objects(id, after, bases, lanes),
-            // The role handles requests for views, because they depend on the log.
+            // The role handles requests for views and comparisons, because they depend on the log.
             StateRequest::View { .. }
+            | StateRequest::Compare { .. }
             | StateRequest::PutCell { .. }
             | StateRequest::ForgetCell { .. }
             | StateRequest::PutValue { .. }

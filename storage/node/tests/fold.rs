@@ -10,7 +10,7 @@ use halfmoon_meta::{FileStore, cluster};
 use halfmoon_storage::limits::{
     FOLD_AFTER_BYTES, FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, STORE_GARBAGE_BYTES,
 };
-use halfmoon_storage::{NodeError, RoleConfig, Snapshot};
+use halfmoon_storage::{NodeError, RoleConfig, Snapshot, Unready};
 use halfmoon_wire::payload::{Body, Entry, Init, KeptRoot, Mode, Object, Point, Status, Stored};
 use halfmoon_wire::*;
 use support::*;
@@ -720,6 +720,8 @@ fn a_member_that_was_away_while_the_log_was_trimmed_copies_the_state() {
 
     // After a restart, it copies the state.
     nodes.push(open(1));
+    nodes[2].turn();
+    assert_eq!(nodes[2].role.unready(), Some(Unready::Copying));
     let mut all = nodes.iter_mut().collect::<Vec<_>>();
     let mut joined = sequencers[0].join(start, &mut all);
     joined.wait_until_caught_up(&mut all);
@@ -727,6 +729,158 @@ fn a_member_that_was_away_while_the_log_was_trimmed_copies_the_state() {
     run_until(&mut all, &mut [], |nodes, _| has_all_state(nodes[2]));
     members.fold(3);
     members.check_last_member();
+}
+
+#[test]
+fn a_member_that_was_away_during_a_takeover_catches_up_from_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = Vec::from([2, 3, 1].map(|node| Node::open(dir.path(), node)));
+    let sequencers = nodes.iter_mut().map(|node| Sequencer::open(1, node)).collect();
+    let mut members = Members { nodes, sequencers, folded: 0 };
+    members.write_round(0);
+    members.fold(3);
+
+    // Node 1 stops with a record that the others never get.
+    members.sequencers[2].write(&object(1), inline(b"never committed"));
+    members.sequencers[2].wait_until_durable(&mut members.nodes[2]);
+    members.nodes.pop();
+    members.sequencers = members.nodes.iter_mut().map(|node| Sequencer::open(2, node)).collect();
+    for (sequencer, node) in members.sequencers.iter_mut().zip(&mut members.nodes) {
+        sequencer.write(&object(2), inline(b"of epoch 2"));
+        let start = sequencer.fold_all(node);
+        sequencer.report_progress(Progress { start, ..Progress::default() });
+        run_until(&mut [node], &mut [&mut sequencer.peer], |nodes, _| {
+            nodes[0].role.metrics().snapshot().log_start == start
+        });
+        // The sequencer forgets epoch 1, which has ended before the start of the log.
+        sequencer.history.remove(0);
+        members.folded = start;
+    }
+
+    let Members { nodes, sequencers, folded } = &mut members;
+    nodes.push(Node::open(dir.path(), 1));
+    assert_eq!(nodes[2].role.unready(), Some(Unready::CatchingUp));
+    let mut all = nodes.iter_mut().collect::<Vec<_>>();
+    let mut joined = sequencers[0].join(*folded, &mut all);
+    joined.wait_until_caught_up(&mut all);
+    run_until(&mut all, &mut [], |nodes, _| nodes[2].role.unready().is_none());
+    sequencers.push(joined);
+
+    members.fold(3);
+    members.check_last_member();
+    assert_eq!(members.nodes[2].role.metrics().snapshot().copied_bytes, 0);
+}
+
+/// Writes a cell, or deletes it.
+fn put_cell(peer: &mut Peer, node: &mut Node, key: &[u8], cursor: u64, value: Option<&[u8]>) {
+    let object = ObjectKey { table: "ns.t", key };
+    let rank = WriteRank { cursor: SeqNum(cursor), ..WriteRank::default() };
+    let (at, value) = (SeqNum::MAX, value.map(ValueSource::Inline));
+    let request = StateRequest::PutCell { object, rank, at, value };
+    peer.request(node, request, |reply| assert_eq!(*reply, StateReply::Done));
+}
+
+/// The cursor of a cell, and its value unless it is deleted.
+fn get_cell(peer: &mut Peer, node: &mut Node, key: &[u8]) -> Option<(u64, Option<Vec<u8>>)> {
+    let request = StateRequest::GetCell { object: ObjectKey { table: "ns.t", key }, landing: None };
+    peer.request(node, request, |reply| match reply {
+        StateReply::Cell(cell) => cell.map(|StoredCell { rank, value }| match value {
+            Some(ValueSource::Inline(bytes)) => (rank.cursor.0, Some(bytes.to_vec())),
+            _ => (rank.cursor.0, None),
+        }),
+        other => panic!("{other:?}"),
+    })
+}
+
+fn refilled_bytes(node: &Node) -> u64 {
+    node.role.metrics().snapshot().refilled_bytes
+}
+
+#[test]
+fn a_member_gets_the_cells_and_values_that_it_has_missed_and_no_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut one, mut two] = [1, 2].map(|node| Node::open(dir.path(), node));
+    let mut to_one = Peer::dial(WireRole::Engine, 200, &mut one);
+    let mut to_two = Peer::dial(WireRole::Engine, 200, &mut two);
+
+    // Both have cells that fill several pages.
+    let (common, long) = (vec![1; 100_000], vec![2; 400_000]);
+    for key in 0..12 {
+        put_cell(&mut to_one, &mut one, &[key], 5, Some(&common));
+        put_cell(&mut to_two, &mut two, &[key], 5, Some(&common));
+    }
+    put_cell(&mut to_one, &mut one, &[9], 7, Some(b"newer here"));
+    put_value(&mut to_one, &mut one, 1, 1);
+
+    // Node 1 misses these writes.
+    put_cell(&mut to_two, &mut two, &[0], 6, Some(b"changed"));
+    put_cell(&mut to_two, &mut two, &[1], 6, None);
+    put_cell(&mut to_two, &mut two, &[7, 1], 6, Some(&long));
+    put_cell(&mut to_two, &mut two, &[7, 2], 6, Some(b"new"));
+    put_cell(&mut to_two, &mut two, &[7, 3], 6, None);
+    let (hash, offset, at) = (*blake3::hash(b"binary").as_bytes(), 0, SeqNum(1));
+    let put_binary = StateRequest::PutBinary { hash, total: 6, offset, at, bytes: b"binary" };
+    to_two.request(&mut two, put_binary, |reply| assert_eq!(*reply, StateReply::Done));
+    (1..=2).for_each(|id| put_value(&mut to_two, &mut two, 1, id));
+
+    let _sequencers = [&mut one, &mut two].map(|node| Sequencer::open(1, node));
+    // Stored values are compared last.
+    let mut last = 0;
+    while !has_value(&mut to_one, &mut one, 1, 2) {
+        run_until(&mut [&mut one, &mut two], &mut [], |nodes, _| refilled_bytes(nodes[0]) > last);
+        last = refilled_bytes(&one);
+    }
+
+    let mut cell = |key: &[u8]| get_cell(&mut to_one, &mut one, key);
+    assert_eq!(cell(&[0]), Some((6, Some(b"changed".to_vec()))));
+    assert_eq!(cell(&[1]), Some((6, None)));
+    assert!(cell(&[7, 1]) == Some((6, Some(long.clone()))));
+    assert_eq!(cell(&[7, 2]), Some((6, Some(b"new".to_vec()))));
+    assert_eq!(cell(&[7, 3]), None, "a node without the cell needs no tombstone");
+    assert_eq!(cell(&[9]), Some((7, Some(b"newer here".to_vec()))));
+    to_one.request(&mut one, StateRequest::GetBinary { hash, offset }, |reply| {
+        assert_eq!(*reply, StateReply::Binary { total: 6, bytes: b"binary" });
+    });
+    assert!(refilled_bytes(&one) < (long.len() + common.len()) as u64);
+}
+
+#[test]
+fn an_old_value_on_its_way_from_another_member_does_not_outlive_its_tombstone() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut two = Node::open(dir.path(), 2);
+    let mut to_two = Peer::dial(WireRole::Engine, 200, &mut two);
+    let long = vec![2; 400_000];
+    put_cell(&mut to_two, &mut two, b"cell", 5, Some(&long));
+    let _sequencer_two = Sequencer::open(1, &mut two);
+
+    // Node 2 sends the first part of the value, and then stands still.
+    let (mut one, mut sequencer, mut to_one) = open_node(dir.path());
+    run_until(&mut [&mut two, &mut one], &mut [], |nodes, _| refilled_bytes(nodes[1]) > 0);
+
+    put_cell(&mut to_one, &mut one, b"cell", 6, None);
+    let object = ObjectKey { table: "ns.t", key: b"cell" };
+    let rank = WriteRank { cursor: SeqNum(6), ..WriteRank::default() };
+    to_one.request(&mut one, StateRequest::ForgetCell { object, rank }, |_| ());
+    sequencer.stream(10);
+    let mut collect = |one: &mut Node| {
+        let folded = sequencer.end;
+        sequencer.report_progress(Progress { folded_by_all: folded, ..Progress::default() });
+        sequencer.wait_until_folded(one, folded);
+    };
+    // These cycles of garbage collection are enough to delete a tombstone.
+    (0..25).for_each(|_| collect(&mut one));
+
+    // The rest of the value arrives, unless node 1 has given up in the meantime.
+    put_cell(&mut to_two, &mut two, b"cell", 6, None);
+    for _ in 0..50 {
+        two.turn();
+        one.turn();
+    }
+    while let Some(cell) = get_cell(&mut to_one, &mut one, b"cell") {
+        assert!(cell == (6, None), "the deleted value is back");
+        two.turn();
+        collect(&mut one);
+    }
 }
 
 #[test]
@@ -748,6 +902,10 @@ fn each_planted_bug_is_found() {
             a_deleted_object_has_a_base_until_every_member_has_folded_the_deletion,
         ),
         (Broken::TombstoneDeletedEarly, a_tombstone_is_deleted_once_no_older_value_can_come_back),
+        (
+            Broken::TombstoneDeletedDuringRefill,
+            an_old_value_on_its_way_from_another_member_does_not_outlive_its_tombstone,
+        ),
         (Broken::LateCellTaken, a_tombstone_is_deleted_once_no_older_value_can_come_back),
     ]);
 }

@@ -120,6 +120,11 @@ rules! {
     /// A node shows others its state before its embedded database has every write that the node has
     /// acknowledged.
     ScanMissesOverlay,
+    /// A storage node whose log has no epoch in common with the sequencer's keeps the records of which it
+    /// does not know whether they are committed.
+    UnknownRecordsKept,
+    /// A member deletes a tombstone while an older value is on its way from another member.
+    TombstoneDeletedDuringRefill,
     /// A member reports that it has copied the state before the copy is durable.
     CopiedBeforeDurable,
     /// A function gets the timestamp at its cursor, even if the log's time has gone back since it began.

@@ -38,6 +38,7 @@ pub use record::{
     TagPlace, encoded_len,
 };
 pub use state::{
-    Landing, ObjectKey, StateReply, StateRequest, StateView, StoredCell, StoredItem, ValueSource,
+    Landing, ObjectKey, Outline, StateReply, StateRequest, StateView, StoredCell, StoredItem,
+    ValueSource,
 };
 pub use version::Versions;

@@ -72,7 +72,8 @@ pub enum StateRequest<'a> {
         /// The rank of the write.
         rank: WriteRank,
         /// The writer had applied the log up to here when it got the value. If the node has folded the log up
-        /// to here, the root that writes has ended, so the node refuses the write.
+        /// to here, the root that writes has ended, so the node refuses the write. [`SeqNum::MAX`] is no
+        /// position: the writer repeats a tombstone that a quorum has, and that is never too late.
         at: SeqNum,
         /// The value.
         value: Option<ValueSource<'a>>,
@@ -177,6 +178,25 @@ pub enum StateRequest<'a> {
         /// The position that the node's log should have reached when the view is taken.
         from: SeqNum,
     },
+    /// Asks for the cells, stored values and binaries in a range of keys that a member has missed. The answer
+    /// is [`StateReply::Missed`]. Since version [`REFILLING`](crate::version::REFILLING).
+    Compare {
+        /// The range begins after this stored key.
+        after: &'a [u8],
+        /// The last stored key of the range.
+        upto: &'a [u8],
+        /// What the member has in the range.
+        outline: Outline<'a>,
+    },
+}
+
+/// What a member has in a range of keys: each stored key, and the rank of each cell.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Outline<'a> {
+    /// The XXH3 hash of the outline. The answer only says whether the two nodes have the same.
+    Digest(u128),
+    /// Each key, followed by the beginning of its value. Both have their length (u32) before them.
+    Whole(&'a [u8]),
 }
 
 /// A view of the state that a node keeps for a backup.
@@ -256,6 +276,16 @@ pub enum StateReply<'a> {
         end: bool,
         /// When the node read the page, it had folded the log at least up to here.
         folded: SeqNum,
+    },
+    /// The first entries in the range of a [`StateRequest::Compare`] that the member lacks, or has in an
+    /// older version. If the last value is not complete, a [`StateRequest::Scan`] gets the rest of it.
+    Missed {
+        /// The entries, in the order of keys. The answer to a digest has none.
+        items: Vec<StoredItem<'a>>,
+        /// Whether the member lacks nothing else in the range.
+        end: bool,
+        /// No node that wrote one of the entries had seen the log beyond this position.
+        latest: SeqNum,
     },
     /// The node has taken a view of its state, and keeps it as long as this lane exists.
     View(StateView),
@@ -349,6 +379,30 @@ fn put_landing(out: &mut Writer<'_>, landing: Option<Landing>) {
     out.option(landing, |out, landing| landing.encode(out));
 }
 
+impl<'a> Outline<'a> {
+    fn encode(self, out: &mut Writer<'_>) {
+        match self {
+            Self::Digest(digest) => out.u8(0).u128(digest),
+            Self::Whole(bytes) => out.u8(1).bytes(bytes),
+        };
+    }
+
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
+        Ok(match reader.u8()? {
+            0 => Self::Digest(reader.u128()?),
+            1 => Self::Whole(reader.bytes(MESSAGE_MAX_BYTES)?),
+            other => return Err(reader.invalid_value(u64::from(other))),
+        })
+    }
+}
+
+fn put_page(out: &mut Writer<'_>, items: &[StoredItem<'_>]) {
+    out.u32(u32::try_from(items.len()).unwrap_or(u32::MAX));
+    for StoredItem { key, total, bytes } in items {
+        out.bytes(key).u32(*total).bytes(bytes);
+    }
+}
+
 fn take_page<'a>(reader: &mut Reader<'a>) -> Result<Vec<StoredItem<'a>>, DecodeError> {
     let count = reader.count(SCAN_ITEMS_MAX)?;
     let mut items: Vec<StoredItem<'a>> = Vec::with_capacity(count);
@@ -428,6 +482,9 @@ impl<'a> StateRequest<'a> {
             Self::View { from } => {
                 out.u8(11).seq(from);
             }
+            Self::Compare { after, upto, outline } => {
+                outline.encode(out.u8(16).bytes(after).bytes(upto));
+            }
             Self::List { after, bases } => {
                 out.u8(12);
                 after.encode(out);
@@ -455,6 +512,11 @@ impl<'a> StateRequest<'a> {
                 landing: reader.option(Landing::decode)?,
             },
             11 => Self::View { from: reader.seq()? },
+            16 => Self::Compare {
+                after: reader.bytes(STORED_KEY_MAX_BYTES)?,
+                upto: reader.bytes(STORED_KEY_MAX_BYTES)?,
+                outline: Outline::decode(reader)?,
+            },
             _ => {
                 let object = ObjectKey::decode(reader)?;
                 Self::decode_about(object, kind, reader)?
@@ -540,13 +602,10 @@ impl<'a> StateReply<'a> {
             }
             Self::View(view) => view.encode(out.u8(10)),
             Self::Page { items, end, folded } => {
-                out.u8(8)
-                    .u8(u8::from(*end))
-                    .seq(*folded)
-                    .u32(u32::try_from(items.len()).unwrap_or(u32::MAX));
-                for StoredItem { key, total, bytes } in items {
-                    out.bytes(key).u32(*total).bytes(bytes);
-                }
+                put_page(out.u8(8).u8(u8::from(*end)).seq(*folded), items);
+            }
+            Self::Missed { items, end, latest } => {
+                put_page(out.u8(16).u8(u8::from(*end)).seq(*latest), items);
             }
         }
     }
@@ -571,6 +630,11 @@ impl<'a> StateReply<'a> {
                 Self::Page { end: reader.flag()?, folded: reader.seq()?, items: take_page(reader)? }
             }
             9 => Self::TooOld,
+            16 => Self::Missed {
+                end: reader.flag()?,
+                latest: reader.seq()?,
+                items: take_page(reader)?,
+            },
             10 => Self::View(StateView::decode(reader)?),
             other => return Err(reader.invalid_value(u64::from(other))),
         })

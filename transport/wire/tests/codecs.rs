@@ -366,3 +366,17 @@ fn two_logs_agree_up_to_the_last_position_of_the_same_epoch() {
     check(&[start(3, 6)], 9, 0);
     check(&[start(4, 20)], 30, 0);
 }
+
+#[test]
+fn the_messages_of_a_refill_are_read_back() {
+    let compare = |outline| {
+        let request = StateRequest::Compare { after: b"c", upto: b"v", outline };
+        Message::State { token: 1, epoch: Epoch(2), request }
+    };
+    let items = vec![StoredItem { key: b"c", total: 9, bytes: b"part" }];
+    let reply = StateReply::Missed { items, end: false, latest: SeqNum(5) };
+    let missed = Message::StateAnswer { token: 1, reply };
+    for message in [compare(Outline::Digest(7)), compare(Outline::Whole(b"keys")), missed] {
+        assert_eq!(Message::parse(&message.to_bytes()).unwrap(), message);
+    }
+}

@@ -25,7 +25,7 @@ pub enum PageError {
 
 /// The state of one source, page by page.
 #[derive(Debug)]
-pub(super) struct Feed {
+pub(crate) struct Feed {
     /// The keys with their values that are not merged yet.
     pairs: VecDeque<Pair>,
     bytes: usize,
@@ -51,7 +51,7 @@ struct PartialValue {
 
 impl Feed {
     /// Creates an empty feed, which asks for the keys after `key`.
-    pub(super) fn after(key: Arc<[u8]>) -> Self {
+    pub(crate) fn after(key: Arc<[u8]>) -> Self {
         Self {
             pairs: VecDeque::new(),
             bytes: 0,
@@ -63,7 +63,7 @@ impl Feed {
     }
 
     /// Returns the next request, unless there is enough to merge, or the source has sent everything.
-    pub(super) fn next_request(&self) -> Option<StateRequest<'_>> {
+    pub(crate) fn next_request(&self) -> Option<StateRequest<'_>> {
         let has_enough = self.partial.is_none() && self.bytes >= SCAN_PAGE_BYTES;
         if self.has_ended || has_enough {
             return None;
@@ -75,7 +75,7 @@ impl Feed {
 
     /// Adds the requested page. `end` says whether it is the last one. The source had folded the log up to
     /// `folded` when it read the page. Returns the number of bytes.
-    pub(super) fn add_page(
+    pub(crate) fn add_page(
         &mut self,
         items: &[StoredItem<'_>],
         end: bool,
@@ -101,27 +101,32 @@ impl Feed {
     }
 
     /// The position up to which the source had folded the log, at least, when it read the buffered values.
-    pub(super) const fn folded(&self) -> SeqNum {
+    pub(crate) const fn folded(&self) -> SeqNum {
         self.folded
     }
 
     /// The last key whose value has arrived in full.
-    pub(super) const fn last_key(&self) -> &Arc<[u8]> {
+    pub(crate) const fn last_key(&self) -> &Arc<[u8]> {
         &self.last_key
     }
 
     /// Drops the part of a value that has arrived, because the source will send it from the beginning again.
-    pub(super) fn forget_partial(&mut self) {
+    pub(crate) fn forget_partial(&mut self) {
         self.partial = None;
     }
 
     /// The next key with its value.
-    pub(super) fn front(&self) -> Option<&Pair> {
+    pub(crate) fn front(&self) -> Option<&Pair> {
         self.pairs.front()
     }
 
+    /// Whether only a part of the last value has arrived.
+    pub(crate) const fn has_partial(&self) -> bool {
+        self.partial.is_some()
+    }
+
     /// Takes the next value, if it belongs to this key.
-    pub(super) fn take_value(&mut self, key: &[u8]) -> Option<Arc<[u8]>> {
+    pub(crate) fn take_value(&mut self, key: &[u8]) -> Option<Arc<[u8]>> {
         self.front().filter(|(next, _)| **next == *key)?;
         let (key, value) = self.pairs.pop_front()?;
         self.bytes -= key.len() + value.len();
@@ -129,7 +134,7 @@ impl Feed {
     }
 
     /// Whether everything that the source has is merged.
-    pub(super) fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.has_ended && self.pairs.is_empty()
     }
 

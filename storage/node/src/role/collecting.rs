@@ -26,7 +26,8 @@
 //!   - The safe point passes everything that is committed by then. So every root has ended that may have read
 //!     or written an older value.
 //!   - All members have folded the record of that safe point. From then on, they refuse messages that are
-//!     still on their way from such roots.
+//!     still on their way from such roots. No older value may be on its way from another member either (R3 in
+//!     `refill.rs`).
 //!   - The state log has trimmed the writes that this node accepted until then. So they are in the embedded
 //!     database, and are not replayed after a crash.
 //!
@@ -365,6 +366,12 @@ impl<D: Disk> Core<D> {
         }
     }
 
+    /// The position up to which this node has folded its log, or is folding it. `None` if it copies the
+    /// state. See [`WelcomeInfo::folded`](halfmoon_log::WelcomeInfo::folded).
+    pub(super) fn folded_for_catching_up(&self) -> Option<SeqNum> {
+        (!self.copying.must_copy()).then(|| self.state.folded().max(self.collecting.cycle.goal))
+    }
+
     /// Returns whether the state store lacks records that the log no longer has, because the log was trimmed
     /// or cut before this node had folded them. If so, this notes the damage, and the state is copied from
     /// other members.
@@ -412,7 +419,9 @@ impl<D: Disk> Core<D> {
         if round.committed.is_some_and(|position| safe_point > position) {
             round.passed_at.get_or_insert(committed);
         }
-        if round.passed_at.is_some_and(|position| collecting.last_folded_by_all >= position) {
+        let is_folded =
+            round.passed_at.is_some_and(|position| collecting.last_folded_by_all >= position);
+        if is_folded && !self.refill.holds_back(round.number) {
             round.last_entry.get_or_insert(self.state.last_accepted());
         }
     }

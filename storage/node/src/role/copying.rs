@@ -36,6 +36,8 @@ pub(super) struct Copying {
     lost_state: Option<LostState>,
     /// The damage that was found, while the node still answers for the rest.
     damage: Option<NodeError>,
+    /// Whether the node has skipped records since its start, because no other member had them any more.
+    has_skipped_records: bool,
 }
 
 /// What the metadata store says about the state.
@@ -84,6 +86,7 @@ impl Copying {
             last_logged: None,
             lost_state,
             damage: None,
+            has_skipped_records: false,
         }
     }
 
@@ -95,6 +98,21 @@ impl Copying {
     /// The copy that is asking other nodes for their state, if there is one. It may only be a probe.
     pub(super) fn under_way(&mut self) -> Option<&mut StateCopy> {
         if let Stage::Copy(copy) | Stage::Probe(copy) = &mut self.stage { Some(copy) } else { None }
+    }
+
+    /// Whether the node is known to lack the state, and has not received all of it yet.
+    pub(super) const fn must_copy(&self) -> bool {
+        self.is_copying() || self.lost_state.is_some()
+    }
+
+    /// Whether the node has found that it lacks a part of the state, and is about to copy it.
+    pub(super) const fn has_damage(&self) -> bool {
+        self.damage.is_some()
+    }
+
+    /// Notes that the log has begun anew.
+    pub(super) const fn note_skipped_records(&mut self) {
+        self.has_skipped_records = true;
     }
 
     const fn is_copying(&self) -> bool {
@@ -172,8 +190,13 @@ impl<D: Disk> Core<D> {
         if !has_all || !self.state.has_all_state() {
             return;
         }
-        tracing::warn!(node = %self.config.node, %damage,
-            "a value does not read back: other members answer for it until it is copied from them");
+        if self.copying.has_skipped_records && matches!(damage, NodeError::FoldLost { .. }) {
+            tracing::warn!(node = %self.config.node,
+                "this node has missed more of the log than the others keep, and copies the state");
+        } else {
+            tracing::warn!(node = %self.config.node, %damage,
+                "a value does not read back: other members answer for it until it is copied from them");
+        }
         self.copying.damage = Some(damage);
         self.probe_members();
     }
@@ -323,7 +346,11 @@ impl<D: Disk> Core<D> {
             return false;
         }
 
+        // The log may lag behind the copy. Until it has caught up, it would look as if it had lost records.
         let upto = self.copying.folded;
+        if self.replica.log().durable().end < upto {
+            return false;
+        }
         if self.state.durably_folded() >= upto {
             return true;
         }

@@ -18,7 +18,7 @@ use crate::state::PeerRequest;
 impl<D: Disk> Core<D> {
     pub(super) fn handle(&mut self, event: Event<'_>) {
         match event {
-            Event::Up { lane, hello, .. } => self.lane_up(lane, hello),
+            Event::Up { lane, hello, version, .. } => self.lane_up(lane, hello, version),
             Event::Message { lane, bytes } => match Message::parse(bytes) {
                 Ok(message) => self.handle_message(lane, message),
                 Err(error) => self.lanes.close(lane, &error),
@@ -53,11 +53,12 @@ impl<D: Disk> Core<D> {
         if let Some(copy) = self.copying.under_way() {
             copy.lane_down(lane, self.now);
         }
+        self.refill.lane_down(lane, self.now);
         self.sequencer.take_if(|sequencer| *sequencer == lane);
     }
 
     /// Accepts a new lane, unless the peer is not the expected one.
-    fn lane_up(&mut self, lane: LaneId, hello: &[u8]) {
+    fn lane_up(&mut self, lane: LaneId, hello: &[u8], version: u16) {
         let hello = match Hello::parse(hello) {
             Ok(hello) if hello.cluster == self.config.cluster => hello,
             Ok(hello) => {
@@ -73,6 +74,8 @@ impl<D: Disk> Core<D> {
 
         // Only engines store large values, so only they need a staging region.
         if hello.role == PeerRole::Engine {
+            // The engine may have written to other members while it had no lane to this one.
+            self.refill.request(self.now);
             self.waiting_for_staging.push_back(lane);
             if self.waiting_for_staging.len() + self.lanes.staging_count() > STAGINGS_MAX {
                 tracing::warn!(%lane, limit = STAGINGS_MAX, "an engine has to wait for a staging \
@@ -95,6 +98,7 @@ impl<D: Disk> Core<D> {
             return self.closing.push(lane);
         }
 
+        self.refill.lane_up(lane, &hello, version, self.now);
         self.lanes.add(lane, hello);
         if let Some(fetch) = &mut self.fetch {
             let step = fetch.lane_up(lane, self.now);
@@ -121,7 +125,8 @@ impl<D: Disk> Core<D> {
                 if from_sequencer =>
             {
                 let peers = members.iter().filter(|member| **member != self.config.node).count();
-                let info = WelcomeInfo { epoch, start, peers, history, window_start, tail };
+                let folded = self.folded_for_catching_up();
+                let info = WelcomeInfo { epoch, start, peers, history, window_start, tail, folded };
                 self.handle_welcome(lane, info, members);
             }
             Message::Confirm { epoch, token } => self.confirm(lane, epoch, token),
@@ -138,10 +143,7 @@ impl<D: Disk> Core<D> {
                 self.reads.ask(request, &self.replica, &mut self.lanes, &self.metrics);
             }
             Message::LogChunk { token, epoch, first, records, .. } => {
-                let fetch = self.fetch.as_ref();
-                if fetch.is_some_and(|fetch| fetch.token == token) {
-                    self.add_fetched(lane, epoch, first, records);
-                }
+                self.add_fetched(lane, token, epoch, first, records);
             }
             Message::State { token, epoch, request } => {
                 let id = RequestId { lane, token };
@@ -150,6 +152,7 @@ impl<D: Disk> Core<D> {
             Message::AskStatus => self.lanes.send(lane, &Message::Status(self.status())),
             Message::StateAnswer { token, reply } if role == PeerRole::Storage => {
                 self.add_copied_page(lane, token, &reply);
+                self.add_missed_page(lane, token, &reply);
             }
             Message::Append { .. }
             | Message::Report { .. }
@@ -205,6 +208,8 @@ impl<D: Disk> Core<D> {
     fn enter_epoch(&mut self, lane: LaneId, epoch: Epoch, tail: SeqNum, members: Vec<NodeId>) {
         self.sequencer = Some(lane);
         self.collecting.enter_epoch(tail);
+        self.readiness.note_welcome(tail);
+        self.refill.enter_epoch(epoch, &members, self.now);
         if let Some(copy) = self.copying.under_way() {
             copy.enter_epoch(epoch, &members, self.now);
         }
@@ -221,6 +226,14 @@ impl<D: Disk> Core<D> {
         let lane = request.id.lane;
         if let StateRequest::View { from } = request.content {
             return self.request_view(request.id, from);
+        }
+
+        if let StateRequest::Compare { .. } = request.content {
+            if role != PeerRole::Storage {
+                return self.lanes.close(lane, &"it compares the state, but is not a storage node");
+            }
+            self.note_promise();
+            return self.state.compare(request, self.collecting.tail(), &mut self.lanes);
         }
 
         if self.state.has_view(lane) {
@@ -263,7 +276,18 @@ impl<D: Disk> Core<D> {
     }
 
     /// Adds records that a peer has sent for the fetch. If they are not the next ones, another peer is asked.
-    fn add_fetched(&mut self, lane: LaneId, epoch: Epoch, first: SeqNum, records: &[u8]) {
+    fn add_fetched(
+        &mut self,
+        lane: LaneId,
+        token: u64,
+        epoch: Epoch,
+        first: SeqNum,
+        records: &[u8],
+    ) {
+        if self.fetch.as_ref().is_none_or(|fetch| fetch.token != token) {
+            return;
+        }
+
         let result = self.replica.fetched(epoch, first, records);
         let is_progress = matches!(result, Ok(StreamOutcome::Accepted | StreamOutcome::Full));
         if let Some(fetch) = self.fetch.as_mut().filter(|_| !is_progress) {

@@ -9,7 +9,12 @@ use halfmoon_wire::{Landing, SeqNum, StateReply, StoredCell, ValueSource, WriteR
 
 use crate::lanes::{Lanes, RequestId};
 use crate::limits::MESSAGE_HEAD_BYTES;
+use crate::state::comparing::Comparison;
 use crate::state::entry::{CELL_HEAD_BYTES, parse_cell};
+
+/// The answer to a read of a large value while many others wait to be sent.
+pub(super) const LANE_BUSY: StateReply<'static> =
+    StateReply::Failed("busy: too many values wait to be sent");
 
 /// A request that waits for its answer.
 #[derive(Clone, Debug)]
@@ -32,6 +37,8 @@ pub(super) enum Wanted {
     Page { after: Arc<[u8]> },
     /// The keys of a table's objects.
     ObjectKeys(WantedKeys),
+    /// What another member has missed in a range of keys.
+    Missed(Box<Comparison>),
 }
 
 /// The keys of objects that a request asks for.
@@ -91,7 +98,8 @@ impl Pending {
     }
 
     /// Decides how a value is sent: in the message, or written to the peer's memory before it. If the peer's
-    /// landing is missing or too small, this tells the peer how much room is needed, and returns `None`.
+    /// landing is missing or too small, this tells the peer how much room is needed, and returns `None`. It
+    /// also returns `None` if it has told the peer to ask again, because the lane is busy.
     fn place<'a>(
         &self,
         stored: &'a Arc<[u8]>,
@@ -101,6 +109,11 @@ impl Pending {
     ) -> Option<ValueSource<'a>> {
         let value = stored.get(value_at..).unwrap_or_default();
         let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
+        if value.len() > INLINE_MAX_BYTES && lanes.is_busy(self.id.lane) {
+            self.answer(LANE_BUSY, lanes);
+            return None;
+        }
+
         let inline_max = match landing {
             Some(_) => INLINE_MAX_BYTES,
             None => MESSAGE_MAX_BYTES - MESSAGE_HEAD_BYTES,

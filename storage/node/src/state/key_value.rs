@@ -9,6 +9,7 @@ use halfmoon_wire::SeqNum;
 use crate::NodeError;
 use crate::state::entry::Put;
 use crate::state::scan::Page;
+use crate::state::selection::Selection;
 
 /// How much of a node's two logs the database has.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -44,6 +45,9 @@ pub trait KeyValue {
 
     /// Reads the first page of the contents after a key.
     fn scan(&mut self, id: u64, after: Arc<[u8]>);
+
+    /// Reads the first page of a selection ([`Selection::page`]).
+    fn select(&mut self, id: u64, selection: Selection);
 
     /// Keeps a view: the contents as they are after the writes that were passed in before. It replaces an
     /// earlier view.

@@ -18,7 +18,7 @@ use halfmoon_wire::{SeqNum, StateReply, broken};
 use crate::lanes::Lanes;
 use crate::limits::STATE_READS_MAX;
 use crate::metrics::add;
-use crate::state::answer::{Pending, ValueForm, Wanted};
+use crate::state::answer::{LANE_BUSY, Pending, ValueForm, Wanted};
 use crate::state::entry::is_not_older;
 use crate::state::{DatabaseRead, State};
 
@@ -32,7 +32,11 @@ pub(super) struct BinaryRead {
 impl<F: Clone> State<F> {
     /// Reads the value of a key. It is answered from memory if possible.
     pub(super) fn read(&mut self, pending: Pending, lanes: &mut Lanes) {
-        let Wanted::Value { key, .. } = &pending.wanted else { return };
+        let Wanted::Value { key, landing, .. } = &pending.wanted else { return };
+        if landing.is_some() && lanes.is_busy(pending.id.lane) {
+            return pending.answer(LANE_BUSY, lanes);
+        }
+
         let overlaid = self.overlay.get(key);
         if let Some(newest) = overlaid.filter(|overlaid| overlaid.is_newest) {
             let last_entry = newest.last_entry;

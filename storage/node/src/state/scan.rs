@@ -23,7 +23,7 @@ use halfmoon_wire::{Epoch, ObjectKey, SeqNum, StateReply, StoredItem, broken};
 use crate::lanes::{Lanes, RequestId};
 use crate::limits::{SCANS_MAX, STATE_READS_MAX};
 use crate::state::answer::{Pending, Wanted, WantedKeys};
-use crate::state::{DatabaseRead, State};
+use crate::state::{DatabaseRead, Selection, State};
 
 /// A key with its value, both as they are stored.
 pub type Pair = (Arc<[u8]>, Arc<[u8]>);
@@ -139,7 +139,11 @@ impl<F: Clone> State<F> {
             prefix: key_of(ObjectKey { key: &[], ..after }).len(),
             needed: self.last_accepted(),
         };
-        let pending = Pending { id, wanted: Wanted::ObjectKeys(wanted) };
+        self.queue_scan(Pending { id, wanted: Wanted::ObjectKeys(wanted) }, lanes);
+    }
+
+    /// Lets a request for a page wait until the database has all entries that it needs.
+    pub(super) fn queue_scan(&mut self, pending: Pending, lanes: &mut Lanes) {
         if self.scans.waiting.len() >= SCANS_MAX {
             return pending.answer(StateReply::Failed("busy: too many scans"), lanes);
         }
@@ -150,12 +154,12 @@ impl<F: Clone> State<F> {
     /// Reads the page of each waiting request, if the database has all entries that the request needs.
     pub(super) fn read_pages(&mut self, lanes: &mut Lanes) {
         for pending in std::mem::take(&mut self.scans.waiting) {
-            let (after, needed) = match &pending.wanted {
-                Wanted::Page { after } => {
-                    let needed = self.scans.needed.get(&pending.id.lane);
-                    (after.clone(), needed.copied().unwrap_or_default())
+            let needed = match &pending.wanted {
+                Wanted::Page { .. } => {
+                    self.scans.needed.get(&pending.id.lane).copied().unwrap_or_default()
                 }
-                Wanted::ObjectKeys(keys) => (keys.after.clone(), keys.needed),
+                Wanted::ObjectKeys(keys) => keys.needed,
+                Wanted::Missed(comparison) => comparison.needed,
                 Wanted::Durable | Wanted::Value { .. } | Wanted::Binary { .. } => continue,
             };
 
@@ -167,28 +171,41 @@ impl<F: Clone> State<F> {
                 pending.answer(StateReply::Failed("busy: too many reads"), lanes);
                 continue;
             }
+            let wanted = pending.wanted.clone();
             let id = self.note_database_read(pending, false);
-            self.database.scan(id, after);
+            match wanted {
+                Wanted::Page { after } => self.database.scan(id, after),
+                Wanted::ObjectKeys(WantedKeys { after, prefix, .. }) => {
+                    self.database.select(id, Selection::Keys { after, prefix });
+                }
+                Wanted::Missed(comparison) => self.database.select(id, comparison.selection()),
+                Wanted::Durable | Wanted::Value { .. } | Wanted::Binary { .. } => {}
+            }
         }
     }
 
     /// Answers a request with the page that the database has read for it.
     pub(super) fn finish_page(&mut self, read: &DatabaseRead, page: &Page, lanes: &mut Lanes) {
         match &read.pending.wanted {
-            Wanted::Page { after } => self.send_page(read, after, page, lanes),
+            Wanted::Page { after } => {
+                let (items, end, folded) = self.fit_page(read, after, page, lanes);
+                read.pending.answer(StateReply::Page { items, end, folded }, lanes);
+            }
+            Wanted::Missed(comparison) => self.finish_comparison(read, comparison, page, lanes),
             Wanted::ObjectKeys(wanted) => send_keys(read, wanted, page, lanes),
             Wanted::Durable | Wanted::Value { .. } | Wanted::Binary { .. } => {}
         }
     }
 
-    /// Sends a page. If its last value is too long, only a part of it is sent.
-    fn send_page(
+    /// Fits a page into a message. If its last value is too long, only a part of it is taken, and the rest is
+    /// kept for the next request. Returns the fields of a [`StateReply::Page`].
+    pub(super) fn fit_page<'a>(
         &mut self,
         read: &DatabaseRead,
         after: &Arc<[u8]>,
-        page: &Page,
-        lanes: &mut Lanes,
-    ) {
+        page: &'a Page,
+        lanes: &Lanes,
+    ) -> (Vec<StoredItem<'a>>, bool, SeqNum) {
         // The log may have been folded further since the read began. The page may lack those folds, so it
         // reports the earlier position.
         let folded = if broken!(CopyFoldedTooFar) { self.folded } else { read.folded };
@@ -219,7 +236,7 @@ impl<F: Clone> State<F> {
             items.push(item);
         }
 
-        read.pending.answer(StateReply::Page { items, end, folded }, lanes);
+        (items, end, folded)
     }
 
     /// If a request asks for the rest of a long value (`offset` is above 0), answers with the next part of
@@ -256,12 +273,9 @@ impl<F: Clone> State<F> {
 
 /// Answers with the keys of a table's objects that are on a page.
 fn send_keys(read: &DatabaseRead, wanted: &WantedKeys, page: &Page, lanes: &mut Lanes) {
-    let prefix = &wanted.after[..wanted.prefix];
-    let keys = page.items.iter().map_while(|(key, _)| key.strip_prefix(prefix));
+    let keys = page.items.iter().filter_map(|(key, _)| key.get(wanted.prefix..));
     let items: Vec<_> = keys.map(|key| StoredItem { key, total: 0, bytes: &[] }).collect();
-    let is_table_over = items.len() < page.items.len();
-    let end = page.end || is_table_over;
-    read.pending.answer(StateReply::Page { items, end, folded: read.folded }, lanes);
+    read.pending.answer(StateReply::Page { items, end: page.end, folded: read.folded }, lanes);
 }
 
 /// An item of an answer: a key, and a part of its value.

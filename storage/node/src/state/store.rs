@@ -1,5 +1,5 @@
-//! Runs the embedded database (fjall, an LSM tree) for the state store, on three threads: one writes, one
-//! reads, and one merges table files.
+//! Runs the embedded database (fjall, an LSM tree) for the state store, on four threads: one writes, one
+//! reads short values, one does the reads that may take long, and one merges table files.
 //!
 //! The writing thread does not flush each write, because the state log makes writes durable. A segment of
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
@@ -10,6 +10,7 @@ mod embedded;
 mod files;
 mod journals;
 mod merge;
+mod separate;
 mod view;
 
 use std::collections::BTreeMap;
@@ -26,10 +27,12 @@ use halfmoon_transport::Wake;
 use crate::NodeError;
 use crate::state::entry::Put;
 use crate::state::key_value::{KeyValue, KeyValueEvent, Synced};
+use crate::state::selection::Selection;
 pub(crate) use contents::{LoggedWrites, damaged_files, visit_contents};
 use embedded::{Embedded, ReadTask, WriteTask};
 pub(crate) use files::{DamagedFile, StoreFiles};
 use merge::GarbageCounter;
+pub(crate) use separate::{CellsPlace, separate_cells};
 use view::DatabaseView;
 
 /// The handle of the embedded database.
@@ -37,8 +40,11 @@ pub(crate) struct Store {
     synced: Synced,
     /// Tasks for the writing thread. `None` once the threads have to end.
     writes: Option<Sender<WriteTask>>,
-    /// Tasks for the reading thread.
+    /// Tasks for the thread that reads short values. It passes the reads of long ones on.
     reads: Option<Sender<ReadTask>>,
+    /// Tasks for the thread that reads long values, binaries and pages.
+    long_reads: Option<Sender<ReadTask>>,
+    cells_place: CellsPlace,
     events: Receiver<KeyValueEvent>,
     threads: Vec<JoinHandle<()>>,
     files: StoreFiles,
@@ -55,6 +61,8 @@ impl Store {
         let (synced, files, view) = (embedded.synced, embedded.files(), embedded.view.clone());
         let (writes, write_tasks) = channel();
         let (reads, read_tasks) = channel();
+        let (long_reads, long_read_tasks) = channel();
+        let cells_place = embedded.cells_place;
         let (event_sender, events) = channel();
         let (merges, merge_requests) = sync_channel(1);
 
@@ -73,9 +81,22 @@ impl Store {
                 }
             })?
         };
-        let reader = spawn("store-read", move || {
+        let reader = {
+            let (embedded, wake) = (embedded.clone(), wake.clone());
+            let (event_sender, long_reads) = (event_sender.clone(), long_reads.clone());
+            spawn("store-read", move || {
+                for task in read_tasks {
+                    if embedded.is_long(&task) {
+                        long_reads.send(task).ok();
+                    } else {
+                        report(&event_sender, &*wake, embedded.read(task, &mut BTreeMap::new()));
+                    }
+                }
+            })?
+        };
+        let long_reader = spawn("store-read-long", move || {
             let mut verified_binaries = BTreeMap::new();
-            for task in read_tasks {
+            for task in long_read_tasks {
                 report(&event_sender, &*wake, embedded.read(task, &mut verified_binaries));
             }
         })?;
@@ -84,8 +105,10 @@ impl Store {
             synced,
             writes: Some(writes),
             reads: Some(reads),
+            long_reads: Some(long_reads),
+            cells_place,
             events,
-            threads: vec![writer, merger, reader],
+            threads: vec![writer, merger, reader, long_reader],
             files,
             view,
         })
@@ -96,6 +119,11 @@ impl Store {
         self.files.clone()
     }
 
+    /// Where the store has its cells.
+    pub(crate) const fn cells_place(&self) -> CellsPlace {
+        self.cells_place
+    }
+
     /// Sends a task to the writing thread. If the task fails, the thread answers with
     /// [`KeyValueEvent::Failed`].
     fn send_write(&self, task: WriteTask) {
@@ -104,9 +132,10 @@ impl Store {
         }
     }
 
-    /// Sends a task to the reading thread.
+    /// Sends a task to one of the reading threads.
     fn send_read(&self, task: ReadTask) {
-        if let Some(reads) = &self.reads {
+        let is_value = matches!(task, ReadTask::Value { .. });
+        if let Some(reads) = if is_value { &self.reads } else { &self.long_reads } {
             reads.send(task).ok();
         }
     }
@@ -174,6 +203,10 @@ impl KeyValue for Store {
         self.send_read(ReadTask::Page { id, after });
     }
 
+    fn select(&mut self, id: u64, selection: Selection) {
+        self.send_read(ReadTask::Selection { id, selection });
+    }
+
     fn keep_view(&mut self) {
         self.send_write(WriteTask::KeepView);
     }
@@ -196,6 +229,7 @@ impl Drop for Store {
         // Without senders, the threads end.
         self.writes = None;
         self.reads = None;
+        self.long_reads = None;
         // Files and views keep the database open.
         self.files = StoreFiles(Vec::new());
         self.view.drop_view();

@@ -128,6 +128,10 @@ impl KeyValue for TestDatabase {
         self.0.borrow_mut().scans.push(id);
     }
 
+    fn select(&mut self, id: u64, _: Selection) {
+        self.0.borrow_mut().scans.push(id);
+    }
+
     fn keep_view(&mut self) {
         unreachable!("no backup is made");
     }

@@ -243,6 +243,7 @@ impl<F: Clone> State<F> {
             Wanted::Value { .. }
             | Wanted::Binary { .. }
             | Wanted::Page { .. }
+            | Wanted::Missed(_)
             | Wanted::ObjectKeys(_) => self.read(pending, lanes),
         }
     }

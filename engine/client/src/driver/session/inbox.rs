@@ -320,8 +320,8 @@ fn copied(reply: StateReply<'_>) -> Reply {
             let keys = items.iter().map(|item| item.key.to_vec()).collect();
             Reply::Keys(KeyPage { keys, is_last: end })
         }
-        // An engine never asks a storage node to take a view of its state.
-        StateReply::View(_) => Reply::Failed,
+        // An engine never asks a storage node to take a view of its state, or to compare it.
+        StateReply::View(_) | StateReply::Missed { .. } => Reply::Failed,
         StateReply::Failed(why) => {
             tracing::debug!(why, "a storage node cannot serve a request");
             Reply::Failed

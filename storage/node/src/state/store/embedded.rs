@@ -16,17 +16,19 @@ use halfmoon_wire::SeqNum;
 use super::files::StoreFiles;
 use super::journals::{self, Journals};
 use super::merge::GarbageCounter;
+use super::separate::CellsPlace;
 use super::view::DatabaseView;
 use crate::NodeError;
 use crate::limits::{
     STORE_APART_BYTES, STORE_BUFFER_BYTES, STORE_CACHE_BYTES, STORE_JOURNAL_BYTES,
-    STORE_REWRITTEN_SHARE, STORE_STALE_SHARE,
+    STORE_LONG_READ_BYTES, STORE_REWRITTEN_SHARE, STORE_STALE_SHARE,
 };
 use crate::state::entry::{
     PIECE_HEAD_BYTES, Put, PutRule, is_immutable, parse_u64, piece_key, piece_offset,
 };
 use crate::state::key_value::{BinaryPiece, KeyValueEvent, Synced};
 use crate::state::scan::Page;
+use crate::state::selection::Selection;
 
 /// A task for the writing thread. [`KeyValue`](crate::KeyValue) describes them.
 pub(super) enum WriteTask {
@@ -36,12 +38,13 @@ pub(super) enum WriteTask {
     KeepView,
 }
 
-/// A task for the reading thread. [`KeyValue`](crate::KeyValue) describes them.
+/// A task for a reading thread. [`KeyValue`](crate::KeyValue) describes them.
 pub(super) enum ReadTask {
     Value { id: u64, key: Arc<[u8]> },
     Binary { id: u64, hash: [u8; 32], offset: u64 },
     Page { id: u64, after: Arc<[u8]> },
     PageOfView { id: u64, after: Arc<[u8]> },
+    Selection { id: u64, selection: Selection },
 }
 
 /// The lengths of the binaries whose hashes were checked.
@@ -59,7 +62,8 @@ pub(super) struct Embedded {
     pub(super) database: Database,
     /// The keyspace of the cells.
     pub(super) cells: Keyspace,
-    /// The keyspace of everything else. Long values are kept apart from their keys.
+    pub(super) cells_place: CellsPlace,
+    /// The keyspace of everything else.
     pub(super) values: Keyspace,
     pub(super) view: DatabaseView,
 }
@@ -93,18 +97,9 @@ impl Embedded {
             .worker_threads(1)
             .open()?;
 
-        let options = || {
-            KeyspaceCreateOptions::default()
-                .manual_journal_persist(true)
-                .max_memtable_size(STORE_BUFFER_BYTES)
-        };
-        let cells = database.keyspace("cells", options)?;
-        let separation = KvSeparationOptions::default()
-            .separation_threshold(STORE_APART_BYTES)
-            .staleness_threshold(STORE_STALE_SHARE)
-            .age_cutoff(STORE_REWRITTEN_SHARE);
-        let values =
-            database.keyspace("values", || options().with_kv_separation(Some(separation)))?;
+        let cells_place = CellsPlace::of(&database)?;
+        let cells = open_keyspace(&database, cells_place.keyspace())?;
+        let values = open_keyspace(&database, "values")?;
 
         let note = cells.get(SYNCED_KEY)?;
         let synced = note.map_or_else(Synced::default, |note| durable_part(&note, journals));
@@ -114,6 +109,7 @@ impl Embedded {
             folded: synced.folded,
             database,
             cells,
+            cells_place,
             values,
             view: DatabaseView::default(),
         })
@@ -125,7 +121,7 @@ impl Embedded {
 
     /// Makes all writes durable, together with a new sync note ([`SYNCED_KEY`]). The note says that the
     /// database has the state log up to `last_entry`, and how far the log is folded.
-    fn persist(&self, last_entry: u64) -> Result<(), NodeError> {
+    pub(super) fn persist(&self, last_entry: u64) -> Result<(), NodeError> {
         let newest_journal =
             || journals::newest(&self.path).map_err(NodeError::directory("list", &self.path));
         loop {
@@ -233,7 +229,14 @@ impl Embedded {
         batch.commit()
     }
 
-    /// Carries out a task of the reading thread.
+    /// Whether a task reads a long value. If the database cannot tell, the read itself finds out why.
+    pub(super) fn is_long(&self, task: &ReadTask) -> bool {
+        let ReadTask::Value { key, .. } = task else { return false };
+        let size = self.keyspace(key).size_of(&**key);
+        size.is_ok_and(|size| size.is_some_and(|size| size >= STORE_LONG_READ_BYTES))
+    }
+
+    /// Carries out a task of a reading thread.
     pub(super) fn read(
         &self,
         task: ReadTask,
@@ -242,6 +245,7 @@ impl Embedded {
         let (ReadTask::Value { id, .. }
         | ReadTask::Binary { id, .. }
         | ReadTask::Page { id, .. }
+        | ReadTask::Selection { id, .. }
         | ReadTask::PageOfView { id, .. }) = task;
 
         let result = self.try_read(task, verified);
@@ -273,6 +277,9 @@ impl Embedded {
                 let page =
                     read_page(self, &after, |keyspace, range| keyspace.range::<&[u8], _>(range))?;
                 KeyValueEvent::Page { id, page }
+            }
+            ReadTask::Selection { id, selection } => {
+                KeyValueEvent::Page { id, page: selection.page(self)? }
             }
             ReadTask::PageOfView { id, after } => {
                 KeyValueEvent::Page { id, page: self.view.page(self, &after)? }
@@ -333,6 +340,21 @@ impl Embedded {
         let is_sound = total == Some(next_offset) && hasher.finalize().as_bytes() == &hash;
         Ok(total.filter(|_| is_sound))
     }
+}
+
+/// Opens a keyspace, or creates it. A new keyspace keeps long values apart from their keys. Otherwise, a read
+/// of a short value would have to read the long ones beside it. A keyspace that exists keeps its options.
+pub(super) fn open_keyspace(database: &Database, name: &str) -> fjall::Result<Keyspace> {
+    let separation = KvSeparationOptions::default()
+        .separation_threshold(STORE_APART_BYTES)
+        .staleness_threshold(STORE_STALE_SHARE)
+        .age_cutoff(STORE_REWRITTEN_SHARE);
+    database.keyspace(name, || {
+        KeyspaceCreateOptions::default()
+            .manual_journal_persist(true)
+            .max_memtable_size(STORE_BUFFER_BYTES)
+            .with_kv_separation(Some(separation))
+    })
 }
 
 /// Reads the first page after a key. `range` returns a range of a keyspace.
