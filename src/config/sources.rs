@@ -130,7 +130,7 @@ mod tests {
             ("token", "hm_1", "the token is not known", true),
             ("token", "hm_1", "name a file with --tokens", false),
             ("tls_dir", "/etc/tls/", "cannot read /etc/tls/ca.pem", true),
-            ("tls_dir", "~/tls", "cannot read /home/me/tls/ca.pem", true),
+            ("tls_dir", "~/tls", "cannot read /srv/me/tls/ca.pem", true),
             ("data_dir", "/srv/a", "cannot read /srv/ab", false),
             ("meta", "etcd://me@a:2379,b:2379/shop", "etcd at b:2379 does not answer", true),
             ("server", "http://a:80,https://b:443/", "cannot connect to b:443: refused", true),
