@@ -124,6 +124,7 @@ fn describe(table: &Value) -> Vec<String> {
     });
 
     lines.extend(table["waits_for"].as_str().map(|why| format!("the switch waits: {why}")));
+    lines.extend(describe_progress(&table["progress"]));
     lines.extend(describe_load(table));
     for switch in table["switches"].as_array().into_iter().flatten() {
         let ago_s = switch["began_ms_ago"].as_u64().unwrap_or(0) / 1000;
@@ -136,6 +137,19 @@ fn describe(table: &Value) -> Vec<String> {
         lines.push(format!("switched to {to} {ago_s} s ago, {end}: {why}"));
     }
     lines
+}
+
+/// Describes how far the objects of a table are converted, or removed from the place that it has left.
+fn describe_progress(progress: &Value) -> Option<String> {
+    let objects = progress["objects"].as_u64()?;
+    let done = match text(&progress["step"]) {
+        "converting" => format!("{objects} objects are converted so far"),
+        _ => format!("{objects} old copies of objects are removed so far"),
+    };
+    Some(match progress["waits_for"].as_str() {
+        Some(why) => format!("{done}; this waits: {why}"),
+        None => done,
+    })
 }
 
 /// Describes the load on a table, and the estimated cost of an operation under each protocol.
@@ -164,6 +178,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_progress_of_a_switch_is_described() {
+        let progress = json!({ "step": "converting", "objects": 700, "waits_for": null });
+        assert_eq!(describe_progress(&progress).unwrap(), "700 objects are converted so far");
+
+        let progress = json!({ "step": "emptying", "objects": 0, "waits_for": "7a runs" });
+        let expected = "0 old copies of objects are removed so far; this waits: 7a runs";
+        assert_eq!(describe_progress(&progress).unwrap(), expected);
+        assert_eq!(describe_progress(&Value::Null), None);
+    }
 
     #[test]
     fn a_table_is_described_in_lines() {

@@ -1,5 +1,6 @@
 //! Tables that are switched to another protocol, while functions use them.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::Value;
@@ -124,6 +125,48 @@ fn nothing_is_lost_while_tables_are_switched_and_every_node_is_killed() {
     assert!(dev.stop());
     let verified = halfmoon(&["verify", "--data-dir", data.to_str().unwrap()]);
     assert!(verified.status.success(), "{}", text(&verified.stdout));
+}
+
+/// Makes a backup. Returns how often its state has the key of an object from [`fill`].
+fn names_in_backup(scratch: &Scratch) -> usize {
+    let (target, data) = (scratch.path("backups"), scratch.path("data"));
+    let (target, data) = (target.to_str().unwrap(), data.to_str().unwrap());
+    let output = halfmoon(&["backup", target, "--data-dir", data, "--json"]);
+    assert!(output.status.success(), "{}", text(&output.stderr));
+
+    let made: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let state = std::fs::read(Path::new(made["backup"].as_str().unwrap()).join("state-000001"));
+    std::fs::remove_dir_all(target).unwrap();
+    let state = text(&state.unwrap());
+    let count = |kind| TABLES.map(|table| state.matches(&format!("{table}{kind}")).count());
+    ["large-", "small-"].into_iter().flat_map(count).sum()
+}
+
+#[test]
+fn objects_that_are_deleted_after_a_switch_leave_the_state_store() {
+    let scratch = Scratch::new();
+    let dev = Dev::start(&scratch.path("data"));
+    dev.deploy(&example("each_kind"));
+
+    block_on(async {
+        fill(&dev).await;
+        for (table, protocol) in TABLES.into_iter().zip(["halfmoon-write", "halfmoon-read"]) {
+            set_protocol(&dev, table, protocol).await;
+            until_protocol_is(&dev, table, protocol).await;
+        }
+        assert!(names_in_backup(&scratch) > 0);
+
+        for number in 0..NAMES {
+            call(&dev, "forget", &name(number)).await;
+        }
+        until("the objects to be gone", async || {
+            // An idle log gets only a few safe points, and garbage collection waits for them.
+            call(&dev, "count", "time").await;
+            names_in_backup(&scratch) == 0
+        })
+        .await;
+    });
+    assert!(dev.stop());
 }
 
 #[test]

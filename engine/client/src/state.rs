@@ -142,6 +142,13 @@ impl State {
         Ok(())
     }
 
+    /// The number of deleted cells whose tombstones this client is still telling all members of. There is a
+    /// limit, beyond which tombstones stay.
+    #[must_use]
+    pub fn tombstones_under_way(&self) -> usize {
+        self.0.tombstone_deletions.get()
+    }
+
     /// A stored value. `None` if a quorum of nodes lacks it.
     ///
     /// # Errors

@@ -151,6 +151,16 @@ pub enum Broken {
     ReplayNotPut,
     /// While a table changes its protocol, a deleted value comes back from where the new protocol keeps it.
     OtherPlaceCounts,
+    /// The place that a table has left is emptied while roots still use it.
+    EmptiedEarly,
+    /// The record that empties the old place of an object gets into the log during the next switch.
+    EmptiedInNextSwitch,
+    /// During the next switch, a read takes the record that has emptied a place for a deletion.
+    EmptiedIsRead,
+    /// A cell is not converted, because the record that has emptied the log's place is newer.
+    EmptiedNotConverted,
+    /// A converted value has a lower rank than the tombstone that has emptied its cell.
+    ConvertedBelowEmptied,
     /// The transactions that wait do not learn that a reservation has ended.
     ReservationNotHandedOn,
     /// A transaction reserves an object that another one has reserved.

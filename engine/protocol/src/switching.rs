@@ -6,7 +6,8 @@
 //!
 //! One record begins the switch, and another one ends it. Roots that begin in between use both places at
 //! once. Meanwhile, an engine *converts* each object: if only the old place has the value, the engine copies
-//! it to the new one. If that engine fails, any other one can go on.
+//! it to the new one. After the switch, the engine *empties* the place that the table does not use any more:
+//! it deletes each object there. If that engine fails, any other one can go on.
 //!
 //! - X1. The position at which a root began decides how its whole tree uses a table: as before the switch,
 //!   with both places, or as after it.
@@ -22,9 +23,15 @@
 //! - X6. A converted value gets into the log on two conditions: nothing was written to the object since the
 //!   engine has looked at both places, and the same switch of the table is still under way.
 //! - X7. If a switch is given up, nothing has to be converted back, because the old place has every write.
+//! - X8. The unused place is emptied once all roots have ended that began before the switch was over, or was
+//!   given up.
+//! - X9. A deletion that empties a place comes before the next switch, however slow its engine is. Its record
+//!   has the condition that the table was not changed. Its tombstone has a rank from before that switch.
+//! - X10. The next switch does not take such a deletion for a write. It counts no deletion in the log from
+//!   before its beginning, and a converted cell has at least the rank of that beginning.
 
 use halfmoon_wire::transition::{Phase, Transition};
-use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, WriteRank, tag};
+use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, Tag, WriteRank, tag};
 
 use crate::halfmoon_read::{last_written, record};
 use crate::ops::{Append, AppendOutcome, Cell, Value, Written};
@@ -34,14 +41,17 @@ use crate::{
     halfmoon_write, ids,
 };
 
-/// The result of converting an object.
+/// The result of converting an object, or of emptying its unused place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Converted {
-    /// Both places have the object.
-    Yes,
+    /// The object is done.
+    Yes {
+        /// The length of the values that were read for it.
+        bytes: usize,
+    },
     /// The object has changed meanwhile. It has to be looked at again.
     Again,
-    /// The table's switch is over, or was given up.
+    /// The table has left its phase.
     Over,
 }
 
@@ -51,6 +61,13 @@ pub enum Converted {
 pub fn is_drained(since: SeqNum, safe_point: SeqNum, first_begun: Option<SeqNum>) -> bool {
     let has_ended = safe_point >= since && first_begun.is_none_or(|began| began >= since);
     has_ended || broken!(NotDrained)
+}
+
+/// Whether no root can use the place that a table has left (X8). `since` is the position at which the switch
+/// was over, or was given up.
+#[must_use]
+pub fn may_empty(since: SeqNum, safe_point: SeqNum, first_begun: Option<SeqNum>) -> bool {
+    is_drained(since, safe_point, first_begun) || broken!(EmptiedEarly)
 }
 
 /// Appends a change of how a table is logged. It is based on what the log says of the table up to `upto`.
@@ -67,37 +84,58 @@ pub async fn change<O: Ops>(ops: &O, upto: SeqNum, change: &Transition) -> Proto
     Ok(matches!(outcome, AppendOutcome::Appended(_)))
 }
 
-/// Converts an object: copies its value from the old place to the new one. `is_open` says whether the table
-/// is still in this phase, according to the log that is applied here.
+/// Converts an object: copies its value from the old place to the new one. The table has been in `phase`
+/// since the position `since`. `is_open` says whether it still is, according to the log that is applied here.
 pub async fn convert<O: Ops>(
+    ops: &O,
+    object: &Object,
+    (since, phase): (SeqNum, Phase),
+    is_open: impl Fn() -> bool,
+) -> ProtocolResult<Converted, O> {
+    // Nothing is awaited before `is_open` is called. So these positions and its answer describe the same
+    // state of the log.
+    let positions = Positions { since, safe_point: ops.safe_point(), upto: ops.applied() };
+    if !is_open() {
+        return Ok(Converted::Over);
+    }
+
+    let converted = match phase {
+        Phase::ToWrite => to_cell(ops, object, positions).await,
+        Phase::ToRead => to_log(ops, object, positions).await,
+        Phase::Read | Phase::Write => Ok(Converted::Over),
+    };
+    match converted {
+        Err(Stop::SnapshotTooOld) => Ok(Converted::Again),
+        converted => converted,
+    }
+}
+
+/// Deletes an object from the place that its table does not use in `phase` (X9). The caller has waited for
+/// [`may_empty`]. `is_open` says whether the table is still in this phase, according to the log that is
+/// applied here.
+pub async fn empty<O: Ops>(
     ops: &O,
     object: &Object,
     phase: Phase,
     is_open: impl Fn() -> bool,
 ) -> ProtocolResult<Converted, O> {
-    // Nothing is awaited before `is_open` is called. So `upto`, `safe_point` and its answer describe the same
-    // state of the log.
-    let (upto, safe_point) = (ops.applied(), ops.safe_point());
+    let upto = ops.applied();
     if !is_open() {
         return Ok(Converted::Over);
     }
 
-    let cell = ops.get_cell(object).await.map_err(Stop::Ops)?;
-    let mut written = match last_written(ops, object, upto).await {
-        Err(Stop::SnapshotTooOld) => return Ok(Converted::Again),
-        written => written?,
-    };
-
-    if broken!(BaseNotConverted) {
-        let last = ops.last(object.tag(), upto).await.map_err(Stop::Ops)?;
-        written = written.filter(|_| last.is_some());
-    }
-
-    let places = Places { cell, written };
     match phase {
-        Phase::ToWrite => to_cell(ops, object, upto, places).await,
-        Phase::ToRead => to_log(ops, object, upto, safe_point, places).await,
-        Phase::Read | Phase::Write => Ok(Converted::Over),
+        Phase::Read => {
+            ops.put_cell(object, rank_after(upto), None).await.map_err(Stop::Ops)?;
+            Ok(Converted::Yes { bytes: 0 })
+        }
+        Phase::Write => {
+            let table = tag::transition(&object.table);
+            let unchanged = (!broken!(EmptiedInNextSwitch)).then_some(table);
+            let is_logged = import(ops, object, None, unchanged.as_slice(), upto).await?;
+            Ok(if is_logged { Converted::Yes { bytes: 0 } } else { Converted::Again })
+        }
+        Phase::ToWrite | Phase::ToRead => Ok(Converted::Over),
     }
 }
 
@@ -107,47 +145,82 @@ const fn rank_of(seq: SeqNum) -> WriteRank {
     WriteRank { cursor: seq, counter: 0, instance: InstanceId(0) }
 }
 
-/// What the two places of an object have.
-struct Places<V> {
-    /// The object's cell.
-    cell: Option<Cell<V>>,
-    /// The object's last write in the log.
-    written: Option<Written<V>>,
+/// A rank above those of all records up to `upto`, and below those of later ones.
+const fn rank_after(upto: SeqNum) -> WriteRank {
+    WriteRank { counter: 1, ..rank_of(upto) }
 }
 
-/// Copies the value of an object from the log to its cell. The log was read up to `upto`.
+/// The state of the log when an engine begins to convert an object.
+#[derive(Clone, Copy)]
+struct Positions {
+    /// The switch has begun here.
+    since: SeqNum,
+    safe_point: SeqNum,
+    /// The log is applied up to here.
+    upto: SeqNum,
+}
+
+/// The last write of an object up to `upto`, for its conversion.
+async fn written_to_convert<O: Ops>(
+    ops: &O,
+    object: &Object,
+    upto: SeqNum,
+) -> ProtocolResult<Option<Written<O::Value>>, O> {
+    let written = last_written(ops, object, upto).await?;
+    if broken!(BaseNotConverted) {
+        let last = ops.last(object.tag(), upto).await.map_err(Stop::Ops)?;
+        return Ok(written.filter(|_| last.is_some()));
+    }
+    Ok(written)
+}
+
+/// The length of a value; 0 if there is none.
+fn len_bytes(value: Option<&impl Value>) -> usize {
+    value.map_or(0, Value::len_bytes)
+}
+
+/// Copies the value of an object from the log to its cell.
 async fn to_cell<O: Ops>(
     ops: &O,
     object: &Object,
-    upto: SeqNum,
-    Places { cell, written }: Places<O::Value>,
+    Positions { since, upto, .. }: Positions,
 ) -> ProtocolResult<Converted, O> {
-    let (rank, value) = match written {
-        Some(Written { seq, value }) => (rank_of(seq), value),
+    let (rank, value) = match written_to_convert(ops, object, upto).await? {
+        Some(Written { seq, value }) if broken!(ConvertedBelowEmptied) => (rank_of(seq), value),
+        Some(Written { seq, value }) => (rank_of(seq.max(since)), value), // X10
         // The log has no such object. So a value that the cell got before `upto` was deleted since (X4), and
         // a tombstone replaces it.
-        None if broken!(OtherPlaceCounts) => return Ok(Converted::Yes),
-        None => (WriteRank { counter: 1, ..rank_of(upto) }, None),
+        None if broken!(OtherPlaceCounts) => return Ok(Converted::Yes { bytes: 0 }),
+        None => (rank_after(upto), None),
     };
 
-    let cell_is_right = match &cell {
-        Some(cell) => cell.rank >= rank || cell.value.is_none() && value.is_none(),
-        None => value.is_none(),
-    };
-    if !cell_is_right {
+    // A value is put without a look at the cell, which keeps a newer one. But a tombstone would take room.
+    if value.is_some() {
         ops.put_cell(object, rank, value.as_ref()).await.map_err(Stop::Ops)?;
+        return Ok(Converted::Yes { bytes: len_bytes(value.as_ref()) });
     }
-    Ok(Converted::Yes)
+
+    let cell = ops.get_cell(object).await.map_err(Stop::Ops)?;
+    let bytes = len_bytes(cell.as_ref().and_then(|cell| cell.value.as_ref()));
+    if cell.is_some_and(|cell| cell.rank < rank && cell.value.is_some()) {
+        ops.put_cell(object, rank, None).await.map_err(Stop::Ops)?;
+    }
+    Ok(Converted::Yes { bytes })
 }
 
-/// Copies the value of an object from its cell to the log, if nothing was written to the object after `upto`.
+/// Copies the value of an object from its cell to the log, if nothing was written to the object meanwhile.
 async fn to_log<O: Ops>(
     ops: &O,
     object: &Object,
-    upto: SeqNum,
-    safe_point: SeqNum,
-    Places { cell, written }: Places<O::Value>,
+    Positions { since, safe_point, upto }: Positions,
 ) -> ProtocolResult<Converted, O> {
+    let cell = ops.get_cell(object).await.map_err(Stop::Ops)?;
+    let written = written_to_convert(ops, object, upto).await?.filter(|written| {
+        written.value.is_some() || written.seq > since || broken!(EmptiedNotConverted) // X10
+    });
+    let bytes = len_bytes(cell.as_ref().and_then(|cell| cell.value.as_ref()))
+        + len_bytes(written.as_ref().and_then(|written| written.value.as_ref()));
+
     let log_is_right = match (&cell, &written) {
         (None, None) => true,
         (Some(cell), None) => cell.value.is_none(),
@@ -159,7 +232,7 @@ async fn to_log<O: Ops>(
     };
 
     if log_is_right {
-        return Ok(Converted::Yes);
+        return Ok(Converted::Yes { bytes });
     }
 
     let value = match cell.and_then(|cell| Some((cell.rank, cell.value?))) {
@@ -167,25 +240,39 @@ async fn to_log<O: Ops>(
         None => None,
     };
 
-    let body = Body::Import { object: object.clone(), value };
-    let entry = Entry { instance: InstanceId(0), run: RunId(0), init: None, body };
-    let mut conditions = Vec::with_capacity(2);
+    let mut unchanged = Vec::with_capacity(2);
     if !broken!(ImportForAnother) {
-        let table = tag::transition(&object.table);
-        conditions.push(Condition::NothingAfter { tag: table, after: upto });
+        unchanged.push(tag::transition(&object.table));
     }
     if !broken!(ImportOverWrite) {
-        conditions.push(Condition::NothingAfter { tag: object.tag(), after: upto });
+        unchanged.push(object.tag());
     }
 
-    let append =
-        Append { tags: vec![object.tag()], conditions, horizon: upto, payload: entry.encode() };
-    match ops.append(append).await.map_err(Stop::Ops)? {
-        AppendOutcome::Appended(_) => Ok(Converted::Yes),
-        AppendOutcome::Conflict { .. } | AppendOutcome::Gap { .. } | AppendOutcome::RootGone => {
-            Ok(Converted::Again)
-        }
-    }
+    let is_logged = import(ops, object, value, &unchanged, upto).await?;
+    Ok(if is_logged { Converted::Yes { bytes } } else { Converted::Again })
+}
+
+/// Appends a write of an object that belongs to no instance. Returns false if one of the tags in `unchanged`
+/// has a record after `upto`.
+async fn import<O: Ops>(
+    ops: &O,
+    object: &Object,
+    value: Option<Stored>,
+    unchanged: &[Tag],
+    upto: SeqNum,
+) -> ProtocolResult<bool, O> {
+    let body = Body::Import { object: object.clone(), value };
+    let entry = Entry { instance: InstanceId(0), run: RunId(0), init: None, body };
+    let nothing_after = |tag: &Tag| Condition::NothingAfter { tag: *tag, after: upto };
+    let append = Append {
+        tags: vec![object.tag()],
+        conditions: unchanged.iter().map(nothing_after).collect(),
+        horizon: upto,
+        payload: entry.encode(),
+    };
+
+    let outcome = ops.append(append).await.map_err(Stop::Ops)?;
+    Ok(matches!(outcome, AppendOutcome::Appended(_)))
 }
 
 /// Makes the value of a cell ready to be named by a record, as a logged read does.
@@ -247,10 +334,10 @@ async fn newest<O: Ops>(
         cell_is_old_place || rank.cursor > upto || is_log_free || broken!(OtherPlaceCounts)
     });
     // If the log is the new place, it counts only from the safe point on. Every earlier record was put into
-    // the cell.
-    let written = written.filter(|written| {
-        !cell_is_old_place || written.seq >= safe_point || broken!(OtherPlaceCounts)
-    });
+    // the cell. A record from before the switch may have emptied the place (X10).
+    let first = if broken!(EmptiedIsRead) { safe_point } else { safe_point.max(since) };
+    let written = written
+        .filter(|written| !cell_is_old_place || written.seq >= first || broken!(OtherPlaceCounts));
 
     let is_newer = |written: &Written<O::Value>| {
         cell.as_ref().is_none_or(|cell| rank_of(written.seq) > cell.rank)

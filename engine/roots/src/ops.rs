@@ -104,7 +104,10 @@ impl EngineOps {
 
     /// Measures the latency of an operation that began at `began_ns` and has just been answered.
     fn measure(&self, kind: WaitKind, began_ns: u64) {
-        self.engine.switches.meter.waited(kind, began_ns, self.engine.executor.now_ns());
+        // The operations of a batch wait for each other. So they do not show what a function waits for.
+        if self.tree.batch_room.get().is_none() {
+            self.engine.switches.meter.waited(kind, began_ns, self.engine.executor.now_ns());
+        }
     }
 
     /// Notes that an operation on the log or the state store begins. The operation counts as under way until
@@ -379,7 +382,9 @@ impl Ops for EngineOps {
         let Object { table, key } = object;
         self.count_copy(value);
         let (to_put, deadline_ns) = (value.to_new_value(), self.deadline_ns());
+        let began_ns = self.engine.executor.now_ns();
         let result = self.engine.state.put_value(table, key, id, to_put, deadline_ns).await;
+        self.measure(WaitKind::Store, began_ns);
         after_put(result, Some(value))
     }
 

@@ -103,6 +103,8 @@ struct Session {
     begun_effect: Option<BegunEffect>,
     /// The object that the function wrote last, if no read came after that write.
     last_written: Option<Tag>,
+    /// The tables that the function has read.
+    tables_read: crate::switching::TableSet,
     /// When a checkpoint was last asked for, in ns; 0 if there was no need yet.
     checkpoint_wanted_ns: u64,
 }
@@ -194,6 +196,7 @@ async fn run_on_worker(
         input_bytes: 0,
         begun_effect: None,
         last_written: None,
+        tables_read: crate::switching::TableSet::EMPTY,
         checkpoint_wanted_ns: 0,
     };
 

@@ -1,25 +1,29 @@
 //! Switches: a table changes its protocol while functions use it.
 //!
 //! One engine carries out a switch. It begins the switch, waits until every earlier invocation has ended,
-//! converts the objects of the table, and ends the switch. Each of these steps is a record in the log, a
-//! *change* of the table. So if that engine is gone, another one can go on. The rules are in
-//! [`halfmoon_protocol::switching`].
+//! converts the objects of the table, ends the switch, and empties the old place of the objects. Each of
+//! these steps is a record in the log, a *change* of the table. So if that engine is gone, another one can go
+//! on. The rules are in [`halfmoon_protocol::switching`].
 //!
 //! An operator can choose a table's protocol, or leave that to the system. In the second case, the engines
 //! [measure](meter) what functions do with the table, and one engine [chooses](auto).
 
 mod auto;
+mod batch;
 mod choose;
-mod convert;
+mod keys;
 mod meter;
+mod pass;
 mod show;
 mod table_state;
+#[cfg(test)]
+mod tests;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use halfmoon_protocol::switching::{change, is_drained};
+use halfmoon_protocol::switching::change;
 use halfmoon_protocol::{Stop, TableSpec};
 use halfmoon_wire::transition::{LoggingPolicy, PHASES_MAX, Phase, Transition};
 use halfmoon_wire::version::SWITCHING;
@@ -32,10 +36,10 @@ use crate::sync::{Notify, first_of};
 use crate::tail_lease;
 use crate::tree::Tree;
 
-use auto::{Choices, ChosenPhase};
-pub(crate) use meter::{Meter, WaitKind};
+use auto::{Choices, ChosenSwitch};
+pub(crate) use meter::{Meter, TableSet, WaitKind};
 pub(crate) use show::describe;
-use table_state::{PhaseSince, TableState, after_switch, before_switch, table_state};
+use table_state::{TableState, before_switch, changed_state, table_state};
 
 /// How often an engine checks whether a table has to be switched, in ns.
 const CHECK_EVERY_NS: u64 = 250_000_000;
@@ -43,16 +47,21 @@ const CHECK_EVERY_NS: u64 = 250_000_000;
 const CHECK_SOON_NS: u64 = 20_000_000;
 /// The most tables that one engine works on at once.
 const AT_ONCE_MAX: usize = 4;
+/// An engine begins to empty a place only while it works on fewer tables than this. So switches can go on.
+const EMPTIED_AT_ONCE_MAX: usize = 2;
 /// How long a switch may wait for invocations that began before it, in ns. Meanwhile, operations on the table
 /// cost more. After this time, the switch is given up.
 const DRAIN_WITHIN_NS: u64 = 60_000_000_000;
 /// How long a switch that the system has chosen may wait, in ns. This is shorter, because such a switch only
 /// saves time or room.
 const DRAIN_CHOSEN_WITHIN_NS: u64 = 10_000_000_000;
+/// How often these two times double at most. They double with each switch in a row that was given up, because
+/// all invocations are slow if the disks or the links are.
+const DRAIN_DOUBLINGS_MAX: usize = 4;
 /// The pause after a switch that was given up, before it is begun again, in ns.
 const PAUSE_NS: u64 = 60_000_000_000;
 /// How long a switch may make no progress before another engine goes on with it, in ns. This time doubles
-/// with each such takeover, because the conversion of a large table takes long.
+/// with each such takeover, because a batch of objects takes long if the disks or the links are slow.
 const NO_PROGRESS_NS: u64 = 60_000_000_000;
 /// How often [`NO_PROGRESS_NS`] doubles at most.
 const DOUBLINGS_MAX: u32 = 10;
@@ -65,7 +74,7 @@ const TRIES_MAX: u32 = 16;
 pub(crate) struct Switches {
     /// The tables that this engine works on.
     busy: RefCell<BTreeSet<String>>,
-    /// The last change of each table that does not have its wanted protocol yet.
+    /// The last change of each table for which there is something to do.
     last_changes: RefCell<BTreeMap<String, LastChange>>,
     /// The evicted engines, each with its last incarnation.
     evicted: RefCell<BTreeMap<NodeId, Incarnation>>,
@@ -132,13 +141,11 @@ pub(crate) async fn run(engine: Rc<Engine>) {
         }
 
         auto::report_loads(&engine);
-        let unsettled = tables_to_advance(&engine);
-        let chosen = auto::tables_to_switch(&engine, seconds);
-        for table in unsettled {
+        for table in tables_to_advance(&engine) {
             start_advance(&engine, table, None);
         }
-        for (table, phase) in chosen {
-            start_advance(&engine, table, Some(phase));
+        for (table, chosen) in auto::tables_to_switch(&engine, seconds) {
+            start_advance(&engine, table, Some(chosen));
         }
     }
 }
@@ -153,12 +160,16 @@ fn is_switching(engine: &Engine) -> bool {
 }
 
 /// Starts a task that takes the next step for a table.
-fn start_advance(engine: &Rc<Engine>, table: String, chosen: Option<ChosenPhase>) {
+fn start_advance(engine: &Rc<Engine>, table: String, chosen: Option<ChosenSwitch>) {
     engine.switches.busy.borrow_mut().insert(table.clone());
     let own = Rc::clone(engine);
     let name = table.clone();
     let task = async move {
-        if let Err(error) = advance(&own, &name, chosen).await {
+        let result = match chosen {
+            Some(chosen) => auto::begin(&own, &name, chosen).await,
+            None => advance(&own, &name).await,
+        };
+        if let Err(error) = result {
             tracing::info!(table = name, %error, "a table is not switched yet");
             own.executor.sleep(CHECK_EVERY_NS).await;
         }
@@ -180,13 +191,16 @@ fn tables_to_advance(engine: &Engine) -> Vec<String> {
 
     let mut tables = Vec::new();
     for (seq, change) in registry.transitions().all() {
-        let state = registry.declared(&change.table).and_then(|declared| {
-            TableState::new(engine.log.applied(), &declared, Some(change.clone()))
-        });
-        if state.is_none_or(|state| state.is_settled()) {
-            last_changes.remove(&change.table);
-            continue;
-        }
+        let at_once_max = match changed_state(engine, &change.table) {
+            Some(state) if state.phase.is_switching() || may_begin(engine, &state) => AT_ONCE_MAX,
+            Some(state) if state.has_leftovers() && pass::is_due(engine, &state) => {
+                EMPTIED_AT_ONCE_MAX
+            }
+            Some(_) | None => {
+                last_changes.remove(&change.table);
+                continue;
+            }
+        };
 
         let new = LastChange { seq, seen_ns: now_ns };
         let last = last_changes.entry(change.table.clone()).or_insert(new);
@@ -194,7 +208,7 @@ fn tables_to_advance(engine: &Engine) -> Vec<String> {
             *last = LastChange { seq, seen_ns: now_ns };
         }
 
-        let is_free = !busy.contains(&change.table) && busy.len() + tables.len() < AT_ONCE_MAX;
+        let is_free = !busy.contains(&change.table) && busy.len() + tables.len() < at_once_max;
         if is_free && (is_own(engine, change) || is_abandoned(engine, change, last.seen_ns)) {
             tables.push(change.table.clone());
         }
@@ -212,7 +226,8 @@ fn is_abandoned(engine: &Engine, change: &Transition, since_ns: u64) -> bool {
     let Transition { switcher: (node, incarnation), takeovers, .. } = change;
     let last_evicted = engine.switches.evicted.borrow().get(node).copied();
     let is_evicted = last_evicted.is_some_and(|last| last >= *incarnation);
-    let was_this_engine = *node == engine.me.engine && *incarnation < engine.me.incarnation;
+    // In a cluster that was restored from a backup, the earlier incarnation may have the higher number.
+    let was_this_engine = *node == engine.me.engine && *incarnation != engine.me.incarnation;
 
     let timeout_ns = NO_PROGRESS_NS << (*takeovers).min(DOUBLINGS_MAX);
     let has_no_progress = engine.executor.now_ns().saturating_sub(since_ns) >= timeout_ns;
@@ -224,23 +239,10 @@ fn ops(engine: &Rc<Engine>) -> EngineOps {
     EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()))
 }
 
-/// Takes the next step towards the protocol that a table is to have. If the system has chosen to switch the
-/// table, `chosen` is the phase that begins.
-async fn advance(
-    engine: &Rc<Engine>,
-    table: &str,
-    chosen: Option<ChosenPhase>,
-) -> Result<(), Halt> {
-    let Some(state) = table_state(engine, table) else { return Ok(()) };
+/// Takes the next step towards the protocol that a table is to have, or empties the place that it has left.
+async fn advance(engine: &Rc<Engine>, table: &str) -> Result<(), Halt> {
+    let Some(state) = changed_state(engine, table) else { return Ok(()) };
     let upto = state.upto;
-
-    if let Some(ChosenPhase { phase, why }) = chosen {
-        let next = state.begin_phase(engine, phase, &why);
-        return change(&ops(engine), upto, &next).await.map(drop);
-    }
-    if state.is_settled() {
-        return Ok(());
-    }
 
     // The engine that has carried out the switch so far is gone, or has made no progress. So this engine
     // takes it over.
@@ -250,27 +252,21 @@ async fn advance(
         return change(&ops(engine), upto, &next).await.map(drop);
     }
 
-    if !state.phase.is_switching() {
-        let Some(goal) = state.goal else { return Ok(()) };
-        if hindrance(engine, &state).is_some() {
-            return Ok(());
-        }
-        let phase = if goal == Phase::Write { Phase::ToWrite } else { Phase::ToRead };
+    if may_begin(engine, &state) {
+        let phase = choose::towards_other(state.phase);
         let next = state.begin_phase(engine, phase, "an operator has set the protocol");
         return change(&ops(engine), upto, &next).await.map(drop);
     }
-
-    // A switch is under way. Meanwhile, an operator may have decided that the table goes back.
-    let is_wanted = state.goal.is_none_or(|goal| goal == after_switch(state.phase));
-    let first_begun = engine.intents.borrow().first_begun().map(|(_, root)| root.began);
-    if is_wanted && is_drained(state.since, engine.log.safe_point(), first_begun) {
-        return convert_and_end(engine, table, state.phase_since()).await;
+    if pass::is_due(engine, &state) {
+        return pass::run(engine, state).await;
+    }
+    if !state.phase.is_switching() {
+        return Ok(());
     }
 
-    if is_wanted {
+    if state.is_switch_wanted() {
         let began_ns = state.change.switches.last().map_or(0, |last| last.began_ns);
-        let within_ns = if state.is_by_system() { DRAIN_CHOSEN_WITHIN_NS } else { DRAIN_WITHIN_NS };
-        if (engine.clock_ns)().saturating_sub(began_ns) < within_ns {
+        if (engine.clock_ns)().saturating_sub(began_ns) < drain_within_ns(&state) {
             return Ok(());
         }
         tracing::warn!(table, "a switch is given up: an earlier invocation has not ended");
@@ -282,21 +278,17 @@ async fn advance(
     change(&ops(engine), upto, &next).await.map(drop)
 }
 
-/// Converts the objects of a table, and then ends its switch, which is in this phase.
-async fn convert_and_end(engine: &Rc<Engine>, table: &str, switch: PhaseSince) -> Result<(), Halt> {
-    if !convert::convert_table(engine, table, switch).await? {
-        return Ok(());
-    }
+/// Whether the table has to get another protocol, and its switch can begin now.
+fn may_begin(engine: &Engine, state: &TableState) -> bool {
+    !state.phase.is_switching() && !state.is_settled() && hindrance(engine, state).is_none()
+}
 
-    // An operator may have decided otherwise meanwhile.
-    let state = table_state(engine, table).filter(|state| state.phase_since() == switch);
-    let Some(state) = state else { return Ok(()) };
-    let last_phase = after_switch(switch.phase);
-    let (upto, next) = (state.upto, state.begin_phase(engine, last_phase, ""));
-    if change(&ops(engine), upto, &next).await? {
-        tracing::info!(table, to = show::protocol_name(last_phase), "a table is switched");
-    }
-    Ok(())
+/// How long the switch that is under way may wait for invocations that began before it, in ns.
+fn drain_within_ns(state: &TableState) -> u64 {
+    let earlier = state.change.switches.iter().rev().skip(1);
+    let given_up = earlier.take_while(|switch| switch.is_given_up).count();
+    let first_ns = if state.is_by_system() { DRAIN_CHOSEN_WITHIN_NS } else { DRAIN_WITHIN_NS };
+    first_ns << given_up.min(DRAIN_DOUBLINGS_MAX)
 }
 
 /// The reason why a switch does not begin now, if there is one.
@@ -334,6 +326,11 @@ pub(crate) async fn set(
             let why = "some nodes run an older release, or did so a moment ago; tables can be switched \
                 once all of them run this one";
             return Err(unavailable(&why));
+        }
+
+        // A repeated request leaves the switch to the engine that is at work on it.
+        if state.phase.is_switching() && state.change.policy == policy {
+            return Ok(());
         }
 
         let upto = state.upto;

@@ -43,6 +43,9 @@ pub(crate) struct Tree {
     /// still waits for them or not. Only the newest put of each object is kept: once it is acknowledged, the
     /// older ones cannot change the cell any more.
     puts: RefCell<BTreeMap<Object, Put>>,
+    /// Set if this is no tree of a root, but a batch of a table's switch: the bytes of large values that the
+    /// batch may still read.
+    pub(crate) batch_room: Cell<Option<usize>>,
 }
 
 /// A write to a cell.

@@ -18,6 +18,10 @@ pub struct Load {
     pub writes: u32,
     /// How many of the writes follow a write to another object. Such a write may need a fence.
     pub after_others: u32,
+    /// How many of the writes are the first thing that their root logs or writes. If such a write is
+    /// log-free, it waits for the root's Init. Before version
+    /// [`SWITCH_PROGRESS`](crate::version::SWITCH_PROGRESS), engines report 0.
+    pub first_writes: u32,
     /// Bytes of a value, on average.
     pub value_bytes: u32,
 }
@@ -38,6 +42,7 @@ impl Load {
             reads: self.reads.saturating_add(other.reads),
             writes: self.writes.saturating_add(other.writes),
             after_others: self.after_others.saturating_add(other.after_others),
+            first_writes: self.first_writes.saturating_add(other.first_writes),
             value_bytes: u32::try_from(bytes / (own + others).max(1)).unwrap_or(u32::MAX),
         }
     }
@@ -50,8 +55,15 @@ pub fn encode(loads: &[(String, Load)]) -> Vec<u8> {
     let mut payload = Vec::new();
     let mut out = Writer(&mut payload);
     out.u32(u32::try_from(loads.len()).unwrap_or(u32::MAX));
-    for (table, Load { reads, writes, after_others, value_bytes }) in loads {
+    for (table, Load { reads, writes, after_others, value_bytes, .. }) in loads {
         out.text(table).u32(*reads).u32(*writes).u32(*after_others).u32(*value_bytes);
+    }
+
+    // Earlier releases refuse a payload with these numbers.
+    if loads.iter().any(|(_, load)| load.first_writes > 0) {
+        for (_, load) in loads {
+            out.u32(load.first_writes);
+        }
     }
     payload
 }
@@ -67,7 +79,13 @@ pub fn parse(payload: &[u8]) -> Result<Vec<(String, Load)>, DecodeError> {
         let table = reader.text(TABLE_NAME_MAX_BYTES)?.to_owned();
         let (reads, writes) = (reader.u32()?, reader.u32()?);
         let (after_others, value_bytes) = (reader.u32()?, reader.u32()?);
-        loads.push((table, Load { reads, writes, after_others, value_bytes }));
+        loads.push((table, Load { reads, writes, after_others, first_writes: 0, value_bytes }));
+    }
+
+    if !reader.rest().is_empty() {
+        for (_, load) in &mut loads {
+            load.first_writes = reader.u32()?;
+        }
     }
     reader.finish()?;
     Ok(loads)
@@ -79,12 +97,17 @@ mod tests {
 
     #[test]
     fn loads_are_parsed_as_they_were_encoded_and_truncated_ones_are_refused() {
-        let load = |reads| Load { reads, writes: 2, after_others: 1, value_bytes: 300 };
+        let load =
+            |reads| Load { reads, writes: 2, after_others: 1, first_writes: 0, value_bytes: 300 };
         let mut loads =
             vec![("shop/hotels".to_owned(), load(7)), ("shop/rooms".to_owned(), load(9))];
         let payload = encode(&loads);
         assert_eq!(parse(&payload), Ok(loads.clone()));
         assert!((0..payload.len()).all(|len| parse(&payload[..len]).is_err()));
+
+        loads[1].1.first_writes = 2;
+        assert!(encode(&loads).starts_with(&payload));
+        assert_eq!(parse(&encode(&loads)), Ok(loads.clone()));
 
         loads.resize(LOADS_MAX + 1, ("shop/more".to_owned(), load(1)));
         assert_eq!(parse(&encode(&loads)).map(|loads| loads.len()), Ok(LOADS_MAX));
@@ -92,9 +115,12 @@ mod tests {
 
     #[test]
     fn loads_of_two_engines_add_up() {
-        let one = Load { reads: 10, writes: 20, after_others: 5, value_bytes: 100 };
-        let other = Load { reads: 60, writes: 0, after_others: 0, value_bytes: 400 };
-        let both = Load { reads: 70, writes: 20, after_others: 5, value_bytes: 300 };
+        let one =
+            Load { reads: 10, writes: 20, after_others: 5, first_writes: 3, value_bytes: 100 };
+        let other =
+            Load { reads: 60, writes: 0, after_others: 0, first_writes: 0, value_bytes: 400 };
+        let both =
+            Load { reads: 70, writes: 20, after_others: 5, first_writes: 3, value_bytes: 300 };
         assert_eq!(one.merge(other), both);
         assert_eq!(Load::default().merge(one), one);
     }

@@ -307,7 +307,8 @@ pub enum Body {
     Marker { call: u32 },
     /// The value of an object whose table changes from `halfmoon-write` to `halfmoon-read`. The value was in
     /// the object's cell, and readers of the log now find it here. The engine that switches the table appends
-    /// this. The record belongs to no instance.
+    /// this. After a switch to `halfmoon-write`, an import without a value removes the object from the log.
+    /// The record belongs to no instance.
     Import { object: Object, value: Option<Stored> },
 }
 

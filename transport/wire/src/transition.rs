@@ -7,7 +7,7 @@
 //! The record repeats what nodes still need of the table's earlier changes. So only the last record has to be
 //! kept.
 
-use crate::limits::TABLE_NAME_MAX_BYTES;
+use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES};
 use crate::{DecodeError, Incarnation, NodeId, Reader, SeqNum, Writer};
 
 /// The first byte of a change's payload. A deployment begins with another byte.
@@ -69,6 +69,37 @@ pub struct Transition {
     pub takeovers: u32,
     /// The latest switches, the oldest first.
     pub switches: Vec<Switch>,
+    /// How far the work of the last phase has come. Before version
+    /// [`SWITCH_PROGRESS`](crate::version::SWITCH_PROGRESS), this is the default, which is not encoded.
+    pub progress: Progress,
+}
+
+/// How far an engine has gone through the objects of a table. During a switch, it converts them. After a
+/// switch, it empties the place that the table does not use any more.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Progress {
+    /// The number of objects so far.
+    pub objects: u64,
+    /// Where the engine goes on.
+    pub reached: Reached,
+}
+
+/// The objects that are done. Those that records of the log write come first, and then those in the state
+/// store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Reached {
+    /// The objects of the records up to this position.
+    Record(SeqNum),
+    /// The objects in the state store up to this key, too.
+    Key(Vec<u8>),
+    /// All objects.
+    End,
+}
+
+impl Default for Reached {
+    fn default() -> Self {
+        Self::Record(SeqNum::ZERO)
+    }
 }
 
 /// A switch of a table to another protocol, as it is shown to operators.
@@ -104,6 +135,28 @@ impl Phase {
     }
 }
 
+impl Progress {
+    fn encode(&self, out: &mut Writer<'_>) {
+        out.u64(self.objects);
+        match &self.reached {
+            Reached::Record(seq) => out.u8(0).seq(*seq),
+            Reached::Key(key) => out.u8(1).bytes(key),
+            Reached::End => out.u8(2),
+        };
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let objects = reader.u64()?;
+        let reached = match reader.u8()? {
+            0 => Reached::Record(reader.seq()?),
+            1 => Reached::Key(reader.bytes(KEY_MAX_BYTES)?.to_vec()),
+            2 => Reached::End,
+            other => return Err(reader.invalid_value(u64::from(other))),
+        };
+        Ok(Self { objects, reached })
+    }
+}
+
 impl Transition {
     /// The payload.
     #[must_use]
@@ -129,6 +182,9 @@ impl Transition {
             out.u8(u8::from(*is_given_up)).text(why);
         }
 
+        if self.progress != Progress::default() {
+            self.progress.encode(&mut out);
+        }
         payload
     }
 
@@ -181,8 +237,12 @@ impl Transition {
             });
         }
 
+        let has_progress = !reader.rest().is_empty();
+        let progress =
+            if has_progress { Progress::decode(&mut reader)? } else { Progress::default() };
+
         reader.finish()?;
-        Ok(Self { table, policy, phases, begins, switcher, takeovers, switches })
+        Ok(Self { table, policy, phases, begins, switcher, takeovers, switches, progress })
     }
 }
 
@@ -208,12 +268,26 @@ mod tests {
             switcher: (NodeId(4), Incarnation(5)),
             takeovers: 1,
             switches: vec![switch(Some(8)), switch(None)],
+            progress: Progress::default(),
         };
 
         let payload = change.encode();
-        assert_eq!(Transition::parse(&payload), Ok(change));
+        assert_eq!(Transition::parse(&payload), Ok(change.clone()));
         assert!((0..payload.len()).all(|len| Transition::parse(&payload[..len]).is_err()));
         assert_eq!(Transition::table_of(&payload), Some("shop/hotels"));
+
+        for reached in [Reached::Record(SeqNum(4)), Reached::Key(b"k".to_vec()), Reached::End] {
+            let change =
+                Transition { progress: Progress { objects: 9, reached }, ..change.clone() };
+            let longer = change.encode();
+            assert!(
+                longer.starts_with(&payload),
+                "without progress, earlier releases parse a change"
+            );
+            assert_eq!(Transition::parse(&longer), Ok(change));
+            let mut truncated = payload.len() + 1..longer.len();
+            assert!(truncated.all(|len| Transition::parse(&longer[..len]).is_err()));
+        }
 
         let deployments = [&b"{}"[..], &Deployment { unused: vec![[1; 32]], text: b"" }.encode()];
         for deployment in deployments {

@@ -2,7 +2,7 @@
 //! which part of the log it shows.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use halfmoon_wire::*;
@@ -129,6 +129,17 @@ impl SharedLog {
         tagged.filter_map(|record| {
             Some((record.seq(), payload::Entry::decode(record.payload()).ok()?))
         })
+    }
+
+    /// The table and the key of each object with a folded write, in order.
+    pub(super) fn objects_with_base(&self) -> BTreeSet<(String, Vec<u8>)> {
+        let mut all = BTreeSet::new();
+        for entry in self.folded().flat_map(|record| payload::Entry::decode(record.payload())) {
+            all.extend(
+                entry.writes().map(|(object, _)| (object.table.clone(), object.key.clone())),
+            );
+        }
+        all
     }
 
     /// The last folded write to an object.

@@ -20,6 +20,9 @@ use super::log::LogHandle;
 /// needs.
 const INLINE_BYTES: usize = 4096;
 
+/// The most keys on a page of a list.
+const LISTED_MAX: usize = 100;
+
 /// The table and the key of an object.
 type Object = (String, Vec<u8>);
 
@@ -284,8 +287,24 @@ impl Storage {
                 let (total, bytes) = (binary.len() as u64, &binary[from..to]);
                 self.answer(lane, token, StateReply::Binary { total, bytes });
             }
+            StateRequest::List { after, bases } => self.list(lane, token, after, bases),
             _ => self.answer_from_folded(lane, token, request),
         }
+    }
+
+    /// Answers with the keys of a table after `after`: those that have a base, or those that have a cell.
+    fn list(&mut self, lane: LaneId, token: u64, after: ObjectKey<'_>, bases: bool) {
+        let all = match bases {
+            true => self.log.borrow().objects_with_base(),
+            false => self.store.cells.keys().cloned().collect(),
+        };
+        let later = all.iter().filter(|(table, key)| table == after.table && **key > *after.key);
+        let mut items: Vec<_> =
+            later.map(|(_, key)| StoredItem { key, total: 0, bytes: &[] }).collect();
+
+        let end = items.len() <= LISTED_MAX;
+        items.truncate(LISTED_MAX);
+        self.answer(lane, token, StateReply::Page { items, end, folded: SeqNum::ZERO });
     }
 
     /// Writes a cell, unless it has a newer value.

@@ -58,6 +58,7 @@ pub(crate) fn make_stage(scenario: &Rc<Scenario>) -> Stage {
     stage.0.borrow_mut().has_reservations = scenario.has_reservations;
     stage.0.borrow_mut().is_slow = scenario.is_slow;
     stage.0.borrow_mut().world.garbage.collects = scenario.collects;
+    stage.0.borrow_mut().world.garbage.keeps_deletions = scenario.keeps_deletions;
     for (index, spec) in scenario.roots.iter().enumerate() {
         for attempt in 0..spec.attempts.len() {
             let scenario = Rc::clone(scenario);
@@ -220,6 +221,9 @@ impl<'a> Explorer<'a> {
         if is_final {
             steps_are_sound(&state.world, SeqNum::ZERO)?;
             steps_are_sound(&state.world, state.world.garbage.start())?;
+            if let Some((object, since)) = &state.emptied {
+                state.world.check_emptied(object, *since)?;
+            }
         }
 
         let Some(observed) = self.observed(&state, is_final)? else { return Ok(()) };

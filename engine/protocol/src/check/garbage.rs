@@ -25,6 +25,8 @@ type Bases = BTreeMap<Object, (SeqNum, Option<Stored>)>;
 pub(crate) struct Garbage {
     /// Whether garbage is collected.
     pub(crate) collects: bool,
+    /// Whether tombstones and the bases of deleted objects stay, as they do while a storage node is away.
+    pub(crate) keeps_deletions: bool,
     /// The safe point: no unfinished root began before this position.
     safe_point: SeqNum,
     intents: Intents,
@@ -136,7 +138,8 @@ impl World {
         }
 
         // All nodes have folded the deletions, so the bases of deleted objects can be dropped.
-        self.garbage.bases.retain(|_, (_, value)| value.is_some());
+        let keeps_deletions = self.garbage.keeps_deletions;
+        self.garbage.bases.retain(|_, (_, value)| value.is_some() || keeps_deletions);
         if broken!(ResultForgotten) {
             self.garbage.kept_roots.clear();
         }
@@ -150,7 +153,9 @@ impl World {
         });
 
         self.delete_values();
-        self.delete_tombstones();
+        if !keeps_deletions {
+            self.delete_tombstones();
+        }
     }
 
     /// Deletes the stored values that no record names, nor ever will.

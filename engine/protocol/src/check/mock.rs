@@ -135,6 +135,11 @@ impl Mock {
         self.ask(Request::Drained(since)).await;
     }
 
+    /// Waits until no root uses the place that a table has left at `since`, and applies the log to its end.
+    pub(crate) async fn may_empty(&self, since: SeqNum) {
+        self.ask(Request::MayEmpty(since)).await;
+    }
+
     /// Whether garbage is collected.
     pub(crate) fn collects(&self) -> bool {
         self.stage.0.borrow().world.garbage.collects

@@ -90,6 +90,11 @@ const MUTANTS: &[(Broken, &str)] = &[
     (Broken::BaseNotConverted, "switching: to write"),
     (Broken::ReplayNotPut, "switching: to write, taken over"),
     (Broken::OtherPlaceCounts, "switching: to write, deleted"),
+    (Broken::EmptiedEarly, "emptying: to write, written again"),
+    (Broken::EmptiedInNextSwitch, "emptying: to write and back"),
+    (Broken::EmptiedIsRead, "emptying: to write and back"),
+    (Broken::EmptiedNotConverted, "emptying: to write and back, deletions kept"),
+    (Broken::ConvertedBelowEmptied, "emptying: to read and back, deletions kept"),
 ];
 
 /// Rules of reservations. Their model must notice when one is broken.

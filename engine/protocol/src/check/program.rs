@@ -112,6 +112,8 @@ pub(crate) struct Scenario {
     pub(crate) cancel: Option<usize>,
     /// Whether garbage is collected, at any time.
     pub(crate) collects: bool,
+    /// Whether garbage collection leaves tombstones and the bases of deleted objects.
+    pub(crate) keeps_deletions: bool,
     /// Whether transactions wait for a reservation before they commit.
     pub(crate) has_reservations: bool,
     /// The checkpoints that the first root wants.

@@ -24,7 +24,9 @@ use super::program::TransactionBody::{
 };
 use super::program::{Op, RootSpec, Scenario, WantedCheckpoints, root_id};
 use super::stage::When;
-use super::switching::Switcher::{self, BeginAnew, Complete};
+use super::switching::Switcher::{
+    self, Back, BeginAnew, Complete, CompleteAndEmpty, GiveUpAndEmpty,
+};
 use crate::{Mode, Order, Protocol, TableSpec};
 
 pub(crate) const A: u8 = 0;
@@ -112,6 +114,7 @@ pub(crate) fn case(name: &'static str, functions: &[&[Op]], roots: &[RootSpec]) 
         relaxed: false,
         cancel: None,
         collects: false,
+        keeps_deletions: false,
         has_reservations: false,
         checkpoints: WantedCheckpoints { count: 0, from: 0 },
         renews: false,
@@ -176,6 +179,11 @@ impl Scenario {
         Self { switched_object: object, switchers: switchers.to_vec(), ..self.collected() }
     }
 
+    /// Garbage collection leaves tombstones and the bases of deleted objects.
+    fn with_deletions_kept(self) -> Self {
+        Self { keeps_deletions: true, ..self }
+    }
+
     /// A strand that could go on is interrupted at most `times` times on a path. This is for programs with
     /// too many interleavings.
     fn interrupted(self, times: u8) -> Self {
@@ -204,6 +212,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         [reads(), writes(), mixed(), relaxed(), boki(), transactions(), reservations()].concat();
     all.extend([garbage(), checkpoints(), checkpoints_and_calls(), others()].concat());
     all.extend(switching());
+    all.extend(emptying());
     all
 }
 
@@ -782,5 +791,51 @@ fn switching() -> Vec<Scenario> {
             .switched(C, &[Complete])
             .interrupted(2),
     );
+    all
+}
+
+/// Programs in which an engine empties the place that a table has left.
+fn emptying() -> Vec<Scenario> {
+    let mut all = Vec::new();
+    for (object, [alone, written, given_up, back, back_kept, back_deleted]) in [
+        (
+            C,
+            [
+                "emptying: to write",
+                "emptying: to write, written again",
+                "emptying: to write, given up",
+                "emptying: to write and back",
+                "emptying: to write and back, deletions kept",
+                "emptying: to write and back, deleted",
+            ],
+        ),
+        (
+            E,
+            [
+                "emptying: to read",
+                "emptying: to read, written again",
+                "emptying: to read, given up",
+                "emptying: to read and back",
+                "emptying: to read and back, deletions kept",
+                "emptying: to read and back, deleted",
+            ],
+        ),
+    ] {
+        let (write, read): (&[Op], &[Op]) = (&[Write(object, 1)], &[Read(object)]);
+        let roots = [at_tail(0), root(1, false, &[When::AtTailAfter(0)])];
+        let program = |name, second: &[Op], switchers: &[Switcher]| {
+            case(name, &[write, second], &roots).switched(object, switchers)
+        };
+
+        let there_and_back = [CompleteAndEmpty, Back];
+        all.extend([
+            program(alone, read, &[CompleteAndEmpty]),
+            program(written, &[Write(object, 2)], &[CompleteAndEmpty]).interrupted(2),
+            program(given_up, read, &[Complete, GiveUpAndEmpty]).interrupted(2),
+            program(back, read, &there_and_back).interrupted(2),
+            program(back_kept, read, &there_and_back).with_deletions_kept().interrupted(2),
+            program(back_deleted, &[Delete(object)], &there_and_back).interrupted(2),
+        ]);
+    }
     all
 }

@@ -49,6 +49,8 @@ pub(crate) enum Request {
     Pause,
     /// A wait until all roots that began before this position have ended.
     Drained(SeqNum),
+    /// A wait until no root uses the place that a table has left at this position.
+    MayEmpty(SeqNum),
     /// A pause, after which the engine's index shows the log to its end.
     CatchUp,
 }
@@ -179,6 +181,8 @@ pub(crate) struct StageState {
     pub(crate) is_slow: bool,
     /// The strands that change tables.
     pub(crate) switchers: BTreeSet<usize>,
+    /// The object whose unused place was emptied, and the beginning of the phase in which that was done.
+    pub(crate) emptied: Option<(Object, SeqNum)>,
 }
 
 /// A stage. All of its strands share it.
@@ -444,6 +448,10 @@ impl StageState {
                 let first = self.world.garbage.first_begun();
                 usize::from(switching::is_drained(*since, self.world.safe(), first))
             }
+            Request::MayEmpty(since) => {
+                let first = self.world.garbage.first_begun();
+                usize::from(switching::may_empty(*since, self.world.safe(), first))
+            }
             // An engine that switches a table may write a cell after the safe point has passed `at`. In a
             // real cluster, such a write fails. On the stage no operation fails, so the write is never
             // answered.
@@ -478,7 +486,9 @@ impl StageState {
                 When::AtTail | When::AtTailAfter(_) | When::Detached => self.world.tail(),
             }),
             Request::Append(append) => Answer::Outcome(self.world.judge(append)),
-            Request::CatchUp | Request::Drained(_) => Answer::Cursor(self.world.tail()),
+            Request::CatchUp | Request::Drained(_) | Request::MayEmpty(_) => {
+                Answer::Cursor(self.world.tail())
+            }
             Request::First(tag) => Answer::First(
                 self.world.stream(*tag).into_iter().next().expect("the move is possible"),
             ),
@@ -524,6 +534,7 @@ impl StageState {
             | Request::Base(..)
             | Request::Pause
             | Request::Drained(_)
+            | Request::MayEmpty(_)
             | Request::CatchUp => {}
         }
 

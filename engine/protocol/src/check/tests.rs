@@ -93,6 +93,16 @@ fn tables_that_change_hold_with_more_roots_and_few_interruptions() {
 }
 
 #[test]
+fn emptying_the_log_loses_nothing_even_if_the_table_is_switched_back() {
+    all_hold("emptying: to write");
+}
+
+#[test]
+fn emptying_the_cells_loses_nothing_even_if_the_table_is_switched_back() {
+    all_hold("emptying: to read");
+}
+
+#[test]
 fn keys_side_effects_first_of_detached_calls_and_cancels_hold_in_every_interleaving() {
     for prefix in ["root:", "side effect:", "first-of:", "detached:", "cancel:"] {
         all_hold(prefix);

@@ -266,6 +266,7 @@ impl World {
             | Request::Base(..)
             | Request::Pause
             | Request::Drained(_)
+            | Request::MayEmpty(_)
             | Request::CatchUp => self.fingerprints,
         })
     }

@@ -26,6 +26,10 @@ impl EngineOps {
     /// Finds room for a value of `len` bytes.
     async fn find_room(&self, len: usize) -> Result<Room, OpsError> {
         let Some(arena) = self.arena.borrow().clone() else {
+            if let Some(room) = self.tree.batch_room.get() {
+                let left = room.checked_sub(len).ok_or(OpsError::ArenaFull)?;
+                self.tree.batch_room.set(Some(left));
+            }
             return Ok(Room::Own(self.engine.scratch.borrow(&self.engine.executor, len).await));
         };
 

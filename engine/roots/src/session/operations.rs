@@ -106,13 +106,15 @@ impl Session {
         count(&self.engine.metrics.writes_total);
         let Some(spec) = self.table(table) else { return Ok(self.refuse_undeclared(id, table)?) };
         let len_bytes = value.as_ref().map_or(0, Value::len_bytes);
+        let is_first = self.plan.callers.is_empty() && self.attempt.has_left_no_trace();
         self.attempt.write(&spec, key, value).await?;
 
         let object = tag::object(&spec.name, key);
         let written_before = self.last_written.replace(object);
         if !spec.transactional {
             let follows_other = written_before.is_some_and(|before| before != object);
-            self.engine.switches.meter.write(&spec.name, len_bytes, follows_other);
+            let only_after = is_first.then_some(self.tables_read);
+            self.engine.switches.meter.write(&spec.name, len_bytes, follows_other, only_after);
         }
         Ok(self.worker.reply(id, &Answer::Done)?)
     }
@@ -124,7 +126,7 @@ impl Session {
             return;
         }
         let meter = &self.engine.switches.meter;
-        meter.read(&table.name, len_bytes);
+        meter.read(&table.name, len_bytes, &mut self.tables_read);
         let is_log_free = table.effective() == Protocol::HalfmoonRead && table.switching.is_none();
         if is_log_free && len_bytes <= INLINE_MAX_BYTES {
             meter.waited(WaitKind::LogRead, began_ns, self.engine.executor.now_ns());

@@ -8,15 +8,18 @@ use std::rc::Rc;
 
 use halfmoon_protocol::Ops as _;
 use halfmoon_protocol::ops::{Append, Object};
-use halfmoon_wire::transition::Phase;
-use halfmoon_wire::version::SWITCHING;
+use halfmoon_protocol::switching::change;
+use halfmoon_wire::transition::{Phase, Reached};
+use halfmoon_wire::version::{SWITCH_PROGRESS, SWITCHING};
 use halfmoon_wire::{InstanceId, NodeId, SeqNum, WriteRank, loads, tag};
 
 use super::choose::{ComparedCosts, MissedSavings, towards_other};
-use super::table_state::{TableState, table_state};
+use super::keys::{Keys, Places};
+use super::table_state::{PhaseSince, TableState, table_state};
 use super::{AT_ONCE_MAX, hindrance, ops, show};
 use crate::engine::Engine;
 use crate::ops::OpsError;
+use crate::session::Halt;
 use crate::value::Value;
 
 /// The shortest pause between two reports of this engine's load, in ns.
@@ -26,6 +29,8 @@ const REPORT_EVERY_NS: u64 = 500_000_000;
 const PROBES_TABLE: &str = "halfmoon.probes";
 /// The number of cells in the table of probes. Each engine writes the cell with its own number modulo this.
 const PROBES_MAX: u32 = 64;
+/// How many objects are counted at once. This is about a page of the state store.
+const COUNTED_AT_ONCE: usize = 1024;
 
 /// What an engine remembers between two checks of its tables.
 #[derive(Default)]
@@ -38,9 +43,12 @@ pub(super) struct Choices {
     probes: Cell<u32>,
 }
 
-/// A phase that the system has chosen to begin.
-pub(super) struct ChosenPhase {
-    pub(super) phase: Phase,
+/// A switch that the system has chosen.
+pub(super) struct ChosenSwitch {
+    /// The phase that the table is to leave.
+    pub(super) from: PhaseSince,
+    /// The switch is only worth its cost if the table has at most this many objects.
+    pub(super) objects_max: u64,
     /// The reason, for operators.
     pub(super) why: String,
 }
@@ -56,7 +64,8 @@ pub(super) fn report_loads(engine: &Rc<Engine>) {
 
     let is_by_system =
         |table: &str| table_state(engine, table).as_ref().is_some_and(TableState::is_by_system);
-    let loads = meter.loads_to_report(me, now_ns, is_by_system);
+    let has_first_writes = || engine.log.is_version_active(SWITCH_PROGRESS);
+    let loads = meter.loads_to_report(me, now_ns, has_first_writes, is_by_system);
     let needs_probe = meter.is_cell_cost_old(now_ns) && !meter.chooses_for(me).is_empty();
     if loads.is_empty() && !needs_probe || !engine.log.is_version_active(SWITCHING) {
         return;
@@ -83,18 +92,22 @@ pub(super) fn report_loads(engine: &Rc<Engine>) {
 
 /// The tables that should be switched now. Only tables whose protocol this engine chooses are considered.
 /// `seconds` is the time since the last call.
-pub(super) fn tables_to_switch(engine: &Engine, seconds: f64) -> Vec<(String, ChosenPhase)> {
+pub(super) fn tables_to_switch(engine: &Engine, seconds: f64) -> Vec<(String, ChosenSwitch)> {
     let (meter, busy) = (&engine.switches.meter, engine.switches.busy.borrow());
     let tables = meter.chooses_for(engine.me.engine);
     let mut missed = engine.switches.choices.missed.borrow_mut();
-    missed.retain(|table, _| tables.contains(table));
+    missed.retain(|table, savings| {
+        if !tables.contains(table) {
+            savings.note_pause(seconds);
+        }
+        !savings.is_forgotten()
+    });
     let Some(costs) = meter.costs() else { return Vec::new() };
 
     let mut chosen = Vec::new();
     for table in tables {
-        let state = table_state(engine, &table).filter(|state| {
-            state.is_by_system() && !state.phase.is_switching() && !busy.contains(&table)
-        });
+        let state = table_state(engine, &table)
+            .filter(|state| state.is_by_system() && !state.phase.is_switching());
         let (Some(state), Some(load)) = (state, meter.load(&table)) else {
             missed.remove(&table);
             continue;
@@ -104,16 +117,61 @@ pub(super) fn tables_to_switch(engine: &Engine, seconds: f64) -> Vec<(String, Ch
         let compared = ComparedCosts {
             present: state.cost(&estimates.present),
             other: state.cost(&estimates.other),
+            copy: state.cost(&estimates.copy),
         };
-        let should_switch = missed.entry(table.clone()).or_default().note(&load, compared, seconds);
-        let is_free = busy.len() + chosen.len() < AT_ONCE_MAX;
-        if should_switch && is_free && hindrance(engine, &state).is_none() {
-            missed.remove(&table);
+        let objects_max = missed.entry(table.clone()).or_default().note(&load, compared, seconds);
+        let is_free = !busy.contains(&table) && busy.len() + chosen.len() < AT_ONCE_MAX;
+        if let Some(objects_max) = objects_max
+            && is_free
+            && hindrance(engine, &state).is_none()
+        {
             let why = show::reason(&state, &load, &estimates);
-            chosen.push((table, ChosenPhase { phase: towards_other(state.phase), why }));
+            chosen.push((table, ChosenSwitch { from: state.phase_since(), objects_max, why }));
         }
     }
     chosen
+}
+
+/// Begins a switch that the system has chosen, unless the table is too large for it.
+pub(super) async fn begin(
+    engine: &Rc<Engine>,
+    table: &str,
+    chosen: ChosenSwitch,
+) -> Result<(), Halt> {
+    let ChosenSwitch { from, objects_max, why } = chosen;
+    // The count goes beyond the limit. So a large table is counted again only when its savings have doubled.
+    let objects = count_objects(engine, table, from.phase, objects_max.saturating_mul(2)).await?;
+    let missed = &engine.switches.choices.missed;
+    if objects > objects_max {
+        if let Some(savings) = missed.borrow_mut().get_mut(table) {
+            savings.note_objects(objects);
+        }
+        return Ok(());
+    }
+
+    missed.borrow_mut().remove(table);
+    let state = table_state(engine, table).filter(|state| {
+        state.phase_since() == from && state.is_by_system() && hindrance(engine, state).is_none()
+    });
+    let Some(state) = state else { return Ok(()) };
+    let (upto, next) = (state.upto, state.begin_phase(engine, towards_other(from.phase), &why));
+    change(&ops(engine), upto, &next).await.map(drop)
+}
+
+/// Counts the objects of a table that is in this phase. Stops once they are more than `enough`.
+async fn count_objects(
+    engine: &Rc<Engine>,
+    table: &str,
+    phase: Phase,
+    enough: u64,
+) -> Result<u64, Halt> {
+    let places = if phase == Phase::Write { Places::Cells } else { Places::Log };
+    let mut keys = Keys::new(engine, table, places, Reached::default());
+    let mut count = 0;
+    while count <= enough && *keys.reached() != Reached::End {
+        count += keys.next(COUNTED_AT_ONCE).await?.len() as u64;
+    }
+    Ok(count)
 }
 
 impl Choices {

@@ -6,8 +6,8 @@ use halfmoon_wire::transition::{LoggingPolicy, Phase, Switch};
 use serde_json::{Value, json};
 
 use super::choose::{Estimate, Estimates, towards_other};
-use super::hindrance;
-use super::table_state::{TableState, after_switch, before_switch};
+use super::table_state::{TableState, after_switch, before_switch, changed_state};
+use super::{hindrance, pass};
 use crate::engine::Engine;
 use crate::manifest;
 
@@ -41,6 +41,7 @@ pub(crate) fn describe(engine: &Engine, declared: &TableSpec) -> Value {
         "decided_by": "declaration",
         "switching_to": null,
         "waits_for": null,
+        "progress": changed_state(engine, &declared.name).and_then(|state| progress(engine, &state)),
         "prefers": null,
         "load": null,
         "estimates": null,
@@ -70,6 +71,18 @@ pub(crate) fn describe(engine: &Engine, declared: &TableSpec) -> Value {
     table
 }
 
+/// How far the objects of a table are converted, or removed from the unused place. `None` if neither is to be
+/// done.
+fn progress(engine: &Engine, state: &TableState) -> Option<Value> {
+    let step = match state.phase.is_switching() {
+        true => "converting",
+        false if state.has_leftovers() => "emptying",
+        false => return None,
+    };
+    let objects = state.change.progress.objects;
+    Some(json!({ "step": step, "objects": objects, "waits_for": pass::hindrance(engine, state) }))
+}
+
 /// Adds what functions do with a table, and what an operation costs with each protocol.
 fn add_load(engine: &Engine, state: &TableState, table: &mut Value) {
     let meter = &engine.switches.meter;
@@ -80,7 +93,7 @@ fn add_load(engine: &Engine, state: &TableState, table: &mut Value) {
         "value_bytes": load.value_bytes,
     });
     let Some(costs) = meter.costs() else { return };
-    let Estimates { present, other } = state.estimates(&load, &costs);
+    let Estimates { present, other, .. } = state.estimates(&load, &costs);
     let show = |estimate: &Estimate| {
         let (us, bytes) = ((estimate.ns / 1e3).round(), estimate.bytes.round());
         json!({ "us": us, "bytes": bytes })

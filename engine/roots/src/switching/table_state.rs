@@ -6,9 +6,11 @@
 use halfmoon_protocol::{Order, Protocol, TableSpec};
 use halfmoon_wire::SeqNum;
 use halfmoon_wire::loads::Load;
-use halfmoon_wire::transition::{LoggingPolicy, Phase, SWITCHES_MAX, Switch, Transition};
+use halfmoon_wire::transition::{
+    LoggingPolicy, Phase, Progress, Reached, SWITCHES_MAX, Switch, Transition,
+};
 
-use super::choose::{Costs, Estimate, Estimates, estimate_halfmoon_read, estimate_halfmoon_write};
+use super::choose::{Costs, Estimate, Estimates, estimate};
 use crate::engine::Engine;
 
 /// The present phase of a table, and the phase that it should reach.
@@ -73,6 +75,19 @@ impl TableState {
         Some(Self { upto, change, phase, since, goal, order: declared.order, is_for_space })
     }
 
+    /// Like [`Self::new`], but also for a table that transactions use. Such a table stays with
+    /// `halfmoon-read`, but its cells may still have to be emptied.
+    pub(super) fn of_change(
+        upto: SeqNum,
+        declared: &TableSpec,
+        change: &Transition,
+    ) -> Option<Self> {
+        let switchable = TableSpec { transactional: false, ..declared.clone() };
+        let state = Self::new(upto, &switchable, Some(change.clone()))?;
+        let goal = if declared.transactional { Some(state.phase) } else { state.goal };
+        Some(Self { goal, ..state })
+    }
+
     /// The present phase, and where it begins.
     pub(super) const fn phase_since(&self) -> PhaseSince {
         PhaseSince { phase: self.phase, since: self.since }
@@ -85,13 +100,7 @@ impl TableState {
 
     /// What an operation costs with the present protocol, and with the other one.
     pub(super) fn estimates(&self, load: &Load, costs: &Costs) -> Estimates {
-        let by_read = estimate_halfmoon_read(load, costs);
-        let by_write = estimate_halfmoon_write(load, costs, self.order);
-        if before_switch(self.phase) == Phase::Write {
-            Estimates { present: by_write, other: by_read }
-        } else {
-            Estimates { present: by_read, other: by_write }
-        }
+        estimate(load, costs, self.order, self.phase)
     }
 
     /// The part of an estimate by which the system chooses for this table: bytes or time.
@@ -99,7 +108,19 @@ impl TableState {
         if self.is_for_space { estimate.bytes } else { estimate.ns }
     }
 
-    /// Whether there is nothing to do: no switch is under way, and the table has its wanted protocol.
+    /// Whether the switch that is under way should go on. An operator may have decided that the table goes
+    /// back.
+    pub(super) fn is_switch_wanted(&self) -> bool {
+        self.goal.is_none_or(|goal| goal == after_switch(self.phase))
+    }
+
+    /// Whether an earlier switch may have left objects in the place that the table does not use.
+    pub(super) fn has_leftovers(&self) -> bool {
+        let was_switched = !self.change.phases.is_empty();
+        was_switched && !self.phase.is_switching() && self.change.progress.reached != Reached::End
+    }
+
+    /// Whether there is nothing to switch: no switch is under way, and the table has its wanted protocol.
     pub(super) fn is_settled(&self) -> bool {
         !self.phase.is_switching() && self.goal.is_none_or(|goal| goal == self.phase)
     }
@@ -121,6 +142,7 @@ impl TableState {
         }
         self.change.takeovers = 0;
         self.change.begins = Some(phase);
+        self.change.progress = Progress::default();
         self.change_by(engine)
     }
 
@@ -164,4 +186,11 @@ pub(super) fn table_state(engine: &Engine, table: &str) -> Option<TableState> {
     let registry = engine.registry.borrow();
     let change = registry.transitions().of(table).map(|(_, change)| change.clone());
     TableState::new(engine.log.applied(), &registry.declared(table)?, change)
+}
+
+/// The present state of a table that was changed, even if transactions use it by now.
+pub(super) fn changed_state(engine: &Engine, table: &str) -> Option<TableState> {
+    let registry = engine.registry.borrow();
+    let (_, change) = registry.transitions().of(table)?;
+    TableState::of_change(engine.log.applied(), &registry.declared(table)?, change)
 }
