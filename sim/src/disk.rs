@@ -52,6 +52,8 @@ pub struct DiskProfile {
     pub slow: RareDelay,
     /// How much longer some writes of the embedded database take. Reads overtake them.
     pub lags: RareDelay,
+    /// How much longer each read of the embedded database takes, in ns. Such reads wait at the same time.
+    pub state_read_ns: RangeInclusive<u64>,
     /// Chance in a million that a write fails, or is short.
     pub fails: u64,
     /// Whether there is no room for another segment file.
@@ -93,6 +95,7 @@ impl Default for DiskProfile {
             usual_ns: 20 * MICRO..=120 * MICRO,
             slow: RareDelay { chance: 3000, longest_ns: 20 * MILLI },
             lags: RareDelay { chance: 3000, longest_ns: 20 * MILLI },
+            state_read_ns: 0..=0,
             fails: 0,
             full: false,
         }

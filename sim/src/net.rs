@@ -52,6 +52,8 @@ pub struct Host(pub u32);
 pub struct NetProfile {
     /// The usual one-way delay of a batch of writes, in ns.
     pub delay_ns: RangeInclusive<u64>,
+    /// How much longer the way between two zones takes, in ns.
+    pub between_zones_ns: u64,
     /// How much later some batches arrive.
     pub late: RareDelay,
     /// Chance in a million that the words of a write appear in random order and in several steps.
@@ -98,6 +100,8 @@ pub(crate) struct Network {
     listening: BTreeMap<String, usize>,
     /// The last port that the network has given to a site.
     last_port: u32,
+    /// The zone of each host that has one.
+    zones: BTreeMap<Host, usize>,
     /// The directions that are cut, from one host to another.
     cuts: BTreeSet<(Host, Host)>,
     counts: NetCounts,
@@ -158,6 +162,7 @@ impl Default for NetProfile {
     fn default() -> Self {
         Self {
             delay_ns: 5 * MICRO..=40 * MICRO,
+            between_zones_ns: 0,
             late: RareDelay { chance: 5000, longest_ns: 5 * MILLI },
             torn_chance: 20_000,
             torn_pause_max_ns: 50 * MICRO,
@@ -180,10 +185,16 @@ impl Net {
             wires: Vec::new(),
             listening: BTreeMap::new(),
             last_port: 0,
+            zones: BTreeMap::new(),
             cuts: BTreeSet::new(),
             counts: NetCounts::default(),
             news: Vec::new(),
         })))
+    }
+
+    /// Puts a host into a zone.
+    pub fn set_zone(&self, host: Host, zone: usize) {
+        self.0.borrow_mut().zones.insert(host, zone);
     }
 
     /// Adds a site on a host, and returns its transport.
@@ -259,6 +270,13 @@ impl Network {
         let late_ns = self.random.delay(self.profile.late);
         self.counts.late += u64::from(late_ns.is_some());
         usual_ns + late_ns.unwrap_or(0)
+    }
+
+    /// How much longer than usual the way from one site to another takes, in ns.
+    fn distance(&self, from: usize, to: usize) -> u64 {
+        let zone = |site: usize| self.zones.get(&self.sites[site].host);
+        let between_zones_ns = self.profile.between_zones_ns;
+        if between_zones_ns > 0 && zone(from) != zone(to) { between_zones_ns } else { 0 }
     }
 
     /// Reports an occurrence to a site.

@@ -1,6 +1,10 @@
 //! The plan of a run: how many machines there are, how bad the network and the disks are, what fails, and how
 //! often.
 
+use std::ops::Range;
+
+use halfmoon_sequencer::{LEASE_MS_DEFAULT, SUSPECT_MS_DEFAULT};
+
 use crate::disk::DiskProfile;
 use crate::net::NetProfile;
 use crate::random::{Concern, Random, RareDelay};
@@ -42,6 +46,8 @@ pub enum Fault {
     CutOneWay,
     /// Both directions between two machines are cut for a while.
     CutBothWays,
+    /// Some links are cut in both directions, such as those between two of three zones.
+    CutLinks,
     /// One machine is cut off from all others, usually in one direction or both.
     Isolate,
     /// The machines are split into two groups, and a sequencer takes an epoch in one of them.
@@ -54,6 +60,8 @@ pub enum Fault {
     DiskFails,
     /// A disk is slow for a while.
     DiskSlow,
+    /// A storage node is slow to read the state for a while.
+    ReadsSlow,
     /// A disk has no room for new segments for a while.
     DiskFull,
     /// Calls of the metadata store fail for a while.
@@ -65,7 +73,7 @@ pub enum Fault {
 }
 
 /// All faults, each with its usual weight. A fault with a higher weight is more likely.
-pub const FAULTS: [(Fault, u64); 20] = [
+pub const FAULTS: [(Fault, u64); 22] = [
     (Fault::KillStorage, 10),
     (Fault::PowerOffStorage, 10),
     (Fault::PowerOffAllStorage, 4),
@@ -76,12 +84,14 @@ pub const FAULTS: [(Fault, u64); 20] = [
     (Fault::Pause, 10),
     (Fault::CutOneWay, 8),
     (Fault::CutBothWays, 6),
+    (Fault::CutLinks, 4),
     (Fault::Isolate, 4),
     (Fault::Split, 8),
     (Fault::Storm, 6),
     (Fault::BreakLanes, 10),
     (Fault::DiskFails, 3),
     (Fault::DiskSlow, 3),
+    (Fault::ReadsSlow, 3),
     (Fault::DiskFull, 4),
     (Fault::MetaFails, 3),
     (Fault::MetaUnreachable, 3),
@@ -92,7 +102,7 @@ pub const FAULTS: [(Fault, u64); 20] = [
 const TAKEOVERS: [(Fault, u64); 4] =
     [(Fault::Split, 8), (Fault::Storm, 4), (Fault::Takeover, 1), (Fault::KillSequencer, 1)];
 
-/// The most storage nodes that are replaced in one run. This is the number of members.
+/// The most storage nodes that are replaced in one run. This is the usual number of members.
 const REPLACEMENTS_MAX: usize = 3;
 
 /// The plan of a run.
@@ -100,6 +110,11 @@ const REPLACEMENTS_MAX: usize = 3;
 pub struct Plan {
     /// What the clients do.
     pub scenario: Scenario,
+    /// The number of members: storage nodes that hold the log. It never changes, because a new member
+    /// replaces an old one.
+    pub members: usize,
+    /// The number of sequencers.
+    pub sequencers: usize,
     /// The number of engines.
     pub engines: usize,
     /// The number of clients of each engine.
@@ -108,16 +123,23 @@ pub struct Plan {
     pub burst: u64,
     /// Longest pause of a client between two requests, in ns.
     pub think_ns: u64,
+    /// The chance, in millionths, that a client asks once more for a root that has ended.
+    pub asked_later_chance: u64,
     /// How long nothing fails at first, in ns. A cluster takes a while to come up.
     pub settle_ns: u64,
     /// How long the phase with faults lasts after that, in ns.
     pub faults_ns: u64,
+    /// Once nothing fails, everything has to end within this time, in ns. After the loss of power everywhere,
+    /// everything has to be seen again within the same time.
+    pub calm_ns: u64,
     /// Mean time between two faults, in ns.
     pub every_ns: u64,
     /// Longest duration of a fault such as a cut or a pause, in ns.
     pub lasts_ns: u64,
     /// Faults that occur, each with its weight.
     pub faults: Vec<(Fault, u64)>,
+    /// Whether there is only one fault, a cut that lasts until the end of the phase with faults.
+    pub has_one_cut: bool,
     /// The number of storage nodes that are replaced, one after another.
     pub replacements: usize,
     /// How often the active sequencer reads the metadata store, in ns.
@@ -125,7 +147,7 @@ pub struct Plan {
     /// An engine's lease, in ms. In this time, the engine tells the sequencer three times how much of the log
     /// it still needs.
     pub lease_ms: u32,
-    /// How long a sequencer may be silent before the other one takes over, in ms.
+    /// How long a sequencer may be silent before another one takes over, in ms.
     pub suspect_ms: u32,
     /// A turn of a machine takes at most this long, in ns.
     pub turn_ns: u64,
@@ -184,16 +206,125 @@ impl Plan {
         };
 
         let plan = Self { collect, ..plan };
+        let mut random = Random::new(seed, Concern::Plan, scenario as u64 + 500);
+        let members = match random.below(10) {
+            0 => 1,
+            1 => 5,
+            _ => 3,
+        };
+        let plan = Self { members, ..plan };
         if matches!(scenario, Scenario::Bulk | Scenario::Contention) {
             return plan;
         }
 
-        let mut random = Random::new(seed, Concern::Plan, scenario as u64 + 200);
-        let plan =
-            if random.chance(150_000) { plan.with_takeovers_only(&mut random) } else { plan };
+        let reuses_keys = random.chance(250_000) && scenario == Scenario::Functions;
+        let plan = if reuses_keys { plan.with_expiring_keys(&mut random) } else { plan };
+        match random.below(100) {
+            0..5 => plan.with_one_cut(),
+            5..15 => plan.with_more_faults(seed).with_slow_answers(&mut random),
+            _ => plan.with_more_faults(seed),
+        }
+    }
 
-        let mut random = Random::new(seed, Concern::Plan, scenario as u64 + 100);
-        if random.chance(350_000) { plan.with_replacements(&mut random) } else { plan }
+    /// Sometimes changes the plan, so that only sequencers fail, or so that storage nodes are replaced.
+    fn with_more_faults(self, seed: u64) -> Self {
+        let salt = self.scenario as u64;
+        let mut random = Random::new(seed, Concern::Plan, salt + 200);
+        let plan =
+            if random.chance(150_000) { self.with_takeovers_only(&mut random) } else { self };
+
+        // A single member cannot be replaced.
+        let mut random = Random::new(seed, Concern::Plan, salt + 100);
+        if random.chance(350_000) && plan.members > 1 {
+            plan.with_replacements(&mut random)
+        } else {
+            plan
+        }
+    }
+
+    /// Changes the plan, so that results expire while things fail, and clients often use their keys again.
+    fn with_expiring_keys(self, random: &mut Random) -> Self {
+        let keep_results_ns = [5, 20, 80][random.index(3)] * MILLI;
+        Self {
+            // A result can expire only once its records are trimmed, so that happens soon.
+            collect: Collect {
+                keep_results_ns,
+                safe_point_ns: 5 * MILLI,
+                fold_ns: 5 * MILLI,
+                ..self.collect
+            },
+            lease_ms: 60,
+            think_ns: 10 * MILLI,
+            faults_ns: 500 * MILLI,
+            every_ns: self.every_ns.max(100 * MILLI),
+            asked_later_chance: 500_000,
+            ..self
+        }
+    }
+
+    /// Changes the plan, so that the only fault is a cut of some links, which lasts for many suspicion
+    /// timeouts.
+    fn with_one_cut(self) -> Self {
+        Self {
+            sequencers: 3,
+            engines: 3,
+            clients: 1,
+            think_ns: 150 * MILLI,
+            suspect_ms: 100,
+            settle_ns: 250 * MILLI,
+            faults_ns: 1200 * MILLI,
+            every_ns: 20 * MILLI,
+            faults: vec![(Fault::CutLinks, 1)],
+            has_one_cut: true,
+            ..self
+        }
+    }
+
+    /// Changes the plan, so that the way between zones, reads of the state or disks are slow during the whole
+    /// run. The nodes have their default timeouts. The run takes longer, and less happens in a second.
+    fn with_slow_answers(self, random: &mut Random) -> Self {
+        let slow_ns = [60, 200, 300][random.index(3)] * MILLI;
+        let (mut net, mut disk) = (self.net, self.disk);
+        let kind = random.below(5);
+        if matches!(kind, 0 | 1 | 4) {
+            net.between_zones_ns = slow_ns / 2;
+        }
+        if matches!(kind, 2 | 4) {
+            disk.state_read_ns = [0, slow_ns][random.index(2)]..=slow_ns;
+        }
+        if matches!(kind, 3 | 4) {
+            disk.usual_ns = slow_ns / 2..=slow_ns;
+        }
+
+        let faults_ns = 25 * slow_ns;
+        Self {
+            clients: self.clients.min(2),
+            think_ns: slow_ns,
+            settle_ns: SECOND + 15 * slow_ns,
+            faults_ns,
+            every_ns: faults_ns / random.within(2..=8),
+            lasts_ns: 5 * slow_ns,
+            calm_ns: 1000 * slow_ns,
+            meta_poll_ns: SECOND,
+            lease_ms: LEASE_MS_DEFAULT,
+            suspect_ms: SUSPECT_MS_DEFAULT,
+            collect: Collect { safe_point_ns: slow_ns, fold_ns: slow_ns, ..self.collect },
+            net,
+            disk,
+            ..self
+        }
+    }
+
+    /// The machines of the sequencers. Machines are numbered from 0, in this order: the initial members, the
+    /// sequencers, the engines, and the spares. A spare is a storage node that may replace a member.
+    pub(crate) const fn sequencer_machines(&self) -> Range<usize> {
+        self.members..self.members + self.sequencers
+    }
+
+    /// The machines of the engines.
+    pub(crate) const fn engine_machines(&self) -> Range<usize> {
+        let first = self.sequencer_machines().end;
+        first..first + self.engines
     }
 
     /// Changes the plan, so that only sequencers fail. The log grows long between two takeovers, and appends
@@ -260,6 +391,11 @@ impl Plan {
             every_ns: random.skewed(4..=80) * MILLI,
             lasts_ns: [5, 40, 250][random.index(3)] * MILLI,
             faults,
+            calm_ns: 60 * SECOND,
+            members: 3,
+            sequencers: 2,
+            has_one_cut: false,
+            asked_later_chance: 100_000,
             replacements: 0,
             meta_poll_ns: SECOND,
             lease_ms: [60, 150, 600][random.index(3)],
@@ -304,14 +440,11 @@ impl Plan {
             every_ns: random.within(40..=300) * MILLI,
             lasts_ns: [5, 40][random.index(2)] * MILLI,
             faults,
-            replacements: 0,
-            meta_poll_ns: SECOND,
             lease_ms: 300,
             suspect_ms: 100,
             turn_ns: [2 * MICRO, 20 * MICRO][random.index(2)],
             net: NetProfile::default(),
-            disk: DiskProfile::default(),
-            collect: Collect::default(),
+            ..Self::log(random)
         }
     }
 
@@ -328,14 +461,11 @@ impl Plan {
             every_ns: 40 * MILLI,
             lasts_ns: 5 * MILLI,
             faults,
-            replacements: 0,
-            meta_poll_ns: SECOND,
             lease_ms: 300,
             suspect_ms: 100,
             turn_ns: 100 * MICRO,
             net: NetProfile { torn_chance: 2000, ..NetProfile::default() },
-            disk: DiskProfile::default(),
-            collect: Collect::default(),
+            ..Self::log(random)
         }
     }
 }

@@ -24,6 +24,7 @@ pub fn run_plan(seed: u64, plan: Plan) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::time::MILLI;
     use crate::world::Counts;
 
     /// The log is trimmed in each run, and in some runs also while things fail.
@@ -44,6 +45,25 @@ mod tests {
 
         assert!(total.trims_during_faults > 0 && total.deleted_values > 0, "{total:?}");
         assert!(total.deleted_binaries > 0, "{total:?}");
+    }
+
+    #[test]
+    fn plans_have_every_size_slow_answers_lasting_cuts_and_expiring_keys() {
+        let is_slow: fn(&Plan) -> bool = |plan| plan.net.between_zones_ns >= 100 * MILLI;
+        let kinds: [fn(&Plan) -> bool; 5] = [
+            |plan| plan.members == 1,
+            |plan| plan.members == 5,
+            is_slow,
+            |plan| plan.has_one_cut,
+            |plan| plan.collect.keep_results_ns < 10 * MILLI,
+        ];
+        for (index, is_of_kind) in kinds.into_iter().enumerate() {
+            let plans = (1..1000).map(|seed| (seed, Plan::of_scenario(Scenario::Functions, seed)));
+            let (seed, plan) = plans.into_iter().find(|(_, plan)| is_of_kind(plan)).unwrap();
+            let outcome = run_plan(seed, plan);
+            assert_eq!(outcome.violation, None, "kind {index}, seed {seed}");
+            assert!(outcome.counts.instances > 0, "kind {index}, seed {seed}");
+        }
     }
 
     #[test]

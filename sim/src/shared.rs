@@ -20,6 +20,8 @@ pub fn now_ns() -> u64 {
 /// The time, the machines that want to be woken, and what storage nodes have folded.
 #[derive(Debug, Default)]
 pub struct Shared {
+    /// The number of members.
+    members: usize,
     now: Cell<u64>,
     wakes: RefCell<Vec<Wake>>,
     folded: RefCell<BTreeMap<NodeId, SeqNum>>,
@@ -35,6 +37,12 @@ pub struct Wake {
 }
 
 impl Shared {
+    /// Begins a run with this many members.
+    #[must_use]
+    pub fn with_members(members: usize) -> Self {
+        Self { members, ..Self::default() }
+    }
+
     /// The true time, in ns.
     #[must_use]
     pub fn now(&self) -> u64 {
@@ -65,13 +73,12 @@ impl Shared {
         *known = upto.max(*known);
     }
 
-    /// The position up to which at least two storage nodes have folded the log. The log may begin there.
+    /// The position up to which enough storage nodes for a quorum have folded the log. The log may begin
+    /// there.
     #[must_use]
     pub fn folded_by_quorum(&self) -> SeqNum {
         let mut folded: Vec<SeqNum> = self.folded.borrow().values().copied().collect();
         folded.sort_unstable();
-        // Only one node need have reached the highest position, so the result is the second highest.
-        folded.pop();
-        folded.pop().unwrap_or(SeqNum::ZERO)
+        folded.into_iter().nth_back(self.members / 2).unwrap_or(SeqNum::ZERO)
     }
 }

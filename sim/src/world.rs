@@ -2,6 +2,7 @@
 //! one thread handles one after another.
 
 mod faults;
+mod links;
 mod members;
 mod phases;
 
@@ -28,19 +29,8 @@ use crate::work::functions::FunctionWork;
 use crate::work::log::LogWork;
 use members::Members;
 
-/// The number of members: storage nodes that hold the log. It never changes, because a new member replaces an
-/// old one.
-const MEMBERS: usize = 3;
-
-/// The number of machines that may be sequencers.
-const SEQUENCERS: usize = 2;
-
-/// The first sequencer's machine. Machines are numbered from 0, in this order: the initial members, the
-/// sequencers, the engines, and the spares. A spare is a storage node that may replace a member.
-const FIRST_SEQUENCER: usize = MEMBERS;
-
-/// The first engine's machine.
-const FIRST_ENGINE: usize = FIRST_SEQUENCER + SEQUENCERS;
+/// The machines are in this many zones, one after another.
+const ZONES: usize = 3;
 
 /// The most events at one moment. With more, the run has hung.
 const EVENTS_AT_ONCE_MAX: u32 = 200_000;
@@ -152,6 +142,8 @@ pub(crate) struct World {
     /// A hash of everything that has happened.
     trace: u64,
     phase: Phase,
+    /// The number of epochs when links were last cut.
+    epochs_before_cut: Option<u64>,
 }
 
 /// An event, and when it happens. Of two events at the same time, the one that was scheduled first comes
@@ -244,7 +236,7 @@ enum Traced {
 
 impl World {
     pub(crate) fn new(seed: u64, plan: Plan) -> Self {
-        let shared = Rc::new(Shared::default());
+        let shared = Rc::new(Shared::with_members(plan.members));
         let judge = Judge::default();
         let net = Net::new(seed, plan.net.clone());
         let env = Env::new(seed, shared.clone(), net, judge.clone());
@@ -256,16 +248,18 @@ impl World {
         };
 
         let mut clocks = Random::new(seed, Concern::Clock, u64::MAX);
+        let net = env.net.clone();
         let mut identity = move |machine: usize, node| {
             let clock = Clock {
                 ahead_ns: clocks.below(10 * SECOND),
                 drift_ppm: i64::try_from(clocks.below(400)).unwrap_or(0) - 200,
             };
             let host = Host(u32::try_from(machine + 1).unwrap_or(0));
+            net.set_zone(host, machine % ZONES);
             Identity { machine, node, host, clock }
         };
 
-        let first_members: Vec<_> = (1..).take(MEMBERS).map(NodeId).collect();
+        let first_members: Vec<_> = (1..).take(plan.members).map(NodeId).collect();
         let created = cluster::create(&env.meta, CLUSTER, Durability::Flush, &first_members);
         assert!(created.is_ok(), "a cluster can be created in an empty metadata store");
 
@@ -278,13 +272,13 @@ impl World {
             storage.push(StorageHost::new(env.clone(), identity, plan.collect, drive));
         }
 
-        for (machine, node) in (FIRST_SEQUENCER..FIRST_ENGINE).zip(11..) {
+        for (machine, node) in plan.sequencer_machines().zip(11..) {
             let identity = identity(machine, NodeId(node));
             sequencers.push(SequencerHost::new(env.clone(), identity, plan.clone()));
         }
 
         for (number, node) in (0..plan.engines).zip(21..) {
-            let identity = identity(FIRST_ENGINE + number, NodeId(node));
+            let identity = identity(plan.engine_machines().start + number, NodeId(node));
             let (collect, work) = (plan.collect, work.clone());
             engines.push(EngineHost::new(env.clone(), identity, number, collect, work));
         }
@@ -307,6 +301,7 @@ impl World {
             counts: Counts::default(),
             trace: seed,
             phase,
+            epochs_before_cut: None,
         }
     }
 
@@ -371,10 +366,15 @@ impl World {
             self.counts.deleted_binaries += deleted.binaries;
         }
 
-        self.counts.epochs = self.sequencers.iter().map(SequencerHost::epochs).sum();
+        self.counts.epochs = self.epochs();
         let (violation, ended_ns) = (self.env.judge.verdict(), self.env.now());
         let counts = std::mem::take(&mut self.counts);
         Outcome { violation, counts, trace: self.trace, ended_ns }
+    }
+
+    /// The number of epochs that sequencers have begun.
+    fn epochs(&self) -> u64 {
+        self.sequencers.iter().map(SequencerHost::epochs).sum()
     }
 
     fn handle(&mut self, event: Event) {
@@ -384,6 +384,8 @@ impl World {
             Event::Fault => {
                 if self.has_faults() {
                     self.begin_fault();
+                }
+                if self.has_faults() && !self.plan.has_one_cut {
                     let next = self.env.now() + self.chaos.below(2 * self.plan.every_ns) + 1;
                     self.schedule(next, Event::Fault);
                 }
@@ -406,10 +408,10 @@ impl World {
     fn machine(&mut self, machine: usize) -> &mut dyn Machine {
         if let Some(index) = self.storage_index(machine) {
             &mut self.storage[index]
-        } else if machine < FIRST_ENGINE {
-            &mut self.sequencers[machine - FIRST_SEQUENCER]
+        } else if self.plan.sequencer_machines().contains(&machine) {
+            &mut self.sequencers[machine - self.plan.sequencer_machines().start]
         } else {
-            &mut self.engines[machine - FIRST_ENGINE]
+            &mut self.engines[machine - self.plan.engine_machines().start]
         }
     }
 

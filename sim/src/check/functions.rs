@@ -6,7 +6,8 @@
 //!
 //! - A root has one reply, however often it is attempted and asked for.
 //! - While the result of a root is kept, its idempotency key starts no other run. After that, the key may be
-//!   used again.
+//!   used again. Then nothing of the old run answers for the new one: not its result, its callees, its side
+//!   effect, or the root that it has started.
 //! - Transfers are ordered by the records that have committed them. In this order, each transfer finds
 //!   exactly the balances that the one before it has left.
 //! - Every audit finds as much money as there was at first.
@@ -14,7 +15,7 @@
 //!   gap.
 //! - A workflow and its callees read its object as the workflow has last written it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use halfmoon_wire::payload::{self, Body, Stored};
@@ -26,6 +27,7 @@ use crate::shared::Shared;
 // The rules, in the words in which a violation is reported.
 const ONE_REPLY: &str = "a root has one reply";
 const ONE_RUN: &str = "a root runs once for as long as its result is kept";
+const NEW_RUN: &str = "nothing of a run answers for a later one with the same key";
 const SERIAL: &str = "transactions are as if one after the other, in the order of the log";
 const MONEY: &str = "money is neither made nor lost";
 const COUNT: &str = "every increment counts once";
@@ -97,6 +99,8 @@ struct End {
     cursor: SeqNum,
     reply: Vec<i64>,
     kept_until_ns: u64,
+    /// The position at which the next run with the same key has begun.
+    next_run_at: Option<SeqNum>,
 }
 
 /// A run that has ended, and whose task is known.
@@ -177,7 +181,10 @@ impl Ledger {
         if let Body::Finish { result, point, .. } = &entry.body {
             let reply = if let Stored::Inline(bytes) = result { decode(bytes) } else { vec![] };
             let kept_until_ns = record.time_ns().saturating_add(self.keep_results_ns);
-            self.end_run(entry.instance, End { cursor: point.cursor, reply, kept_until_ns });
+            self.end_run(
+                entry.instance,
+                End { cursor: point.cursor, reply, kept_until_ns, next_run_at: None },
+            );
             return;
         }
 
@@ -187,17 +194,21 @@ impl Ledger {
         }
 
         for init in entry.inits() {
-            self.begin_run(init.root, before_ns);
+            self.begin_run(init.root, record.seq(), before_ns);
         }
     }
 
-    /// Notes that a root begins to run, and judges whether it may. `now_ns` is the time of the log.
-    fn begin_run(&mut self, root: InstanceId, now_ns: u64) {
+    /// Notes that a root begins to run at a position, and judges whether it may. `now_ns` is the time of the
+    /// log.
+    fn begin_run(&mut self, root: InstanceId, at: SeqNum, now_ns: u64) {
         let runs = self.runs.entry(root).or_default();
-        let may_begin = match runs.last() {
+        let may_begin = match runs.last_mut() {
             None => true,
             Some(None) => false,
-            Some(Some(end)) => end.kept_until_ns <= now_ns,
+            Some(Some(end)) => {
+                end.next_run_at = Some(at);
+                end.kept_until_ns <= now_ns
+            }
         };
         runs.push(None);
         self.unfinished += 1;
@@ -261,6 +272,49 @@ impl Ledger {
         Some(started)
     }
 
+    /// Judges which run the reply with this cursor is of. The engine had applied the log up to `applied` when
+    /// the client asked.
+    pub(crate) fn judge_age(&self, id: InstanceId, cursor: SeqNum, applied: SeqNum) {
+        let mut ends = self.runs.get(&id).into_iter().flatten().flatten();
+        let next_run_at = ends.rfind(|end| end.cursor == cursor).and_then(|end| end.next_run_at);
+        if let Some(at) = next_run_at.filter(|at| *at <= applied) {
+            self.report(
+                NEW_RUN,
+                format!("{id} has begun anew at {at}, and is told the reply at {cursor}"),
+            );
+        }
+    }
+
+    /// Checks that each run has a side effect of its own, and starts a root of its own. The increments of its
+    /// callees are counted with all others.
+    fn judge_own_effects(&self, runs: &[EndedRun<'_>]) {
+        let mut effects = BTreeSet::new();
+        let mut starts: BTreeMap<InstanceId, usize> = BTreeMap::new();
+        for run in runs {
+            if let (Task::Workflow { .. }, [.., effect]) = (run.task, run.reply)
+                && !effects.insert((run.root, effect))
+            {
+                self.report(
+                    NEW_RUN,
+                    format!("two runs of {} have the side effect {effect}", run.root),
+                );
+            }
+            if let Some((started, _)) = run.task.started_root(run.reply) {
+                *starts.entry(started).or_default() += 1;
+            }
+        }
+
+        for (started, count) in starts {
+            let has_run = self.runs.get(&started).map_or(0, Vec::len);
+            if has_run != count {
+                self.report(
+                    NEW_RUN,
+                    format!("{started} was started {count} times, and has run {has_run} times"),
+                );
+            }
+        }
+    }
+
     /// Judges one reply by itself, without comparing it with others.
     fn judge_content(&self, root: InstanceId, task: Task, reply: &[i64]) {
         match (task, reply) {
@@ -291,6 +345,7 @@ impl Ledger {
     pub(crate) fn judge_end(&self, stored: &[i64]) {
         self.judge_replies();
         let runs = self.ended_runs();
+        self.judge_own_effects(&runs);
         let mut increments = increments(&runs);
         let mut expected = Vec::new();
         for counter in 0..self.bank.counters {

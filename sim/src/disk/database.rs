@@ -260,7 +260,9 @@ impl SimDatabase {
     fn start_read(&mut self, id: u64, what: Wanted) {
         let mut inner = self.drive.0.borrow_mut();
         let took_ns = inner.random.skewed(OPERATION_NS);
-        let begins_at = self.reads.back().map_or(0, |last| last.ready_at).max(inner.shared.now());
+        let waits_ns = inner.profile.state_read_ns.clone();
+        let waited_at = inner.shared.now() + inner.random.within(waits_ns);
+        let begins_at = self.reads.back().map_or(0, |last| last.ready_at).max(waited_at);
         let ready_at = begins_at + took_ns;
         inner.shared.wake(ready_at, inner.machine);
         self.reads.push_back(UnderWay { ready_at, operation: Read { id, what } });

@@ -416,7 +416,8 @@ impl Machine for SequencerHost {
         // Calls are carried out one after another, so none ends before the one that was made before it.
         while let Some(request) = process.role.next_request() {
             let last_ends_at = process.calls.back().map_or(0, |call| call.ends_at);
-            let ends_at = (now + self.random.within(CALL_NS)).max(last_ends_at);
+            let took_ns = self.random.within(CALL_NS) + 2 * self.plan.net.between_zones_ns;
+            let ends_at = (now + took_ns).max(last_ends_at);
             process.calls.push_back(Call { ends_at, request });
         }
 

@@ -58,8 +58,11 @@ impl Transport for SimTransport {
         let lane = network.sites[self.site].lanes.add(LaneEnd::default());
         let lane = lane.ok_or(DialError::TooManyLanes { limit: MAX_LANES })?;
 
-        let at = network.now + network.delay();
         let site = self.site;
+        // A connection takes a round trip before anything can be sent.
+        let distance_ns =
+            network.listening.get(address).map_or(0, |to| network.distance(site, *to));
+        let at = network.now + network.delay() + 2 * distance_ns;
         let event = match network.listening.get(address) {
             Some(to) => Event::Dial { site, lane, to: *to, tries: 0 },
             None => {

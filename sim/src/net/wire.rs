@@ -207,7 +207,8 @@ impl Network {
 
     /// Puts parcels on a wire, behind what is on it.
     pub(super) fn send(&mut self, index: usize, parcels: impl IntoIterator<Item = Parcel>) {
-        let at = (self.now + self.delay()).max(self.wires[index].last_at);
+        let Wire { from, to, last_at, .. } = self.wires[index];
+        let at = (self.now + self.delay() + self.distance(from.site, to.site)).max(last_at);
         let wire = &mut self.wires[index];
         if wire.is_sending_over || wire.is_receiver_down {
             return;

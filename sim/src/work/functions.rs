@@ -32,8 +32,6 @@ use crate::time::{MILLI, SECOND};
 
 /// The chance, in millionths, that a client asks for a root that another client has asked for.
 const ASKED_TWICE_CHANCE: u64 = 200_000;
-/// The chance, in millionths, that a client asks once more for a root that has ended.
-const ASKED_LATER_CHANCE: u64 = 100_000;
 /// The chance, in millionths, that a client does not wait for a root's result, but asks for it later.
 const ONLY_STARTED_CHANCE: u64 = 150_000;
 /// The chance, in millionths, that a client sends an extra audit without a key before it asks for an audit.
@@ -58,6 +56,9 @@ const TRIES_MAX: u32 = 12;
 
 /// The number of workflows whose objects are read at the end.
 const CHECKED_WORKFLOWS: usize = 8;
+
+/// A read at the end is tried this many times, because the client may be impatient, or a worker may die.
+const READ_TRIES_MAX: usize = 4;
 
 /// The tables whose protocols clients switch, by their full names.
 const SWITCHED_TABLES: [&str; 2] = ["default/own-0", "default/own-1"];
@@ -214,7 +215,7 @@ impl FunctionWork {
             return random.pick(&waiting).copied();
         }
 
-        if random.chance(ASKED_LATER_CHANCE) {
+        if random.chance(self.plan.asked_later_chance) {
             // An audit without a key cannot be asked for again.
             let (programs, accepted) = (self.programs.borrow(), self.accepted.borrow());
             let has_key = |id: &InstanceId| programs.contains_key(id) || accepted.contains(id);
@@ -353,6 +354,7 @@ impl Client {
         let wait =
             if self.random.chance(ONLY_STARTED_CHANCE) { Wait::Accepted } else { Wait::Result };
         let invoke = Invoke { wait, ..self.request(root, program) };
+        let applied = self.engine.log().applied();
         let Some(outcome) = self.ask(|reply| Command::Invoke(Box::new(invoke), reply)).await else {
             tracing::debug!(%root, "a client has no answer");
             return false;
@@ -363,6 +365,7 @@ impl Client {
             Invoked::Ended { ended, cursor, .. } => {
                 self.cursor = self.cursor.max(cursor);
                 self.work.judge_ended(root, &ended, cursor);
+                self.work.ledger.borrow().judge_age(root, cursor, applied);
                 return true;
             }
             Invoked::Accepted => drop(self.work.accepted.borrow_mut().insert(root)),
@@ -387,6 +390,7 @@ impl Client {
 
     /// Asks for the status of an accepted root. Returns whether the root has ended.
     async fn status(&mut self, root: InstanceId) -> bool {
+        let applied = self.engine.log().applied();
         let Some(status) = self.ask(|reply| Command::Status(root, reply)).await else {
             return false;
         };
@@ -395,6 +399,7 @@ impl Client {
         match status {
             RootStatus::Ended { ended, cursor } => {
                 self.work.judge_ended(root, &ended, cursor);
+                self.work.ledger.borrow().judge_age(root, cursor, applied);
                 return true;
             }
             RootStatus::Unknown => {
@@ -481,12 +486,16 @@ impl Client {
 
     /// Runs a program that only reads. Returns its reply, or `None` if there is none.
     async fn read(&mut self, program: Program) -> Option<Vec<i64>> {
-        let id = InstanceId(u128::from(self.random.draw()));
-        let (keyed, consistency) = (false, Consistency::Linearizable);
-        let invoke = Invoke { keyed, consistency, ..self.request(id, program) };
-        let outcome = self.ask(|reply| Command::Invoke(Box::new(invoke), reply)).await?;
-        let Invoked::Ended { ended: Ended::Returned(result), .. } = outcome else { return None };
-        Some(decode(&result))
+        for _ in 0..READ_TRIES_MAX {
+            let id = InstanceId(u128::from(self.random.draw()));
+            let (keyed, consistency) = (false, Consistency::Linearizable);
+            let invoke = Invoke { keyed, consistency, ..self.request(id, program) };
+            let outcome = self.ask(|reply| Command::Invoke(Box::new(invoke), reply)).await;
+            if let Some(Invoked::Ended { ended: Ended::Returned(result), .. }) = outcome {
+                return Some(decode(&result));
+            }
+        }
+        None
     }
 }
 

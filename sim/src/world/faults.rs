@@ -1,9 +1,9 @@
 //! The faults that a run injects. A fault that lasts, or that has several steps, schedules its next step as
 //! an event.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
-use super::{Event, FIRST_ENGINE, FIRST_SEQUENCER, FaultStep, MEMBERS, SEQUENCERS, Traced, World};
+use super::{Event, FaultStep, Traced, World};
 use crate::disk::{Crash, DiskProfile};
 use crate::net::Host;
 use crate::plan::Fault;
@@ -18,6 +18,9 @@ const DISK_TROUBLE_CHANCE: u64 = 30_000;
 
 /// How often an operation of a slow disk is delayed, and for how long.
 const SLOW_DISK: RareDelay = RareDelay { chance: 500_000, longest_ns: 30 * MILLI };
+
+/// How long a read of the state takes during [`Fault::ReadsSlow`], in ns.
+const SLOW_READ_NS: RangeInclusive<u64> = 0..=200 * MILLI;
 
 /// Chance in a million that a split leaves the active sequencer behind, with a minority.
 const LEFT_BEHIND_CHANCE: u64 = 400_000;
@@ -35,8 +38,8 @@ impl World {
             Fault::PowerOffStorage => self.kill_member(Crash::Power),
             Fault::PowerOffAllStorage => self.power_off(Self::is_storage),
             Fault::PowerOffAll => self.power_off(|_, _| true),
-            Fault::KillEngine => self.kill_one_of(FIRST_ENGINE..FIRST_ENGINE + self.engines.len()),
-            Fault::KillSequencer => self.kill_one_of(FIRST_SEQUENCER..FIRST_ENGINE),
+            Fault::KillEngine => self.kill_one_of(self.plan.engine_machines()),
+            Fault::KillSequencer => self.kill_one_of(self.plan.sequencer_machines()),
             Fault::Takeover => self.take_over(),
             Fault::Pause => self.pause(),
             Fault::Split => self.split(),
@@ -55,6 +58,7 @@ impl World {
                 self.cut_for_a_while(other, one);
                 self.maybe_break_lanes(one, other);
             }
+            Fault::CutLinks => self.cut_links(),
             Fault::Isolate => self.isolate(),
             Fault::BreakLanes => {
                 let (one, other) = self.choose_connected();
@@ -64,6 +68,7 @@ impl World {
             Fault::DiskSlow => {
                 self.degrade_disk(|disk| (disk.slow, disk.lags) = (SLOW_DISK, SLOW_DISK));
             }
+            Fault::ReadsSlow => self.degrade_disk(|disk| disk.state_read_ns = SLOW_READ_NS),
             Fault::DiskFull => self.degrade_disk(|disk| disk.full = true),
             Fault::MetaFails => {
                 self.env.meta.set_trouble(META_TROUBLE_CHANCE);
@@ -71,11 +76,11 @@ impl World {
             }
             Fault::MetaUnreachable => {
                 let until = self.env.now() + self.duration();
-                let index = self.chaos.index(SEQUENCERS);
+                let index = self.chaos.index(self.plan.sequencers);
                 self.sequencers[index].cut_off_from_meta(until);
             }
             Fault::ClockJumps => {
-                let index = self.chaos.index(SEQUENCERS);
+                let index = self.chaos.index(self.plan.sequencers);
                 let ahead = self.chaos.below(20 * SECOND);
                 self.sequencers[index].set_wall_clock(ahead);
             }
@@ -112,7 +117,7 @@ impl World {
             FaultStep::Heal { from, to } => self.env.net.heal(from, to),
             FaultStep::HealSplit { all_sequencers_die } => {
                 if all_sequencers_die {
-                    for sequencer in FIRST_SEQUENCER..FIRST_ENGINE {
+                    for sequencer in self.plan.sequencer_machines() {
                         self.kill(sequencer, Crash::Process);
                     }
                 }
@@ -150,7 +155,7 @@ impl World {
     }
 
     fn kill_member(&mut self, crash: Crash) {
-        let place = self.chaos.index(MEMBERS);
+        let place = self.chaos.index(self.plan.members);
         self.kill(self.member(place), crash);
     }
 
@@ -163,10 +168,10 @@ impl World {
     /// Makes a standby take an epoch, whether another sequencer is active or not. The active one goes on for
     /// as long as it can.
     pub(super) fn take_over(&mut self) {
-        let first = self.chaos.index(SEQUENCERS);
-        for index in [first, (first + 1) % SEQUENCERS] {
+        let first = self.chaos.index(self.plan.sequencers);
+        for index in (first..self.plan.sequencers).chain(0..first) {
             if self.sequencers[index].take_over() {
-                return self.wake(FIRST_SEQUENCER + index, self.env.now());
+                return self.wake(self.plan.sequencer_machines().start + index, self.env.now());
             }
         }
     }
@@ -191,25 +196,28 @@ impl World {
         }
     }
 
-    /// Leaves the active sequencer behind with at most one member, and makes another sequencer take over. The
-    /// group of the old sequencer has no quorum, so it commits nothing. But its log may grow longer than the
-    /// one that the other group commits. Returns `false` if no sequencer is active.
+    /// Leaves the active sequencer behind with a minority of the members, and makes another sequencer take
+    /// over. The group of the old sequencer has no quorum, so it commits nothing. But its log may grow longer
+    /// than the one that the other group commits. Returns `false` if no sequencer is active.
     fn leave_active_behind(&mut self) -> bool {
-        let first = self.chaos.index(SEQUENCERS);
-        let mut sequencers = (0..SEQUENCERS).map(|next| (first + next) % SEQUENCERS);
+        let first = self.chaos.index(self.plan.sequencers);
+        let mut sequencers = (first..self.plan.sequencers).chain(0..first);
         let Some(active) = sequencers.find(|index| self.sequencers[*index].is_active()) else {
             return false;
         };
 
         // If there are several engines, all but one are left behind. A single engine is left behind, too.
-        let engines = FIRST_ENGINE..FIRST_ENGINE + self.engines.len();
+        let engines = self.plan.engine_machines();
         let spared_engine = engines.start + self.chaos.index(engines.len());
-        let storage = self.chaos.index(MEMBERS);
+        let storage = self.chaos.index(self.plan.members);
         let mut is_left_behind = vec![false; self.paces.len()];
-        is_left_behind[FIRST_SEQUENCER + active] = true;
+        is_left_behind[self.plan.sequencer_machines().start + active] = true;
         is_left_behind[engines.clone()].fill(true);
         is_left_behind[spared_engine] = engines.len() == 1;
-        is_left_behind[self.member(storage)] = self.chaos.chance(800_000);
+        for next in 0..self.plan.members / 2 {
+            is_left_behind[self.member((storage + next) % self.plan.members)] =
+                self.chaos.chance(800_000);
+        }
         self.cut_between(&is_left_behind);
         self.take_over();
 
@@ -219,7 +227,7 @@ impl World {
         let ends = [
             FaultStep::HealSplit { all_sequencers_die: false },
             FaultStep::HealSplit { all_sequencers_die: true },
-            FaultStep::RestartDeposed(FIRST_SEQUENCER + active),
+            FaultStep::RestartDeposed(self.plan.sequencer_machines().start + active),
         ];
         let end = ends[self.chaos.index(ends.len())];
         self.schedule(self.env.now() + duration, Event::FaultStep(end));
@@ -239,27 +247,33 @@ impl World {
         }
     }
 
-    /// Kills the active sequencer, and makes another one take over while one storage node is cut off. This
-    /// happens `left` times in a row.
+    /// Kills the active sequencer, and makes another one take over while a minority of the members is cut
+    /// off. This happens `left` times in a row.
     fn take_over_again(&mut self, left: u32) {
         self.env.net.heal_all();
         if left == 0 || !self.has_faults() {
             return;
         }
 
-        let deaf = self.chaos.index(MEMBERS);
-        self.cut_off(self.member(deaf));
+        let deaf = self.chaos.index(self.plan.members);
+        let minority = self.plan.members / 2;
+        for next in 0..minority {
+            self.cut_off(self.member((deaf + next) % self.plan.members));
+        }
         let now = self.env.now();
         if self.chaos.chance(600_000) {
-            // What the new sequencer writes is then on one node alone.
-            let other = (deaf + 1 + self.chaos.index(MEMBERS - 1)) % MEMBERS;
+            // What the new sequencer writes is then on a minority alone.
+            let other = (deaf + minority + self.chaos.index(self.plan.members - minority))
+                % self.plan.members;
             let at = now + self.chaos.within(MILLI / 2..=8 * MILLI);
             self.schedule(at, Event::FaultStep(FaultStep::CutOff(self.member(other))));
         }
 
-        if let Some(next) = (0..SEQUENCERS).find(|index| self.sequencers[*index].take_over()) {
-            self.wake(FIRST_SEQUENCER + next, now);
-            let old = FIRST_SEQUENCER + (next + 1) % SEQUENCERS;
+        if let Some(next) =
+            (0..self.plan.sequencers).find(|index| self.sequencers[*index].take_over())
+        {
+            self.wake(self.plan.sequencer_machines().start + next, now);
+            let old = self.plan.sequencer_machines().start + (next + 1) % self.plan.sequencers;
             if self.machine(old).is_up() {
                 self.machine(old).crash(Crash::Process);
             }
@@ -292,8 +306,8 @@ impl World {
     /// because engines have no lanes to each other.
     fn choose_connected(&mut self) -> (Host, Host) {
         let machines = self.paces.len();
-        let chosen = self.chaos.index(FIRST_ENGINE);
-        let one = if chosen < MEMBERS { self.member(chosen) } else { chosen };
+        let chosen = self.chaos.index(self.plan.engine_machines().start);
+        let one = if chosen < self.plan.members { self.member(chosen) } else { chosen };
         let other = (one + 1 + self.chaos.index(machines - 1)) % machines;
         (self.machine(one).host(), self.machine(other).host())
     }
@@ -323,7 +337,7 @@ impl World {
     }
 
     /// Sometimes breaks the lanes between two machines, as a peer does after a timeout.
-    fn maybe_break_lanes(&mut self, one: Host, other: Host) {
+    pub(super) fn maybe_break_lanes(&mut self, one: Host, other: Host) {
         if self.chaos.chance(300_000) {
             self.break_lanes(one, other);
         }
@@ -337,7 +351,7 @@ impl World {
     /// Makes the disk of a member behave worse than usual for a while. `change` makes the usual profile
     /// worse.
     fn degrade_disk(&mut self, change: impl Fn(&mut DiskProfile)) {
-        let place = self.chaos.index(MEMBERS);
+        let place = self.chaos.index(self.plan.members);
         let mut profile = self.plan.disk.clone();
         change(&mut profile);
 

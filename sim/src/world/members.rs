@@ -7,7 +7,7 @@ use std::ops::{Range, RangeInclusive};
 use halfmoon_meta::{ClusterInfo, cluster};
 use halfmoon_wire::NodeId;
 
-use super::{Event, FIRST_ENGINE, FIRST_SEQUENCER, FaultStep, MEMBERS, SEQUENCERS, Traced, World};
+use super::{Event, FaultStep, Traced, World};
 use crate::disk::{Crash, DiskProfile};
 use crate::host::Machine;
 use crate::host::storage::StorageHost;
@@ -73,7 +73,7 @@ pub(super) struct Members {
 impl Members {
     pub(super) fn new(seed: u64, plan: &Plan) -> Self {
         Self {
-            machines: (0..MEMBERS).collect(),
+            machines: (0..plan.members).collect(),
             spares: Self::all_spares(plan).collect(),
             left: plan.replacements,
             next: None,
@@ -84,13 +84,13 @@ impl Members {
 
     /// The machines of all storage nodes: those of the first members, and then those of all spares.
     pub(super) fn storage_machines(plan: &Plan) -> impl Iterator<Item = usize> + use<> {
-        (0..MEMBERS).chain(Self::all_spares(plan))
+        (0..plan.members).chain(Self::all_spares(plan))
     }
 
     fn all_spares(plan: &Plan) -> Range<usize> {
         // There is one spare more than the plan has replacements, because a lost member is replaced as well.
         let count = if plan.replacements > 0 { plan.replacements + 1 } else { 0 };
-        let first = FIRST_ENGINE + plan.engines;
+        let first = plan.engine_machines().end;
         first..first + count
     }
 }
@@ -103,11 +103,11 @@ impl World {
 
     /// The index of a machine's storage node in the list of all storage nodes, if the machine has one.
     pub(super) fn storage_index(&self, machine: usize) -> Option<usize> {
-        let first_spare = FIRST_ENGINE + self.engines.len();
-        if machine < MEMBERS {
+        let first_spare = self.plan.engine_machines().end;
+        if machine < self.plan.members {
             Some(machine)
         } else {
-            machine.checked_sub(first_spare).map(|spare| MEMBERS + spare)
+            machine.checked_sub(first_spare).map(|spare| self.plan.members + spare)
         }
     }
 
@@ -176,24 +176,25 @@ impl World {
             return None;
         }
 
-        let any = self.chaos.index(MEMBERS);
+        let any = self.chaos.index(self.plan.members);
         let place = self.lost_place().unwrap_or(any);
         self.members.next = Some(place);
         self.disturb_before_replacement(place);
         Some(REPLACE_AFTER_NS)
     }
 
-    /// May inject faults before the member in this place is replaced. Writes of that time then reach only one
-    /// of the two members that stay.
+    /// May inject faults before the member in this place is replaced. Writes of that time then miss one of
+    /// the members that stay.
     fn disturb_before_replacement(&mut self, place: usize) {
         if !self.has_faults() || !self.chaos.chance(CUT_FROM_ENGINES_CHANCE) {
             return;
         }
 
-        // Of the two members that stay, a random one becomes *deaf*: it hears no engine.
-        let deaf_offset = self.chaos.index(MEMBERS - 1);
-        let (deaf, other) =
-            ((place + 1 + deaf_offset) % MEMBERS, (place + 2 - deaf_offset) % MEMBERS);
+        // Of the members that stay, a random one becomes *deaf*: it hears no engine.
+        let deaf_offset = self.chaos.index(self.plan.members - 1);
+        let staying =
+            |offset: usize| (place + 1 + offset % (self.plan.members - 1)) % self.plan.members;
+        let (deaf, other) = (staying(deaf_offset), staying(deaf_offset + 1));
         let deaf = self.machine(self.member(deaf)).host();
         let until = self.env.now() + self.chaos.within(CUT_FROM_ENGINES_NS);
 
@@ -236,7 +237,7 @@ impl World {
         }
 
         if self.has_faults() {
-            let staying = (place + 1 + self.chaos.index(MEMBERS - 1)) % MEMBERS;
+            let staying = (place + 1 + self.chaos.index(self.plan.members - 1)) % self.plan.members;
             self.disturb_during_replacement(staying);
         }
     }
@@ -253,7 +254,8 @@ impl World {
     /// were only on the lost member and on the node that was replaced. The new member then has to copy them
     /// from that node.
     fn maybe_lose_other_member(&mut self, info: &ClusterInfo, copying: usize) {
-        let place = (copying + 1 + self.members.losses.index(MEMBERS - 1)) % MEMBERS;
+        let place =
+            (copying + 1 + self.members.losses.index(self.plan.members - 1)) % self.plan.members;
         let Some(index) = self.storage_index(self.member(place)) else { return };
         let node = self.storage[index].node();
 
@@ -280,7 +282,7 @@ impl World {
         if self.chaos.chance(CUT_FROM_SEQUENCERS_CHANCE) {
             let machine = self.member(staying);
             let member = self.machine(machine).host();
-            for sequencer in FIRST_SEQUENCER..FIRST_SEQUENCER + SEQUENCERS {
+            for sequencer in self.plan.sequencer_machines() {
                 let sequencer = self.machine(sequencer).host();
                 self.cut_for_a_while(member, sequencer);
                 self.cut_for_a_while(sequencer, member);

@@ -3,21 +3,17 @@
 
 use std::fmt::Write as _;
 
-use super::{MEMBERS, Phase, Traced, World};
+use super::{Phase, Traced, World};
 use crate::check::stores;
 use crate::disk::{Crash, DiskProfile};
 use crate::host::Machine;
 use crate::host::engine::EngineHost;
 use crate::host::storage::StorageHost;
-use crate::time::{MILLI, SECOND};
+use crate::time::MILLI;
 
-/// Once nothing fails, everything has to end within this time. After the loss of power everywhere, everything
-/// has to be seen again within the same time.
-const CALM_NS: u64 = 60 * SECOND;
-
-/// If the check of what is stored takes longer than this, another one begins. The engine that did the first
-/// one may have ended.
-const CHECK_NS: u64 = 5 * SECOND;
+/// What is stored is checked at most this many times. If one check takes longer than its share of the time,
+/// another one begins. The engine that did the first one may have ended.
+const CHECKS_MAX: u64 = 12;
 
 const ENDS: &str = "once nothing fails any more, everything that was begun ends";
 const SURVIVES_POWER_LOSS: &str =
@@ -44,8 +40,9 @@ impl World {
     /// Ends all faults, and brings back the machines that are down.
     fn end_faults(&mut self) {
         let now = self.env.now();
-        self.phase = Phase::Calm { until: now + CALM_NS };
+        self.phase = Phase::Calm { until: now + self.plan.calm_ns };
         self.counts.trims_during_faults = self.work.history().borrow().counts().trims;
+        self.judge_cut();
         self.work.stop();
         self.heal_all();
 
@@ -82,7 +79,7 @@ impl World {
     }
 
     fn power_off_everything(&mut self) {
-        let until = self.env.now() + CALM_NS;
+        let until = self.env.now() + self.plan.calm_ns;
         let upto = self.work.history().borrow().end().0;
         self.phase = Phase::Recovery { until, upto, next_check_at: 0 };
         self.power_off(|_, _| true);
@@ -103,15 +100,16 @@ impl World {
             self.phase = Phase::Over;
         } else if now >= next_check_at {
             if let Phase::Recovery { next_check_at, .. } = &mut self.phase {
-                *next_check_at = now + CHECK_NS;
+                *next_check_at = now + self.plan.calm_ns / CHECKS_MAX;
             }
             self.engines[0].verify();
         }
     }
 
     /// The storage nodes that are members now.
-    fn members(&self) -> impl Iterator<Item = &StorageHost> {
-        let indexes = (0..MEMBERS).filter_map(move |place| self.storage_index(self.member(place)));
+    pub(super) fn members(&self) -> impl Iterator<Item = &StorageHost> {
+        let indexes =
+            (0..self.plan.members).filter_map(move |place| self.storage_index(self.member(place)));
         indexes.map(move |index| &self.storage[index])
     }
 
