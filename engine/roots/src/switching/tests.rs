@@ -180,7 +180,7 @@ fn a_switch_that_is_given_up_removes_its_copies() {
 fn on_slow_links_a_switch_works_in_batches_and_shows_its_progress() {
     let mut engine = TestEngine::with_cells(MANIFEST, SWITCH_PROGRESS);
     // Each round is a millisecond. One object after another would take longer than the test waits.
-    (0..3).for_each(|node| engine.world.node(node).slow = 40);
+    (0..3).for_each(|node| engine.world.node(node).slow = 200);
     engine.set_policy(LoggingPolicy::Read);
 
     engine.run_until("some progress", |engine| {
