@@ -1,7 +1,9 @@
 //! One function for each kind of data that a cluster keeps. The old clusters in `tests/cluster/formats` were
 //! written with this program.
 
-use halfmoon::{App, Ctx, Protocol, Result, Table};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use halfmoon::{App, Ctx, Error, Protocol, Result, Table};
 
 /// Values of this length are kept outside the log.
 const LARGE: usize = 100_000;
@@ -62,6 +64,19 @@ fn refuse(_: &mut Ctx, name: &[u8]) -> Result<Vec<u8>> {
     Err(format!("{} is refused", String::from_utf8_lossy(name)).into())
 }
 
+/// Writes a UUID, and waits for a time, in seconds since 1970. Returns `same` if the attempt that ends has
+/// drawn the UUID that the first one has written.
+fn draw(ctx: &mut Ctx, until: &[u8]) -> Result<Vec<u8>> {
+    let until = String::from_utf8_lossy(until).parse().map_err(Error::app)?;
+    let uuid = ctx.uuid()?.to_string();
+    ctx.write("reads_free", "drawn", &uuid)?;
+
+    let is_time = || SystemTime::now() > UNIX_EPOCH + Duration::from_secs(until);
+    ctx.try_side_effect(|| is_time().then(Vec::new).ok_or_else(|| Error::retry("too early")))?;
+    let is_same = ctx.read("reads_free", "drawn")?.is_some_and(|first| *first == *uuid.as_bytes());
+    Ok(if is_same { "same" } else { "another" }.into())
+}
+
 fn main() {
     let app = App::new()
         .table(Table::new("reads_free").protocol(Protocol::HalfmoonRead))
@@ -72,6 +87,7 @@ fn main() {
         .function("look", look)
         .function("count", count)
         .function("count_later", count_later)
-        .function("refuse", refuse);
+        .function("refuse", refuse)
+        .function("draw", draw);
     halfmoon::serve(app)
 }

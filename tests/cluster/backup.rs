@@ -36,7 +36,7 @@ fn backup(target: &Path, data: &Path) -> Value {
 }
 
 /// Makes a new cluster in `data` from a backup.
-fn restore(source: &Path, data: &Path, more: &[&str]) -> Output {
+pub fn restore(source: &Path, data: &Path, more: &[&str]) -> Output {
     let arguments = ["restore", source.to_str().unwrap(), "--data-dir", data.to_str().unwrap()];
     halfmoon(&[&arguments, more].concat())
 }

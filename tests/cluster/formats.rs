@@ -1,15 +1,17 @@
 //! Clusters of older releases open without losing data. There is an archived cluster for each version of the
-//! format, as a crash has left it. `formats/write.sh` makes them.
+//! format, as a crash has left it, with function binaries of its release. From version 2 on, there is also a
+//! backup. `formats/write.sh` makes them.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use halfmoon_cluster::http::Reply;
 
+use crate::backup::restore;
 use crate::support::{Dev, Scratch, block_on, halfmoon, post, skip, text};
 use crate::tables::{set_protocol, until_protocol_is};
 
-/// Unpacks the cluster of a format version. `None` if this machine cannot run its functions, or has no `xz`.
+/// Unpacks the archive of a format version. `None` if this machine cannot run its functions, or has no `xz`.
 fn unpack(version: u32, scratch: &Scratch) -> Option<PathBuf> {
     let has_xz = Command::new("xz").arg("--version").output().is_ok();
     if !has_xz || !cfg!(target_arch = "x86_64") {
@@ -22,7 +24,7 @@ fn unpack(version: u32, scratch: &Scratch) -> Option<PathBuf> {
     std::fs::create_dir(&root).unwrap();
     let status = Command::new("tar").args(["-xJf", &archive, "-C"]).arg(&root).status().unwrap();
     assert!(status.success());
-    Some(root.join("data"))
+    Some(root)
 }
 
 /// Calls a function with a text.
@@ -55,11 +57,21 @@ async fn check(dev: &Dev, visits: u32) {
 
 fn check_format(version: u32) {
     let scratch = Scratch::new();
-    let Some(data) = unpack(version, &scratch) else { return };
+    let Some(root) = unpack(version, &scratch) else { return };
+    check_cluster(&root);
+}
+
+/// Checks the cluster in the folder `data` of an archive.
+fn check_cluster(root: &Path) {
+    let data = root.join("data");
     // `formats/write.sh` has counted three visits itself, and one in a detached root.
     for visits in [4, 5] {
         let dev = start(&data);
         block_on(async {
+            // The unfinished call goes on, with the random numbers that it had.
+            if let Ok(until) = std::fs::read_to_string(root.join("until")) {
+                assert_eq!(answer(&dev, "draw", until.trim(), Some("order-3")).await, "same");
+            }
             check(&dev, visits).await;
             // The old tables can be switched like any others.
             set_protocol(&dev, "reads_free", "halfmoon-write").await;
@@ -86,4 +98,28 @@ fn start(data: &Path) -> Dev {
 #[test]
 fn a_cluster_of_the_first_release_opens_with_all_its_data() {
     check_format(1);
+}
+
+#[test]
+fn a_cluster_of_the_second_release_opens_with_all_its_data() {
+    check_format(2);
+}
+
+#[test]
+fn a_backup_of_the_second_release_is_restored_with_all_its_data() {
+    let scratch = Scratch::new();
+    let Some(root) = unpack(2, &scratch) else { return };
+    let (backup, data) = (root.join("backup"), root.join("data"));
+    std::fs::remove_dir_all(&data).unwrap();
+    let restored = restore(&backup, &data, &[]);
+    assert!(restored.status.success(), "{}", text(&restored.stderr));
+
+    // The backup was made before this object was deleted.
+    let dev = start(&data);
+    block_on(async {
+        assert_eq!(answer(&dev, "look", "gone", None).await, "whole whole");
+        answer(&dev, "forget", "gone", None).await;
+    });
+    assert!(dev.stop());
+    check_cluster(&root);
 }
