@@ -21,7 +21,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::chaos;
-pub use figures::{Figure, Latency, Space, figures, latency, space};
+pub use figures::{Figure, Latency, Space, Verdict, figures, latency, space};
 use load::Clients;
 pub use trend::Trend;
 

@@ -34,6 +34,30 @@ const BARS_MAX: usize = 48;
 /// The bars of a plot, the lowest first.
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
+/// Whether a figure stays level. JSON has `true`, `false`, or `null` if that is not known.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(into = "Option<bool>")]
+pub enum Verdict {
+    /// It has not grown by more than is allowed, and would not within an hour.
+    Level,
+    /// It has grown by more than is allowed.
+    Grows,
+    /// It would grow by more than is allowed if it went on like this for an hour.
+    TooShort,
+    /// It is not judged, because other programs on the machine affect it.
+    NotJudged,
+}
+
+impl From<Verdict> for Option<bool> {
+    fn from(verdict: Verdict) -> Self {
+        match verdict {
+            Verdict::Level => Some(true),
+            Verdict::Grows => Some(false),
+            Verdict::TooShort | Verdict::NotJudged => None,
+        }
+    }
+}
+
 /// A figure over time.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Figure {
@@ -43,9 +67,9 @@ pub struct Figure {
     pub unit: &'static str,
     /// The trend of the figure, without the first minutes.
     pub trend: Option<Trend>,
-    /// Whether the figure stays level. `None`: the figure is not judged, because other programs on the
-    /// machine affect it.
-    pub is_level: Option<bool>,
+    /// Whether the figure stays level.
+    #[serde(rename = "is_level")]
+    pub verdict: Verdict,
     #[serde(skip)]
     measurements: Vec<Measurement>,
 }
@@ -54,8 +78,14 @@ impl Figure {
     /// A figure whose growth is judged. Growth up to `noise` does not count.
     fn judged(name: &str, unit: &'static str, measurements: Vec<Measurement>, noise: f64) -> Self {
         let figure = Self::new(name, unit, measurements);
-        let is_level = figure.trend.is_none_or(|trend| trend.is_level(GROWTH_SHARE, noise));
-        Self { is_level: Some(is_level), ..figure }
+        let stays_level =
+            |trend: Trend| Trend { growth: trend.per_hour, ..trend }.is_level(GROWTH_SHARE, noise);
+        let verdict = match figure.trend {
+            Some(trend) if !trend.is_level(GROWTH_SHARE, noise) => Verdict::Grows,
+            Some(trend) if stays_level(trend) => Verdict::Level,
+            Some(_) | None => Verdict::TooShort,
+        };
+        Self { verdict, ..figure }
     }
 
     /// A figure whose growth is only reported, and not judged.
@@ -64,7 +94,7 @@ impl Figure {
         let settled_s = SETTLED_AFTER.as_secs_f64().min(end_s / 3.0);
         let first_settled = measurements.partition_point(|one| one.seconds < settled_s);
         let trend = Trend::of(&measurements[first_settled..]);
-        Self { name: name.to_owned(), unit, trend, is_level: None, measurements }
+        Self { name: name.to_owned(), unit, trend, verdict: Verdict::NotJudged, measurements }
     }
 
     /// The figure over time as a row of bars. The highest bar stands for the highest value.
@@ -216,7 +246,19 @@ mod tests {
         let memory = memory_of_oldest(&samples, "engine");
         assert_eq!(memory.len(), 60);
         let figure = Figure::judged("memory", "MiB", memory, ENGINE_NOISE_MIB);
-        assert_eq!(figure.is_level, Some(false));
+        assert_eq!(figure.verdict, Verdict::Grows);
+    }
+
+    #[test]
+    fn a_short_run_does_not_call_a_steep_rise_level() {
+        let measurement = |second: u32| Measurement {
+            seconds: second.into(),
+            value: 200.0 + f64::from(second) / 5.0,
+        };
+        let measurements = (0..180).map(measurement).collect();
+        let figure = Figure::judged("memory", "MiB", measurements, ENGINE_NOISE_MIB);
+        assert_eq!(figure.verdict, Verdict::TooShort);
+        assert!(serde_json::json!(figure)["is_level"].is_null());
     }
 
     #[test]
@@ -226,7 +268,7 @@ mod tests {
             value: f64::from(minute.min(5)) * 1000.0,
         };
         let figure = Figure::judged("disk", "MiB", (0..60).map(measurement).collect(), 1.0);
-        assert_eq!(figure.is_level, Some(true));
+        assert_eq!(figure.verdict, Verdict::Level);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use halfmoon_bench::endless::{self, Figure, Options, Outcome, Sample, Space};
+use halfmoon_bench::endless::{self, Figure, Options, Outcome, Sample, Space, Verdict};
 use halfmoon_cluster::{EnginePorts, Gateways, Layout, Supervisor};
 use halfmoon_meta::Durability;
 use halfmoon_verify::Report;
@@ -41,7 +41,7 @@ impl RunResults {
     /// Whether each call happened once, the disks have no flaw, neither disk nor memory has grown, and no
     /// storage node takes too much space.
     fn has_passed(&self) -> bool {
-        let is_level = self.figures.iter().all(|figure| figure.is_level != Some(false));
+        let is_level = self.figures.iter().all(|figure| figure.verdict != Verdict::Grows);
         self.outcome.is_exact()
             && self.report.flaws == 0
             && is_level
@@ -136,10 +136,11 @@ fn show(options: &BenchEndless, results: &RunResults) {
     for figure in figures {
         let (median, per_hour) =
             figure.trend.map_or((0.0, 0.0), |trend| (trend.median, trend.per_hour));
-        let level = match figure.is_level {
-            Some(true) => "level",
-            Some(false) => "GROWS",
-            None => "",
+        let level = match figure.verdict {
+            Verdict::Level => "level",
+            Verdict::Grows => "GROWS",
+            Verdict::TooShort => "too short to tell",
+            Verdict::NotJudged => "",
         };
         let Figure { name, unit, .. } = figure;
         print(&format!(
