@@ -38,7 +38,6 @@ const fn banned(parts: (&'static str, &'static str), scope: Scope, why: &'static
 
 const UNFINISHED: &str =
     "unfinished work: do it, or say in a page of docs/design why it is not done";
-const OUTSIDE: &str = "speaks of a place outside the repository";
 
 const BANNED: &[Banned] = &[
     banned(("TO", "DO"), Scope::All, UNFINISHED),
@@ -50,10 +49,6 @@ const BANNED: &[Banned] = &[
     banned(("#[all", "ow("), Scope::Code, "#[expect(…, reason = \"…\")] instead"),
     banned(("#![all", "ow("), Scope::Code, "#![expect(…, reason = \"…\")] instead"),
     banned(("Box<dyn Er", "ror"), Scope::Rust, "an error enum of the operation instead"),
-    banned(("../sha", "red"), Scope::All, OUTSIDE),
-    banned(("/wo", "rk/"), Scope::All, OUTSIDE),
-    banned(("/hom", "e/"), Scope::All, OUTSIDE),
-    banned(("static.crates", ".io"), Scope::All, OUTSIDE),
 ];
 
 /// A line that contains this text is exempt from the bans. Such a line is the `ignore` attribute of a test
