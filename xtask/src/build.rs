@@ -1,6 +1,7 @@
 //! Builds the programs that checks run.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
@@ -13,32 +14,28 @@ const RELEASED: &[&str] = &[
     "--package=halfmoon-cli",
     "--package=halfmoon-sim",
     "--package=halfmoon-cost",
+    "--package=halfmoon-programs",
     "--bins",
+    "--example=programs",
     "--example=large_values",
 ];
 
-/// Builds `halfmoon` with the test profile, and returns its path. There is nothing to do if the tests are
-/// built already.
+/// Builds `halfmoon` with the release profile, and returns its path.
 pub(crate) fn program() -> anyhow::Result<PathBuf> {
-    build(&[])
+    Ok(released()?.join("halfmoon"))
 }
 
-/// Builds `halfmoon` with a planted bug: its reactor never flushes. Returns the path of a copy with a
-/// different name.
+/// Returns a script that runs `halfmoon` with a planted bug: its reactor never flushes. Only the build for
+/// the tests can have this bug. There is nothing to build if the tests are built already.
 pub(crate) fn without_flushes() -> anyhow::Result<PathBuf> {
-    let program = build(&["--features", "halfmoon-reactor/planted-no-flush"])?;
-    let copy = target().join("debug/halfmoon-without-flushes");
-    fs::copy(program, &copy)?;
-    Ok(copy)
-}
-
-/// Builds `halfmoon` by building the tests that use it. `cargo build` would enable different features than
-/// the tests do, and so would rebuild most packages.
-fn build(features: &[&str]) -> anyhow::Result<PathBuf> {
     let mut command = cargo();
     command.args(["test", "--quiet", "--no-run", "--workspace", "--test", "cluster"]);
-    anyhow::ensure!(succeeds(command.args(features))?, "halfmoon does not build");
-    Ok(target().join("debug/halfmoon"))
+    anyhow::ensure!(succeeds(&mut command)?, "halfmoon does not build");
+
+    let script = target().join("debug/halfmoon-without-flushes");
+    fs::write(&script, "#!/bin/sh\nPLANTED_NO_FLUSH=1 exec \"${0%/*}/halfmoon\" \"$@\"\n")?;
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
+    Ok(script)
 }
 
 /// Builds the programs with the release profile, and with RDMA if this machine has its headers. Returns their

@@ -23,15 +23,16 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     // Preparing the hosts takes minutes, so it runs in the background during the checks.
     hosts::prepare_in_background();
 
-    let mut tally = Tally::of("cargo fmt", succeeds(cargo().args(["fmt", "--all", "--check"]))?);
-    tally.add(tidy::run()?);
-    tally.add(hosts::lint()?);
-    tally.add(Tally::of("clippy", clippy()?));
-    tally.add(Tally::of("documentation", documentation()?));
+    let mut tally = Tally::default();
+    tally.check("cargo fmt", || succeeds(cargo().args(["fmt", "--all", "--check"])))?;
+    tally.stage("tidy", tidy::run)?;
+    tally.stage("ansible-lint", hosts::lint)?;
+    tally.check("clippy", clippy)?;
+    tally.check("documentation", documentation)?;
     tally.add(test::run(&test::Arguments::default())?);
-    tally.add(Tally::of("halfmoon bench endless", endless()?));
-    tally.add(Tally::of("sim", sim::short()?));
-    tally.add(cost::run()?);
+    tally.check("halfmoon bench endless", endless)?;
+    tally.check("sim", sim::short)?;
+    tally.stage("cost", cost::run)?;
 
     tally.print_details();
     let skips_fail = arguments.no_skips && !tally.skipped.is_empty();

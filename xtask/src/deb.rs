@@ -42,17 +42,17 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
     }
 
     let mut build = cargo();
-    build.args(["build", "--release", "--quiet", "--package", "halfmoon-cli"]);
+    build.args(["build", "--profile=dist", "--quiet", "--package", "halfmoon-cli"]);
     build.args(["--package", "halfmoon-c", "--features", "halfmoon-cli/rdma"]);
     if !succeeds(&mut build)? {
         return Ok(false);
     }
 
-    let release = target().join("release");
+    let built = target().join("dist");
     let version = arguments.version.clone().map_or_else(version_of_source, Ok)?;
     let packages = Packages::new(&target().join("deb"), version)?;
-    let program = packages.pack_program(&release.join("halfmoon"))?;
-    let library = packages.pack_library(&release.join("libhalfmoon_c.a"))?;
+    let program = packages.pack_program(&built.join("halfmoon"))?;
+    let library = packages.pack_library(&built.join("libhalfmoon_c.a"))?;
     let archive = packages.pack_archive()?;
     for file in [program, library, archive] {
         println!("{}", file.display());

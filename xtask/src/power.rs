@@ -177,18 +177,16 @@ fn check_clusters(losses: u32) -> anyhow::Result<Tally> {
         return Ok(tally);
     }
 
-    // The program with the planted bug is built first. Both builds write to the same path, and the correct
-    // program has to remain there.
     let unflushed = build::without_flushes()?;
     let program = build::program()?;
 
     for kind in kinds {
         let name = format!("power loss by {kind}, a cluster under load");
-        let audit = cut_cluster_power(kind, &program, losses);
+        let audit = cut_cluster_power(kind, &program, &program, losses);
         tally.add(report(&name, audit.and_then(expect_nothing_missing)));
         if kind == VolumeKind::Device {
             let name = format!("power loss by {kind}, a cluster that does not flush");
-            let audit = cut_cluster_power(kind, &unflushed, LOSSES_WITHOUT_FLUSHES);
+            let audit = cut_cluster_power(kind, &unflushed, &program, LOSSES_WITHOUT_FLUSHES);
             tally.add(report(&name, audit.and_then(expect_loss)));
         }
     }
@@ -243,12 +241,18 @@ fn report(name: &str, result: anyhow::Result<String>) -> Tally {
 }
 
 /// Cuts a cluster's power `losses` times while it takes reservations, or until something is missing.
-fn cut_cluster_power(kind: VolumeKind, program: &Path, losses: u32) -> anyhow::Result<Audit> {
+/// `functions` is a binary with the travel application.
+fn cut_cluster_power(
+    kind: VolumeKind,
+    program: &Path,
+    functions: &Path,
+    losses: u32,
+) -> anyhow::Result<Audit> {
     let mut volume = Volume::create(kind)?;
     let mut acknowledged = Acknowledged::default();
     let data = volume.mount_point().join("cluster");
     let mut cluster = Cluster::start(program, &data)?;
-    cluster.deploy(program)?;
+    cluster.deploy(functions)?;
 
     let mut audit = Audit::default();
     for round in 1..=losses {

@@ -3,6 +3,7 @@
 use std::io::{BufRead as _, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
@@ -15,6 +16,8 @@ pub(crate) struct Tally {
     pub(crate) failed: Vec<String>,
     /// Checks that could not run on this machine, and why: `name: why`.
     pub(crate) skipped: Vec<String>,
+    /// How long each stage took.
+    pub(crate) times: Vec<(&'static str, Duration)>,
 }
 
 impl Tally {
@@ -45,10 +48,35 @@ impl Tally {
         self.passed += other.passed;
         self.failed.extend(other.failed);
         self.skipped.extend(other.skipped);
+        self.times.extend(other.times);
     }
 
-    /// Prints what was skipped, and then what failed.
+    /// Runs a stage of checks, and adds its results and its time.
+    pub(crate) fn stage(
+        &mut self,
+        name: &'static str,
+        checks: impl FnOnce() -> anyhow::Result<Self>,
+    ) -> anyhow::Result<()> {
+        let began = Instant::now();
+        self.add(checks()?);
+        self.times.push((name, began.elapsed()));
+        Ok(())
+    }
+
+    /// Runs a stage that is one check.
+    pub(crate) fn check(
+        &mut self,
+        name: &'static str,
+        passes: impl FnOnce() -> anyhow::Result<bool>,
+    ) -> anyhow::Result<()> {
+        self.stage(name, || Ok(Self::of(name, passes()?)))
+    }
+
+    /// Prints the time of each stage, then what was skipped, and then what failed.
     pub(crate) fn print_details(&self) {
+        for (stage, time) in &self.times {
+            println!("{:>5} s  {stage}", time.as_secs());
+        }
         for skipped in &self.skipped {
             println!("skipped: {skipped}");
         }

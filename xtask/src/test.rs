@@ -39,24 +39,24 @@ impl Arguments {
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     let runs_all_layers =
         arguments.filter.is_none() && arguments.package.is_none() && !arguments.rdma;
-    // Tests often wait for disks, processes and timeouts. Meanwhile, the programs for the emulated machine
-    // are built.
-    let runs_emulated_machine = runs_all_layers && rdma::missing().is_none();
-    let _build = runs_emulated_machine.then(build::release_in_background).transpose()?;
+    // Tests often wait for disks, processes and timeouts. Meanwhile, the programs for the other layers are
+    // built.
+    let _build = runs_all_layers.then(build::release_in_background).transpose()?;
 
-    let mut tally = cargo_tests(arguments)?;
-    if arguments.rdma {
-        return Ok(tally);
-    }
-    if arguments.filter.is_none() {
-        tally.add(doc_tests(arguments)?);
+    let mut tally = Tally::default();
+    tally.stage("unit and integration tests", || cargo_tests(arguments))?;
+    if arguments.filter.is_none() && !arguments.rdma {
+        tally.stage("doctests", || doc_tests(arguments))?;
     }
     if runs_all_layers {
-        tally.add(power::run(power::LOSSES, power::KILLS)?);
-        tally.add(chaos::short()?);
-        tally.add(monitoring::run()?);
-        tally.add(rdma::run()?);
-        tally.add(hosts::run_short()?);
+        tally.stage("the rest of the release build", || {
+            build::released().map(|_| Tally::default())
+        })?;
+        tally.stage("power", || power::run(power::LOSSES, power::KILLS))?;
+        tally.stage("chaos", chaos::short)?;
+        tally.stage("monitoring", monitoring::run)?;
+        tally.stage("rdma", rdma::run)?;
+        tally.stage("hosts", hosts::run_short)?;
     }
     Ok(tally)
 }
@@ -229,7 +229,7 @@ error: test run failed",
         );
         let trims = "halfmoon-log trims\n    assertion `left == right` failed";
         let failed = vec![trims.to_owned(), "halfmoon-cli::cluster starts".to_owned()];
-        assert_eq!(nextest_tally(&output), Tally { passed: 3, failed, skipped: vec![] });
+        assert_eq!(nextest_tally(&output), Tally { passed: 3, failed, ..Tally::default() });
         assert_eq!(nextest_tally(&lines("")), Tally::default());
     }
 
@@ -248,6 +248,6 @@ test result: FAILED. 12 passed; 1 failed; 0 ignored; 0 measured; 3 filtered out;
 test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.01s",
         );
         let failed = vec!["trims".to_owned()];
-        assert_eq!(cargo_tally(&output), Tally { passed: 14, failed, skipped: vec![] });
+        assert_eq!(cargo_tally(&output), Tally { passed: 14, failed, ..Tally::default() });
     }
 }

@@ -10,7 +10,10 @@ use halfmoon_transport::Memory;
 use crate::AlignedBuffer;
 
 /// Whether durable writes are flushed. The test of power loss plants the bug that they are not.
-pub(crate) const FLUSHES: bool = !cfg!(feature = "planted-no-flush");
+pub(crate) fn flushes() -> bool {
+    !cfg!(all(feature = "planted-no-flush", debug_assertions))
+        || std::env::var_os("PLANTED_NO_FLUSH").is_none()
+}
 
 /// An operation with everything that it needs. It comes back in [`Done`].
 pub enum Op {

@@ -11,7 +11,7 @@ use halfmoon_transport::memory;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, SendFlags};
 
-use crate::op::{Done, FLUSHES, Op};
+use crate::op::{Done, Op, flushes};
 
 /// At most this many bytes are moved between a socket and memory at once.
 const COPY_BYTES: usize = 256 * 1024;
@@ -160,8 +160,8 @@ fn carry_out_on_file(op: &mut Op) -> io::Result<usize> {
     match op {
         Op::Write { file, buffer, len, offset, durable } => {
             file.write_all_at(&buffer.bytes()[..*len], *offset)?;
-            // `FLUSHES` is false only in the test that plants a missing flush as a bug.
-            if *durable && FLUSHES {
+            // `flushes` is false only in the test that plants a missing flush as a bug.
+            if *durable && flushes() {
                 file.sync_data()?;
             }
             Ok(*len)

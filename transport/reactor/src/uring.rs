@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
 
-use crate::op::{Done, FLUSHES, Op};
+use crate::op::{Done, Op, flushes};
 
 /// Entries of the submission queue. When it is full, it is handed to the kernel at once.
 const ENTRIES: u32 = 1024;
@@ -264,7 +264,7 @@ fn entry(op: &mut Op) -> squeue::Entry {
             let bytes = &buffer.bytes()[..*len];
             opcode::Write::new(Fd(file.as_raw_fd()), bytes.as_ptr(), limited(bytes.len()))
                 .offset(*offset)
-                .rw_flags(if *durable && FLUSHES { libc::RWF_DSYNC } else { 0 })
+                .rw_flags(if *durable && flushes() { libc::RWF_DSYNC } else { 0 })
                 .build()
         }
         Op::Read { file, buffer, len, offset } => {
