@@ -4,19 +4,22 @@
 //! A seed always gives the same faults at the same times. The processes may react differently each time,
 //! because they are real.
 
-#[path = "../../bench/src/audit.rs"]
-#[expect(unreachable_pub, reason = "the audit that the demo has, which is public there")]
-mod audit;
 mod cluster;
+mod driver;
+mod gateways;
 mod guard;
-mod judge;
-mod load;
 mod net;
 mod plan;
+mod programs;
 mod run;
+mod scenario;
+mod stage;
+mod travel;
+mod verdict;
 
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 
@@ -25,10 +28,11 @@ use crate::run::{Tally, has};
 use crate::volume::{VolumeKind, is_root};
 use plan::Capabilities;
 
-/// How long faults happen by default, in seconds.
-const SECONDS: u64 = 75;
-/// How long faults happen if `chaos` runs as one of many tests, in seconds.
-const SECONDS_AMONG_TESTS: u64 = 30;
+/// How long faults happen by default, in seconds. Each kind of fault occurs in this time.
+const SECONDS: u64 = 110;
+/// How long the travel application and the programs meet faults if `chaos` runs as one of many tests, in
+/// seconds.
+const SECONDS_AMONG_TESTS: [(bool, u64); 2] = [(false, 30), (true, 80)];
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -36,14 +40,28 @@ pub(crate) struct Arguments {
     step: Option<Step>,
     #[command(flatten)]
     options: Options,
+    /// How many seeds to run, one after the other
+    #[arg(long, default_value_t = 1)]
+    seeds: u64,
+    /// Test this program instead of a release build of the workspace
+    #[arg(long, requires = "functions")]
+    halfmoon: Option<PathBuf>,
+    /// Deploy this build of the example `programs` with --programs
+    #[arg(long)]
+    functions: Option<PathBuf>,
 }
 
-#[derive(Clone, clap::Args)]
+#[derive(Clone, Default, clap::Args)]
+#[command(group = clap::ArgGroup::new("case"))]
 struct Options {
+    /// Instead of the travel application: random programs that are compared with a model, with switches,
+    /// deployments, backups and keys that expire
+    #[arg(long)]
+    programs: bool,
     /// How long faults happen
     #[arg(long, default_value_t = SECONDS, value_parser = clap::value_parser!(u64).range(5..=86_400))]
     seconds: u64,
-    /// The seed that the faults are drawn from [default: the time]
+    /// The seed that the faults and programs are drawn from [default: the time]
     #[arg(long)]
     seed: Option<u64>,
     /// Where the cluster's metadata is [default: etcd, if it is installed]
@@ -51,8 +69,38 @@ struct Options {
     meta: Option<Meta>,
     /// Instead of faults from a seed: kill etcd, start it again after this many seconds, and then kill the
     /// active sequencer
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(long, group = "case", value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     etcd_outage: Option<u64>,
+    /// Instead of faults from a seed: a round trip between any two nodes takes this long
+    #[arg(long, group = "case", value_name = "MS")]
+    round_trip_ms: Option<u64>,
+    /// Instead of faults from a seed: reboot the three hosts in turn. No node may copy the state
+    #[arg(long, group = "case")]
+    reboots: bool,
+    /// Instead of faults from a seed: cut two of the three zones from each other. There may be two takeovers
+    #[arg(long, group = "case")]
+    split: bool,
+    /// Instead of faults from a seed: begin with this program of an earlier release, and upgrade one node
+    /// after the other
+    #[arg(long, group = "case", value_name = "PROGRAM")]
+    upgrade_from: Option<PathBuf>,
+}
+
+/// The programs that a run needs.
+#[derive(clap::Args)]
+struct Built {
+    /// The program under test
+    halfmoon: PathBuf,
+    /// The functions that run random programs
+    functions: PathBuf,
+}
+
+impl Built {
+    /// Builds the programs with the release profile.
+    fn released() -> anyhow::Result<Self> {
+        let folder = build::released()?;
+        Ok(Self { halfmoon: folder.join("halfmoon"), functions: folder.join("examples/programs") })
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -67,51 +115,71 @@ enum Meta {
 enum Step {
     /// The run itself. `chaos` starts it in namespaces of its own
     #[command(hide = true)]
-    Inside(Options),
+    Inside {
+        #[command(flatten)]
+        options: Options,
+        #[command(flatten)]
+        built: Built,
+    },
 }
 
 /// Runs everything, or the given step.
 pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
-    match &arguments.step {
-        Some(Step::Inside(options)) => run::run(options).map(|ok| Tally::of("chaos", ok)),
-        None => {
-            let tally = in_namespaces(&arguments.options)?;
-            tally.print_details();
-            Ok(tally)
-        }
+    let Arguments { step, options, seeds, halfmoon, functions } = arguments;
+    if let Some(Step::Inside { options, built }) = step {
+        return run::run(options, built).map(|ok| Tally::of("chaos", ok));
     }
+
+    let built = || match (halfmoon.clone(), functions.clone()) {
+        (Some(halfmoon), Some(functions)) => Ok(Built { halfmoon, functions }),
+        (_, Some(functions)) => Ok(Built { functions, ..Built::released()? }),
+        (_, None) => Built::released(),
+    };
+    let tally = run_seeds(options, *seeds, built)?;
+    tally.print_details();
+    println!("{tally}");
+    Ok(tally)
 }
 
-/// A short run, as one of many tests.
+/// A short run of each workload, as one of many tests.
 pub(crate) fn short() -> anyhow::Result<Tally> {
     println!("$ chaos");
-    let (seed, meta, etcd_outage) = (None, None, None);
-    in_namespaces(&Options { seconds: SECONDS_AMONG_TESTS, seed, meta, etcd_outage })
+    let mut tally = Tally::default();
+    for (programs, seconds) in SECONDS_AMONG_TESTS {
+        let options = Options { programs, seconds, ..Options::default() };
+        tally.add(run_seeds(&options, 1, Built::released)?);
+    }
+    Ok(tally)
 }
 
-/// Starts the run in its own network namespace and mount namespace. They disappear when it ends.
-fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
+/// Makes a run for each of some seeds in a row, if this machine can.
+fn run_seeds(
+    options: &Options,
+    seeds: u64,
+    build: impl FnOnce() -> anyhow::Result<Built>,
+) -> anyhow::Result<Tally> {
     if let Some(why) = missing(options) {
         return Ok(Tally::skip("chaos", why));
     }
-    build::program()?;
+    let built = build()?;
 
+    let mut tally =
+        Tally { skipped: machine_support(options.uses_etcd()).skipped, ..Tally::default() };
+    let first = options.seed.map_or_else(new_seed, Ok)?;
+    for seed in (0..seeds).map(|number| first.wrapping_add(number)) {
+        tally.add(in_namespaces(&Options { seed: Some(seed), ..options.clone() }, &built)?);
+    }
+    Ok(tally)
+}
+
+/// Starts the run in its own network namespace and mount namespace. They disappear when it ends.
+fn in_namespaces(options: &Options, built: &Built) -> anyhow::Result<Tally> {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount"]).arg(std::env::current_exe()?).args(["chaos", "inside"]);
-    command.args(["--seconds", &options.seconds.to_string()]);
-    let seed = options.seed.map_or_else(new_seed, Ok)?;
-    command.args(["--seed", &seed.to_string()]);
-    if let Some(meta) = options.meta {
-        command.args(["--meta", if meta == Meta::Etcd { "etcd" } else { "directory" }]);
-    }
-    if let Some(outage) = options.etcd_outage {
-        command.args(["--etcd-outage", &outage.to_string()]);
-    }
+    command.args(options.flags()).args([&built.halfmoon, &built.functions]);
 
     let status = command.stdin(Stdio::null()).status().context("cannot run unshare")?;
-    let mut tally = Tally::of(&format!("chaos, seed {seed}"), status.success());
-    tally.skipped = machine_support(options.uses_etcd()).skipped;
-    Ok(tally)
+    Ok(Tally::of(&format!("chaos {}", options.flags().join(" ")), status.success()))
 }
 
 /// A new seed: the current time in seconds.
@@ -127,6 +195,10 @@ fn missing(options: &Options) -> Option<String> {
     let programs = ["unshare", "nsenter", "ip", "mount"];
     if let Some(program) = programs.into_iter().find(|program| !has(program)) {
         return Some(format!("no {program} here; install util-linux, mount and iproute2"));
+    }
+
+    if !Path::new("/dev/net/tun").exists() {
+        return Some("delays need /dev/net/tun".to_owned());
     }
 
     let wants_etcd = options.meta == Some(Meta::Etcd) || options.etcd_outage.is_some();
@@ -152,9 +224,21 @@ impl Options {
         self.meta.map_or_else(has_etcd, |meta| meta == Meta::Etcd)
     }
 
-    /// How long faults happen.
-    fn lasting(&self) -> Duration {
-        Duration::from_secs(self.seconds)
+    /// The flags that give these options.
+    fn flags(&self) -> Vec<String> {
+        let meta = if self.uses_etcd() { "etcd" } else { "directory" };
+        let flags = [
+            self.programs.then(|| "--programs".to_owned()),
+            Some(format!("--seconds={}", self.seconds)),
+            self.seed.map(|seed| format!("--seed={seed}")),
+            Some(format!("--meta={meta}")),
+            self.etcd_outage.map(|seconds| format!("--etcd-outage={seconds}")),
+            self.round_trip_ms.map(|ms| format!("--round-trip-ms={ms}")),
+            self.reboots.then(|| "--reboots".to_owned()),
+            self.split.then(|| "--split".to_owned()),
+            self.upgrade_from.as_ref().map(|older| format!("--upgrade-from={}", older.display())),
+        ];
+        flags.into_iter().flatten().collect()
     }
 }
 

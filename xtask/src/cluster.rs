@@ -147,6 +147,10 @@ impl Cluster {
         }
     }
 
+    pub(crate) fn gateways(&self) -> &[SocketAddr] {
+        &self.gateways
+    }
+
     fn client(&self) -> Client<'_> {
         Client { gateways: &self.gateways }
     }

@@ -23,12 +23,20 @@ pub(crate) struct Request<'a> {
 
 pub(crate) struct Reply {
     pub(crate) status: u16,
+    /// The status line and the headers, in lower case.
+    head: String,
     pub(crate) body: Vec<u8>,
 }
 
 impl Reply {
+    /// The value of a header, in lower case.
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        let mut headers = self.head.lines().filter_map(|line| line.split_once(':'));
+        headers.find(|(found, _)| *found == name).map(|(_, value)| value.trim())
+    }
+
     pub(crate) fn text(&self) -> String {
-        String::from_utf8_lossy(&self.body).into_owned()
+        String::from_utf8_lossy(&self.body).trim_end().to_owned()
     }
 }
 
@@ -71,10 +79,10 @@ fn parse(bytes: &[u8]) -> anyhow::Result<Reply> {
     let head = std::str::from_utf8(head)?.to_ascii_lowercase();
 
     let status = head.split(' ').nth(1).context("no status")?.parse()?;
-    let mut headers = head.lines().filter_map(|line| line.split_once(':'));
-    let (_, len) = headers.find(|(name, _)| *name == "content-length").context("no length")?;
-    anyhow::ensure!(len.trim().parse() == Ok(body.len()), "an answer that was cut off");
-    Ok(Reply { status, body: body.to_vec() })
+    let reply = Reply { status, head, body: body.to_vec() };
+    let len = reply.header("content-length").context("no length")?;
+    anyhow::ensure!(len.parse() == Ok(body.len()), "an answer that was cut off");
+    Ok(reply)
 }
 
 #[cfg(test)]

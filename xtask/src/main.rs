@@ -49,7 +49,7 @@ enum Command {
     Sim(sim::Arguments),
     /// Run a cluster of real processes under faults drawn from a seed, and audit every effect: kills, stops,
     /// partitions, slow and full disks, wrong clocks
-    Chaos(chaos::Arguments),
+    Chaos(Box<chaos::Arguments>),
     /// Cut the power in the middle of writes, on devices that forget what was not flushed
     Power(power::Arguments),
     /// Run the tests of the RDMA transport over Soft-RoCE, in an emulated machine
@@ -105,7 +105,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
 
 impl std::fmt::Display for Tally {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { passed, failed, skipped } = self;
+        let Self { passed, failed, skipped, .. } = self;
         write!(f, "{passed} passed, {} failed, {} skipped", failed.len(), skipped.len())
     }
 }

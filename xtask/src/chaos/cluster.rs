@@ -28,15 +28,20 @@ const STOP_WITHIN: Duration = Duration::from_secs(20);
 const SEGMENT_MIB: &str = "1";
 /// Sizes of the files that fill a disk, in KiB. The small files fill the space that the large ones leave.
 const BALLAST_KIB: [u32; 6] = [1 << 18, 1 << 14, 1 << 10, 1 << 6, 1 << 2, 1];
+/// The most characters that are shown of a node's last line.
+const LAST_LINE_MAX_CHARS: usize = 120;
 /// Where Debian's libfaketime is, below the library folder.
 const FAKETIME: &str = "faketime/libfaketime.so.1";
 
 /// The setup of a run: where its files are, and which optional tools it uses.
+#[derive(Clone)]
 pub(super) struct Setup {
     /// The folder of this run.
     pub(super) folder: PathBuf,
     /// The program under test.
     pub(super) program: PathBuf,
+    /// Further flags of all nodes.
+    pub(super) settings: Vec<String>,
     /// The disk that each storage node gets. `None`: all of them use the disk of the folder.
     pub(super) disk_kind: Option<VolumeKind>,
     /// The library that shifts a process's clock.
@@ -60,6 +65,11 @@ impl Setup {
         }
     }
 
+    /// The file to which a node logs.
+    pub(super) fn log(&self, node: Node) -> PathBuf {
+        self.folder.join(format!("{node}.log"))
+    }
+
     /// The file that says how much a node's clock is shifted.
     fn clock(&self, node: Node) -> PathBuf {
         self.folder.join(format!("{node}.clock"))
@@ -75,6 +85,8 @@ pub(super) fn find_faketime() -> Option<PathBuf> {
 
 struct Process {
     node: Node,
+    /// The program with which the node is started.
+    program: PathBuf,
     /// `None`: the process does not run.
     child: Option<Child>,
     /// When the process was found to have ended.
@@ -88,15 +100,16 @@ pub(super) struct Cluster {
     setup: Setup,
     processes: Vec<Process>,
     disks: Vec<(Node, Volume)>,
-    /// Nodes that ended without being killed, and their exit status.
-    pub(super) ended: Vec<(Node, ExitStatus)>,
+    /// How often a node has ended without being killed or asked to.
+    pub(super) ended: usize,
     /// The guard is the last field, so that it is dropped last.
     _guard: Guard,
 }
 
 impl Cluster {
-    /// Makes the disks and the metadata store, and creates a cluster on them. The nodes do not run yet.
-    pub(super) fn create(setup: Setup, nodes: &[Node]) -> anyhow::Result<Self> {
+    /// Makes the disks and the metadata store, and has `program` create a cluster on them. The nodes do not run
+    /// yet.
+    pub(super) fn create(setup: Setup, nodes: &[Node], program: &Path) -> anyhow::Result<Self> {
         let mut disks = Vec::new();
         if let Some(kind) = setup.disk_kind {
             for node in STORAGE {
@@ -111,9 +124,15 @@ impl Cluster {
         let guard = Guard::start(&mounts)?;
 
         let ended = Instant::now();
-        let process = |node: &Node| Process { node: *node, child: None, ended, kept_down_by: 0 };
+        let process = |node: &Node| Process {
+            node: *node,
+            program: program.to_owned(),
+            child: None,
+            ended,
+            kept_down_by: 0,
+        };
         let processes = nodes.iter().map(process).collect();
-        let mut cluster = Self { setup, processes, disks, _guard: guard, ended: Vec::new() };
+        let mut cluster = Self { setup, processes, disks, _guard: guard, ended: 0 };
 
         if cluster.setup.etcd {
             cluster.start(ETCD)?;
@@ -121,18 +140,18 @@ impl Cluster {
                 std::net::TcpStream::connect_timeout(&net::gateway(ETCD), CONNECT_WITHIN).is_ok()
             })?;
         }
-        cluster.create_with_dev()?;
+        cluster.create_with_dev(program)?;
         Ok(cluster)
     }
 
     /// Creates the cluster's files by running `halfmoon dev` once. Its nodes have the same names as the nodes
     /// of this run.
-    fn create_with_dev(&self) -> anyhow::Result<()> {
+    fn create_with_dev(&self, program: &Path) -> anyhow::Result<()> {
         let log = File::create(self.setup.folder.join("founding.log"))?;
         let output = self.setup.folder.join("founding.out");
-        let mut dev = Command::new(&self.setup.program);
-        dev.args(["dev", "--port", "0", "--segment-mib", SEGMENT_MIB, "--data-dir"]);
-        dev.arg(self.setup.data());
+        let mut dev = Command::new(program);
+        dev.args(["dev", "--port", "0", "--standbys", "2", "--engines", "3"]);
+        dev.args(["--segment-mib", SEGMENT_MIB, "--data-dir"]).arg(self.setup.data());
         if self.setup.etcd {
             dev.args(["--meta", &self.setup.meta()]);
         }
@@ -154,18 +173,18 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn setup(&self) -> &Setup {
-        &self.setup
-    }
-
     fn process(&mut self, node: Node) -> anyhow::Result<&mut Process> {
         self.processes.iter_mut().find(|process| process.node == node).context("no such node")
     }
 
     /// Starts a node, unless it runs or is kept down.
     pub(super) fn start(&mut self, node: Node) -> anyhow::Result<()> {
-        let mut command =
-            if node == ETCD { self.etcd_command()? } else { self.halfmoon_command(node)? };
+        let program = self.process(node)?.program.clone();
+        let mut command = if node == ETCD {
+            self.etcd_command()?
+        } else {
+            self.halfmoon_command(node, &program)?
+        };
         let process = self.process(node)?;
         if process.child.is_none() && process.kept_down_by == 0 {
             process.child = Some(command.spawn().context("cannot run nsenter")?);
@@ -175,21 +194,21 @@ impl Cluster {
 
     /// Opens the file to which a node logs.
     fn log(&self, node: Node) -> anyhow::Result<File> {
-        let path = self.setup.folder.join(format!("{node}.log"));
-        Ok(File::options().create(true).append(true).open(path)?)
+        Ok(File::options().create(true).append(true).open(self.setup.log(node))?)
     }
 
-    fn halfmoon_command(&self, node: Node) -> anyhow::Result<Command> {
+    fn halfmoon_command(&self, node: Node, program: &Path) -> anyhow::Result<Command> {
         let (setup, address) = (&self.setup, net::address(node));
         let data = setup.data().join(node.to_string());
         let mut command = net::inside(node);
         command
-            .arg(&setup.program)
+            .arg(program)
             .args(["run", "--until-stdin-ends", "--role", node.role()])
             .args(["--node", &node.id().to_string(), "--segment-mib", SEGMENT_MIB])
             .args(["--listen", &format!("{address}:0"), "--http", &format!("{address}:{PORT}")])
             .args(["--meta", &setup.meta(), "--data-dir"])
             .arg(data)
+            .args(&setup.settings)
             // The node ends when this pipe closes. So it never outlives this process, even after a kill.
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -237,7 +256,26 @@ impl Cluster {
         Ok(())
     }
 
-    /// Undoes one [`Self::kill`], and starts the node if no other fault keeps it down.
+    /// Asks a node to end, and keeps it down.
+    pub(super) fn ask_to_end(&mut self, node: Node) -> anyhow::Result<()> {
+        let process = self.process(node)?;
+        process.kept_down_by += 1;
+        drop(process.child.as_mut().and_then(|child| child.stdin.take()));
+        Ok(())
+    }
+
+    /// Asks a node to end, and starts it again with another program.
+    pub(super) fn upgrade(&mut self, node: Node, program: &Path) -> anyhow::Result<()> {
+        self.ask_to_end(node)?;
+        let process = self.process(node)?;
+        process.program = program.to_owned();
+        if let Some(mut child) = process.child.take() {
+            anyhow::ensure!(ends_in_time(&mut child)?, "{node} does not end when it is asked to");
+        }
+        self.release(node)
+    }
+
+    /// Undoes one [`Self::kill`] or [`Self::ask_to_end`], and starts the node if no other fault keeps it down.
     pub(super) fn release(&mut self, node: Node) -> anyhow::Result<()> {
         let process = self.process(node)?;
         process.kept_down_by = process.kept_down_by.saturating_sub(1);
@@ -329,9 +367,9 @@ impl Cluster {
         Ok(fs::rename(new, self.setup.clock(node))?)
     }
 
-    /// Restarts nodes that have ended by themselves, after a pause. Returns a node that has ended since the
-    /// last call, if there is one.
-    pub(super) fn restart_ended(&mut self) -> anyhow::Result<Option<(Node, ExitStatus)>> {
+    /// Restarts nodes that have ended, after a pause. If one has ended by itself since the last call, returns
+    /// a sentence that says how.
+    pub(super) fn restart_ended(&mut self) -> anyhow::Result<Option<String>> {
         let mut newly_ended = None;
         let mut due = Vec::new();
         for process in &mut self.processes {
@@ -339,8 +377,9 @@ impl Cluster {
                 && newly_ended.is_none()
                 && let Some(status) = child.try_wait()?
             {
+                let was_asked = process.node != ETCD && child.stdin.is_none();
                 (process.child, process.ended) = (None, Instant::now());
-                newly_ended = Some((process.node, status));
+                newly_ended = (!was_asked).then_some((process.node, status));
             } else if process.child.is_none() && process.ended.elapsed() > RESTART_PAUSE {
                 due.push(process.node);
             }
@@ -349,8 +388,19 @@ impl Cluster {
         for node in due {
             self.start(node)?;
         }
-        self.ended.extend(newly_ended);
-        Ok(newly_ended)
+        self.ended += usize::from(newly_ended.is_some());
+        Ok(newly_ended.map(|(node, status)| self.describe_exit(node, status)))
+    }
+
+    /// Describes how a node has ended, with the last line of its log.
+    fn describe_exit(&self, node: Node, status: ExitStatus) -> String {
+        let bytes = fs::read(self.setup.log(node)).unwrap_or_default();
+        let log = String::from_utf8_lossy(&bytes);
+        let mut last = log.lines().last().unwrap_or("its log is empty").to_owned();
+        if last.chars().count() > LAST_LINE_MAX_CHARS {
+            last = last.chars().take(LAST_LINE_MAX_CHARS).chain(['…']).collect();
+        }
+        format!("{node} has ended by itself ({status}): {last}")
     }
 
     /// Asks all nodes except the metadata store to end, engines first, and waits for them. Kills those that

@@ -3,34 +3,47 @@
 //! Each node has a permanent ARP entry for each other node. To cut the direction from node A to node B, A's
 //! entry for B is set to a MAC address that no node has. Then everything that A sends to B is lost. No error
 //! is reported, and existing connections are hit as well as new ones. B still reaches A. This needs only
-//! iproute2, and no packet filter.
+//! iproute2, and no packet filter. To [delay] a direction, the entry is set to an address of this process.
 
-use std::collections::BTreeSet;
+mod delay;
+
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::Context as _;
 
 use super::plan::Node;
 use crate::volume::must_run;
+use delay::{DelayLine, delayed, direct};
 
 /// The folder in which `ip` keeps the names of network namespaces. It is a file system that only this run
 /// sees.
 const NETNS_FOLDER: &str = "/run/netns";
-/// The port of an engine's gateway, and of etcd. Each node has an address of its own, so both can use this
-/// port.
+/// The port for HTTP. Each node has an address of its own, so all can use this port.
 pub(super) const PORT: u16 = 8080;
 /// A MAC address that no node has.
-const UNUSED_MAC_ADDRESS: &str = "02:00:00:00:ff:ff";
+const UNUSED_MAC_ADDRESS: [u8; 6] = [2, 0, 0, 0, 0xff, 0xff];
+
+/// What is wrong with one direction between two nodes. Worse faults compare as greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Link {
+    /// Packets take this long.
+    Slow(Duration),
+    /// Packets are lost.
+    Cut,
+}
 
 /// The network of a cluster. It disappears with the namespaces of this process.
 pub(super) struct Net {
     nodes: Vec<Node>,
-    /// The directions that are cut, each from the first node to the second one.
-    cut: BTreeSet<(Node, Node)>,
+    /// The directions that have a fault, each from the first node to the second one.
+    links: BTreeMap<(Node, Node), Link>,
+    delay_line: DelayLine,
 }
 
 impl Net {
@@ -45,10 +58,12 @@ impl Net {
             "link set lo up\nlink add bridge type bridge\nlink set bridge up\n\
              address add 10.77.0.1/24 dev bridge\n",
         );
+        let delay_line = DelayLine::start()?;
+        writeln!(script, "link set {} master bridge txqueuelen 10000 up", delay::DEVICE)?;
         for node in nodes {
             let (name, port) = (node.to_string(), node.0);
             must_run(Command::new("ip").args(["netns", "add", &name]))?;
-            let mac_address = mac_address(*node);
+            let mac_address = spell(direct(*node));
             writeln!(
                 script,
                 "link add v{port} type veth peer name eth0 netns {name} address {mac_address}\n\
@@ -63,30 +78,39 @@ impl Net {
             let mut script =
                 format!("link set lo up\nlink set eth0 up\naddress add {own}/24 dev eth0\n");
             for other in nodes.iter().filter(|other| *other != node) {
-                script += &neighbour(*other, &mac_address(*other));
+                script += &neighbour(*other, direct(*other));
             }
             batch(Some(*node), &script)?;
         }
-        Ok(Self { nodes: nodes.to_vec(), cut: BTreeSet::new() })
+        Ok(Self { nodes: nodes.to_vec(), links: BTreeMap::new(), delay_line })
     }
 
-    /// Cuts these directions, each from the first node to the second one. All others work.
-    pub(super) fn set_cuts(&mut self, cut: BTreeSet<(Node, Node)>) -> anyhow::Result<()> {
+    /// Gives these directions their faults, each from the first node to the second one. All others work.
+    pub(super) fn set_links(&mut self, links: BTreeMap<(Node, Node), Link>) -> anyhow::Result<()> {
+        let delays = links.iter().filter_map(|(direction, link)| match link {
+            Link::Slow(delay) => Some((*direction, *delay)),
+            Link::Cut => None,
+        });
+        self.delay_line.set(delays.collect());
+
         for node in &self.nodes {
             let mut script = String::new();
-            for (from, to) in self.cut.symmetric_difference(&cut) {
-                if from == node {
-                    let mac_address = mac_address(*to);
-                    let is_cut = cut.contains(&(*from, *to));
-                    script +=
-                        &neighbour(*to, if is_cut { UNUSED_MAC_ADDRESS } else { &mac_address });
+            for to in self.nodes.iter().copied() {
+                let link = links.get(&(*node, to));
+                if link != self.links.get(&(*node, to)) {
+                    let mac_address = match link {
+                        None => direct(to),
+                        Some(Link::Slow(_)) => delayed(to),
+                        Some(Link::Cut) => UNUSED_MAC_ADDRESS,
+                    };
+                    script += &neighbour(to, mac_address);
                 }
             }
             if !script.is_empty() {
                 batch(Some(*node), &script)?;
             }
         }
-        self.cut = cut;
+        self.links = links;
         Ok(())
     }
 }
@@ -99,7 +123,7 @@ pub(super) fn inside(node: Node) -> Command {
     command
 }
 
-/// The address at which an engine or etcd takes requests.
+/// The address at which a node takes HTTP requests.
 pub(super) fn gateway(node: Node) -> SocketAddr {
     SocketAddr::from((address(node), PORT))
 }
@@ -109,12 +133,14 @@ pub(super) fn address(node: Node) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, last.saturating_add(100))
 }
 
-fn mac_address(node: Node) -> String {
-    format!("02:00:00:00:00:{:02x}", node.0)
+/// A MAC address as `ip` takes it.
+fn spell(mac_address: [u8; 6]) -> String {
+    mac_address.map(|byte| format!("{byte:02x}")).join(":")
 }
 
 /// The command that sets the MAC address to which packets for a node go.
-fn neighbour(to: Node, mac_address: &str) -> String {
+fn neighbour(to: Node, mac_address: [u8; 6]) -> String {
+    let mac_address = spell(mac_address);
     format!("neighbour replace {} lladdr {mac_address} dev eth0 nud permanent\n", address(to))
 }
 

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::net::Link;
+
 /// A node of the cluster, by its index in [`NODES`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Node(pub(super) usize);
@@ -14,21 +16,43 @@ pub(super) struct NodeOptions {
 }
 
 /// All nodes. etcd, which has the metadata, counts as a node here, because it can be killed and cut off, too.
-pub(super) const NODES: [NodeOptions; 8] = [
+pub(super) const NODES: [NodeOptions; 10] = [
     NodeOptions { role: "storage", id: 1 },
     NodeOptions { role: "storage", id: 2 },
     NodeOptions { role: "storage", id: 3 },
     NodeOptions { role: "sequencer", id: 10 },
     NodeOptions { role: "sequencer", id: 11 },
+    NodeOptions { role: "sequencer", id: 12 },
     NodeOptions { role: "engine", id: 21 },
     NodeOptions { role: "engine", id: 22 },
+    NodeOptions { role: "engine", id: 23 },
     NodeOptions { role: "etcd", id: 40 },
 ];
 
 pub(super) const STORAGE: [Node; 3] = [Node(0), Node(1), Node(2)];
-pub(super) const FIRST_SEQUENCER: Node = Node(3);
-pub(super) const ENGINES: [Node; 2] = [Node(5), Node(6)];
-pub(super) const ETCD: Node = Node(7);
+pub(super) const SEQUENCERS: [Node; 3] = [Node(3), Node(4), Node(5)];
+pub(super) const ENGINES: [Node; 3] = [Node(6), Node(7), Node(8)];
+pub(super) const ETCD: Node = Node(9);
+
+/// A zone. It has one host, with a storage node, a sequencer and an engine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Zone(usize);
+
+impl Zone {
+    pub(super) const ALL: [Self; 3] = [Self(0), Self(1), Self(2)];
+
+    pub(super) fn of(node: Node) -> Self {
+        Self(node.0 % Self::ALL.len())
+    }
+
+    pub(super) fn next(self) -> Self {
+        Self((self.0 + 1) % Self::ALL.len())
+    }
+
+    pub(super) fn nodes(self) -> [Node; 3] {
+        [STORAGE, SEQUENCERS, ENGINES].map(|role| role[self.0])
+    }
+}
 
 impl Node {
     /// The nodes of a cluster, with or without etcd.
@@ -59,9 +83,13 @@ impl fmt::Display for Node {
 pub(super) enum Kind {
     Kill,
     KillAll,
+    Reboot,
+    Restart,
     Pause,
     Partition,
     OneWay,
+    Cut,
+    Delay,
     SlowDisk,
     FullDisk,
     Damage,
@@ -73,9 +101,13 @@ impl fmt::Display for Kind {
         f.write_str(match self {
             Self::Kill => "kill -9",
             Self::KillAll => "kill -9 of all",
+            Self::Reboot => "reboot",
+            Self::Restart => "restart",
             Self::Pause => "SIGSTOP",
             Self::Partition => "partition",
             Self::OneWay => "one-way partition",
+            Self::Cut => "broken link",
+            Self::Delay => "delay",
             Self::SlowDisk => "slow disk",
             Self::FullDisk => "full disk",
             Self::Damage => "damaged state",
@@ -93,12 +125,20 @@ pub(super) enum Fault {
     KillActive,
     /// All nodes except the metadata store are killed at once.
     KillAll,
+    /// All nodes of the zone are killed at once.
+    Reboot(Zone),
+    /// The node is asked to end, and not restarted before the fault ends.
+    Restart(Node),
     /// The node is stopped. When the fault ends, it goes on as if nothing had happened.
     Pause(Node),
     /// No packet passes between these nodes and the others, in either direction.
     Partition(Vec<Node>),
     /// No packet of the first node reaches any of the others.
     OneWay(Node, Vec<Node>),
+    /// No packet passes between the first nodes and the second ones. Both reach all others.
+    Cut(Vec<Node>, Vec<Node>),
+    /// A round trip between one of these nodes and any other node takes this long.
+    Delay(Vec<Node>, Duration),
     /// The node's disk is limited to this many bits per second.
     SlowDisk(Node, u64),
     /// The node's file system is full to the last byte.
@@ -121,13 +161,22 @@ pub(super) struct PlannedFault {
 }
 
 impl Fault {
+    /// A round trip between any two nodes takes this long.
+    pub(super) fn far(round_trip: Duration) -> Self {
+        Self::Delay(Node::all(false).collect(), round_trip)
+    }
+
     pub(super) fn kind(&self) -> Kind {
         match self {
             Self::Kill(_) | Self::KillActive => Kind::Kill,
             Self::KillAll => Kind::KillAll,
+            Self::Reboot(_) => Kind::Reboot,
+            Self::Restart(_) => Kind::Restart,
             Self::Pause(_) => Kind::Pause,
             Self::Partition(_) => Kind::Partition,
             Self::OneWay(..) => Kind::OneWay,
+            Self::Cut(..) => Kind::Cut,
+            Self::Delay(..) => Kind::Delay,
             Self::SlowDisk(..) => Kind::SlowDisk,
             Self::FullDisk(_) => Kind::FullDisk,
             Self::Damage(_) => Kind::Damage,
@@ -135,22 +184,31 @@ impl Fault {
         }
     }
 
-    /// The directions in which packets are lost, each from the first node to the second one.
-    pub(super) fn cuts(&self, all: &[Node]) -> Vec<(Node, Node)> {
+    /// The directions that the fault hits, each from the first node to the second one.
+    pub(super) fn links(&self, all: &[Node]) -> Vec<((Node, Node), Link)> {
+        let between = |these: &[Node], those: &[Node], link: Link| {
+            let mut links = Vec::new();
+            for one in these {
+                for other in those.iter().filter(|other| *other != one) {
+                    links.extend([((*one, *other), link), ((*other, *one), link)]);
+                }
+            }
+            links
+        };
+
         match self {
             Self::Partition(group) => {
-                let mut cuts = Vec::new();
-                for one in group {
-                    for other in all.iter().filter(|node| !group.contains(node)) {
-                        cuts.extend([(*one, *other), (*other, *one)]);
-                    }
-                }
-                cuts
+                let others = all.iter().copied().filter(|node| !group.contains(node));
+                between(group, &others.collect::<Vec<_>>(), Link::Cut)
             }
-            Self::OneWay(from, to) => to.iter().map(|to| (*from, *to)).collect(),
+            Self::OneWay(from, to) => to.iter().map(|to| ((*from, *to), Link::Cut)).collect(),
+            Self::Cut(these, those) => between(these, those, Link::Cut),
+            Self::Delay(nodes, round_trip) => between(nodes, all, Link::Slow(*round_trip / 2)),
             Self::Kill(_)
             | Self::KillActive
             | Self::KillAll
+            | Self::Reboot(_)
+            | Self::Restart(_)
             | Self::Pause(_)
             | Self::SlowDisk(..)
             | Self::FullDisk(_)
@@ -170,9 +228,18 @@ impl fmt::Display for Fault {
             Self::Kill(node) => write!(f, "kill -9 of {node}"),
             Self::KillActive => f.write_str("kill -9 of the active sequencer"),
             Self::KillAll => f.write_str("kill -9 of all nodes at once"),
+            Self::Reboot(zone) => write!(f, "kill -9 of {}", list(&zone.nodes())),
+            Self::Restart(node) => write!(f, "restart of {node}"),
             Self::Pause(node) => write!(f, "SIGSTOP of {node}"),
             Self::Partition(group) => write!(f, "partition of {} from the others", list(group)),
             Self::OneWay(from, to) => write!(f, "no packet passes from {from} to {}", list(to)),
+            Self::Cut(these, those) => {
+                write!(f, "no packet passes between {} and {}", list(these), list(those))
+            }
+            Self::Delay(nodes, round_trip) => {
+                let nodes = if nodes.len() > 3 { "all nodes".to_owned() } else { list(nodes) };
+                write!(f, "round trips of {nodes} take {} ms", round_trip.as_millis())
+            }
             Self::SlowDisk(node, bits) => write!(f, "disk of {node} at {} kbit/s", bits / 1000),
             Self::FullDisk(node) => write!(f, "disk of {node} is full"),
             Self::Damage(node) => write!(f, "kill -9 of {node}, and damage in its state store"),
@@ -198,17 +265,23 @@ const FAULT_EVERY: Duration = Duration::from_millis(3300);
 const LASTS_MS: std::ops::Range<u64> = 300..4500;
 /// Rates of a slow disk. A small durable write then takes from a few milliseconds to a few hundred.
 const SLOW_BITS_PER_S: [u64; 3] = [500_000, 2_000_000, 10_000_000];
+/// The longest round trip between two nodes, in ms.
+const ROUND_TRIP_MAX_MS: u64 = 200;
 /// The most seconds that a clock is set ahead or back.
 const STEP_MAX_S: u64 = 3600;
 
 /// Faults are drawn like cards from this deck: the kinds of faults, and the number of cards of each kind.
 /// When the deck is empty, a new one is shuffled. So each kind occurs in a run of usual length.
-const DECK: [(Kind, usize); 9] = [
+const DECK: [(Kind, usize); 13] = [
     (Kind::Kill, 4),
     (Kind::KillAll, 1),
-    (Kind::Pause, 4),
-    (Kind::Partition, 4),
-    (Kind::OneWay, 4),
+    (Kind::Reboot, 1),
+    (Kind::Restart, 2),
+    (Kind::Pause, 3),
+    (Kind::Partition, 3),
+    (Kind::OneWay, 3),
+    (Kind::Cut, 3),
+    (Kind::Delay, 3),
     (Kind::SlowDisk, 2),
     (Kind::FullDisk, 2),
     (Kind::Damage, 1),
@@ -235,6 +308,9 @@ pub(super) fn draw(seed: u64, lasting: Duration, capabilities: Capabilities) -> 
         if kind == Kind::FullDisk {
             // A full disk shows only when the node needs more room, so this fault lasts longer.
             lasting += Duration::from_secs(2);
+        } else if kind == Kind::Delay {
+            // Calls go on during a delay, so the next faults meet it.
+            lasting += 2 * FAULT_EVERY;
         }
 
         let fault = choose_target(&mut random, kind, &all);
@@ -245,18 +321,6 @@ pub(super) fn draw(seed: u64, lasting: Duration, capabilities: Capabilities) -> 
     faults
 }
 
-/// The faults of a run that only has an outage of etcd. etcd is killed, and started again after the time
-/// `length`. Then the active sequencer is killed.
-pub(super) fn etcd_outage(length: Duration) -> Vec<PlannedFault> {
-    let second = Duration::from_secs(1);
-    let begins = 5 * second;
-    let sequencer_dies = begins + length + 3 * second;
-    vec![
-        PlannedFault { at: begins, lasting: length, fault: Fault::Kill(ETCD) },
-        PlannedFault { at: sequencer_dies, lasting: second, fault: Fault::KillActive },
-    ]
-}
-
 /// The deck in a random order, without the faults that this machine cannot make.
 fn shuffled_deck(random: &mut Random, capabilities: Capabilities) -> Vec<Kind> {
     let is_possible = |kind: Kind| match kind {
@@ -265,9 +329,13 @@ fn shuffled_deck(random: &mut Random, capabilities: Capabilities) -> Vec<Kind> {
         Kind::ClockStep => capabilities.clock_step,
         Kind::Kill
         | Kind::KillAll
+        | Kind::Reboot
+        | Kind::Restart
         | Kind::Pause
         | Kind::Partition
         | Kind::OneWay
+        | Kind::Cut
+        | Kind::Delay
         | Kind::Damage => true,
     };
 
@@ -292,10 +360,13 @@ fn choose_target(random: &mut Random, kind: Kind, all: &[Node]) -> Fault {
     let storage = STORAGE[random.index(STORAGE.len())];
 
     match kind {
-        // Only one node in eight is the active sequencer, but its death matters most.
+        // Only one node in ten is the active sequencer, but its death matters most.
         Kind::Kill if random.below(3) == 0 => Fault::KillActive,
         Kind::Kill => Fault::Kill(node),
         Kind::KillAll => Fault::KillAll,
+        Kind::Reboot => Fault::Reboot(Zone::of(storage)),
+        Kind::Restart if node == ETCD => Fault::Restart(storage),
+        Kind::Restart => Fault::Restart(node),
         Kind::Pause => Fault::Pause(node),
         Kind::Partition if random.below(2) == 0 => Fault::Partition(vec![node]),
         Kind::Partition => {
@@ -308,6 +379,19 @@ fn choose_target(random: &mut Random, kind: Kind, all: &[Node]) -> Fault {
         }
         Kind::OneWay if random.below(2) == 0 => Fault::OneWay(node, others),
         Kind::OneWay => Fault::OneWay(node, vec![others[random.index(others.len())]]),
+        Kind::Cut if random.below(3) == 0 => {
+            let zone = Zone::of(storage);
+            Fault::Cut(zone.nodes().to_vec(), zone.next().nodes().to_vec())
+        }
+        Kind::Cut => Fault::Cut(vec![node], vec![others[random.index(others.len())]]),
+        Kind::Delay => {
+            let round_trip = Duration::from_millis(random.below(ROUND_TRIP_MAX_MS + 1));
+            match random.below(3) {
+                0 => Fault::far(round_trip),
+                1 => Fault::Delay(Zone::of(storage).nodes().to_vec(), round_trip),
+                _ => Fault::Delay(vec![node], round_trip),
+            }
+        }
         Kind::SlowDisk => {
             Fault::SlowDisk(storage, SLOW_BITS_PER_S[random.index(SLOW_BITS_PER_S.len())])
         }
@@ -341,7 +425,7 @@ impl Random {
         self.next() % bound.max(1)
     }
 
-    fn index(&mut self, len: usize) -> usize {
+    pub(super) fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).unwrap_or(0)
     }
 }
@@ -364,7 +448,7 @@ mod tests {
 
     #[test]
     fn a_run_of_usual_length_has_all_kinds_of_faults_that_this_machine_can_make() {
-        let lasting = Duration::from_secs(80);
+        let lasting = Duration::from_secs(crate::chaos::SECONDS);
         let no_capabilities =
             Capabilities { etcd: false, full_disk: false, slow_disk: false, clock_step: false };
         for seed in 0..50 {
@@ -381,12 +465,17 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_cuts_both_directions_and_a_one_way_partition_only_one() {
-        let all: Vec<Node> = (0..4).map(Node).collect();
-        let cuts = Fault::Partition(vec![Node(0), Node(1)]).cuts(&all);
-        assert_eq!(cuts.len(), 8);
-        assert!(cuts.contains(&(Node(0), Node(2))) && cuts.contains(&(Node(2), Node(0))));
-        assert!(!cuts.contains(&(Node(0), Node(1))));
-        assert_eq!(Fault::OneWay(Node(3), vec![Node(1)]).cuts(&all), [(Node(3), Node(1))]);
+    fn a_fault_of_the_network_hits_only_its_directions() {
+        let all: Vec<Node> = (0..3).map(Node).collect();
+        let hit = |fault: Fault| -> BTreeSet<(usize, usize)> {
+            fault.links(&all).into_iter().map(|((from, to), _)| (from.0, to.0)).collect()
+        };
+
+        assert_eq!(hit(Fault::Partition(vec![Node(0)])), [(0, 1), (0, 2), (1, 0), (2, 0)].into());
+        assert_eq!(hit(Fault::OneWay(Node(2), vec![Node(1)])), [(2, 1)].into());
+        assert_eq!(hit(Fault::Cut(vec![Node(0)], vec![Node(1)])), [(0, 1), (1, 0)].into());
+        let delay = Fault::Delay(vec![Node(1)], Duration::from_millis(60));
+        assert_eq!(delay.links(&all)[0].1, Link::Slow(Duration::from_millis(30)));
+        assert_eq!(hit(delay), [(0, 1), (1, 0), (1, 2), (2, 1)].into());
     }
 }

@@ -148,7 +148,8 @@ const PACKAGES: &[Package] = &[
             "halfmoon-roots",
         ],
     ),
-    package("xtask", Impure, &[]),
+    package("halfmoon-programs", Impure, &["halfmoon"]),
+    package("xtask", Impure, &["halfmoon-programs"]),
 ];
 
 /// The packages that nodes of all roles use.

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::Reservation;
 use super::audit::ClientAnswer;
-use super::load::Reservation;
 
 /// The sale of a *place*: a room or a seat.
 struct Sale<'a> {
@@ -64,7 +64,7 @@ fn judge_sales(what: &str, mut sales: Vec<Sale<'_>>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chaos::audit::Row;
+    use crate::chaos::travel::audit::Row;
 
     /// A reservation that has got this room of one hotel. The times are in ms.
     fn reservation(number: usize, began: u64, ended: u64, room: u32) -> Reservation {
@@ -72,7 +72,7 @@ mod tests {
         let flight = u32::try_from(number).unwrap();
         let answer = ClientAnswer::Done(Row { hotel: 1, room, flight, seat: 100 });
         let [began, ended] = [began, ended].map(Duration::from_millis);
-        Reservation { number, began, ended: Some(ended), answer, rejection: None }
+        Reservation { number, began, ended: Some(ended), answer }
     }
 
     #[test]

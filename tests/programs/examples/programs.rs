@@ -1,0 +1,250 @@
+//! The functions that carry out a [`Program`].
+
+use std::hash::{BuildHasher as _, RandomState};
+
+use halfmoon::{App, AsyncCtx, Ctx, Error, Order, Protocol, Result, Txn, Value};
+use halfmoon_programs::{
+    Access, Action, Books, End, Object, Op, Program, Report, Stamp, Table, bumped,
+};
+
+/// The table with turns, counters, and the last number that each client has drawn.
+const BOOKS: &str = "books";
+/// The key of the counter that all transactions of a namespace change.
+const TRANSACTIONS: &str = "transactions";
+
+/// Runs a program, unless its turn has been taken.
+fn run(ctx: &mut Ctx, program: Program) -> Result<Report> {
+    let Program { client, number, ops, end, .. } = program;
+    if end == End::Look {
+        return Ok(Report { number, ..carry_out(ctx, (client, ops))? });
+    }
+
+    let turn = format!("turn/{client}");
+    let last: Report = ctx.read_json(BOOKS, &turn)?.unwrap_or_default();
+    if last.number >= number {
+        return Ok(Report { is_repeat: true, ..last });
+    }
+
+    let report = Report { number, ..carry_out(ctx, (client, ops))? };
+    ctx.write_json(BOOKS, &turn, &report)?;
+    if end == End::Fail {
+        return Err(Error::app(serde_json::to_string(&report).map_err(Error::app)?));
+    }
+    Ok(report)
+}
+
+/// Carries out the operations of a client.
+fn carry_out(ctx: &mut Ctx, (client, ops): (u32, Vec<Op>)) -> Result<Report> {
+    let mut run = Run::of(client);
+    for op in ops {
+        run.operate(ctx, op)?;
+    }
+    Ok(run.report)
+}
+
+/// Carries out the accesses of a client, as an async function.
+async fn carry_out_async(
+    ctx: &mut AsyncCtx,
+    (client, accesses): (u32, Vec<Access>),
+) -> Result<Report> {
+    let mut run = Run::of(client);
+    for (object, action) in accesses {
+        let (table, key) = run.place(object);
+        match action {
+            Action::Read => drop(run.see(object, ctx.read(table, key).await?)?),
+            Action::Write(stamp) => ctx.write(table, key, stamp.value()).await?,
+            Action::Delete => ctx.delete(table, key).await?,
+            Action::Bump => {
+                let old = run.see(object, ctx.read(table, &key).await?)?;
+                ctx.write(table, key, bumped(old).value()).await?;
+            }
+        }
+    }
+    Ok(run.report)
+}
+
+/// Counts a message as received.
+fn receive(ctx: &mut Ctx, client: u32) -> Result<()> {
+    count(ctx, &format!("received/{client}"))
+}
+
+/// Reads the counters of a client.
+fn books(ctx: &mut Ctx, client: u32) -> Result<Books> {
+    let last: Report = ctx.read_json(BOOKS, format!("turn/{client}"))?.unwrap_or_default();
+    let mut counter = |key: &str| ctx.read_json(BOOKS, key).map(Option::unwrap_or_default);
+    Ok(Books {
+        turn: last.number,
+        sent: counter(&format!("sent/{client}"))?,
+        received: counter(&format!("received/{client}"))?,
+        transactions: counter(TRANSACTIONS)?,
+    })
+}
+
+/// Adds one to a counter.
+fn count(ctx: &mut Ctx, key: &str) -> Result<()> {
+    ctx.update(BOOKS, key, one_more).map(drop)
+}
+
+fn one_more(counter: Option<&[u8]>) -> Vec<u8> {
+    let old: Option<u64> = counter.and_then(|bytes| serde_json::from_slice(bytes).ok());
+    (old.unwrap_or(0) + 1).to_string().into_bytes()
+}
+
+/// A number that differs between attempts.
+fn chance() -> u64 {
+    RandomState::new().hash_one(0)
+}
+
+/// The operations of one function, while they are carried out.
+struct Run {
+    client: u32,
+    report: Report,
+}
+
+impl Run {
+    fn of(client: u32) -> Self {
+        Self { client, report: Report::default() }
+    }
+
+    fn operate(&mut self, ctx: &mut Ctx, op: Op) -> Result<()> {
+        match op {
+            Op::Access(access) => self.access(ctx, access)?,
+            Op::ReadLatest(object) => {
+                let (table, key) = self.place(object);
+                self.see(object, ctx.read_latest(table, key)?)?;
+            }
+            Op::WriteDraft(object, stamp) => {
+                let ((table, key), value) = (self.place(object), stamp.value());
+                let mut draft = ctx.draft(value.len())?;
+                draft.copy_from_slice(&value);
+                ctx.write_draft(table, key, draft)?;
+            }
+            Op::Fence => ctx.fence()?,
+            Op::Transaction(accesses) => {
+                let client = self.client;
+                self.add(ctx.transaction(|txn| Self::of(client).transact(txn, &accesses))?);
+            }
+            Op::Call(ops) => self.add(ctx.call_json("carry_out", &(self.client, ops))?),
+            Op::Parallel(lists) => self.call_at_once(ctx, lists)?,
+            Op::Spawn => {
+                count(ctx, &format!("sent/{}", self.client))?;
+                ctx.spawn("receive", self.client.to_string())?;
+            }
+            Op::Now => self.report.times_ns.push(ctx.now_ns()?),
+            Op::Random => self.draw(ctx, |ctx| Ok(ctx.random()?.to_string()))?,
+            Op::Uuid => self.draw(ctx, |ctx| Ok(ctx.uuid()?.to_string()))?,
+            Op::SideEffect => {
+                self.draw(ctx, |ctx| ctx.side_effect_json(|| chance().to_string()))?;
+            }
+            Op::Retry if chance().is_multiple_of(2) => return Err(Error::retry("as planned")),
+            Op::Crash if chance().is_multiple_of(2) => std::process::exit(1),
+            Op::Retry | Op::Crash => {}
+        }
+        Ok(())
+    }
+
+    fn access(&mut self, ctx: &mut Ctx, (object, action): Access) -> Result<()> {
+        let (table, key) = self.place(object);
+        match action {
+            Action::Read => self.see(object, ctx.read(table, key)?).map(drop),
+            Action::Write(stamp) => ctx.write(table, key, stamp.value()),
+            Action::Delete => ctx.delete(table, key),
+            Action::Bump => {
+                let old = self.see(object, ctx.read(table, &key)?)?;
+                ctx.write(table, key, bumped(old).value())
+            }
+        }
+    }
+
+    /// The body of a transaction.
+    fn transact(mut self, txn: &mut Txn<'_>, accesses: &[Access]) -> Result<Report> {
+        for (object, action) in accesses.iter().copied() {
+            let (table, key) = self.place(object);
+            match action {
+                Action::Read => drop(self.see(object, txn.read(table, key)?)?),
+                Action::Write(stamp) => txn.write(table, key, stamp.value())?,
+                Action::Delete => txn.delete(table, key)?,
+                Action::Bump => {
+                    let old = self.see(object, txn.read(table, &key)?)?;
+                    txn.write(table, key, bumped(old).value())?;
+                }
+            }
+        }
+
+        let count = one_more(txn.read(BOOKS, TRANSACTIONS)?.as_deref());
+        txn.write(BOOKS, TRANSACTIONS, count)?;
+        Ok(self.report)
+    }
+
+    fn call_at_once(&mut self, ctx: &mut Ctx, lists: Vec<Vec<Access>>) -> Result<()> {
+        let mut pending = Vec::new();
+        for accesses in lists {
+            let input = serde_json::to_vec(&(self.client, accesses)).map_err(Error::app)?;
+            pending.push(ctx.begin_call("carry_out_async", input)?);
+        }
+        for result in ctx.join_all(pending)? {
+            self.add(result?.json()?);
+        }
+        Ok(())
+    }
+
+    /// Draws something at random, and checks that every attempt draws the same. Only the write of the first
+    /// attempt counts, so a later attempt reads what the first one has drawn.
+    fn draw(&mut self, ctx: &mut Ctx, draw: fn(&mut Ctx) -> Result<String>) -> Result<()> {
+        let (key, drawn) = (format!("drawn/{}", self.client), draw(ctx)?);
+        ctx.write_json(BOOKS, &key, &drawn)?;
+        let first: String = ctx.read_json(BOOKS, &key)?.unwrap_or_default();
+        if first != drawn {
+            return Err(Error::app(format!("one attempt drew {first}, and another {drawn}")));
+        }
+        self.report.drawn.push(drawn);
+        Ok(())
+    }
+
+    /// The table and the key of an object.
+    fn place(&self, Object(table, key): Object) -> (&'static str, String) {
+        (table.name(), format!("{}/{key}", self.client))
+    }
+
+    /// Notes what a read has found, and returns its stamp.
+    fn see(&mut self, object: Object, value: Option<Value>) -> Result<Option<Stamp>> {
+        let damaged = || Error::app(format!("the value of {object:?} is damaged"));
+        let stamp = value.map(|value| Stamp::of(&value).ok_or_else(damaged)).transpose()?;
+        if object.0 != Table::Unlogged {
+            self.report.values.push(stamp);
+        }
+        Ok(stamp)
+    }
+
+    /// Adds what a part of the program has seen.
+    fn add(&mut self, part: Report) {
+        self.report.values.extend(part.values);
+        self.report.drawn.extend(part.drawn);
+        self.report.times_ns.extend(part.times_ns);
+    }
+}
+
+fn declare(table: Table) -> halfmoon::Table {
+    let declared = halfmoon::Table::new(table.name());
+    match table {
+        Table::ReadsFree => declared.protocol(Protocol::HalfmoonRead),
+        Table::WritesFree => declared.protocol(Protocol::HalfmoonWrite),
+        Table::Relaxed => declared.protocol(Protocol::HalfmoonWrite).order(Order::Relaxed),
+        Table::Chosen => declared,
+        Table::Boki => declared.protocol(Protocol::Boki),
+        Table::Unlogged => declared.protocol(Protocol::Unlogged),
+        Table::Transactional => declared.transactional(),
+    }
+}
+
+fn main() {
+    let app = Table::ALL.into_iter().map(declare).fold(App::new(), App::table);
+    let app = app
+        .table(halfmoon::Table::new(BOOKS).transactional())
+        .function("run", halfmoon::json(run))
+        .function("carry_out", halfmoon::json(carry_out))
+        .async_function("carry_out_async", halfmoon::json_async(carry_out_async))
+        .function("receive", halfmoon::json(receive))
+        .function("books", halfmoon::json(books));
+    halfmoon::serve(app)
+}

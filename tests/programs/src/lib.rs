@@ -1,0 +1,203 @@
+//! Programs as data. `cargo xtask chaos --programs` draws them from a seed, and sends them to the functions
+//! in `examples/programs.rs`. Those carry them out, and report what they have seen.
+//!
+//! Each client has objects of its own, and runs one program after the other. So a map predicts every read.
+
+#![forbid(unsafe_code)]
+
+use serde::{Deserialize, Serialize};
+
+/// Every value begins with this byte, [`MARK_LEN`] times, so that a search of a file finds it.
+const MARK: u8 = 0xa7;
+/// The length of the mark. A backup also has the function binary, in which no run is that long.
+const MARK_LEN: usize = 72;
+
+/// Whether a file has the value of an object.
+#[must_use]
+pub fn has_value(file: &[u8]) -> bool {
+    file.split(|byte| *byte != MARK).any(|run| run.len() >= MARK_LEN)
+}
+
+/// A table. There is one for each way in which a table can be logged.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Table {
+    /// `halfmoon-read`, until an operator switches it.
+    ReadsFree,
+    /// `halfmoon-write`, until an operator switches it.
+    WritesFree,
+    /// `halfmoon-write`, with the relaxed order.
+    Relaxed,
+    /// The system chooses the protocol.
+    Chosen,
+    /// `boki`.
+    Boki,
+    /// `unlogged`. It does not protect effects, so its values only have to be whole.
+    Unlogged,
+    /// The table of transactions.
+    Transactional,
+}
+
+impl Table {
+    /// All tables.
+    pub const ALL: [Self; 7] = [
+        Self::ReadsFree,
+        Self::WritesFree,
+        Self::Relaxed,
+        Self::Chosen,
+        Self::Boki,
+        Self::Unlogged,
+        Self::Transactional,
+    ];
+
+    /// The name under which the table is declared.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::ReadsFree => "reads_free",
+            Self::WritesFree => "writes_free",
+            Self::Relaxed => "relaxed",
+            Self::Chosen => "chosen",
+            Self::Boki => "boki",
+            Self::Unlogged => "unlogged",
+            Self::Transactional => "transactional",
+        }
+    }
+}
+
+/// One of a client's objects.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Object(pub Table, pub u8);
+
+/// Stands for a value, so that long values need not be sent or kept: an id, and the length of the filling.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Stamp(pub u32, pub usize);
+
+impl Stamp {
+    /// The value: the mark, the id, and a filling that follows from the id.
+    #[must_use]
+    pub fn value(self) -> Vec<u8> {
+        let Self(id, len) = self;
+        let filling = id.to_le_bytes().repeat(len / 4 + 1);
+        [&[MARK; MARK_LEN][..], &id.to_le_bytes(), &filling[..len]].concat()
+    }
+
+    /// The stamp of a value. `None` if the value is damaged.
+    #[must_use]
+    pub fn of(value: &[u8]) -> Option<Self> {
+        let (id, filling) = value.get(MARK_LEN..)?.split_first_chunk()?;
+        Some(Self(u32::from_le_bytes(*id), filling.len())).filter(|stamp| stamp.value() == value)
+    }
+}
+
+/// What is done with an object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Action {
+    /// Reads it.
+    Read,
+    /// Writes this value.
+    Write(Stamp),
+    /// Deletes it.
+    Delete,
+    /// Reads it, and writes the value with the next id. If that happens twice, later reads show it.
+    Bump,
+}
+
+/// The value that [`Action::Bump`] writes, if it has read `old`.
+#[must_use]
+pub fn bumped(old: Option<Stamp>) -> Stamp {
+    let Stamp(id, len) = old.unwrap_or_default();
+    Stamp(id.wrapping_add(1), len)
+}
+
+/// An action, and its object.
+pub type Access = (Object, Action);
+
+/// One operation of a program.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Op {
+    /// Reads, writes or deletes an object.
+    Access(Access),
+    /// Reads an object with `read_latest`.
+    ReadLatest(Object),
+    /// Writes an object from a draft.
+    WriteDraft(Object, Stamp),
+    /// Appends a fence.
+    Fence,
+    /// Does all of this in one transaction, which also counts itself in an object of all clients.
+    Transaction(Vec<Access>),
+    /// Has a blocking function carry out these operations.
+    Call(Vec<Self>),
+    /// Calls an async function for each list, all at once. No two lists have an object in common.
+    Parallel(Vec<Vec<Access>>),
+    /// Counts a message as sent, and spawns a function that counts it as received.
+    Spawn,
+    /// Asks for the time.
+    Now,
+    /// Draws a number with `random`.
+    Random,
+    /// Draws a UUID.
+    Uuid,
+    /// Draws a number in a side effect.
+    SideEffect,
+    /// In one attempt of two, asks for another attempt.
+    Retry,
+    /// In one attempt of two, ends the worker process.
+    Crash,
+}
+
+/// The input of the function `run`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Program {
+    /// The client whose objects are meant.
+    pub client: u32,
+    /// Counts the programs of the client, from 1.
+    pub number: u64,
+    /// The operations.
+    pub ops: Vec<Op>,
+    /// How the program ends.
+    pub end: End,
+    /// Makes the input long.
+    pub padding: String,
+}
+
+/// How a program ends.
+///
+/// A request whose key has expired is a new call. So a program with effects ends by recording its report as
+/// the client's *turn*. If it finds that its turn has been taken, it only returns that report.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum End {
+    /// The program only reads. It takes no turn, and returns its report.
+    Look,
+    /// It takes its turn, and returns its report.
+    Succeed,
+    /// It takes its turn, and returns an error whose text is its report.
+    Fail,
+}
+
+/// What a program has seen.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    /// The number of the program.
+    pub number: u64,
+    /// Whether an earlier call has run the program.
+    pub is_repeat: bool,
+    /// What each read has found, but for those of [`Table::Unlogged`].
+    pub values: Vec<Option<Stamp>>,
+    /// The random numbers and UUIDs.
+    pub drawn: Vec<String>,
+    /// The times, in ns since 1970.
+    pub times_ns: Vec<u64>,
+}
+
+/// The result of the function `books`: the counters of one client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Books {
+    /// The number of the client's last program with effects. 0 if there was none.
+    pub turn: u64,
+    /// How often the client has done [`Op::Spawn`].
+    pub sent: u64,
+    /// How many of the spawned functions have run.
+    pub received: u64,
+    /// The number of transactions of all clients in the namespace.
+    pub transactions: u64,
+}

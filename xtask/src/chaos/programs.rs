@@ -1,0 +1,139 @@
+//! The workload in which all features meet. Clients in two namespaces run random programs with every
+//! operation, under every protocol, and compare each answer with a model. Their keys expire within seconds,
+//! and are used again. Meanwhile, an operator switches tables, deploys, and restores backups.
+
+mod audit;
+mod client;
+mod draw;
+mod model;
+mod operator;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use anyhow::Context as _;
+
+use super::driver::Driver;
+use super::plan::Fault;
+use super::stage::{Stage, Workload, lock};
+use client::Client;
+use model::Ledger;
+use operator::Operator;
+
+/// How long results are kept. A key is used again several times in a run, and yet lasts longer than most
+/// faults.
+const KEEP_RESULTS: Duration = Duration::from_secs(10);
+/// The namespaces. Their clients have the same numbers, so they use the same keys of objects and of requests.
+const NAMESPACES: [&str; 2] = ["north", "south"];
+/// The number of clients in each namespace. The first one uses one key again and again.
+const CLIENTS: u32 = 3;
+/// The round trip between all nodes at which each kind of operation has to end.
+const LONG_ROUND_TRIP: Duration = Duration::from_millis(200);
+
+/// The flags that all nodes get.
+pub(super) fn settings() -> Vec<String> {
+    vec!["--keep-results-s".to_owned(), KEEP_RESULTS.as_secs().to_string()]
+}
+
+/// A client, as far as other threads know it.
+struct Account {
+    namespace: &'static str,
+    client: u32,
+    ledger: Mutex<Ledger>,
+}
+
+/// The clients and the operator.
+pub(super) struct Programs {
+    seed: u64,
+    /// The function binary.
+    functions: Vec<u8>,
+    accounts: Vec<Account>,
+    /// All random numbers and UUIDs that programs have drawn.
+    drawn: Mutex<BTreeSet<String>>,
+    /// How often each thing has happened.
+    counts: Mutex<BTreeMap<&'static str, u64>>,
+}
+
+impl Programs {
+    pub(super) fn new(seed: u64, functions: &Path) -> anyhow::Result<Self> {
+        let functions = std::fs::read(functions).context("the functions are not built")?;
+        let mut accounts = Vec::new();
+        for namespace in NAMESPACES {
+            let account = |client| Account { namespace, client, ledger: Mutex::default() };
+            accounts.extend((0..CLIENTS).map(account));
+        }
+        Ok(Self { seed, functions, accounts, drawn: Mutex::default(), counts: Mutex::default() })
+    }
+
+    fn count(&self, what: &'static str) {
+        *lock(&self.counts).entry(what).or_default() += 1;
+    }
+
+    /// Has all clients do something at once, and notes what they find wrong. `phase` seeds their programs.
+    fn all_clients(
+        &self,
+        stage: &Stage,
+        phase: u64,
+        work: impl Fn(&mut Client<'_>) -> anyhow::Result<()> + Sync,
+    ) {
+        std::thread::scope(|scope| {
+            for (index, account) in (0..).zip(&self.accounts) {
+                let work = &work;
+                scope.spawn(move || {
+                    let seed = self.seed ^ (index << 48) ^ (phase << 56);
+                    let verdict = work(&mut Client::new(self, stage, account, seed));
+                    let Account { namespace, client, .. } = account;
+                    stage.note(verdict.with_context(|| format!("client {client} of {namespace}")));
+                });
+            }
+        });
+    }
+}
+
+impl Workload for Programs {
+    fn deploy(&self, stage: &Stage) -> anyhow::Result<()> {
+        NAMESPACES.iter().try_for_each(|namespace| Operator::new(self, stage).deploy(namespace))
+    }
+
+    fn run(&self, stage: &Stage) {
+        std::thread::scope(|scope| {
+            scope.spawn(|| Operator::new(self, stage).change_things());
+            scope.spawn(|| stage.note(Operator::new(self, stage).make_backups()));
+            self.all_clients(stage, 0, |client| client.run());
+        });
+    }
+
+    /// Faults may keep a switch or a backup from succeeding, and they end too soon to show that a call would
+    /// never end. So each of these is done once more here, where it has to succeed.
+    fn judge(&self, stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()> {
+        let operator = Operator::new(self, stage);
+        driver.during(Fault::far(LONG_ROUND_TRIP), |driver| {
+            driver.supervise(|| {
+                self.all_clients(stage, 1, |client| client.do_everything());
+                Ok(())
+            })
+        })?;
+
+        driver.supervise(|| {
+            stage.note(operator.switch_all());
+            stage.note(operator.back_up_and_restore());
+            stage.note(audit::audit(self, stage, &stage.gateways, &audit::turns(self)));
+            self.all_clients(stage, 2, |client| client.delete_everything());
+            Ok(())
+        })?;
+
+        driver.during(Fault::KillAll, |_| Ok(()))?;
+        driver.wait_until_ready()?;
+        driver.supervise(|| {
+            stage.note(audit::audit(self, stage, &stage.gateways, &audit::turns(self)));
+            operator.wait_until_erased()
+        })?;
+
+        let counts = lock(&self.counts);
+        let counts: Vec<String> = counts.iter().map(|(what, n)| format!("{what} {n}")).collect();
+        println!("programs: {}", counts.join(", "));
+        Ok(())
+    }
+}

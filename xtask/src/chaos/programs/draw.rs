@@ -1,0 +1,120 @@
+//! Draws the operations of programs from a seed.
+
+use std::ops::Range;
+
+use halfmoon_programs::{Access, Action, Object, Op, Stamp, Table};
+
+use crate::chaos::plan::Random;
+
+/// The number of a client's objects in each table. They are few, so that programs read what others wrote.
+const KEYS: u8 = 6;
+/// The most operations in a list.
+const OPS_MAX: usize = 6;
+/// The most calls that are nested in each other.
+const DEPTH_MAX: u32 = 2;
+
+/// All objects of a client.
+pub(super) fn objects() -> impl Iterator<Item = Object> {
+    Table::ALL.into_iter().flat_map(|table| (0..KEYS).map(move |key| Object(table, key)))
+}
+
+/// The operations that do the same with all objects of a client.
+pub(super) fn with_all_objects(action: Action) -> Vec<Op> {
+    objects().map(|object| Op::Access((object, action))).collect()
+}
+
+/// The source of one client's programs.
+pub(super) struct Dice(pub(super) Random);
+
+impl Dice {
+    /// Whether something happens that does so one time in `times`.
+    pub(super) fn one_in(&mut self, times: u64) -> bool {
+        self.0.below(times) == 0
+    }
+
+    /// Operations of any kind.
+    pub(super) fn ops(&mut self) -> Vec<Op> {
+        self.list(|dice| dice.op(0))
+    }
+
+    /// Operations that only read.
+    pub(super) fn reads(&mut self) -> Vec<Op> {
+        self.list(|dice| Op::Access((dice.object(0..KEYS), Action::Read)))
+    }
+
+    /// Every kind of operation, and a read and a write of every table, in one list for each kind.
+    pub(super) fn everything(&mut self) -> Vec<Vec<Op>> {
+        let bump = |table| (Object(table, 0), Action::Bump);
+        let mut lists = Table::ALL.map(|table| vec![Op::Access(bump(table))]).to_vec();
+        let large = Object(Table::WritesFree, 1);
+        lists.extend([
+            vec![Op::WriteDraft(large, Stamp(1, 100_000)), Op::Fence, Op::ReadLatest(large)],
+            vec![Op::Transaction(vec![bump(Table::Transactional)]), Op::Spawn],
+            vec![Op::Call(vec![Op::Now, Op::Retry]), Op::Parallel(vec![vec![bump(Table::Boki)]])],
+            vec![Op::Random, Op::Uuid, Op::SideEffect],
+        ]);
+        lists
+    }
+
+    /// The padding of an input. Most inputs have none. Some are too long for a record.
+    pub(super) fn padding(&mut self) -> String {
+        " ".repeat(if self.one_in(20) { self.0.index(300_000) } else { 0 })
+    }
+
+    fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> T) -> Vec<T> {
+        (0..=self.0.index(OPS_MAX)).map(|_| item(self)).collect()
+    }
+
+    fn op(&mut self, depth: u32) -> Op {
+        match self.0.below(120) {
+            0..6 => Op::ReadLatest(self.object(0..KEYS)),
+            6..12 => Op::WriteDraft(self.object(0..KEYS), self.stamp()),
+            12..15 => Op::Fence,
+            15..25 => Op::Transaction(self.list(|dice| {
+                let (Object(_, key), action) = dice.access(0..KEYS);
+                (Object(Table::Transactional, key), action)
+            })),
+            25..33 if depth < DEPTH_MAX => Op::Call(self.list(|dice| dice.op(depth + 1))),
+            33..37 => {
+                let halves = [0..KEYS / 2, KEYS / 2..KEYS];
+                let lists = halves.map(|keys| self.list(|dice| dice.access(keys.clone())));
+                Op::Parallel(lists.to_vec())
+            }
+            37..41 => Op::Spawn,
+            41..44 => Op::Now,
+            44..47 => Op::Random,
+            47..50 => Op::Uuid,
+            50..53 => Op::SideEffect,
+            53..56 => Op::Retry,
+            // A crash also ends the other calls in the worker.
+            56 => Op::Crash,
+            _ => Op::Access(self.access(0..KEYS)),
+        }
+    }
+
+    fn access(&mut self, keys: Range<u8>) -> Access {
+        let action = match self.0.below(10) {
+            0..3 => Action::Read,
+            3..6 => Action::Write(self.stamp()),
+            6..8 => Action::Bump,
+            _ => Action::Delete,
+        };
+        (self.object(keys), action)
+    }
+
+    fn object(&mut self, mut keys: Range<u8>) -> Object {
+        let key = keys.nth(self.0.index(keys.len())).unwrap_or(0);
+        Object(Table::ALL[self.0.index(Table::ALL.len())], key)
+    }
+
+    /// A value. Most are short. Some are too long for a record, and a few for a segment.
+    fn stamp(&mut self) -> Stamp {
+        let len_max = match self.0.below(100) {
+            0 => 2 << 20,
+            1..10 => 100_000,
+            10..30 => 5000,
+            _ => 200,
+        };
+        Stamp(u32::try_from(self.0.below(1 << 32)).unwrap_or(0), self.0.index(len_max))
+    }
+}

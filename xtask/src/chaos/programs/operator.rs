@@ -1,0 +1,219 @@
+//! What an operator does to a cluster while it is in use: deployments, switches, backups and restores.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use halfmoon_programs::Table;
+use serde_json::Value;
+
+use super::{NAMESPACES, Programs, audit};
+use crate::chaos::gateways::{ANSWER_WITHIN, Gateways};
+use crate::chaos::plan::Random;
+use crate::chaos::stage::{END_WITHIN, Stage, lock};
+use crate::cluster::Cluster;
+use crate::volume::must_run;
+
+/// Pause between two changes.
+const CHANGE_PAUSE: Duration = Duration::from_millis(1500);
+/// Of the changes, one in this many is a deployment. The others are switches.
+const DEPLOY_EVERY: u64 = 6;
+/// Pause between two backups while faults happen.
+const BACKUP_PAUSE: Duration = Duration::from_secs(15);
+/// Pause between two backups that wait for garbage to go.
+const COLLECT_PAUSE: Duration = Duration::from_secs(1);
+/// The tables that can be switched.
+const SWITCHED: [Table; 4] = [Table::ReadsFree, Table::WritesFree, Table::Relaxed, Table::Chosen];
+/// What an operator can set as the protocol of a table.
+const PROTOCOLS: [&str; 3] = ["halfmoon-read", "halfmoon-write", "auto"];
+
+pub(super) struct Operator<'a> {
+    programs: &'a Programs,
+    stage: &'a Stage,
+}
+
+impl<'a> Operator<'a> {
+    pub(super) fn new(programs: &'a Programs, stage: &'a Stage) -> Self {
+        Self { programs, stage }
+    }
+
+    /// Deploys a new version of the functions. It differs from the others in some bytes after the program.
+    pub(super) fn deploy(&self, namespace: &str) -> anyhow::Result<()> {
+        let version = self.stage.now().as_nanos().to_le_bytes();
+        let binary = [&self.programs.functions[..], &version].concat();
+        let path = format!("/v1/deploy?namespace={namespace}");
+        let reply = self.stage.gateways.post(&path, &[], &binary, END_WITHIN);
+        let reply = reply.context("a deployment has no answer")?;
+        anyhow::ensure!(reply.status == 200, "not deployed: {}", reply.text());
+        self.programs.count("deployments");
+        Ok(())
+    }
+
+    /// Switches tables and deploys, until the faults are over. Faults may keep each change from happening.
+    pub(super) fn change_things(&self) {
+        let mut random = Random(!self.programs.seed);
+        while !self.stage.is_over() {
+            std::thread::sleep(CHANGE_PAUSE);
+            let namespace = NAMESPACES[random.index(NAMESPACES.len())];
+            let table = SWITCHED[random.index(SWITCHED.len())];
+            let protocol = PROTOCOLS[random.index(PROTOCOLS.len())];
+            let changed = match random.below(DEPLOY_EVERY) {
+                0 => self.deploy(namespace),
+                _ => self.set_protocol(&full_name(namespace, table), protocol),
+            };
+            if changed.is_err() {
+                self.programs.count("changes that faults have prevented");
+            }
+        }
+    }
+
+    /// Makes backups and audits them, until the faults are over. Faults may keep a backup from being made.
+    pub(super) fn make_backups(&self) -> anyhow::Result<()> {
+        let mut next = self.stage.now() + BACKUP_PAUSE;
+        while !self.stage.is_over() {
+            std::thread::sleep(COLLECT_PAUSE);
+            if self.stage.now() < next {
+                continue;
+            }
+
+            let turns = self.forget_past();
+            match self.back_up() {
+                Ok(backup) => {
+                    self.restore(&backup, &turns)?;
+                    next = self.stage.now() + BACKUP_PAUSE;
+                }
+                Err(_) => self.programs.count("backups that faults have prevented"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Switches every table to the protocol that it does not have, and waits for the end.
+    pub(super) fn switch_all(&self) -> anyhow::Result<()> {
+        let mut goals = Vec::new();
+        for namespace in NAMESPACES {
+            for name in SWITCHED.map(|table| full_name(namespace, table)) {
+                let table = self.stage.insist(|| self.table(&name))?;
+                let goal = PROTOCOLS[usize::from(table["protocol"] == PROTOCOLS[0])];
+                self.stage.insist(|| self.set_protocol(&name, goal))?;
+                goals.push((name, goal));
+            }
+        }
+
+        for (name, goal) in goals {
+            self.stage.insist(|| {
+                let table = self.table(&name)?;
+                let is_switched = table["protocol"] == goal && table["switching_to"].is_null();
+                anyhow::ensure!(is_switched, "a table is not switched to {goal}: {table}");
+                Ok(())
+            })?;
+        }
+        self.stage.print("all tables are switched");
+        Ok(())
+    }
+
+    /// Makes a backup and audits it.
+    pub(super) fn back_up_and_restore(&self) -> anyhow::Result<()> {
+        let turns = self.forget_past();
+        let backup = self.stage.insist(|| self.back_up()).context("no backup")?;
+        let holder = find_value(&backup)?;
+        anyhow::ensure!(holder.is_some(), "a search of a backup does not find its values");
+        self.restore(&backup, &turns)
+    }
+
+    /// Waits until a backup has no value any more. All objects must have been deleted.
+    pub(super) fn wait_until_erased(&self) -> anyhow::Result<()> {
+        self.stage.insist(|| {
+            let Some(file) = find_value(&self.back_up()?)? else { return Ok(()) };
+            std::thread::sleep(COLLECT_PAUSE);
+            anyhow::bail!("all objects are deleted, but {} still has a value", file.display())
+        })?;
+        self.stage.print("the deleted objects have left the backups");
+        Ok(())
+    }
+
+    fn set_protocol(&self, table: &str, protocol: &str) -> anyhow::Result<()> {
+        let path = format!("/v1/tables/{}?protocol={protocol}", table.replace('/', "."));
+        let reply = self.stage.gateways.post(&path, &[], b"", ANSWER_WITHIN);
+        let reply = reply.context("no answer")?;
+        anyhow::ensure!(reply.status == 202, "{table} is not switched: {}", reply.text());
+        self.programs.count("protocols set");
+        Ok(())
+    }
+
+    /// What an engine says about a table.
+    fn table(&self, name: &str) -> anyhow::Result<Value> {
+        let lists = self.stage.gateways.each("/v1/tables");
+        let lists = lists.iter().flatten().filter_map(|list| list["tables"].as_array());
+        let table = lists.flatten().find(|table| table["name"] == name);
+        table.cloned().with_context(|| format!("no engine knows {name}"))
+    }
+
+    /// Forgets the states that a backup may not have if it begins now. Returns the turns that it must have.
+    fn forget_past(&self) -> Vec<u64> {
+        for account in &self.programs.accounts {
+            lock(&account.ledger).forget_past();
+        }
+        audit::turns(self.programs)
+    }
+
+    /// Makes a backup in place of the one before. Returns its target.
+    fn back_up(&self) -> anyhow::Result<PathBuf> {
+        let target = self.empty_folder("backups")?;
+        let meta = self.stage.setup.meta();
+        self.halfmoon(["backup".as_ref(), target.as_ref(), "--meta".as_ref(), meta.as_ref()])?;
+        Ok(target)
+    }
+
+    /// Starts a cluster from a backup, and audits it.
+    fn restore(&self, backup: &Path, turns: &[u64]) -> anyhow::Result<()> {
+        let data = self.empty_folder("restored")?;
+        self.halfmoon(["restore".as_ref(), backup.as_ref(), "--data-dir".as_ref(), data.as_ref()])?;
+
+        let cluster = Cluster::start(&self.stage.setup.program, &data)?;
+        let gateways = Gateways::new(cluster.gateways().to_vec());
+        audit::audit(self.programs, self.stage, &gateways, turns)
+            .context("in a restored backup")?;
+        self.programs.count("backups restored and audited");
+        self.stage.print("a backup is restored and audited");
+        Ok(())
+    }
+
+    fn empty_folder(&self, name: &str) -> anyhow::Result<PathBuf> {
+        let folder = self.stage.setup.folder.join(name);
+        if folder.exists() {
+            fs::remove_dir_all(&folder)?;
+        }
+        fs::create_dir(&folder)?;
+        Ok(folder)
+    }
+
+    /// Runs a command of the program under test. A command that hangs is ended, and fails.
+    fn halfmoon(&self, arguments: [&OsStr; 4]) -> anyhow::Result<()> {
+        let mut command = Command::new("timeout");
+        command.arg(END_WITHIN.as_secs().to_string()).arg(&self.stage.setup.program);
+        must_run(command.args(arguments)).map(drop)
+    }
+}
+
+fn full_name(namespace: &str, table: Table) -> String {
+    format!("{namespace}/{}", table.name())
+}
+
+/// Returns a file in or below a folder that has the value of an object.
+fn find_value(folder: &Path) -> anyhow::Result<Option<PathBuf>> {
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            if let Some(file) = find_value(&path)? {
+                return Ok(Some(file));
+            }
+        } else if halfmoon_programs::has_value(&fs::read(&path)?) {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}
