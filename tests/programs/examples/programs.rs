@@ -136,6 +136,9 @@ impl Run {
             Op::SideEffect => {
                 self.draw(ctx, |ctx| ctx.side_effect_json(|| chance().to_string()))?;
             }
+            Op::NamedEffect => self.draw(ctx, |ctx| {
+                ctx.name_next_effect("chance").try_side_effect_json(|| Ok(chance().to_string()))
+            })?,
             Op::Retry if chance().is_multiple_of(2) => return Err(Error::retry("as planned")),
             Op::Crash if chance().is_multiple_of(2) => std::process::exit(1),
             Op::Retry | Op::Crash => {}

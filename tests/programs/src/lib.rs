@@ -139,6 +139,8 @@ pub enum Op {
     Uuid,
     /// Draws a number in a side effect.
     SideEffect,
+    /// Draws a number in a side effect with a name.
+    NamedEffect,
     /// In one attempt of two, asks for another attempt.
     Retry,
     /// In one attempt of two, ends the worker process.

@@ -51,7 +51,7 @@ impl Dice {
             vec![Op::WriteDraft(large, Stamp(1, 100_000)), Op::Fence, Op::ReadLatest(large)],
             vec![Op::Transaction(vec![bump(Table::Transactional)]), Op::Spawn],
             vec![Op::Call(vec![Op::Now, Op::Retry]), Op::Parallel(vec![vec![bump(Table::Boki)]])],
-            vec![Op::Random, Op::Uuid, Op::SideEffect],
+            vec![Op::Random, Op::Uuid, Op::SideEffect, Op::NamedEffect],
         ]);
         lists
     }
@@ -88,6 +88,7 @@ impl Dice {
             53..56 => Op::Retry,
             // A crash also ends the other calls in the worker.
             56 => Op::Crash,
+            57..60 => Op::NamedEffect,
             _ => Op::Access(self.access(0..KEYS)),
         }
     }
