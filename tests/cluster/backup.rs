@@ -29,7 +29,7 @@ fn expect_error(output: &Output) -> String {
 }
 
 /// Backs a cluster up. Returns the description of the backup.
-fn backup(target: &Path, data: &Path) -> Value {
+pub fn backup(target: &Path, data: &Path) -> Value {
     let (target, data) = (target.to_str().unwrap(), data.to_str().unwrap());
     let message = expect_success(&halfmoon(&["backup", target, "--data-dir", data, "--json"]));
     serde_json::from_str(&message).unwrap()

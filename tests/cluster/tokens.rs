@@ -7,6 +7,7 @@ use halfmoon_meta::{FileStore, nodes};
 use halfmoon_wire::{NodeId, Role};
 use serde_json::Value;
 
+use crate::backup::{backup, restore};
 use crate::support::{Dev, HALFMOON, Scratch, block_on, example, get, halfmoon, text};
 use crate::waiting::until_changed;
 
@@ -218,4 +219,17 @@ fn an_engine_takes_calls_and_administration_at_two_addresses() {
     engine.kill().unwrap();
     engine.wait().unwrap();
     drop(dev);
+}
+
+#[test]
+fn the_backup_of_a_protected_cluster_can_be_tried_on_one_machine_without_tokens() {
+    let scratch = Scratch::new();
+    let [data, backups, restored] = ["data", "backups", "restored"].map(|name| scratch.path(name));
+    assert!(halfmoon(&["found", "--meta", data.join("meta").to_str().unwrap()]).status.success());
+    let dev = Dev::start(&data);
+    backup(&backups, &data);
+    drop(dev);
+
+    assert!(restore(&backups, &restored, &[]).status.success());
+    assert!(Dev::start(&restored).stop());
 }

@@ -11,7 +11,7 @@ use crate::options::{RoleName, Run};
 /// cluster requires authentication. In other clusters, this only logs a warning.
 ///
 /// An engine of such a cluster needs tokens even if it listens on this machine only. Functions reach it
-/// there, and so does a proxy.
+/// there, and so does a proxy. Only `halfmoon dev` is exempt, because that is how a backup is tried.
 pub(crate) fn check(options: &Run, info: &ClusterInfo) -> anyhow::Result<()> {
     let addresses: Vec<SocketAddr> = [options.http, options.admin].into_iter().flatten().collect();
     let protection = Protection {
@@ -19,7 +19,8 @@ pub(crate) fn check(options: &Run, info: &ClusterInfo) -> anyhow::Result<()> {
         has_certificate: Certificates::chosen().is_some(),
     };
     let is_required = info.authentication == Authentication::Required;
-    if is_required && options.role == RoleName::Engine && !protection.has_tokens {
+    let is_of_dev = options.one_machine && options.until_stdin_ends;
+    if is_required && !is_of_dev && options.role == RoleName::Engine && !protection.has_tokens {
         anyhow::bail!(
             "this engine would take HTTP requests from any client that reaches it, and its cluster requires \
              authentication: name a file of tokens with --tokens (`halfmoon token` makes one)"
