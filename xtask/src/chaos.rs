@@ -69,7 +69,8 @@ struct Options {
     meta: Option<Meta>,
     /// Instead of faults from a seed: kill etcd, start it again after this many seconds, and then kill the
     /// active sequencer
-    #[arg(long, group = "case", value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(long, group = "case", value_name = "SECONDS")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     etcd_outage: Option<u64>,
     /// Instead of faults from a seed: a round trip between any two nodes takes this long
     #[arg(long, group = "case", value_name = "MS")]

@@ -107,8 +107,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Makes the disks and the metadata store, and has `program` create a cluster on them. The nodes do not run
-    /// yet.
+    /// Makes the disks and the metadata store, and has `program` create a cluster on them. The nodes do not
+    /// run yet.
     pub(super) fn create(setup: Setup, nodes: &[Node], program: &Path) -> anyhow::Result<Self> {
         let mut disks = Vec::new();
         if let Some(kind) = setup.disk_kind {
@@ -275,7 +275,8 @@ impl Cluster {
         self.release(node)
     }
 
-    /// Undoes one [`Self::kill`] or [`Self::ask_to_end`], and starts the node if no other fault keeps it down.
+    /// Undoes one [`Self::kill`] or [`Self::ask_to_end`], and starts the node if no other fault keeps it
+    /// down.
     pub(super) fn release(&mut self, node: Node) -> anyhow::Result<()> {
         let process = self.process(node)?;
         process.kept_down_by = process.kept_down_by.saturating_sub(1);

@@ -24,7 +24,7 @@ pub(super) fn run(options: &Options, built: &Built) -> anyhow::Result<bool> {
     let etcd = options.uses_etcd();
     let MachineSupport { capabilities, disk_kind, .. } = machine_support(etcd);
     println!(
-        "chaos: seed {seed}; three zones, each with a storage node, a sequencer and an engine; metadata in {}",
+        "chaos: seed {seed}; 3 zones with a storage node, a sequencer and an engine each; metadata in {}",
         if etcd { "etcd" } else { "a directory" }
     );
 

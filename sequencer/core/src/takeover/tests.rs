@@ -1,9 +1,9 @@
-//! Explores the rules of takeovers in small clusters: with every graph of links, and with every standby as the
-//! winner of a race for the next epoch.
+//! Explores the rules of takeovers in small clusters: with every graph of links, and with every standby as
+//! the winner of a race for the next epoch.
 //!
-//! Time passes in *ticks*. In a tick, the active sequencer sends one heartbeat and one probe, and each standby
-//! that misses it asks once. The first sequencer is active at the start. A sequencer without any link stands
-//! for one that is dead.
+//! Time passes in *ticks*. In a tick, the active sequencer sends one heartbeat and one probe, and each
+//! standby that misses it asks once. The first sequencer is active at the start. A sequencer without any link
+//! stands for one that is dead.
 
 use halfmoon_wire::broken::{self, Broken};
 
@@ -31,8 +31,8 @@ struct Links {
     between_sequencers: u32,
 }
 
-/// The nodes of an earlier release, with a bit for each. An old member cannot be asked. An old sequencer sends
-/// members no heartbeats, never gives way, and takes over without asking.
+/// The nodes of an earlier release, with a bit for each. An old member cannot be asked. An old sequencer
+/// sends members no heartbeats, never gives way, and takes over without asking.
 #[derive(Clone, Copy, Default, Debug)]
 struct Old {
     sequencers: u32,
@@ -179,7 +179,8 @@ impl Cluster {
             }
         }
 
-        // A lane stays up for a long time after its link has broken. Only an old member's lane is down at once.
+        // A lane stays up for a long time after its link has broken. Only an old member's lane is down at
+        // once.
         let connection = |member| match has_bit(self.old.members, member) {
             false => Connection::Askable,
             true if links.is_answered(index, member) => Connection::TooOld,

@@ -54,8 +54,8 @@ pub(super) struct CatchUp {
     state: ReadState,
     /// The token of the last request.
     last_token: u64,
-    /// The token of the first request for the records that are needed now. Any later request asks for the same
-    /// records.
+    /// The token of the first request for the records that are needed now. Any later request asks for the
+    /// same records.
     first_token: u64,
     /// The time of the last request, in ns.
     asked_ns: u64,

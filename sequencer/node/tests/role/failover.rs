@@ -374,8 +374,8 @@ fn a_standby_reads_a_long_log_from_storage_and_only_its_end_from_the_active_sequ
 }
 
 /// Starts the second sequencer, and breaks the link between the two: both dial an address that accepts
-/// connections and sends nothing. The link stays silent as long as the listener lives. After that, connections
-/// are refused.
+/// connections and sends nothing. The link stays silent as long as the listener lives. After that,
+/// connections are refused.
 fn start_behind_broken_link(cluster: &mut Cluster) -> TcpListener {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let nowhere = silent.local_addr().unwrap().to_string();

@@ -255,9 +255,9 @@ impl CatchUp {
         self.sequencer_changes.get() == self.changes_at_start
     }
 
-    /// Reads records from `next` on, from the first node that has some. Returns `None` if this task is no longer
-    /// needed. If more than half of the nodes have trimmed the record at `next`, the client can never catch up,
-    /// so it ends.
+    /// Reads records from `next` on, from the first node that has some. Returns `None` if this task is no
+    /// longer needed. If more than half of the nodes have trimmed the record at `next`, the client can never
+    /// catch up, so it ends.
     async fn read_some(&self, next: SeqNum) -> Option<Result<(), StreamError>> {
         let core = &self.core;
         let mut read = LogRead::new(core, next, CATCH_UP_BYTES);
