@@ -78,7 +78,9 @@ impl Stamp {
     pub fn value(self) -> Vec<u8> {
         let Self(id, len) = self;
         let filling = id.to_le_bytes().repeat(len / 4 + 1);
-        [&[MARK; MARK_LEN][..], &id.to_le_bytes(), &filling[..len]].concat()
+        // A constant would put the mark into the function binary.
+        let mark = [MARK].repeat(MARK_LEN);
+        [&mark[..], &id.to_le_bytes(), &filling[..len]].concat()
     }
 
     /// The stamp of a value. `None` if the value is damaged.

@@ -14,6 +14,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use halfmoon_programs::has_value;
 
 use super::driver::Driver;
 use super::plan::Fault;
@@ -59,6 +60,8 @@ pub(super) struct Programs {
 impl Programs {
     pub(super) fn new(seed: u64, functions: &Path) -> anyhow::Result<Self> {
         let functions = std::fs::read(functions).context("the functions are not built")?;
+        anyhow::ensure!(!has_value(&functions), "a search would take the functions for a value");
+
         let mut accounts = Vec::new();
         for namespace in NAMESPACES {
             let account = |client| Account { namespace, client, ledger: Mutex::default() };
