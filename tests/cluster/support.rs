@@ -20,8 +20,12 @@ use serde_json::Value;
 
 use crate::waiting::holds_in_time;
 
-/// The `halfmoon` command of this build.
-pub const HALFMOON: &str = env!("CARGO_BIN_EXE_halfmoon");
+/// The `halfmoon` command under test: that of this build, unless a variable names another one while the tests
+/// are built. `cargo xtask test` names an optimized one, which is several times faster.
+pub const HALFMOON: &str = match option_env!("PROGRAM_UNDER_TEST") {
+    Some(program) => program,
+    None => env!("CARGO_BIN_EXE_halfmoon"),
+};
 
 /// How long anything may take before a test gives up.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

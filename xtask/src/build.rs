@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use crate::rdma;
 use crate::run::{announce, cargo, succeeds, target};
 
-/// The programs that checks run in the release profile, as cargo arguments. They are built together. If each
+/// The programs that checks run with optimizations, as cargo arguments. They are built together. If each
 /// were built alone, most packages would get different features each time, and would be rebuilt.
 const RELEASED: &[&str] = &[
     "--package=halfmoon-cli",
@@ -20,7 +20,10 @@ const RELEASED: &[&str] = &[
     "--example=large_values",
 ];
 
-/// Builds `halfmoon` with the release profile, and returns its path.
+/// The variable that names the command which `tests/cluster` runs. It counts while the tests are built.
+pub(crate) const PROGRAM_UNDER_TEST: &str = "PROGRAM_UNDER_TEST";
+
+/// Builds `halfmoon` with optimizations, and returns its path.
 pub(crate) fn program() -> anyhow::Result<PathBuf> {
     Ok(released()?.join("halfmoon"))
 }
@@ -30,6 +33,7 @@ pub(crate) fn program() -> anyhow::Result<PathBuf> {
 pub(crate) fn without_flushes() -> anyhow::Result<PathBuf> {
     let mut command = cargo();
     command.args(["test", "--quiet", "--no-run", "--workspace", "--test", "cluster"]);
+    command.env(PROGRAM_UNDER_TEST, program()?);
     anyhow::ensure!(succeeds(&mut command)?, "halfmoon does not build");
 
     let script = target().join("debug/halfmoon-without-flushes");
@@ -38,11 +42,11 @@ pub(crate) fn without_flushes() -> anyhow::Result<PathBuf> {
     Ok(script)
 }
 
-/// Builds the programs with the release profile, and with RDMA if this machine has its headers. Returns their
-/// folder.
+/// Builds the programs with the profile `checks`, and with RDMA if this machine has its headers. Returns
+/// their folder.
 pub(crate) fn released() -> anyhow::Result<PathBuf> {
     anyhow::ensure!(succeeds(add_release_arguments(&mut cargo()))?, "the programs do not build");
-    Ok(target().join("release"))
+    Ok(target().join("checks"))
 }
 
 /// A build that runs in the background during other checks. It is killed when this is dropped.
@@ -67,6 +71,6 @@ pub(crate) fn release_in_background() -> anyhow::Result<Background> {
 
 /// Adds the arguments of the release build to a command that runs cargo.
 fn add_release_arguments(cargo: &mut Command) -> &mut Command {
-    cargo.args(["build", "--quiet", "--release"]).args(RELEASED);
+    cargo.args(["build", "--quiet", "--profile=checks"]).args(RELEASED);
     cargo.args(rdma::has_headers().then_some("--features=halfmoon-cli/rdma"))
 }

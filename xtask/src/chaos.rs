@@ -43,7 +43,7 @@ pub(crate) struct Arguments {
     /// How many seeds to run, one after the other
     #[arg(long, default_value_t = 1)]
     seeds: u64,
-    /// Test this program instead of a release build of the workspace
+    /// Test this program instead of an optimized build of the workspace
     #[arg(long, requires = "functions")]
     halfmoon: Option<PathBuf>,
     /// Deploy this build of the example `programs` with --programs
@@ -97,7 +97,7 @@ struct Built {
 }
 
 impl Built {
-    /// Builds the programs with the release profile.
+    /// Builds the programs with optimizations.
     fn released() -> anyhow::Result<Self> {
         let folder = build::released()?;
         Ok(Self { halfmoon: folder.join("halfmoon"), functions: folder.join("examples/programs") })

@@ -20,8 +20,9 @@ pub(crate) struct Arguments {
 
 /// Runs everything, the quick checks first. Returns whether everything passed.
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    // Preparing the hosts takes minutes, so it runs in the background during the checks.
+    // The hosts and the optimized programs take minutes, so they are made in the background.
     hosts::prepare_in_background();
+    let _build = build::release_in_background()?;
 
     let mut tally = Tally::default();
     tally.check("cargo fmt", || succeeds(cargo().args(["fmt", "--all", "--check"])))?;

@@ -54,7 +54,7 @@ struct Options {
     /// some minutes, and is not part of CI
     #[arg(long, conflicts_with = "all")]
     rdma: bool,
-    /// Install this program instead of a release build of the workspace
+    /// Install this program instead of an optimized build of the workspace
     #[arg(long)]
     program: Option<PathBuf>,
     /// Keep the hosts at the end, also after a failure, until this command is interrupted

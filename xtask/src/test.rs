@@ -1,6 +1,7 @@
 //! `cargo xtask test`: runs everything that this machine can run.
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::Context as _;
 
@@ -39,19 +40,20 @@ impl Arguments {
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     let runs_all_layers =
         arguments.filter.is_none() && arguments.package.is_none() && !arguments.rdma;
-    // Tests often wait for disks, processes and timeouts. Meanwhile, the programs for the other layers are
-    // built.
-    let _build = runs_all_layers.then(build::release_in_background).transpose()?;
 
-    let mut tally = Tally::default();
-    tally.stage("unit and integration tests", || cargo_tests(arguments))?;
+    let (mut tally, mut program) = (Tally::default(), None);
+    if runs_all_layers {
+        // Tests with processes are several times faster with this program.
+        tally.stage("the optimized build", || {
+            program = Some(build::program()?);
+            Ok(Tally::default())
+        })?;
+    }
+    tally.stage("unit and integration tests", || cargo_tests(arguments, program.as_deref()))?;
     if arguments.filter.is_none() && !arguments.rdma {
         tally.stage("doctests", || doc_tests(arguments))?;
     }
     if runs_all_layers {
-        tally.stage("the rest of the release build", || {
-            build::released().map(|_| Tally::default())
-        })?;
         tally.stage("power", || power::run(power::LOSSES, power::KILLS))?;
         tally.stage("chaos", chaos::short)?;
         tally.stage("monitoring", monitoring::run)?;
@@ -68,8 +70,9 @@ fn packages(arguments: &Arguments) -> Vec<String> {
     }
 }
 
-/// Runs unit and integration tests, with nextest if it is installed.
-fn cargo_tests(arguments: &Arguments) -> anyhow::Result<Tally> {
+/// Runs unit and integration tests, with nextest if it is installed. `tests/cluster` runs `program`, if there
+/// is one, and not the command of its own build.
+fn cargo_tests(arguments: &Arguments, program: Option<&Path>) -> anyhow::Result<Tally> {
     fs::create_dir_all(target())?;
     let skip_file = target().join(format!("skipped-{}", std::process::id()));
     fs::write(&skip_file, "").with_context(|| format!("cannot write {}", skip_file.display()))?;
@@ -78,6 +81,7 @@ fn cargo_tests(arguments: &Arguments) -> anyhow::Result<Tally> {
     let mut command = cargo();
     command.args(if nextest { &["nextest", "run"][..] } else { &["test", "--no-fail-fast"] });
     command.args(packages(arguments)).env(SKIP_FILE, &skip_file);
+    command.envs(program.map(|program| (build::PROGRAM_UNDER_TEST, program)));
     if arguments.rdma {
         // The transport's own tests need an adapter, and `cargo xtask rdma` runs them.
         command.args(["--features", "halfmoon-cli/rdma", "--exclude", "halfmoon-rdma"]);
