@@ -9,7 +9,7 @@ use rustix::process::{Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::orders::{Acknowledged, check, send_some, send_until_gone};
-use crate::support::{Dev, HALFMOON, Scratch, TIMEOUT, block_on, halfmoon, process, text};
+use crate::support::{Dev, HALFMOON, Scratch, TIMEOUT, block_on, example, halfmoon, process, text};
 
 /// Runs `halfmoon config` with this file and these arguments. The environment has nothing but these
 /// variables.
@@ -167,6 +167,9 @@ fn a_cluster_runs_as_its_file_says_and_commands_find_it_there() {
     command.arg("--config").arg(&file);
     let dev = Dev::start_by(command, &scratch.path("data"), &[]);
     assert_eq!(dev.engines.len(), 1);
+    // The start of a worker is logged at this level only.
+    dev.deploy(&example("each_kind"));
+    assert!(halfmoon(&["invoke", "count", "visits", "--server", &dev.server()]).status.success());
     dev.until_logged("DEBUG");
     let output = halfmoon(&["--config", file.to_str().unwrap(), "status", "--json"]);
     assert!(output.status.success(), "{}", text(&output.stderr));
