@@ -103,7 +103,9 @@ fn the_disks_of_a_killed_cluster_are_sound_and_damage_is_found() {
 fn a_member_that_has_not_copied_the_state_may_lack_values() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
-    let arguments = ["--engines", "1", "--segment-mib", "1", "--collect", "false"];
+    // From lane version 7 on, node 3 would fetch the values that it has missed.
+    let arguments =
+        ["--engines", "1", "--segment-mib", "1", "--collect", "false", "--lane-version", "6"];
     let dev = Dev::start_with(&data, &arguments);
     dev.deploy(&example("unruly"));
     let store = FileStore::open(data.join("meta")).unwrap();
