@@ -30,9 +30,10 @@ use plan::Capabilities;
 
 /// How long faults happen by default, in seconds. Each kind of fault occurs in this time.
 const SECONDS: u64 = 110;
-/// How long the travel application and the programs meet faults if `chaos` runs as one of many tests, in
-/// seconds.
-const SECONDS_AMONG_TESTS: [(bool, u64); 2] = [(false, 30), (true, 80)];
+/// How long faults happen if `chaos` runs as one of many tests, in seconds.
+const SECONDS_AMONG_TESTS: u64 = 30;
+/// The same for the run with programs, and its seed. That seed has nearly all kinds of faults in this time.
+const PROGRAMS_AMONG_TESTS: (u64, u64) = (80, 2);
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -145,11 +146,12 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
 /// A short run of each workload, as one of many tests.
 pub(crate) fn short() -> anyhow::Result<Tally> {
     println!("$ chaos");
-    let mut tally = Tally::default();
-    for (programs, seconds) in SECONDS_AMONG_TESTS {
-        let options = Options { programs, seconds, ..Options::default() };
-        tally.add(run_seeds(&options, 1, Built::released)?);
-    }
+    let travel = Options { seconds: SECONDS_AMONG_TESTS, ..Options::default() };
+    let mut tally = run_seeds(&travel, 1, Built::released)?;
+
+    let (seconds, seed) = PROGRAMS_AMONG_TESTS;
+    let programs = Options { programs: true, seconds, seed: Some(seed), ..Options::default() };
+    tally.add(run_seeds(&programs, 1, Built::released)?);
     Ok(tally)
 }
 
