@@ -48,6 +48,8 @@ struct Account {
 /// The clients and the operator.
 pub(super) struct Programs {
     seed: u64,
+    /// Whether a client uses one key again and again. Nodes of 0.2.0 give wrong answers then.
+    reuses_keys: bool,
     /// The function binary.
     functions: Vec<u8>,
     accounts: Vec<Account>,
@@ -58,7 +60,7 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    pub(super) fn new(seed: u64, functions: &Path) -> anyhow::Result<Self> {
+    pub(super) fn new(seed: u64, reuses_keys: bool, functions: &Path) -> anyhow::Result<Self> {
         let functions = std::fs::read(functions).context("the functions are not built")?;
         anyhow::ensure!(!has_value(&functions), "a search would take the functions for a value");
 
@@ -67,7 +69,14 @@ impl Programs {
             let account = |client| Account { namespace, client, ledger: Mutex::default() };
             accounts.extend((0..CLIENTS).map(account));
         }
-        Ok(Self { seed, functions, accounts, drawn: Mutex::default(), counts: Mutex::default() })
+        Ok(Self {
+            seed,
+            reuses_keys,
+            functions,
+            accounts,
+            drawn: Mutex::default(),
+            counts: Mutex::default(),
+        })
     }
 
     fn count(&self, what: &'static str) {

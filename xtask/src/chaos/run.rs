@@ -32,8 +32,11 @@ pub(super) fn run(options: &Options, built: &Built) -> anyhow::Result<bool> {
     fs::create_dir_all(&folder)?;
     let program = copy(&built.halfmoon, &folder, "halfmoon")?;
     let scenario = scenario(options, seed, capabilities, &program);
+    let reuses_keys = options.upgrade_from.is_none();
     let (workload, settings): (Box<dyn Workload>, _) = match options.programs {
-        true => (Box::new(Programs::new(seed, &built.functions)?), programs::settings()),
+        true => {
+            (Box::new(Programs::new(seed, reuses_keys, &built.functions)?), programs::settings())
+        }
         false => (Box::new(Travel::default()), Vec::new()),
     };
 

@@ -57,7 +57,7 @@ impl<'a> Client<'a> {
     /// Runs programs until the faults are over.
     pub(super) fn run(&mut self) -> anyhow::Result<()> {
         while !self.stage.is_over() {
-            if self.account.client == 0 {
+            if self.account.client == 0 && self.programs.reuses_keys {
                 self.reuse_key()?;
             } else if self.dice.one_in(5) {
                 let ops = self.dice.reads();
