@@ -54,13 +54,29 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
         tally.stage("doctests", || doc_tests(arguments))?;
     }
     if runs_all_layers {
+        // A mount namespace that is made meanwhile would keep the volumes of this layer mounted.
         tally.stage("power", || power::run(power::LOSSES, power::KILLS))?;
-        tally.stage("chaos", chaos::short)?;
-        tally.stage("monitoring", monitoring::run)?;
+        tally.add(faults_and_hosts()?);
+        // The emulated machine needs all processors.
         tally.stage("rdma", rdma::run)?;
-        tally.stage("hosts", hosts::run_short)?;
     }
     Ok(tally)
+}
+
+/// Runs the playbooks beside the layers that mostly wait.
+fn faults_and_hosts() -> anyhow::Result<Tally> {
+    std::thread::scope(|scope| {
+        let hosts = scope.spawn(|| {
+            let mut tally = Tally::default();
+            tally.stage("hosts, beside the two before", hosts::run_short).map(|()| tally)
+        });
+
+        let mut tally = Tally::default();
+        tally.stage("chaos", chaos::short)?;
+        tally.stage("monitoring", monitoring::run)?;
+        tally.add(hosts.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+        Ok(tally)
+    })
 }
 
 fn packages(arguments: &Arguments) -> Vec<String> {
