@@ -1,7 +1,6 @@
 //! The command line. The doc comments of commands and options are also the text that `--help` shows.
 
 mod backup;
-pub(crate) mod bench;
 mod cert;
 mod doctor;
 mod generate;
@@ -13,17 +12,14 @@ mod tokens;
 use std::path::PathBuf;
 
 pub(crate) use backup::{Backup, Restore};
-pub(crate) use bench::{
-    Bench, BenchContention, BenchEndless, BenchFailover, BenchLog, DeathName, VictimName,
-};
 pub(crate) use cert::{Cert, CertIssue, CertNew, CertRevoke, CertShow};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 pub(crate) use doctor::Doctor;
 pub(crate) use generate::Generate;
-use halfmoon_cluster::credentials::{Credentials, Token};
-pub(crate) use halfmoon_cluster::options::{Common, Run};
+use halfmoon_bench::{Bench, demo};
+pub(crate) use halfmoon_cluster::options::{Common, Durability, Run, STANDBYS, Trust};
 use halfmoon_cluster::paths;
-pub(crate) use halfmoon_cluster::settings::{NodeSettings, PollingName, Transport};
+pub(crate) use halfmoon_cluster::settings::NodeSettings;
 pub(crate) use invocations::{
     InvocationIds, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, VersionName,
 };
@@ -55,7 +51,7 @@ fn long_version() -> String {
 pub(crate) enum Command {
     /// Run the travel application under four protocols while parts of the cluster are killed, and
     /// audit every effect.
-    Demo(Demo),
+    Demo(demo::Arguments),
     /// Run a whole cluster on this machine until Ctrl-C: two sequencers, three storage nodes, two engines.
     Dev(Dev),
     /// Found a cluster whose nodes will run on several machines. (`dev` founds its own.)
@@ -214,8 +210,6 @@ pub(crate) struct LocalCluster {
 
 /// How many engines a cluster on one machine may have.
 pub(crate) const ENGINES: std::ops::RangeInclusive<i64> = 1..=16;
-/// How many standby sequencers a cluster on one machine may have.
-pub(crate) const STANDBYS: std::ops::RangeInclusive<i64> = 0..=4;
 /// How many spare storage nodes a cluster on one machine may have.
 pub(crate) const SPARES: std::ops::RangeInclusive<i64> = 0..=4;
 
@@ -234,24 +228,6 @@ pub(crate) struct Verify {
     /// Print one JSON object.
     #[arg(long)]
     pub(crate) json: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Durability {
-    /// On the disks of a majority of the storage nodes.
-    Flush,
-    /// In the memory of a majority of the storage nodes.
-    MemoryQuorum,
-}
-
-impl Durability {
-    /// The name in flags, files and reports.
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Flush => "flush",
-            Self::MemoryQuorum => "memory-quorum",
-        }
-    }
 }
 
 #[derive(Debug, Args)]
@@ -306,74 +282,6 @@ pub(crate) struct Protect {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Demo {
-    /// The application: travel reservations, movie reviews, short messages, or the accounts of a bank.
-    #[arg(long, default_value = "travel", ignore_case = true,
-        value_parser = ["travel", "movie", "retwis", "bank"])]
-    pub(crate) app: String,
-
-    /// The number of clients that send changes while parts of the cluster are killed.
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=80))]
-    pub(crate) clients: u32,
-
-    /// The directory for the report. The cluster's state is kept in its subdirectory `state`, and is deleted
-    /// at the end.
-    #[arg(long, default_value = "halfmoon-demo", value_parser = paths::path())]
-    pub(crate) output: PathBuf,
-
-    /// Print one JSON object instead of a table.
-    #[arg(long)]
-    pub(crate) json: bool,
-
-    /// Requests per second while latency is measured. The requests are the application's usual mix.
-    #[arg(long, default_value_t = 50.0)]
-    pub(crate) rate: f64,
-
-    /// Seconds per slice. Latency is measured in slices of time, in which the protocols take turns.
-    #[arg(long, default_value_t = 5)]
-    pub(crate) seconds: u64,
-
-    /// The number of slices for each protocol.
-    #[arg(long, default_value_t = 3)]
-    pub(crate) slices: u32,
-
-    /// The number of changes, such as reservations, that are made and audited under each protocol.
-    #[arg(long, default_value_t = 1000)]
-    pub(crate) reservations: u32,
-
-    /// Make a short run, to see that the demo works: a tenth of the changes, slices of one second, and fewer
-    /// faults.
-    #[arg(long)]
-    pub(crate) quick: bool,
-
-    /// Add more faults under each protocol. More sequencers are killed. An engine, a storage node and
-    /// sequencers are paused until the rest take them for dead, and are then resumed. Other nodes are cut off
-    /// from the network for just as long, in one direction or both. A storage node loses its disk, and a
-    /// spare replaces it. At the end, the disks of all storage nodes are checked as `halfmoon verify` does.
-    /// So that they can be cut off, nodes connect to each other through relays, which add some delay. With
-    /// `--transport rdma` there are no relays, and no node is cut off.
-    #[arg(long)]
-    pub(crate) chaos: bool,
-
-    /// Use the existing cluster whose metadata is here: a directory, or
-    /// `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`. The command kills none of its nodes, as they may be on other
-    /// machines. You can do that yourself.
-    #[arg(long, value_name = "META", value_parser = paths::meta(),
-        conflicts_with_all = ["chaos", "segment_mib", "transport"])]
-    pub(crate) cluster: Option<String>,
-
-    #[command(flatten)]
-    pub(crate) trust: Trust,
-
-    /// Only these protocols [default: all four].
-    #[arg(long, value_delimiter = ',')]
-    pub(crate) protocols: Vec<String>,
-
-    #[command(flatten)]
-    pub(crate) settings: NodeSettings,
-}
-
-#[derive(Debug, Args)]
 pub(crate) struct Config {
     #[command(flatten)]
     pub(crate) cluster: LocalCluster,
@@ -392,26 +300,6 @@ pub(crate) struct Config {
     /// Print JSON.
     #[arg(long)]
     pub(crate) json: bool,
-}
-
-/// The token that a command sends, and the authorities that it trusts.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct Trust {
-    /// The token for requests, or `@FILE` to read it from a file.
-    #[arg(long, env = "HALFMOON_TOKEN", hide_env_values = true, hide_default_value = true)]
-    pub(crate) token: Option<Token>,
-
-    /// The authority that signs the certificates of servers, as a file in PEM format [default:
-    /// `ca.pem` in --tls-dir; without that, the public authorities].
-    #[arg(long, env = "HALFMOON_CA", value_name = "FILE", value_parser = paths::path())]
-    pub(crate) ca: Option<PathBuf>,
-}
-
-impl Trust {
-    /// The credentials that requests need.
-    pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
-        Credentials::new(self.token.as_ref(), self.ca.as_deref())
-    }
 }
 
 /// The cluster that a command talks to.
@@ -493,6 +381,8 @@ pub(crate) struct Invoke {
 #[cfg(test)]
 mod tests {
     use std::ffi::OsString;
+
+    use halfmoon_cluster::settings::Transport;
 
     use super::*;
 

@@ -1,10 +1,8 @@
 //! The commands of `halfmoon`, with one file for each.
 
 mod backup;
-mod bench;
 mod cert;
 mod config;
-mod demo;
 mod deploy;
 mod dev;
 mod doctor;
@@ -14,7 +12,6 @@ mod invocations;
 mod invoke;
 mod node;
 mod protect;
-mod remote;
 mod restore;
 mod status;
 mod table;
@@ -25,7 +22,6 @@ use std::process::ExitCode;
 
 pub(crate) use halfmoon_cluster::output::print;
 use halfmoon_cluster::roles;
-use halfmoon_meta::MemberSet;
 use halfmoon_tls::{Certificates, Content};
 
 use crate::cli::{Cli, Command};
@@ -45,7 +41,7 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
     }
 
     match cli.command {
-        Command::Demo(options) => demo::run(options, common),
+        Command::Demo(options) => halfmoon_bench::demo::run(&options, &common),
         Command::Dev(options) => dev::run(&options, common),
         Command::Found(options) => found::run(&options),
         Command::Protect(options) => protect::run(&options),
@@ -63,7 +59,7 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Restore(options) => restore::run(&options),
         Command::Verify(options) => verify::run(&options),
         Command::Doctor(options) => doctor::run(&options),
-        Command::Bench(what) => bench::run(&what, &common),
+        Command::Bench(bench) => bench.run(&common),
         Command::Generate(options) => generate::run(&options),
         Command::Run(options) => Ok(roles::run(&options, |error| origins.explain(error))),
     }
@@ -72,12 +68,4 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
 /// Whether a certificate is for a node, not for a user.
 fn names_node(content: &Content) -> bool {
     content.names.iter().any(halfmoon_tls::Name::is_node)
-}
-
-/// Says how many of the members are a quorum, such as "two of three".
-fn quorum_text(members: &MemberSet) -> String {
-    const WORDS: [&str; 8] = ["none", "one", "two", "three", "four", "five", "six", "seven"];
-    let word =
-        |count: usize| WORDS.get(count).map_or_else(|| count.to_string(), |&word| word.to_owned());
-    format!("{} of {}", word(members.quorum()), word(members.nodes().len()))
 }

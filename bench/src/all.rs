@@ -1,22 +1,36 @@
 //! `halfmoon bench all`: ten benchmarks in one report.
 
-use std::io::Write as _;
+use std::fmt::Debug;
 use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::Args;
-use halfmoon_bench::benchmark::{Benchmark, Results};
-use halfmoon_bench::page::Provenance;
-use halfmoon_bench::{functions, operations, overhead, recovery, sweep, switching};
+use halfmoon_cluster::options::Common;
+use halfmoon_cluster::settings::NodeSettings;
 
-use super::figures::{local_provenance, publish};
-use super::{engines, failover, log, peers, scale};
-use crate::cli::bench::{BenchAll, BenchPeers, BenchScale, FunctionBenchmark};
-use crate::cli::{BenchFailover, BenchLog, Common};
+use crate::benchmark::{Benchmark, Results};
+use crate::calls::FunctionBenchmark;
+use crate::report::{Report, local_provenance, publish, say};
+use crate::{failover, functions, log, ops, overhead, peers, recovery, scale, switching, travel};
+
+/// The options of the command.
+#[derive(Debug, Args)]
+#[command(mut_arg("output", |output| output.default_value("halfmoon-report")))]
+pub struct Arguments {
+    /// Measure in fewer and shorter rounds, in less than ten minutes.
+    #[arg(long)]
+    quick: bool,
+
+    #[command(flatten)]
+    report: Report,
+
+    #[command(flatten)]
+    settings: NodeSettings,
+}
 
 /// Runs a benchmark with its own options, and with the settings of `bench all`.
-type Run = fn(&[&str], &BenchAll, &Common) -> anyhow::Result<(Results, Provenance)>;
+type Run = fn(&[&str], &Arguments, &Common) -> anyhow::Result<Results>;
 
 /// One of the benchmarks that `bench all` runs.
 struct Part {
@@ -33,8 +47,9 @@ const PARTS: [Part; 10] = [
         name: "log",
         quick_options: "--seconds 1",
         run: |own_options, all, common| {
-            let options: BenchLog = parse_options(own_options)?;
-            log::results(&BenchLog { settings: all.settings.clone(), ..options }, common)
+            let mut arguments: log::Arguments = parse_options(own_options)?;
+            arguments.local.settings = all.settings.clone();
+            log::results(&arguments, common)
         },
     },
     Part {
@@ -42,7 +57,7 @@ const PARTS: [Part; 10] = [
         quick_options: "--rounds 2 --seconds 1",
         run: call_functions::<functions::Options>,
     },
-    Part { name: "ops", quick_options: "--rounds 20", run: call_functions::<operations::Options> },
+    Part { name: "ops", quick_options: "--rounds 20", run: call_functions::<ops::Options> },
     Part {
         name: "overhead",
         quick_options: "--rounds 1 --seconds 1",
@@ -56,7 +71,7 @@ const PARTS: [Part; 10] = [
     Part {
         name: "travel",
         quick_options: "--rounds 1 --seconds 1 --load 20,40,60,80,100",
-        run: call_functions::<sweep::Options>,
+        run: call_functions::<travel::Options>,
     },
     Part {
         name: "recovery",
@@ -67,39 +82,40 @@ const PARTS: [Part; 10] = [
         name: "failover",
         quick_options: "--runs 3",
         run: |own_options, all, common| {
-            let options: BenchFailover = parse_options(own_options)?;
-            failover::results(&BenchFailover { settings: all.settings.clone(), ..options }, common)
+            let mut arguments: failover::Arguments = parse_options(own_options)?;
+            arguments.local.settings = all.settings.clone();
+            failover::results(&arguments, common)
         },
     },
     Part {
         name: "peers",
         quick_options: "--rounds 2 --seconds 1",
         run: |own_options, all, common| {
-            let options: BenchPeers = parse_options(own_options)?;
-            peers::results(&BenchPeers { settings: all.settings.clone(), ..options }, common)
+            let mut arguments: peers::Arguments = parse_options(own_options)?;
+            arguments.settings = all.settings.clone();
+            peers::results(&arguments, common)
         },
     },
     Part {
         name: "scale",
         quick_options: "--seconds 1",
         run: |own_options, all, common| {
-            let options: BenchScale = parse_options(own_options)?;
-            scale::results(&BenchScale { settings: all.settings.clone(), ..options }, common)
+            let mut arguments: scale::Arguments = parse_options(own_options)?;
+            arguments.local.settings = all.settings.clone();
+            scale::results(&arguments, common)
         },
     },
 ];
 
 /// Runs a benchmark that calls functions.
-fn call_functions<B>(
+fn call_functions<B: Benchmark + Args + Debug>(
     own_options: &[&str],
-    all: &BenchAll,
+    all: &Arguments,
     common: &Common,
-) -> anyhow::Result<(Results, Provenance)>
-where
-    B: Benchmark + Args + std::fmt::Debug,
-{
-    let options: FunctionBenchmark<B> = parse_options(own_options)?;
-    engines::results(&FunctionBenchmark { settings: all.settings.clone(), ..options }, common)
+) -> anyhow::Result<Results> {
+    let mut benchmark: FunctionBenchmark<B> = parse_options(own_options)?;
+    benchmark.local.settings = all.settings.clone();
+    Ok(benchmark.results(common)?.0)
 }
 
 /// Parses the options of a benchmark, as if they were given on the command line.
@@ -108,8 +124,7 @@ fn parse_options<A: Args>(options: &[&str]) -> anyhow::Result<A> {
     Ok(A::from_arg_matches(&command.try_get_matches_from(options)?)?)
 }
 
-pub(super) fn run(arguments: &BenchAll, common: &Common) -> anyhow::Result<ExitCode> {
-    let say = |line: String| drop(writeln!(std::io::stderr(), "{line}"));
+pub(crate) fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     let begin = Instant::now();
     let mut all = Vec::new();
 
@@ -119,7 +134,7 @@ pub(super) fn run(arguments: &BenchAll, common: &Common) -> anyhow::Result<ExitC
             true => part.quick_options.split(' ').collect(),
             false => Vec::new(),
         };
-        let (results, _) = (part.run)(&own_options, arguments, common)
+        let results = (part.run)(&own_options, arguments, common)
             .with_context(|| format!("bench {}", part.name))?;
         all.push(results);
     }
@@ -134,11 +149,16 @@ mod tests {
 
     #[test]
     fn the_command_line_accepts_the_quick_options_of_each_benchmark() {
-        use crate::cli::Cli;
+        #[derive(clap::Parser)]
+        struct Line {
+            #[command(subcommand)]
+            _bench: crate::Bench,
+        }
+
         use clap::Parser as _;
         for Part { name, quick_options, .. } in PARTS {
-            let words = ["halfmoon", "bench", name].into_iter().chain(quick_options.split(' '));
-            Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{name}: {error}"));
+            let words = ["bench", name].into_iter().chain(quick_options.split(' '));
+            Line::try_parse_from(words).unwrap_or_else(|error| panic!("{name}: {error}"));
         }
     }
 
@@ -147,9 +167,9 @@ mod tests {
         let functions: FunctionBenchmark<functions::Options> =
             parse_options(&["--rounds", "2"]).unwrap();
         assert_eq!((functions.options.repeats.rounds, functions.options.repeats.seconds), (2, 2));
-        assert_eq!(parse_options::<BenchLog>(&["--seconds", "1"]).unwrap().seconds, 1);
-        assert_eq!(parse_options::<BenchFailover>(&[]).unwrap().runs, 10);
-        assert!(parse_options::<BenchPeers>(&[]).unwrap().options.peer.is_empty());
-        assert_eq!(parse_options::<BenchScale>(&[]).unwrap().options.logs[0], 1);
+        assert_eq!(parse_options::<log::Arguments>(&["--seconds", "1"]).unwrap().seconds, 1);
+        assert_eq!(parse_options::<failover::Arguments>(&[]).unwrap().runs, 10);
+        assert!(parse_options::<peers::Arguments>(&[]).unwrap().options.peer.is_empty());
+        assert_eq!(parse_options::<scale::Arguments>(&[]).unwrap().options.logs[0], 1);
     }
 }

@@ -1,10 +1,13 @@
 //! The applications of the demo, and what they have in common. An application generates the requests of its
-//! clients, provides the functions that carry them out, and audits the state afterwards. [`crate::audit`]
+//! clients, provides the functions that carry them out, and audits the state afterwards. [`audit`]
 //! explains *rows* and the function `order`.
 
+pub mod audit;
 pub mod bank;
 pub mod movie;
 pub mod retwis;
+pub mod travel;
+pub(crate) mod work;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -15,8 +18,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::audit::{ClientAnswer, ClientAnswers, Findings};
-use crate::travel::Travel;
+use audit::{ClientAnswer, ClientAnswers, Findings};
+use travel::Travel;
 
 /// All applications. The demo runs the first one by default.
 pub const ALL: [&dyn Application; 4] = [&Travel, &movie::Movie, &retwis::Retwis, &bank::Bank];
@@ -28,7 +31,7 @@ pub(crate) const GROUPS: u32 = 80;
 /// The number of parts in which the tables are filled, with one call for each part.
 pub(crate) const PARTS: u32 = 8;
 
-/// An application whose effects can be counted, because it follows the rules in [`crate::audit`].
+/// An application whose effects can be counted, because it follows the rules in [`audit`].
 pub trait Application: Debug + Send + Sync {
     /// The name in `--app`.
     fn name(&self) -> &'static str;

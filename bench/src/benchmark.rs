@@ -1,9 +1,8 @@
 //! What all benchmarks have in common. All of them have [`Figures`]. Those that call functions also implement
 //! [`Benchmark`].
 //!
-//! To add a benchmark that calls functions, add a module to this package. Then add the benchmark to two lists
-//! in the command `halfmoon bench`: its subcommands, and what `bench all` runs. The command starts the
-//! cluster, prints the figures and writes the report.
+//! To add a benchmark that calls functions, add a module to this package. Then add the benchmark to the lists
+//! in `command.rs` and `all.rs`. `calls.rs` starts the cluster, prints the figures and writes the report.
 
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ use halfmoon_cluster::Gateways;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::page::Table;
+use crate::report::page::Table;
 use crate::rounds::Interval;
 
 /// The names of a benchmark.

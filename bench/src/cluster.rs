@@ -1,105 +1,135 @@
-//! `halfmoon bench`: the benchmarks, and what they share. Most of them start a cluster of their own.
+//! The cluster that a benchmark or the demo runs on. Most start one of their own.
 
-mod all;
-mod compare;
-mod contention;
-mod endless;
-mod engines;
-mod failover;
-mod figures;
-mod log;
-mod peers;
-mod replace;
-mod scale;
-mod transport;
+mod remote;
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
-use halfmoon_bench::steal::ProcessorTime;
+use halfmoon_cluster::options::Common;
+use halfmoon_cluster::settings::NodeSettings;
 use halfmoon_cluster::supervisor::Options;
-use halfmoon_cluster::{EnginePorts, Layout, stop};
+use halfmoon_cluster::{EnginePorts, Gateways, Layout, Supervisor, stop};
+use halfmoon_meta::Durability;
+use halfmoon_reactor::Polling;
+use halfmoon_verify::Report;
 use halfmoon_wire::NodeId;
+pub(crate) use remote::Remote;
 
-use crate::cli::{Bench, Common, NodeSettings};
+use crate::log_client::LogClient;
 
 /// The node id of the benchmark's log client, which joins the cluster like an engine.
 const BENCH_NODE: NodeId = NodeId(99);
-/// The id of the client that reads the log at the end.
-const READER_NODE: NodeId = NodeId(98);
+/// How long a cluster may take to come up.
+pub(crate) const UP_WITHIN: Duration = Duration::from_secs(60);
 
-pub(crate) fn run(what: &Bench, common: &Common) -> anyhow::Result<ExitCode> {
-    let before = ProcessorTime::now();
-    let code = run_benchmark(what, common)?;
+/// The options of a cluster that a benchmark starts.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct Local {
+    /// Directory for the cluster's data [default: a temporary one in this directory].
+    #[arg(long)]
+    pub(crate) data_dir: Option<PathBuf>,
 
-    let has_measured = !matches!(what, Bench::Compare(_));
-    if has_measured
-        && let Some((before, after)) = before.zip(ProcessorTime::now())
-        && let Some(warning) = before.warning_until(after)
-    {
-        drop(writeln!(std::io::stderr(), "warning: {warning}"));
-    }
-    Ok(code)
+    #[command(flatten)]
+    pub(crate) settings: NodeSettings,
 }
 
-fn run_benchmark(what: &Bench, common: &Common) -> anyhow::Result<ExitCode> {
-    match what {
-        Bench::All(options) => all::run(options, common),
-        Bench::Compare(options) => compare::run(options),
-        Bench::Log(options) => log::run(options, common),
-        Bench::Contention(options) => contention::run(options, common),
-        Bench::Endless(options) => endless::run(options, common),
-        Bench::Failover(options) => failover::run(options, common),
-        Bench::Transport(options) => transport::run(options),
-        Bench::Functions(options) => engines::run(options, common),
-        Bench::Ops(options) => engines::run(options, common),
-        Bench::Peers(options) => peers::run(options, common),
-        Bench::Overhead(options) => engines::run(options, common),
-        Bench::Scale(options) => scale::run(options, common),
-        Bench::Switching(options) => engines::run(options, common),
-        Bench::Travel(options) => engines::run(options, common),
-        Bench::Recovery(options) => engines::run(options, common),
+/// The nodes of a cluster, besides its three members and its first sequencer.
+#[derive(Clone, Copy)]
+pub(crate) struct Shape {
+    pub(crate) engines: u32,
+    pub(crate) standbys: u32,
+    pub(crate) spares: u32,
+    pub(crate) durability: Durability,
+    /// Whether nodes dial each other through relays, which can cut them off.
+    pub(crate) relays: bool,
+}
+
+impl Shape {
+    /// A cluster that flushes, and has no spare.
+    pub(crate) const fn new(engines: u32, standbys: u32) -> Self {
+        Self { engines, standbys, spares: 0, durability: Durability::Flush, relays: false }
     }
 }
 
-/// The options of a cluster that a benchmark starts: no spares, no tokens, and the nodes' logs in files.
-fn cluster_options(
-    ports: EnginePorts,
-    standbys: u32,
-    settings: &NodeSettings,
-    common: &Common,
-) -> Options {
-    Options {
-        ports,
-        standbys,
-        spares: 0,
-        settings: NodeSettings { replace_after_s: 0, tokens: None, ..settings.clone() },
-        common: common.clone(),
-        relays: false,
-        log_files: true,
+/// A cluster that this process has started.
+pub(crate) struct OwnCluster {
+    pub(crate) layout: Layout,
+    pub(crate) supervisor: Supervisor,
+    polling: Polling,
+}
+
+impl OwnCluster {
+    /// Starts the cluster in a directory, or founds one there. Its nodes log to files. They need no token, and
+    /// replace no member by themselves.
+    pub(crate) fn start(
+        directory: &Path,
+        shape: Shape,
+        settings: &NodeSettings,
+        common: &Common,
+    ) -> anyhow::Result<Self> {
+        let Shape { engines, standbys, spares, durability, relays } = shape;
+        let layout = Layout::new(Some(directory.to_owned()))?;
+        let opened = layout.open_or_create(durability, None)?;
+        let options = Options {
+            ports: EnginePorts::new(0, engines)?,
+            standbys,
+            spares,
+            settings: NodeSettings { replace_after_s: 0, tokens: None, ..settings.clone() },
+            common: common.clone(),
+            relays,
+            log_files: true,
+        };
+
+        let supervisor = Supervisor::start(layout.clone(), opened, options)?;
+        Ok(Self { layout, supervisor, polling: settings.polling.polling() })
+    }
+
+    /// Calls `act` with the cluster, and then stops the cluster.
+    pub(crate) fn run<R>(self, act: impl FnOnce(&Self) -> anyhow::Result<R>) -> anyhow::Result<R> {
+        let result = act(&self).with_context(|| log_files_hint(self.layout.root()))?;
+        self.supervisor.stop();
+        Ok(result)
+    }
+
+    pub(crate) fn gateways(&self) -> Arc<Gateways> {
+        Arc::new(Gateways::new(self.supervisor.cluster()))
+    }
+
+    /// Joins the cluster as a client of its log.
+    pub(crate) fn log_client(&self) -> anyhow::Result<LogClient> {
+        LogClient::join(self.layout.open()?, BENCH_NODE, self.polling)
     }
 }
 
-/// Turns garbage collection off in these settings, for benchmarks that compare the whole log with all answers
-/// at the end.
-fn without_collection(settings: &NodeSettings) -> NodeSettings {
-    NodeSettings { collect: false, ..settings.clone() }
+impl Local {
+    /// Starts a cluster, calls `act` with it, and stops it.
+    pub(crate) fn with_cluster<R>(
+        &self,
+        shape: Shape,
+        common: &Common,
+        act: impl FnOnce(&OwnCluster) -> anyhow::Result<R>,
+    ) -> anyhow::Result<R> {
+        with_directory(self.data_dir.as_ref(), |directory| {
+            OwnCluster::start(&directory.join("state"), shape, &self.settings, common)?.run(act)
+        })
+    }
 }
 
-/// The path of this program, which is also a binary with the functions of the benchmarks.
-fn function_binary() -> anyhow::Result<PathBuf> {
-    std::env::current_exe().context("cannot find the path of this program")
+/// Checks the disks of a cluster that has stopped.
+pub(crate) fn verify(layout: &Layout, progress: impl FnMut(&str)) -> anyhow::Result<Report> {
+    let (directories, info) = layout.storage_directories()?;
+    Ok(halfmoon_verify::verify(&directories, Some(&info), progress)?)
 }
 
 /// A hint for error messages that says where the nodes' log files are.
-fn log_files_hint(layout: &Layout) -> String {
-    format!("the nodes' logs are in {}/*.log", layout.root().display())
+pub(crate) fn log_files_hint(directory: &Path) -> String {
+    format!("the nodes' logs are in {}/*.log", directory.display())
 }
 
 /// Runs a measurement until it ends. Returns an error if the user interrupts the measurement.
-fn run_until_interrupted<R>(
+pub(crate) fn run_until_interrupted<R>(
     measurement: impl Future<Output = anyhow::Result<R>>,
 ) -> anyhow::Result<R> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -112,7 +142,7 @@ fn run_until_interrupted<R>(
 }
 
 /// Calls `act` with the directory, or with a temporary one that is removed after a success.
-fn with_directory<R>(
+pub(crate) fn with_directory<R>(
     directory: Option<&PathBuf>,
     act: impl FnOnce(&Path) -> anyhow::Result<R>,
 ) -> anyhow::Result<R> {

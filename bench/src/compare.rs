@@ -1,17 +1,41 @@
-//! Compares the figures in the reports of two runs.
+//! `halfmoon bench compare`: lists the figures that differ between two reports.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
+use anyhow::Context as _;
+use halfmoon_cluster::output::print;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use crate::page::{Table, digits};
+use crate::report::JSON;
+use crate::report::page::{Table, digits};
 
 /// A figure without a range of rounds counts as changed if it differs by more than this factor.
 const NOISE_FACTOR: f64 = 1.1;
 
+/// The options of the command.
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// The directory of the first report, or the JSON file in it.
+    before: PathBuf,
+
+    /// The directory of the second report, or the JSON file in it.
+    after: PathBuf,
+
+    /// Also show figures that differ by no more than the spread of the rounds.
+    #[arg(long)]
+    all: bool,
+
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
 /// The parts of a run's report that are compared.
 #[derive(Debug, Deserialize)]
-pub struct Run {
+struct Run {
     benchmarks: Vec<Benchmark>,
 }
 
@@ -23,21 +47,21 @@ struct Benchmark {
 
 /// A figure that both runs have.
 #[derive(Clone, Debug, Serialize)]
-pub struct Change {
+struct Change {
     /// The name of the benchmark.
-    pub benchmark: String,
+    benchmark: String,
     /// What was measured.
     #[serde(rename = "of")]
-    pub measured: String,
+    measured: String,
     /// The name of the figure, with its unit.
-    pub figure: String,
+    figure: String,
     /// The value in the first run.
-    pub before: f64,
+    before: f64,
     /// The value in the second run.
-    pub after: f64,
+    after: f64,
     /// Whether the difference is more than noise: the ranges of the two runs do not overlap. If the figure
     /// has no range, the values must differ by more than a tenth.
-    pub is_clear: bool,
+    is_clear: bool,
 }
 
 /// The key by which the figures of two runs are matched.
@@ -58,9 +82,38 @@ struct Value {
     range: Option<[f64; 2]>,
 }
 
+pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+    let changes = compare(&read(&arguments.before)?, &read(&arguments.after)?);
+    anyhow::ensure!(!changes.is_empty(), "the two reports have no figure in common");
+    if arguments.json {
+        print(&json!({ "changes": changes }).to_string());
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let is_shown = |change: &&Change| arguments.all || change.is_clear;
+    let shown: Vec<&Change> = changes.iter().filter(is_shown).collect();
+    if !shown.is_empty() {
+        print(table(shown.iter().copied()).text().trim_end());
+    }
+
+    let clear = changes.iter().filter(|change| change.is_clear).count();
+    print(&format!(
+        "{clear} of {} figures differ by more than the spread of the rounds",
+        changes.len()
+    ));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Reads a report: its directory, or the JSON file in it.
+fn read(place: &Path) -> anyhow::Result<Run> {
+    let file = if place.is_dir() { place.join(JSON) } else { place.to_owned() };
+    let text = std::fs::read_to_string(&file);
+    let text = text.with_context(|| format!("cannot read {}", file.display()))?;
+    serde_json::from_str(&text).with_context(|| format!("{} is not a report", file.display()))
+}
+
 /// Compares all figures that both runs have.
-#[must_use]
-pub fn compare(before: &Run, after: &Run) -> Vec<Change> {
+fn compare(before: &Run, after: &Run) -> Vec<Change> {
     let after = figures(after);
     let mut changes = Vec::new();
     for (key, before) in figures(before) {
@@ -79,8 +132,7 @@ pub fn compare(before: &Run, after: &Run) -> Vec<Change> {
 }
 
 /// The changes as a table.
-#[must_use]
-pub fn table<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Table {
+fn table<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Table {
     let row = |change: &Change| {
         let Change { benchmark, measured, figure, before, after, .. } = change;
         vec![
@@ -163,8 +215,6 @@ fn is_clear(before: Value, after: Value) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     /// A run with one row of figures.

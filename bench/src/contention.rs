@@ -1,15 +1,14 @@
 //! The benchmark `contention`: many clients change the same objects at once. It measures how fast they are,
 //! and checks that each call takes effect exactly once.
 
+mod command;
 mod functions;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
-use halfmoon::App;
 use halfmoon_cluster::http::Call;
 use halfmoon_cluster::{Gateways, wait_until_up};
 use hyper::Method;
@@ -17,13 +16,16 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
 
+use crate::benchmark::own_binary;
+use crate::cluster::UP_WITHIN;
 use crate::load::{closed_loop, quantile_ms};
+pub use command::Arguments;
+pub(crate) use command::run;
+pub(crate) use functions::add_to;
 use functions::{DISPATCHED, Order};
 
 /// The namespace of the benchmark's functions.
 const NAMESPACE: &str = "contention";
-/// How long the cluster may take to come up.
-const UP_WITHIN: Duration = Duration::from_secs(60);
 /// How long a call may take before it counts as failed. With 256 clients, each call waits for 255 others.
 const CALL_WITHIN: Duration = Duration::from_secs(60);
 /// How long the number of dispatched orders may stay the same before the missing ones count as lost.
@@ -39,56 +41,47 @@ const OTHER_ITEMS: u64 = 4;
 /// The number of items from which the other items are chosen.
 const ITEMS: u64 = 1000;
 
-/// Options of the benchmark.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The numbers of clients. There is one round for each.
-    pub clients: Vec<u32>,
-    /// How long each load lasts.
-    pub lasting: Duration,
-}
-
 /// The results of one load. Each client sends its next call when it has the answer to the last one.
 #[derive(Clone, Debug, Serialize)]
-pub struct Load {
+struct Load {
     /// Successful calls per second.
-    pub rate_per_s: f64,
+    rate_per_s: f64,
     /// The median time of successful calls.
-    pub p50_ms: f64,
+    p50_ms: f64,
     /// The time within which 99 of 100 successful calls ended.
-    pub p99_ms: f64,
+    p99_ms: f64,
     /// The number of successful calls.
-    pub succeeded: u64,
+    succeeded: u64,
     /// The number of failed calls.
-    pub failed: u64,
+    failed: u64,
     /// The error of the first failed call.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub failure: Option<String>,
+    failure: Option<String>,
     /// The number of effects found in the tables. It must equal `succeeded`.
-    pub happened: u64,
+    happened: u64,
 }
 
 /// The results for one number of clients.
 #[derive(Clone, Debug, Serialize)]
-pub struct Round {
+struct Round {
     /// The number of clients.
-    pub clients: u32,
+    clients: u32,
     /// The load in which all clients add one to the same counter.
-    pub counter: Load,
+    counter: Load,
     /// The load in which each call orders five items, one of which is in all orders. A spawned function
     /// dispatches the order, and the call does not wait for it.
-    pub orders: Load,
+    orders: Load,
     /// The number of dispatched orders. It must equal the number of successful ones.
-    pub dispatched: u64,
+    dispatched: u64,
 }
 
 /// Two loads on one counter, measured one right after the other.
 #[derive(Clone, Debug, Serialize)]
-pub struct Pair {
+struct Pair {
     /// The load of one client.
-    pub one: Load,
+    one: Load,
     /// The load of many clients.
-    pub many: Load,
+    many: Load,
 }
 
 impl Load {
@@ -100,52 +93,43 @@ impl Load {
 
 impl Pair {
     /// Whether each call took effect exactly once.
-    #[must_use]
-    pub const fn is_exact(&self) -> bool {
+    const fn is_exact(&self) -> bool {
         self.one.is_exact() && self.many.is_exact()
     }
 }
 
 impl Round {
     /// Whether each call took effect exactly once.
-    #[must_use]
-    pub const fn is_exact(&self) -> bool {
+    const fn is_exact(&self) -> bool {
         let Self { counter, orders, dispatched, .. } = self;
         counter.is_exact() && orders.is_exact() && *dispatched == orders.succeeded
     }
 }
 
-/// Adds the functions of this benchmark to those of another application.
-#[must_use]
-pub fn add_to(app: App) -> App {
-    functions::add_to(app)
-}
-
-/// Deploys the functions, and runs all rounds. `say` gets the results of each round.
-pub async fn run(
-    gateways: Arc<Gateways>,
-    binary: &Path,
-    options: &Options,
+/// Deploys the functions, and runs a round for each number of clients. `say` gets the results of each round.
+async fn run_rounds(
+    gateways: &Arc<Gateways>,
+    clients: &[u32],
+    lasting: Duration,
     say: &dyn Fn(&Round),
 ) -> anyhow::Result<Vec<Round>> {
-    let binary = Bytes::from(std::fs::read(binary).context("cannot read the function binary")?);
-    wait_until_up(&gateways, UP_WITHIN).await?;
-    gateways.deploy(&format!("namespace={NAMESPACE}"), binary).await?;
-    warm_up(&gateways).await?;
+    wait_until_up(gateways, UP_WITHIN).await?;
+    gateways.deploy(&format!("namespace={NAMESPACE}"), own_binary()?).await?;
+    warm_up(gateways).await?;
 
     let mut rounds = Vec::new();
     // The totals of all earlier rounds.
     let (mut sold_before, mut dispatched_before) = (0, 0);
-    for (number, clients) in options.clients.iter().copied().enumerate() {
+    for (number, clients) in clients.iter().copied().enumerate() {
         let counter_name = format!("round-{number}");
-        let counter = load_counter(&gateways, clients, options.lasting, &counter_name).await?;
+        let counter = load_counter(gateways, clients, lasting, &counter_name).await?;
 
         let purchase = move |client, call| ("purchase", json!(order(number, client, call)));
-        let mut orders = load(&gateways, clients, options.lasting, purchase).await;
-        let sold = count(&gateways, "taken", BEST_SELLER).await?;
+        let mut orders = load(gateways, clients, lasting, purchase).await;
+        let sold = count(gateways, "taken", BEST_SELLER).await?;
         orders.happened = sold - sold_before;
         let expected = dispatched_before + orders.succeeded;
-        let dispatched = wait_for_dispatched(&gateways, expected).await?;
+        let dispatched = wait_for_dispatched(gateways, expected).await?;
 
         let round = Round { clients, counter, orders, dispatched: dispatched - dispatched_before };
         (sold_before, dispatched_before) = (sold, dispatched);
@@ -155,9 +139,9 @@ pub async fn run(
     Ok(rounds)
 }
 
-/// Compares one client with `many` clients on one counter, several times. Call this after [`run`], which
+/// Compares one client with `many` clients on one counter, several times. Call this after [`run_rounds`], which
 /// deploys the functions.
-pub async fn compare(
+async fn compare(
     gateways: &Arc<Gateways>,
     many: u32,
     lasting: Duration,

@@ -4,22 +4,24 @@
 //! only read. Then clients send only requests that change something, while parts of the cluster are killed.
 //! An audit checks all changes, including those of the mix.
 
+mod command;
 mod requests;
+mod results;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::Context;
-use bytes::Bytes;
 use halfmoon_cluster::Gateways;
 use serde::Serialize;
 
 use crate::apps::Application;
-use crate::audit::{ClientAnswer, Findings};
-use crate::chaos::{Faults, Plan, carry_out};
+use crate::apps::audit::{ClientAnswer, Findings};
+use crate::benchmark::own_binary;
+use crate::faults::{Faults, Plan, carry_out};
 use crate::load::Calls;
 use crate::takeover::Watch;
+pub use command::{Arguments, run};
 pub(crate) use requests::{
     ChangingClient, SharedAnswers, appends_of, audit, deploy, fresh_seed, populate,
     send_mix_request,
@@ -127,26 +129,25 @@ impl Protocol {
 type Say<'a> = &'a (dyn Fn(String) + Send + Sync);
 
 /// Runs the demo on a cluster that is up. `say` gets a line of progress now and then.
-pub async fn run(
-    gateways: Arc<Gateways>,
-    binary: &std::path::Path,
+async fn run_protocols(
+    gateways: &Arc<Gateways>,
     options: &Options,
     say: Say<'_>,
 ) -> anyhow::Result<Vec<Outcome>> {
-    let binary = Bytes::from(std::fs::read(binary).context("cannot read the function binary")?);
+    let binary = own_binary()?;
     let mut outcomes = Vec::new();
     for &protocol in &options.protocols {
-        deploy(&gateways, protocol, binary.clone()).await?;
-        populate(&gateways, options.app, protocol).await?;
+        deploy(gateways, protocol, binary.clone()).await?;
+        populate(gateways, options.app, protocol).await?;
         say(format!("{}: deployed and populated", protocol.name()));
         outcomes.push(Outcome::new(protocol));
     }
     drop(binary);
 
-    measure_latencies(&gateways, options, &mut outcomes, say).await;
+    measure_latencies(gateways, options, &mut outcomes, say).await;
     for outcome in &mut outcomes {
-        change_during_faults(&gateways, options, outcome, say).await?;
-        say_lane_traffic(&gateways, say);
+        change_during_faults(gateways, options, outcome, say).await?;
+        say_lane_traffic(gateways, say);
     }
     Ok(outcomes)
 }

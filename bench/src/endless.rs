@@ -2,35 +2,35 @@
 //! shows whether disk usage, memory and latency stay level, and checks that each call takes effect exactly
 //! once.
 
+mod command;
+mod compare;
 mod figures;
 mod functions;
 mod load;
 mod trend;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use bytes::Bytes;
-use halfmoon::App;
 use halfmoon_cluster::supervisor::Usage;
 use halfmoon_cluster::{Gateways, Part, wait_until_up};
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::chaos;
-pub use figures::{Figure, Latency, Space, Verdict, figures, latency, space};
+use crate::benchmark::own_binary;
+use crate::cluster::{OwnCluster, UP_WITHIN};
+use crate::faults;
+pub use command::Arguments;
+pub(crate) use command::run;
+pub(crate) use functions::add_to;
 use load::Clients;
-pub use trend::Trend;
 
 /// The namespace of most functions. Reads are not logged there.
 const NAMESPACE: &str = "endless";
 /// The namespace of the functions that use carts. Writes are not logged there.
 const CARTS_NAMESPACE: &str = "endless-carts";
-/// How long the cluster may take to come up.
-const UP_WITHIN: Duration = Duration::from_secs(60);
 /// How long the sum of all counters may stay the same before the missing calls count as lost.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// How often the sum of all counters is polled.
@@ -61,77 +61,66 @@ enum Victim {
 
 /// Options of the benchmark.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+struct Options {
     /// The number of clients. Each sends its next call when it has the answer to the last one.
-    pub clients: u32,
+    clients: u32,
     /// How long the load lasts.
-    pub lasting: Duration,
+    lasting: Duration,
     /// Whether parts of the cluster are killed meanwhile.
-    pub kills: bool,
+    kills: bool,
 }
 
 /// The figures of one interval of the load.
 #[derive(Clone, Debug, Serialize)]
-pub struct Sample {
+struct Sample {
     /// The end of this interval, in seconds since the load began.
-    pub seconds: f64,
+    seconds: f64,
     /// Successful calls per second.
-    pub rate_per_s: f64,
+    rate_per_s: f64,
     /// The median time of a call.
-    pub p50_ms: f64,
+    p50_ms: f64,
     /// The time within which 99 of 100 calls ended.
-    pub p99_ms: f64,
+    p99_ms: f64,
     /// The disk and memory usage of all nodes at the end of this interval.
-    pub nodes: Vec<Usage>,
+    nodes: Vec<Usage>,
 }
 
 /// The results of a load.
 #[derive(Clone, Debug, Serialize)]
-pub struct Outcome {
+struct Outcome {
     /// The figures over time.
-    pub samples: Vec<Sample>,
+    samples: Vec<Sample>,
     /// The number of successful calls.
-    pub succeeded: u64,
+    succeeded: u64,
     /// The number of calls that failed, or had no answer in time.
-    pub failed: u64,
+    failed: u64,
     /// The error of the first failed call.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub failure: Option<String>,
+    failure: Option<String>,
     /// The number of successful calls that add one to a counter.
-    pub counted: u64,
+    counted: u64,
     /// The sum of all counters. It must equal `counted`.
-    pub happened: u64,
+    happened: u64,
     /// The number of processes that were killed.
-    pub kills: u32,
+    kills: u32,
     /// The size of all objects that exist.
-    pub live_bytes: u64,
+    live_bytes: u64,
 }
 
 impl Outcome {
     /// Whether each call took effect exactly once.
-    #[must_use]
-    pub const fn is_exact(&self) -> bool {
+    const fn is_exact(&self) -> bool {
         self.failed == 0 && self.counted == self.happened
     }
 }
 
-/// Adds the functions of this benchmark to an application. The application must also have the functions of
-/// [`crate::contention`], because this benchmark uses its counters.
-#[must_use]
-pub fn add_to(app: App) -> App {
-    functions::add_to(app)
-}
-
-/// Deploys the functions, writes each object once, and runs the load. `usage` measures the nodes, and `say`
-/// gets each sample.
-pub async fn run(
-    gateways: Arc<Gateways>,
-    binary: &Path,
+/// Deploys the functions, writes each object once, and runs the load. `say` gets each sample.
+async fn run_load(
+    own: &OwnCluster,
     options: Options,
-    usage: Arc<dyn Fn() -> Vec<Usage> + Send + Sync>,
     say: &dyn Fn(&Sample),
 ) -> anyhow::Result<Outcome> {
-    let binary = Bytes::from(std::fs::read(binary).context("cannot read the function binary")?);
+    let (gateways, usage, binary) = (own.gateways(), own.supervisor.usage(), own_binary()?);
     wait_until_up(&gateways, UP_WITHIN).await?;
     for (namespace, protocol) in [(NAMESPACE, "halfmoon-read"), (CARTS_NAMESPACE, "halfmoon-write")]
     {
@@ -174,11 +163,6 @@ pub async fn run(
     })
 }
 
-/// Waits until the cluster answers calls.
-pub async fn first_answer(gateways: &Gateways) -> anyhow::Result<()> {
-    sum_of_counters(gateways).await.map(drop)
-}
-
 /// Kills one process after the other, if the options say so. Returns the number of kills.
 async fn kill(gateways: Arc<Gateways>, options: Options) -> u32 {
     let begin = Instant::now();
@@ -193,7 +177,7 @@ async fn kill(gateways: Arc<Gateways>, options: Options) -> u32 {
             Victim::Part(part) => cluster.kill(part).is_ok(),
             Victim::Sequencer if begin.elapsed() * 2 > options.lasting => false,
             Victim::Sequencer => cluster.kill(Part::Sequencer).is_ok(),
-            Victim::Worker => chaos::kill_any_worker(&gateways).await,
+            Victim::Worker => faults::kill_any_worker(&gateways).await,
         };
         kills += u32::from(is_killed);
     }

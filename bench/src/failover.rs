@@ -4,10 +4,12 @@
 //! This file measures the deaths of sequencers and storage nodes. `engine.rs` measures those of engines, and
 //! `replace.rs` the replacement of a storage node that has lost its disk.
 
+mod command;
 mod engine;
 mod figures;
 mod phases;
 mod replace;
+mod storage;
 mod verify;
 
 use std::cell::RefCell;
@@ -18,6 +20,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use clap::ValueEnum;
 use halfmoon_client::{AppendRequest, Appended, Executor, Log, LogError};
 use halfmoon_cluster::{Cluster, Part};
 use halfmoon_wire::SeqNum;
@@ -25,11 +28,10 @@ use serde::Serialize;
 
 use crate::log_client::{LogClient, TAG, nanos};
 use crate::rounds::median;
-pub use engine::{EngineOptions, EngineOutcome, EngineRun, run as run_engines};
-pub use figures::{Deaths, NAME};
-pub use phases::Phases;
-pub use replace::{Phase, ReplaceOptions, Replaced, TABLE, run as replace};
-pub use verify::{Findings, verify};
+pub use command::Arguments;
+pub(crate) use command::{results, run};
+use phases::Phases;
+use verify::{Findings, verify};
 
 /// How long the load runs before a node dies. That is enough for a standby to learn the log.
 const LOAD_BEFORE: Duration = Duration::from_millis(1500);
@@ -49,78 +51,64 @@ pub(crate) const FILLER: u8 = 7;
 /// The pause in ns before a refused append is retried, or a condition is checked again.
 const BUSY_PAUSE_NS: u64 = 1_000_000;
 
-/// The node that dies.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Victim {
+/// The role of the nodes that die.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Victim {
     /// The active sequencer.
     Sequencer,
-    /// Storage nodes, one after the other.
+    /// One storage node after the other. Each is down for 1.5 s.
     Storage,
+    /// One engine after the other, while functions run on it.
+    Engine,
 }
 
-/// The way in which a node dies.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Death {
-    /// SIGKILL. A sequencer is started again at once, and a storage node after a while.
+/// The way in which a node dies. A killed sequencer is started again at once, and a storage node after a
+/// while.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Death {
+    /// With SIGKILL.
     Kill,
-    /// SIGSTOP. The node is resumed before the load ends.
+    /// With SIGSTOP. The node goes on once another one has taken over.
     Stop,
-}
-
-/// The options of the benchmark.
-#[derive(Clone, Copy, Debug)]
-pub struct Options {
-    /// How often a node dies.
-    pub runs: u32,
-    /// The number of appends that start in a second, on a schedule.
-    pub rate_per_s: u32,
-    /// The size of a payload, at least 16.
-    pub size_bytes: usize,
-    /// The node that dies.
-    pub victim: Victim,
-    /// The way in which it dies.
-    pub death: Death,
-    /// The number of standby sequencers. A sequencer dies only when all of them are there.
-    pub standbys: u32,
 }
 
 /// The results for one death.
 #[derive(Clone, Debug, Serialize)]
-pub struct Run {
+struct Run {
     /// The gap that the death causes: the longest time between two acknowledgements, from the last one before
     /// the death until appends flow again.
     ///
     /// Appends flow again when one is acknowledged that was due after the death. If a sequencer died, only
     /// its successor can have ordered that append.
-    pub gap_ms: f64,
+    gap_ms: f64,
     /// The longest time between two acknowledgements later on, when appends flow again. It shows the stalls
     /// that the machine itself causes, and those that the node's restart causes.
-    pub gap_after_ms: f64,
+    gap_after_ms: f64,
     /// The longest time between two acknowledgements before the death. It shows the stalls that the machine
     /// itself causes.
-    pub gap_before_ms: f64,
+    gap_before_ms: f64,
     /// The longest latency of an append. All latencies count from the scheduled start.
-    pub latency_max_ms: f64,
+    latency_max_ms: f64,
     /// p99 of the latency of appends that were due before the death.
-    pub p99_before_ms: f64,
+    p99_before_ms: f64,
     /// p99 of the latency of appends that were due after the death.
-    pub p99_after_ms: f64,
+    p99_after_ms: f64,
     /// The number of appends that were acknowledged.
-    pub acknowledged: u64,
+    acknowledged: u64,
     /// The number of appends without an answer.
-    pub unknown: u64,
+    unknown: u64,
     /// The number of epochs that began.
-    pub epochs: u64,
+    epochs: u64,
     /// If a storage node died: the appends before, while it was down, and after.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
-    pub phases: Option<Phases>,
+    phases: Option<Phases>,
 }
 
 /// An append of the load.
 #[derive(Clone, Copy, Debug)]
-pub struct Append {
+struct Append {
     /// The append's number. Its payload begins with it.
-    pub number: u64,
+    number: u64,
     /// The scheduled start, in ns.
     due_ns: u64,
     /// `None`: there was no answer.
@@ -166,14 +154,14 @@ struct Outage {
 
 /// Does one run: kills or stops a node under load, and measures the appends. Adds them to `appends`, which
 /// collects the appends of all runs. `number` is the number of the run, counted from 0.
-pub fn run(
+fn run_once(
     client: &mut LogClient,
     cluster: &Arc<dyn Cluster>,
-    options: &Options,
+    options: &Arguments,
     number: u32,
     appends: &mut Vec<Append>,
 ) -> anyhow::Result<Run> {
-    if options.victim == Victim::Sequencer {
+    if options.role == Victim::Sequencer {
         wait_for_standbys(client, options.standbys)?;
     }
 
@@ -182,7 +170,7 @@ pub fn run(
     let death = schedule_death(Arc::clone(cluster), options, number, begin + LOAD_BEFORE)?;
 
     let run_appends = SharedAppends::default();
-    let load = load(client, *options, appends.len() as u64, Rc::clone(&run_appends));
+    let load = load(client, options, appends.len() as u64, Rc::clone(&run_appends));
     client.run(options.lasting() + ANSWERS_WITHIN, load)??;
     let run_appends = run_appends.take();
 
@@ -191,7 +179,7 @@ pub fn run(
     let (died_ns, back_ns) = (nanos(died - client.begin), nanos(back - client.begin));
     let epochs = client.driver.metrics().epochs - epochs_before;
     let mut measured = measure(&run_appends, died_ns, epochs)?;
-    if options.victim == Victim::Storage {
+    if options.role == Victim::Storage {
         let lanes_lost_ns = client.lanes_lost_ns.iter().copied();
         let noticed_ns = lanes_lost_ns.filter(|at_ns| (died_ns..back_ns).contains(at_ns)).min();
         let moments = phases::Moments { died_ns, back_ns, noticed_ns };
@@ -202,11 +190,11 @@ pub fn run(
     Ok(measured)
 }
 
-impl Options {
+impl Arguments {
     /// How long the load of a run lasts.
     fn lasting(&self) -> Duration {
-        match self.victim {
-            Victim::Sequencer => LOAD_BEFORE + LOAD_AFTER,
+        match self.role {
+            Victim::Sequencer | Victim::Engine => LOAD_BEFORE + LOAD_AFTER,
             Victim::Storage => LOAD_BEFORE + STORAGE_DOWN_FOR + LOAD_AFTER,
         }
     }
@@ -215,17 +203,18 @@ impl Options {
 /// Starts a thread that kills or stops a node at the moment `at`.
 fn schedule_death(
     cluster: Arc<dyn Cluster>,
-    options: &Options,
+    options: &Arguments,
     number: u32,
     at: Instant,
 ) -> anyhow::Result<thread::JoinHandle<anyhow::Result<Outage>>> {
-    let (part, down) = match (options.victim, options.death) {
+    let (part, down) = match (options.role, options.how) {
         (Victim::Sequencer, Death::Kill) => (Part::Sequencer, Duration::ZERO),
         (Victim::Sequencer, Death::Stop) => (Part::Sequencer, LOAD_AFTER / 2),
         (Victim::Storage, _) => (Part::Storage(number as usize % 3), STORAGE_DOWN_FOR),
+        (Victim::Engine, _) => unreachable!("engines die under another load"),
     };
 
-    let death = options.death;
+    let death = options.how;
     let thread = thread::Builder::new().name("death".into()).spawn(move || {
         thread::sleep(at.saturating_duration_since(Instant::now()));
         match death {
@@ -265,18 +254,19 @@ fn wait_for_standbys(client: &mut LogClient, standbys: u32) -> anyhow::Result<()
 /// Makes appends on the schedule, and waits for all answers. `first` is the number of the first append.
 fn load(
     client: &LogClient,
-    options: Options,
+    options: &Arguments,
     first: u64,
     appends: SharedAppends,
 ) -> impl Future<Output = anyhow::Result<()>> + 'static {
     let (log, executor, begin) = (client.driver.log(), client.driver.executor(), client.begin);
+    let (rate_per_s, size_bytes) = (u64::from(options.rate()), options.size as usize);
+    let count = rate_per_s * options.lasting().as_millis() as u64 / 1000;
     async move {
         let from_ns = executor.now_ns();
-        let count = u64::from(options.rate_per_s) * options.lasting().as_millis() as u64 / 1000;
 
         let mut tasks = Vec::new();
         for index in 0..count {
-            let due_ns = from_ns + index * 1_000_000_000 / u64::from(options.rate_per_s);
+            let due_ns = from_ns + index * 1_000_000_000 / rate_per_s;
             if due_ns > executor.now_ns() {
                 executor.sleep_until(due_ns).await;
             }
@@ -286,7 +276,7 @@ fn load(
             let (log, appends) = (log.clone(), Rc::clone(&appends));
             let executor_of_task = executor.clone();
             let append = async move {
-                let payload = payload(number, options.size_bytes);
+                let payload = payload(number, size_bytes);
                 let position = append(&log, &executor_of_task, &payload).await?;
                 let at_ns = nanos(begin.elapsed());
                 let index = usize::try_from(index)?;
@@ -380,8 +370,7 @@ fn ms(ns: u64) -> f64 {
 }
 
 /// The median of some values, and the highest one.
-#[must_use]
-pub fn median_and_worst(values: impl IntoIterator<Item = f64>) -> (f64, f64) {
+fn median_and_worst(values: impl IntoIterator<Item = f64>) -> (f64, f64) {
     let values: Vec<f64> = values.into_iter().collect();
     let worst = values.iter().copied().fold(0.0, f64::max);
     (median(values), worst)

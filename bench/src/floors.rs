@@ -8,6 +8,8 @@ use halfmoon_reactor::Options;
 use halfmoon_tcp::UnixSockets;
 use serde::Serialize;
 
+use crate::rounds::median;
+
 /// How often each floor is measured.
 const MEASUREMENTS: usize = 500;
 /// The number of writers that flush at once, as the three storage nodes do.
@@ -68,7 +70,6 @@ pub fn floors(
     Ok(Floors { d_us: median_us(delays), f_us: median_us(of_second_writer) })
 }
 
-fn median_us(mut samples: Vec<Duration>) -> f64 {
-    samples.sort_unstable();
-    samples.get(samples.len() / 2).map_or(0.0, |median| median.as_secs_f64() * 1e6)
+fn median_us(samples: Vec<Duration>) -> f64 {
+    median(samples.iter().map(|sample| sample.as_secs_f64() * 1e6))
 }

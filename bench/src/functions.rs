@@ -7,16 +7,16 @@ use halfmoon_cluster::Gateways;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
+use crate::apps::work::{Deployed, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
 use crate::load::{Calls, closed_loop};
-use crate::page::{Table, digits};
-use crate::plot::{Axis, Line, Plot, Point, Width, distribution};
 use crate::random::random_from;
+use crate::report::page::{Table, digits};
+use crate::report::plot::{Axis, Line, Plot, Point, Width, distribution};
 use crate::rounds::{
     self, COLUMNS, Interval, Load, Medians, Repeats, Rounds, first_failure, merged,
 };
-use crate::work::{Deployed, Values};
 
 /// All kinds of work that are measured.
 pub(crate) const WORK: [Work; 3] = [

@@ -4,61 +4,64 @@
 //! The latency of single appends is shown next to its *floor*: the least time that an append can take with
 //! this network and this disk. See [`crate::floors`].
 
+mod command;
+
 use serde::Serialize;
 
 use crate::benchmark::{Figures, Name};
 use crate::floors::Floors;
 use crate::load::Calls;
-use crate::page::{Table, digits};
-use crate::plot::{Axis, Bar, Bars, Line, Plot, Point, Width};
+use crate::report::page::{Table, digits};
+use crate::report::plot::{Axis, Bar, Bars, Line, Plot, Point, Width};
 use crate::rounds::Interval;
+pub use command::Arguments;
+pub(crate) use command::{results, run};
 
 /// The names of the benchmark.
-pub const NAME: Name = Name { command: "log", title: "Durable appends" };
+const NAME: Name = Name { command: "log", title: "Durable appends" };
 
 /// The figures of one load.
 #[derive(Clone, Debug, Serialize)]
-pub struct Measurement {
+struct Measurement {
     /// The number of appends in flight.
-    pub depth: usize,
+    depth: usize,
     /// The size of a payload.
-    pub size_bytes: usize,
+    size_bytes: usize,
     /// The number of appends that were acknowledged in a second.
-    pub rate_per_s: f64,
+    rate_per_s: f64,
     /// The median latency.
-    pub p50_us: u64,
+    p50_us: u64,
     /// The latency that 99 of 100 appends do not exceed.
-    pub p99_us: u64,
+    p99_us: u64,
 }
 
 /// Appends that were made one at a time, and the floors that were measured at the same pace.
 #[derive(Clone, Debug, Serialize)]
-pub struct Single {
+struct Single {
     /// The floors.
-    pub floors: Floors,
+    floors: Floors,
     /// The appends.
-    pub append: Measurement,
+    append: Measurement,
 }
 
 /// The results of the benchmark `log`.
 #[derive(Clone, Debug, Serialize)]
-pub struct Measured {
+struct Measured {
     /// Appends on a slow schedule, so that all threads of the cluster are asleep before each append.
-    pub idle: Single,
+    idle: Single,
     /// Appends without pauses. Each is made as soon as the one before is acknowledged.
-    pub back_to_back: Single,
+    back_to_back: Single,
     /// Loads with several appends in flight, for some depths and sizes.
-    pub points: Vec<Measurement>,
+    points: Vec<Measurement>,
     /// All latencies.
     #[serde(skip)]
-    pub latencies: Vec<Interval>,
+    latencies: Vec<Interval>,
 }
 
 impl Single {
     /// The latency as a multiple of its floor.
-    #[must_use]
     #[expect(clippy::cast_precision_loss, reason = "a latency in µs, for a ratio")]
-    pub fn ratio(&self) -> f64 {
+    fn ratio(&self) -> f64 {
         self.append.p50_us as f64 / self.floors.append_us()
     }
 }
@@ -151,8 +154,7 @@ impl Figures for Measured {
 
 impl Measurement {
     /// The figures of a load with this many appends in flight.
-    #[must_use]
-    pub fn new(depth: usize, size_bytes: usize, appends: &Calls) -> Self {
+    fn new(depth: usize, size_bytes: usize, appends: &Calls) -> Self {
         Self {
             depth,
             size_bytes,

@@ -9,11 +9,11 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use serde_json::json;
 
+use crate::apps::work::{Deployed, Operation, Timed, Values, appends};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
-use crate::page::{Table, digits};
-use crate::plot::{Bar, Bars};
-use crate::work::{Deployed, Operation, Timed, Values, appends};
+use crate::report::page::{Table, digits};
+use crate::report::plot::{Bar, Bars};
 
 /// The number of operations that one call does. The call measures how long each of them takes.
 const OPERATIONS_PER_CALL: u32 = 20;

@@ -10,13 +10,13 @@ use std::time::Duration;
 use halfmoon_cluster::Gateways;
 use serde::Serialize;
 
+use crate::apps::work::{Deployed, ReadsAndWrites, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
 use crate::load::{Calls, Schedule, open_loop};
-use crate::page::Table;
-use crate::plot::{Axis, Line, Plot, Point, Width};
+use crate::report::page::Table;
+use crate::report::plot::{Axis, Line, Plot, Point, Width};
 use crate::rounds::{self, COLUMNS, Interval, Repeats, Rounds, first_failure};
-use crate::work::{Deployed, ReadsAndWrites, Values};
 
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]

@@ -2,6 +2,7 @@
 //! systems that are installed on this machine. A *peer* is such a system. All systems get the same loads in
 //! turn.
 
+mod command;
 mod connection;
 mod restate;
 mod server;
@@ -17,17 +18,20 @@ use serde::{Serialize, Serializer};
 use tokio::runtime::Runtime;
 use tokio::sync::Mutex;
 
+use crate::apps::work::{Deployed, Values};
 use crate::benchmark::{Figures, Name};
+use crate::cluster::UP_WITHIN;
 use crate::demo::{Protocol, fresh_seed};
 use crate::floors::floors;
 use crate::functions::{self, WORK, Work};
 use crate::load::{Calls, closed_loop};
 use crate::log_client::LogClient;
-use crate::page::{Table, digits};
-use crate::plot::{Bar, Bars};
 use crate::random::random_from;
+use crate::report::page::{Table, digits};
+use crate::report::plot::{Bar, Bars};
 use crate::rounds::{self, COLUMNS, Interval, Repeats, Rounds, first_failure};
-use crate::work::{Deployed, Values};
+pub use command::Arguments;
+pub(crate) use command::{results, run};
 use connection::Connection;
 use server::Server;
 
@@ -41,8 +45,6 @@ const SMALL_RECORDS: Kind =
 
 /// How long each load lasts in the warm-up round, whose results are discarded.
 const WARM_UP: Duration = Duration::from_millis(500);
-/// How long the cluster may take to come up.
-const UP_WITHIN: Duration = Duration::from_secs(60);
 
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]

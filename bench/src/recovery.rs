@@ -6,14 +6,14 @@ use halfmoon_cluster::Gateways;
 use serde::Serialize;
 use serde_json::json;
 
+use crate::apps::work::{Deployed, Fragile, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
 use crate::load::Calls;
-use crate::page::{Table, digits};
-use crate::plot::{Axis, Line, Plot, Point, Width};
 use crate::random::random_from;
+use crate::report::page::{Table, digits};
+use crate::report::plot::{Axis, Line, Plot, Point, Width};
 use crate::rounds::{self, COLUMNS, Interval, Rounds, first_failure};
-use crate::work::{Deployed, Fragile, Values};
 
 /// Options of the benchmark.
 #[derive(Clone, Copy, Debug, clap::Args)]

@@ -1,27 +1,59 @@
 //! Prints figures, and writes the files of a report.
 
+pub mod page;
+pub(crate) mod plot;
+
 use std::fmt::Debug;
-use std::path::Path;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use halfmoon_bench::benchmark::Results;
-use halfmoon_bench::page::{Provenance, page};
-use halfmoon_bench::rounds::write_log;
-use halfmoon_cluster::private;
+use halfmoon_cluster::output::print;
+use halfmoon_cluster::{paths, private};
+use page::{Provenance, page};
 use serde_json::json;
 
-use crate::cli::bench::Report;
-use crate::commands::demo::{machine, version};
-use crate::commands::print;
+use crate::benchmark::Results;
+use crate::rounds::write_log;
 
 /// The name of the file that `bench compare` reads.
-pub(super) const JSON: &str = "report.json";
+pub(crate) const JSON: &str = "report.json";
+
+/// The output of a benchmark.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Report {
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+
+    /// Write a report into this directory: a page with plots, the figures as CSV and JSON, and all latencies
+    /// as an HdrHistogram log.
+    #[arg(long, value_name = "DIRECTORY", value_parser = paths::path())]
+    output: Option<PathBuf>,
+}
+
+/// Prints a line of progress, or a warning, on standard error.
+pub(crate) fn say(line: String) {
+    writeln!(std::io::stderr(), "{line}").ok();
+}
+
+/// The exit code of a command that has checked something.
+pub(crate) const fn exit_code(has_passed: bool) -> ExitCode {
+    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Describes this machine for a report.
+pub(crate) fn machine() -> String {
+    let cpus = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
+    let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    format!("Linux {} with {cpus} processors", kernel.trim())
+}
 
 /// Says for a report how figures were measured on a cluster on this machine. `load` describes the load.
-pub(super) fn local_provenance(load: String) -> Provenance {
+pub(crate) fn local_provenance(load: String) -> Provenance {
     Provenance {
-        version: version(),
+        version: format!("halfmoon {}", env!("CARGO_PKG_VERSION")),
         host: format!("{}, all roles on it", machine()),
         transport: "of this machine".to_owned(),
         carried: None,
@@ -32,7 +64,7 @@ pub(super) fn local_provenance(load: String) -> Provenance {
 
 /// The options of a benchmark in one line: their `Debug` text without the names of types, such as
 /// `clients: [1, 64], rounds: 5`.
-pub(super) fn options_text(options: &impl Debug) -> String {
+pub(crate) fn options_text(options: &impl Debug) -> String {
     let text = format!("{options:?}");
     let mut words: Vec<&str> = Vec::new();
     for word in text.split(' ') {
@@ -52,7 +84,7 @@ pub(super) fn options_text(options: &impl Debug) -> String {
 
 /// Prints the results as tables or as one JSON object. Writes the report, too, if the user has named a
 /// directory for it. Returns a failing exit code if any call of the benchmarks failed.
-pub(super) fn publish(
+pub(crate) fn publish(
     title: &str,
     all: &[Results],
     provenance: &Provenance,
@@ -79,8 +111,7 @@ pub(super) fn publish(
         }
     }
 
-    let has_failures = all.iter().any(|results| results.failed > 0);
-    Ok(if has_failures { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(exit_code(all.iter().all(|results| results.failed == 0)))
 }
 
 /// Writes the files of a report: the page, the figures as JSON and CSV, and all latencies.
@@ -117,10 +148,9 @@ fn write_report(
 
 #[cfg(test)]
 mod tests {
-    use halfmoon_bench::functions;
-    use halfmoon_bench::rounds::Repeats;
-
     use super::*;
+    use crate::functions;
+    use crate::rounds::Repeats;
 
     #[test]
     fn options_are_described_without_the_names_of_types() {

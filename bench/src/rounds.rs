@@ -13,8 +13,8 @@ use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 use serde::Serialize;
 
 use crate::load::{Calls, quantile_ms};
-use crate::page::digits;
-use crate::plot::Point;
+use crate::report::page::digits;
+use crate::report::plot::Point;
 
 /// How often and for how long loads are measured.
 #[derive(Clone, Copy, Debug, clap::Args)]

@@ -1,14 +1,17 @@
 //! The benchmark `scale`: how many appends clusters of other sizes could make, and what limits them first. It
 //! measures what one append costs on this machine. The rest is a simulation.
 
+mod command;
 mod costs;
 mod model;
 
 use serde::Serialize;
 
 use crate::benchmark::{Figures, Name};
-use crate::page::{Table, digits};
-use crate::plot::{Axis, Line, Plot, Point, Width};
+use crate::report::page::{Table, digits};
+use crate::report::plot::{Axis, Line, Plot, Point, Width};
+pub use command::Arguments;
+pub(crate) use command::{results, run};
 pub use costs::{Cluster, Costs, measure};
 use model::LimitInWords;
 pub use model::{Capacity, Limit, Size, capacity};

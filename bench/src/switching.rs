@@ -17,12 +17,12 @@ use halfmoon_cluster::Gateways;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use crate::apps::work::{Deployed, ReadsAndWrites, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
 use crate::load::{Calls, Schedule, open_loop};
-use crate::page::Table;
+use crate::report::page::Table;
 use crate::rounds::{Interval, Repeats};
-use crate::work::{Deployed, ReadsAndWrites, Values};
 use choice::Choice;
 use flips::Flips;
 

@@ -6,6 +6,7 @@
 //! The other end stops after one measurement: if it kept spinning, it would take processor time away from the
 //! next measurement.
 
+mod command;
 mod end;
 pub mod perftest;
 pub mod raw;
@@ -21,9 +22,11 @@ use halfmoon_transport::{Carrier, LocalNet, Transport};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use end::{End, SMALL_BYTES};
-
+use crate::rounds::median;
+pub use command::Arguments;
+pub(crate) use command::run;
 pub use end::MESSAGE_MAX_BYTES;
+use end::{End, SMALL_BYTES};
 
 /// The longest delay that is measured, in ns. Longer ones count as this one.
 const DELAY_MAX_NS: u64 = 10_000_000_000;
@@ -103,18 +106,17 @@ impl Delays {
     }
 
     /// Adds a round.
-    fn add(&mut self, mut round_ns: Vec<u64>) {
+    #[expect(clippy::cast_precision_loss, reason = "times far below 2^53 ns")]
+    fn add(&mut self, round_ns: Vec<u64>) {
         round_ns.iter().for_each(|ns| self.all_ns.saturating_record(*ns));
-        round_ns.sort_unstable();
-        self.medians_ns.extend(round_ns.get(round_ns.len() / 2));
+        self.medians_ns.push(median(round_ns.into_iter().map(|ns| ns as f64)) as u64);
     }
 
     /// The median of the rounds' medians, in ns. This is the figure to compare.
     #[must_use]
+    #[expect(clippy::cast_precision_loss, reason = "times far below 2^53 ns")]
     pub fn median_ns(&self) -> f64 {
-        #[expect(clippy::cast_precision_loss, reason = "times far below 2^53 ns")]
-        let medians_ns: Vec<f64> = self.medians_ns.iter().map(|ns| *ns as f64).collect();
-        median(&medians_ns)
+        median(self.medians_ns.iter().map(|ns| *ns as f64))
     }
 }
 
@@ -237,14 +239,6 @@ fn per_second(count: usize, begin: Instant) -> f64 {
     count as f64 / begin.elapsed().as_secs_f64()
 }
 
-/// The value in the middle, or 0 if there is none.
-#[must_use]
-pub fn median(values: &[f64]) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    sorted.get(sorted.len() / 2).copied().unwrap_or(0.0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -316,11 +310,5 @@ mod tests {
                 assert!(delays.median_ns() > 0.0);
             }
         }
-    }
-
-    #[test]
-    fn the_median_is_the_value_in_the_middle() {
-        assert_eq!(median(&[3.0, 1.0, 2.0]), 2.0);
-        assert_eq!(median(&[]), 0.0);
     }
 }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use halfmoon_cluster::Gateways;
 use serde::Serialize;
 
+use crate::apps::travel::Travel;
 use crate::benchmark::{Benchmark, Figures, Name, own_binary};
 use crate::demo::{Protocol, appends_of, deploy, fresh_seed, populate, send_mix_request};
 use crate::load::{Calls, Schedule, closed_loop, open_loop};
-use crate::page::{Table, digits};
-use crate::plot::{Axis, Line, Plot, Point, Width};
+use crate::report::page::{Table, digits};
+use crate::report::plot::{Axis, Line, Plot, Point, Width};
 use crate::rounds::{self, COLUMNS, Interval, Medians, Repeats, Rounds, first_failure, median};
-use crate::travel::Travel;
 
 /// The number of clients with which the highest rate is measured.
 const CLIENTS: u32 = 64;

@@ -4,26 +4,18 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use halfmoon_cluster::output::quorum_text;
 use halfmoon_cluster::supervisor::Options;
 use halfmoon_cluster::{
     Cluster, EnginePorts, Gateways, InProcess, Layout, Supervisor, notify, stop, wait_until_up,
 };
 use halfmoon_meta::cluster;
 
-use crate::cli::{Common, Dev, Durability};
-use crate::commands::{print, quorum_text};
+use crate::cli::{Common, Dev};
+use crate::commands::print;
 
 /// How long the cluster may take to come up before `dev` says where to look for the reason.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-
-impl From<Durability> for halfmoon_meta::Durability {
-    fn from(durability: Durability) -> Self {
-        match durability {
-            Durability::Flush => Self::Flush,
-            Durability::MemoryQuorum => Self::MemoryQuorum,
-        }
-    }
-}
 
 pub(crate) fn run(options: &Dev, common: Common) -> anyhow::Result<ExitCode> {
     let begin = Instant::now();

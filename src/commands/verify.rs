@@ -4,9 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use halfmoon_cluster::Layout;
-use halfmoon_meta::{ClusterInfo, MemberSet, disks};
+use halfmoon_meta::ClusterInfo;
 use halfmoon_verify::Report;
-use halfmoon_wire::NodeId;
 
 use crate::cli::Verify;
 use crate::commands::print;
@@ -44,35 +43,14 @@ pub(crate) fn run(options: &Verify) -> anyhow::Result<ExitCode> {
     Ok(if report.flaws == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Checks the storage nodes of the cluster in a data directory.
-pub(crate) fn cluster(layout: &Layout, progress: impl FnMut(&str)) -> anyhow::Result<Report> {
-    let (directories, info) = directories(layout)?;
-    Ok(halfmoon_verify::verify(&directories, Some(&info), progress)?)
-}
-
 /// Returns the directories to check. If the user has not named them, also returns the cluster's record from
 /// the metadata store.
 fn chosen_directories(options: &Verify) -> anyhow::Result<(Vec<PathBuf>, Option<ClusterInfo>)> {
     if !options.nodes.is_empty() {
         return Ok((options.nodes.clone(), None));
     }
-    let (directories, info) = directories(&Layout::new(options.data_dir.clone())?)?;
+    let (directories, info) = Layout::new(options.data_dir.clone())?.storage_directories()?;
     Ok((directories, Some(info)))
-}
-
-/// Returns the directories of the members that have stored something, and the cluster's record.
-pub(crate) fn directories(layout: &Layout) -> anyhow::Result<(Vec<PathBuf>, ClusterInfo)> {
-    let meta = layout.open()?;
-    let (info, with_disk) = (halfmoon_meta::cluster::read(&*meta)?, disks::list(&*meta)?);
-
-    // The recovery sets have the members, and those replaced nodes that a recovery still needs.
-    let mut nodes: Vec<NodeId> = info.recovery_sets().flat_map(MemberSet::nodes).collect();
-    nodes.sort_unstable();
-    nodes.dedup();
-    nodes.retain(|node| {
-        with_disk.contains(node) || layout.node("storage", *node).join("identity").exists()
-    });
-    Ok((nodes.into_iter().map(|node| layout.node("storage", node)).collect(), info))
 }
 
 fn show(report: &Report) {

@@ -9,8 +9,7 @@
 //!   changes that its request made.
 //!
 //! The audit of the travel application is here, too. Whatever was killed, there must be one sold room and one
-//! sold seat for each row, and no room or seat may be sold twice. `cargo xtask chaos` uses the same
-//! application and includes this file, so the file depends on no other module.
+//! sold seat for each row, and no room or seat may be sold twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

@@ -16,9 +16,9 @@ use super::{
     Application, Choice, Functions, GROUPS, Inspect, Objects, Populate, State, spawn_order,
     with_typed_rows,
 };
-use crate::audit::{Change, ClientAnswers, Findings, check_changes, check_rows};
+use crate::apps::audit::{Change, ClientAnswers, Findings, check_changes, check_rows};
+use crate::apps::travel::PAUSE_IN_CHANGE;
 use crate::random::{pick, random_from};
-use crate::travel::PAUSE_IN_CHANGE;
 
 /// The number of accounts.
 const ACCOUNTS: u32 = 1000;
@@ -263,7 +263,7 @@ fn audit(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::ClientAnswer;
+    use crate::apps::audit::ClientAnswer;
 
     /// The rows and the accounts after one transfer.
     fn after_one_transfer() -> (BTreeMap<String, Row>, BTreeMap<u32, Account>) {

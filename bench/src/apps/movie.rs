@@ -20,9 +20,9 @@ use super::{
     Application, Choice, Feed, Functions, GROUPS, Inspect, Objects, Populate, State, spawn_order,
     with_typed_rows,
 };
-use crate::audit::{Change, ClientAnswers, Findings, check_changes, check_rows};
+use crate::apps::audit::{Change, ClientAnswers, Findings, check_changes, check_rows};
+use crate::apps::travel::PAUSE_IN_CHANGE;
 use crate::random::{pick, random_from};
-use crate::travel::PAUSE_IN_CHANGE;
 
 /// The number of movies: one for each group.
 const MOVIES: u32 = GROUPS;
@@ -407,7 +407,7 @@ fn audit(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::ClientAnswer;
+    use crate::apps::audit::ClientAnswer;
 
     const MOVIE: u32 = 1;
     const USER: u32 = 2;

@@ -20,9 +20,9 @@ use super::{
     Application, Choice, Feed, Functions, GROUPS, Inspect, Objects, Populate, State, spawn_order,
     with_typed_rows,
 };
-use crate::audit::{Change, ClientAnswers, Findings, check_changes, check_rows};
+use crate::apps::audit::{Change, ClientAnswers, Findings, check_changes, check_rows};
+use crate::apps::travel::PAUSE_IN_CHANGE;
 use crate::random::{pick, random_from};
-use crate::travel::PAUSE_IN_CHANGE;
 
 /// The number of users in a circle.
 const CIRCLE: u32 = 4;
@@ -252,7 +252,7 @@ fn audit(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::audit::ClientAnswer;
+    use crate::apps::audit::ClientAnswer;
 
     #[test]
     fn a_message_that_is_not_in_the_feed_of_a_reader_is_lost() {

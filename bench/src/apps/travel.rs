@@ -22,8 +22,8 @@ mod functions;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::apps::audit::{ClientAnswers, Findings, Snapshot, audit};
 use crate::apps::{Application, Choice, Functions, State, with_typed_rows};
-use crate::audit::{ClientAnswers, Findings, Snapshot, audit};
 use crate::random::{pick, random_from};
 use data::{FLIGHTS, HOTELS, Place, USERS};
 

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use halfmoon_cluster::credentials::Credentials;
 use halfmoon_cluster::http::Server;
+use halfmoon_cluster::output::quorum_text;
 use halfmoon_cluster::partition::CutDirection;
 use halfmoon_cluster::{Cluster, Joining, LaneTraffic, Part, cluster_nodes};
 use halfmoon_meta::{MetaStore, NodeEntry, cluster, nodes};
 use halfmoon_wire::{NodeId, Role};
-
-use crate::commands::quorum_text;
 
 /// A cluster that this command did not start.
 pub(crate) struct Remote {

@@ -1,52 +1,59 @@
-//! `halfmoon bench contention`: many clients change the same objects.
+//! `halfmoon bench contention`: its options and its output.
 
-use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
-use halfmoon_bench::contention::{self, Load, Options, Pair, Round};
-use halfmoon_cluster::{EnginePorts, Gateways, Layout, Supervisor};
-use halfmoon_meta::Durability;
+use halfmoon_cluster::options::Common;
+use halfmoon_cluster::output::print;
 use serde_json::json;
 
-use crate::cli::{BenchContention, Common};
-use crate::commands::bench::{
-    cluster_options, function_binary, log_files_hint, run_until_interrupted, with_directory,
-};
-use crate::commands::print;
+use super::{Load, Pair, Round, compare, run_rounds};
+use crate::cluster::{Local, Shape, run_until_interrupted};
+use crate::report::exit_code;
+use crate::rounds::median;
 
 /// The rate of one client is compared with that of this many clients.
 const MANY_CLIENTS: u32 = 64;
 
-pub(super) fn run(options: &BenchContention, common: &Common) -> anyhow::Result<ExitCode> {
-    let (rounds, pairs) =
-        with_directory(options.data_dir.as_ref(), |directory| measure(options, common, directory))?;
+/// The options of the command.
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+
+    /// Clients at once; may be given several times.
+    #[arg(long, value_delimiter = ',', default_values_t = [1, 8, 64, 256],
+        value_parser = clap::value_parser!(u32).range(1..=4096))]
+    clients: Vec<u32>,
+
+    /// Seconds that each load lasts. There are two loads for each number of clients.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    seconds: u64,
+
+    /// Let each load last one second.
+    #[arg(long, conflicts_with = "seconds")]
+    quick: bool,
+
+    #[command(flatten)]
+    pub(crate) local: Local,
+}
+
+pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
+    let (rounds, pairs) = measure(options, common)?;
     let is_exact = rounds.iter().all(Round::is_exact) && pairs.iter().all(Pair::is_exact);
     if options.json {
         print(&as_json(options, &rounds, ratio(&pairs), is_exact).to_string());
     } else {
         show(options, ratio(&pairs), is_exact);
     }
-    Ok(if is_exact { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(is_exact))
 }
 
 /// Runs the loads on a new cluster. Returns a round for each number of clients, and the pairs of measurements
 /// that compare one client with [`MANY_CLIENTS`].
-fn measure(
-    options: &BenchContention,
-    common: &Common,
-    directory: &Path,
-) -> anyhow::Result<(Vec<Round>, Vec<Pair>)> {
-    let layout = Layout::new(Some(directory.join("state")))?;
-    let opened = layout.open_or_create(Durability::Flush, None)?;
-    let cluster_options = cluster_options(EnginePorts::new(0, 2)?, 0, &options.settings, common);
-    let supervisor = Supervisor::start(layout.clone(), opened, cluster_options)?;
-
-    let binary = function_binary()?;
-    let seconds = if options.quick { 1 } else { options.seconds };
-    let load = Options { clients: options.clients.clone(), lasting: Duration::from_secs(seconds) };
+fn measure(options: &Arguments, common: &Common) -> anyhow::Result<(Vec<Round>, Vec<Pair>)> {
+    let lasting = Duration::from_secs(if options.quick { 1 } else { options.seconds });
     let say = |round: &Round| {
         if !options.json {
             print_round(round);
@@ -57,20 +64,18 @@ fn measure(
         print("clients  load        calls/s    p50 ms    p99 ms    calls   failed  happened");
     }
 
-    let gateways = Arc::new(Gateways::new(supervisor.cluster()));
     let is_compared = [1, MANY_CLIENTS].iter().all(|clients| options.clients.contains(clients));
-    let results = run_until_interrupted(async {
-        let rounds = contention::run(Arc::clone(&gateways), &binary, &load, &say).await?;
-        let pairs = match is_compared {
-            true => contention::compare(&gateways, MANY_CLIENTS, load.lasting / 2).await?,
-            false => Vec::new(),
-        };
-        Ok((rounds, pairs))
-    });
-
-    let results = results.with_context(|| log_files_hint(&layout))?;
-    supervisor.stop();
-    Ok(results)
+    options.local.with_cluster(Shape::new(2, 0), common, |own| {
+        let gateways = own.gateways();
+        run_until_interrupted(async {
+            let rounds = run_rounds(&gateways, &options.clients, lasting, &say).await?;
+            let pairs = match is_compared {
+                true => compare(&gateways, MANY_CLIENTS, lasting / 2).await?,
+                false => Vec::new(),
+            };
+            Ok((rounds, pairs))
+        })
+    })
 }
 
 fn print_round(round: &Round) {
@@ -88,14 +93,12 @@ fn print_round(round: &Round) {
 
 /// The rate of [`MANY_CLIENTS`] on the counter, as a multiple of one client's rate: the median of all pairs.
 fn ratio(pairs: &[Pair]) -> Option<f64> {
-    let mut ratios: Vec<f64> =
-        pairs.iter().map(|pair| pair.many.rate_per_s / pair.one.rate_per_s).collect();
-    ratios.sort_unstable_by(f64::total_cmp);
-    ratios.get(ratios.len() / 2).copied()
+    let ratios = pairs.iter().map(|pair| pair.many.rate_per_s / pair.one.rate_per_s);
+    (!pairs.is_empty()).then(|| median(ratios))
 }
 
 /// Prints the summary. `is_exact` says whether each call took effect exactly once.
-fn show(options: &BenchContention, ratio: Option<f64>, is_exact: bool) {
+fn show(options: &Arguments, ratio: Option<f64>, is_exact: bool) {
     if let Some(ratio) = ratio {
         print(&format!(
             "{MANY_CLIENTS} clients change one counter {ratio:.2} times as fast as 1 (median of pairs, in \
@@ -104,7 +107,7 @@ fn show(options: &BenchContention, ratio: Option<f64>, is_exact: bool) {
     }
     print(&format!(
         "durability: flush; transport: {}; two engines; all roles on this machine",
-        options.settings.transport.on_one_machine()
+        options.local.settings.transport.on_one_machine()
     ));
     print(match is_exact {
         true => "every call happened exactly once",
@@ -113,7 +116,7 @@ fn show(options: &BenchContention, ratio: Option<f64>, is_exact: bool) {
 }
 
 fn as_json(
-    options: &BenchContention,
+    options: &Arguments,
     rounds: &[Round],
     ratio: Option<f64>,
     is_exact: bool,
@@ -124,6 +127,6 @@ fn as_json(
         "exact": is_exact,
         "engines": 2,
         "durability": "flush",
-        "transport": options.settings.transport.on_one_machine(),
+        "transport": options.local.settings.transport.on_one_machine(),
     })
 }

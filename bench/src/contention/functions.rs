@@ -24,7 +24,7 @@ pub(super) struct Order {
 }
 
 /// Adds the tables and functions to an application.
-pub(super) fn add_to(app: App) -> App {
+pub(crate) fn add_to(app: App) -> App {
     app.table(Table::new(COUNTERS).transactional())
         .table(Table::new(TAKEN).transactional())
         .table(Table::new(ORDERS).transactional())

@@ -1,38 +1,107 @@
 //! `halfmoon demo`: runs an application on a cluster whose processes are killed, and counts lost and doubled
 //! effects.
 
-use std::io::{IsTerminal, Write as _};
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use halfmoon_bench::apps;
-use halfmoon_bench::chaos::{Nodes, Plan};
-use halfmoon_bench::demo::{self, Options, Outcome, Protocol};
-use halfmoon_bench::page::Provenance;
-use halfmoon_bench::report;
-use halfmoon_cluster::supervisor::{self, Supervisor};
-use halfmoon_cluster::{EnginePorts, Gateways, LaneTraffic, Layout, private, stop, wait_until_up};
+use halfmoon_cluster::options::{Common, Trust};
+use halfmoon_cluster::output::print;
+use halfmoon_cluster::settings::{NodeSettings, Transport};
+use halfmoon_cluster::{Gateways, LaneTraffic, paths, private, wait_until_up};
 use halfmoon_verify::Report;
 use serde_json::json;
 
-use crate::cli::{Common, Demo, NodeSettings, Transport};
-use crate::commands::remote::Remote;
-use crate::commands::{print, verify};
+use super::{Options, Outcome, Protocol, results, run_protocols};
+use crate::cluster::{OwnCluster, Remote, Shape, UP_WITHIN, run_until_interrupted, verify};
+use crate::faults::{Nodes, Plan};
+use crate::report::page::Provenance;
+use crate::report::{exit_code, local_provenance};
+use crate::{apps, report};
 
-/// How long the cluster may take to come up.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How the application differs under the two protocols that serve as baselines.
 const BASELINES: &str = "under boki and unlogged, which have no transactions, objects are changed one after \
     the other, and no two clients change the same ones";
 
-pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
+/// The options of the command.
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// The application: travel reservations, movie reviews, short messages, or the accounts of a bank.
+    #[arg(long, default_value = "travel", ignore_case = true,
+        value_parser = ["travel", "movie", "retwis", "bank"])]
+    app: String,
+
+    /// The number of clients that send changes while parts of the cluster are killed.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=80))]
+    clients: u32,
+
+    /// The directory for the report. The cluster's state is kept in its subdirectory `state`, and is deleted
+    /// at the end.
+    #[arg(long, default_value = "halfmoon-demo", value_parser = paths::path())]
+    output: PathBuf,
+
+    /// Print one JSON object instead of a table.
+    #[arg(long)]
+    json: bool,
+
+    /// Requests per second while latency is measured. The requests are the application's usual mix.
+    #[arg(long, default_value_t = 50.0)]
+    rate: f64,
+
+    /// Seconds per slice. Latency is measured in slices of time, in which the protocols take turns.
+    #[arg(long, default_value_t = 5)]
+    seconds: u64,
+
+    /// The number of slices for each protocol.
+    #[arg(long, default_value_t = 3)]
+    slices: u32,
+
+    /// The number of changes, such as reservations, that are made and audited under each protocol.
+    #[arg(long, default_value_t = 1000)]
+    reservations: u32,
+
+    /// Make a short run, to see that the demo works: a tenth of the changes, slices of one second, and fewer
+    /// faults.
+    #[arg(long)]
+    quick: bool,
+
+    /// Add more faults under each protocol. More sequencers are killed. An engine, a storage node and
+    /// sequencers are paused until the rest take them for dead, and are then resumed. Other nodes are cut off
+    /// from the network for just as long, in one direction or both. A storage node loses its disk, and a
+    /// spare replaces it. At the end, the disks of all storage nodes are checked as `halfmoon verify` does.
+    /// So that they can be cut off, nodes connect to each other through relays, which add some delay. With
+    /// `--transport rdma` there are no relays, and no node is cut off.
+    #[arg(long)]
+    chaos: bool,
+
+    /// Use the existing cluster whose metadata is here: a directory, or
+    /// `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`. The command kills none of its nodes, as they may be on other
+    /// machines. You can do that yourself.
+    #[arg(long, value_name = "META", value_parser = paths::meta(),
+        conflicts_with_all = ["chaos", "segment_mib", "transport"])]
+    pub cluster: Option<String>,
+
+    #[command(flatten)]
+    trust: Trust,
+
+    /// Only these protocols [default: all four].
+    #[arg(long, value_delimiter = ',')]
+    protocols: Vec<String>,
+
+    #[command(flatten)]
+    settings: NodeSettings,
+}
+
+/// Runs the demo, and prints its results.
+pub fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     if let Some(meta) = &arguments.cluster {
-        return run_on_existing_cluster(meta, &arguments);
+        return run_on_existing_cluster(meta, arguments);
     }
 
-    let options = options(&arguments)?;
+    let options = options(arguments)?;
     let begin = Instant::now();
     let json = arguments.json;
     let say = move |line: String| print_progress(begin, json, &line);
@@ -47,57 +116,41 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
     private::by_default();
     let state = arguments.output.join("state");
     remove(&state)?;
-    let layout = Layout::new(Some(state.clone()))?;
-    let opened = layout.open_or_create(halfmoon_meta::Durability::Flush, None)?;
-    let nodes = supervisor::Options {
-        ports: EnginePorts::new(0, 2)?,
-        standbys: 1,
-        spares: u32::from(arguments.chaos),
-        // The demo replaces a lost node itself, and is the only client.
-        settings: NodeSettings { replace_after_s: 0, tokens: None, ..arguments.settings.clone() },
-        common,
-        relays: uses_relays(&arguments),
-        log_files: true,
-    };
+    let (spares, relays) = (u32::from(arguments.chaos), uses_relays(arguments));
+    let shape = Shape { spares, relays, ..Shape::new(2, 1) };
+    let own = OwnCluster::start(&state, shape, &arguments.settings, common)?;
+    let gateways = own.gateways();
 
-    let supervisor = Supervisor::start(layout.clone(), opened, nodes)?;
-    let gateways = Arc::new(Gateways::new(supervisor.cluster()));
-
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let binary = std::env::current_exe().context("cannot find the path of this program")?;
-    let outcomes = runtime.block_on(async {
-        tokio::select! {
-            outcomes = async {
-                wait_until_up(&gateways, STARTUP_TIMEOUT).await?;
-                say(format!("the cluster is up after {:.2} s", begin.elapsed().as_secs_f64()));
-                demo::run(Arc::clone(&gateways), &binary, &options, &say).await
-            } => Some(outcomes),
-            () = stop::wait_for_sigterm_sigint_or_sighup() => None,
-        }
+    // The outer error is an interruption.
+    let outcomes = run_until_interrupted(async {
+        let outcomes = async {
+            wait_until_up(&gateways, UP_WITHIN).await?;
+            say(format!("the cluster is up after {:.2} s", begin.elapsed().as_secs_f64()));
+            run_protocols(&gateways, &options, &say).await
+        };
+        Ok(outcomes.await)
     });
 
-    drop(runtime);
+    let OwnCluster { layout, supervisor, .. } = own;
     let cluster = supervisor.cluster();
     supervisor.stop();
     // The traffic is read after the stop, because nodes write their last figures when they end.
     let traffic = cluster.lane_traffic();
 
-    let Some(outcomes) = outcomes else {
+    if outcomes.is_err() {
         remove(&state)?;
-        anyhow::bail!("interrupted");
-    };
-
-    let outcomes = outcomes
+    }
+    let outcomes = outcomes?
         .with_context(|| format!("the logs of all nodes are in {}/*.log", state.display()))?;
-    let provenance = provenance(&options, &arguments, traffic);
-    let page = report::write(&arguments.output, options.app.title(), &outcomes, &provenance)?;
+    let provenance = provenance(&options, arguments, traffic);
+    let page = results::write(&arguments.output, options.app.title(), &outcomes, &provenance)?;
 
     let disks = match arguments.chaos {
-        true => Some(verify::cluster(&layout, |line| say(line.into()))?),
+        true => Some(verify(&layout, |line| say(line.into()))?),
         false => None,
     };
     let are_disks_sound = disks.as_ref().is_none_or(|report| report.flaws == 0);
-    let verdict = report::verdict(&outcomes);
+    let verdict = results::verdict(&outcomes);
     let passes = verdict.passes() && are_disks_sound;
 
     // The state is only kept if it helps to find a flaw.
@@ -106,18 +159,18 @@ pub(crate) fn run(arguments: Demo, common: Common) -> anyhow::Result<ExitCode> {
     }
 
     if arguments.json {
-        let mut object = report::json(&outcomes, &provenance);
+        let mut object = results::json(&outcomes, &provenance);
         object["flaws_on_disks"] = json!(disks.map(|report| report.flaws));
         print(&object.to_string());
     } else {
         print_conclusion(&outcomes, disks.as_ref(), traffic, &page.display().to_string(), begin);
     }
 
-    Ok(if passes { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(passes))
 }
 
 /// Runs the demo on an existing cluster.
-fn run_on_existing_cluster(meta: &str, arguments: &Demo) -> anyhow::Result<ExitCode> {
+fn run_on_existing_cluster(meta: &str, arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let mut options = options(arguments)?;
     options.faults = Plan::default();
     let (begin, json) = (Instant::now(), arguments.json);
@@ -129,16 +182,9 @@ fn run_on_existing_cluster(meta: &str, arguments: &Demo) -> anyhow::Result<ExitC
     say(BASELINES.into());
 
     let gateways = Arc::new(Gateways::new(Arc::new(cluster)));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let binary = std::env::current_exe()?;
-    let outcomes = runtime.block_on(async {
-        tokio::select! {
-            outcomes = async {
-                wait_until_up(&gateways, STARTUP_TIMEOUT).await?;
-                demo::run(Arc::clone(&gateways), &binary, &options, &say).await
-            } => outcomes,
-            () = stop::wait_for_sigterm_sigint_or_sighup() => Err(anyhow::anyhow!("interrupted")),
-        }
+    let outcomes = run_until_interrupted(async {
+        wait_until_up(&gateways, UP_WITHIN).await?;
+        run_protocols(&gateways, &options, &say).await
     })?;
 
     let provenance = Provenance {
@@ -150,15 +196,15 @@ fn run_on_existing_cluster(meta: &str, arguments: &Demo) -> anyhow::Result<ExitC
 
     private::by_default();
     std::fs::create_dir_all(&arguments.output)?;
-    let page = report::write(&arguments.output, options.app.title(), &outcomes, &provenance)?;
+    let page = results::write(&arguments.output, options.app.title(), &outcomes, &provenance)?;
     if json {
-        print(&report::json(&outcomes, &provenance).to_string());
+        print(&results::json(&outcomes, &provenance).to_string());
     } else {
         print_conclusion(&outcomes, None, None, &page.display().to_string(), begin);
     }
 
-    let passes = report::verdict(&outcomes).passes();
-    Ok(if passes { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let passes = results::verdict(&outcomes).passes();
+    Ok(exit_code(passes))
 }
 
 /// Prints the last lines: the table, the damage without logging, the place of the report, and the verdict.
@@ -169,9 +215,9 @@ fn print_conclusion(
     page: &str,
     begin: Instant,
 ) {
-    let verdict = report::verdict(outcomes);
+    let verdict = results::verdict(outcomes);
     print("");
-    print(report::table(outcomes).trim_end());
+    print(results::table(outcomes).trim_end());
     for example in outcomes
         .iter()
         .filter(|outcome| outcome.protocol.is_logged())
@@ -180,7 +226,7 @@ fn print_conclusion(
         print(&format!("  damaged: {example}"));
     }
 
-    report::other_faults(outcomes).iter().for_each(|line| print(line));
+    results::other_faults(outcomes).iter().for_each(|line| print(line));
     if let Some(report) = disks {
         report.first_flaws.iter().for_each(|flaw| print(&format!("  FLAW on a disk: {flaw}")));
         print(&format!(
@@ -214,13 +260,13 @@ fn print_conclusion(
 fn print_progress(begin: Instant, json: bool, line: &str) {
     let line = format!("[{:>5.1} s] {line}", begin.elapsed().as_secs_f64());
     if json || std::io::stdout().is_terminal() {
-        writeln!(std::io::stderr(), "{line}").ok();
+        report::say(line);
     } else {
         print(&line);
     }
 }
 
-fn remove(directory: &std::path::Path) -> anyhow::Result<()> {
+fn remove(directory: &Path) -> anyhow::Result<()> {
     match std::fs::remove_dir_all(directory) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -228,7 +274,7 @@ fn remove(directory: &std::path::Path) -> anyhow::Result<()> {
     }
 }
 
-fn options(arguments: &Demo) -> anyhow::Result<Options> {
+fn options(arguments: &Arguments) -> anyhow::Result<Options> {
     let mut protocols = Vec::new();
     for name in &arguments.protocols {
         let protocol = Protocol::FIXED.into_iter().find(|protocol| protocol.name() == name);
@@ -267,12 +313,12 @@ fn options(arguments: &Demo) -> anyhow::Result<Options> {
 }
 
 /// Whether nodes dial each other through relays, which can cut them off. Relays use TCP.
-fn uses_relays(arguments: &Demo) -> bool {
+fn uses_relays(arguments: &Arguments) -> bool {
     arguments.chaos && arguments.settings.transport != Transport::Rdma
 }
 
 /// Plans the faults of the cluster under each protocol.
-fn plan(arguments: &Demo) -> Plan {
+fn plan(arguments: &Arguments) -> Plan {
     let (quick, chaos) = (arguments.quick, arguments.chaos);
     // This many nodes are paused for a while. Later, the same number are cut off.
     let interrupted = match (chaos, quick) {
@@ -307,30 +353,17 @@ const fn transport_text(transport: Transport, through_relays: bool) -> &'static 
     }
 }
 
-/// Describes this program for a report.
-pub(crate) fn version() -> String {
-    format!("halfmoon {}", env!("CARGO_PKG_VERSION"))
-}
-
-/// Describes this machine for a report.
-pub(crate) fn machine() -> String {
-    let cpus = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    format!("Linux {} with {cpus} processors", kernel.trim())
-}
-
-fn provenance(options: &Options, arguments: &Demo, traffic: Option<LaneTraffic>) -> Provenance {
-    Provenance {
-        version: version(),
-        host: format!("{}, all roles on it", machine()),
-        transport: transport_text(arguments.settings.transport, uses_relays(arguments)).into(),
-        carried: traffic,
-        durability: "flush: two of three before an acknowledgement".into(),
-        load: format!(
-            "mix at {} requests/s in slices of {} s, alternating; audited changes at {}/s",
-            options.rate_per_s,
-            options.slice.as_secs(),
-            options.changes_per_s
-        ),
-    }
+fn provenance(
+    options: &Options,
+    arguments: &Arguments,
+    traffic: Option<LaneTraffic>,
+) -> Provenance {
+    let load = format!(
+        "mix at {} requests/s in slices of {} s, alternating; audited changes at {}/s",
+        options.rate_per_s,
+        options.slice.as_secs(),
+        options.changes_per_s
+    );
+    let transport = transport_text(arguments.settings.transport, uses_relays(arguments)).into();
+    Provenance { transport, carried: traffic, ..local_provenance(load) }
 }

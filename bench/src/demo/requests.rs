@@ -14,11 +14,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Options, Protocol};
+use crate::apps::audit::{ClientAnswer, ClientAnswers, Findings};
+use crate::apps::work::appends;
 use crate::apps::{Application, Choice, GROUPS, PARTS, State};
-use crate::audit::{ClientAnswer, ClientAnswers, Findings};
 use crate::load::{Calls, Schedule, open_loop};
 use crate::random::random_from;
-use crate::work::appends;
 
 /// How long a client repeats a change until it has an answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);

@@ -7,24 +7,24 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::chaos::{Faults, Nodes};
 use crate::demo::Outcome;
-use crate::page::{Provenance, STYLE};
-use crate::plot::distribution;
+use crate::faults::{Faults, Nodes};
+use crate::report::page::{Provenance, STYLE};
+use crate::report::plot::distribution;
 
 /// The total damage under all protocols that log. For comparison, also the damage under `unlogged`.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
-pub struct Verdict {
+pub(super) struct Verdict {
     /// Lost effects.
-    pub lost: u64,
+    pub(super) lost: u64,
     /// Doubled effects.
-    pub doubled: u64,
+    pub(super) doubled: u64,
     /// Answers that contradict the state.
-    pub contradicted: u64,
+    pub(super) contradicted: u64,
     /// The damage under `unlogged`, if that protocol was run.
-    pub unlogged_damage: Option<u64>,
+    pub(super) unlogged_damage: Option<u64>,
     /// The number of kills under `unlogged`.
-    pub unlogged_kills: u32,
+    pub(super) unlogged_kills: u32,
 }
 
 /// After this many kills, there must be damage under `unlogged`. A single kill may miss the critical moments
@@ -32,8 +32,7 @@ pub struct Verdict {
 const KILLS_THAT_DAMAGE: u32 = 20;
 
 /// Sums up a run.
-#[must_use]
-pub fn verdict(outcomes: &[Outcome]) -> Verdict {
+pub(super) fn verdict(outcomes: &[Outcome]) -> Verdict {
     let mut verdict = Verdict::default();
     for outcome in outcomes {
         let findings = &outcome.findings;
@@ -52,28 +51,24 @@ pub fn verdict(outcomes: &[Outcome]) -> Verdict {
 
 impl Verdict {
     /// Whether the protocols that log have no damage.
-    #[must_use]
-    pub const fn is_sound(&self) -> bool {
+    pub(super) const fn is_sound(&self) -> bool {
         self.lost == 0 && self.doubled == 0 && self.contradicted == 0
     }
 
     /// Whether many kills did no damage under `unlogged`. In that case, the kills did not test the other
     /// protocols either.
-    #[must_use]
-    pub fn proves_nothing(&self) -> bool {
+    pub(super) fn proves_nothing(&self) -> bool {
         self.unlogged_damage == Some(0) && self.unlogged_kills >= KILLS_THAT_DAMAGE
     }
 
     /// Whether the protocols that log have no damage, and the kills were a real test of them.
-    #[must_use]
-    pub fn passes(&self) -> bool {
+    pub(super) fn passes(&self) -> bool {
         self.is_sound() && !self.proves_nothing()
     }
 }
 
 /// The object that `--json` prints.
-#[must_use]
-pub fn json(outcomes: &[Outcome], provenance: &Provenance) -> Value {
+pub(super) fn json(outcomes: &[Outcome], provenance: &Provenance) -> Value {
     let mut protocols = serde_json::Map::new();
     for outcome in outcomes {
         let latency_us = outcome.latency().latency_us;
@@ -120,8 +115,7 @@ fn kills_by_role(outcome: &Outcome) -> Value {
 }
 
 /// Describes the faults other than kills, with one line for each protocol that had any.
-#[must_use]
-pub fn other_faults(outcomes: &[Outcome]) -> Vec<String> {
+pub(super) fn other_faults(outcomes: &[Outcome]) -> Vec<String> {
     let in_words = |Nodes { engines, storage, sequencers }: Nodes| {
         format!("{engines} engines, {storage} storage nodes, {sequencers} sequencers")
     };
@@ -143,8 +137,7 @@ pub fn other_faults(outcomes: &[Outcome]) -> Vec<String> {
 }
 
 /// The table for the terminal. It has the kills by role: workers, engines, storage nodes and sequencers.
-#[must_use]
-pub fn table(outcomes: &[Outcome]) -> String {
+pub(super) fn table(outcomes: &[Outcome]) -> String {
     let mut text = String::from(
         "protocol        p50 µs   p99 µs  appends/req confirmed  effects  kills w/e/s/q   lost  doubled\n",
     );
@@ -174,7 +167,7 @@ pub fn table(outcomes: &[Outcome]) -> String {
 }
 
 /// Writes `report.html`, `slices.csv` and `report.json` into `directory`. Returns the path of `report.html`.
-pub fn write(
+pub(super) fn write(
     directory: &Path,
     title: &str,
     outcomes: &[Outcome],

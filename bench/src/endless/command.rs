@@ -1,30 +1,57 @@
-//! `halfmoon bench endless`: whether disks, memory and latency stay level while nodes are killed.
-
-mod compare;
+//! `halfmoon bench endless`: its options and its output.
 
 use std::cell::Cell;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use halfmoon_bench::endless::{self, Figure, Options, Outcome, Sample, Space, Verdict};
-use halfmoon_cluster::{EnginePorts, Gateways, Layout, Supervisor};
-use halfmoon_meta::Durability;
+use halfmoon_cluster::Layout;
+use halfmoon_cluster::options::Common;
+use halfmoon_cluster::output::print;
 use halfmoon_verify::Report;
 use serde_json::json;
 
-use crate::cli::{BenchEndless, Common, NodeSettings};
-use crate::commands::bench::{
-    cluster_options, function_binary, log_files_hint, run_until_interrupted, with_directory,
+use super::figures::{Figure, Space, Verdict, figures, space};
+use super::{Options, Outcome, Sample, compare, run_load, sum_of_counters};
+use crate::cluster::{
+    Local, OwnCluster, Shape, log_files_hint, run_until_interrupted, verify, with_directory,
 };
-use crate::commands::{print, verify};
+use crate::report::exit_code;
 
 /// How long the load lasts, by default.
 const MINUTES: u64 = 60;
+/// The nodes of the cluster.
+pub(super) const SHAPE: Shape = Shape::new(2, 1);
 /// The number of lines that are printed while the load runs.
 const PROGRESS_LINES: u32 = 30;
+
+// Kept results take disk space, and this benchmark waits for disk usage to stop growing. So results are only
+// kept for a minute by default.
+/// The options of the command.
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("keep_results_s", |arg| arg.default_value("60")))]
+pub struct Arguments {
+    /// Print one JSON object, with all samples.
+    #[arg(long)]
+    pub(super) json: bool,
+
+    /// Minutes that a load lasts [default: 60; with --compare: 1].
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    pub(super) minutes: Option<u64>,
+
+    /// Only compare the latency with and without garbage collection, on this many pairs of new clusters. No
+    /// node is killed.
+    #[arg(long, value_name = "PAIRS", value_parser = clap::value_parser!(u32).range(1..=100))]
+    compare: Option<u32>,
+
+    /// Clients at once. Each sends the next call when it has the answer to the last one.
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub(super) clients: u32,
+
+    #[command(flatten)]
+    pub(crate) local: Local,
+}
 
 /// The results of the whole run.
 struct RunResults {
@@ -49,48 +76,37 @@ impl RunResults {
     }
 }
 
-pub(super) fn run(options: &BenchEndless, common: &Common) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     if let Some(pairs) = options.compare {
         return compare::run(options, pairs, common);
     }
 
-    let results =
-        with_directory(options.data_dir.as_ref(), |directory| measure(options, common, directory))?;
+    let results = with_directory(options.local.data_dir.as_ref(), |directory| {
+        measure(options, common, directory)
+    })?;
     if options.json {
         print(&as_json(options, &results).to_string());
     } else {
         show(options, &results);
     }
-    Ok(if results.has_passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(results.has_passed()))
 }
 
-fn measure(
-    options: &BenchEndless,
-    common: &Common,
-    directory: &Path,
-) -> anyhow::Result<RunResults> {
-    let layout = Layout::new(Some(directory.join("state")))?;
-    let (outcome, first_answer) = run_until_interrupted(load_and_restart(options, common, &layout))
-        .with_context(|| log_files_hint(&layout))?;
-    let report = verify::cluster(&layout, |_| {})?;
-    let figures = endless::figures(&outcome);
-    let space = endless::space(&outcome);
+fn measure(options: &Arguments, common: &Common, directory: &Path) -> anyhow::Result<RunResults> {
+    let state = directory.join("state");
+    let (outcome, first_answer) = run_until_interrupted(load_and_restart(options, common, &state))
+        .with_context(|| log_files_hint(&state))?;
+    let report = verify(&Layout::new(Some(state))?, |_| {})?;
+    let (figures, space) = (figures(&outcome), space(&outcome));
     Ok(RunResults { outcome, figures, space, first_answer, report })
-}
-
-/// Starts the cluster of a data directory.
-fn start(layout: &Layout, settings: &NodeSettings, common: &Common) -> anyhow::Result<Supervisor> {
-    let opened = layout.open_or_create(Durability::Flush, None)?;
-    let cluster_options = cluster_options(EnginePorts::new(0, 2)?, 1, settings, common);
-    Supervisor::start(layout.clone(), opened, cluster_options)
 }
 
 /// Runs the load, stops all nodes, starts them again, and waits for the first answer. Returns the outcome of
 /// the load, and how long that answer took.
 async fn load_and_restart(
-    options: &BenchEndless,
+    options: &Arguments,
     common: &Common,
-    layout: &Layout,
+    state: &Path,
 ) -> anyhow::Result<(Outcome, Duration)> {
     let load = Options {
         clients: options.clients,
@@ -111,17 +127,15 @@ async fn load_and_restart(
         print("minutes   calls/s    p50 ms    p99 ms");
     }
 
-    let supervisor = start(layout, &options.settings, common)?;
-    let gateways = Arc::new(Gateways::new(supervisor.cluster()));
-    let outcome =
-        endless::run(gateways, &function_binary()?, load, supervisor.usage(), &say).await?;
-    supervisor.stop();
+    let own = OwnCluster::start(state, SHAPE, &options.local.settings, common)?;
+    let outcome = run_load(&own, load, &say).await?;
+    own.supervisor.stop();
 
     let begin = Instant::now();
-    let supervisor = start(layout, &options.settings, common)?;
-    endless::first_answer(&Gateways::new(supervisor.cluster())).await?;
+    let own = OwnCluster::start(state, SHAPE, &options.local.settings, common)?;
+    sum_of_counters(&own.gateways()).await?;
     let first_answer = begin.elapsed();
-    supervisor.stop();
+    own.supervisor.stop();
     Ok((outcome, first_answer))
 }
 
@@ -130,7 +144,7 @@ fn print_sample(sample: &Sample) {
     print(&format!("{:>7.1} {rate_per_s:>9.0} {p50_ms:>9.1} {p99_ms:>9.1}", seconds / 60.0));
 }
 
-fn show(options: &BenchEndless, results: &RunResults) {
+fn show(options: &Arguments, results: &RunResults) {
     let RunResults { outcome, figures, space, first_answer, report } = results;
     print("");
     for figure in figures {
@@ -167,11 +181,11 @@ fn show(options: &BenchEndless, results: &RunResults) {
     print(&format!("disks of {} storage nodes: flaws {}", report.replicas.len(), report.flaws));
     print(&format!(
         "durability: flush; transport: {}; two engines; all roles on this machine",
-        options.settings.transport.on_one_machine()
+        options.local.settings.transport.on_one_machine()
     ));
 }
 
-fn as_json(options: &BenchEndless, results: &RunResults) -> serde_json::Value {
+fn as_json(options: &Arguments, results: &RunResults) -> serde_json::Value {
     let RunResults { outcome, figures, space, first_answer, report } = results;
     json!({
         "load": outcome,
@@ -182,6 +196,6 @@ fn as_json(options: &BenchEndless, results: &RunResults) -> serde_json::Value {
         "well": results.has_passed(),
         "engines": 2,
         "durability": "flush",
-        "transport": options.settings.transport.on_one_machine(),
+        "transport": options.local.settings.transport.on_one_machine(),
     })
 }

@@ -1,21 +1,18 @@
 //! `halfmoon bench endless --compare`: how much garbage collection slows calls down.
 
-use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use halfmoon_bench::endless::{self, Latency, Options, Outcome};
-use halfmoon_cluster::{Gateways, Layout};
+use halfmoon_cluster::options::Common;
+use halfmoon_cluster::output::print;
+use halfmoon_cluster::settings::NodeSettings;
 use serde_json::json;
 
-use super::start;
-use crate::cli::{BenchEndless, Common, NodeSettings};
-use crate::commands::bench::{
-    function_binary, log_files_hint, run_until_interrupted, with_directory,
-};
-use crate::commands::print;
+use super::command::{Arguments, SHAPE};
+use super::figures::{Latency, latency};
+use super::{Options, run_load};
+use crate::cluster::{OwnCluster, run_until_interrupted, with_directory};
+use crate::rounds::median;
 
 /// How long each load lasts, by default.
 const MINUTES: u64 = 1;
@@ -42,7 +39,7 @@ impl Garbage {
     }
 }
 
-pub(super) fn run(options: &BenchEndless, pairs: u32, common: &Common) -> anyhow::Result<ExitCode> {
+pub(super) fn run(options: &Arguments, pairs: u32, common: &Common) -> anyhow::Result<ExitCode> {
     if !options.json {
         print("garbage    p50 ms    p99 ms");
     }
@@ -73,7 +70,7 @@ pub(super) fn run(options: &BenchEndless, pairs: u32, common: &Common) -> anyhow
 
 /// Measures one cluster with garbage collection and one without. The order alternates from pair to pair, so
 /// that neither always has the fuller disk or the warmer machine.
-fn measure_pair(options: &BenchEndless, number: u32, common: &Common) -> anyhow::Result<Pair> {
+fn measure_pair(options: &Arguments, number: u32, common: &Common) -> anyhow::Result<Pair> {
     if number.is_multiple_of(2) {
         let with_collection = measure(options, Garbage::Collected, common)?;
         let without_collection = measure(options, Garbage::Kept, common)?;
@@ -84,14 +81,20 @@ fn measure_pair(options: &BenchEndless, number: u32, common: &Common) -> anyhow:
     Ok(Pair { with_collection, without_collection })
 }
 
-/// Measures the latency of calls on a new cluster.
-fn measure(options: &BenchEndless, garbage: Garbage, common: &Common) -> anyhow::Result<Latency> {
-    let outcome = with_directory(options.data_dir.as_ref(), |directory| {
-        run_load(options, garbage, common, directory)
+/// Measures the latency of calls on a new cluster, without kills.
+fn measure(options: &Arguments, garbage: Garbage, common: &Common) -> anyhow::Result<Latency> {
+    let lasting = Duration::from_secs(options.minutes.unwrap_or(MINUTES) * 60);
+    let load = Options { clients: options.clients, lasting, kills: false };
+    let collect = garbage == Garbage::Collected;
+    let settings = NodeSettings { collect, ..options.local.settings.clone() };
+
+    let outcome = with_directory(options.local.data_dir.as_ref(), |directory| {
+        OwnCluster::start(&directory.join(garbage.name()), SHAPE, &settings, common)?
+            .run(|own| run_until_interrupted(run_load(own, load, &|_| ())))
     })?;
     anyhow::ensure!(outcome.is_exact(), "a call failed or did not happen once: {outcome:?}");
 
-    let latency = endless::latency(&outcome);
+    let latency = latency(&outcome);
     if !options.json {
         let name = garbage.name();
         print(&format!("{name:<9} {:>7.2} {:>9.2}", latency.p50_ms, latency.p99_ms));
@@ -99,39 +102,9 @@ fn measure(options: &BenchEndless, garbage: Garbage, common: &Common) -> anyhow:
     Ok(latency)
 }
 
-/// Runs the load on a new cluster, without kills.
-fn run_load(
-    options: &BenchEndless,
-    garbage: Garbage,
-    common: &Common,
-    directory: &Path,
-) -> anyhow::Result<Outcome> {
-    let layout = Layout::new(Some(directory.join(garbage.name())))?;
-    let load = Options {
-        clients: options.clients,
-        lasting: Duration::from_secs(options.minutes.unwrap_or(MINUTES) * 60),
-        kills: false,
-    };
-    let collect = garbage == Garbage::Collected;
-    let settings = NodeSettings { collect, ..options.settings.clone() };
-
-    let outcome = run_until_interrupted(async {
-        let supervisor = start(&layout, &settings, common)?;
-        let gateways = Arc::new(Gateways::new(supervisor.cluster()));
-        let binary = function_binary()?;
-        let outcome = endless::run(gateways, &binary, load, supervisor.usage(), &|_| ()).await?;
-        supervisor.stop();
-        Ok(outcome)
-    });
-    outcome.with_context(|| log_files_hint(&layout))
-}
-
 /// Divides a figure with garbage collection by the same figure without it. Returns the median of all pairs.
 fn median_ratio(pairs: &[Pair], figure: fn(&Latency) -> f64) -> f64 {
-    let mut ratios: Vec<f64> = pairs
-        .iter()
-        .map(|pair| figure(&pair.with_collection) / figure(&pair.without_collection))
-        .collect();
-    ratios.sort_unstable_by(f64::total_cmp);
-    ratios.get(ratios.len() / 2).copied().unwrap_or(f64::NAN)
+    median(
+        pairs.iter().map(|pair| figure(&pair.with_collection) / figure(&pair.without_collection)),
+    )
 }

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::trend::{Measurement, Trend, median};
+use super::trend::{Measurement, Trend};
 use super::{Outcome, Sample};
+use crate::rounds::median;
 
 /// A trend leaves out the beginning of the load: this much time, or a third of the load's duration if that is
 /// less.
@@ -37,7 +38,7 @@ const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█']
 /// Whether a figure stays level. JSON has `true`, `false`, or `null` if that is not known.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(into = "Option<bool>")]
-pub enum Verdict {
+pub(super) enum Verdict {
     /// It has not grown by more than is allowed, and would not within an hour.
     Level,
     /// It has grown by more than is allowed.
@@ -60,16 +61,16 @@ impl From<Verdict> for Option<bool> {
 
 /// A figure over time.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Figure {
+pub(super) struct Figure {
     /// What was measured.
-    pub name: String,
+    pub(super) name: String,
     /// The unit of the figure.
-    pub unit: &'static str,
+    pub(super) unit: &'static str,
     /// The trend of the figure, without the first minutes.
-    pub trend: Option<Trend>,
+    pub(super) trend: Option<Trend>,
     /// Whether the figure stays level.
     #[serde(rename = "is_level")]
-    pub verdict: Verdict,
+    pub(super) verdict: Verdict,
     #[serde(skip)]
     measurements: Vec<Measurement>,
 }
@@ -98,8 +99,7 @@ impl Figure {
     }
 
     /// The figure over time as a row of bars. The highest bar stands for the highest value.
-    #[must_use]
-    pub fn plot(&self) -> String {
+    pub(super) fn plot(&self) -> String {
         let highest_value = |measurements: &[Measurement]| {
             measurements.iter().map(|measurement| measurement.value).fold(0.0, f64::max)
         };
@@ -131,42 +131,37 @@ fn bar_of_height(share: f64) -> char {
 
 /// The usual latency of a load's calls.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Latency {
+pub(super) struct Latency {
     /// The median.
-    pub p50_ms: f64,
+    pub(super) p50_ms: f64,
     /// The time within which 99 of 100 calls end.
-    pub p99_ms: f64,
+    pub(super) p99_ms: f64,
 }
 
 /// The medians of the latencies of all samples.
-#[must_use]
-pub fn latency(outcome: &Outcome) -> Latency {
-    let median_of = |figure: fn(&Sample) -> f64| {
-        median(outcome.samples.iter().map(figure).collect()).unwrap_or(0.0)
-    };
+pub(super) fn latency(outcome: &Outcome) -> Latency {
+    let median_of = |figure: fn(&Sample) -> f64| median(outcome.samples.iter().map(figure));
     Latency { p50_ms: median_of(|sample| sample.p50_ms), p99_ms: median_of(|sample| sample.p99_ms) }
 }
 
 /// The disk space that a storage node has used, and its limit, in MiB.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Space {
+pub(super) struct Space {
     /// The peak usage of the fullest node.
-    pub taken_mib: f64,
+    pub(super) taken_mib: f64,
     /// The limit for a node: twice the size of the objects that exist, plus a fixed amount.
-    pub allowed_mib: f64,
+    pub(super) allowed_mib: f64,
 }
 
 impl Space {
     /// Whether the usage stayed within the limit.
-    #[must_use]
-    pub fn is_within_limit(&self) -> bool {
+    pub(super) fn is_within_limit(&self) -> bool {
         self.taken_mib <= self.allowed_mib
     }
 }
 
 /// The disk space that was used during the load.
-#[must_use]
-pub fn space(outcome: &Outcome) -> Space {
+pub(super) fn space(outcome: &Outcome) -> Space {
     Space {
         taken_mib: outcome.samples.iter().map(fullest_disk).fold(0.0, f64::max),
         allowed_mib: DISK_FACTOR * mib(outcome.live_bytes) + DISK_FIXED_MIB,
@@ -180,8 +175,7 @@ fn fullest_disk(sample: &Sample) -> f64 {
 }
 
 /// The figures of the load over time.
-#[must_use]
-pub fn figures(outcome: &Outcome) -> Vec<Figure> {
+pub(super) fn figures(outcome: &Outcome) -> Vec<Figure> {
     let over_time = |value: fn(&Sample) -> f64| -> Vec<Measurement> {
         let measurement =
             |sample: &Sample| Measurement { seconds: sample.seconds, value: value(sample) };

@@ -35,8 +35,9 @@ pub(super) const fn live_bytes() -> u64 {
     CUSTOMERS * (PROFILE_BYTES + CART_BYTES) as u64 + CUSTOMERS_WITH_PHOTO * PHOTO_BYTES as u64
 }
 
-/// Adds the tables and functions to an application.
-pub(super) fn add_to(app: App) -> App {
+/// Adds the functions of this benchmark to an application. The application must also have the functions of
+/// [`crate::contention`], because this benchmark uses its counters.
+pub(crate) fn add_to(app: App) -> App {
     app.table(Table::new(PROFILES))
         .table(Table::new(CARTS))
         .table(Table::new(PHOTOS))

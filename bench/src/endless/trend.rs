@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 
+use crate::rounds::median;
+
 /// The value of a figure at some moment.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) struct Measurement {
@@ -12,13 +14,13 @@ pub(super) struct Measurement {
 
 /// The growth of a figure over time.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
-pub struct Trend {
+pub(super) struct Trend {
     /// The median of all measurements.
-    pub median: f64,
+    pub(super) median: f64,
     /// The growth per hour, in the unit of the figure.
-    pub per_hour: f64,
+    pub(super) per_hour: f64,
     /// The growth from the first measurement to the last.
-    pub growth: f64,
+    pub(super) growth: f64,
 }
 
 impl Trend {
@@ -36,10 +38,10 @@ impl Trend {
             }
         }
 
-        let per_second = median(slopes)?;
+        let per_second = (!slopes.is_empty()).then(|| median(slopes))?;
         let seconds = measurements.last()?.seconds - measurements.first()?.seconds;
         Some(Self {
-            median: median(measurements.iter().map(|measurement| measurement.value).collect())?,
+            median: median(measurements.iter().map(|measurement| measurement.value)),
             per_hour: per_second * 3600.0,
             growth: per_second * seconds,
         })
@@ -49,12 +51,6 @@ impl Trend {
     pub(super) fn is_level(&self, share: f64, noise: f64) -> bool {
         self.growth <= (self.median * share).max(noise)
     }
-}
-
-/// The median of some numbers. `None`: there are none.
-pub(super) fn median(mut numbers: Vec<f64>) -> Option<f64> {
-    numbers.sort_unstable_by(f64::total_cmp);
-    numbers.get(numbers.len() / 2).copied()
 }
 
 #[cfg(test)]

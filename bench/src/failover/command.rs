@@ -1,140 +1,157 @@
-//! `halfmoon bench failover`: how long clients wait when a node dies, and whether anything is lost.
-
-mod engine;
-mod storage;
+//! `halfmoon bench failover`: its options, and its output for sequencers and storage nodes.
 
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use halfmoon_bench::benchmark::Results;
-use halfmoon_bench::failover::{
-    self, Death, Deaths, Findings, Options, Run, Victim, median_and_worst, verify,
-};
-use halfmoon_bench::log_client::LogClient;
-use halfmoon_bench::page::Provenance;
-use halfmoon_cluster::{EnginePorts, Layout, Supervisor};
+use halfmoon_cluster::options::{Common, STANDBYS};
+use halfmoon_cluster::output::print;
+use halfmoon_cluster::settings::NodeSettings;
 use serde_json::json;
 
-use super::figures::local_provenance;
+use super::figures::{Deaths, NAME};
 use super::{
-    BENCH_NODE, READER_NODE, cluster_options, log_files_hint, with_directory, without_collection,
+    Death, Findings, Run, Victim, engine, median_and_worst, replace, run_once, storage, verify,
 };
-use crate::cli::{BenchFailover, Common, DeathName, Durability, VictimName};
-use crate::commands::print;
+use crate::benchmark::Results;
+use crate::cluster::{Local, OwnCluster, Shape, with_directory};
+use crate::report::exit_code;
 
 /// The default number of appends that are started per second.
-const RATE_PER_S: u32 = 10_000;
+const APPENDS_PER_S: u32 = 10_000;
+/// The default number of reservations per second, if engines die.
+const RESERVATIONS_PER_S: u32 = 150;
 
-pub(super) fn run(options: &BenchFailover, common: &Common) -> anyhow::Result<ExitCode> {
-    if options.replace {
-        anyhow::ensure!(options.role == VictimName::Storage, "--replace goes with --role storage");
-        return super::replace::run(options, common);
+/// The options of the command.
+#[derive(Debug, Clone, clap::Args)]
+pub struct Arguments {
+    /// Print one JSON object.
+    #[arg(long)]
+    pub(super) json: bool,
+
+    /// Number of nodes to kill, one after the other.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub(crate) runs: u32,
+
+    /// Appends started per second, on a schedule [default: 10000]. With `--role engine`: reservations per
+    /// second, at most [default: 150].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    rate: Option<u32>,
+
+    /// Bytes of a record's payload. Not used with `--role engine`.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(16..=65_536))]
+    pub(super) size: u32,
+
+    /// The role of the nodes to kill.
+    #[arg(long, value_enum, default_value_t = Victim::Sequencer)]
+    pub(super) role: Victim,
+
+    /// How to kill them.
+    #[arg(long, visible_alias = "death", value_enum, default_value_t = Death::Kill)]
+    pub(super) how: Death,
+
+    /// With `--role storage`: instead of killing nodes, remove the disk of one, and replace that node with a
+    /// spare. This option measures the latency of appends before, during and after each step.
+    #[arg(long, requires = "role")]
+    replace: bool,
+
+    /// With `--replace`: MiB of state that the new member has to copy.
+    #[arg(long, default_value_t = 64, requires = "replace",
+        value_parser = clap::value_parser!(u32).range(0..=65_536))]
+    pub(super) state_mib: u32,
+
+    /// Standby sequencers.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(STANDBYS))]
+    pub(super) standbys: u32,
+
+    #[command(flatten)]
+    pub(crate) local: Local,
+}
+
+impl Arguments {
+    /// Appends or reservations per second.
+    pub(super) fn rate(&self) -> u32 {
+        let default = if self.role == Victim::Engine { RESERVATIONS_PER_S } else { APPENDS_PER_S };
+        self.rate.unwrap_or(default)
     }
-    if options.role == VictimName::Engine {
+
+    /// Starts a cluster without engines. It collects no garbage, because the whole log is compared with all
+    /// answers at the end.
+    pub(super) fn start_log(
+        &self,
+        directory: &Path,
+        common: &Common,
+    ) -> anyhow::Result<OwnCluster> {
+        let shape = Shape { spares: self.replace.into(), ..Shape::new(0, self.standbys) };
+        let settings = NodeSettings { collect: false, ..self.local.settings.clone() };
+        OwnCluster::start(&directory.join("state"), shape, &settings, common)
+    }
+
+    /// What happens to the nodes, as the beginning of a line of results.
+    pub(super) fn death_text(&self) -> String {
+        let victim = match self.role {
+            Victim::Sequencer => "sequencer",
+            Victim::Storage => "storage node",
+            Victim::Engine => "engine",
+        };
+        match self.how {
+            Death::Kill => format!("{victim} killed"),
+            Death::Stop => format!("{victim} stopped, and later resumed,"),
+        }
+    }
+}
+
+pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
+    if options.replace {
+        anyhow::ensure!(options.role == Victim::Storage, "--replace goes with --role storage");
+        return replace::run(options, common);
+    }
+    if options.role == Victim::Engine {
         return engine::run(options, common);
     }
 
-    let (runs, findings) =
-        with_directory(options.data_dir.as_ref(), |directory| measure(options, common, directory))?;
+    let (runs, findings) = measure(options, common)?;
     if options.json {
         print(&as_json(options, &runs, &findings).to_string());
     } else {
         show(options, &runs, &findings);
     }
-    let has_passed = findings.lost == 0 && findings.doubled == 0;
-    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(findings.lost == 0 && findings.doubled == 0))
 }
 
 /// Runs the benchmark for the report of `bench all`, which kills only sequencers.
-pub(super) fn results(
-    options: &BenchFailover,
-    common: &Common,
-) -> anyhow::Result<(Results, Provenance)> {
-    let (runs, findings) = with_directory(options.data_dir.as_ref(), |directory| {
-        // `json` turns off the progress lines, which would otherwise be mixed with the results.
-        measure(&BenchFailover { json: true, ..options.clone() }, common, directory)
-    })?;
-    let load = format!("runs: {}, appends/s: {}", options.runs, rate(options));
-    let results = Results::new(failover::NAME, load, &Deaths { runs, findings });
-    Ok((results, local_provenance("one death after the other".to_owned())))
-}
-
-/// Starts a cluster for a benchmark.
-fn start_cluster(
-    layout: &Layout,
-    options: &BenchFailover,
-    ports: EnginePorts,
-    common: &Common,
-) -> anyhow::Result<Supervisor> {
-    let opened = layout.open_or_create(Durability::Flush.into(), None)?;
-    let settings = match options.role {
-        VictimName::Engine => options.settings.clone(),
-        VictimName::Sequencer | VictimName::Storage => without_collection(&options.settings),
-    };
-    let cluster_options = cluster_options(ports, options.standbys, &settings, common);
-    Supervisor::start(layout.clone(), opened, cluster_options)
+pub(crate) fn results(options: &Arguments, common: &Common) -> anyhow::Result<Results> {
+    // `json` turns off the progress lines, which would otherwise be mixed with the results.
+    let (runs, findings) = measure(&Arguments { json: true, ..options.clone() }, common)?;
+    let load = format!("runs: {}, appends/s: {}", options.runs, options.rate());
+    Ok(Results::new(NAME, load, &Deaths { runs, findings }))
 }
 
 /// Kills nodes under load, and then compares the log with all answers. Returns the figures of each run, and
 /// what the comparison has found.
-fn measure(
-    options: &BenchFailover,
-    common: &Common,
-    directory: &Path,
-) -> anyhow::Result<(Vec<Run>, Findings)> {
+fn measure(options: &Arguments, common: &Common) -> anyhow::Result<(Vec<Run>, Findings)> {
     let say = |text: &str| {
         if !options.json {
             print(text);
         }
     };
 
-    let layout = Layout::new(Some(directory.join("state")))?;
-    let supervisor = start_cluster(&layout, options, EnginePorts::new(0, 0)?, common)?;
-    let logs = || log_files_hint(&layout);
-    let polling = options.settings.polling.polling();
-    let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling).with_context(logs)?;
+    with_directory(options.local.data_dir.as_ref(), |directory| {
+        options.start_log(directory, common)?.run(|own| {
+            let (mut client, cluster) = (own.log_client()?, own.supervisor.cluster());
+            let (mut runs, mut appends) = (Vec::new(), Vec::new());
+            say(if options.role == Victim::Storage { storage::HEADER } else { HEADER });
+            for index in 0..options.runs {
+                let run = run_once(&mut client, &cluster, options, index, &mut appends)
+                    .with_context(|| format!("run {}", index + 1))?;
+                say(&table_row(index + 1, &run));
+                runs.push(run);
+            }
 
-    let cluster = supervisor.cluster();
-    let plan = plan(options);
-    let mut runs = Vec::new();
-    let mut appends = Vec::new();
-    say(if plan.victim == Victim::Storage { storage::HEADER } else { HEADER });
-    for index in 0..options.runs {
-        let run = failover::run(&mut client, &cluster, &plan, index, &mut appends)
-            .with_context(|| format!("run {}; {}", index + 1, logs()))?;
-        say(&table_row(index + 1, &run));
-        runs.push(run);
-    }
-
-    say("reading the log back …");
-    let findings = verify(layout.open()?, READER_NODE, &appends).with_context(logs)?;
-    drop(client);
-    supervisor.stop();
-    Ok((runs, findings))
-}
-
-/// Appends started per second.
-pub(super) fn rate(options: &BenchFailover) -> u32 {
-    options.rate.unwrap_or(RATE_PER_S)
-}
-
-/// The plan for killing sequencers or storage nodes. The plan for engines is made in the module [`engine`].
-fn plan(options: &BenchFailover) -> Options {
-    Options {
-        runs: options.runs,
-        rate_per_s: rate(options),
-        size_bytes: options.size as usize,
-        victim: match options.role {
-            VictimName::Sequencer | VictimName::Engine => Victim::Sequencer,
-            VictimName::Storage => Victim::Storage,
-        },
-        death: match options.how {
-            DeathName::Kill => Death::Kill,
-            DeathName::Stop => Death::Stop,
-        },
-        standbys: options.standbys,
-    }
+            say("reading the log back …");
+            Ok((runs, verify(own.layout.open()?, &appends)?))
+        })
+    })
 }
 
 const HEADER: &str = "  run   gap ms  gap before ms  gap after ms  latency max ms  p99 before ms  \
@@ -157,7 +174,7 @@ fn table_row(number: u32, run: &Run) -> String {
     )
 }
 
-fn show(options: &BenchFailover, runs: &[Run], findings: &Findings) {
+fn show(options: &Arguments, runs: &[Run], findings: &Findings) {
     let (gap, gap_worst) = median_and_worst(runs.iter().map(|run| run.gap_ms));
     let (latency, latency_worst) = median_and_worst(runs.iter().map(|run| run.latency_max_ms));
     let (before, before_worst) = median_and_worst(runs.iter().map(|run| run.gap_before_ms));
@@ -165,12 +182,12 @@ fn show(options: &BenchFailover, runs: &[Run], findings: &Findings) {
 
     print(&format!(
         "{} {} times under {} appends/s: gap median {gap:.1} ms, worst {gap_worst:.1} ms",
-        death_text(options),
+        options.death_text(),
         runs.len(),
-        rate(options)
+        options.rate()
     ));
 
-    if options.role == VictimName::Storage {
+    if options.role == Victim::Storage {
         storage::show(runs);
     } else {
         print(&format!(
@@ -190,18 +207,7 @@ fn show(options: &BenchFailover, runs: &[Run], findings: &Findings) {
     print(&format!("lost {}, doubled {}", findings.lost, findings.doubled));
 }
 
-/// What happens to the nodes, as the beginning of a line of results.
-const fn death_text(options: &BenchFailover) -> &'static str {
-    match (options.role, options.how) {
-        (VictimName::Engine, _) => "engine",
-        (VictimName::Sequencer, DeathName::Kill) => "sequencer killed",
-        (VictimName::Sequencer, DeathName::Stop) => "sequencer stopped, and later resumed,",
-        (VictimName::Storage, DeathName::Kill) => "storage node killed",
-        (VictimName::Storage, DeathName::Stop) => "storage node stopped, and later resumed,",
-    }
-}
-
-fn as_json(options: &BenchFailover, runs: &[Run], findings: &Findings) -> serde_json::Value {
+fn as_json(options: &Arguments, runs: &[Run], findings: &Findings) -> serde_json::Value {
     let (gap_median_ms, gap_worst_ms) = median_and_worst(runs.iter().map(|run| run.gap_ms));
     let (before_median_ms, before_worst_ms) =
         median_and_worst(runs.iter().map(|run| run.gap_before_ms));
@@ -214,8 +220,8 @@ fn as_json(options: &BenchFailover, runs: &[Run], findings: &Findings) -> serde_
     let (p99_before_median_ms, _) = median_and_worst(runs.iter().map(|run| run.p99_before_ms));
 
     let mut all = json!({
-        "what": death_text(options),
-        "rate_per_s": rate(options),
+        "what": options.death_text(),
+        "rate_per_s": options.rate(),
         "size_bytes": options.size,
         "standbys": options.standbys,
         "gap_median_ms": gap_median_ms,
@@ -236,10 +242,10 @@ fn as_json(options: &BenchFailover, runs: &[Run], findings: &Findings) -> serde_
         "doubled": findings.doubled,
         "runs": runs,
         "durability": "flush",
-        "transport": options.settings.transport.on_one_machine(),
+        "transport": options.local.settings.transport.on_one_machine(),
     });
 
-    if options.role == VictimName::Storage {
+    if options.role == Victim::Storage {
         all["storage"] = storage::as_json(runs);
     }
     all

@@ -1,22 +1,27 @@
 //! Kills or stops engines while functions run on them. Measures how long it takes until other engines have
 //! finished all roots of the dead one, and checks that each effect has happened once.
 
-use std::path::Path;
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
-use bytes::Bytes;
+use halfmoon_cluster::options::Common;
+use halfmoon_cluster::output::print;
 use halfmoon_cluster::{Gateways, Part, wait_until_up};
 use serde::Serialize;
+use serde_json::json;
 use tokio::time::Instant;
 
-use super::{CATCH_UP, Death, LOAD_BEFORE};
-use crate::audit::{ClientAnswer, Findings};
+use super::{Arguments, CATCH_UP, Death, LOAD_BEFORE, median_and_worst};
+use crate::apps::audit::{ClientAnswer, Findings};
+use crate::apps::travel::Travel;
+use crate::benchmark::own_binary;
+use crate::cluster::{Shape, UP_WITHIN, run_until_interrupted};
 use crate::demo::{self, ChangingClient, Protocol, SharedAnswers};
+use crate::report::exit_code;
 use crate::takeover::{EngineWork, Incarnation, until_taken_over, work_of};
-use crate::travel::Travel;
 
 /// The number of clients. Each sends its next reservation when it has the answer to the last one. They start
 /// together, so that many reservations run at once.
@@ -29,55 +34,59 @@ const ROOTS_WITHIN: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(1);
 /// How long a takeover may take.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(60);
-/// How long the cluster may take to come up, and an engine to come back.
-const UP_WITHIN: Duration = Duration::from_secs(60);
-
-/// The options of the benchmark.
-#[derive(Clone, Copy, Debug)]
-pub struct EngineOptions {
-    /// How often an engine dies.
-    pub runs: u32,
-    /// The maximum number of reservations per second, for all clients together.
-    pub rate_per_s: u32,
-    /// The way in which an engine dies.
-    pub death: Death,
-}
 
 /// The results for one death of an engine.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct EngineRun {
+struct EngineRun {
     /// The number of roots that another engine had to finish.
-    pub roots: u64,
+    roots: u64,
     /// The time from the death until the engine was evicted, as its heir saw it.
-    pub evicted_ms: f64,
+    evicted_ms: f64,
     /// The time from the death to the end of the last of these roots.
-    pub takeover_ms: f64,
+    takeover_ms: f64,
 }
 
 /// The results for all deaths.
 #[derive(Clone, Debug)]
-pub struct EngineOutcome {
+struct EngineOutcome {
     /// The results for each death.
-    pub runs: Vec<EngineRun>,
+    runs: Vec<EngineRun>,
     /// Reservations that were answered, including those that were sold out.
-    pub acknowledged: u64,
+    acknowledged: u64,
     /// Reservations without an answer.
-    pub unknown: u64,
+    unknown: u64,
     /// The findings of the audit.
-    pub findings: Findings,
+    findings: Findings,
 }
 
-/// Kills the engines of a cluster, in turn. `say` gets the result of every run, with its number from 1.
-pub async fn run(
+pub(super) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
+    let say = |line: &str| {
+        if !options.json {
+            print(line);
+        }
+    };
+
+    let outcome = options.local.with_cluster(Shape::new(2, options.standbys), common, |own| {
+        say("  run  roots  evicted ms  takeover ms");
+        run_until_interrupted(measure(own.gateways(), options, &say))
+    })?;
+    if options.json {
+        print(&as_json(options, &outcome).to_string());
+    } else {
+        show(options, &outcome);
+    }
+    Ok(exit_code(outcome.findings.clean()))
+}
+
+/// Kills the engines of a cluster, in turn. `say` gets a line for every run.
+async fn measure(
     gateways: Arc<Gateways>,
-    binary: &Path,
-    options: &EngineOptions,
-    say: &dyn Fn(u32, &EngineRun),
+    options: &Arguments,
+    say: &dyn Fn(&str),
 ) -> anyhow::Result<EngineOutcome> {
     let protocol = Protocol::HalfmoonRead;
-    let binary = Bytes::from(std::fs::read(binary).context("cannot read the function binary")?);
     wait_until_up(&gateways, UP_WITHIN).await?;
-    demo::deploy(&gateways, protocol, binary).await?;
+    demo::deploy(&gateways, protocol, own_binary()?).await?;
     demo::populate(&gateways, &Travel, protocol).await?;
 
     let answers = SharedAnswers::default();
@@ -95,7 +104,7 @@ pub async fn run(
             answers: answers.clone(),
             changes_min: 0,
             keeps_sending: Arc::clone(&load_goes_on),
-            interval: Duration::from_secs_f64(f64::from(CLIENTS) / f64::from(options.rate_per_s)),
+            interval: Duration::from_secs_f64(f64::from(CLIENTS) / f64::from(options.rate())),
         };
         clients.spawn(client.run());
     }
@@ -104,9 +113,10 @@ pub async fn run(
     for number in 1..=options.runs {
         tokio::time::sleep(LOAD_BEFORE).await;
         let engine = number as usize % gateways.cluster().engines();
-        let run = fail_engine(&gateways, engine, options.death).await;
+        let run = fail_engine(&gateways, engine, options.how).await;
         let run = run.with_context(|| format!("run {number}"))?;
-        say(number, &run);
+        let EngineRun { roots, evicted_ms, takeover_ms } = run;
+        say(&format!("{number:>5} {roots:>6} {evicted_ms:>11.1} {takeover_ms:>12.1}"));
         runs.push(run);
         wait_until_up(&gateways, UP_WITHIN).await?;
         tokio::time::sleep(CATCH_UP).await;
@@ -173,5 +183,86 @@ async fn busy_incarnation(gateways: &Gateways, engine: usize) -> anyhow::Result<
         }
         anyhow::ensure!(Instant::now() < deadline + ROOTS_WITHIN, "the engine does not answer");
         tokio::time::sleep(POLL_EVERY).await;
+    }
+}
+
+fn show(options: &Arguments, outcome: &EngineOutcome) {
+    let EngineOutcome { runs, acknowledged, unknown, findings } = outcome;
+    let (takeover, takeover_worst) = median_and_worst(runs.iter().map(|run| run.takeover_ms));
+    let (evicted, evicted_worst) = median_and_worst(runs.iter().map(|run| run.evicted_ms));
+    let roots: u64 = runs.iter().map(|run| run.roots).sum();
+    print(&format!(
+        "{} {} times under {} reservations/s, with {roots} roots unfinished there in all",
+        options.death_text(),
+        runs.len(),
+        options.rate()
+    ));
+
+    print(&format!(
+        "until the last of its roots had ended: median {takeover:.1} ms, worst {takeover_worst:.1} ms"
+    ));
+    print(&format!(
+        "of that, until the engine was evicted: median {evicted:.1} ms, worst \
+         {evicted_worst:.1} ms"
+    ));
+
+    for example in &findings.examples {
+        print(&format!("  damaged: {example}"));
+    }
+    print(&format!(
+        "{acknowledged} reservations acknowledged, {unknown} without an answer; durability: flush; \
+         all roles on this machine"
+    ));
+    print(&format!("lost {}, doubled {}", findings.lost, findings.doubled));
+}
+
+fn as_json(options: &Arguments, outcome: &EngineOutcome) -> serde_json::Value {
+    let EngineOutcome { runs, acknowledged, unknown, findings } = outcome;
+    let (takeover_median_ms, takeover_worst_ms) =
+        median_and_worst(runs.iter().map(|run| run.takeover_ms));
+    let (evicted_median_ms, evicted_worst_ms) =
+        median_and_worst(runs.iter().map(|run| run.evicted_ms));
+    json!({
+        "what": options.death_text(),
+        "rate_per_s": options.rate(),
+        "standbys": options.standbys,
+        "takeover_median_ms": takeover_median_ms,
+        "takeover_worst_ms": takeover_worst_ms,
+        "evicted_median_ms": evicted_median_ms,
+        "evicted_worst_ms": evicted_worst_ms,
+        "roots_taken_over": runs.iter().map(|run| run.roots).sum::<u64>(),
+        "acknowledged": acknowledged,
+        "unknown": unknown,
+        "lost": findings.lost,
+        "doubled": findings.doubled,
+        "contradicted": findings.contradicted,
+        "runs": runs,
+        "durability": "flush",
+        "transport": options.local.settings.transport.on_one_machine(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        options: Arguments,
+    }
+
+    #[test]
+    fn the_result_names_the_transport_between_the_nodes() {
+        let runs = Vec::new();
+        let outcome =
+            EngineOutcome { runs, acknowledged: 0, unknown: 0, findings: Findings::default() };
+
+        for (chosen, used) in [("auto", "unix"), ("tcp", "tcp"), ("rdma", "rdma")] {
+            let options = Line::parse_from(["failover", "--transport", chosen]).options;
+            assert_eq!(as_json(&options, &outcome)["transport"], used);
+        }
     }
 }

@@ -4,20 +4,21 @@ use serde::Serialize;
 
 use super::{Findings, Run};
 use crate::benchmark::{Figures, Name};
-use crate::page::{Table, digits};
-use crate::plot::{Bar, Bars};
+use crate::report::page::{Table, digits};
+use crate::report::plot::{Bar, Bars};
 use crate::rounds::{median, range};
 
 /// The names of the benchmark.
-pub const NAME: Name = Name { command: "failover", title: "The sequencer is killed under load" };
+pub(super) const NAME: Name =
+    Name { command: "failover", title: "The sequencer is killed under load" };
 
 /// The results for all deaths of sequencers.
 #[derive(Debug, Serialize)]
-pub struct Deaths {
+pub(super) struct Deaths {
     /// One result for each death.
-    pub runs: Vec<Run>,
+    pub(super) runs: Vec<Run>,
     /// What the check of the log has found afterwards.
-    pub findings: Findings,
+    pub(super) findings: Findings,
 }
 
 impl Figures for Deaths {

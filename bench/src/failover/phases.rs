@@ -10,32 +10,32 @@ use super::{Append, answers_ns, latencies_ns, longest_gap_ns, ms, percentile};
 /// The latency of appends in each phase, from their scheduled start. p50 is the median, and p99 the latency
 /// that 99 of 100 appends do not exceed.
 #[derive(Clone, Debug, Serialize)]
-pub struct Phases {
+pub(super) struct Phases {
     /// p50 of appends that were due before the death.
-    pub p50_before_ms: f64,
+    pub(super) p50_before_ms: f64,
     /// p99 of appends that were due before the death.
-    pub p99_before_ms: f64,
+    pub(super) p99_before_ms: f64,
     /// p50 of appends that were due while the node was down.
-    pub p50_down_ms: f64,
+    pub(super) p50_down_ms: f64,
     /// p99 of appends that were due while the node was down.
-    pub p99_down_ms: f64,
+    pub(super) p99_down_ms: f64,
     /// p50 of appends that were due after the node was back.
-    pub p50_back_ms: f64,
+    pub(super) p50_back_ms: f64,
     /// p99 of appends that were due after the node was back.
-    pub p99_back_ms: f64,
+    pub(super) p99_back_ms: f64,
     /// p50 while the node was down, divided by p50 before.
-    pub p50_down_ratio: f64,
+    pub(super) p50_down_ratio: f64,
     /// p50 after the node was back, divided by p50 before.
-    pub p50_back_ratio: f64,
+    pub(super) p50_back_ratio: f64,
     /// The longest time without an acknowledgement while the node was down.
-    pub stall_down_ms: f64,
+    pub(super) stall_down_ms: f64,
     /// The longest time without an acknowledgement after the node was back.
-    pub stall_back_ms: f64,
+    pub(super) stall_back_ms: f64,
     /// The time from the death until this client's lane to the node went down. `None`: the lane did not go
     /// down, which is allowed.
-    pub noticed_ms: Option<f64>,
+    pub(super) noticed_ms: Option<f64>,
     /// How long the node was down.
-    pub down_ms: f64,
+    pub(super) down_ms: f64,
 }
 
 /// The moments of a run, in ns.

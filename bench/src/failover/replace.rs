@@ -2,6 +2,8 @@
 //! before the loss, while the node is gone, while the members change, while the new member copies the state,
 //! and afterwards. Checks that every value of the state is still there.
 
+mod command;
+
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,11 +18,12 @@ use halfmoon_wire::ValueId;
 use serde::Serialize;
 
 use super::{
-    ANSWERS_WITHIN, Answer, Append, BUSY_PAUSE_NS, SharedAppends, answers_ns, append, latencies_ns,
-    longest_gap_ns, ms, payload, percentile,
+    ANSWERS_WITHIN, Answer, Append, Arguments, BUSY_PAUSE_NS, SharedAppends, answers_ns, append,
+    latencies_ns, longest_gap_ns, ms, payload, percentile,
 };
 use crate::log_client::{LogClient, nanos};
 use crate::random::random_from;
+pub(super) use command::run;
 
 /// How long the load runs before the loss, and after the copy.
 const LOAD_BEFORE_AND_AFTER: Duration = Duration::from_secs(5);
@@ -36,53 +39,42 @@ const UNANSWERED_MAX: u64 = 32_768;
 /// The size of each value in the state store.
 const VALUE_BYTES: u64 = 64 << 10;
 /// The table that holds the values.
-pub const TABLE: &str = "bench/replace";
+const TABLE: &str = "bench/replace";
 /// The number of values that are written or read at once.
 const VALUES_AT_ONCE: u64 = 32;
 
-/// The options of the benchmark.
-#[derive(Clone, Copy, Debug)]
-pub struct ReplaceOptions {
-    /// The number of appends that start in a second, on a schedule.
-    pub rate_per_s: u32,
-    /// The size of a payload, at least 16.
-    pub size_bytes: usize,
-    /// MiB of state that the new member has to copy.
-    pub state_mib: u32,
-}
-
 /// The appends of one phase.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Phase {
+struct Phase {
     /// The name of the phase.
-    pub name: &'static str,
+    name: &'static str,
     /// How long the phase lasted.
-    pub lasted_s: f64,
+    lasted_s: f64,
     /// The number of acknowledged appends that were due in this phase.
-    pub appends: u64,
+    appends: u64,
     /// The median latency of these appends, from the scheduled start.
-    pub p50_ms: f64,
+    p50_ms: f64,
     /// The latency that 99 of 100 of them do not exceed.
-    pub p99_ms: f64,
+    p99_ms: f64,
     /// The longest latency of these appends.
-    pub latency_max_ms: f64,
+    latency_max_ms: f64,
     /// The longest gap between two consecutive acknowledgements, of all gaps that ended in this phase.
-    pub gap_ms: f64,
+    gap_ms: f64,
 }
 
 /// The results.
 #[derive(Clone, Debug, Serialize)]
-pub struct Replaced {
+struct Replaced {
     /// The node that lost its disk.
-    pub old: u32,
+    old: u32,
     /// The node that has replaced it.
-    pub new: u32,
+    new: u32,
     /// The number of values that were written to the state store.
-    pub values: u64,
+    values: u64,
     /// The number of values that were gone or different afterwards.
-    pub values_damaged: u64,
+    values_damaged: u64,
     /// The phases: before, gone, change, copy, after.
-    pub phases: Vec<Phase>,
+    phases: Vec<Phase>,
 }
 
 /// The nodes of a replacement, and when each of its phases ended.
@@ -105,10 +97,10 @@ struct PhaseEnd {
 ///
 /// # Errors
 /// The node could not be replaced. Damaged values are not an error: they are counted in the result.
-pub fn run(
+fn replace(
     client: &mut LogClient,
     cluster: &Arc<dyn Cluster>,
-    options: &ReplaceOptions,
+    options: &Arguments,
     appends: &mut Vec<Append>,
     say: &(dyn Fn(String) + Sync),
 ) -> anyhow::Result<Replaced> {
@@ -120,7 +112,7 @@ pub fn run(
     let run_appends = SharedAppends::default();
     let client_begin = client.begin;
     let is_over = Arc::new(AtomicBool::new(false));
-    let load = load(client, *options, Rc::clone(&run_appends), Arc::clone(&is_over));
+    let load = load(client, options, Rc::clone(&run_appends), Arc::clone(&is_over));
     let timeline = thread::scope(|scope| {
         let cluster = Arc::clone(cluster);
         let timeline = scope.spawn(move || {
@@ -196,17 +188,18 @@ fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> anyhow::Resul
 /// Makes appends on the schedule until `is_over` is set, and waits for all answers.
 fn load(
     client: &LogClient,
-    options: ReplaceOptions,
+    options: &Arguments,
     appends: SharedAppends,
     is_over: Arc<AtomicBool>,
 ) -> impl Future<Output = anyhow::Result<()>> + 'static {
+    let (rate_per_s, size_bytes) = (u64::from(options.rate()), options.size as usize);
     let (log, executor, begin) = (client.driver.log(), client.driver.executor(), client.begin);
     async move {
         let from_ns = executor.now_ns();
         let unanswered = Rc::new(Cell::new(0));
         let failure = Rc::new(RefCell::new(None));
         for number in 0.. {
-            let due_ns = from_ns + number * 1_000_000_000 / u64::from(options.rate_per_s);
+            let due_ns = from_ns + number * 1_000_000_000 / rate_per_s;
             executor.sleep_until(due_ns).await;
             while unanswered.get() >= UNANSWERED_MAX {
                 executor.sleep(BUSY_PAUSE_NS).await;
@@ -222,7 +215,7 @@ fn load(
             let executor_of_task = executor.clone();
             let (unanswered, failure) = (Rc::clone(&unanswered), Rc::clone(&failure));
             let append = async move {
-                let payload = payload(number, options.size_bytes);
+                let payload = payload(number, size_bytes);
                 match append(&log, &executor_of_task, &payload).await {
                     Ok(position) => {
                         let answer = Answer { at_ns: nanos(begin.elapsed()), position };

@@ -1,10 +1,10 @@
 //! `halfmoon bench failover --role storage`: the latency of appends in three phases, before a storage node
 //! dies, while it is down, and after it is back.
 
-use halfmoon_bench::failover::{Phases, Run, median_and_worst};
+use halfmoon_cluster::output::print;
 use serde_json::{Value, json};
 
-use crate::commands::print;
+use super::{Phases, Run, median_and_worst};
 
 pub(super) const HEADER: &str = "       before ms          node down ms              back ms   p50, by \
      before   longest stall ms  lane lost\n  run   p50     p99       p50     p99       p50     p99    \

@@ -14,24 +14,26 @@ use serde::Serialize;
 use super::{Append, FILLER};
 use crate::log_client::{LogClient, TAG};
 
+/// The id of the client that reads the log.
+const READER_NODE: NodeId = NodeId(98);
 /// How long reading the log may take.
 const READ_WITHIN: Duration = Duration::from_secs(300);
 
 /// The findings in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Findings {
+pub(super) struct Findings {
     /// The number of appends that were acknowledged.
-    pub acknowledged: u64,
+    pub(super) acknowledged: u64,
     /// The number of acknowledged appends that are not in the log at the position that their answer named.
-    pub lost: u64,
+    pub(super) lost: u64,
     /// The number of appends that are in the log more than once, whether acknowledged or not.
-    pub doubled: u64,
+    pub(super) doubled: u64,
     /// The number of appends without an answer.
-    pub unknown: u64,
+    pub(super) unknown: u64,
     /// The number of appends without an answer that are in the log.
-    pub unknown_present: u64,
+    pub(super) unknown_present: u64,
     /// The number of records of all kinds in the log.
-    pub records: u64,
+    pub(super) records: u64,
 }
 
 /// The records that the log has of one append. There should be at most one.
@@ -46,13 +48,9 @@ struct InLog {
 /// The records of all appends, by the number of the append.
 type AllInLog = BTreeMap<u64, InLog>;
 
-/// Reads the log and compares it with the appends. `node` is the id under which the log is read.
-pub fn verify(
-    meta: Arc<dyn MetaStore>,
-    node: NodeId,
-    appends: &[Append],
-) -> anyhow::Result<Findings> {
-    let mut reader = LogClient::dial(meta, node, Role::Observer, Polling::Sleeping)?;
+/// Reads the log and compares it with the appends.
+pub(super) fn verify(meta: Arc<dyn MetaStore>, appends: &[Append]) -> anyhow::Result<Findings> {
+    let mut reader = LogClient::dial(meta, READER_NODE, Role::Observer, Polling::Sleeping)?;
     let in_log: Rc<RefCell<AllInLog>> = Rc::default();
     let records = Rc::new(Cell::new(0));
     let (in_log_so_far, records_so_far) = (Rc::clone(&in_log), Rc::clone(&records));

@@ -6,24 +6,53 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use halfmoon_bench::benchmark::Results;
-use halfmoon_bench::floors::{Floors, floors};
-use halfmoon_bench::log::{self, Measured, Measurement, Single};
-use halfmoon_bench::log_client::{IDLE_EVERY, LogClient};
-use halfmoon_bench::page::Provenance;
-use halfmoon_bench::rounds::Interval;
-use halfmoon_cluster::{EnginePorts, Layout, Supervisor};
+use halfmoon_cluster::options::{Common, Durability, STANDBYS};
+use halfmoon_cluster::output::print;
+use halfmoon_cluster::settings::NodeSettings;
 use serde_json::json;
 
-use super::figures::local_provenance;
-use super::{BENCH_NODE, cluster_options, log_files_hint, with_directory};
-use crate::cli::{BenchLog, Common, NodeSettings};
-use crate::commands::print;
+use super::{Measured, Measurement, NAME, Single};
+use crate::benchmark::Results;
+use crate::cluster::{Local, OwnCluster, Shape, log_files_hint, with_directory};
+use crate::floors::{Floors, floors};
+use crate::log_client::IDLE_EVERY;
+use crate::rounds::Interval;
 
 /// The size of records, in bytes, for appends one at a time.
 const SIZE_BYTES: usize = 256;
 /// With this many appends of [`SIZE_BYTES`] in flight, the rate is also reported under a JSON key of its own.
 const HEADLINE_DEPTH: usize = 128;
+
+/// The options of the command.
+#[derive(Debug, Clone, clap::Args)]
+pub struct Arguments {
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+
+    /// Seconds per measurement.
+    #[arg(long, default_value_t = 3)]
+    pub(crate) seconds: u64,
+
+    /// Bytes of a record's payload; may be given several times.
+    #[arg(long, value_delimiter = ',', default_values_t = [256])]
+    size: Vec<usize>,
+
+    /// Appends in flight; may be given several times.
+    #[arg(long, value_delimiter = ',', default_values_t = [1, 16, 128])]
+    depth: Vec<usize>,
+
+    /// What an acknowledgement means.
+    #[arg(long, value_enum, default_value_t = Durability::Flush)]
+    durability: Durability,
+
+    /// Standby sequencers, which receive all records as well.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(STANDBYS))]
+    standbys: u32,
+
+    #[command(flatten)]
+    pub(crate) local: Local,
+}
 
 /// The floors for appends that are made on a slow schedule, and for appends without pauses.
 struct FloorPair {
@@ -40,9 +69,10 @@ impl FloorPair {
     }
 }
 
-pub(super) fn run(options: &BenchLog, common: &Common) -> anyhow::Result<ExitCode> {
-    let measured =
-        with_directory(options.data_dir.as_ref(), |directory| measure(options, common, directory))?;
+pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
+    let measured = with_directory(options.local.data_dir.as_ref(), |directory| {
+        measure(options, common, directory)
+    })?;
     if options.json {
         print(&as_json(options, &measured).to_string());
         return Ok(ExitCode::SUCCESS);
@@ -52,20 +82,16 @@ pub(super) fn run(options: &BenchLog, common: &Common) -> anyhow::Result<ExitCod
 }
 
 /// Runs the benchmark for the report of `bench all`.
-pub(super) fn results(
-    options: &BenchLog,
-    common: &Common,
-) -> anyhow::Result<(Results, Provenance)> {
-    let figures = with_directory(options.data_dir.as_ref(), |directory| {
+pub(crate) fn results(options: &Arguments, common: &Common) -> anyhow::Result<Results> {
+    let figures = with_directory(options.local.data_dir.as_ref(), |directory| {
         // `json` turns off the progress lines, which would otherwise be mixed with the results.
-        measure(&BenchLog { json: true, ..options.clone() }, common, directory)
+        measure(&Arguments { json: true, ..options.clone() }, common, directory)
     })?;
     let load = format!("seconds: {}, standbys: {}", options.seconds, options.standbys);
-    let results = Results::new(log::NAME, load, &figures);
-    Ok((results, local_provenance("one load after the other".to_owned())))
+    Ok(Results::new(NAME, load, &figures))
 }
 
-fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Result<Measured> {
+fn measure(options: &Arguments, common: &Common, directory: &Path) -> anyhow::Result<Measured> {
     let say = |text: &str| {
         if !options.json {
             print(text);
@@ -73,17 +99,13 @@ fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Res
     };
 
     say("measuring the floors D and F …");
-    let before = FloorPair::measure(directory, &options.settings)?;
+    let before = FloorPair::measure(directory, &options.local.settings)?;
 
-    let layout = Layout::new(Some(directory.join("state")))?;
-    let opened = layout.open_or_create(options.durability.into(), None)?;
-    let cluster_options =
-        cluster_options(EnginePorts::new(0, 0)?, options.standbys, &options.settings, common);
-    let supervisor = Supervisor::start(layout.clone(), opened, cluster_options)?;
+    let state = directory.join("state");
+    let shape = Shape { durability: options.durability.into(), ..Shape::new(0, options.standbys) };
+    let own = OwnCluster::start(&state, shape, &options.local.settings, common)?;
+    let mut client = own.log_client().with_context(|| log_files_hint(&state))?;
     let lasting = Duration::from_secs(options.seconds);
-    let polling = options.settings.polling.polling();
-    let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling)
-        .with_context(|| log_files_hint(&layout))?;
 
     say("measuring appends one at a time …");
     let mut latencies = Vec::new();
@@ -107,10 +129,10 @@ fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Res
     }
 
     drop(client);
-    supervisor.stop();
+    own.supervisor.stop();
 
     say("measuring the floors again …");
-    let after = FloorPair::measure(directory, &options.settings)?;
+    let after = FloorPair::measure(directory, &options.local.settings)?;
     Ok(Measured {
         idle: Single { floors: before.idle.between(after.idle), append: idle },
         back_to_back: Single {
@@ -122,7 +144,7 @@ fn measure(options: &BenchLog, common: &Common, directory: &Path) -> anyhow::Res
     })
 }
 
-fn as_json(options: &BenchLog, measured: &Measured) -> serde_json::Value {
+fn as_json(options: &Arguments, measured: &Measured) -> serde_json::Value {
     let Measured { idle, back_to_back, points, .. } = measured;
     let headline =
         points.iter().find(|point| point.depth == HEADLINE_DEPTH && point.size_bytes == SIZE_BYTES);
@@ -145,11 +167,11 @@ fn as_json(options: &BenchLog, measured: &Measured) -> serde_json::Value {
         "points": points,
         "standbys": options.standbys,
         "durability": options.durability.name(),
-        "transport": options.settings.transport.on_one_machine(),
+        "transport": options.local.settings.transport.on_one_machine(),
     })
 }
 
-fn show(options: &BenchLog, measured: &Measured) {
+fn show(options: &Arguments, measured: &Measured) {
     print("one append at a time   D µs   F µs   3D+F   p50 µs   p99 µs   p50 / (3D+F)");
     for (name, single) in
         [("idle, on a schedule", &measured.idle), ("back to back", &measured.back_to_back)]
@@ -176,7 +198,7 @@ fn show(options: &BenchLog, measured: &Measured) {
     print(&format!(
         "durability: {}; transport: {}; standbys: {}; all roles on this machine",
         options.durability.name(),
-        options.settings.transport.on_one_machine(),
+        options.local.settings.transport.on_one_machine(),
         options.standbys
     ));
 }

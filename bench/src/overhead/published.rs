@@ -2,7 +2,7 @@
 //! measured ones.
 
 use crate::demo::Protocol;
-use crate::plot::Point;
+use crate::report::plot::Point;
 
 /// The title of the plot with the published latencies.
 pub(super) const TITLE: &str = "Published: 15 machines on AWS, state in DynamoDB";

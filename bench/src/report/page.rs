@@ -187,7 +187,7 @@ pub(crate) fn digits(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plot::tests::assert_well_formed;
+    use crate::report::plot::tests::assert_well_formed;
 
     #[test]
     fn a_table_can_be_text_csv_and_html() {

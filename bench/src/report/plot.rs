@@ -5,7 +5,7 @@
 
 use hdrhistogram::Histogram;
 
-use crate::page::{digits, escape};
+use crate::report::page::{digits, escape};
 
 /// How a line is drawn.
 struct LineStyle {

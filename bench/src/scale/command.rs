@@ -3,46 +3,47 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use halfmoon_bench::benchmark::Results;
-use halfmoon_bench::page::Provenance;
-use halfmoon_bench::scale::{self, Cluster};
-use halfmoon_cluster::{EnginePorts, Layout, Supervisor};
-use halfmoon_meta::Durability;
+use halfmoon_cluster::options::Common;
+use halfmoon_cluster::settings::{NodeSettings, PollingName};
 
-use super::figures::{local_provenance, options_text, publish};
-use super::{cluster_options, log_files_hint, with_directory};
-use crate::cli::bench::BenchScale;
-use crate::cli::{Common, NodeSettings, PollingName};
+use super::{Cluster, NAME, Options, measure, simulate};
+use crate::benchmark::Results;
+use crate::cluster::{Local, OwnCluster, Shape, with_directory};
+use crate::report::{Report, local_provenance, options_text, publish};
 
-pub(super) fn run(arguments: &BenchScale, common: &Common) -> anyhow::Result<ExitCode> {
-    let (results, provenance) = results(arguments, common)?;
-    publish(results.title, &[results], &provenance, &arguments.report)
+/// The options of the command.
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    pub(crate) options: Options,
+
+    #[command(flatten)]
+    report: Report,
+
+    #[command(flatten)]
+    pub(crate) local: Local,
 }
 
-pub(super) fn results(
-    arguments: &BenchScale,
-    common: &Common,
-) -> anyhow::Result<(Results, Provenance)> {
-    let options = &arguments.options;
+pub(crate) fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
+    let results = results(arguments, common)?;
+    let provenance = local_provenance("costs of an append measured under load".to_owned());
+    publish(NAME.title, &[results], &provenance, &arguments.report)
+}
+
+pub(crate) fn results(arguments: &Arguments, common: &Common) -> anyhow::Result<Results> {
+    let Arguments { options, local, .. } = arguments;
     // The nodes sleep instead of polling. Otherwise the time of polling would count as the cost of appends.
-    let settings = &NodeSettings { polling: PollingName::Sleeping, ..arguments.settings.clone() };
+    let settings = &NodeSettings { polling: PollingName::Sleeping, ..local.settings.clone() };
 
-    let costs = with_directory(arguments.data_dir.as_ref(), |directory| {
-        let layout = Layout::new(Some(directory.join("state")))?;
-        let opened = layout.open_or_create(Durability::Flush, None)?;
-        let cluster_options = cluster_options(EnginePorts::new(0, 0)?, 0, settings, common);
-        let supervisor = Supervisor::start(layout.clone(), opened, cluster_options)?;
-
-        let usage = supervisor.usage();
-        let cluster = Cluster { meta: &|| layout.open(), nodes: &*usage, settings, directory };
-        let costs = scale::measure(&cluster, Duration::from_secs(options.seconds))
-            .with_context(|| log_files_hint(&layout))?;
-        supervisor.stop();
-        Ok(costs)
+    let costs = with_directory(local.data_dir.as_ref(), |directory| {
+        OwnCluster::start(&directory.join("state"), Shape::new(0, 0), settings, common)?.run(
+            |own| {
+                let (usage, layout) = (own.supervisor.usage(), &own.layout);
+                let cluster =
+                    Cluster { meta: &|| layout.open(), nodes: &*usage, settings, directory };
+                measure(&cluster, Duration::from_secs(options.seconds))
+            },
+        )
     })?;
-
-    let results =
-        Results::new(scale::NAME, options_text(options), &scale::simulate(options, costs));
-    Ok((results, local_provenance("costs of an append measured under load".to_owned())))
+    Ok(Results::new(NAME, options_text(options), &simulate(options, costs)))
 }

@@ -13,8 +13,8 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::Prefer;
+use crate::apps::work::RELAXED;
 use crate::demo::Protocol;
-use crate::work::RELAXED;
 
 /// How long an engine may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);

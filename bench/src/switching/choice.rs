@@ -7,8 +7,8 @@ use serde::Serialize;
 
 use super::{Load, Options, PROTOCOLS, Prefer, admin};
 use crate::demo::Protocol;
-use crate::page::{Table, digits};
-use crate::plot::{Axis, Line, Plot, Point, Width};
+use crate::report::page::{Table, digits};
+use crate::report::plot::{Axis, Line, Plot, Point, Width};
 use crate::rounds::{COLUMNS, Interval, Medians, Rounds, first_failure, median, range};
 
 /// The pause after a load, before the size of the log is read. Some records of a call are appended only after

@@ -13,8 +13,8 @@ use super::admin::{self, ReportedSwitch};
 use super::{Load, Options};
 use crate::demo::Protocol;
 use crate::load::{Calls, EndedCall, Schedule, open_loop_with};
-use crate::page::digits;
-use crate::plot::{Axis, Band, Line, Plot, Point, Width};
+use crate::report::page::digits;
+use crate::report::plot::{Axis, Band, Line, Plot, Point, Width};
 use crate::rounds::{Interval, median};
 
 /// The shares of reads, in turn.
@@ -367,7 +367,7 @@ fn median_ms(calls: &[Call]) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plot::tests::assert_well_formed;
+    use crate::report::plot::tests::assert_well_formed;
 
     /// A switch as an engine reports it.
     fn reported(to: &str, began_ms_ago: u64, took_ms: Option<u64>) -> ReportedSwitch {

@@ -8,17 +8,76 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::process::{Child, Command, ExitCode, Stdio};
 
 use anyhow::Context as _;
-use halfmoon_bench::transport::{
-    Delays, Measured, Plan, RATE_BYTES, TransportKind, median, perftest, raw, serve,
-};
+use clap::ValueEnum;
+use halfmoon_cluster::output::print;
+use halfmoon_cluster::settings::PollingName;
 use halfmoon_reactor::Polling;
 use serde_json::{Value, json};
 
-use crate::cli::bench::{BenchTransport, MeasuredTransport, PeerName};
-use crate::commands::print;
+use super::{Delays, Measured, Plan, RATE_BYTES, TransportKind, perftest, raw, serve};
+use crate::rounds::median;
 
 /// Bytes of a MiB, for rates.
 const MIB: f64 = 1_048_576.0;
+
+/// The options of the command.
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Transports to measure; may be given several times.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = [MeasuredTransport::All])]
+    transport: Vec<MeasuredTransport>,
+
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+
+    /// The number of rounds. Each measures everything once.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rounds: u32,
+
+    /// Round trips for each size in each round.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pings: u32,
+
+    /// Bytes of a message, up to 1 MiB; may be given several times.
+    #[arg(long, value_delimiter = ',', default_values_t = [64, 1024, 16_384, 262_144, 1_048_576],
+        value_parser = clap::value_parser!(u32).range(1..=1_048_576))]
+    size: Vec<u32>,
+
+    /// Be the other end of a measurement. The command starts itself with this option.
+    #[arg(long, hide = true, value_enum)]
+    peer: Option<PeerName>,
+
+    /// How the other end waits for messages.
+    #[arg(long, hide = true, value_enum, default_value_t = PollingName::Sleeping)]
+    polling: PollingName,
+
+    /// The processor that the other end runs on.
+    #[arg(long, hide = true)]
+    processor: Option<usize>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum MeasuredTransport {
+    /// All that this machine has.
+    All,
+    /// Memory, within one process.
+    Local,
+    /// TCP.
+    Tcp,
+    /// RDMA.
+    Rdma,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum PeerName {
+    /// Plain sockets.
+    Raw,
+    /// Lanes over TCP.
+    Tcp,
+    /// Lanes over RDMA.
+    Rdma,
+}
 
 /// A row of the report: one transport with one way to wait for messages. Each round measures it once.
 struct Row {
@@ -39,7 +98,7 @@ struct Report {
     pinned: bool,
 }
 
-pub(crate) fn run(options: &BenchTransport) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(options: &Arguments) -> anyhow::Result<ExitCode> {
     if let Some(peer) = options.peer {
         if let Some(processor) = options.processor {
             pin(processor);
@@ -138,7 +197,7 @@ impl Drop for Peer {
     }
 }
 
-fn measure(options: &BenchTransport) -> anyhow::Result<Report> {
+fn measure(options: &Arguments) -> anyhow::Result<Report> {
     let plan = Plan {
         sizes: options.size.iter().map(|size| *size as usize).collect(),
         pings: options.pings as usize,
@@ -243,7 +302,7 @@ impl Report {
         Some(delays.median_ns() / self.socket_delay_ns(polling, delays.bytes)?)
     }
 
-    fn json(&self, options: &BenchTransport) -> Value {
+    fn json(&self, options: &Arguments) -> Value {
         let delay = |delays: &Delays| {
             let (least, most) = spread(delays);
             json!({
@@ -263,9 +322,9 @@ impl Report {
                 "transport": row.transport.map_or("sockets", TransportKind::name),
                 "polling": row.polling.name(),
                 "delays": row.measured.delays.iter().map(delay).collect::<Vec<_>>(),
-                "small_messages_per_s": row.transport.map(|_| median(&row.measured.rates_per_s)),
+                "small_messages_per_s": row.transport.map(|_| median(row.measured.rates_per_s.iter().copied())),
                 "small_messages_per_s_rounds": row.measured.rates_per_s,
-                "bytes_per_s": row.transport.map(|_| median(&row.measured.bandwidths_per_s)),
+                "bytes_per_s": row.transport.map(|_| median(row.measured.bandwidths_per_s.iter().copied())),
                 "bytes_per_s_rounds": row.measured.bandwidths_per_s,
             })
         };
@@ -301,8 +360,10 @@ impl Report {
             "throughput               {RATE_BYTES} B messages/s   1 MiB writes, MiB/s"
         ));
         for row in self.rows.iter().filter(|row| row.transport.is_some()) {
-            let (rate, bandwidth) =
-                (median(&row.measured.rates_per_s), median(&row.measured.bandwidths_per_s));
+            let (rate, bandwidth) = (
+                median(row.measured.rates_per_s.iter().copied()),
+                median(row.measured.bandwidths_per_s.iter().copied()),
+            );
             lines.push(format!("{:<22} {rate:>19.0} {:>21.0}", row.name(), bandwidth / MIB));
         }
 
@@ -359,10 +420,7 @@ fn us(ns: u64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use clap::ValueEnum as _;
-
     use super::*;
-    use crate::cli::PollingName;
 
     #[test]
     fn the_command_line_takes_the_options_of_the_other_end() {

@@ -8,7 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use anyhow::Context;
-use halfmoon_meta::{ClusterError, Durability, MetaStore, UntilStopped, cluster, disks, nodes};
+use halfmoon_meta::{
+    ClusterError, ClusterInfo, Durability, MemberSet, MetaStore, UntilStopped, cluster, disks,
+    nodes,
+};
 use halfmoon_wire::{NodeId, Role};
 
 use crate::{paths, private};
@@ -164,6 +167,21 @@ impl Layout {
         nodes.sort_unstable();
         nodes.dedup();
         Ok(nodes)
+    }
+
+    /// Returns the directories of the members that have stored something, and the cluster's record.
+    pub fn storage_directories(&self) -> anyhow::Result<(Vec<PathBuf>, ClusterInfo)> {
+        let meta = self.open()?;
+        let (info, with_disk) = (cluster::read(&*meta)?, disks::list(&*meta)?);
+
+        // The recovery sets have the members, and those replaced nodes that a recovery still needs.
+        let mut nodes: Vec<NodeId> = info.recovery_sets().flat_map(MemberSet::nodes).collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        nodes.retain(|node| {
+            with_disk.contains(node) || self.node("storage", *node).join("identity").exists()
+        });
+        Ok((nodes.into_iter().map(|node| self.node("storage", node)).collect(), info))
     }
 
     /// Opens the metadata of an existing cluster.

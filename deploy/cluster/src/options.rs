@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use halfmoon_sequencer::SUSPECT_MS_DEFAULT;
 
+use crate::credentials::{Credentials, Token};
 use crate::settings::NodeSettings;
 use crate::{logging, paths};
 
@@ -44,6 +45,57 @@ impl Common {
         let config = self.config.iter().flat_map(|config| ["--config".into(), config.into()]);
         let tls = self.tls_dir.iter().flat_map(|tls| ["--tls-dir".into(), tls.into()]);
         verbose.chain(log).chain(config).chain(tls).collect()
+    }
+}
+
+/// How many standby sequencers a cluster on one machine may have.
+pub const STANDBYS: std::ops::RangeInclusive<i64> = 0..=4;
+
+/// The token that a command sends, and the authorities that it trusts.
+#[derive(Debug, Clone, Args)]
+pub struct Trust {
+    /// The token for requests, or `@FILE` to read it from a file.
+    #[arg(long, env = "HALFMOON_TOKEN", hide_env_values = true, hide_default_value = true)]
+    pub token: Option<Token>,
+
+    /// The authority that signs the certificates of servers, as a file in PEM format [default:
+    /// `ca.pem` in --tls-dir; without that, the public authorities].
+    #[arg(long, env = "HALFMOON_CA", value_name = "FILE", value_parser = paths::path())]
+    pub ca: Option<PathBuf>,
+}
+
+impl Trust {
+    /// The credentials that requests need.
+    pub fn credentials(&self) -> anyhow::Result<Credentials> {
+        Credentials::new(self.token.as_ref(), self.ca.as_deref())
+    }
+}
+
+/// When effects are acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Durability {
+    /// On the disks of a majority of the storage nodes.
+    Flush,
+    /// In the memory of a majority of the storage nodes.
+    MemoryQuorum,
+}
+
+impl Durability {
+    /// The name in flags, files and reports.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Flush => "flush",
+            Self::MemoryQuorum => "memory-quorum",
+        }
+    }
+}
+
+impl From<Durability> for halfmoon_meta::Durability {
+    fn from(durability: Durability) -> Self {
+        match durability {
+            Durability::Flush => Self::Flush,
+            Durability::MemoryQuorum => Self::MemoryQuorum,
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::io::Write as _;
 
+use halfmoon_meta::MemberSet;
 use tracing::Level;
 
 use crate::logging;
@@ -15,4 +16,12 @@ pub fn print(line: &str) {
 pub fn complain(error: &anyhow::Error) {
     let priority = if logging::is_journal() { logging::priority(Level::ERROR) } else { "" };
     writeln!(std::io::stderr(), "{priority}halfmoon: {error:#}").ok();
+}
+
+/// Says how many of the members are a quorum, such as "two of three".
+pub fn quorum_text(members: &MemberSet) -> String {
+    const WORDS: [&str; 8] = ["none", "one", "two", "three", "four", "five", "six", "seven"];
+    let word =
+        |count: usize| WORDS.get(count).map_or_else(|| count.to_string(), |&word| word.to_owned());
+    format!("{} of {}", word(members.quorum()), word(members.nodes().len()))
 }

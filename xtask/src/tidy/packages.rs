@@ -104,7 +104,7 @@ const PACKAGES: &[Package] = &[
         ],
     ),
     node("halfmoon-cluster", &["halfmoon-sequencer", "halfmoon-storage", "halfmoon-engine"]),
-    node("halfmoon-bench", &["halfmoon", "halfmoon-client", "halfmoon-cluster"]),
+    node("halfmoon-bench", &["halfmoon", "halfmoon-storage", "halfmoon-verify", "halfmoon-client", "halfmoon-cluster"]),
     node(
         "halfmoon-cli",
         &[

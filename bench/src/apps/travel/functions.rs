@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::data::{self, Candidate, FLIGHTS, HOTELS, Place, Profile, Rate, USERS};
 use super::{Criterion, Request};
+use crate::apps::audit::{CAPACITY, Row};
 use crate::apps::{self, Inspect, Objects, Populate, State};
-use crate::audit::{CAPACITY, Row};
 
 /// The number of hotels that a search or a recommendation returns.
 const HOTELS_IN_RESULT: usize = 5;

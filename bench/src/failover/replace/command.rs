@@ -4,22 +4,16 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::Context;
-use halfmoon_bench::failover::{self, Findings, ReplaceOptions, Replaced, TABLE, verify};
-use halfmoon_bench::log_client::LogClient;
-use halfmoon_cluster::supervisor::{self, Supervisor};
-use halfmoon_cluster::{EnginePorts, Layout};
+use halfmoon_cluster::options::Common;
+use halfmoon_cluster::output::print;
 use halfmoon_storage::{Inspection, StateItem};
 use halfmoon_wire::NodeId;
 use serde_json::json;
 
-use super::failover::rate;
-use super::{
-    BENCH_NODE, READER_NODE, cluster_options, log_files_hint, with_directory, without_collection,
-};
-use crate::cli::{BenchFailover, Common, Durability};
-use crate::commands::print;
-use crate::commands::verify as disks;
+use super::{Replaced, TABLE, replace};
+use crate::cluster::with_directory;
+use crate::failover::{Arguments, Findings, verify};
+use crate::report::exit_code;
 
 /// The results of the whole run.
 struct RunResults {
@@ -41,55 +35,36 @@ impl RunResults {
     }
 }
 
-pub(super) fn run(options: &BenchFailover, common: &Common) -> anyhow::Result<ExitCode> {
-    let results =
-        with_directory(options.data_dir.as_ref(), |directory| measure(options, common, directory))?;
+pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
+    let results = with_directory(options.local.data_dir.as_ref(), |directory| {
+        measure(options, common, directory)
+    })?;
     if options.json {
         print(&as_json(options, &results).to_string());
     } else {
         show(options, &results);
     }
-    Ok(if results.has_passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(results.has_passed()))
 }
 
-fn measure(
-    options: &BenchFailover,
-    common: &Common,
-    directory: &Path,
-) -> anyhow::Result<RunResults> {
+fn measure(options: &Arguments, common: &Common, directory: &Path) -> anyhow::Result<RunResults> {
     let say = |text: String| {
         if !options.json {
             print(&text);
         }
     };
 
-    let layout = Layout::new(Some(directory.join("state")))?;
-    let opened = layout.open_or_create(Durability::Flush.into(), None)?;
-    let settings = without_collection(&options.settings);
-    let without_spare =
-        cluster_options(EnginePorts::new(0, 0)?, options.standbys, &settings, common);
-    let cluster_options = supervisor::Options { spares: 1, ..without_spare };
-    let supervisor = Supervisor::start(layout.clone(), opened, cluster_options)?;
+    let own = options.start_log(directory, common)?;
+    let layout = own.layout.clone();
+    let (replaced, findings) = own.run(|own| {
+        let (mut client, cluster) = (own.log_client()?, own.supervisor.cluster());
+        let mut appends = Vec::new();
+        let replaced = replace(&mut client, &cluster, options, &mut appends, &say)?;
+        say("reading the log back …".to_owned());
+        Ok((replaced, verify(layout.open()?, &appends)?))
+    })?;
 
-    let logs = || log_files_hint(&layout);
-    let polling = options.settings.polling.polling();
-    let mut client = LogClient::join(layout.open()?, BENCH_NODE, polling).with_context(logs)?;
-    let load = ReplaceOptions {
-        rate_per_s: rate(options),
-        size_bytes: options.size as usize,
-        state_mib: options.state_mib,
-    };
-
-    let mut appends = Vec::new();
-    let cluster = supervisor.cluster();
-    let replaced =
-        failover::replace(&mut client, &cluster, &load, &mut appends, &say).with_context(logs)?;
-    say("reading the log back …".to_owned());
-    let findings = verify(layout.open()?, READER_NODE, &appends).with_context(logs)?;
-    drop(client);
-    supervisor.stop();
-
-    let (directories, info) = disks::directories(&layout)?;
+    let (directories, info) = layout.storage_directories()?;
     let progress = |doing: &str| say(format!("{doing} …"));
     let report = halfmoon_verify::verify_without_steps(&directories, Some(&info), progress)?;
     let values_on_new = count_values(&layout.node("storage", NodeId(replaced.new)))?;
@@ -107,7 +82,7 @@ fn count_values(directory: &Path) -> anyhow::Result<u64> {
     Ok(count)
 }
 
-fn show(options: &BenchFailover, results: &RunResults) {
+fn show(options: &Arguments, results: &RunResults) {
     let RunResults { replaced, findings, report, values_on_new } = results;
     print("phase    lasted s   appends   p50 ms   p99 ms   max ms   gap ms");
     for phase in &replaced.phases {
@@ -127,7 +102,7 @@ fn show(options: &BenchFailover, results: &RunResults) {
         "storage node {} lost its disk under {} appends/s, and {} took its place; {} MiB of state \
          copied",
         replaced.old,
-        rate(options),
+        options.rate(),
         replaced.new,
         options.state_mib
     ));
@@ -153,13 +128,13 @@ fn show(options: &BenchFailover, results: &RunResults) {
     print(&format!("lost {}, doubled {}", findings.lost, findings.doubled));
 }
 
-fn as_json(options: &BenchFailover, results: &RunResults) -> serde_json::Value {
+fn as_json(options: &Arguments, results: &RunResults) -> serde_json::Value {
     let RunResults { replaced, findings, report, values_on_new } = results;
     let phases: serde_json::Map<String, serde_json::Value> =
         replaced.phases.iter().map(|phase| (phase.name.to_owned(), json!(phase))).collect();
     json!({
         "what": "storage node lost its disk, and was replaced",
-        "rate_per_s": rate(options),
+        "rate_per_s": options.rate(),
         "size_bytes": options.size,
         "standbys": options.standbys,
         "state_bytes": u64::from(options.state_mib) << 20,
@@ -176,6 +151,6 @@ fn as_json(options: &BenchFailover, results: &RunResults) -> serde_json::Value {
         "doubled": findings.doubled,
         "flaws_on_disks": report.flaws,
         "durability": "flush",
-        "transport": options.settings.transport.on_one_machine(),
+        "transport": options.local.settings.transport.on_one_machine(),
     })
 }
