@@ -29,7 +29,10 @@ pub const ALL: [&dyn Application; 4] = [&Travel, &movie::Movie, &retwis::Retwis,
 pub(crate) const GROUPS: u32 = 80;
 
 /// The number of parts in which the tables are filled, with one call for each part.
-pub(crate) const PARTS: u32 = 8;
+const PARTS: u32 = 8;
+
+/// The most requests whose rows one inspection reads.
+const INSPECT_MAX: usize = 100;
 
 /// An application whose effects can be counted, because it follows the rules in [`audit`].
 pub trait Application: Debug + Send + Sync {
@@ -145,6 +148,17 @@ pub(crate) fn with_typed_rows<R: DeserializeOwned>(
         typed.insert(id.clone(), answer);
     }
     Ok(typed)
+}
+
+/// The inputs of the calls that fill the tables. `atomic` says whether requests are transactions.
+pub fn populate_inputs(atomic: bool) -> impl Iterator<Item = Value> {
+    (0..PARTS).map(move |part| json!({ "part": part, "atomic": atomic }))
+}
+
+/// The inputs of the calls that read all objects, and the rows of these requests.
+pub fn inspect_inputs(ids: &[String], atomic: bool) -> impl Iterator<Item = Value> {
+    let rows = ids.chunks(INSPECT_MAX).map(move |ids| json!({ "ids": ids, "atomic": atomic }));
+    std::iter::once(json!({ "objects": true, "atomic": atomic })).chain(rows)
 }
 
 /// The input of a function that reads the state.

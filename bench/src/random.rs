@@ -1,9 +1,12 @@
 //! Numbers that look random, and are the same in every process.
 
+/// What a generator adds to its seed for each number.
+pub const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// Turns a seed into a number that looks random. Consecutive seeds have very different results (SplitMix64).
 #[must_use]
-pub(crate) const fn random_from(seed: u64) -> u64 {
-    let number = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+pub const fn random_from(seed: u64) -> u64 {
+    let number = seed.wrapping_add(STEP);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     number ^ (number >> 31)

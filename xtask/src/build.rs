@@ -2,11 +2,10 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::rdma;
-use crate::run::{announce, cargo, succeeds, target};
+use crate::run::{announce, cargo, outside_package, succeeds, target};
 
 /// The programs that checks run with optimizations, as cargo arguments. They are built together. If each
 /// were built alone, most packages would get different features each time, and would be rebuilt.
@@ -23,17 +22,23 @@ const RELEASED: &[&str] = &[
 /// The variable that names the command which `tests/cluster` runs. It counts while the tests are built.
 pub(crate) const PROGRAM_UNDER_TEST: &str = "PROGRAM_UNDER_TEST";
 
+/// The headers for a build with RDMA, and their packages.
+pub const HEADERS: &[(&str, &str)] = &[
+    ("/usr/include/infiniband/verbs.h", "libibverbs-dev"),
+    ("/usr/include/rdma/rdma_cma.h", "librdmacm-dev"),
+];
+
 /// Builds `halfmoon` with optimizations, and returns its path.
-pub(crate) fn program() -> anyhow::Result<PathBuf> {
+pub fn program() -> anyhow::Result<PathBuf> {
     Ok(released()?.join("halfmoon"))
 }
 
 /// Returns a script that runs `halfmoon` with a planted bug: its reactor never flushes. Only the build for
-/// the tests can have this bug. There is nothing to build if the tests are built already.
-pub(crate) fn without_flushes() -> anyhow::Result<PathBuf> {
+/// the tests can have this bug. There is nothing to build if the tests are built already, for `program`.
+pub fn without_flushes(program: &Path) -> anyhow::Result<PathBuf> {
     let mut command = cargo();
     command.args(["test", "--quiet", "--no-run", "--workspace", "--test", "cluster"]);
-    command.env(PROGRAM_UNDER_TEST, program()?);
+    command.env(PROGRAM_UNDER_TEST, program);
     anyhow::ensure!(succeeds(&mut command)?, "halfmoon does not build");
 
     let script = target().join("debug/halfmoon-without-flushes");
@@ -42,9 +47,25 @@ pub(crate) fn without_flushes() -> anyhow::Result<PathBuf> {
     Ok(script)
 }
 
+/// Builds the program of `tests/faults`, and returns its path. It is not optimized: such a build aborts at a
+/// panic, and would leave mounts and processes behind.
+pub(crate) fn faults() -> anyhow::Result<PathBuf> {
+    let mut command = cargo();
+    // With an example, all packages get the features that they have in tests. So they are built only once.
+    command.args([
+        "build",
+        "--quiet",
+        "--workspace",
+        "--bin=halfmoon-faults",
+        "--example=programs",
+    ]);
+    anyhow::ensure!(succeeds(&mut command)?, "the tests of faults do not build");
+    Ok(target().join("debug/halfmoon-faults"))
+}
+
 /// Builds the programs with the profile `checks`, and with RDMA if this machine has its headers. Returns
 /// their folder.
-pub(crate) fn released() -> anyhow::Result<PathBuf> {
+pub fn released() -> anyhow::Result<PathBuf> {
     anyhow::ensure!(succeeds(add_release_arguments(&mut cargo()))?, "the programs do not build");
     Ok(target().join("checks"))
 }
@@ -63,7 +84,7 @@ impl Drop for Background {
 /// Starts the build of [`released`] at the lowest priority, so that it does not slow other checks down. A
 /// later call of [`released`] waits for this build to end.
 pub(crate) fn release_in_background() -> anyhow::Result<Background> {
-    let mut command = Command::new("nice");
+    let mut command = outside_package("nice");
     command.arg("-n19").arg(cargo().get_program());
     announce(add_release_arguments(&mut command));
     Ok(Background(command.stdin(Stdio::null()).spawn()?))
@@ -72,5 +93,10 @@ pub(crate) fn release_in_background() -> anyhow::Result<Background> {
 /// Adds the arguments of the release build to a command that runs cargo.
 fn add_release_arguments(cargo: &mut Command) -> &mut Command {
     cargo.args(["build", "--quiet", "--profile=checks"]).args(RELEASED);
-    cargo.args(rdma::has_headers().then_some("--features=halfmoon-cli/rdma"))
+    cargo.args(has_headers().then_some("--features=halfmoon-cli/rdma"))
+}
+
+/// Whether this machine has the headers for a build with RDMA.
+fn has_headers() -> bool {
+    HEADERS.iter().all(|(file, _)| Path::new(file).exists())
 }

@@ -9,8 +9,8 @@ use std::process::Command;
 
 use anyhow::Context as _;
 
-use crate::run::{cargo, has, root, succeeds, target};
-use crate::volume::must_run;
+use crate::build::HEADERS;
+use crate::run::{cargo, has, must_run, root, succeeds, target};
 
 /// Programs that are needed, and the packages that have them on Debian.
 const PROGRAMS: &[(&str, &str)] = &[
@@ -19,12 +19,6 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("strip", "binutils"),
     ("gzip", "gzip"),
     ("tar", "tar"),
-];
-
-/// Headers for a program that can use RDMA, and the packages that have them on Debian.
-const HEADERS: &[(&str, &str)] = &[
-    ("/usr/include/infiniband/verbs.h", "libibverbs-dev"),
-    ("/usr/include/rdma/rdma_cma.h", "librdmacm-dev"),
 ];
 
 #[derive(clap::Args)]
@@ -67,7 +61,7 @@ fn missing() -> Option<(&'static str, &'static str)> {
 }
 
 /// Makes packages of one version.
-pub(crate) struct Packages {
+pub struct Packages {
     /// Where the packages go.
     folder: PathBuf,
     version: String,
@@ -75,7 +69,7 @@ pub(crate) struct Packages {
 
 impl Packages {
     /// Starts with an empty folder, because a playbook installs whichever package it finds there.
-    pub(crate) fn new(folder: &Path, version: String) -> anyhow::Result<Self> {
+    pub fn new(folder: &Path, version: String) -> anyhow::Result<Self> {
         if folder.exists() {
             fs::remove_dir_all(folder)?;
         }
@@ -84,7 +78,7 @@ impl Packages {
     }
 
     /// Packs the program, its units, man pages and completions.
-    pub(crate) fn pack_program(&self, program: &Path) -> anyhow::Result<PathBuf> {
+    pub fn pack_program(&self, program: &Path) -> anyhow::Result<PathBuf> {
         let tree = self.folder.join("halfmoon");
         let installed = tree.join("usr/bin/halfmoon");
         install("755", program, &installed)?;

@@ -1,31 +1,25 @@
 //! Developer commands: `cargo xtask test`, `ci`, `tidy`, `mutants`, `power`, `rdma`, `chaos`, `sim`, `cost`,
 //! `monitoring`, `hosts`, `deb`.
+//!
+//! The tests of whole clusters are in `tests/faults`. They use the public modules here.
 
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command line tool")]
 
-mod build;
-mod chaos;
+pub mod build;
 mod ci;
-mod cluster;
 mod cost;
-mod deb;
-mod hosts;
-mod http;
-mod monitoring;
-mod power;
-mod rdma;
-mod run;
+pub mod deb;
+mod faults;
+pub mod hosts;
+pub mod run;
 mod sim;
-mod test;
+pub mod test;
 mod tidy;
-mod volume;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-
-use crate::run::Tally;
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Developer commands of Halfmoon")]
@@ -49,34 +43,25 @@ enum Command {
     Sim(sim::Arguments),
     /// Run a cluster of real processes under faults drawn from a seed, and audit every effect: kills, stops,
     /// partitions, slow and full disks, wrong clocks
-    Chaos(Box<chaos::Arguments>),
+    Chaos(faults::Arguments),
     /// Cut the power in the middle of writes, on devices that forget what was not flushed
-    Power(power::Arguments),
+    Power(faults::Arguments),
     /// Run the tests of the RDMA transport over Soft-RoCE, in an emulated machine
-    Rdma(rdma::Arguments),
+    Rdma(faults::Arguments),
     /// Count the instructions of an append, a read, a message and a call, and compare them with the known
     /// ones
     Cost(cost::Arguments),
     /// Have a Prometheus watch a small cluster, with the alerts and the dashboard of `deploy/monitoring`
-    Monitoring,
+    Monitoring(faults::Arguments),
     /// Make a cluster on three systemd hosts with the playbooks of `deploy/`, and run the demo on it
-    Hosts(hosts::Arguments),
+    Hosts(faults::Arguments),
     /// Make packages for Debian, and an archive for other systems
     Deb(deb::Arguments),
 }
 
-fn main() -> ExitCode {
-    let result = std::env::set_current_dir(run::root())
-        .map_err(anyhow::Error::from)
-        .and_then(|()| dispatch(Arguments::parse().command));
-    match result {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::from(2)
-        }
-    }
+/// Runs the command on the command line.
+pub fn main() -> ExitCode {
+    run::main(|| dispatch(Arguments::parse().command))
 }
 
 /// Runs a command. Returns whether everything went well.
@@ -92,20 +77,13 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
         Command::Tidy => tidy::run()?,
         Command::Mutants => return ci::mutants(),
         Command::Sim(arguments) => return sim::run(&arguments),
-        Command::Chaos(arguments) => chaos::command(&arguments)?,
-        Command::Power(arguments) => power::command(arguments)?,
-        Command::Rdma(arguments) => rdma::command(&arguments)?,
+        Command::Chaos(arguments) => return faults::command("chaos", &arguments),
+        Command::Power(arguments) => return faults::command("power", &arguments),
+        Command::Rdma(arguments) => return faults::command("rdma", &arguments),
         Command::Cost(arguments) => cost::command(&arguments)?,
-        Command::Monitoring => monitoring::command()?,
-        Command::Hosts(arguments) => hosts::command(&arguments)?,
+        Command::Monitoring(arguments) => return faults::command("monitoring", &arguments),
+        Command::Hosts(arguments) => return faults::command("hosts", &arguments),
         Command::Deb(arguments) => return deb::command(&arguments),
     };
     Ok(tally.failed.is_empty())
-}
-
-impl std::fmt::Display for Tally {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { passed, failed, skipped, .. } = self;
-        write!(f, "{passed} passed, {} failed, {} skipped", failed.len(), skipped.len())
-    }
 }

@@ -1,33 +1,37 @@
 //! Runs other programs, and counts their results.
 
+use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader, Read};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
 
 /// The results of a number of checks.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
-    pub(crate) passed: u64,
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tally {
+    /// The number of checks that have passed.
+    pub passed: u64,
     /// The names of failed checks. Each name may be followed by the cause, on the same line or on indented
     /// lines.
-    pub(crate) failed: Vec<String>,
+    pub failed: Vec<String>,
     /// Checks that could not run on this machine, and why: `name: why`.
-    pub(crate) skipped: Vec<String>,
+    pub skipped: Vec<String>,
     /// How long each stage took.
+    #[serde(skip)]
     pub(crate) times: Vec<(&'static str, Duration)>,
 }
 
 impl Tally {
     /// One check that passed or failed.
-    pub(crate) fn of(name: &str, ok: bool) -> Self {
+    pub fn of(name: &str, ok: bool) -> Self {
         if ok { Self { passed: 1, ..Self::default() } } else { Self::failure(name) }
     }
 
     /// One check with its verdict. A failure is also printed at once.
-    pub(crate) fn judged(name: &str, verdict: Result<(), impl std::fmt::Display>) -> Self {
+    pub fn judged(name: &str, verdict: Result<(), impl std::fmt::Display>) -> Self {
         let Err(why) = verdict else { return Self::of(name, true) };
         let failure = format!("{name}: {why:#}");
         println!("failed: {failure}");
@@ -35,16 +39,17 @@ impl Tally {
     }
 
     /// One check that failed. `name` may include the cause.
-    pub(crate) fn failure(name: impl Into<String>) -> Self {
+    pub fn failure(name: impl Into<String>) -> Self {
         Self { failed: vec![name.into()], ..Self::default() }
     }
 
     /// One check that could not run on this machine.
-    pub(crate) fn skip(name: &str, why: impl std::fmt::Display) -> Self {
+    pub fn skip(name: &str, why: impl std::fmt::Display) -> Self {
         Self { skipped: vec![format!("{name}: {why}")], ..Self::default() }
     }
 
-    pub(crate) fn add(&mut self, other: Self) {
+    /// Adds the results of other checks.
+    pub fn add(&mut self, other: Self) {
         self.passed += other.passed;
         self.failed.extend(other.failed);
         self.skipped.extend(other.skipped);
@@ -73,7 +78,7 @@ impl Tally {
     }
 
     /// Prints the time of each stage, then what was skipped, and then what failed.
-    pub(crate) fn print_details(&self) {
+    pub fn print_details(&self) {
         for (stage, time) in &self.times {
             println!("{:>5} s  {stage}", time.as_secs());
         }
@@ -86,19 +91,53 @@ impl Tally {
     }
 }
 
+impl std::fmt::Display for Tally {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { passed, failed, skipped, .. } = self;
+        write!(f, "{passed} passed, {} failed, {} skipped", failed.len(), skipped.len())
+    }
+}
+
+/// Runs a command in the folder of the workspace. The command returns whether everything went well.
+pub fn main(command: impl FnOnce() -> anyhow::Result<bool>) -> ExitCode {
+    let result = std::env::set_current_dir(root()).map_err(anyhow::Error::from);
+    match result.and_then(|()| command()) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::from(2)
+        }
+    }
+}
+
 /// The folder of the workspace.
-pub(crate) fn root() -> &'static Path {
+pub fn root() -> &'static Path {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     package.parent().unwrap_or(package)
 }
 
 /// The `cargo` that runs this program.
-pub(crate) fn cargo() -> Command {
-    Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+pub fn cargo() -> Command {
+    outside_package(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+}
+
+/// A command without the variables by which `cargo run` describes this package. The build script of `ring`
+/// depends on them. So a build with them would rebuild all packages above `ring`, and so would the next build
+/// without them.
+pub(crate) fn outside_package(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
+    command
 }
 
 /// The directory for everything that cargo builds.
-pub(crate) fn target() -> PathBuf {
+pub fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
 }
 
@@ -113,7 +152,7 @@ pub(crate) fn announce(command: &Command) {
 }
 
 /// Runs a command, and shows its output. Returns whether it succeeded.
-pub(crate) fn succeeds(command: &mut Command) -> anyhow::Result<bool> {
+pub fn succeeds(command: &mut Command) -> anyhow::Result<bool> {
     announce(command);
     let program = command.get_program().to_string_lossy().into_owned();
     let status = command.stdin(Stdio::null()).status();
@@ -160,7 +199,7 @@ fn pass_through(from: impl Read) -> anyhow::Result<Vec<String>> {
 }
 
 /// Whether a program is in `PATH` or in `/usr/sbin`.
-pub(crate) fn has(program: &str) -> bool {
+pub fn has(program: &str) -> bool {
     std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()))
         || Path::new("/usr/sbin").join(program).is_file()
@@ -176,4 +215,20 @@ pub(crate) fn metadata() -> anyhow::Result<serde_json::Value> {
     );
     serde_json::from_slice(&output.stdout)
         .context("the output of `cargo metadata` is not valid JSON")
+}
+
+/// Runs a program that must succeed.
+pub fn must_run(command: &mut Command) -> anyhow::Result<()> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    let output = command.stdin(Stdio::null()).output();
+    let output = output.with_context(|| format!("cannot run {program}"))?;
+    let why = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "{program}: {}", why.trim());
+    Ok(())
+}
+
+/// Whether this process runs as root.
+pub fn is_root() -> bool {
+    let output = Command::new("id").arg("-u").output();
+    output.is_ok_and(|output| output.stdout.trim_ascii() == b"0")
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Context as _;
 
 use crate::run::{Output, Tally, cargo, has, target, tee};
-use crate::{build, chaos, hosts, monitoring, power, rdma, run};
+use crate::{build, faults, run};
 
 /// If a test finds that it cannot run here, it appends a line `name: why` to the file that this variable
 /// names, and returns. It is then counted as skipped, and not as passed.
@@ -55,10 +55,10 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     }
     if runs_all_layers {
         // A mount namespace that is made meanwhile would keep the volumes of this layer mounted.
-        tally.stage("power", || power::run(power::LOSSES, power::KILLS))?;
+        tally.stage("power", || faults::layer("power"))?;
         tally.add(faults_and_hosts()?);
         // The emulated machine needs all processors.
-        tally.stage("rdma", rdma::run)?;
+        tally.stage("rdma", || faults::layer("rdma"))?;
     }
     Ok(tally)
 }
@@ -68,12 +68,12 @@ fn faults_and_hosts() -> anyhow::Result<Tally> {
     std::thread::scope(|scope| {
         let hosts = scope.spawn(|| {
             let mut tally = Tally::default();
-            tally.stage("hosts, beside the two before", hosts::run_short).map(|()| tally)
+            tally.stage("hosts, beside the two before", || faults::layer("hosts")).map(|()| tally)
         });
 
         let mut tally = Tally::default();
-        tally.stage("chaos", chaos::short)?;
-        tally.stage("monitoring", monitoring::run)?;
+        tally.stage("chaos", || faults::layer("chaos"))?;
+        tally.stage("monitoring", || faults::layer("monitoring"))?;
         tally.add(hosts.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
         Ok(tally)
     })
@@ -204,7 +204,7 @@ fn first_words(part: &str) -> Option<(u64, &str)> {
 
 /// Adds up libtest's lines, `test result: ok. 13 passed; 0 failed; 1 ignored; …`. Before such a line, libtest
 /// lists the failed tests, each on an indented line.
-pub(crate) fn cargo_tally(lines: &[String]) -> Tally {
+pub fn cargo_tally(lines: &[String]) -> Tally {
     let mut tally = Tally::default();
     let mut is_list = false;
     for line in lines {

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The outcome of a request that changes something, as far as its client knows. `R` is the application's type
@@ -26,6 +27,23 @@ pub enum ClientAnswer<R = Row> {
     Refused,
     /// There was no answer. The change may have been made.
     Unknown,
+}
+
+impl<R: DeserializeOwned> ClientAnswer<R> {
+    /// Parses the result of a request that changes something.
+    #[must_use]
+    pub fn parse(result: &[u8]) -> Self {
+        #[derive(Deserialize)]
+        struct Changed<R> {
+            row: Option<R>,
+        }
+
+        match serde_json::from_slice(result) {
+            Ok(Changed { row: Some(row) }) => Self::Done(row),
+            Ok(Changed { row: None }) => Self::Refused,
+            Err(_) => Self::Unknown,
+        }
+    }
 }
 
 /// The answers to clients, by the id of the request.

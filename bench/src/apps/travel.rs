@@ -25,7 +25,8 @@ use serde_json::{Value, json};
 use crate::apps::audit::{ClientAnswers, Findings, Snapshot, audit};
 use crate::apps::{Application, Choice, Functions, State, with_typed_rows};
 use crate::random::{pick, random_from};
-use data::{FLIGHTS, HOTELS, Place, USERS};
+pub use data::{FLIGHTS, HOTELS};
+use data::{Place, USERS};
 
 pub(crate) use functions::PAUSE_IN_CHANGE;
 pub use functions::app;
@@ -132,13 +133,19 @@ impl Application for Travel {
     }
 
     fn audit(&self, answers: &ClientAnswers<Value>, state: &State) -> anyhow::Result<Findings> {
-        let snapshot = Snapshot {
+        Ok(audit(&with_typed_rows(answers)?, &Snapshot::of(state)?))
+    }
+}
+
+impl Snapshot {
+    /// Parses the state of the travel application.
+    pub fn of(state: &State) -> anyhow::Result<Self> {
+        Ok(Self {
             rooms_left: state.objects("rooms_left")?,
             seats_left: state.objects("seats_left")?,
             rows: state.rows()?,
             orders: state.orders.clone(),
-        };
-        Ok(audit(&with_typed_rows(answers)?, &snapshot))
+        })
     }
 }
 

@@ -10,13 +10,12 @@ use bytes::Bytes;
 use halfmoon_cluster::Gateways;
 use halfmoon_cluster::http::{Call, Reply, RequestError};
 use hyper::Method;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{Options, Protocol};
 use crate::apps::audit::{ClientAnswer, ClientAnswers, Findings};
 use crate::apps::work::appends;
-use crate::apps::{Application, Choice, GROUPS, PARTS, State};
+use crate::apps::{Application, Choice, GROUPS, State, inspect_inputs, populate_inputs};
 use crate::load::{Calls, Schedule, open_loop};
 use crate::random::random_from;
 
@@ -32,8 +31,6 @@ const ORDERS_WITHIN: Duration = Duration::from_secs(45);
 const ORDERS_PAUSE: Duration = Duration::from_millis(500);
 /// How long one call may take that reads a part of the state, or that fills a part of the tables.
 const PART_WITHIN: Duration = Duration::from_secs(60);
-/// The most requests whose rows one inspection reads.
-const INSPECT_MAX: usize = 100;
 
 /// The answers to clients so far. All clients share this collection.
 #[derive(Clone, Default, Debug)]
@@ -80,10 +77,9 @@ pub(crate) async fn populate(
     // Each run fills the tables anew, because an earlier run on the same cluster has changed them.
     let run = fresh_seed();
     let function = format!("{}.{}", protocol.name(), app.functions().populate);
-    for part in 0..PARTS {
+    for (part, input) in populate_inputs(protocol.has_transactions()).enumerate() {
         let key = format!("populate-{run:x}-{part}");
         let headers = [("idempotency-key", key.as_str())];
-        let input = json!({ "part": part, "atomic": protocol.has_transactions() });
         gateways
             .invoke(&function, &input, &headers, PART_WITHIN)
             .await
@@ -196,21 +192,11 @@ pub(crate) fn fresh_seed() -> u64 {
 
 /// Parses the HTTP reply to a change.
 fn parse_answer(reply: &Reply) -> ClientAnswer<Value> {
-    #[derive(Deserialize)]
-    struct Body {
-        #[serde(default)]
-        row: Option<Value>,
-    }
-
     if reply.status != 200 {
         tracing::warn!(status = %reply.status, body = ?reply.body, "change");
         return ClientAnswer::Unknown;
     }
-    match serde_json::from_slice(&reply.body) {
-        Ok(Body { row: Some(row) }) => ClientAnswer::Done(row),
-        Ok(Body { row: None }) => ClientAnswer::Refused,
-        Err(_) => ClientAnswer::Unknown,
-    }
+    ClientAnswer::parse(&reply.body)
 }
 
 /// A client that sends changes, one after the other.
@@ -291,15 +277,11 @@ async fn read_state(
     protocol: Protocol,
     answers: &ClientAnswers<Value>,
 ) -> anyhow::Result<State> {
-    let ids: Vec<&String> = answers.keys().collect();
-    let mut inputs = vec![json!({ "objects": true })];
-    inputs.extend(ids.chunks(INSPECT_MAX).map(|ids| json!({ "ids": ids })));
-
+    let ids: Vec<String> = answers.keys().cloned().collect();
     let function = format!("{}.{}", protocol.name(), app.functions().inspect);
     let headers = [("halfmoon-consistency", "linearizable")];
     let mut state = State::default();
-    for mut input in inputs {
-        input["atomic"] = protocol.has_transactions().into();
+    for input in inspect_inputs(&ids, protocol.has_transactions()) {
         let part = gateways.invoke(&function, &input, &headers, PART_WITHIN).await?;
         state.add(serde_json::from_value(part)?);
     }

@@ -4,11 +4,10 @@
 //! A seed always gives the same faults at the same times. The processes may react differently each time,
 //! because they are real.
 
-mod cluster;
 mod driver;
-mod gateways;
 mod guard;
 mod net;
+mod nodes;
 mod plan;
 mod programs;
 mod run;
@@ -24,8 +23,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::Context as _;
 
 use crate::build;
-use crate::run::{Tally, has};
-use crate::volume::{VolumeKind, is_root};
+use crate::run::{Tally, has, is_root};
+use crate::volume::VolumeKind;
 use plan::Capabilities;
 
 /// How long faults happen by default, in seconds. Each kind of fault occurs in this time.
@@ -166,8 +165,8 @@ fn run_seeds(
     }
     let built = build()?;
 
-    let mut tally =
-        Tally { skipped: machine_support(options.uses_etcd()).skipped, ..Tally::default() };
+    let mut tally = Tally::default();
+    tally.skipped = machine_support(options.uses_etcd()).skipped;
     let first = options.seed.map_or_else(new_seed, Ok)?;
     for seed in (0..seeds).map(|number| first.wrapping_add(number)) {
         tally.add(in_namespaces(&Options { seed: Some(seed), ..options.clone() }, &built)?);
@@ -276,7 +275,7 @@ fn machine_support(etcd: bool) -> MachineSupport {
             }
         };
 
-    let clock_step = cluster::find_faketime().is_some();
+    let clock_step = nodes::find_faketime().is_some();
     if !clock_step {
         skipped.push("chaos, clock steps: no libfaketime here; install it".to_owned());
     }

@@ -1,109 +1,67 @@
-//! Runs a whole cluster in a directory, as a user starts it, while tests cut its power or kill its processes.
-//! Clients make reservations, and an audit finds the acknowledged ones that are lost.
+//! Starts the cluster in a directory: all of it with `halfmoon dev`, as a user does, or node by node.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fs::File;
 use std::io::{BufRead as _, BufReader};
-use std::net::SocketAddr;
-use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::path::{Path, PathBuf};
+use std::process::{ChildStdout, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use serde_json::{Value, json};
+use halfmoon_cluster::Layout;
+use halfmoon_cluster::cluster_nodes::{self, State};
+use halfmoon_wire::{NodeId, Role};
 
-use crate::http;
+use crate::gateways::{Gateways, RETRY_PAUSE};
+use crate::process::{ProcessTree, ends_in_time, signal};
 
 /// How long a cluster may take until it is up, also after a loss of power on a slow disk.
-const UP_MAX: Duration = Duration::from_secs(60);
-/// The pause between two checks of a condition.
-const POLL_EVERY: Duration = Duration::from_millis(50);
-/// How long the clients may take to collect the answers that are required before a crash. Also how long one
-/// call may take.
-const ANSWERS_MAX: Duration = Duration::from_secs(120);
-/// The HTTP status with which a gateway says that a call is still running.
-const STILL_RUNNING: u16 = 202;
-/// The number of clients.
-const CLIENTS: usize = 4;
-/// The number of hotels in the travel application. It has as many flights.
-const HOTELS: usize = 80;
-/// The number of parts in which the application's tables are filled.
-const POPULATE_PARTS: usize = 8;
-/// One in this many reservations has a long input.
-const LONG_EVERY: usize = 7;
-/// The number of spaces that pad the JSON of a long input. Such an input does not fit into a record, so
-/// storage nodes keep it as a stored value that spans many pages.
-const LONG_BYTES: usize = 300_000;
-/// The number of reservations that are looked up at once.
-const LOOKED_UP_AT_ONCE: usize = 100;
+const UP_MAX: Duration = Duration::from_secs(90);
+/// The most flaws of disks that are shown.
+const FLAWS_MAX: usize = 5;
 
-/// A running program with all its descendants. They are killed when this is dropped.
-pub(crate) struct ProcessTree {
-    child: Child,
-}
-
-impl ProcessTree {
-    pub(crate) fn start(command: &mut Command) -> anyhow::Result<Self> {
-        let child = command.stdin(Stdio::null()).spawn()?;
-        Ok(Self { child })
-    }
-
-    /// Takes the program's standard output, if it goes to a pipe.
-    pub(crate) fn output(&mut self) -> Option<ChildStdout> {
-        self.child.stdout.take()
-    }
-
-    /// The ids of the process and of all its descendants, including those with a process group of their own.
-    pub(crate) fn process_ids(&self) -> Vec<String> {
-        let mut process_ids = vec![self.child.id().to_string()];
-        let mut next = 0;
-        while let Some(parent) = process_ids.get(next) {
-            process_ids.extend(children(parent));
-            next += 1;
-        }
-        process_ids
-    }
-}
-
-impl Drop for ProcessTree {
-    fn drop(&mut self) {
-        // The parent is killed first, because otherwise it would restart its children.
-        let process_ids = self.process_ids();
-        let mut kill = Command::new("kill");
-        // If the processes have ended by themselves, there is nothing to kill.
-        let _gone = kill.arg("-KILL").args(process_ids).stderr(Stdio::null()).status();
-        let _status = self.child.wait();
-    }
-}
-
-/// The running processes that a process has started.
-fn children(pid: &str) -> Vec<String> {
-    let mut children = Vec::new();
-    let threads = fs::read_dir(format!("/proc/{pid}/task"));
-    for thread in threads.into_iter().flatten().flatten() {
-        let pids = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        children.extend(pids.split_whitespace().map(str::to_owned));
-    }
-    children
-}
-
-/// A running cluster.
+/// A cluster, whether it runs or not.
+#[derive(Clone)]
 pub(crate) struct Cluster {
-    processes: ProcessTree,
-    gateways: Vec<SocketAddr>,
+    /// The program that runs the nodes.
+    pub(crate) program: PathBuf,
+    pub(crate) layout: Layout,
+    /// The address of the metadata store, unless that is in the cluster's directory.
+    pub(crate) etcd: Option<String>,
+    /// The size of a segment.
+    pub(crate) segment_mib: u32,
+}
+
+/// A cluster that `halfmoon dev` runs. It is killed when this is dropped.
+pub(crate) struct Dev {
+    pub(crate) processes: ProcessTree,
+    pub(crate) gateways: Gateways,
 }
 
 impl Cluster {
-    /// Starts a cluster on the files in `data`, and waits until it is up.
-    pub(crate) fn start(program: &Path, data: &Path) -> anyhow::Result<Self> {
-        let mut command = Command::new(program);
-        command.args(["dev", "--port", "0", "--segment-mib", "4", "--data-dir"]).arg(data);
-        // After a loss of power, the nodes log many warnings.
-        command.stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut processes = ProcessTree::start(&mut command)?;
+    /// The cluster in the directory `data`, with segments of 4 MiB.
+    pub(crate) fn new(program: &Path, data: PathBuf) -> anyhow::Result<Self> {
+        let layout = Layout::new(Some(data))?;
+        Ok(Self { program: program.to_owned(), layout, etcd: None, segment_mib: 4 })
+    }
+
+    /// The address of the metadata store.
+    pub(crate) fn meta(&self) -> anyhow::Result<String> {
+        self.etcd.clone().map_or_else(|| self.layout.meta(), Ok)
+    }
+
+    /// Starts all nodes, and waits until they are up. Their logs are dropped.
+    pub(crate) fn start(&self) -> anyhow::Result<Dev> {
+        self.start_with(&[], Stdio::null())
+    }
+
+    /// Like [`Self::start`], with further flags of `halfmoon dev`, and a place for the logs.
+    pub(crate) fn start_with(&self, flags: &[&str], log: Stdio) -> anyhow::Result<Dev> {
+        let mut command = Command::new(&self.program);
+        command.args(["dev", "--port", "0", "--segment-mib", &self.segment_mib.to_string()]);
+        command.args(flags).arg("--data-dir").arg(self.layout.root());
+        command.args(self.etcd.iter().flat_map(|address| ["--meta", address]));
+        let mut processes = ProcessTree::start(command.stdout(Stdio::piped()).stderr(log))?;
         let lines = read_lines(processes.output().context("no output")?);
 
         let began = Instant::now();
@@ -121,49 +79,72 @@ impl Cluster {
             if let Some((_, address)) = line.split_once(": http://") {
                 gateways.push(address.trim().parse().context(line.clone())?);
             }
-            // This line comes after the last gateway.
-            if line.trim_start().starts_with("state:") {
+            // This is the last line.
+            if line.trim_start().starts_with("next:") {
                 anyhow::ensure!(!gateways.is_empty(), "the cluster names no gateway");
-                return Ok(Self { processes, gateways });
+                return Ok(Dev { processes, gateways: Gateways::new(gateways) });
             }
         }
+    }
+
+    /// Adds to a command the arguments that run one node. The node ends when its standard input closes. So it
+    /// never outlives this process, even after a kill.
+    pub(crate) fn add_node(
+        &self,
+        command: &mut Command,
+        role: &str,
+        id: u32,
+        log: File,
+    ) -> anyhow::Result<()> {
+        command.args(["run", "--until-stdin-ends", "--role", role, "--node", &id.to_string()]);
+        command.args(["--segment-mib", &self.segment_mib.to_string(), "--meta", &self.meta()?]);
+        command.arg("--data-dir").arg(self.layout.node(role, NodeId(id)));
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
+        Ok(())
     }
 
     /// Waits until every storage node has recovered by itself and has all of the state.
-    pub(crate) fn wait_until_whole(&self, program: &Path, data: &Path) -> anyhow::Result<()> {
+    pub(crate) fn wait_until_whole(&self) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
-            let mut list = Command::new(program);
-            let output = list.args(["node", "list", "--json", "--data-dir"]).arg(data).output()?;
-            let listed: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-            let nodes = listed["nodes"].as_array().map_or(&[][..], Vec::as_slice);
-            let storage = nodes.iter().filter(|node| node["role"] == "storage");
-            let states: Vec<_> = storage.map(|node| node["state"].as_str()).collect();
-            if !states.is_empty() && states.iter().all(|state| *state == Some("up")) {
+            let nodes = cluster_nodes::list(&self.layout.open()?)?.nodes;
+            let storage = nodes.iter().filter(|node| node.role == Role::Storage);
+            let states: Vec<State> = storage.map(|node| node.state).collect();
+            if !states.is_empty() && states.iter().all(|state| *state == State::Up) {
                 return Ok(());
             }
             anyhow::ensure!(began.elapsed() < UP_MAX, "the storage nodes are {states:?}");
-            std::thread::sleep(POLL_EVERY);
+            std::thread::sleep(RETRY_PAUSE);
         }
     }
 
-    pub(crate) fn gateways(&self) -> &[SocketAddr] {
-        &self.gateways
-    }
-
-    fn client(&self) -> Client<'_> {
-        Client { gateways: &self.gateways }
-    }
-
-    /// Deploys the travel application, which is in the program itself, and fills its tables.
-    pub(crate) fn deploy(&self, program: &Path) -> anyhow::Result<()> {
-        let path = "/v1/deploy?namespace=travel&protocol=halfmoon-read";
-        let reply = http::post(self.client().first(), path, "deploy", &fs::read(program)?)?;
-        anyhow::ensure!(reply.status == 200, "not deployed: {}", reply.text());
-        for part in 0..POPULATE_PARTS {
-            let body = json!({ "part": part, "atomic": true });
-            self.client().invoke("populate", &format!("populate-{part}"), &body)?;
+    /// Has `halfmoon verify` check the disks, and returns its report. A flaw is an error, which names the first
+    /// ones. The whole report is then in the file `keep`.
+    pub(crate) fn verify(&self, keep: &Path) -> anyhow::Result<String> {
+        let mut command = Command::new(&self.program);
+        let output = command.args(["verify", "--data-dir"]).arg(self.layout.root()).output()?;
+        let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if output.status.success() {
+            return Ok(report);
         }
+
+        std::fs::write(keep, &report)?;
+        let flaws: Vec<_> =
+            report.lines().filter(|line| line.contains("FLAW")).take(FLAWS_MAX).collect();
+        let summary =
+            format!("{}\n  …\n  {}", flaws.join("\n  "), report.lines().last().unwrap_or_default());
+        anyhow::bail!("halfmoon verify reports flaws ({}):\n  {summary}", keep.display())
+    }
+}
+
+impl Dev {
+    /// Asks the cluster to end, and waits for that.
+    pub(crate) fn stop(mut self) -> anyhow::Result<()> {
+        let child = &mut self.processes.child;
+        signal(child.id(), "TERM");
+        anyhow::ensure!(ends_in_time(child), "halfmoon dev does not end when it is asked to");
+        let status = child.wait()?;
+        anyhow::ensure!(status.success(), "halfmoon dev ended with {status}");
         Ok(())
     }
 }
@@ -178,154 +159,4 @@ fn read_lines(output: ChildStdout) -> Receiver<String> {
         }
     });
     receiver
-}
-
-/// A client of a cluster. It uses all gateways.
-#[derive(Clone, Copy)]
-struct Client<'a> {
-    gateways: &'a [SocketAddr],
-}
-
-impl Client<'_> {
-    fn first(self) -> SocketAddr {
-        self.gateway(0)
-    }
-
-    fn gateway(self, number: usize) -> SocketAddr {
-        self.gateways[number % self.gateways.len()]
-    }
-
-    /// Calls a function, and returns its result.
-    fn invoke(self, function: &str, key: &str, input: &Value) -> anyhow::Result<Value> {
-        self.invoke_with(function, key, &input.to_string())
-    }
-
-    fn invoke_with(self, function: &str, key: &str, body: &str) -> anyhow::Result<Value> {
-        let path = format!("/v1/functions/travel.{function}/invoke");
-        // The key decides which gateway gets the request. So all gateways are used.
-        let number = key.bytes().map(usize::from).sum();
-        let began = Instant::now();
-        loop {
-            let reply = http::post(self.gateway(number), &path, key, body.as_bytes())?;
-            // The client waits for the result by sending the request with the same key again.
-            if reply.status == STILL_RUNNING && began.elapsed() < ANSWERS_MAX {
-                continue;
-            }
-            anyhow::ensure!(reply.status == 200, "{function}: {}: {}", reply.status, reply.text());
-            return Ok(serde_json::from_slice(&reply.body)?);
-        }
-    }
-
-    /// Makes a reservation, or asks again for one that was made. The same number always means the same
-    /// reservation.
-    fn reserve(self, number: usize) -> anyhow::Result<Value> {
-        let id = id(number);
-        let (hotel, flight) = (number % HOTELS, (number / 7) % HOTELS);
-        let input =
-            json!({ "op": "reserve", "id": id, "hotel": hotel, "flight": flight, "atomic": true });
-        let mut body = input.to_string();
-        if number.is_multiple_of(LONG_EVERY) {
-            body.push_str(&" ".repeat(LONG_BYTES));
-        }
-        let mut reply = self.invoke_with("frontend", &id, &body)?;
-        Ok(reply["row"].take())
-    }
-}
-
-fn id(number: usize) -> String {
-    format!("reservation-{number}")
-}
-
-/// The reservations that were acknowledged to clients.
-#[derive(Default)]
-pub(crate) struct Acknowledged {
-    /// The number of the next reservation.
-    next: usize,
-    /// The answer to each acknowledged reservation, by its number.
-    replies: BTreeMap<usize, Value>,
-}
-
-impl Acknowledged {
-    /// The number of acknowledged reservations.
-    pub(crate) fn len(&self) -> usize {
-        self.replies.len()
-    }
-
-    /// Runs clients that make reservations. Once they have `answers` answers, calls `crash` with the
-    /// cluster's processes. The clients keep sending during the crash.
-    pub(crate) fn reserve_until_crash(
-        &mut self,
-        cluster: Cluster,
-        answers: usize,
-        crash: impl FnOnce(ProcessTree) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        let Cluster { processes, gateways } = cluster;
-        let next = AtomicUsize::new(self.next);
-        let has_crashed = AtomicBool::new(false);
-        let replies = Mutex::new(BTreeMap::new());
-
-        let run_client = || {
-            let client = Client { gateways: &gateways };
-            while !has_crashed.load(Ordering::SeqCst) {
-                let number = next.fetch_add(1, Ordering::SeqCst);
-                // Without an answer, the reservation may or may not have been made. The audit ignores it.
-                if let Ok(reply) = client.reserve(number)
-                    && let Ok(mut replies) = replies.lock()
-                {
-                    replies.insert(number, reply);
-                }
-            }
-        };
-
-        let count = || replies.lock().map_or(0, |replies| replies.len());
-        std::thread::scope(|scope| {
-            for _ in 0..CLIENTS {
-                scope.spawn(run_client);
-            }
-
-            let began = Instant::now();
-            while count() < answers && began.elapsed() < ANSWERS_MAX {
-                std::thread::sleep(Duration::from_millis(1));
-            }
-
-            let is_enough = count() >= answers;
-            let result = crash(processes);
-            has_crashed.store(true, Ordering::SeqCst);
-            anyhow::ensure!(is_enough, "{} answers in {} s", count(), ANSWERS_MAX.as_secs());
-            result
-        })?;
-
-        self.next = next.into_inner();
-        self.replies.extend(replies.into_inner().unwrap_or_default());
-        Ok(())
-    }
-
-    /// Counts the acknowledged reservations that are missing, or differ from what their clients were told.
-    pub(crate) fn count_missing(&self, cluster: &Cluster) -> anyhow::Result<usize> {
-        let client = cluster.client();
-        let numbers: Vec<usize> = self.replies.keys().copied().collect();
-        let mut missing = BTreeSet::new();
-
-        // Every acknowledged reservation has to be in the state.
-        for (index, numbers) in numbers.chunks(LOOKED_UP_AT_ONCE).enumerate() {
-            let ids: Vec<String> = numbers.iter().copied().map(id).collect();
-            let key = format!("inspect-{}-{index}", self.next);
-            let found = client.invoke("inspect", &key, &json!({ "ids": ids, "atomic": true }))?;
-            for number in numbers {
-                let row = found["rows"].get(id(*number)).unwrap_or(&Value::Null);
-                if self.replies.get(number) != Some(row) {
-                    missing.insert(*number);
-                }
-            }
-        }
-
-        // The latest reservations are sent again, and have to get the same answers.
-        for number in numbers.iter().rev().take(LOOKED_UP_AT_ONCE) {
-            let reply = client.reserve(*number)?;
-            if self.replies.get(number) != Some(&reply) {
-                missing.insert(*number);
-            }
-        }
-        Ok(missing.len())
-    }
 }

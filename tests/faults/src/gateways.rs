@@ -4,27 +4,31 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use halfmoon_cluster::http::{Call, Client, Reply};
+use hyper::Method;
 use serde_json::Value;
 
-use crate::http::{Reply, Request, send};
-
+/// How long anything may take to end once there are no faults. The limit is generous, because machines can be
+/// slow and the pauses between attempts grow. A real hang exceeds any limit.
+pub(crate) const END_WITHIN: Duration = Duration::from_secs(120);
 /// How long a client waits for one gateway. After that, it asks another one.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// Pause before another gateway is asked.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The deadline that a gateway gets is this much shorter than the client's patience, so that the client still
 /// gets the answer that the deadline has passed.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 
 /// The gateways of a cluster. Requests go to them in turn.
-pub(super) struct Gateways {
+pub(crate) struct Gateways {
     addresses: Vec<SocketAddr>,
     /// The number of requests so far.
     requests: AtomicUsize,
 }
 
 impl Gateways {
-    pub(super) fn new(addresses: Vec<SocketAddr>) -> Self {
+    pub(crate) fn new(addresses: Vec<SocketAddr>) -> Self {
         Self { addresses, requests: AtomicUsize::new(0) }
     }
 
@@ -34,7 +38,7 @@ impl Gateways {
 
     /// Sends a POST request to one gateway, once. `None`: there is no answer, so the request may or may not
     /// have had an effect.
-    pub(super) fn post(
+    pub(crate) fn post(
         &self,
         path: &str,
         headers: &[(&str, &str)],
@@ -43,27 +47,28 @@ impl Gateways {
     ) -> Option<Reply> {
         let deadline_ms = (timeout - DEADLINE_MARGIN).as_millis().to_string();
         let headers = &[headers, &[("halfmoon-deadline-ms", &deadline_ms)]].concat();
-        send(self.next(), &Request { method: "POST", path, headers, body, timeout }).ok()
+        let body = Bytes::copy_from_slice(body);
+        send(self.next(), Call { method: Method::POST, path, headers, body, timeout })
     }
 
     /// Asks every gateway for a JSON document. `None`: this gateway does not give it.
-    pub(super) fn each(&self, path: &str) -> Vec<Option<Value>> {
+    pub(crate) fn each(&self, path: &str) -> Vec<Option<Value>> {
         let ask = |to: &SocketAddr| serde_json::from_slice(&get(*to, path)?.body).ok();
         self.addresses.iter().map(ask).collect()
     }
 
     /// The status of each engine. `None`: the engine does not answer.
-    pub(super) fn statuses(&self) -> Vec<Option<Value>> {
+    pub(crate) fn statuses(&self) -> Vec<Option<Value>> {
         self.each("/v1/status")
     }
 
     /// The highest epoch that an engine knows.
-    pub(super) fn epoch(&self) -> Option<u64> {
+    pub(crate) fn epoch(&self) -> Option<u64> {
         self.statuses().iter().flatten().filter_map(|status| status["epoch"].as_u64()).max()
     }
 
     /// Checks that all engines answer, and know of no unfinished root.
-    pub(super) fn check_all_ended(&self) -> anyhow::Result<()> {
+    pub(crate) fn check_all_ended(&self) -> anyhow::Result<()> {
         for (address, status) in self.addresses.iter().zip(self.statuses()) {
             let Some(status) = status else { anyhow::bail!("{address} does not answer") };
             let is_idle =
@@ -75,7 +80,19 @@ impl Gateways {
 }
 
 /// Sends a GET request to a node. `None`: it does not answer with 200.
-pub(super) fn get(to: SocketAddr, path: &str) -> Option<Reply> {
-    let request = Request { method: "GET", path, headers: &[], body: b"", timeout: ANSWER_WITHIN };
-    send(to, &request).ok().filter(|reply| reply.status == 200)
+pub(crate) fn get(to: SocketAddr, path: &str) -> Option<Reply> {
+    let (body, timeout) = (Bytes::new(), ANSWER_WITHIN);
+    send(to, Call { method: Method::GET, path, headers: &[], body, timeout })
+        .filter(|reply| reply.status == 200)
+}
+
+/// Sends a request on a new connection.
+fn send(to: SocketAddr, call: Call<'_>) -> Option<Reply> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+    runtime.block_on(Client::new(to).send(call)).ok()
+}
+
+/// The body of an answer, for messages.
+pub(crate) fn text(reply: &Reply) -> String {
+    String::from_utf8_lossy(&reply.body).trim_end().to_owned()
 }

@@ -3,7 +3,6 @@
 //! The hosts are containers of systemd-nspawn on one bridge. Everything runs in namespaces of its own, which
 //! disappear with the run, however it ends.
 
-mod base;
 mod guard;
 mod later;
 mod machines;
@@ -15,26 +14,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
+use xtask::hosts::{base, folder, missing_requirement};
 
 use crate::build;
 use crate::deb::Packages;
 use crate::rdma::{self, Image};
-use crate::run::{Tally, cargo, has, root, succeeds, target};
-use crate::volume::{is_root, must_run};
+use crate::run::{Tally, cargo, must_run, succeeds, target};
 use guard::Guard;
-
-/// Programs that are needed, and the packages that have them on Debian.
-const PROGRAMS: &[(&str, &str)] = &[
-    ("systemd-nspawn", "systemd-container"),
-    ("mmdebstrap", "mmdebstrap"),
-    ("ansible-playbook", "ansible-core"),
-    ("ssh", "openssh-client"),
-    ("ip", "iproute2"),
-    ("unshare", "util-linux"),
-    ("dpkg-deb", "dpkg"),
-    ("strip", "binutils"),
-    ("prometheus", "prometheus"),
-];
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -85,27 +71,6 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
 pub(crate) fn run_short() -> anyhow::Result<Tally> {
     println!("$ hosts");
     in_namespaces(&Options::default())
-}
-
-/// Starts to build the hosts' base system in the background. The build takes minutes, and other checks can
-/// run meanwhile.
-pub(crate) fn prepare_in_background() {
-    if missing_requirement().is_none() {
-        // An error is ignored here: the run of the hosts prepares the system again, and reports the error
-        // then.
-        std::thread::spawn(|| base::prepare(&folder()).map(drop));
-    }
-}
-
-/// Checks the playbooks without hosts.
-pub(crate) fn lint() -> anyhow::Result<Tally> {
-    if !has("ansible-lint") {
-        return Ok(Tally::skip("ansible-lint", "not here; install ansible-lint"));
-    }
-    let mut command = Command::new("ansible-lint");
-    command.args(["--offline", "--nocolor", "--profile", "production"]);
-    let ok = succeeds(command.current_dir(root().join("deploy")))?;
-    Ok(Tally::of("ansible-lint", ok))
 }
 
 /// Prepares everything that needs this machine's network. Then starts the run in its own namespaces, which
@@ -213,18 +178,4 @@ rm -r "$0/tree"
     let incompatible = target.join(name.replace("second", "third"));
     must_run(Command::new("sh").args(["-c", SCRIPT]).args([&target, package, &incompatible]))?;
     Ok(incompatible)
-}
-
-/// Where the base system and the packages are.
-fn folder() -> PathBuf {
-    target().join("hosts")
-}
-
-/// Why this machine cannot run `hosts`. `None` if it can.
-fn missing_requirement() -> Option<String> {
-    if !is_root() {
-        return Some("containers and network namespaces need root".to_owned());
-    }
-    let (program, package) = PROGRAMS.iter().find(|(program, _)| !has(program))?;
-    Some(format!("no {program} here; install {package}"))
 }

@@ -11,15 +11,17 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use collector::Collector;
 use serde_json::{Value, json};
 
-use crate::build;
-use crate::http::{self, Request};
+use crate::Program;
+use crate::cluster::Cluster;
+use crate::gateways::{Gateways, text};
+use crate::process::ProcessTree;
 use crate::run::{Tally, has, root, succeeds, target};
 
 /// The nodes of the cluster: their roles and numbers.
@@ -49,14 +51,14 @@ fn operator_files() -> PathBuf {
     root().join("deploy/monitoring")
 }
 
-pub(crate) fn command() -> anyhow::Result<Tally> {
-    let tally = run()?;
+pub(crate) fn command(program: &Program) -> anyhow::Result<Tally> {
+    let tally = run(program)?;
     tally.print_details();
     println!("{tally}");
     Ok(tally)
 }
 
-pub(crate) fn run() -> anyhow::Result<Tally> {
+pub(crate) fn run(program: &Program) -> anyhow::Result<Tally> {
     if let Some(missing) = ["prometheus", "promtool"].into_iter().find(|program| !has(program)) {
         let why = format!("{missing} is not installed; Debian has it in the package prometheus");
         return Ok(Tally::skip("monitoring", why));
@@ -77,7 +79,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
     println!("$ monitoring");
     let folder = target().join(format!("monitoring-{}", std::process::id()));
     fs::create_dir_all(&folder)?;
-    let outcome = watch(&folder);
+    let outcome = watch(program, &folder);
     if outcome.is_ok() {
         fs::remove_dir_all(&folder)?;
     }
@@ -87,16 +89,16 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
 }
 
 /// Starts the cluster and Prometheus in `folder`, and runs the checks that the top of this file lists.
-fn watch(folder: &Path) -> anyhow::Result<()> {
-    let program = build::program()?;
-    let meta = folder.join("meta");
+fn watch(program: &Program, folder: &Path) -> anyhow::Result<()> {
+    let program = program.path()?;
+    let cluster = Cluster { segment_mib: 1, ..Cluster::new(&program, folder.to_owned())? };
+    let meta = cluster.meta()?;
     let found = ["found", "--without-authentication", "--meta"];
     let output = Command::new(&program).args(found).arg(&meta).output()?;
     anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
     let collector = Collector::start()?;
-    let start =
-        |(role, number)| Process::node(&program, folder, role, number, &collector.endpoint());
+    let start = |(role, number)| Process::node(&cluster, role, number, &collector.endpoint());
     let mut nodes: Vec<Process> = NODES.into_iter().map(start).collect::<Result<_, _>>()?;
     let addresses: Vec<String> =
         nodes.iter().map(|node| node.logged_after(&ADDRESS_TEXTS)).collect::<Result<_, _>>()?;
@@ -131,10 +133,9 @@ fn check_trace(engine: SocketAddr, collector: &Collector) -> anyhow::Result<()> 
     let headers = [("traceparent", &*format!("00-{trace}-00000000000000aa-01"))];
     let body = br#"{"op":"reserve","id":"traced","hotel":1,"flight":1,"atomic":true}"#;
     let path = "/v1/functions/halfmoon-read.frontend/invoke";
-    let timeout = STEP_MAX;
-    let request = Request { method: "POST", path, headers: &headers, body, timeout };
-    let reply = http::send(engine, &request)?;
-    anyhow::ensure!(reply.status == 200, "the traced request: {}", reply.text());
+    let reply = Gateways::new(vec![engine]).post(path, &headers, body, STEP_MAX);
+    let reply = reply.context("the traced request has no answer")?;
+    anyhow::ensure!(reply.status == 200, "the traced request: {}", text(&reply));
 
     let expected = ["frontend", "frontend", "order", "reserve"];
     let start = Instant::now();
@@ -160,41 +161,22 @@ fn check_trace(engine: SocketAddr, collector: &Collector) -> anyhow::Result<()> 
     }
 }
 
-/// A process that is killed when this object is dropped.
+/// A process that logs to a file. It is killed when this object is dropped.
 struct Process {
-    child: Child,
+    _processes: ProcessTree,
     log: PathBuf,
 }
 
 impl Process {
-    /// Starts a command that logs to `NAME.log`. Its standard input is a pipe, which closes when this process
-    /// ends.
-    fn start(mut command: Command, folder: &Path, name: &str) -> anyhow::Result<Self> {
-        let log = folder.join(format!("{name}.log"));
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(File::create(&log)?);
-        let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
-        Ok(Self { child, log })
-    }
-
-    fn node(
-        program: &Path,
-        folder: &Path,
-        role: &str,
-        number: u32,
-        collector: &str,
-    ) -> anyhow::Result<Self> {
-        let (name, number) = (format!("{role}-{number}"), number.to_string());
-        let mut command = Command::new(program);
-        command
-            .args(["run", "--until-stdin-ends", "--segment-mib", "1", "--http", "127.0.0.1:0"])
-            .args(["--log", "info", "--role", role, "--node", &number, "--data-dir"])
-            .arg(folder.join(&name))
-            .arg("--meta")
-            .arg(folder.join("meta"))
-            .env("OTEL_EXPORTER_OTLP_ENDPOINT", collector)
-            // No sampling: a request is traced only if its caller asks for a trace.
-            .env("OTEL_TRACES_SAMPLER_ARG", "0");
-        Self::start(command, folder, &name)
+    fn node(cluster: &Cluster, role: &str, number: u32, collector: &str) -> anyhow::Result<Self> {
+        let log = cluster.layout.root().join(format!("{role}-{number}.log"));
+        let mut command = Command::new(&cluster.program);
+        cluster.add_node(&mut command, role, number, File::create(&log)?)?;
+        command.args(["--http", "127.0.0.1:0", "--log", "info"]);
+        command.env("OTEL_EXPORTER_OTLP_ENDPOINT", collector);
+        // No sampling: a request is traced only if its caller asks for a trace.
+        command.env("OTEL_TRACES_SAMPLER_ARG", "0");
+        Ok(Self { _processes: ProcessTree { child: command.spawn()? }, log })
     }
 
     /// Waits until the log has one of these texts, and returns the word after it.
@@ -210,14 +192,6 @@ impl Process {
             anyhow::ensure!(start.elapsed() < STEP_MAX, "{} has no address", self.log.display());
             std::thread::sleep(PAUSE);
         }
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The process may have ended by itself.
-        self.child.kill().ok();
-        self.child.wait().ok();
     }
 }
 
@@ -250,7 +224,9 @@ impl Prometheus {
             .args(["--pdeathsig", "KILL", "prometheus", "--web.listen-address=127.0.0.1:0"])
             .arg(format!("--config.file={}", file.display()))
             .arg(format!("--storage.tsdb.path={}", folder.join("prometheus").display()));
-        let process = Process::start(command, folder, "prometheus")?;
+        let log = folder.join("prometheus.log");
+        command.stdout(Stdio::null()).stderr(File::create(&log)?);
+        let process = Process { _processes: ProcessTree::start(&mut command)?, log };
         let address = process.logged_after(&["msg=\"Listening on\" address="])?;
         Ok(Self { _process: process, url: format!("http://{address}") })
     }

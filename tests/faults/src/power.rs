@@ -8,6 +8,7 @@
 //! Then a whole cluster is tested. Its clients make *reservations* in a test application, and no acknowledged
 //! reservation may be lost.
 
+mod reservations;
 mod throttle;
 mod writer;
 
@@ -18,10 +19,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use crate::build;
-use crate::cluster::{Acknowledged, Cluster, ProcessTree};
-use crate::run::Tally;
+use crate::cluster::{Cluster, Dev};
+use crate::process::ProcessTree;
+use crate::run::{Tally, target};
 use crate::volume::{Volume, VolumeKind};
+use crate::{Program, build};
+use reservations::{Acknowledged, client};
 use throttle::{Throttle, UNLIMITED_BYTES_PER_S};
 use writer::{FILE, Mode};
 
@@ -38,6 +41,8 @@ pub(crate) struct Arguments {
     /// How often a cluster on a slow disk is killed and started again at once
     #[arg(long, default_value_t = KILLS, value_parser = clap::value_parser!(u32).range(1..=100))]
     kills: u32,
+    #[command(flatten)]
+    program: Program,
 }
 
 #[derive(clap::Subcommand)]
@@ -52,7 +57,7 @@ pub(crate) fn command(arguments: Arguments) -> anyhow::Result<Tally> {
     match arguments.step {
         Some(Step::Write(arguments)) => writer::run(&arguments).map(|()| Tally::default()),
         None => {
-            let tally = run(arguments.losses, arguments.kills)?;
+            let tally = run(&arguments.program, arguments.losses, arguments.kills)?;
             tally.print_details();
             println!("{tally}");
             Ok(tally)
@@ -97,14 +102,14 @@ const SLOW_AFTER_KILL: Duration = Duration::from_secs(3);
 const LOSSES_WITHOUT_FLUSHES: u32 = 10;
 
 /// Runs every check that this machine can run.
-pub(crate) fn run(losses: u32, kills: u32) -> anyhow::Result<Tally> {
+pub(crate) fn run(program: &Program, losses: u32, kills: u32) -> anyhow::Result<Tally> {
     println!("$ power");
     let mut tally = check_devices()?;
-    tally.add(check_clusters(losses)?);
+    tally.add(check_clusters(program, losses)?);
     let name = "kill -9 on a slow disk, and a start at once";
     tally.add(match VolumeKind::FileSystem.why_unavailable().or_else(Throttle::why_unavailable) {
         Some(why) => Tally::skip(name, why),
-        None => report(name, kill_cluster(&build::program()?, kills)),
+        None => report(name, kill_cluster(&program.path()?, kills)),
     });
     Ok(tally)
 }
@@ -113,13 +118,13 @@ pub(crate) fn run(losses: u32, kills: u32) -> anyhow::Result<Tally> {
 fn kill_cluster(program: &Path, kills: u32) -> anyhow::Result<String> {
     let volume = Volume::create(VolumeKind::FileSystem)?;
     let mut acknowledged = Acknowledged::default();
-    let data = volume.mount_point().join("cluster");
-    let mut cluster = Cluster::start(program, &data)?;
-    cluster.deploy(program)?;
+    let cluster = Cluster::new(program, volume.mount_point().join("cluster"))?;
+    let mut dev = cluster.start()?;
+    client(&dev.gateways).deploy(program)?;
 
     let throttle = Throttle::new(&volume.mount_point())?;
     for round in 1..=kills {
-        acknowledged.reserve_until_crash(cluster, 20, |processes| {
+        acknowledged.reserve_until_crash(dev, 20, |processes| {
             throttle.set(SLOW_BYTES_PER_S)?;
             processes.process_ids().iter().for_each(|process| throttle.add(process));
             std::thread::sleep(SLOW_BEFORE_KILL);
@@ -133,35 +138,30 @@ fn kill_cluster(program: &Path, kills: u32) -> anyhow::Result<String> {
                 std::thread::sleep(SLOW_AFTER_KILL);
                 throttle.set(UNLIMITED_BYTES_PER_S)
             });
-            let restarted = Cluster::start(program, &data);
+            let restarted = cluster.start();
             release.join().map_err(|_| anyhow::anyhow!("the writes stay slow"))?.and(restarted)
         });
 
         let after = || format!("after kill number {round}");
-        cluster = restarted.with_context(after)?;
-        cluster.wait_until_whole(program, &data).with_context(after)?;
-        let missing = acknowledged.count_missing(&cluster)?;
+        dev = restarted.with_context(after)?;
+        cluster.wait_until_whole().with_context(after)?;
+        let missing = acknowledged.count_missing(&dev.gateways)?;
         anyhow::ensure!(missing == 0, "{missing} acknowledged reservations are missing");
     }
 
-    verify(program, &data, cluster)?;
+    verify(&cluster, dev)?;
     let count = acknowledged.len();
     Ok(format!("killed {kills} times; {count} reservations acknowledged, 0 missing; disks sound"))
 }
 
 /// Stops a cluster, and has `halfmoon verify` check its disks.
-fn verify(program: &Path, data: &Path, cluster: Cluster) -> anyhow::Result<()> {
-    drop(cluster);
-    let output = Command::new(program).args(["verify", "--data-dir"]).arg(data).output()?;
-    let report = String::from_utf8_lossy(&output.stdout);
-    let flaws: Vec<&str> = report.lines().filter(|line| line.contains("FLAW")).take(3).collect();
-    let error = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "halfmoon verify: {}{error}", flaws.join("; "));
-    Ok(())
+fn verify(cluster: &Cluster, dev: Dev) -> anyhow::Result<()> {
+    drop(dev);
+    cluster.verify(&target().join("power-verify.out")).map(drop)
 }
 
 /// Checks that a whole cluster keeps what it has acknowledged, and that a loss would be noticed.
-fn check_clusters(losses: u32) -> anyhow::Result<Tally> {
+fn check_clusters(program: &Program, losses: u32) -> anyhow::Result<Tally> {
     let mut tally = Tally::default();
     let mut kinds = Vec::new();
     for kind in [VolumeKind::FileSystem, VolumeKind::Device] {
@@ -177,8 +177,8 @@ fn check_clusters(losses: u32) -> anyhow::Result<Tally> {
         return Ok(tally);
     }
 
-    let unflushed = build::without_flushes()?;
-    let program = build::program()?;
+    let program = program.path()?;
+    let unflushed = build::without_flushes(&program)?;
 
     for kind in kinds {
         let name = format!("power loss by {kind}, a cluster under load");
@@ -250,31 +250,30 @@ fn cut_cluster_power(
 ) -> anyhow::Result<Audit> {
     let mut volume = Volume::create(kind)?;
     let mut acknowledged = Acknowledged::default();
-    let data = volume.mount_point().join("cluster");
-    let mut cluster = Cluster::start(program, &data)?;
-    cluster.deploy(functions)?;
+    let cluster = Cluster::new(program, volume.mount_point().join("cluster"))?;
+    let mut dev = cluster.start()?;
+    client(&dev.gateways).deploy(functions)?;
 
     let mut audit = Audit::default();
     for round in 1..=losses {
         // The number of answers differs each time, so the power is cut at different points of the load.
         let answers = 20 + 13 * (round as usize % 7);
-        acknowledged
-            .reserve_until_crash(cluster, answers, |processes| volume.lose_power(processes))?;
+        acknowledged.reserve_until_crash(dev, answers, |processes| volume.lose_power(processes))?;
         volume.restore()?;
         (audit.losses, audit.acknowledged) = (round, acknowledged.len());
 
-        let restarted = Cluster::start(program, &data).and_then(|cluster| {
-            cluster.wait_until_whole(program, &data)?;
-            Ok((acknowledged.count_missing(&cluster)?, cluster))
+        let restarted = cluster.start().and_then(|dev| {
+            cluster.wait_until_whole()?;
+            Ok((acknowledged.count_missing(&dev.gateways)?, dev))
         });
         match restarted {
-            Ok((0, restarted)) => cluster = restarted,
+            Ok((0, restarted)) => dev = restarted,
             Ok((missing, _)) => return Ok(Audit { missing, ..audit }),
             Err(error) => return Ok(Audit { broken: Some(error), ..audit }),
         }
     }
 
-    if let Err(error) = verify(program, &data, cluster) {
+    if let Err(error) = verify(&cluster, dev) {
         audit.broken = Some(error);
     }
     Ok(audit)

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
+use crate::build::HEADERS;
 use crate::run::{Tally, cargo, has, target};
-use crate::test;
 pub(crate) use cluster::program;
 pub(crate) use image::Image;
 pub(crate) use machine::command_with_own_system;
@@ -60,12 +60,6 @@ const PROGRAMS: &[(&str, &str)] = &[
 const FILES: &[(&str, &str)] =
     &[("/bin/busybox", "busybox-static"), ("/etc/libibverbs.d/rxe.driver", "ibverbs-providers")];
 
-/// The headers for a build with RDMA, and their packages.
-const HEADERS: &[(&str, &str)] = &[
-    ("/usr/include/infiniband/verbs.h", "libibverbs-dev"),
-    ("/usr/include/rdma/rdma_cma.h", "librdmacm-dev"),
-];
-
 /// Runs what the arguments ask for.
 pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     let tally = match &arguments.script {
@@ -102,7 +96,7 @@ fn run_tests(machine: &Machine, filter: Option<&str>) -> anyhow::Result<Tally> {
     std::fs::write(&script, test_script(&programs, filter))?;
     let Outcome { status, lines } = machine.run(&script, &[], TIME_MAX)?;
 
-    let mut tally = test::cargo_tally(&lines);
+    let mut tally = xtask::test::cargo_tally(&lines);
     if status != Some(0) && tally.failed.is_empty() {
         tally.add(Tally::failure("tests over Soft-RoCE: the machine ended before they did"));
     }
@@ -127,11 +121,6 @@ fn with_machine(
         Ok(image) => run(&Machine::new(image, &target().join("rdma"))?),
         Err(why) => Ok(Tally::skip(name, why)),
     }
-}
-
-/// Whether this machine has the headers for a build with RDMA.
-pub(crate) fn has_headers() -> bool {
-    HEADERS.iter().all(|(file, _)| Path::new(file).exists())
 }
 
 /// Returns a message that names the first program or file that this machine lacks, and its package.

@@ -6,12 +6,11 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use crate::cluster::ProcessTree;
-use crate::run::{has, target};
+use crate::process::{ProcessTree, wait_until};
+use crate::run::{has, is_root, must_run, target};
 
 /// The size in bytes of a volume that is filled up on purpose.
 const SMALL_VOLUME_BYTES: u64 = 1 << 30;
@@ -23,8 +22,6 @@ const RATE_FILE: &str = "rate";
 const RATE_UNLIMITED: u64 = 1 << 40;
 /// The most bytes that a disk with a limited rate moves at a time. It notices a new rate only after that.
 const RATE_LIMITED_REQUEST_BYTES: u32 = 64 * 1024;
-/// How long a device may take to appear or to go.
-const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// What a volume can do. This also decides how it loses power.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,12 +73,6 @@ impl VolumeKind {
         let device = devices.iter().find(|device| !Path::new(device).exists())?;
         Some(format!("no {device} here; the kernel or the container lacks it"))
     }
-}
-
-/// Whether this process runs as root.
-pub(crate) fn is_root() -> bool {
-    let output = Command::new("id").arg("-u").output();
-    output.is_ok_and(|output| output.stdout.trim_ascii() == b"0")
 }
 
 /// A file system in a file, mounted.
@@ -340,23 +331,3 @@ if seed:
 at = os.open(mount, os.O_RDONLY)
 fcntl.ioctl(at, FS_IOC_SHUTDOWN, struct.pack('I', LOGFLUSH if seed else NOLOGFLUSH))
 "#;
-
-/// Runs a program that must succeed.
-pub(crate) fn must_run(command: &mut Command) -> anyhow::Result<()> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    let output = command.stdin(Stdio::null()).output();
-    let output = output.with_context(|| format!("cannot run {program}"))?;
-    let why = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{program}: {}", why.trim());
-    Ok(())
-}
-
-/// Waits until a condition holds, for [`WAIT_MAX`] at most. `what` describes the condition.
-pub(crate) fn wait_until(what: &str, holds: impl Fn() -> bool) -> anyhow::Result<()> {
-    let began = Instant::now();
-    while !holds() {
-        anyhow::ensure!(began.elapsed() < WAIT_MAX, "waited too long until {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    Ok(())
-}

@@ -7,8 +7,7 @@ use std::process::Command;
 
 use anyhow::Context as _;
 
-use crate::run::{announce, root};
-use crate::volume::must_run;
+use crate::run::{announce, must_run, root};
 
 /// The packages that a provider's image has.
 const PACKAGES: &str = "systemd,systemd-sysv,dbus,libpam-systemd,openssh-server,sudo,python3,python3-apt,\
@@ -17,7 +16,7 @@ const PACKAGES: &str = "systemd,systemd-sysv,dbus,libpam-systemd,openssh-server,
 /// mirror.
 const CACHED: &str = "etcd-server etcd-client libibverbs1 ibverbs-providers";
 /// The user with which Ansible logs in. It may become root.
-pub(super) const USER: &str = "debian";
+pub const USER: &str = "debian";
 /// Completes the new system in the folder `$1`.
 const SCRIPT: &str = r#"#!/bin/sh
 exec chroot "$1" sh -se <<'END'
@@ -33,15 +32,16 @@ END
 "#;
 
 /// The system in a folder. No other run changes it until this is dropped.
-pub(super) struct Base {
-    pub(super) folder: PathBuf,
+pub struct Base {
+    /// The root of the system.
+    pub folder: PathBuf,
     /// The lock keeps other runs from rebuilding the system.
     _lock: File,
 }
 
 /// Returns the base system, and makes it if it is not there. The inner `Err` says why this machine cannot
 /// make one.
-pub(super) fn prepare(folder: &Path) -> anyhow::Result<Result<Base, String>> {
+pub fn prepare(folder: &Path) -> anyhow::Result<Result<Base, String>> {
     fs::create_dir_all(folder)?;
     let base = folder.join("base");
     let script = SCRIPT.replace("USER", USER).replace("CACHED", CACHED);

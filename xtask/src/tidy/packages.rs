@@ -104,7 +104,10 @@ const PACKAGES: &[Package] = &[
         ],
     ),
     node("halfmoon-cluster", &["halfmoon-sequencer", "halfmoon-storage", "halfmoon-engine"]),
-    node("halfmoon-bench", &["halfmoon", "halfmoon-storage", "halfmoon-verify", "halfmoon-client", "halfmoon-cluster"]),
+    node(
+        "halfmoon-bench",
+        &["halfmoon", "halfmoon-storage", "halfmoon-verify", "halfmoon-client", "halfmoon-cluster"],
+    ),
     node(
         "halfmoon-cli",
         &[
@@ -149,7 +152,12 @@ const PACKAGES: &[Package] = &[
         ],
     ),
     package("halfmoon-programs", Impure, &["halfmoon"]),
-    package("xtask", Impure, &["halfmoon-programs"]),
+    package("xtask", Impure, &[]),
+    package(
+        "halfmoon-faults",
+        Impure,
+        &["halfmoon-wire", "halfmoon-cluster", "halfmoon-bench", "halfmoon-programs", "xtask"],
+    ),
 ];
 
 /// The packages that nodes of all roles use.

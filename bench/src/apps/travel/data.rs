@@ -7,9 +7,9 @@ use super::Criterion;
 use crate::random::random_from;
 
 /// The number of hotels.
-pub(super) const HOTELS: u32 = 80;
+pub const HOTELS: u32 = 80;
 /// The number of flights.
-pub(super) const FLIGHTS: u32 = 80;
+pub const FLIGHTS: u32 = 80;
 /// The number of users.
 pub(super) const USERS: u32 = 501;
 

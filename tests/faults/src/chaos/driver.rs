@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::cluster::Cluster;
-use super::gateways::get;
 use super::net::{self, Link, Net};
+use super::nodes::Nodes;
 use super::plan::{Fault, Kind, Node, PlannedFault, SEQUENCERS};
-use super::stage::{END_WITHIN, Stage};
+use super::stage::Stage;
+use crate::gateways::{END_WITHIN, get};
 
 /// Pause between two checks of a condition.
 const POLL_EVERY: Duration = Duration::from_millis(20);
@@ -25,7 +25,7 @@ struct ActiveFault {
 
 /// The state of the faults in a run.
 pub(super) struct Driver<'a> {
-    pub(super) cluster: Cluster,
+    pub(super) cluster: Nodes,
     net: Net,
     stage: &'a Stage,
     active: Vec<ActiveFault>,
@@ -34,7 +34,7 @@ pub(super) struct Driver<'a> {
 }
 
 impl<'a> Driver<'a> {
-    pub(super) fn new(cluster: Cluster, net: Net, stage: &'a Stage) -> Self {
+    pub(super) fn new(cluster: Nodes, net: Net, stage: &'a Stage) -> Self {
         Self { cluster, net, stage, active: Vec::new(), counts: BTreeMap::new() }
     }
 
@@ -179,7 +179,7 @@ impl<'a> Driver<'a> {
 
     /// Updates the network, so that exactly the active faults are in effect. The worst one counts for a link.
     fn update_links(&mut self) -> anyhow::Result<()> {
-        let nodes: Vec<Node> = Node::all(self.stage.setup.etcd).collect();
+        let nodes = self.stage.setup.nodes();
         let mut links: BTreeMap<(Node, Node), Link> = BTreeMap::new();
         for (direction, link) in self.active.iter().flat_map(|active| active.fault.links(&nodes)) {
             let worst = links.entry(direction).or_insert(link);

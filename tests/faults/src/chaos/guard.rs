@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-/// The guard's script. It waits until its input is closed, which happens at the latest when `xtask` ends.
+/// The guard's script. It waits until its input is closed, which happens at the latest when the run ends.
 /// Then it unmounts one folder after the other. It tries again while a folder is still used by nodes that are
 /// ending.
 const SCRIPT: &str = "cat > /dev/null\n\

@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use super::plan::Node;
-use crate::volume::must_run;
+use crate::run::must_run;
 use delay::{DelayLine, delayed, direct};
 
 /// The folder in which `ip` keeps the names of network namespaces. It is a file system that only this run

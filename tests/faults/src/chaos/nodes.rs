@@ -8,24 +8,23 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use halfmoon_wire::NodeId;
 
 use super::guard::Guard;
 use super::net::{self, PORT};
 use super::plan::{ETCD, Node, STORAGE};
-use crate::run::target;
-use crate::volume::{Volume, VolumeKind, must_run, wait_until};
+use crate::cluster::Cluster;
+use crate::process::{ends_in_time, signal, wait_until};
+use crate::run::{must_run, target};
+use crate::volume::{Volume, VolumeKind};
 
 /// Pause before a node that has ended is restarted.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
 /// The timeout of each attempt to connect to etcd.
 const CONNECT_WITHIN: Duration = Duration::from_millis(500);
-/// How long the first start may take, on a slow machine.
-const FOUNDED_WITHIN: Duration = Duration::from_secs(90);
-/// How long a node may take to end when it is asked to.
-const STOP_WITHIN: Duration = Duration::from_secs(20);
 /// Size of a segment in MiB. It is small, so that nodes often need a new segment, and then notice a full
 /// disk.
-const SEGMENT_MIB: &str = "1";
+pub(super) const SEGMENT_MIB: u32 = 1;
 /// Sizes of the files that fill a disk, in KiB. The small files fill the space that the large ones leave.
 const BALLAST_KIB: [u32; 6] = [1 << 18, 1 << 14, 1 << 10, 1 << 6, 1 << 2, 1];
 /// The most characters that are shown of a node's last line.
@@ -38,31 +37,25 @@ const FAKETIME: &str = "faketime/libfaketime.so.1";
 pub(super) struct Setup {
     /// The folder of this run.
     pub(super) folder: PathBuf,
-    /// The program under test.
-    pub(super) program: PathBuf,
+    /// The cluster, with the program under test.
+    pub(super) cluster: Cluster,
     /// Further flags of all nodes.
     pub(super) settings: Vec<String>,
     /// The disk that each storage node gets. `None`: all of them use the disk of the folder.
     pub(super) disk_kind: Option<VolumeKind>,
     /// The library that shifts a process's clock.
     pub(super) faketime: Option<PathBuf>,
-    /// Whether the metadata is in etcd, and not in a directory.
-    pub(super) etcd: bool,
 }
 
 impl Setup {
-    /// The cluster's data directory.
-    pub(super) fn data(&self) -> PathBuf {
-        self.folder.join("data")
+    /// All nodes, with etcd if it has the metadata.
+    pub(super) fn nodes(&self) -> Vec<Node> {
+        Node::all(self.cluster.etcd.is_some()).collect()
     }
 
-    /// The address of the metadata store.
-    pub(super) fn meta(&self) -> String {
-        if self.etcd {
-            format!("etcd://{}/chaos", net::gateway(ETCD))
-        } else {
-            self.data().join("meta").display().to_string()
-        }
+    /// The data directory of a node.
+    fn data(&self, node: Node) -> PathBuf {
+        self.cluster.layout.node(node.role(), NodeId(node.id()))
     }
 
     /// The file to which a node logs.
@@ -96,7 +89,7 @@ struct Process {
 }
 
 /// All processes, and the disks of the storage nodes.
-pub(super) struct Cluster {
+pub(super) struct Nodes {
     setup: Setup,
     processes: Vec<Process>,
     disks: Vec<(Node, Volume)>,
@@ -106,71 +99,46 @@ pub(super) struct Cluster {
     _guard: Guard,
 }
 
-impl Cluster {
+impl Nodes {
     /// Makes the disks and the metadata store, and has `program` create a cluster on them. The nodes do not
     /// run yet.
-    pub(super) fn create(setup: Setup, nodes: &[Node], program: &Path) -> anyhow::Result<Self> {
+    pub(super) fn create(setup: Setup, program: &Path) -> anyhow::Result<Self> {
         let mut disks = Vec::new();
         if let Some(kind) = setup.disk_kind {
             for node in STORAGE {
                 let folder = setup.folder.join(format!("disk-{node}"));
-                let mount = setup.data().join(node.to_string());
+                let mount = setup.data(node);
                 disks.push((node, Volume::create_at(kind, folder, mount)?));
             }
         }
 
-        fs::create_dir_all(setup.data())?;
+        fs::create_dir_all(setup.cluster.layout.root())?;
         let mounts: Vec<PathBuf> = disks.iter().flat_map(|(_, disk)| disk.mounts()).collect();
         let guard = Guard::start(&mounts)?;
 
         let ended = Instant::now();
-        let process = |node: &Node| Process {
-            node: *node,
+        let process = |node| Process {
+            node,
             program: program.to_owned(),
             child: None,
             ended,
             kept_down_by: 0,
         };
-        let processes = nodes.iter().map(process).collect();
-        let mut cluster = Self { setup, processes, disks, _guard: guard, ended: 0 };
+        let processes = setup.nodes().into_iter().map(process).collect();
+        let mut nodes = Self { setup, processes, disks, _guard: guard, ended: 0 };
 
-        if cluster.setup.etcd {
-            cluster.start(ETCD)?;
+        if nodes.setup.cluster.etcd.is_some() {
+            nodes.start(ETCD)?;
             wait_until("etcd takes connections", || {
                 std::net::TcpStream::connect_timeout(&net::gateway(ETCD), CONNECT_WITHIN).is_ok()
             })?;
         }
-        cluster.create_with_dev(program)?;
-        Ok(cluster)
-    }
 
-    /// Creates the cluster's files by running `halfmoon dev` once. Its nodes have the same names as the nodes
-    /// of this run.
-    fn create_with_dev(&self, program: &Path) -> anyhow::Result<()> {
-        let log = File::create(self.setup.folder.join("founding.log"))?;
-        let output = self.setup.folder.join("founding.out");
-        let mut dev = Command::new(program);
-        dev.args(["dev", "--port", "0", "--standbys", "2", "--engines", "3"]);
-        dev.args(["--segment-mib", SEGMENT_MIB, "--data-dir"]).arg(self.setup.data());
-        if self.setup.etcd {
-            dev.args(["--meta", &self.setup.meta()]);
-        }
-
-        let mut dev =
-            dev.stdin(Stdio::null()).stdout(File::create(&output)?).stderr(log).spawn()?;
-
-        // `dev` prints "next:" once all nodes are up.
-        let is_up = || fs::read_to_string(&output).is_ok_and(|text| text.contains("next:"));
-        let deadline = Instant::now() + FOUNDED_WITHIN;
-        while !is_up() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(5));
-        }
-
-        signal(dev.id(), "TERM");
-        let status = dev.wait()?;
-        anyhow::ensure!(Instant::now() < deadline, "the cluster does not come up in time");
-        anyhow::ensure!(status.success(), "halfmoon dev ended with {status}");
-        Ok(())
+        // The nodes of `halfmoon dev` have the same names as those of this run.
+        let cluster = Cluster { program: program.to_owned(), ..nodes.setup.cluster.clone() };
+        let log = File::create(nodes.setup.folder.join("founding.log"))?;
+        cluster.start_with(&["--standbys", "2", "--engines", "3"], log.into())?.stop()?;
+        Ok(nodes)
     }
 
     fn process(&mut self, node: Node) -> anyhow::Result<&mut Process> {
@@ -199,20 +167,10 @@ impl Cluster {
 
     fn halfmoon_command(&self, node: Node, program: &Path) -> anyhow::Result<Command> {
         let (setup, address) = (&self.setup, net::address(node));
-        let data = setup.data().join(node.to_string());
         let mut command = net::inside(node);
-        command
-            .arg(program)
-            .args(["run", "--until-stdin-ends", "--role", node.role()])
-            .args(["--node", &node.id().to_string(), "--segment-mib", SEGMENT_MIB])
-            .args(["--listen", &format!("{address}:0"), "--http", &format!("{address}:{PORT}")])
-            .args(["--meta", &setup.meta(), "--data-dir"])
-            .arg(data)
-            .args(&setup.settings)
-            // The node ends when this pipe closes. So it never outlives this process, even after a kill.
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(self.log(node)?);
+        setup.cluster.add_node(command.arg(program), node.role(), node.id(), self.log(node)?)?;
+        command.args(["--listen", &format!("{address}:0"), "--http", &format!("{address}:{PORT}")]);
+        command.args(&setup.settings);
 
         if let Some(faketime) = &setup.faketime {
             let clock = setup.clock(node);
@@ -270,7 +228,7 @@ impl Cluster {
         let process = self.process(node)?;
         process.program = program.to_owned();
         if let Some(mut child) = process.child.take() {
-            anyhow::ensure!(ends_in_time(&mut child)?, "{node} does not end when it is asked to");
+            anyhow::ensure!(ends_in_time(&mut child), "{node} does not end when it is asked to");
         }
         self.release(node)
     }
@@ -339,7 +297,7 @@ impl Cluster {
 
     /// Changes a byte in the middle of the newest journal of a node's state store. The node must not run.
     pub(super) fn damage(&self, node: Node) -> anyhow::Result<()> {
-        let store = self.setup.data().join(node.to_string()).join("store");
+        let store = self.setup.data(node).join("store");
         let mut journals = Vec::new();
         for entry in fs::read_dir(store)? {
             let path = entry?.path();
@@ -415,33 +373,19 @@ impl Cluster {
                 }
                 let Some(mut child) = process.child.take() else { continue };
                 drop(child.stdin.take());
-                if !ends_in_time(&mut child)? {
+                if !ends_in_time(&mut child) {
                     let node = process.node;
                     killed.push(node);
                     child.kill()?;
-                    anyhow::ensure!(ends_in_time(&mut child)?, "{node} cannot be killed");
+                    anyhow::ensure!(ends_in_time(&mut child), "{node} cannot be killed");
                 }
             }
         }
         Ok(killed)
     }
-
-    /// Checks the nodes' disks with `halfmoon verify`. The inner result has the command's output: `Ok` if the
-    /// disks are sound, and `Err` if it has found a flaw.
-    pub(super) fn verify(&self) -> anyhow::Result<Result<String, String>> {
-        let output = Command::new(&self.setup.program)
-            .args(["verify", "--data-dir"])
-            .arg(self.setup.data())
-            .stdin(Stdio::null())
-            .output()?;
-        let report = String::from_utf8_lossy(&output.stdout).into_owned();
-        let error = String::from_utf8_lossy(&output.stderr).into_owned();
-        fs::write(self.setup.folder.join("verify.out"), format!("{report}{error}"))?;
-        Ok(if output.status.success() { Ok(report) } else { Err(report + &error) })
-    }
 }
 
-impl Drop for Cluster {
+impl Drop for Nodes {
     fn drop(&mut self) {
         for process in &mut self.processes {
             if let Some(child) = &mut process.child {
@@ -452,24 +396,6 @@ impl Drop for Cluster {
             }
         }
     }
-}
-
-/// Waits for the end of a process. Returns `false` if that takes longer than [`STOP_WITHIN`].
-fn ends_in_time(child: &mut Child) -> anyhow::Result<bool> {
-    let deadline = Instant::now() + STOP_WITHIN;
-    while child.try_wait()?.is_none() {
-        if Instant::now() > deadline {
-            return Ok(false);
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    Ok(true)
-}
-
-/// Sends a signal to a process. If the process is gone, nothing happens.
-fn signal(pid: u32, name: &str) {
-    let mut kill = Command::new("kill");
-    kill.args([format!("-{name}"), pid.to_string()]).stderr(Stdio::null()).status().ok();
 }
 
 /// The folder of a run, in the build directory.

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use halfmoon_bench::random::{STEP, random_from};
+
 use super::net::Link;
 
 /// A node of the cluster, by its index in [`NODES`].
@@ -414,11 +416,9 @@ pub(super) struct Random(pub(super) u64);
 
 impl Random {
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        let number = random_from(self.0);
+        self.0 = self.0.wrapping_add(STEP);
+        number
     }
 
     pub(super) fn below(&mut self, bound: u64) -> u64 {

@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::cluster::{self, Cluster, Setup};
 use super::driver::Driver;
-use super::gateways::Gateways;
 use super::net::{self, Net};
-use super::plan::{Capabilities, ENGINES, Node};
+use super::nodes::{self, Nodes, SEGMENT_MIB, Setup};
+use super::plan::{Capabilities, ENGINES, ETCD};
 use super::programs::{self, Programs};
 use super::scenario::Scenario;
 use super::stage::{Stage, Workload};
 use super::travel::Travel;
 use super::{Built, MachineSupport, Options, machine_support, verdict};
+use crate::cluster::Cluster;
+use crate::gateways::Gateways;
 
 /// Runs everything, in the namespaces of this process. Returns whether nothing was wrong.
 pub(super) fn run(options: &Options, built: &Built) -> anyhow::Result<bool> {
@@ -28,7 +29,7 @@ pub(super) fn run(options: &Options, built: &Built) -> anyhow::Result<bool> {
         if etcd { "etcd" } else { "a directory" }
     );
 
-    let folder = cluster::folder(seed);
+    let folder = nodes::folder(seed);
     fs::create_dir_all(&folder)?;
     let program = copy(&built.halfmoon, &folder, "halfmoon")?;
     let scenario = scenario(options, seed, capabilities, &program);
@@ -40,8 +41,11 @@ pub(super) fn run(options: &Options, built: &Built) -> anyhow::Result<bool> {
         false => (Box::new(Travel::default()), Vec::new()),
     };
 
-    let faketime = cluster::find_faketime();
-    let setup = Setup { folder: folder.clone(), program, settings, disk_kind, faketime, etcd };
+    let faketime = nodes::find_faketime();
+    let etcd = etcd.then(|| format!("etcd://{}/chaos", net::gateway(ETCD)));
+    let cluster =
+        Cluster { etcd, segment_mib: SEGMENT_MIB, ..Cluster::new(&program, folder.join("data"))? };
+    let setup = Setup { folder: folder.clone(), cluster, settings, disk_kind, faketime };
     let stage = Stage::new(setup, Gateways::new(ENGINES.map(net::gateway).to_vec()));
     stage.note(carry_out(&stage, &scenario, &*workload, options.upgrade_from.as_deref()));
 
@@ -95,10 +99,10 @@ fn carry_out(
     workload: &dyn Workload,
     older: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let nodes: Vec<Node> = Node::all(stage.setup.etcd).collect();
+    let nodes = stage.setup.nodes();
     let net = Net::make(&nodes)?;
-    let program = older.unwrap_or(&stage.setup.program);
-    let mut cluster = Cluster::create(stage.setup.clone(), &nodes, program)?;
+    let program = older.unwrap_or(&stage.setup.cluster.program);
+    let mut cluster = Nodes::create(stage.setup.clone(), program)?;
     for node in nodes {
         cluster.start(node)?;
     }

@@ -3,13 +3,9 @@
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::cluster::Setup;
 use super::driver::Driver;
-use super::gateways::{Gateways, RETRY_PAUSE};
-
-/// How long anything may take to end once there are no faults. The limit is generous, because machines can be
-/// slow and the pauses between attempts grow. A real hang exceeds any limit.
-pub(super) const END_WITHIN: Duration = Duration::from_secs(120);
+use super::nodes::Setup;
+use crate::gateways::{END_WITHIN, Gateways, RETRY_PAUSE};
 
 /// An application with its clients.
 pub(super) trait Workload: Sync {

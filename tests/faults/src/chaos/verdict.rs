@@ -4,13 +4,10 @@
 use std::fs;
 use std::time::Duration;
 
-use super::cluster::Cluster;
 use super::driver::Driver;
+use super::nodes::Nodes;
 use super::plan::Node;
 use super::stage::Stage;
-
-/// The most findings of one kind that are printed.
-pub(super) const PRINTED_MAX: usize = 5;
 
 /// Prints how many faults and answers there were since the clients `began`.
 pub(super) fn print_counts(stage: &Stage, driver: &Driver<'_>, began: Duration) {
@@ -26,7 +23,7 @@ pub(super) fn print_counts(stage: &Stage, driver: &Driver<'_>, began: Duration) 
 }
 
 /// Stops the nodes, and judges them.
-pub(super) fn judge_nodes(stage: &Stage, cluster: &mut Cluster) -> anyhow::Result<()> {
+pub(super) fn judge_nodes(stage: &Stage, cluster: &mut Nodes) -> anyhow::Result<()> {
     for node in cluster.stop()? {
         stage.note_wrong(format!("{node} does not end when it is asked to"));
     }
@@ -39,23 +36,9 @@ pub(super) fn judge_nodes(stage: &Stage, cluster: &mut Cluster) -> anyhow::Resul
             }
         }
     }
-    judge_disks(stage, cluster)
-}
 
-/// Checks the disks with `halfmoon verify`.
-fn judge_disks(stage: &Stage, cluster: &Cluster) -> anyhow::Result<()> {
-    let report = match cluster.verify()? {
-        Ok(report) => {
-            let lines = report.lines().filter(|line| line.contains(": ") && !line.contains("note"));
-            println!("verify: sound; {}", lines.collect::<Vec<_>>().join("; "));
-            return Ok(());
-        }
-        Err(report) => report,
-    };
-
-    let last = report.lines().last().unwrap_or_default();
-    let flaws = report.lines().filter(|line| line.contains("FLAW")).take(PRINTED_MAX);
-    let flaws = flaws.collect::<Vec<_>>().join("\n  ");
-    let file = stage.setup.folder.join("verify.out");
-    anyhow::bail!("halfmoon verify reports flaws ({}):\n  {flaws}\n  …\n  {last}", file.display())
+    let report = stage.setup.cluster.verify(&stage.setup.folder.join("verify.out"))?;
+    let lines = report.lines().filter(|line| line.contains(": ") && !line.contains("note"));
+    println!("verify: sound; {}", lines.collect::<Vec<_>>().join("; "));
+    Ok(())
 }

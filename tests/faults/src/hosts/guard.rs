@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// The guard's script. It waits until its input is closed, which happens at the latest when `xtask` ends.
+/// The guard's script. It waits until its input is closed, which happens at the latest when the run ends.
 /// Then it removes the control groups and the folder. A group can be removed once all processes in it have
 /// ended.
 const SCRIPT: &str = r#"cat > /dev/null

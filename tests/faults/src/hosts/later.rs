@@ -10,7 +10,7 @@ use super::machines::{Machines, address};
 use super::operator::Operator;
 use super::playbook::Playbooks;
 use super::run::{Arguments, COUNTING, HOSTS, Steps, check_unchanged, open_ports};
-use crate::volume::must_run;
+use crate::run::must_run;
 
 /// The host that is lost.
 const LOST: u8 = 3;

@@ -9,11 +9,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use xtask::hosts::base::USER;
 
-use super::base::USER;
-use crate::cluster::ProcessTree;
+use crate::process::ProcessTree;
 use crate::rdma::{Image, command_with_own_system};
-use crate::volume::must_run;
+use crate::run::must_run;
 
 /// The folder in which `ip` keeps the names of network namespaces. It is a file system that only this run
 /// sees.

@@ -12,9 +12,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 
 use super::machines::address;
-use crate::cluster::ProcessTree;
-use crate::run::root;
-use crate::volume::must_run;
+use crate::process::ProcessTree;
+use crate::run::{must_run, root};
 
 /// The options of a demo that takes a few seconds.
 const SHORT_DEMO: &str = "--quick";

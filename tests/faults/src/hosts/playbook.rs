@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
+use xtask::hosts::base::USER;
 
-use super::base::USER;
 use super::machines::{NETNS_FOLDER, SSH_OPTIONS};
-use crate::run::root;
-use crate::volume::must_run;
+use crate::run::{must_run, root};
 
 /// How many of its last lines are shown when a playbook fails.
 const SHOWN_MAX: usize = 60;

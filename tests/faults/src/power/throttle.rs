@@ -7,7 +7,7 @@ use std::fs;
 use std::os::linux::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::volume::wait_until;
+use crate::process::wait_until;
 
 /// For version 1 and version 2 of control groups: the directory of all groups, and the file in a group that
 /// takes the limit.

@@ -7,8 +7,8 @@ use serde::de::DeserializeOwned;
 
 use super::client::KEYLESS_WITHIN;
 use super::{Account, NAMESPACES, Programs, draw};
-use crate::chaos::gateways::Gateways;
 use crate::chaos::stage::{Stage, lock};
+use crate::gateways::{Gateways, text};
 
 /// For each client, the number of its last program with effects that was answered.
 pub(super) fn turns(programs: &Programs) -> Vec<u64> {
@@ -89,7 +89,7 @@ impl Auditor<'_> {
         self.stage.insist(|| {
             let reply = self.gateways.post(&path, &headers, &body, KEYLESS_WITHIN);
             let reply = reply.context("no answer")?;
-            anyhow::ensure!(reply.status == 200, "{function}: {} {}", reply.status, reply.text());
+            anyhow::ensure!(reply.status == 200, "{function}: {} {}", reply.status, text(&reply));
             Ok(serde_json::from_slice(&reply.body)?)
         })
     }

@@ -5,15 +5,15 @@ use std::io::Write as _;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
+use halfmoon_cluster::http::Reply;
 use halfmoon_programs::{Action, End, Op, Program, Report};
 use serde_json::Value;
 
 use super::draw::{self, Dice};
 use super::{Account, KEEP_RESULTS, Programs};
-use crate::chaos::gateways::ANSWER_WITHIN;
 use crate::chaos::plan::Random;
 use crate::chaos::stage::{Stage, lock};
-use crate::http::Reply;
+use crate::gateways::{ANSWER_WITHIN, text};
 
 /// Pause between two programs.
 const PAUSE: Duration = Duration::from_millis(60);
@@ -134,7 +134,7 @@ impl<'a> Client<'a> {
 
         let answer =
             self.ask(program, key).with_context(|| format!("program {number}, {ops:?}"))?;
-        self.record(&format!("{number} ends: {} {}", answer.reply.status, answer.reply.text()))?;
+        self.record(&format!("{number} ends: {} {}", answer.reply.status, text(&answer.reply)))?;
         let report = self.check(program, &answer).with_context(|| format!("program {number}"))?;
         anyhow::ensure!(
             report.values == expected,
@@ -171,7 +171,7 @@ impl<'a> Client<'a> {
 
             may_have_begun = true;
             let reply = reply.context("no answer")?;
-            anyhow::ensure!(is_final(&reply), "no end: {} {}", reply.status, reply.text());
+            anyhow::ensure!(is_final(&reply), "no end: {} {}", reply.status, text(&reply));
             Ok(Answer { not_before, reply })
         })
     }
@@ -193,7 +193,7 @@ impl<'a> Client<'a> {
     /// Checks everything in an answer but the values that were read. Returns the report.
     fn check(&self, program: &Program, answer: &Answer) -> anyhow::Result<Report> {
         let Answer { not_before, reply } = answer;
-        let unexpected = || format!("the answer is {} {}", reply.status, reply.text());
+        let unexpected = || format!("the answer is {} {}", reply.status, text(reply));
         let report = report(reply).with_context(unexpected)?;
         anyhow::ensure!(report.number == program.number, "it has another's answer: {report:?}");
 
@@ -231,7 +231,7 @@ impl<'a> Client<'a> {
 
 /// Whether a request need not be sent again.
 fn is_final(reply: &Reply) -> bool {
-    !matches!(reply.status, 202 | 408 | 429 | 503)
+    !matches!(reply.status.as_u16(), 202 | 408 | 429 | 503)
 }
 
 fn is_key_in_use(reply: &Reply) -> bool {
@@ -246,7 +246,7 @@ fn error(reply: &Reply) -> Value {
 
 /// The report in the result or in the error of a program.
 fn report(reply: &Reply) -> Option<Report> {
-    match reply.status {
+    match reply.status.as_u16() {
         200 => serde_json::from_slice(&reply.body).ok(),
         422 => serde_json::from_str(error(reply)["message"].as_str()?).ok(),
         _ => None,
@@ -256,7 +256,7 @@ fn report(reply: &Reply) -> Option<Report> {
 /// Checks that a request that was sent again has got the first answer.
 fn check_same(first: &Reply, again: &Reply) -> anyhow::Result<()> {
     let is_same = again.status == first.status && report(again) == report(first);
-    anyhow::ensure!(is_same, "an answer was {}, and is now {}", first.text(), again.text());
+    anyhow::ensure!(is_same, "an answer was {}, and is now {}", text(first), text(again));
     Ok(())
 }
 
@@ -264,7 +264,7 @@ fn check_same(first: &Reply, again: &Reply) -> anyhow::Result<()> {
 fn check_shown(answer: &Reply, documents: &[Option<Value>]) -> anyhow::Result<()> {
     for shown in documents.iter().flatten().filter(|shown| shown["state"] == "finished") {
         let is_same = shown["error"]["message"] == error(answer)["message"];
-        anyhow::ensure!(is_same, "an answer was {}, but an engine shows {shown}", answer.text());
+        anyhow::ensure!(is_same, "an answer was {}, but an engine shows {shown}", text(answer));
     }
     Ok(())
 }

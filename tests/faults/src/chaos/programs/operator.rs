@@ -11,11 +11,11 @@ use halfmoon_programs::Table;
 use serde_json::Value;
 
 use super::{NAMESPACES, Programs, audit};
-use crate::chaos::gateways::{ANSWER_WITHIN, Gateways};
 use crate::chaos::plan::Random;
-use crate::chaos::stage::{END_WITHIN, Stage, lock};
+use crate::chaos::stage::{Stage, lock};
 use crate::cluster::Cluster;
-use crate::volume::must_run;
+use crate::gateways::{ANSWER_WITHIN, END_WITHIN, text};
+use crate::run::must_run;
 
 /// Pause between two changes.
 const CHANGE_PAUSE: Duration = Duration::from_millis(1500);
@@ -47,7 +47,7 @@ impl<'a> Operator<'a> {
         let path = format!("/v1/deploy?namespace={namespace}");
         let reply = self.stage.gateways.post(&path, &[], &binary, END_WITHIN);
         let reply = reply.context("a deployment has no answer")?;
-        anyhow::ensure!(reply.status == 200, "not deployed: {}", reply.text());
+        anyhow::ensure!(reply.status == 200, "not deployed: {}", text(&reply));
         self.programs.count("deployments");
         Ok(())
     }
@@ -139,7 +139,7 @@ impl<'a> Operator<'a> {
         let path = format!("/v1/tables/{}?protocol={protocol}", table.replace('/', "."));
         let reply = self.stage.gateways.post(&path, &[], b"", ANSWER_WITHIN);
         let reply = reply.context("no answer")?;
-        anyhow::ensure!(reply.status == 202, "{table} is not switched: {}", reply.text());
+        anyhow::ensure!(reply.status == 202, "{table} is not switched: {}", text(&reply));
         self.programs.count("protocols set");
         Ok(())
     }
@@ -163,7 +163,7 @@ impl<'a> Operator<'a> {
     /// Makes a backup in place of the one before. Returns its target.
     fn back_up(&self) -> anyhow::Result<PathBuf> {
         let target = self.empty_folder("backups")?;
-        let meta = self.stage.setup.meta();
+        let meta = self.stage.setup.cluster.meta()?;
         self.halfmoon(["backup".as_ref(), target.as_ref(), "--meta".as_ref(), meta.as_ref()])?;
         Ok(target)
     }
@@ -173,9 +173,8 @@ impl<'a> Operator<'a> {
         let data = self.empty_folder("restored")?;
         self.halfmoon(["restore".as_ref(), backup.as_ref(), "--data-dir".as_ref(), data.as_ref()])?;
 
-        let cluster = Cluster::start(&self.stage.setup.program, &data)?;
-        let gateways = Gateways::new(cluster.gateways().to_vec());
-        audit::audit(self.programs, self.stage, &gateways, turns)
+        let dev = Cluster::new(&self.stage.setup.cluster.program, data)?.start()?;
+        audit::audit(self.programs, self.stage, &dev.gateways, turns)
             .context("in a restored backup")?;
         self.programs.count("backups restored and audited");
         self.stage.print("a backup is restored and audited");
@@ -194,7 +193,7 @@ impl<'a> Operator<'a> {
     /// Runs a command of the program under test. A command that hangs is ended, and fails.
     fn halfmoon(&self, arguments: [&OsStr; 4]) -> anyhow::Result<()> {
         let mut command = Command::new("timeout");
-        command.arg(END_WITHIN.as_secs().to_string()).arg(&self.stage.setup.program);
+        command.arg(END_WITHIN.as_secs().to_string()).arg(&self.stage.setup.cluster.program);
         must_run(command.args(arguments)).map(drop)
     }
 }

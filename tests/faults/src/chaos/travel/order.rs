@@ -5,8 +5,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use halfmoon_bench::apps::audit::ClientAnswer;
+
 use super::Reservation;
-use super::audit::ClientAnswer;
 
 /// The sale of a *place*: a room or a seat.
 struct Sale<'a> {
@@ -63,8 +64,9 @@ fn judge_sales(what: &str, mut sales: Vec<Sale<'_>>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use halfmoon_bench::apps::audit::Row;
+
     use super::*;
-    use crate::chaos::travel::audit::Row;
 
     /// A reservation that has got this room of one hotel. The times are in ms.
     fn reservation(number: usize, began: u64, ended: u64, room: u32) -> Reservation {
