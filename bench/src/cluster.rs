@@ -61,8 +61,8 @@ pub(crate) struct OwnCluster {
 }
 
 impl OwnCluster {
-    /// Starts the cluster in a directory, or founds one there. Its nodes log to files. They need no token, and
-    /// replace no member by themselves.
+    /// Starts the cluster in a directory, or founds one there. Its nodes log to files. They need no token,
+    /// and replace no member by themselves.
     pub(crate) fn start(
         directory: &Path,
         shape: Shape,

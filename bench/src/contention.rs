@@ -139,8 +139,8 @@ async fn run_rounds(
     Ok(rounds)
 }
 
-/// Compares one client with `many` clients on one counter, several times. Call this after [`run_rounds`], which
-/// deploys the functions.
+/// Compares one client with `many` clients on one counter, several times. Call this after [`run_rounds`],
+/// which deploys the functions.
 async fn compare(
     gateways: &Arc<Gateways>,
     many: u32,

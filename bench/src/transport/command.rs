@@ -318,13 +318,14 @@ impl Report {
         };
 
         let row = |row: &Row| {
+            let median_of = |rounds: &[f64]| row.transport.map(|_| median(rounds.iter().copied()));
             json!({
                 "transport": row.transport.map_or("sockets", TransportKind::name),
                 "polling": row.polling.name(),
                 "delays": row.measured.delays.iter().map(delay).collect::<Vec<_>>(),
-                "small_messages_per_s": row.transport.map(|_| median(row.measured.rates_per_s.iter().copied())),
+                "small_messages_per_s": median_of(&row.measured.rates_per_s),
                 "small_messages_per_s_rounds": row.measured.rates_per_s,
-                "bytes_per_s": row.transport.map(|_| median(row.measured.bandwidths_per_s.iter().copied())),
+                "bytes_per_s": median_of(&row.measured.bandwidths_per_s),
                 "bytes_per_s_rounds": row.measured.bandwidths_per_s,
             })
         };

@@ -118,8 +118,8 @@ impl Cluster {
         }
     }
 
-    /// Has `halfmoon verify` check the disks, and returns its report. A flaw is an error, which names the first
-    /// ones. The whole report is then in the file `keep`.
+    /// Has `halfmoon verify` check the disks, and returns its report. A flaw is an error, which names the
+    /// first ones. The whole report is then in the file `keep`.
     pub(crate) fn verify(&self, keep: &Path) -> anyhow::Result<String> {
         let mut command = Command::new(&self.program);
         let output = command.args(["verify", "--data-dir"]).arg(self.layout.root()).output()?;

@@ -1,5 +1,5 @@
-//! Whole clusters of real processes under faults. `cargo xtask` builds and runs this program, for its commands
-//! `chaos`, `power`, `rdma`, `monitoring` and `hosts`.
+//! Whole clusters of real processes under faults. `cargo xtask` builds and runs this program, for its
+//! commands `chaos`, `power`, `rdma`, `monitoring` and `hosts`.
 
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, reason = "a command line tool")]

@@ -108,8 +108,8 @@ impl Client<'_> {
         anyhow::bail!("{function} did not end within {} s", END_WITHIN.as_secs())
     }
 
-    /// Asks one gateway for the result of a function, once. `None`: there is no answer, or none that is final.
-    /// A call without a key is a read, and sees all calls that have ended.
+    /// Asks one gateway for the result of a function, once. `None`: there is no answer, or none that is
+    /// final. A call without a key is a read, and sees all calls that have ended.
     fn ask(self, function: &str, key: Option<&str>, input: &str) -> anyhow::Result<Option<Bytes>> {
         let is_expected = self.trouble == Trouble::Expected;
         let within = if is_expected { ANSWER_WITHIN } else { CALM_WITHIN };

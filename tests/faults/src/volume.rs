@@ -7,8 +7,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use anyhow::Context as _;
-
 use crate::process::{ProcessTree, wait_until};
 use crate::run::{has, is_root, must_run, target};
 

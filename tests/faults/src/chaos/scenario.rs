@@ -76,7 +76,7 @@ fn expect_answers(
     driver.during(fault, |driver| driver.pass(lasting))?;
 
     let answers = stage.answers();
-    let count = |time: Range<Duration>| answers.iter().filter(|at| time.contains(at)).count();
+    let count = |time: Range<Duration>| answers.iter().filter(|at| time.contains(*at)).count();
     let ended = began + lasting;
     let (all, late) = (count(began..ended), count(ended - lasting / 4..ended));
     stage.print(&format!("{all} requests were answered meanwhile, {late} in the last quarter"));
