@@ -1,22 +1,18 @@
 //! `halfmoon invocations`: lists invocations, and resumes, cancels or retries them.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
-use bytes::Bytes;
-use halfmoon_cluster::http::Call;
-use hyper::Method;
+use halfmoon_api::invocations::{
+    self as api, Invocation, ListQuery, Output, Progress, ResumeQuery, ResumeVersion,
+};
+use halfmoon_api::{ErrorCode, Outcome, Request};
 use serde_json::Value;
 
 use crate::cli::{
-    InvocationIds, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, Target,
-    VersionName,
+    InvocationIds, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, VersionName,
 };
-use crate::client::send;
-use crate::commands::{print, status::error_text};
+use crate::client::print_answer;
 
-/// How long an engine may take to answer. It asks the other engines first.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many characters of an error a list shows.
 const ERROR_CHARS_MAX: usize = 100;
 
@@ -25,87 +21,72 @@ pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
         None => list(&options.list),
         Some(InvocationsCommand::List(options)) => list(options),
         Some(InvocationsCommand::Show(options)) => show(options),
-        Some(InvocationsCommand::Cancel(named)) => request_for_each(named, "cancel"),
-        Some(InvocationsCommand::Retry(named)) => request_for_each(named, "retry"),
+        Some(InvocationsCommand::Cancel(named)) => {
+            request_for_each(named, Request::cancel, outcome_text)
+        }
+        Some(InvocationsCommand::Retry(named)) => {
+            request_for_each(named, Request::retry, |outcome| match outcome {
+                Outcome::Returned(_) => "had ended",
+                Outcome::Running(invocation) => outcome_text(invocation),
+            })
+        }
         Some(InvocationsCommand::Resume(options)) => {
-            let action = match options.version {
-                None => "resume",
-                Some(VersionName::Current) => "resume?version=current",
-                Some(VersionName::Recorded) => "resume?version=recorded",
-            };
-            request_for_each(&options.named, action)
+            let version = options.version.map(|version| match version {
+                VersionName::Current => ResumeVersion::Current,
+                VersionName::Recorded => ResumeVersion::Recorded,
+            });
+            let query = ResumeQuery { version };
+            request_for_each(&options.named, |id| Request::resume(id, &query), outcome_text)
         }
     }
 }
 
-fn request(target: &Target, method: Method, path: &str) -> anyhow::Result<Value> {
-    let call = Call { method, path, headers: &[], body: Bytes::new(), timeout: ANSWER_TIMEOUT };
-    let reply = send(target, &call)?;
-    anyhow::ensure!(reply.status.is_success(), "{}", error_text(&reply));
-    Ok(serde_json::from_slice(&reply.body)?)
-}
-
 fn list(options: &InvocationsList) -> anyhow::Result<ExitCode> {
-    let mut path = format!("/v1/invocations?limit={}", options.limit);
-    let states = options.state.join(",");
-    for (name, value) in [("state", Some(&states)), ("function", options.function.as_ref())] {
-        let Some(value) = value.filter(|value| !value.is_empty()) else { continue };
-        anyhow::ensure!(
-            value.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | ',')),
-            "--{name} {value}: only letters, digits, '-', '_' and '.'"
-        );
-        path = format!("{path}&{name}={value}");
-    }
-
-    let answer = request(&options.target, Method::GET, &path)?;
-    if options.target.json {
-        print(&answer.to_string());
-    } else {
-        describe_list(&answer).iter().for_each(|line| print(line));
-    }
-
+    let states = options.state.iter().filter(|state| !state.is_empty());
+    let query = ListQuery {
+        states: states.map(|state| state.as_str().into()).collect(),
+        function: options.function.clone().filter(|function| !function.is_empty()),
+        limit: Some(options.limit as usize),
+    };
+    print_answer(&options.target, Request::invocations(&query), describe_list)?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Describes a list of invocations for a person.
-fn describe_list(answer: &Value) -> Vec<String> {
-    let invocations = answer["invocations"].as_array().map_or(&[][..], Vec::as_slice);
-    let text = |value: &Value| value.as_str().unwrap_or("").to_owned();
+fn describe_list(list: &api::Invocations) -> Vec<String> {
     let mut lines = Vec::new();
-    if invocations.is_empty() {
+    if list.invocations.is_empty() {
         lines.push("no invocations in these states".to_owned());
     } else {
         let head = ["ID", "STATE", "FUNCTION", "AGE", "ATTEMPTS", "NEXT", "LAST ERROR"];
         lines.push(table_row(head.map(str::to_owned)));
     }
 
-    for invocation in invocations {
-        let next = match invocation["next_in_ms"].as_u64() {
+    for invocation in &list.invocations {
+        let next = match invocation.next_in_ms {
             Some(ms) => format!("in {}", duration_text(ms)),
             None => String::new(),
         };
-        let error = text(&invocation["error"]).replace('\n', " ");
+        let error = invocation.error.as_deref().unwrap_or_default().replace('\n', " ");
         lines.push(table_row([
-            text(&invocation["id"]),
-            text(&invocation["state"]),
-            text(&invocation["function"]),
-            duration_text(invocation["age_ms"].as_u64().unwrap_or(0)),
-            invocation["attempts"].to_string(),
+            invocation.id.clone(),
+            invocation.state.to_string(),
+            invocation.function.clone().unwrap_or_default(),
+            duration_text(invocation.age_ms),
+            invocation.attempts.to_string(),
             next,
             error.chars().take(ERROR_CHARS_MAX).collect(),
         ]));
     }
 
-    if answer["more"] == true {
+    if list.more {
         lines.push("there are more; see --limit, --state and --function".to_owned());
     }
 
-    for engine in answer["unanswered"].as_array().into_iter().flatten() {
+    for engine in &list.unanswered {
         lines.push(format!(
             "engine {} does not answer ({}); it has {} unfinished invocations",
-            engine["engine"],
-            text(&engine["why"]),
-            engine["unfinished"]
+            engine.engine, engine.why, engine.unfinished
         ));
     }
 
@@ -131,60 +112,76 @@ fn duration_text(ms: u64) -> String {
 }
 
 fn show(options: &InvocationsShow) -> anyhow::Result<ExitCode> {
-    let answer = request(&options.target, Method::GET, &invocation_path(&options.id)?)?;
-    if options.target.json {
-        print(&answer.to_string());
-    } else {
-        describe(&answer).iter().for_each(|line| print(line));
-    }
+    check_id(&options.id)?;
+    print_answer(&options.target, Request::invocation(&options.id), describe)?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn invocation_path(id: &str) -> anyhow::Result<String> {
+fn check_id(id: &str) -> anyhow::Result<()> {
     let is_id = !id.is_empty() && id.chars().all(|c| c.is_ascii_hexdigit());
     anyhow::ensure!(is_id, "{id:?} is not an invocation's id: 32 hexadecimal digits");
-    Ok(format!("/v1/invocations/{id}"))
+    Ok(())
 }
 
 /// Describes one invocation for a person.
-fn describe(answer: &Value) -> Vec<String> {
-    let text = |value: &Value| value.as_str().map(str::to_owned);
-    let state = text(&answer["state"]).or_else(|| text(&answer["status"])).unwrap_or_default();
-    let mut lines = vec![format!("{} {state}", text(&answer["id"]).unwrap_or_default())];
-    if let Some(function) = text(&answer["function"]) {
-        lines.push(format!("function: {function}, attempts: {}", answer["attempts"]));
-    }
+fn describe(invocation: &Invocation) -> Vec<String> {
+    let function_line =
+        |function: &String, attempts| format!("function: {function}, attempts: {attempts}");
+    let error_line = |error: &String| format!("error: {error}");
 
-    let error = text(&answer["error"]["message"]).or_else(|| text(&answer["trouble"]));
-    lines.extend(error.map(|error| format!("error: {error}")));
-    if let Some(ms) = answer["next_in_ms"].as_u64() {
-        lines.push(format!("next attempt: in {}", duration_text(ms)));
-    }
-    if let Some(ms) = answer["ends_in_ms"].as_u64() {
-        lines.push(format!("parked if it keeps failing: in {}", duration_text(ms)));
-    }
-
-    for name in ["result", "result_text", "result_bytes"] {
-        if let Some(result) = answer.get(name) {
-            lines.push(format!("result: {}", text(result).unwrap_or_else(|| result.to_string())));
+    let mut lines = Vec::new();
+    let state = match &invocation.progress {
+        Progress::Running { function, attempts, trouble, .. } => {
+            lines.extend(function.as_ref().map(|function| function_line(function, attempts)));
+            lines.extend(trouble.as_ref().map(error_line));
+            "running"
         }
-    }
+        Progress::Retrying { function, attempts, trouble, next_in_ms, ends_in_ms } => {
+            lines.extend(function.as_ref().map(|function| function_line(function, attempts)));
+            lines.push(error_line(trouble));
+            for (what, ms) in
+                [("next attempt", next_in_ms), ("parked if it keeps failing", ends_in_ms)]
+            {
+                lines.extend(ms.map(|ms| format!("{what}: in {}", duration_text(ms))));
+            }
+            "retrying"
+        }
+        Progress::Parked { function, attempts, error, .. } => {
+            lines.extend([function_line(function, attempts), error_line(&error.message)]);
+            "parked"
+        }
+        Progress::Finished { end, .. } => {
+            lines.push(match end {
+                Ok(Output::Json(Value::String(text)) | Output::Text(text)) => {
+                    format!("result: {text}")
+                }
+                Ok(Output::Json(json)) => format!("result: {json}"),
+                Ok(Output::Bytes(bytes)) => format!("result: {}", Value::from(&bytes[..])),
+                Err(error) => error_line(&error.message),
+            });
+            "finished"
+        }
+        Progress::Other { status, state } => state.as_ref().unwrap_or(status),
+        Progress::Accepted | Progress::Unfinished | _ => "running",
+    };
 
+    lines.insert(0, format!("{} {state}", invocation.id));
     lines
 }
 
 /// Sends the same request, such as `cancel`, for each named invocation. If one fails, the others are still
 /// sent.
-fn request_for_each(named: &InvocationIds, action: &str) -> anyhow::Result<ExitCode> {
+fn request_for_each<T>(
+    named: &InvocationIds,
+    request: impl Fn(&str) -> Request<T>,
+    text: impl Fn(&T) -> &'static str,
+) -> anyhow::Result<ExitCode> {
     let mut errors = Vec::new();
     for id in &named.ids {
-        let answer = invocation_path(id)
-            .and_then(|path| request(&named.target, Method::POST, &format!("{path}/{action}")));
-        match answer {
-            Ok(answer) if named.target.json => print(&answer.to_string()),
-            Ok(answer) => print(&describe_outcome(id, &answer)),
-            Err(error) => errors.push(format!("{id}: {error:#}")),
-        }
+        let describe = |answer: &T| vec![format!("{id} {}", text(answer))];
+        let printed =
+            check_id(id).and_then(|()| print_answer(&named.target, request(id), describe));
+        errors.extend(printed.err().map(|error| format!("{id}: {error:#}")));
     }
 
     anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
@@ -192,19 +189,20 @@ fn request_for_each(named: &InvocationIds, action: &str) -> anyhow::Result<ExitC
 }
 
 /// Describes the state of an invocation after a request to change it.
-fn describe_outcome(id: &str, answer: &Value) -> String {
-    let outcome = match answer["error"]["code"].as_str() {
-        Some("cancelled") => "cancelled",
-        Some(_) => "had ended with an error",
-        None if answer["status"] == "finished" => "had ended",
-        None => "goes on; `halfmoon invocations show` tells how it ends",
+fn outcome_text(invocation: &Invocation) -> &'static str {
+    let Progress::Finished { end, .. } = &invocation.progress else {
+        return "goes on; `halfmoon invocations show` tells how it ends";
     };
-    format!("{id} {outcome}")
+    match end {
+        Ok(_) => "had ended",
+        Err(error) if error.code == ErrorCode::Cancelled => "cancelled",
+        Err(_) => "had ended with an error",
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{from_value, json};
 
     use super::*;
 
@@ -220,7 +218,7 @@ mod tests {
             "more": true,
             "unanswered": [{ "engine": 21, "why": "it does not run", "unfinished": 4 }],
         });
-        let lines = describe_list(&answer);
+        let lines = describe_list(&from_value(answer).unwrap());
         assert_eq!(lines.len(), 5, "{lines:#?}");
         assert!(
             lines[1].ends_with("61 s         9  in 12 s    the provider is away"),
@@ -229,7 +227,7 @@ mod tests {
         );
         assert!(lines[2].contains("parked") && lines[2].contains("25 h"), "{}", lines[2]);
         assert!(lines[4].starts_with("engine 21 does not answer"), "{}", lines[4]);
-        let none = describe_list(&json!({ "invocations": [] }));
+        let none = describe_list(&api::Invocations::default());
         assert_eq!(none, ["no invocations in these states"]);
     }
 
@@ -244,9 +242,9 @@ mod tests {
             "next attempt: in 0 s",
             "parked if it keeps failing: in 50 min",
         ];
-        assert_eq!(describe(&answer), expected);
+        assert_eq!(describe(&from_value(answer).unwrap()), expected);
 
         let cancelled = json!({ "status": "finished", "error": { "code": "cancelled" } });
-        assert_eq!(describe_outcome("7a", &cancelled), "7a cancelled");
+        assert_eq!(outcome_text(&from_value(cancelled).unwrap()), "cancelled");
     }
 }

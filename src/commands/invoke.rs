@@ -6,19 +6,26 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use bytes::Bytes;
-use halfmoon_cluster::http::{Call, Reply};
-use halfmoon_engine::gateway::put_result;
+use halfmoon_api::invocations::{Invocation, Output, Progress};
+use halfmoon_api::{Error, ErrorCode, Outcome, Request, Returned};
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
-use hyper::Method;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::cli::Invoke;
-use crate::client::{percent_encode, send};
-use crate::commands::{print, status::error_text};
+use crate::client::send;
+use crate::commands::print;
 
 /// The exit code if the function has not ended. The function goes on, and its result can be asked for later.
 const STILL_RUNNING: u8 = 75;
+
+/// What `--json` prints.
+#[derive(Serialize)]
+struct Printed<'a> {
+    id: &'a str,
+    #[serde(flatten)]
+    result: Option<Output>,
+    status: &'static str,
+}
 
 pub(crate) fn run(options: &Invoke) -> anyhow::Result<ExitCode> {
     let mut from_stdin = Vec::new();
@@ -29,47 +36,50 @@ pub(crate) fn run(options: &Invoke) -> anyhow::Result<ExitCode> {
         options.input.as_bytes()
     };
 
-    let mut reply = call(options, input)?;
+    let mut outcome = call(options, input);
 
     // The key may belong to an earlier call, whose input had the line end.
-    if input.len() < from_stdin.len() && is_key_reused(&reply) {
-        reply = call(options, &from_stdin)?;
+    if input.len() < from_stdin.len() && outcome.as_ref().is_err_and(is_key_reused) {
+        outcome = call(options, &from_stdin);
     }
 
-    match reply.status.as_u16() {
-        200 if options.target.json => {
-            let id = reply.header("halfmoon-instance");
-            let mut value = json!({ "id": id, "status": "finished" });
-            put_result(&mut value, &reply.body);
-            print(&value.to_string());
-            Ok(ExitCode::SUCCESS)
+    match outcome {
+        Ok(Outcome::Returned(returned)) => print_result(options, &returned),
+        Ok(Outcome::Running(invocation)) => print_running(options, &invocation),
+        Err(error) if is_from_engine(&error) => {
+            anyhow::bail!("{}: {error}{}", options.function, file_hint(options))
         }
-        200 => {
-            let mut out = std::io::stdout().lock();
-            out.write_all(&reply.body).and_then(|()| out.write_all(b"\n"))?;
-            Ok(ExitCode::SUCCESS)
-        }
-        202 => {
-            let id = reply.header("halfmoon-instance").unwrap_or("?");
-            if options.target.json {
-                print(&json!({ "id": id, "status": "running" }).to_string());
-            } else {
-                print(&format!("running as {id}"));
-            }
-
-            // The reply has a field `trouble` if attempts of the call have failed. The call still goes on.
-            let body: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
-            if let Some(trouble) = body["trouble"].as_str() {
-                let more = format!("`halfmoon invocations show {id}` tells how it goes on");
-                writeln!(std::io::stderr(), "halfmoon: {trouble}; {more}").ok();
-            }
-            Ok(if options.asynchronous { ExitCode::SUCCESS } else { STILL_RUNNING.into() })
-        }
-        _ => anyhow::bail!("{}: {}{}", options.function, error_text(&reply), file_hint(options)),
+        Err(error) => Err(error),
     }
 }
 
-fn call(options: &Invoke, input: &[u8]) -> anyhow::Result<Reply> {
+fn print_result(options: &Invoke, returned: &Returned) -> anyhow::Result<ExitCode> {
+    if options.target.json {
+        let result = Some(Output::from(&returned.result[..]));
+        print(&serde_json::to_string(&Printed { id: &returned.id, result, status: "finished" })?);
+    } else {
+        let mut out = std::io::stdout().lock();
+        out.write_all(&returned.result).and_then(|()| out.write_all(b"\n"))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print_running(options: &Invoke, invocation: &Invocation) -> anyhow::Result<ExitCode> {
+    let id = &invocation.id;
+    if options.target.json {
+        print(&serde_json::to_string(&Printed { id, result: None, status: "running" })?);
+    } else {
+        print(&format!("running as {id}"));
+    }
+
+    if let Progress::Retrying { trouble, .. } = &invocation.progress {
+        let more = format!("`halfmoon invocations show {id}` tells how it goes on");
+        writeln!(std::io::stderr(), "halfmoon: {trouble}; {more}").ok();
+    }
+    Ok(if options.asynchronous { ExitCode::SUCCESS } else { STILL_RUNNING.into() })
+}
+
+fn call(options: &Invoke, input: &[u8]) -> anyhow::Result<Outcome> {
     anyhow::ensure!(
         input.len() <= INPUT_MAX_BYTES,
         "the input has {} bytes, more than the {INPUT_MAX_BYTES} that are allowed; write large data \
@@ -77,19 +87,12 @@ fn call(options: &Invoke, input: &[u8]) -> anyhow::Result<Reply> {
         input.len()
     );
 
-    let action = if options.asynchronous { "start" } else { "invoke" };
-    let path = format!("/v1/functions/{}/{action}", percent_encode(&options.function));
-    let deadline = options.timeout.saturating_mul(1000).to_string();
-    let mut headers = vec![("halfmoon-deadline-ms", deadline.as_str())];
-    headers.extend(options.key.as_deref().map(|key| ("idempotency-key", key)));
-
-    let request = Call {
-        method: Method::POST,
-        path: &path,
-        headers: &headers,
-        body: Bytes::copy_from_slice(input),
-        timeout: Duration::from_secs(options.timeout.saturating_add(5)),
-    };
+    let new = if options.asynchronous { Request::start } else { Request::invoke };
+    let mut request =
+        new(&options.function, input.to_vec()).deadline(Duration::from_secs(options.timeout));
+    if let Some(key) = &options.key {
+        request = request.key(key);
+    }
     send(&options.target, &request)
 }
 
@@ -102,10 +105,14 @@ fn without_line_end(input: &[u8]) -> &[u8] {
     if is_single && std::str::from_utf8(line).is_ok() { line } else { input }
 }
 
-/// Whether the reply says that the idempotency key was used before with another input.
-fn is_key_reused(reply: &Reply) -> bool {
-    let body: Value = serde_json::from_slice(&reply.body).unwrap_or(Value::Null);
-    reply.status.as_u16() == 422 && body["error"]["code"] == "key_reused"
+/// Whether the error says that the idempotency key was used before with another input.
+fn is_key_reused(error: &anyhow::Error) -> bool {
+    error.downcast_ref().and_then(Error::code) == Some(&ErrorCode::KeyReused)
+}
+
+/// Whether the error is an engine's answer to the call.
+fn is_from_engine(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(Error::Answered(_) | Error::Unknown { id: Some(_), .. }))
 }
 
 /// A hint for a failed call whose input is also the name of a file: perhaps the user meant what is in the

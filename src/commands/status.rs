@@ -1,62 +1,39 @@
 //! `halfmoon functions` and `halfmoon status`.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
-use halfmoon_cluster::http::Reply;
+use halfmoon_api::Request;
+use halfmoon_api::functions::{Function, Functions};
+use halfmoon_api::status::{Lane, Log, Status, Transports};
 use halfmoon_cluster::output::print;
 use halfmoon_cluster::supervisor::{self, DownNode};
 use halfmoon_cluster::{Layout, lanes};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::cli::Target;
-use crate::client::{get, send};
+use crate::client::{print_answer, send};
 
+/// How long an engine may take to answer a request for a status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The status names an invocation once it has kept the log from being trimmed for this many seconds.
 const HOLDS_LOG_S: u64 = 10;
 
-/// Formats an error reply with its hint.
-pub(crate) fn error_text(reply: &Reply) -> String {
-    let body: Value = serde_json::from_slice(&reply.body).unwrap_or(Value::Null);
-    let error = &body["error"];
-    match (error["message"].as_str(), error["hint"].as_str()) {
-        (Some(message), Some(hint)) => format!("{message} ({hint})"),
-        (Some(message), None) => message.to_owned(),
-        (None, _) => format!("{} {}", reply.status, String::from_utf8_lossy(&reply.body)),
-    }
-}
-
-fn fetch(target: &Target, path: &str) -> anyhow::Result<Value> {
-    let reply = send(target, &get(path))?;
-    anyhow::ensure!(reply.status.is_success(), "{}", error_text(&reply));
-    Ok(serde_json::from_slice(&reply.body)?)
-}
-
 pub(crate) fn functions(target: &Target) -> anyhow::Result<ExitCode> {
-    let answer = fetch(target, "/v1/functions")?;
-
-    if target.json {
-        print(&answer.to_string());
-        return Ok(ExitCode::SUCCESS);
-    }
-
-    let functions = answer["functions"].as_array().cloned().unwrap_or_default();
-    if functions.is_empty() {
-        print("no functions yet; add some with `halfmoon deploy ./your-binary`");
-    }
-
-    for function in functions {
-        let text = |field: &str| function[field].as_str().unwrap_or("").to_owned();
-        let version = text("version");
-        let read_only = if function["read_only"] == true { "read only" } else { "" };
-        print(&format!(
-            "{:<32} {:<16} {}",
-            text("name"),
-            version.get(..12).unwrap_or(&version),
-            read_only
-        ));
-    }
-
+    print_answer(target, Request::functions().timeout(STATUS_TIMEOUT), describe_functions)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn describe_functions(list: &Functions) -> Vec<String> {
+    if list.functions.is_empty() {
+        return vec!["no functions yet; add some with `halfmoon deploy ./your-binary`".to_owned()];
+    }
+
+    let describe = |Function { name, version, read_only, .. }: &Function| {
+        let read_only = if *read_only { "read only" } else { "" };
+        format!("{name:<32} {:<16} {read_only}", version.get(..12).unwrap_or(version))
+    };
+    list.functions.iter().map(describe).collect()
 }
 
 /// Prints the status of an engine. For a cluster on this machine, also prints the lanes of all nodes, and the
@@ -74,28 +51,28 @@ pub(crate) fn status(target: &Target) -> anyhow::Result<ExitCode> {
     let line = |down: &DownNode| format!("{} {} is down: {}", down.role, down.node, down.why);
     node_lines.extend(down.iter().map(line));
 
-    let mut answer = match fetch(target, "/v1/status") {
-        Err(error) if target.json || node_lines.is_empty() => return Err(error),
-        answer => answer.ok(),
-    };
+    let request = Request::status().timeout(STATUS_TIMEOUT);
     if target.json {
-        if let Some(Value::Object(answer)) = &mut answer {
-            answer.insert("down".to_owned(), serde_json::to_value(down)?);
-        }
-        answer.into_iter().for_each(|answer| print(&answer.to_string()));
+        let mut answer: Map<String, Value> = send(target, &request.answer_as())?;
+        answer.insert("down".to_owned(), serde_json::to_value(down)?);
+        print(&Value::Object(answer).to_string());
         return Ok(ExitCode::SUCCESS);
     }
 
-    let engine_lines = answer.as_ref().map_or_else(Vec::new, describe);
+    let engine_lines = match send(target, &request) {
+        Ok(status) => describe(&status),
+        Err(error) if node_lines.is_empty() => return Err(error),
+        Err(_) => Vec::new(),
+    };
     engine_lines.iter().chain(&node_lines).for_each(|line| print(line));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Describes how many lanes use each transport, and how much was written over them.
-fn describe_transports(transports: &Value) -> String {
+fn describe_transports(transports: &Transports) -> String {
     let mut in_use = Vec::new();
-    for name in ["tcp", "rdma"] {
-        let (lanes, bytes) = (&transports[name]["lanes"], &transports[name]["bytes"]);
+    for (name, traffic) in [("tcp", &transports.tcp), ("rdma", &transports.rdma)] {
+        let (lanes, bytes) = (traffic.lanes, traffic.bytes);
         if lanes != 0 || bytes != 0 {
             in_use.push(format!("{name}: {lanes} lanes, {bytes} bytes written"));
         }
@@ -104,11 +81,9 @@ fn describe_transports(transports: &Value) -> String {
 }
 
 /// Describes a lane of the engine: its peer, its transport, and the reason for that.
-fn describe_lane(lane: &Value) -> String {
-    let text = |value: &Value| value.as_str().unwrap_or("").to_owned();
-    let line =
-        format!("  to {} {} over {}", text(&lane["role"]), lane["node"], text(&lane["transport"]));
-    match lane["why"].as_str() {
+fn describe_lane(lane: &Lane) -> String {
+    let line = format!("  to {} {} over {}", lane.role, lane.node, lane.transport);
+    match &lane.why {
         Some(why) => format!("{line}: {why}"),
         None => line,
     }
@@ -116,28 +91,25 @@ fn describe_lane(lane: &Value) -> String {
 
 /// Describes how much of the log is not trimmed, and names the invocation that has long kept it from being
 /// trimmed, if there is one.
-fn describe_log_size(log: &Value) -> String {
-    let number = |value: &Value| value.as_u64().unwrap_or(0);
-    let age_s = number(&log["safe_point_age_ms"]) / 1000;
-    let (records, kib) = (number(&log["records"]), number(&log["bytes"]).div_ceil(1024));
+fn describe_log_size(log: &Log) -> String {
+    let age_s = log.safe_point_age_ms / 1000;
+    let (records, kib) = (log.records, log.bytes.div_ceil(1024));
     let size = format!("  {records} records of {kib} KiB are not trimmed");
 
-    let held_by = &log["held_by"];
-    match held_by["id"].as_str() {
-        Some(id) if age_s >= HOLDS_LOG_S => format!(
-            "{size}; invocation {id} ({}) on engine {} has held the log for {age_s} s",
-            held_by["function"].as_str().unwrap_or("unknown function"),
-            held_by["engine"]
+    match &log.held_by {
+        Some(holder) if age_s >= HOLDS_LOG_S => format!(
+            "{size}; invocation {} ({}) on engine {} has held the log for {age_s} s",
+            holder.id,
+            holder.function.as_deref().unwrap_or("unknown function"),
+            holder.engine
         ),
         Some(_) | None => size,
     }
 }
 
 /// Describes the status of an engine and its cluster for people.
-fn describe(answer: &Value) -> Vec<String> {
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let text = |value: &Value| value.as_str().unwrap_or("").to_owned();
-    let state = match (answer["stopping"] == true, answer["open"] == true) {
+fn describe(status: &Status) -> Vec<String> {
+    let state = match (status.stopping, status.open) {
         (true, _) => "is stopping",
         (false, true) => "serves",
         (false, false) => "waits for a sequencer",
@@ -145,50 +117,50 @@ fn describe(answer: &Value) -> Vec<String> {
 
     let mut lines = vec![format!(
         "engine {} (incarnation {}) {state}; epoch {}",
-        answer["node"], answer["incarnation"], answer["epoch"]
+        status.node, status.incarnation, status.epoch
     )];
     lines.push(format!(
         "log: committed to {}, applied to {}, safe point {}; {} appends unanswered",
-        answer["committed"], answer["applied"], answer["safe_point"], answer["unanswered_appends"]
+        status.committed, status.applied, status.safe_point, status.unanswered_appends
     ));
-    lines.push(describe_log_size(&answer["log"]));
+    lines.push(describe_log_size(&status.log));
     lines.push(format!(
         "durability {}; {}; {}",
-        text(&answer["durability"]),
-        describe_transports(&answer["transport"]),
-        text(&answer["backend"])
+        status.durability,
+        describe_transports(&status.transport),
+        status.backend
     ));
-    lines.extend(list(&answer["transport"]["lanes"]).iter().map(describe_lane));
+    lines.extend(status.transport.lanes.iter().map(describe_lane));
 
-    let sequencers: Vec<String> = list(&answer["sequencers"])
+    let sequencers: Vec<String> = status
+        .sequencers
         .iter()
         .map(|sequencer| {
-            let note = if sequencer["connected"] == true { "" } else { ", not connected" };
-            format!("{} ({}{note})", sequencer["node"], text(&sequencer["role"]))
+            let note = if sequencer.connected { "" } else { ", not connected" };
+            format!("{} ({}{note})", sequencer.node, sequencer.role)
         })
         .collect();
     lines.push(format!("sequencers: {}", sequencers.join(", ")));
 
-    let workers = list(&answer["workers"]);
-    let busy = workers.iter().filter(|worker| !worker["function"].is_null()).count();
-    lines.push(format!("workers: {}, {busy} of them at work", workers.len()));
+    let busy = status.workers.iter().filter(|worker| worker.function.is_some()).count();
+    lines.push(format!("workers: {}, {busy} of them at work", status.workers.len()));
     lines.push(format!(
         "unfinished invocations: {} here, {} in the cluster",
-        answer["unfinished_roots"], answer["unfinished_roots_of_cluster"]
+        status.unfinished_roots, status.unfinished_roots_of_cluster
     ));
 
-    for root in list(&answer["roots"]) {
-        let trouble = match (root["parked"].as_str(), root["trouble"].as_str()) {
+    for root in &status.roots {
+        let trouble = match (&root.parked, &root.trouble) {
             (Some(error), _) => format!("parked: {error}"),
-            (None, Some(trouble)) => trouble.to_owned(),
+            (None, Some(trouble)) => trouble.clone(),
             (None, None) => "running".to_owned(),
         };
         lines.push(format!(
             "  {} {} attempt {}, since position {}: {trouble}",
-            text(&root["id"]),
-            text(&root["function"]),
-            root["attempts"],
-            root["cursor"]
+            root.id,
+            root.function.as_deref().unwrap_or_default(),
+            root.attempts,
+            root.cursor
         ));
     }
 
@@ -198,7 +170,7 @@ fn describe(answer: &Value) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{from_value, json};
 
     #[test]
     fn a_status_is_described_in_lines() {
@@ -243,6 +215,6 @@ mod tests {
             "  7a order attempt 3, since position 30: parked: broke",
             "  7b pay attempt 1, since position 38: running",
         ];
-        assert_eq!(describe(&answer), expected);
+        assert_eq!(describe(&from_value(answer).unwrap()), expected);
     }
 }

@@ -1,22 +1,25 @@
 //! `halfmoon table`: shows and changes the protocols with which tables are logged.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::Context;
-use bytes::Bytes;
 use clap::ValueEnum;
-use halfmoon_cluster::http::Call;
+use halfmoon_api::Request;
+use halfmoon_api::tables::{
+    self as api, DecidedBy, Load, Prefer, SetTableQuery, SwitchProgress, SwitchStep,
+};
 use halfmoon_cluster::output::print;
-use hyper::Method;
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cli::{Table, TableSet, TableShow, Target};
-use crate::client::{percent_encode, send};
-use crate::commands::status::error_text;
+use crate::client::{print_answer, send};
 
-/// How long an engine may take to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// The tables as the engine has given them. `--json` prints them like this, with all their keys.
+#[derive(Deserialize)]
+struct TablesAsGiven {
+    tables: Vec<Value>,
+}
 
 pub(crate) fn run(options: &Table) -> anyhow::Result<ExitCode> {
     match options {
@@ -27,30 +30,24 @@ pub(crate) fn run(options: &Table) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn request(target: &Target, method: Method, path: &str) -> anyhow::Result<Value> {
-    let call = Call { method, path, headers: &[], body: Bytes::new(), timeout: ANSWER_TIMEOUT };
-    let reply = send(target, &call)?;
-    anyhow::ensure!(reply.status.is_success(), "{}", error_text(&reply));
-    Ok(serde_json::from_slice(&reply.body)?)
-}
-
-fn tables(target: &Target) -> anyhow::Result<Vec<Value>> {
-    let answer = request(target, Method::GET, "/v1/tables")?;
-    Ok(answer["tables"].as_array().cloned().unwrap_or_default())
+/// Asks for all tables. Returns each one parsed, and as it was given.
+fn tables(target: &Target) -> anyhow::Result<Vec<(api::Table, Value)>> {
+    let TablesAsGiven { tables } = send(target, &Request::tables().answer_as())?;
+    tables.into_iter().map(|given| Ok((api::Table::deserialize(&given)?, given))).collect()
 }
 
 fn list(target: &Target) -> anyhow::Result<()> {
     let tables = tables(target)?;
     if target.json {
-        print(&Value::from(tables).to_string());
+        print(&tables.into_iter().map(|(_, given)| given).collect::<Value>().to_string());
         return Ok(());
     }
 
     if tables.is_empty() {
         print("no tables yet; an application declares them, and `halfmoon deploy` makes them");
     }
-    for table in tables {
-        print(&format!("{:<40} {}", text(&table["name"]), protocol_text(&table)));
+    for (table, _) in tables {
+        print(&format!("{:<40} {}", table.name, protocol_text(&table)));
     }
     Ok(())
 }
@@ -61,34 +58,28 @@ fn show(options: &TableShow) -> anyhow::Result<()> {
         options.table.split_once(['/', '.']).unwrap_or(("default", &options.table));
     let full = format!("{namespace}/{name}");
 
-    let all = tables(&options.target)?;
-    let table = all.iter().find(|table| table["name"] == full.as_str());
-    let table = table.with_context(|| {
+    let found = tables(&options.target)?.into_iter().find(|(table, _)| table.name == full);
+    let (table, given) = found.with_context(|| {
         format!("there is no table {full}; `halfmoon table list` shows all tables")
     })?;
 
     if options.target.json {
-        print(&table.to_string());
+        print(&given.to_string());
     } else {
-        describe(table).iter().for_each(|line| print(line));
+        describe(&table).iter().for_each(|line| print(line));
     }
     Ok(())
 }
 
 fn set(options: &TableSet) -> anyhow::Result<()> {
-    let protocol = value_name(&options.protocol);
-    let prefer = options.prefer.as_ref().map(value_name);
-    let prefer = prefer.map_or_else(String::new, |prefer| format!("&prefer={prefer}"));
-    let path = format!("/v1/tables/{}?protocol={protocol}{prefer}", percent_encode(&options.table));
-    let answer = request(&options.target, Method::POST, &path)?;
-
-    if options.target.json {
-        print(&answer.to_string());
-    } else {
-        let name = text(&answer["name"]);
-        print(&format!("{name}: {protocol}; `halfmoon table show {name}` shows the progress"));
-    }
-    Ok(())
+    let query = SetTableQuery {
+        protocol: value_name(&options.protocol).as_str().into(),
+        prefer: options.prefer.map(|prefer| value_name(&prefer).as_str().into()),
+    };
+    print_answer(&options.target, Request::set_table(&options.table, &query), |set| {
+        let api::TableSet { name, protocol } = set;
+        vec![format!("{name}: {protocol}; `halfmoon table show {name}` shows the progress")]
+    })
 }
 
 /// A value as it is written on the command line.
@@ -96,78 +87,73 @@ fn value_name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or("")
-}
-
 /// The protocol of a table, and the one that the table is being switched to.
-fn protocol_text(table: &Value) -> String {
-    let now = text(&table["protocol"]);
-    match (table["switching_to"].as_str(), table["waits_for"].as_str()) {
+fn protocol_text(table: &api::Table) -> String {
+    let now = &table.protocol;
+    match (&table.switching_to, &table.waits_for) {
         (Some(to), None) => format!("{now}, on the way to {to}"),
         (Some(to), Some(_)) => format!("{now}, waits to be switched to {to}"),
-        (None, _) => now.to_owned(),
+        (None, _) => now.to_string(),
     }
 }
 
 /// Describes a table for a person.
-fn describe(table: &Value) -> Vec<String> {
-    let mut lines = vec![format!("{}: {}", text(&table["name"]), protocol_text(table))];
-    lines.push(match (table["transactional"] == true, text(&table["decided_by"])) {
+fn describe(table: &api::Table) -> Vec<String> {
+    let mut lines = vec![format!("{}: {}", table.name, protocol_text(table))];
+    lines.push(match (table.transactional, &table.decided_by) {
         (true, _) => "transactions use the table, and need halfmoon-read".to_owned(),
-        (false, "system") if table["prefers"] == "space" => {
+        (false, DecidedBy::System) if table.prefers == Some(Prefer::Space) => {
             "the system chooses how it is logged, to save space".to_owned()
         }
-        (false, "system") => "the system chooses how it is logged, to save time".to_owned(),
-        (false, "operator") => "an operator has decided how it is logged".to_owned(),
+        (false, DecidedBy::System) => {
+            "the system chooses how it is logged, to save time".to_owned()
+        }
+        (false, DecidedBy::Operator) => "an operator has decided how it is logged".to_owned(),
         (false, _) => "its declaration says how it is logged".to_owned(),
     });
 
-    lines.extend(table["waits_for"].as_str().map(|why| format!("the switch waits: {why}")));
-    lines.extend(describe_progress(&table["progress"]));
+    lines.extend(table.waits_for.as_ref().map(|why| format!("the switch waits: {why}")));
+    lines.extend(table.progress.as_ref().map(describe_progress));
     lines.extend(describe_load(table));
-    for switch in table["switches"].as_array().into_iter().flatten() {
-        let ago_s = switch["began_ms_ago"].as_u64().unwrap_or(0) / 1000;
-        let end = match (switch["took_ms"].as_u64(), switch["given_up"] == true) {
+    for switch in &table.switches {
+        let ago_s = switch.began_ms_ago / 1000;
+        let end = match (switch.took_ms, switch.given_up) {
             (None, _) => "under way".to_owned(),
             (Some(ms), false) => format!("took {ms} ms"),
             (Some(ms), true) => format!("given up after {ms} ms"),
         };
-        let (to, why) = (text(&switch["to"]), text(&switch["why"]));
-        lines.push(format!("switched to {to} {ago_s} s ago, {end}: {why}"));
+        lines.push(format!("switched to {} {ago_s} s ago, {end}: {}", switch.to, switch.why));
     }
     lines
 }
 
 /// Describes how far the objects of a table are converted, or removed from the place that it has left.
-fn describe_progress(progress: &Value) -> Option<String> {
-    let objects = progress["objects"].as_u64()?;
-    let done = match text(&progress["step"]) {
-        "converting" => format!("{objects} objects are converted so far"),
-        _ => format!("{objects} old copies of objects are removed so far"),
+fn describe_progress(progress: &SwitchProgress) -> String {
+    let objects = progress.objects;
+    let done = if progress.step == SwitchStep::Converting {
+        format!("{objects} objects are converted so far")
+    } else {
+        format!("{objects} old copies of objects are removed so far")
     };
-    Some(match progress["waits_for"].as_str() {
+    match &progress.waits_for {
         Some(why) => format!("{done}; this waits: {why}"),
         None => done,
-    })
+    }
 }
 
 /// Describes the load on a table, and the estimated cost of an operation under each protocol.
-fn describe_load(table: &Value) -> Vec<String> {
-    let load = &table["load"];
-    let (Some(reads), Some(writes)) = (load["reads_per_s"].as_u64(), load["writes_per_s"].as_u64())
-    else {
+fn describe_load(table: &api::Table) -> Vec<String> {
+    let Some(Load { reads_per_s: reads, writes_per_s: writes, value_bytes }) = table.load else {
         return Vec::new();
     };
 
     let mut lines = vec![format!(
-        "load: {reads} reads and {writes} writes a second, {} bytes a value",
-        load["value_bytes"]
+        "load: {reads} reads and {writes} writes a second, {value_bytes} bytes a value"
     )];
-    for (protocol, cost) in table["estimates"].as_object().into_iter().flatten() {
+    for (protocol, cost) in table.estimates.iter().flatten() {
         lines.push(format!(
             "with {protocol}, an operation takes about {} µs, and leaves {} bytes in the log",
-            cost["us"], cost["bytes"]
+            cost.us, cost.bytes
         ));
     }
     lines
@@ -175,19 +161,21 @@ fn describe_load(table: &Value) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{from_value, json};
 
     use super::*;
 
     #[test]
     fn the_progress_of_a_switch_is_described() {
         let progress = json!({ "step": "converting", "objects": 700, "waits_for": null });
-        assert_eq!(describe_progress(&progress).unwrap(), "700 objects are converted so far");
+        assert_eq!(
+            describe_progress(&from_value(progress).unwrap()),
+            "700 objects are converted so far"
+        );
 
         let progress = json!({ "step": "emptying", "objects": 0, "waits_for": "7a runs" });
         let expected = "0 old copies of objects are removed so far; this waits: 7a runs";
-        assert_eq!(describe_progress(&progress).unwrap(), expected);
-        assert_eq!(describe_progress(&Value::Null), None);
+        assert_eq!(describe_progress(&from_value(progress).unwrap()), expected);
     }
 
     #[test]
@@ -214,7 +202,7 @@ mod tests {
             "switched to halfmoon-read 9 s ago, took 5 ms: an operator has set the protocol",
             "switched to halfmoon-write 9 s ago, under way: an operator has set the protocol",
         ];
-        assert_eq!(describe(&table), expected);
+        assert_eq!(describe(&from_value(table).unwrap()), expected);
 
         let table = json!({
             "name": "shop/carts", "protocol": "halfmoon-read", "decided_by": "system",
@@ -228,6 +216,6 @@ mod tests {
             "load: 70 reads and 5 writes a second, 90 bytes a value",
             "with halfmoon-read, an operation takes about 130 µs, and leaves 16 bytes in the log",
         ];
-        assert_eq!(describe(&table), expected);
+        assert_eq!(describe(&from_value(table).unwrap()), expected);
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use halfmoon_cluster::credentials::{Credentials, Token};
+use halfmoon_api::{Credentials, Token};
 use halfmoon_cluster::http::{Call, Client, Server};
 use halfmoon_reactor::{Options, Reactor};
 use halfmoon_tcp::Tcp;

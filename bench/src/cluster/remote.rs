@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use halfmoon_cluster::credentials::Credentials;
+use halfmoon_api::Credentials;
 use halfmoon_cluster::http::Server;
 use halfmoon_cluster::output::quorum_text;
 use halfmoon_cluster::partition::CutDirection;
@@ -65,7 +65,7 @@ impl Remote {
         address: impl FnOnce(&NodeEntry) -> Option<SocketAddr>,
     ) -> Option<Server> {
         let entry = nodes::find(&*self.meta, Role::Engine, *self.engines.get(engine)?).ok()??;
-        self.credentials.engine(&entry, address(&entry)?).ok()
+        halfmoon_cluster::engine_server(&self.credentials, &entry, address(&entry)?).ok()
     }
 }
 

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use halfmoon_api::status::PeerRole;
+use halfmoon_api::{Credentials, Error, Request, path};
 use halfmoon_meta::versions::{self, Program};
 use halfmoon_meta::{ClusterInfo, MemberSet, MetaStore, NodeEntry, cluster, disks, nodes};
 use halfmoon_tcp::greet::{Greeter, Next, Reply};
 use halfmoon_wire::{Hello, Incarnation, Message, NodeId, NodeStatus, Role};
 use hyper::Method;
 use serde::Serialize;
-use serde_json::Value;
 
-use crate::credentials::Credentials;
+use crate::engine_server;
 use crate::http::{Call, Client, Server};
 
 /// How long a node may take to answer. An answer needs two turns of the node's event loop.
@@ -224,33 +225,27 @@ pub enum Lanes {
 /// the right `admin`.
 pub async fn storage_lanes(engine: &NodeEntry, credentials: &Credentials) -> Lanes {
     let address = engine.admin.or(engine.gateway);
-    let server = address.and_then(|address| credentials.engine(engine, address).ok());
+    let server = address.and_then(|address| engine_server(credentials, engine, address).ok());
     let Some(server) = server else { return Lanes::Unknown };
-    let Ok(reply) = Client::new(server).send(get("/v1/status")).await else {
-        return Lanes::Unknown;
-    };
-
-    let status: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
-    if let Some(why) = status["error"]["message"].as_str() {
-        return Lanes::Refused(why.to_owned());
+    match Client::new(server).ask(&Request::status().timeout(ANSWER_WITHIN)).await {
+        Ok(status) => {
+            let lanes = status.transport.lanes.iter();
+            let to_storage = lanes.filter(|lane| lane.role == PeerRole::Storage);
+            Lanes::To(to_storage.map(|lane| NodeId(lane.node)).collect())
+        }
+        Err(Error::Answered(reply)) => Lanes::Refused(reply.problem.message),
+        Err(Error::NotSent(_) | Error::Unknown { .. }) => Lanes::Unknown,
     }
-
-    let Some(lanes) = status["transport"]["lanes"].as_array() else { return Lanes::Unknown };
-    let to_storage = lanes.iter().filter(|lane| lane["role"] == "storage");
-    let numbers = to_storage.filter_map(|lane| u32::try_from(lane["node"].as_u64()?).ok());
-    Lanes::To(numbers.map(NodeId).collect())
 }
 
 /// The HTTP server of an engine. `None`: the node has none, or cannot be asked from here.
 fn server(engine: &NodeEntry) -> Option<Server> {
-    Credentials::own().engine(engine, engine.gateway?).ok()
-}
-
-fn get(path: &str) -> Call<'_> {
-    Call { method: Method::GET, path, headers: &[], body: Bytes::new(), timeout: ANSWER_WITHIN }
+    engine_server(&Credentials::own(), engine, engine.gateway?).ok()
 }
 
 /// Whether an engine answers at all. An engine that cannot reach the log at the moment counts, too.
 async fn answers(server: Server) -> bool {
-    Client::new(server).send(get("/healthz")).await.is_ok()
+    let (method, path, body) = (Method::GET, path::HEALTH, Bytes::new());
+    let call = Call { method, path, headers: &[], body, timeout: ANSWER_WITHIN };
+    Client::new(server).send(call).await.is_ok()
 }

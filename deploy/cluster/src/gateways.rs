@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use halfmoon_api::{Credentials, Error, NotSent, Request, SetupError, path};
+use halfmoon_meta::NodeEntry;
 use hyper::Method;
 use serde_json::Value;
 
@@ -81,6 +83,14 @@ impl Gateways {
         send(self.next(|engine| self.client(engine)), call).await
     }
 
+    /// Sends a typed request to the next engine, without a second try.
+    pub async fn ask<T>(&self, request: &Request<T>) -> Result<T, Error> {
+        let is_call = request.is_for_callers();
+        let client =
+            self.next(|engine| if is_call { self.client(engine) } else { self.admin(engine) });
+        client.ok_or(Error::NotSent(NotSent::NoServer))?.ask(request).await
+    }
+
     /// Sends a request to one engine after another, until one gives a final answer or the deadline has
     /// passed. The request has to be one that may be repeated: a read, or one with an idempotency key.
     pub async fn until_answered(&self, call: Call<'_>, deadline: Duration) -> Option<Reply> {
@@ -114,7 +124,7 @@ impl Gateways {
         headers: &[(&str, &str)],
         deadline: Duration,
     ) -> anyhow::Result<Value> {
-        let path = format!("/v1/functions/{function}/invoke");
+        let path = path::fill(path::INVOKE, function);
         let call = Call {
             method: Method::POST,
             path: &path,
@@ -139,7 +149,7 @@ impl Gateways {
     /// Deploys the functions of a binary. `query` is the query of the request, which names a namespace, for
     /// example.
     pub async fn deploy(&self, query: &str, binary: Bytes) -> anyhow::Result<()> {
-        let path = format!("/v1/deploy?{query}");
+        let path = format!("{}?{query}", path::DEPLOY);
         let call = Call {
             method: Method::POST,
             path: &path,
@@ -156,6 +166,16 @@ impl Gateways {
         anyhow::ensure!(reply.status.is_success(), "the functions were refused ({query}): {text}");
         Ok(())
     }
+}
+
+/// The HTTP server of an engine. `entry` is the engine's entry in the metadata store, and `address` is one of
+/// the engine's addresses.
+pub fn engine_server(
+    credentials: &Credentials,
+    entry: &NodeEntry,
+    address: SocketAddr,
+) -> Result<Server, SetupError> {
+    credentials.engine(entry.node().0, address, entry.https)
 }
 
 /// Returns the cached client, or a new one if `look_up` finds the engine at another address.
@@ -222,16 +242,9 @@ pub async fn wait_until_up(gateways: &Gateways, within: Duration) -> anyhow::Res
 }
 
 /// Fails if the engine cannot be trusted, because waiting does not change that.
-async fn is_healthy(client: &Client) -> Result<bool, RequestError> {
-    let call = Call {
-        method: Method::GET,
-        path: "/healthz",
-        headers: &[],
-        body: Bytes::new(),
-        timeout: Duration::from_secs(1),
-    };
-    match client.send(call).await {
-        Err(error @ RequestError::Insecure { .. }) => Err(error),
-        reply => Ok(reply.is_ok_and(|reply| reply.status == 200)),
+async fn is_healthy(client: &Client) -> Result<bool, Error> {
+    match client.ask(&Request::health().timeout(Duration::from_secs(1))).await {
+        Err(error @ Error::NotSent(NotSent::Insecure { .. })) => Err(error),
+        answer => Ok(answer.is_ok()),
     }
 }

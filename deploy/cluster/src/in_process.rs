@@ -8,10 +8,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::Context;
+use halfmoon_api::Credentials;
 use halfmoon_meta::{cluster, nodes};
 use halfmoon_wire::{NodeId, Role};
 
-use crate::credentials::Credentials;
+use crate::engine_server;
 use crate::health::Health;
 use crate::http::Server;
 use crate::layout::{self, Layout, OpenCluster};
@@ -144,7 +145,7 @@ impl Cluster for ThreadCluster {
     fn gateway(&self, engine: usize) -> Option<Server> {
         let id = layout::engine(u32::try_from(engine).ok()?);
         let entry = nodes::find(&*self.opened.meta, Role::Engine, id).ok()??;
-        Credentials::own().engine(&entry, entry.gateway?).ok()
+        engine_server(&Credentials::own(), &entry, entry.gateway?).ok()
     }
 
     fn kill_for(&self, part: Part, _down: Duration) -> anyhow::Result<()> {

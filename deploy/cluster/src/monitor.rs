@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use halfmoon_api::{ErrorAnswer, ErrorCode, Problem, path, status};
 use halfmoon_engine::gateway::tokens::{Right, Tokens};
 use halfmoon_engine::gateway::{AccessDenied, Caller, secure};
 use halfmoon_tls::Certificates;
@@ -18,7 +19,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use serde_json::json;
+use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
@@ -130,43 +131,23 @@ async fn answer(
 }
 
 fn needs_tls() -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::from(error_body("needs_tls", secure::NEEDS_TLS)));
-    *response.status_mut() = StatusCode::BAD_REQUEST;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
-    response
+    error(ErrorCode::NeedsTls, secure::NEEDS_TLS)
 }
 
 fn respond(node: &Node, request: &Request<Incoming>) -> Response<Full<Bytes>> {
     let (now, method) = (Instant::now(), request.method());
-    let (status, content_type, body) = match request.uri().path() {
-        _ if method != Method::GET && method != Method::HEAD => (
-            StatusCode::METHOD_NOT_ALLOWED,
-            JSON,
-            error_body("wrong_method", "this path takes another method"),
-        ),
-        "/metrics" => match may_read(node, request) {
-            Ok(()) => (StatusCode::OK, PROMETHEUS, (node.metrics)()),
-            Err(refused) => {
-                let (status, code) = refused.code();
-                (status, JSON, error_body(code, &refused.to_string()))
-            }
+    match request.uri().path() {
+        _ if method != Method::GET && method != Method::HEAD => {
+            error(ErrorCode::WrongMethod, "this path takes another method")
+        }
+        path::METRICS => match may_read(node, request) {
+            Ok(()) => response(StatusCode::OK, PROMETHEUS, (node.metrics)()),
+            Err(refused) => error(refused.code(), refused),
         },
-        "/healthz" => health("alive", node.health.check(now)),
-        "/readyz" => health("ready", node.health.check_ready(now)),
-        _ => (
-            StatusCode::NOT_FOUND,
-            JSON,
-            error_body("no_such_path", "this node serves /metrics, /healthz and /readyz"),
-        ),
-    };
-
-    let mut response = Response::new(Full::from(body));
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    if status == StatusCode::UNAUTHORIZED {
-        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        path::HEALTH => health("alive", node.health.check(now)),
+        path::READY => health("ready", node.health.check_ready(now)),
+        _ => error(ErrorCode::NoSuchPath, "this node serves /metrics, /healthz and /readyz"),
     }
-    response
 }
 
 /// Checks that a request may read metrics.
@@ -175,18 +156,32 @@ fn may_read(node: &Node, request: &Request<Incoming>) -> Result<(), AccessDenied
     caller.check_right_everywhere(Right::Metrics)
 }
 
-/// The answer to a check of the node's health: its status, content type and body. `healthy` is the word in
-/// the body if the check has passed.
-fn health(healthy: &str, checked: Result<(), Unready>) -> (StatusCode, &'static str, String) {
+/// The answer to a check of the node's health. `healthy` is the word in the body if the check has passed.
+fn health(healthy: &str, checked: Result<(), Unready>) -> Response<Full<Bytes>> {
     match checked {
-        Ok(()) => (StatusCode::OK, JSON, json!({ "status": healthy }).to_string()),
-        Err(why) => {
-            (StatusCode::SERVICE_UNAVAILABLE, JSON, error_body("unavailable", &why.to_string()))
-        }
+        Ok(()) => document(StatusCode::OK, &status::Health { status: healthy.to_owned() }),
+        Err(why) => error(ErrorCode::Unavailable, why),
     }
 }
 
-/// The JSON body of an error, in the form that engines use.
-fn error_body(code: &str, message: &str) -> String {
-    json!({ "error": { "code": code, "message": message } }).to_string()
+/// An error, in the form that engines use.
+fn error(code: ErrorCode, message: impl ToString) -> Response<Full<Bytes>> {
+    let status = StatusCode::from_u16(code.status()).expect("each code has a status");
+    let error = Problem { code, message: message.to_string(), hint: None };
+    let mut response = document(status, &ErrorAnswer { error });
+    if status == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    response
+}
+
+fn document(status: StatusCode, document: &impl Serialize) -> Response<Full<Bytes>> {
+    response(status, JSON, serde_json::to_string(document).expect("the types of the API are JSON"))
+}
+
+fn response(status: StatusCode, content_type: &'static str, body: String) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::from(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
 }

@@ -4,9 +4,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use halfmoon_api::{Credentials, Token};
 use halfmoon_sequencer::SUSPECT_MS_DEFAULT;
 
-use crate::credentials::{Credentials, Token};
 use crate::settings::NodeSettings;
 use crate::{logging, paths};
 
@@ -67,7 +67,7 @@ pub struct Trust {
 impl Trust {
     /// The credentials that requests need.
     pub fn credentials(&self) -> anyhow::Result<Credentials> {
-        Credentials::new(self.token.as_ref(), self.ca.as_deref())
+        Ok(Credentials::new(self.token.as_ref(), self.ca.as_deref())?)
     }
 }
 

@@ -7,19 +7,25 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{AUTHORIZATION, HOST, HeaderValue};
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{self, CertificateError, ClientConfig};
 
 /// The most idle connections to a server. If there are more, a connection is closed after its request.
 const IDLE_MAX: usize = 512;
+/// The longest body of an answer. The longest result takes half of this as an array of numbers in JSON.
+const ANSWER_MAX_BYTES: usize = 128 * 1024 * 1024;
+/// The longest timeout. It is as good as none, and can be added to any time.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// What a client knows of a server that speaks HTTPS.
 #[derive(Clone, Debug)]
@@ -101,6 +107,9 @@ pub enum RequestError {
     /// No answer came in time. Whether the request took effect is unknown.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
+    /// The answer is longer than any that an engine gives. Whether the request took effect is unknown.
+    #[error("the answer has more than {ANSWER_MAX_BYTES} bytes")]
+    TooLong,
     /// The request itself is malformed.
     #[error("malformed request: {0}")]
     Malformed(hyper::http::Error),
@@ -137,18 +146,42 @@ impl Client {
     /// Sends a request and waits for the whole answer.
     pub async fn send(&self, call: Call<'_>) -> Result<Reply, RequestError> {
         let timeout = call.timeout;
-        match tokio::time::timeout(timeout, self.exchange(call)).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(RequestError::Timeout(timeout)),
+        let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        let mut request = self.build(call)?;
+
+        // A server may have closed an idle connection. Each such try uses one up, so the loop ends.
+        loop {
+            let idle = self.take_idle();
+            let was_idle = idle.is_some();
+            let mut sender = match idle {
+                Some(sender) => sender,
+                None => timeout_at(deadline, self.connect())
+                    .await
+                    .map_err(|_| self.not_sent(io::ErrorKind::TimedOut.into()))??,
+            };
+
+            let late = |_| RequestError::Timeout(timeout);
+            match timeout_at(deadline, sender.try_send_request(request)).await.map_err(late)? {
+                Ok(response) => {
+                    let reply = timeout_at(deadline, receive(response)).await.map_err(late)??;
+                    self.give_back(sender);
+                    return Ok(reply);
+                }
+                // The request comes back only if no byte of it was written.
+                Err(mut error) => match error.take_message() {
+                    Some(unsent) if was_idle => request = unsent,
+                    Some(_) => return Err(self.not_sent(io::Error::other(error.into_error()))),
+                    None => return Err(RequestError::Unknown(error.into_error())),
+                },
+            }
         }
     }
 
-    async fn exchange(&self, call: Call<'_>) -> Result<Reply, RequestError> {
-        let mut sender = match self.take_idle() {
-            Some(sender) => sender,
-            None => self.connect().await?,
-        };
+    fn not_sent(&self, cause: io::Error) -> RequestError {
+        RequestError::NotSent { address: self.server.address, cause }
+    }
 
+    fn build(&self, call: Call<'_>) -> Result<Request<Full<Bytes>>, RequestError> {
         let mut request = Request::builder()
             .method(call.method)
             .uri(call.path)
@@ -161,13 +194,7 @@ impl Client {
             request = request.header(*name, value.as_bytes());
         }
 
-        let request = request.body(Full::new(call.body)).map_err(RequestError::Malformed)?;
-        let response = sender.send_request(request).await.map_err(RequestError::Unknown)?;
-        let (status, headers) = (response.status(), response.headers().clone());
-        let body = response.into_body().collect().await.map_err(RequestError::Unknown)?.to_bytes();
-        self.give_back(sender);
-
-        Ok(Reply { status, headers, body })
+        request.body(Full::new(call.body)).map_err(RequestError::Malformed)
     }
 
     fn take_idle(&self) -> Option<SendRequest<Full<Bytes>>> {
@@ -189,7 +216,7 @@ impl Client {
 
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, RequestError> {
         let address = self.server.address;
-        let not_sent = |cause| RequestError::NotSent { address, cause };
+        let not_sent = |cause| self.not_sent(cause);
         let stream = TcpStream::connect(address).await.map_err(not_sent)?;
         stream.set_nodelay(true).map_err(not_sent)?;
         match &self.server.https {
@@ -197,6 +224,17 @@ impl Client {
             // This future is large, and most connections do without it. So it is boxed.
             Some(https) => Box::pin(begin_https(stream, address, https)).await,
         }
+    }
+}
+
+/// Waits for the body of an answer.
+async fn receive(response: Response<Incoming>) -> Result<Reply, RequestError> {
+    let (head, body) = response.into_parts();
+    match Limited::new(body, ANSWER_MAX_BYTES).collect().await {
+        Ok(body) => Ok(Reply { status: head.status, headers: head.headers, body: body.to_bytes() }),
+        Err(error) => Err(error
+            .downcast()
+            .map_or(RequestError::TooLong, |error| RequestError::Unknown(*error))),
     }
 }
 
@@ -220,8 +258,8 @@ async fn begin_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     address: SocketAddr,
 ) -> Result<SendRequest<Full<Bytes>>, RequestError> {
-    let (sender, connection) =
-        handshake(TokioIo::new(stream)).await.map_err(RequestError::Unknown)?;
+    let not_sent = |error| RequestError::NotSent { address, cause: io::Error::other(error) };
+    let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(not_sent)?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             tracing::debug!(%error, "connection to {address} ended");
@@ -230,14 +268,14 @@ async fn begin_http(
     Ok(sender)
 }
 
-/// Says why TLS has failed. A command finds its authorities in other places than a node does.
+/// Says why TLS has failed. A client finds its authorities in other places than a node does.
 fn explain(error: &rustls::Error) -> String {
     use CertificateError::{BadSignature, UnknownIssuer};
     if matches!(error, rustls::Error::InvalidMessage(_)) {
         "the server does not speak HTTPS there, perhaps HTTP".to_owned()
     } else if matches!(error, rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)) {
-        "its certificate is from an authority that this command does not trust; name the cluster's `ca.pem` \
-         with --ca, or a directory that has it with --tls-dir"
+        "its certificate is from an authority that this client does not trust; name the cluster's `ca.pem` \
+         (commands take --ca, or a directory that has it with --tls-dir)"
             .to_owned()
     } else {
         halfmoon_tls::explain(error)
@@ -249,5 +287,10 @@ impl Reply {
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
+    }
+
+    /// A header's value, if it is there and is a whole number.
+    pub(crate) fn number(&self, name: &str) -> Option<u64> {
+        self.header(name)?.parse().ok()
     }
 }

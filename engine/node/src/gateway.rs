@@ -40,7 +40,6 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 pub use access::{AccessDenied, Caller};
-pub use answer::put_result;
 pub use deploy::{ManifestReader, ReadManifestError};
 pub use peers::Peers;
 

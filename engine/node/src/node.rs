@@ -277,10 +277,10 @@ impl Node {
 
     fn carry_out(&mut self, command: Command) {
         let Self { engine, workers, driver, constants, .. } = self;
-        carry_out(engine, command, |what| {
+        carry_out(engine, command, |status| {
             let traffic = driver.endpoint_mut().transport().traffic();
             let network = Network { traffic, lanes: driver.lanes().collect() };
-            status::describe(engine, workers, what, constants, &network)
+            status::complete(status, workers, constants, &network);
         });
     }
 

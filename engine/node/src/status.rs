@@ -1,9 +1,7 @@
-//! The documents in which an engine describes itself, with its workers and lanes.
+//! The part of an engine's status that is about its workers and lanes.
 
-use halfmoon_roots::command::Document;
-use halfmoon_roots::{Engine, document};
+use halfmoon_api::status::{self, Lane, Status, Transports, Worker};
 use halfmoon_transport::{PeerLane, Traffic, TransportTraffic};
-use serde_json::{Value, json};
 
 use crate::workers::{WorkerStatus, Workers};
 
@@ -22,54 +20,49 @@ pub(crate) struct Network {
     pub(crate) lanes: Vec<PeerLane>,
 }
 
-/// Makes the document that a client asks for.
-pub(crate) fn describe(
-    engine: &Engine,
+/// Adds to a status what only the engine's host knows.
+pub(crate) fn complete(
+    status: &mut Status,
     workers: &Workers,
-    what: Document,
     constants: &Constants,
     network: &Network,
-) -> Value {
-    let mut answer = document(engine, what);
-    if what == Document::Engine {
-        answer["workers"] = workers.status().into_iter().filter_map(describe_worker).collect();
-        answer["transport"] = json!({
-            "tcp": describe_traffic(network.traffic.tcp),
-            "rdma": describe_traffic(network.traffic.rdma),
-            "lanes": network.lanes.iter().filter_map(describe_lane).collect::<Vec<_>>(),
-        });
-        answer["durability"] = constants.durability.into();
-        answer["backend"] = constants.backend.as_str().into();
-        answer["sandbox"] = json!(constants.sandbox);
-    }
-    answer
+) {
+    status.workers = workers.status().into_iter().filter_map(describe_worker).collect();
+    status.transport = Transports {
+        tcp: describe_traffic(network.traffic.tcp),
+        rdma: describe_traffic(network.traffic.rdma),
+        lanes: network.lanes.iter().filter_map(describe_lane).collect(),
+    };
+    status.durability = constants.durability.to_owned();
+    status.backend = constants.backend.clone();
+    status.sandbox = constants.sandbox.clone();
 }
 
 /// Describes the traffic of one transport.
-fn describe_traffic(traffic: TransportTraffic) -> Value {
-    json!({ "lanes": traffic.lanes, "bytes": traffic.bytes })
+const fn describe_traffic(traffic: TransportTraffic) -> status::Traffic {
+    status::Traffic { lanes: traffic.lanes, bytes: traffic.bytes }
 }
 
 /// Describes a lane: its peer, its transport, and the reason if that is not RDMA. Returns `None` if the lane
 /// uses no network.
-fn describe_lane(lane: &PeerLane) -> Option<Value> {
+fn describe_lane(lane: &PeerLane) -> Option<Lane> {
     let carrier = lane.carrier?;
-    Some(json!({
-        "role": lane.role.name(),
-        "node": lane.node.0,
-        "transport": carrier.name(),
-        "why": carrier.why_not_rdma().map(|why| why.to_string()),
-    }))
+    Some(Lane {
+        role: lane.role.name().into(),
+        node: lane.node.0,
+        transport: carrier.name().to_owned(),
+        why: carrier.why_not_rdma().map(|why| why.to_string()),
+    })
 }
 
 /// Describes a worker and one of its invocations. Returns `None` if its process has not started yet.
-fn describe_worker(worker: WorkerStatus) -> Option<Value> {
+fn describe_worker(worker: WorkerStatus) -> Option<Worker> {
     let first = worker.first_invocation.as_ref();
-    Some(json!({
-        "pid": worker.pid?,
-        "version": worker.version,
-        "function": first.map(|first| first.function.to_string()),
-        "instance": first.map(|first| first.id.to_string()),
-        "invocations": worker.invocation_count,
-    }))
+    Some(Worker {
+        pid: worker.pid?,
+        version: worker.version.to_string(),
+        function: first.map(|first| first.function.to_string()),
+        instance: first.map(|first| first.id.to_string()),
+        invocations: worker.invocation_count as u64,
+    })
 }

@@ -47,7 +47,7 @@ use halfmoon_roots::ids::RandomSource;
 use halfmoon_roots::manifest::{Manifest, Protocol, Version};
 use halfmoon_roots::metrics::Metrics;
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
-use halfmoon_roots::{Engine, Parts, Scratch, carry_out, document};
+use halfmoon_roots::{Engine, Parts, Scratch, carry_out};
 use halfmoon_transport::{ExposeError, Memory, RegionId};
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::{Condition, Incarnation, InstanceId, NodeId, RunId, SeqNum, tag};
@@ -366,7 +366,7 @@ impl TestEngine {
     }
 
     fn carry_out(&mut self, command: Command) {
-        carry_out(&self.inner, command, |what| document(&self.inner, what));
+        carry_out(&self.inner, command, |_| {});
     }
 
     /// Waits for an answer.

@@ -7,9 +7,12 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
+use halfmoon_api::functions::Functions;
+pub use halfmoon_api::invocations::{ListedInvocation as ListedRoot, State};
+use halfmoon_api::status::Status;
+use halfmoon_api::tables::Tables;
 use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{InstanceId, NodeId, SeqNum};
-use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::manifest::{Deploy, Manifest, Protocol, Version};
@@ -266,22 +269,6 @@ pub enum Restarted {
     Gone,
 }
 
-/// The state of a root in a list.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum State {
-    /// An attempt is under way, or waits for a worker, the log or the state store.
-    Running,
-    /// The root's attempts fail, and it is tried again.
-    Retrying,
-    /// Too many attempts have failed; the root waits to be resumed or cancelled.
-    Parked,
-    /// The function returned an error. An engine remembers only the latest such roots.
-    Failed,
-    /// The root was cancelled. An engine remembers only the latest such roots.
-    Cancelled,
-}
-
 /// The roots to list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Filter {
@@ -293,29 +280,6 @@ pub struct Filter {
     pub namespaces: Option<Vec<String>>,
     /// The most roots to list. The oldest come first.
     pub limit: usize,
-}
-
-/// A root in a list.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ListedRoot {
-    /// The root's id.
-    pub id: String,
-    /// The root's state.
-    pub state: State,
-    /// The function that the root runs, where known.
-    pub function: Option<String>,
-    /// Time since the root began, in ms.
-    pub age_ms: u64,
-    /// The number of attempts on the engine that has the root.
-    pub attempts: u32,
-    /// Why the last attempt failed, what the present one waits for, or the error with which the root ended.
-    pub error: Option<String>,
-    /// Time until the next attempt, in ms, if the root is tried again automatically.
-    pub next_in_ms: Option<u64>,
-    /// Time until the root is parked, in ms, if time is the limit.
-    pub ends_in_ms: Option<u64>,
-    /// The engine that has the root, or had it last.
-    pub engine: u32,
 }
 
 /// The answer to [`Command::List`]: the roots that one engine knows.
@@ -363,19 +327,12 @@ pub enum Command {
     SetTable(String, LoggingPolicy, oneshot::Sender<Result<(), SetFailed>>),
     /// Make a binary's functions available.
     Deploy(Box<DeployBinary>, oneshot::Sender<Deployed>),
-    /// Make a document about this engine.
-    Show(Document, oneshot::Sender<serde_json::Value>),
-}
-
-/// The documents that can be shown.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Document {
-    /// Functions in their current versions.
-    Functions,
-    /// Declared tables.
-    Tables,
-    /// The engine: log, roots, workers, lanes.
-    Engine,
+    /// List the functions in their current versions.
+    ListFunctions(oneshot::Sender<Functions>),
+    /// List the declared tables.
+    ListTables(oneshot::Sender<Tables>),
+    /// Describe the engine: log, roots, workers, lanes.
+    Describe(oneshot::Sender<Status>),
 }
 
 /// The queue of commands from the gateway's threads to the engine's thread.

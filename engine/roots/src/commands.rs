@@ -4,15 +4,17 @@
 
 use std::rc::Rc;
 
+use halfmoon_api::status::Status;
 use halfmoon_protocol::{Stop, root};
 use halfmoon_wire::{InstanceId, tag};
 use tokio::sync::oneshot;
 
-use crate::command::{Cancelled, Choice, Command, Document, Invoke, Invoked, Resumed, RootStatus};
+use crate::command::{Cancelled, Choice, Command, Invoke, Invoked, Resumed, RootStatus};
 use crate::engine::{Engine, client_end};
 use crate::listing;
 use crate::ops::EngineOps;
 use crate::roots::{self, Newest};
+use crate::status;
 use crate::switching;
 use crate::tree::Tree;
 
@@ -20,12 +22,9 @@ use crate::tree::Tree;
 /// answered with "cannot tell now". This is less than the gateway waits.
 const TAIL_WITHIN_NS: u64 = 5_000_000_000;
 
-/// Carries out a command, or starts the task that does. `show` makes a document for [`Command::Show`].
-pub fn carry_out(
-    engine: &Rc<Engine>,
-    command: Command,
-    show: impl FnOnce(Document) -> serde_json::Value,
-) {
+/// Carries out a command, or starts the task that does. For [`Command::Describe`], `complete` adds what only
+/// the engine's host knows.
+pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&mut Status)) {
     let own = Rc::clone(engine);
     match command {
         Command::Invoke(invoke, reply) => match known_id(engine, &invoke) {
@@ -59,8 +58,16 @@ pub fn carry_out(
         Command::Deploy(binary, reply) => {
             answer_later(engine, reply, own.deploy(*binary));
         }
-        Command::Show(what, reply) => {
-            reply.send(show(what)).ok();
+        Command::ListFunctions(reply) => {
+            reply.send(status::functions(engine)).ok();
+        }
+        Command::ListTables(reply) => {
+            reply.send(status::tables(engine)).ok();
+        }
+        Command::Describe(reply) => {
+            let mut status = status::describe(engine);
+            complete(&mut status);
+            reply.send(status).ok();
         }
     }
 }

@@ -67,6 +67,6 @@ pub use engine::{Engine, Parts};
 pub use listing::order;
 pub use roots::dismiss;
 pub use scratch::Scratch;
-pub use status::document;
+pub use status::{describe, describe_deployment};
 pub use switching::SetFailed;
 pub use tail_lease::{TAIL_LEASE_NS, TailLease};

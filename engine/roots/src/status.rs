@@ -1,80 +1,102 @@
 //! Documents about an engine, for `halfmoon status` and other commands.
 
+use halfmoon_api::functions::{DeclaredFunction, DeclaredTable, Deployment, Function, Functions};
+use halfmoon_api::status::{Holder, Log, Root, Sequencer, SequencerRole, Status};
+use halfmoon_api::tables::{self, Tables};
+use halfmoon_channel::RunsAs;
 use halfmoon_client::SequencerLane;
 use halfmoon_wire::SeqNum;
-use serde_json::{Value, json};
 
-use crate::command::Document;
 use crate::engine::Engine;
+use crate::manifest::{Deploy, Order, Prefer};
 use crate::switching;
 
 /// The most roots in the document about an engine.
 const LISTED_MAX: usize = 100;
 
-/// Makes a document about an engine. The engine's host may add to it.
+/// Describes a deployment that the log has at the position `cursor`.
 #[must_use]
-pub fn document(engine: &Engine, what: Document) -> Value {
-    match what {
-        Document::Functions => functions(engine),
-        Document::Tables => tables(engine),
-        Document::Engine => engine_state(engine),
+pub fn describe_deployment(deploy: Deploy, cursor: SeqNum) -> Deployment {
+    let functions = deploy.manifest.functions.into_iter().map(|function| DeclaredFunction {
+        name: function.name,
+        read_only: function.read_only,
+        timeout_ms: function.timeout_ms,
+        max_attempts: function.max_attempts,
+        retry_for_ms: function.retry_for_ms,
+        concurrency: function.concurrency,
+        runs_as: (function.runs_as != RunsAs::Process).then(|| function.runs_as.name().to_owned()),
+    });
+    let tables = deploy.manifest.tables.into_iter().map(|table| DeclaredTable {
+        name: table.name,
+        protocol: table.protocol.map(|protocol| protocol.name().into()),
+        order: match table.order {
+            Order::Sequential => "sequential".to_owned(),
+            Order::Relaxed => "relaxed".to_owned(),
+        },
+        transactional: table.transactional,
+        prefer: match table.prefer {
+            Prefer::Time => tables::Prefer::Time,
+            Prefer::Space => tables::Prefer::Space,
+        },
+    });
+
+    Deployment {
+        namespace: deploy.namespace,
+        version: deploy.version.to_string(),
+        protocol: deploy.protocol.name().into(),
+        functions: functions.collect(),
+        tables: tables.collect(),
+        cursor: cursor.0,
     }
 }
 
-fn functions(engine: &Engine) -> Value {
+/// The functions in their current versions.
+pub(crate) fn functions(engine: &Engine) -> Functions {
     let registry = engine.registry.borrow();
-    let functions: Vec<Value> = registry
-        .functions()
-        .map(|function| {
-            json!({
-                "name": function.name.to_string(),
-                "version": function.version,
-                "read_only": function.spec.read_only,
-                "timeout_ms": function.spec.timeout_ms,
-                "max_attempts": function.spec.max_attempts,
-                "retry_for_ms": function.spec.retried_for_ms(),
-                "concurrency": function.spec.concurrency,
-                "runs_as": function.spec.runs_as.name(),
-                "reach": registry.reach(function, SeqNum::MAX),
-            })
-        })
-        .collect();
-    json!({ "functions": functions })
+    let functions = registry.functions().map(|function| Function {
+        name: function.name.to_string(),
+        version: function.version.to_string(),
+        read_only: function.spec.read_only,
+        timeout_ms: function.spec.timeout_ms,
+        max_attempts: function.spec.max_attempts,
+        retry_for_ms: function.spec.retried_for_ms(),
+        concurrency: function.spec.concurrency,
+        runs_as: function.spec.runs_as.name().to_owned(),
+        reach: registry.reach(function, SeqNum::MAX).map(|reach| reach.0.clone()),
+    });
+    Functions { functions: functions.collect() }
 }
 
-fn tables(engine: &Engine) -> Value {
+/// The declared tables.
+pub(crate) fn tables(engine: &Engine) -> Tables {
     let declared: Vec<_> = engine.registry.borrow().tables().collect();
-    let tables: Vec<Value> =
-        declared.iter().map(|table| switching::describe(engine, table)).collect();
-    json!({ "tables": tables })
+    Tables { tables: declared.iter().map(|table| switching::describe(engine, table)).collect() }
 }
 
 /// The sequencers that this engine knows, and whether there are lanes to them.
-fn sequencers(engine: &Engine) -> Vec<Value> {
-    let describe = |lane: &SequencerLane| {
-        json!({
-            "node": lane.node.0,
-            "role": if lane.is_active { "active" } else { "standby" },
-            "connected": lane.is_up,
-        })
+fn sequencers(engine: &Engine) -> Vec<Sequencer> {
+    let describe = |lane: &SequencerLane| Sequencer {
+        node: lane.node.0,
+        role: if lane.is_active { SequencerRole::Active } else { SequencerRole::Standby },
+        connected: lane.is_up,
     };
     engine.log.sequencers().iter().map(describe).collect()
 }
 
 /// How long the log is, and which root keeps it from being trimmed.
-fn log(engine: &Engine) -> Value {
+fn log(engine: &Engine) -> Log {
     let stats = engine.log.stats();
-    json!({
-        "records": stats.records,
-        "bytes": stats.bytes,
-        "safe_point_age_ms": stats.safe_point_age_ns / 1_000_000,
-        "held_by": holder(engine),
-    })
+    Log {
+        records: stats.records,
+        bytes: stats.bytes,
+        safe_point_age_ms: stats.safe_point_age_ns / 1_000_000,
+        held_by: holder(engine),
+    }
 }
 
 /// The unfinished root that keeps the safe point where it is. `None` if no root that is known here does so.
 /// Other engines may have roots that are not in the log yet.
-fn holder(engine: &Engine) -> Option<Value> {
+fn holder(engine: &Engine) -> Option<Holder> {
     let roots = engine.roots.borrow();
     let here = roots.values().map(|root| (root.horizon.get(), root.id, engine.me.engine));
     let oldest_in_log = engine.intents.borrow().oldest();
@@ -87,42 +109,38 @@ fn holder(engine: &Engine) -> Option<Value> {
 
     let function = roots.get(&id).and_then(|root| root.function.borrow().clone());
     let function = function.or_else(|| engine.requested(id).map(|requested| requested.function));
-    Some(json!({ "id": id.to_string(), "function": function, "engine": node.0 }))
+    Some(Holder { id: id.to_string(), function, engine: node.0 })
 }
 
-fn engine_state(engine: &Engine) -> Value {
+/// Describes an engine. Its workers, its transports and its settings are left for the host to add.
+#[must_use]
+pub fn describe(engine: &Engine) -> Status {
     let roots = engine.roots.borrow();
-    let listed: Vec<Value> = roots
-        .values()
-        .take(LISTED_MAX)
-        .map(|root| {
-            let parked = root.parked.borrow();
-            json!({
-                "id": root.id.to_string(),
-                "function": *root.function.borrow(),
-                "attempts": root.attempts.get(),
-                "cursor": root.horizon.get().0,
-                "parked": *parked,
-                "trouble": root.trouble(engine.executor.now_ns()),
-            })
-        })
-        .collect();
+    let listed = roots.values().take(LISTED_MAX).map(|root| Root {
+        id: root.id.to_string(),
+        function: root.function.borrow().clone(),
+        attempts: root.attempts.get(),
+        cursor: root.horizon.get().0,
+        parked: root.parked.borrow().clone(),
+        trouble: root.trouble(engine.executor.now_ns()),
+    });
 
-    json!({
-        "node": engine.me.engine.0,
-        "incarnation": engine.me.incarnation.0,
-        "epoch": engine.log.epoch().0,
-        "open": engine.log.is_open(),
-        "sequencers": sequencers(engine),
-        "applied": engine.log.applied().0,
-        "committed": engine.log.committed().0,
-        "safe_point": engine.log.safe_point().0,
-        "log": log(engine),
-        "unanswered_appends": engine.log.unanswered(),
-        "unfinished_roots": roots.len(),
-        "unfinished_roots_of_cluster": engine.intents.borrow().len(),
-        "takeovers": engine.takeovers.borrow().show(),
-        "roots": listed,
-        "stopping": engine.stopping.get(),
-    })
+    Status {
+        node: engine.me.engine.0,
+        incarnation: engine.me.incarnation.0,
+        epoch: engine.log.epoch().0,
+        open: engine.log.is_open(),
+        sequencers: sequencers(engine),
+        applied: engine.log.applied().0,
+        committed: engine.log.committed().0,
+        safe_point: engine.log.safe_point().0,
+        log: log(engine),
+        unanswered_appends: engine.log.unanswered() as u64,
+        unfinished_roots: roots.len() as u64,
+        unfinished_roots_of_cluster: engine.intents.borrow().len() as u64,
+        takeovers: engine.takeovers.borrow().show(),
+        roots: listed.collect(),
+        stopping: engine.stopping.get(),
+        ..Status::default()
+    }
 }

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use halfmoon_api::status;
 use halfmoon_wire::{Evict, InstanceId, SeqNum};
-use serde_json::{Value, json};
 
 /// The most takeovers that are shown. These are the latest ones.
 const SHOWN_MAX: usize = 16;
@@ -88,16 +88,14 @@ impl Takeovers {
     }
 
     /// The latest takeovers for `status`, the oldest first.
-    pub(crate) fn show(&self) -> Vec<Value> {
-        let describe = |takeover: &Takeover| {
-            json!({
-                "engine": takeover.evict.engine.0,
-                "incarnation": takeover.evict.incarnation.0,
-                "at": takeover.at.0,
-                "roots": takeover.roots,
-                "unfinished": takeover.unfinished.len(),
-                "took_us": takeover.took_ns.map(|ns| ns / 1000),
-            })
+    pub(crate) fn show(&self) -> Vec<status::Takeover> {
+        let describe = |takeover: &Takeover| status::Takeover {
+            engine: takeover.evict.engine.0,
+            incarnation: takeover.evict.incarnation.0,
+            at: takeover.at.0,
+            roots: takeover.roots as u64,
+            unfinished: takeover.unfinished.len() as u64,
+            took_us: takeover.took_ns.map(|ns| ns / 1000),
         };
         self.latest.iter().map(describe).collect()
     }
@@ -129,16 +127,16 @@ mod tests {
         assert_eq!(takeovers.ends(InstanceId(1), 5_000_000), Some(4_999_000));
         assert_eq!(takeovers.unfinished(), 0);
         let shown = &takeovers.show()[0];
-        assert_eq!((&shown["engine"], &shown["incarnation"]), (&json!(1), &json!(3)));
-        assert_eq!((&shown["roots"], &shown["unfinished"]), (&json!(2), &json!(0)));
-        assert_eq!(shown["took_us"], 4999);
+        assert_eq!((shown.engine, shown.incarnation), (1, 3));
+        assert_eq!((shown.roots, shown.unfinished), (2, 0));
+        assert_eq!(shown.took_us, Some(4999));
     }
 
     #[test]
     fn a_takeover_without_roots_is_over_at_once() {
         let mut takeovers = Takeovers::default();
         assert_eq!(takeovers.begins(evict(1), SeqNum(50), &[], 1_000), Some(0));
-        assert_eq!(takeovers.show()[0]["took_us"], 0);
+        assert_eq!(takeovers.show()[0].took_us, Some(0));
     }
 
     #[test]
@@ -163,6 +161,6 @@ mod tests {
         assert_eq!(takeovers.ends(InstanceId(1), 7_000), Some(4_000));
         assert_eq!(takeovers.unfinished(), 0);
         let shown = takeovers.show();
-        assert_eq!((&shown[0]["took_us"], &shown[1]["took_us"]), (&json!(6), &json!(4)));
+        assert_eq!((shown[0].took_us, shown[1].took_us), (Some(6), Some(4)));
     }
 }

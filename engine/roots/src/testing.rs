@@ -22,7 +22,7 @@ use crate::manifest::{Manifest, Version};
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::operation::Message;
 use crate::value::Value;
-use crate::{Engine, Parts, Scratch, carry_out, document};
+use crate::{Engine, Parts, Scratch, carry_out};
 
 /// The most rounds ([`TestEngine::round`]) for which a test waits for an answer.
 pub const ROUNDS_MAX: usize = 10_000;
@@ -82,7 +82,7 @@ impl TestEngine {
     /// Gives the engine a command, and waits for the answer.
     pub fn ask<T>(&mut self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> T {
         let (reply, mut answer) = oneshot::channel();
-        carry_out(&self.inner, command(reply), |what| document(&self.inner, what));
+        carry_out(&self.inner, command(reply), |_| {});
         for _ in 0..ROUNDS_MAX {
             if let Ok(answer) = answer.try_recv() {
                 return answer;

@@ -13,7 +13,7 @@ use halfmoon_roots::command::{
     State, Wait,
 };
 use halfmoon_roots::ids::RandomSource;
-use halfmoon_roots::{Engine, Parts, Scratch, SetFailed, carry_out, document};
+use halfmoon_roots::{Engine, Parts, Scratch, SetFailed, carry_out};
 use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::oneshot;
@@ -327,7 +327,7 @@ impl Client {
             if is_impatient { self.random.within(1..=SHORT_TIMEOUT_MAX_NS) } else { TIMEOUT_NS };
 
         let (reply, answer) = oneshot::channel();
-        carry_out(&self.engine, command(reply), |what| document(&self.engine, what));
+        carry_out(&self.engine, command(reply), |_| {});
         let until_ns = self.engine.executor().now_ns() + timeout_ns;
         self.engine.executor().timeout_at(until_ns, answer).await.ok()?.ok()
     }
@@ -571,7 +571,7 @@ impl Work for FunctionWork {
             let (reply, mut listing) = oneshot::channel();
             let states = vec![State::Running, State::Retrying, State::Parked];
             let filter = Filter { states, function: None, namespaces: None, limit: SHOWN_MAX };
-            carry_out(&engine, Command::List(filter, reply), |what| document(&engine, what));
+            carry_out(&engine, Command::List(filter, reply), |_| {});
             let listed = listing.try_recv().map(|listing| listing.listed).unwrap_or_default();
             write!(text, "; an engine has {} roots: {listed:?}", engine.unfinished()).ok();
         }

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use halfmoon_api::Credentials;
 use halfmoon_cluster::cluster_nodes::{self, Lanes};
-use halfmoon_cluster::credentials::Credentials;
 use halfmoon_cluster::{Joining, stop};
 use halfmoon_meta::{ClusterInfo, MetaStore, cluster, nodes};
 use halfmoon_wire::NodeId;

@@ -56,6 +56,7 @@ const PACKAGES: &[Package] = &[
     package("halfmoon-transport", Impure, &["halfmoon-wire"]),
     package("halfmoon-reactor", Unsafe { files: 2 }, &["halfmoon-transport"]),
     package("halfmoon-tls", Impure, &["halfmoon-wire"]),
+    package("halfmoon-api", Impure, &["halfmoon-tls"]),
     package("halfmoon-meta", Impure, &["halfmoon-wire", "halfmoon-tls"]),
     package(
         "halfmoon-tcp",
@@ -90,6 +91,7 @@ const PACKAGES: &[Package] = &[
             "halfmoon-protocol",
             "halfmoon-channel",
             "halfmoon-client",
+            "halfmoon-api",
         ],
     ),
     package("halfmoon-sandbox", Unsafe { files: 1 }, &[]),
@@ -161,7 +163,7 @@ const PACKAGES: &[Package] = &[
 ];
 
 /// The packages that nodes of all roles use.
-const NODE_PACKAGES: [&str; 7] = [
+const NODE_PACKAGES: [&str; 8] = [
     "halfmoon-wire",
     "halfmoon-transport",
     "halfmoon-reactor",
@@ -169,6 +171,7 @@ const NODE_PACKAGES: [&str; 7] = [
     "halfmoon-rdma",
     "halfmoon-meta",
     "halfmoon-tls",
+    "halfmoon-api",
 ];
 
 /// Crates that a pure package may depend on: buffers, codecs, hashes, error types.

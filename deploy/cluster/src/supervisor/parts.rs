@@ -5,12 +5,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use halfmoon_api::Credentials;
 use halfmoon_meta::{NodeEntry, cluster, disks, nodes};
 use halfmoon_wire::{NodeId, Role};
 use rustix::process::{Pid, Signal};
 
 use super::{Kind, Node, Shared};
-use crate::credentials::Credentials;
+use crate::engine_server;
 use crate::http::Server;
 use crate::partition::{Cut, CutDirection};
 use crate::{Cluster, Joining, LaneTraffic, Part, layout};
@@ -50,7 +51,7 @@ impl Cluster for Shared {
     fn gateway(&self, engine: usize) -> Option<Server> {
         let id = layout::engine(u32::try_from(engine).ok()?);
         let entry = nodes::find(&*self.opened.meta, Role::Engine, id).ok()??;
-        Credentials::own().engine(&entry, entry.gateway?).ok()
+        engine_server(&Credentials::own(), &entry, entry.gateway?).ok()
     }
 
     fn kill_for(&self, part: Part, down: Duration) -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-//! The token that a command sends, and the certificate authorities that it trusts.
+//! The token that a client sends, and the certificate authorities that it trusts.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -7,13 +7,12 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use anyhow::Context as _;
-use halfmoon_meta::NodeEntry;
 use halfmoon_tls::{Certificates, LoadedCertificates};
 use hyper::header::HeaderValue;
 use tokio_rustls::rustls::ClientConfig;
-pub use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::pki_types::ServerName;
 
+use super::SetupError;
 use crate::http::{Https, Server};
 
 /// A token for the HTTP API, or the file that has it.
@@ -51,44 +50,47 @@ impl fmt::Debug for Token {
 
 impl Token {
     /// The value of the header with which requests send the token.
-    fn header(&self) -> anyhow::Result<HeaderValue> {
+    fn header(&self) -> Result<HeaderValue, SetupError> {
         let token = match self {
             Self::Text(text) => text.clone(),
             Self::File(file) => std::fs::read_to_string(file)
-                .with_context(|| format!("cannot read the token in {}", file.display()))?,
+                .map_err(|source| SetupError::TokenFile { file: file.clone(), source })?,
         };
         let token = token.trim_start_matches('\u{feff}').lines().next().unwrap_or_default().trim();
-        let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-            .context("the token has invalid characters")?;
+        let mut value =
+            HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| SetupError::Token)?;
         value.set_sensitive(true);
         Ok(value)
     }
 }
 
-/// What a command needs for requests to servers.
+/// What a client needs for requests to servers. By default, it sends no token, and trusts the public
+/// certificate authorities.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
     /// The header with the token, if there is one.
     authorization: Option<HeaderValue>,
-    /// The certificate authorities that the command trusts. `None`: it trusts the public authorities.
+    /// The certificate authorities that the client trusts. `None`: it trusts the public authorities.
     authorities: Option<Arc<ClientConfig>>,
     /// This process's certificate. It names the cluster, and so tells which name an engine's certificate must
-    /// have. `None`: the process has no certificate, or the command was given a file with the authority to
+    /// have. `None`: the process has no certificate, or the client was given a file with the authority to
     /// trust.
     own: Option<Arc<LoadedCertificates>>,
 }
 
 impl Credentials {
-    /// The credentials of a command. `authority` is a file with the certificate authority to trust. Without
-    /// it, the command trusts the same authorities as [`Self::own`].
-    pub fn new(token: Option<&Token>, authority: Option<&Path>) -> anyhow::Result<Self> {
+    /// Reads the token, and the file `authority` with the certificate authority to trust, such as a cluster's
+    /// `ca.pem`. Without that file, the client trusts the public authorities. Only a command of Halfmoon may
+    /// have certificates of its own, and then trusts their authority.
+    pub fn new(token: Option<&Token>, authority: Option<&Path>) -> Result<Self, SetupError> {
         let authorization = token.map(Token::header).transpose()?;
         let Some(file) = authority else { return Ok(Self { authorization, ..Self::own() }) };
-        let authorities = Some(halfmoon_tls::https_client(Some(file))?);
+        let authorities = Some(trust(Some(file))?);
         Ok(Self { authorization, authorities, own: None })
     }
 
     /// The credentials of a process that has no token. It trusts the authority of its own certificates.
+    #[doc(hidden)]
     #[must_use]
     pub fn own() -> Self {
         let own = Certificates::chosen().map(|own| own.current());
@@ -97,32 +99,45 @@ impl Credentials {
     }
 
     /// A server that speaks HTTP.
-    #[must_use]
-    pub fn http(&self, address: SocketAddr) -> Server {
+    pub(super) fn http(&self, address: SocketAddr) -> Server {
         Server { authorization: self.authorization.clone(), ..Server::from(address) }
     }
 
     /// A server that speaks HTTPS and whose certificate has to be valid for `name`.
-    pub fn https(&self, address: SocketAddr, name: ServerName<'static>) -> anyhow::Result<Server> {
+    #[doc(hidden)]
+    pub fn https(
+        &self,
+        address: SocketAddr,
+        name: ServerName<'static>,
+    ) -> Result<Server, SetupError> {
         let config = match &self.authorities {
             Some(config) => Arc::clone(config),
-            None => halfmoon_tls::https_client(None)?,
+            None => trust(None)?,
         };
         Ok(Server { https: Some(Https { config, name }), ..self.http(address) })
     }
 
-    /// The HTTP server of an engine. `entry` is the engine's entry in the metadata store, and `address` is
-    /// one of the engine's addresses.
-    pub fn engine(&self, entry: &NodeEntry, address: SocketAddr) -> anyhow::Result<Server> {
-        if !entry.https {
+    /// The HTTP server of an engine. `address` is one of the addresses of the engine with this number.
+    #[doc(hidden)]
+    pub fn engine(
+        &self,
+        number: u32,
+        address: SocketAddr,
+        is_https: bool,
+    ) -> Result<Server, SetupError> {
+        if !is_https {
             return Ok(self.http(address));
         }
-        let name =
-            self.own.as_ref().and_then(|own| own.name_of(&format!("engine-{}", entry.node())));
+        let name = self.own.as_ref().and_then(|own| own.name_of(&format!("engine-{number}")));
         // This process's certificate names the cluster, and so tells which name the engine's certificate must
         // have. If that name is not known, the engine's certificate has to be valid for its IP address.
         self.https(address, name.unwrap_or_else(|| address.ip().into()))
     }
+}
+
+/// The settings of TLS with which a client trusts the authority in this file, or else the public ones.
+fn trust(file: Option<&Path>) -> Result<Arc<ClientConfig>, SetupError> {
+    halfmoon_tls::https_client(file).map_err(|error| SetupError::Authorities(error.to_string()))
 }
 
 #[cfg(test)]

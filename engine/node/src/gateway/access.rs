@@ -1,7 +1,8 @@
 //! Decides which caller may send which request.
 //!
 //! An engine without a file of tokens accepts all requests. With such a file, a request needs a token:
-//! `Authorization: Bearer TOKEN`. Only the health checks of load balancers need none.
+//! `Authorization: Bearer TOKEN`. Only the health checks of load balancers need none, and the description of
+//! the API.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use halfmoon_api::ErrorCode;
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_roots::walls::Reach;
 
@@ -72,12 +74,12 @@ pub enum AccessDenied {
 }
 
 impl AccessDenied {
-    /// The status and the code of the answer.
+    /// The code of the answer.
     #[must_use]
-    pub const fn code(&self) -> (StatusCode, &'static str) {
+    pub const fn code(&self) -> ErrorCode {
         match self.token_name() {
-            None => (StatusCode::UNAUTHORIZED, "unauthorized"),
-            Some(_) => (StatusCode::FORBIDDEN, "forbidden"),
+            None => ErrorCode::Unauthorized,
+            Some(_) => ErrorCode::Forbidden,
         }
     }
 
@@ -94,7 +96,6 @@ impl AccessDenied {
 
 impl From<AccessDenied> for Problem {
     fn from(denied: AccessDenied) -> Self {
-        let (status, code) = denied.code();
         let hint = match denied {
             AccessDenied::NoToken | AccessDenied::NotBearer => {
                 "send the header `Authorization: Bearer TOKEN`; commands take --token"
@@ -108,7 +109,7 @@ impl From<AccessDenied> for Problem {
                 "`halfmoon token list` shows what each token allows"
             }
         };
-        Self::new(status, code, denied).hint(hint)
+        Self::new(denied.code(), denied).hint(hint)
     }
 }
 

@@ -5,20 +5,17 @@ use axum::http::header::{ALLOW, CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENT
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use halfmoon_api::invocations::{Invocation, Progress};
+use halfmoon_api::{ErrorAnswer, ErrorCode, header, path};
 use halfmoon_roots::command::{Appends, Ended, Invoked};
 use halfmoon_wire::{InstanceId, SeqNum};
+use serde::Serialize;
 use serde::de::IgnoredAny;
-use serde_json::{Value, json};
 
-/// The root's id.
-pub(super) const INSTANCE: HeaderName = HeaderName::from_static("halfmoon-instance");
-/// A position in the log. In an answer, it is the position at which the root has ended. In a request, it is a
-/// lower bound: the function sees at least this much of the log.
-pub(super) const CURSOR: HeaderName = HeaderName::from_static("halfmoon-cursor");
-/// The number of appends by the root and the functions that it called.
-pub(super) const APPENDS: HeaderName = HeaderName::from_static("halfmoon-appends");
-/// The number of these appends, by kind.
-const APPENDS_BY_KIND: HeaderName = HeaderName::from_static("halfmoon-appends-by-kind");
+pub(super) const INSTANCE: HeaderName = HeaderName::from_static(header::INSTANCE);
+pub(super) const CURSOR: HeaderName = HeaderName::from_static(header::CURSOR);
+const APPENDS: HeaderName = HeaderName::from_static(header::APPENDS);
+const APPENDS_BY_KIND: HeaderName = HeaderName::from_static(header::APPENDS_BY_KIND);
 
 /// A result of up to this many bytes gets the content type JSON if it parses as JSON. Checking a longer one
 /// would take too long.
@@ -29,21 +26,23 @@ const RETRY_AFTER_S: &str = "1";
 /// An error as the client sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Problem {
-    pub(super) status: StatusCode,
-    pub(super) code: &'static str,
-    pub(super) message: String,
-    pub(super) hint: Option<String>,
+    pub(super) error: halfmoon_api::Problem,
     /// Whether the answer invites the client to send the request again.
     is_repeatable: bool,
 }
 
 impl Problem {
-    pub(super) fn new(status: StatusCode, code: &'static str, message: impl ToString) -> Self {
-        Self { status, code, message: message.to_string(), hint: None, is_repeatable: false }
+    pub(super) fn new(code: ErrorCode, message: impl ToString) -> Self {
+        let error = halfmoon_api::Problem { code, message: message.to_string(), hint: None };
+        Self { error, is_repeatable: false }
+    }
+
+    pub(super) const fn code(&self) -> &ErrorCode {
+        &self.error.code
     }
 
     pub(super) fn hint(mut self, hint: impl ToString) -> Self {
-        self.hint = Some(hint.to_string());
+        self.error.hint = Some(hint.to_string());
         self
     }
 
@@ -54,31 +53,24 @@ impl Problem {
     }
 
     pub(super) fn bad_request(message: impl ToString) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, "bad_request", message)
+        Self::new(ErrorCode::BadRequest, message)
     }
 
     pub(super) fn unavailable(why: impl ToString) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", why)
+        Self::new(ErrorCode::Unavailable, why)
             .hint("try again, here or at another engine")
             .repeatable()
-    }
-
-    pub(super) fn to_json(&self) -> Value {
-        let mut error = json!({ "code": self.code, "message": self.message });
-        if let Some(hint) = &self.hint {
-            error["hint"] = Value::from(hint.as_str());
-        }
-        error
     }
 }
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let mut response = document(self.status, &json!({ "error": self.to_json() }));
+        let status = StatusCode::from_u16(self.code().status()).expect("each code has a status");
+        let mut response = document(status, &ErrorAnswer { error: self.error });
         if self.is_repeatable {
             response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_S));
         }
-        if self.status == StatusCode::UNAUTHORIZED {
+        if status == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         response
@@ -95,7 +87,7 @@ pub(super) fn explain_wrong_method(used: &Method, response: Response) -> Respons
 
     let names = allowed.to_str().unwrap_or_default().replace(',', " or ");
     let message = format!("this path takes {names}, not {used}");
-    let mut problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "wrong_method", message);
+    let mut problem = Problem::new(ErrorCode::WrongMethod, message);
     if used.as_str().eq_ignore_ascii_case(&names) {
         problem = problem.hint("methods are written in capitals");
     } else if allowed == "POST" {
@@ -107,8 +99,9 @@ pub(super) fn explain_wrong_method(used: &Method, response: Response) -> Respons
     response
 }
 
-/// An answer with a JSON document.
-pub(super) fn document(status: StatusCode, value: &Value) -> Response {
+/// An answer with a JSON document. The keys of each object are in alphabetical order.
+pub(super) fn document(status: StatusCode, document: &impl Serialize) -> Response {
+    let value = serde_json::to_value(document).expect("the types of the API are JSON");
     let json = HeaderValue::from_static("application/json");
     (status, [(CONTENT_TYPE, json)], format!("{value}\n")).into_response()
 }
@@ -117,20 +110,17 @@ pub(super) fn document(status: StatusCode, value: &Value) -> Response {
 pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
     let mut response = match outcome {
         Invoked::Ended { ended, cursor, appends } => ended_invocation(ended, cursor, &appends),
-        Invoked::Accepted => still_running(id, json!({ "status": "accepted" })),
-        Invoked::Running | Invoked::KnownAs(_) => still_running(id, json!({ "status": "running" })),
-        Invoked::Retrying(retry) => still_running(id, super::invocations::describe_retry(&retry)),
+        Invoked::Accepted => still_running(id, Progress::Accepted),
+        Invoked::Running | Invoked::KnownAs(_) => still_running(id, Progress::Unfinished),
+        Invoked::Retrying(retry) => still_running(id, super::invocations::describe_retry(retry)),
         Invoked::Unsure(why) => unsure(id, why).into_response(),
         Invoked::Parked { error } => parked(id, &error).into_response(),
-        Invoked::GaveUp { error } => {
-            Problem::new(StatusCode::SERVICE_UNAVAILABLE, "gave_up", error)
-                .hint("it has had no effect; send the request again")
-                .repeatable()
-                .into_response()
-        }
+        Invoked::GaveUp { error } => Problem::new(ErrorCode::GaveUp, error)
+            .hint("it has had no effect; send the request again")
+            .repeatable()
+            .into_response(),
         Invoked::KeyReused => Problem::new(
-            StatusCode::UNPROCESSABLE_ENTITY,
-            "key_reused",
+            ErrorCode::KeyReused,
             "the idempotency key was used before with another input",
         )
         .hint("use a fresh key for every request, and the same one only to repeat it")
@@ -141,7 +131,7 @@ pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
                 .into_response()
         }
         Invoked::Unknown(similar) => unknown_function(&similar).into_response(),
-        Invoked::Overloaded(why) => Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", why)
+        Invoked::Overloaded(why) => Problem::new(ErrorCode::Overloaded, why)
             .hint("slow down, or add engines")
             .repeatable()
             .into_response(),
@@ -170,17 +160,6 @@ fn ended_invocation(ended: Ended, cursor: SeqNum, appends: &Appends) -> Response
     response
 }
 
-/// Puts a result into a JSON document: as JSON if it is JSON, or else as text, or as an array of bytes.
-pub fn put_result(document: &mut Value, result: &[u8]) {
-    if let Ok(json) = serde_json::from_slice::<Value>(result) {
-        document["result"] = json;
-    } else if let Ok(text) = std::str::from_utf8(result) {
-        document["result_text"] = Value::from(text);
-    } else {
-        document["result_bytes"] = Value::from(result);
-    }
-}
-
 fn returned(result: Bytes) -> Response {
     let is_json = result.len() <= JSON_CHECK_MAX_BYTES
         && serde_json::from_slice::<IgnoredAny>(&result).is_ok();
@@ -190,35 +169,34 @@ fn returned(result: Bytes) -> Response {
 }
 
 /// Answers that an invocation goes on, and where its client can ask for the result.
-fn still_running(id: InstanceId, mut status: Value) -> Response {
-    status["id"] = Value::from(id.to_string());
-    let mut response = document(StatusCode::ACCEPTED, &status);
-    set_header(response.headers_mut(), LOCATION, &format!("/v1/invocations/{id}"));
+fn still_running(id: InstanceId, progress: Progress) -> Response {
+    let invocation = Invocation { id: id.to_string(), progress };
+    let mut response = document(StatusCode::ACCEPTED, &invocation);
+    set_header(response.headers_mut(), LOCATION, &path::fill(path::INVOCATION, &invocation.id));
     response
 }
 
 pub(super) fn failed(message: String) -> Problem {
-    Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "function_failed", message)
+    Problem::new(ErrorCode::FunctionFailed, message)
 }
 
 pub(super) fn cancelled() -> Problem {
-    Problem::new(StatusCode::CONFLICT, "cancelled", "the invocation was cancelled")
+    Problem::new(ErrorCode::Cancelled, "the invocation was cancelled")
 }
 
 pub(super) fn parked(id: InstanceId, error: &str) -> Problem {
-    Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "parked", error)
+    Problem::new(ErrorCode::Parked, error)
         .hint(format!("mend the cause, then POST /v1/invocations/{id}/resume"))
 }
 
 fn unsure(id: InstanceId, why: String) -> Problem {
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, "unknown", why).hint(format!(
+    Problem::new(ErrorCode::Unknown, why).hint(format!(
         "ask for it: GET /v1/invocations/{id}; or send it again, under the same idempotency key"
     ))
 }
 
 fn unknown_function(similar: &[String]) -> Problem {
-    let problem =
-        Problem::new(StatusCode::NOT_FOUND, "unknown_function", "there is no such function");
+    let problem = Problem::new(ErrorCode::UnknownFunction, "there is no such function");
     match similar {
         [] => problem.hint("GET /v1/functions lists them; `halfmoon deploy` adds some"),
         similar => problem.hint(format!("did you mean {}?", similar.join(" or "))),

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use axum::extract::Request;
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_LENGTH;
+use halfmoon_api::ErrorCode;
 use http_body_util::BodyExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -76,7 +76,7 @@ impl BodyMemory {
 
 fn too_large(max_bytes: usize) -> Problem {
     let why = format!("the body has more than {max_bytes} bytes");
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", why)
+    Problem::new(ErrorCode::TooLarge, why)
 }
 
 fn full() -> Problem {

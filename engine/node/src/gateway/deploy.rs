@@ -15,11 +15,12 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use halfmoon_api::ErrorCode;
+use halfmoon_api::functions::DeployQuery;
 use halfmoon_roots::command::{Command, DeployBinary, DeployFailed};
+use halfmoon_roots::describe_deployment;
 use halfmoon_roots::manifest::{Manifest, ManifestError, Protocol, Version};
 use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
-use serde::Deserialize;
-use serde_json::json;
 
 /// The largest function binary, in bytes.
 pub(super) const BINARY_MAX_BYTES: usize = 256 * 1024 * 1024;
@@ -56,17 +57,6 @@ pub enum ReadManifestError {
         /// The beginning of its error output.
         stderr: String,
     },
-}
-
-/// The query of a deployment.
-#[derive(Deserialize)]
-pub(super) struct DeployQuery {
-    namespace: Option<String>,
-    protocol: Option<String>,
-    /// Whether to deploy all tables as not transactional. The protocols `boki` and `unlogged` need this, as
-    /// they have no transactions.
-    #[serde(default)]
-    without_transactions: bool,
 }
 
 /// A file that is removed when this is dropped.
@@ -113,7 +103,7 @@ async fn try_deploy(
 
     let namespace = query.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     names::check(&namespace).map_err(Problem::bad_request)?;
-    let protocol = query.protocol.as_deref().map(parse_protocol).transpose()?;
+    let protocol = query.protocol.map(|protocol| parse_protocol(protocol.as_str())).transpose()?;
     let binary: Arc<[u8]> = bytes.into();
     let version = Version::of(&binary);
     let mut manifest = read_manifest(context, Arc::clone(&binary)).await?;
@@ -126,21 +116,12 @@ async fn try_deploy(
     let command = |reply| Command::Deploy(Box::new(deploy), reply);
     match ask_until(context, deadline, command).await? {
         Ok((cursor, deploy)) => {
-            let value = json!({
-                "namespace": deploy.namespace,
-                "version": deploy.version,
-                "protocol": deploy.protocol,
-                "functions": deploy.manifest.functions,
-                "tables": deploy.manifest.tables,
-                "cursor": cursor.0,
-            });
-            let mut response = answer::document(StatusCode::OK, &value);
+            let mut response =
+                answer::document(StatusCode::OK, &describe_deployment(deploy, cursor));
             response.headers_mut().insert(answer::CURSOR, cursor.0.into());
             Ok(response)
         }
-        Err(DeployFailed::Refused(why)) => {
-            Err(Problem::new(StatusCode::CONFLICT, "deploy_refused", why))
-        }
+        Err(DeployFailed::Refused(why)) => Err(Problem::new(ErrorCode::DeployRefused, why)),
         Err(DeployFailed::Unavailable(why)) => Err(Problem::unavailable(why)),
     }
 }
@@ -155,9 +136,9 @@ fn parse_protocol(name: &str) -> Result<Protocol, Problem> {
 /// Receives an executable.
 async fn receive(body_memory: &BodyMemory, request: Request) -> Result<ReceivedBody, Problem> {
     let received = body_memory.read(request, BINARY_MAX_BYTES).await;
-    let body = received.map_err(|problem| match problem.status {
-        StatusCode::PAYLOAD_TOO_LARGE => problem.hint("strip the binary of debug information"),
-        _ => problem,
+    let body = received.map_err(|problem| {
+        let is_too_large = *problem.code() == ErrorCode::TooLarge;
+        if is_too_large { problem.hint("strip the binary of debug information") } else { problem }
     })?;
     if !body.bytes.starts_with(b"\x7fELF") {
         return Err(Problem::bad_request("the body is not an executable (ELF)")

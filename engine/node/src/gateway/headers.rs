@@ -2,6 +2,7 @@
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName};
+use halfmoon_api::header;
 use halfmoon_roots::trace::Caller;
 
 use super::answer::Problem;
@@ -10,10 +11,10 @@ use super::answer::Problem;
 const KEY_MAX_BYTES: usize = 256;
 
 /// The key by which a client names a call, so that it can repeat the request safely.
-pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
 
 /// The client's place in a distributed trace.
-const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+const TRACEPARENT: HeaderName = HeaderName::from_static(header::TRACEPARENT);
 
 /// Reads what the headers say of the client's trace.
 pub(super) fn trace_of(headers: &HeaderMap) -> Caller {

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_ENCODING;
+use halfmoon_api::ErrorCode;
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use serde::de::IgnoredAny;
 
@@ -44,8 +44,7 @@ pub(super) async fn read(
         Some(encoding) if encoding != "identity" => {
             let encoding = String::from_utf8_lossy(encoding.as_bytes());
             let message = format!("the body is not JSON but {encoding}");
-            let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-            Err(Problem::new(status, "unsupported_encoding", message)
+            Err(Problem::new(ErrorCode::UnsupportedEncoding, message)
                 .hint("send it without a Content-Encoding"))
         }
         Some(_) | None => Err(problem),
@@ -77,13 +76,12 @@ fn json_problem(text: &[u8]) -> Option<Problem> {
 
 async fn receive(request: Request, body_memory: &BodyMemory) -> Result<ReceivedBody, Problem> {
     match tokio::time::timeout(BODY_WITHIN, body_memory.read(request, INPUT_MAX_BYTES)).await {
-        Ok(Err(problem)) if problem.status == StatusCode::PAYLOAD_TOO_LARGE => {
+        Ok(Err(problem)) if *problem.code() == ErrorCode::TooLarge => {
             Err(problem.hint("write large data to a table and pass its key"))
         }
         Ok(received) => received,
         Err(_) => Err(Problem::new(
-            StatusCode::REQUEST_TIMEOUT,
-            "body_timeout",
+            ErrorCode::BodyTimeout,
             format!("the body did not arrive within {} s", BODY_WITHIN.as_secs()),
         )),
     }

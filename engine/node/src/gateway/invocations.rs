@@ -17,12 +17,12 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+use halfmoon_api::invocations::{Invocation, Output, Progress, ResumeQuery, ResumeVersion};
+use halfmoon_api::{ErrorCode, path};
 use halfmoon_roots::command::{
     Cancelled, Choice, Command, Ended, Invoked, Restarted, Resumed, Retry, RootStatus,
 };
 use halfmoon_wire::{InstanceId, NodeId};
-use serde::Deserialize;
-use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::Context;
@@ -52,9 +52,9 @@ impl<S: Send + Sync> FromRequestParts<S> for Requester {
     }
 }
 
-/// The path of a request about an invocation. `action` is empty, or a part of the path such as `/cancel`.
-fn path(id: InstanceId, action: &str) -> String {
-    format!("/v1/invocations/{id}{action}")
+/// The path of a request about an invocation. `template` is one of those in [`path`].
+fn path_of(template: &str, id: InstanceId) -> String {
+    path::fill(template, &id.to_string())
 }
 
 /// Sends a request with the method POST to the engine that has an invocation.
@@ -63,10 +63,9 @@ async fn post_to(
     context: &Context,
     requester: &Requester,
     id: InstanceId,
-    action: &str,
+    path: &str,
 ) -> Result<Response, PeerError> {
-    let path = path(id, action);
-    let reply = context.peers.ask(peer, Method::POST, &path, &requester.headers).await?;
+    let reply = context.peers.ask(peer, Method::POST, path, &requester.headers).await?;
     Ok(relay(id, reply))
 }
 
@@ -94,7 +93,8 @@ async fn try_show(context: &Context, id: &str, requester: &Requester) -> Result<
     let (engine, function, why) = match find(context, requester, id).await? {
         Location::ThisEngine(status) => return Ok(answer_status(context, id, status)),
         Location::OtherEngine(peer) => {
-            match context.peers.ask(peer, Method::GET, &path(id, ""), &requester.headers).await {
+            let path = path_of(path::INVOCATION, id);
+            match context.peers.ask(peer, Method::GET, &path, &requester.headers).await {
                 Ok(reply) => return Ok(relay(id, reply)),
                 Err(why) => (peer.engine, None, why),
             }
@@ -110,12 +110,6 @@ async fn try_show(context: &Context, id: &str, requester: &Requester) -> Result<
 
 fn no_answer(engine: NodeId, why: &PeerError) -> String {
     format!("engine {engine}, which runs the invocation, does not answer: {why}")
-}
-
-/// The query of a request to resume.
-#[derive(Deserialize)]
-pub(super) struct ResumeQuery {
-    version: Option<String>,
 }
 
 pub(super) async fn resume(
@@ -138,11 +132,12 @@ async fn try_resume(
 ) -> Result<Response, Problem> {
     let id = parse_id(id)?;
     let version = query.ok().and_then(|Query(query)| query.version);
-    let (choice, action) = match version.as_deref() {
-        None => (None, "/resume"),
-        Some("current") => (Some(Choice::Current), "/resume?version=current"),
-        Some("recorded") => (Some(Choice::Recorded), "/resume?version=recorded"),
+    let choice = match &version {
+        None => None,
+        Some(ResumeVersion::Current) => Some(Choice::Current),
+        Some(ResumeVersion::Recorded) => Some(Choice::Recorded),
         Some(other) => {
+            let other = other.as_str();
             return Err(Problem::bad_request(format!("version: {other:?} is not known"))
                 .hint("current: what is deployed now; recorded: what the invocation began with"));
         }
@@ -151,7 +146,9 @@ async fn try_resume(
     let status = match find(context, requester, id).await? {
         Location::ThisEngine(status) => status,
         Location::OtherEngine(peer) => {
-            let response = post_to(peer, context, requester, id, action).await;
+            let mut path = path_of(path::RESUME, id);
+            path.extend(version.map(|version| format!("?version={version}")));
+            let response = post_to(peer, context, requester, id, &path).await;
             return response.map_err(|why| Problem::unavailable(no_answer(peer.engine, &why)));
         }
         Location::Unreachable { engine, why, .. } => {
@@ -176,7 +173,7 @@ async fn try_resume(
 }
 
 fn not_parked(why: String) -> Problem {
-    Problem::new(StatusCode::CONFLICT, "not_parked", why)
+    Problem::new(ErrorCode::NotParked, why)
         .hint("GET /v1/invocations lists what is parked, and what is tried again")
 }
 
@@ -198,7 +195,8 @@ async fn try_cancel(
 ) -> Result<Response, Problem> {
     let id = parse_id(id)?;
     if let Location::OtherEngine(peer) = find(context, requester, id).await?
-        && let Ok(response) = post_to(peer, context, requester, id, "/cancel").await
+        && let Ok(response) =
+            post_to(peer, context, requester, id, &path_of(path::CANCEL, id)).await
     {
         return Ok(response);
     }
@@ -241,7 +239,7 @@ async fn try_retry(
     let id = parse_id(id)?;
     // If the invocation has not ended, the engine that has it answers.
     if let Location::OtherEngine(peer) = find(context, requester, id).await? {
-        let response = post_to(peer, context, requester, id, "/retry").await;
+        let response = post_to(peer, context, requester, id, &path_of(path::RETRY, id)).await;
         return response.map_err(Problem::unavailable);
     }
 
@@ -253,7 +251,7 @@ async fn try_retry(
                 "{id} cannot be started again: the log does not have its input, or it was started again \
                  too often"
             );
-            Err(Problem::new(StatusCode::GONE, "input_gone", why)
+            Err(Problem::new(ErrorCode::InputGone, why)
                 .hint("send the request again, under another idempotency key"))
         }
     }
@@ -270,7 +268,7 @@ fn not_failed(id: InstanceId, status: RootStatus) -> Problem {
         | RootStatus::Elsewhere { .. }
         | RootStatus::Parked { .. } => "has not ended",
     };
-    Problem::new(StatusCode::CONFLICT, "not_failed", format!("{id} {why}"))
+    Problem::new(ErrorCode::NotFailed, format!("{id} {why}"))
         .hint(format!("GET /v1/invocations/{id} shows it; what is parked can be resumed"))
 }
 
@@ -283,68 +281,45 @@ fn parse_id(text: &str) -> Result<InstanceId, Problem> {
 
 fn unknown(id: InstanceId) -> Problem {
     let message = format!("{id} was not found in the log or on any engine");
-    Problem::new(StatusCode::NOT_FOUND, "unknown_invocation", message)
+    Problem::new(ErrorCode::UnknownInvocation, message)
         .hint("it left no trace, or ended long ago. Under an idempotency key it can be sent again")
 }
 
 /// The answer to a request for a root's status. The HTTP status is 200 even if the root has failed.
 fn answer_status(context: &Context, id: InstanceId, status: RootStatus) -> Response {
-    let mut document = match status {
+    let progress = match status {
         RootStatus::Unknown => return unknown(id).into_response(),
         RootStatus::Unavailable(why) => return Problem::unavailable(why).into_response(),
-        RootStatus::Running { function, attempts, here, trouble } => json!({
-            "status": "running",
-            "state": "running",
-            "function": function,
-            "attempts": attempts,
-            "here": here,
-            "trouble": trouble,
-        }),
-        RootStatus::Elsewhere { engine, function } => json!({
-            "status": "running",
-            "state": "running",
-            "function": function,
-            "attempts": 0,
-            "here": false,
-            "trouble": format!("engine {engine} has it"),
-        }),
-        RootStatus::Retrying(retry) => describe_retry(&retry),
-        RootStatus::Parked { function, attempts, error } => json!({
-            "status": "parked",
-            "state": "parked",
-            "function": function,
-            "attempts": attempts,
-            "error": answer::parked(id, &error).to_json(),
-            "engine": context.peers.own_number(),
-        }),
+        RootStatus::Running { function, attempts, here, trouble } => {
+            Progress::Running { function, attempts, here, trouble }
+        }
+        RootStatus::Elsewhere { engine, function } => {
+            let trouble = Some(format!("engine {engine} has it"));
+            Progress::Running { function, attempts: 0, here: false, trouble }
+        }
+        RootStatus::Retrying(retry) => describe_retry(retry),
+        RootStatus::Parked { function, attempts, error } => {
+            let error = answer::parked(id, &error).error;
+            Progress::Parked { function, attempts, error, engine: context.peers.own_number() }
+        }
         RootStatus::Ended { ended, cursor } => {
-            let mut document =
-                json!({ "status": "finished", "state": "finished", "cursor": cursor.0 });
-            match ended {
-                Ended::Returned(result) => answer::put_result(&mut document, &result),
-                Ended::Failed(message) => document["error"] = answer::failed(message).to_json(),
-                Ended::Cancelled => document["error"] = answer::cancelled().to_json(),
-            }
-            document
+            let end = match ended {
+                Ended::Returned(result) => Ok(Output::from(&result[..])),
+                Ended::Failed(message) => Err(answer::failed(message).error),
+                Ended::Cancelled => Err(answer::cancelled().error),
+            };
+            Progress::Finished { cursor: cursor.0, end }
         }
     };
 
-    document["id"] = Value::from(id.to_string());
-    let mut response = answer::document(StatusCode::OK, &document);
+    let mut response =
+        answer::document(StatusCode::OK, &Invocation { id: id.to_string(), progress });
     answer::set_header(response.headers_mut(), answer::INSTANCE, &id.to_string());
     response
 }
 
-/// Describes a root whose attempts fail. Its status is "running", because it goes on by itself.
-pub(super) fn describe_retry(retry: &Retry) -> Value {
-    json!({
-        "status": "running",
-        "state": "retrying",
-        "function": retry.function,
-        "attempts": retry.attempts,
-        "here": true,
-        "trouble": retry.error,
-        "next_in_ms": retry.next_in_ms,
-        "ends_in_ms": retry.ends_in_ms,
-    })
+/// Describes a root whose attempts fail.
+pub(super) fn describe_retry(retry: Retry) -> Progress {
+    let Retry { function, attempts, error, next_in_ms, ends_in_ms } = retry;
+    Progress::Retrying { function, attempts, trouble: error, next_in_ms, ends_in_ms }
 }

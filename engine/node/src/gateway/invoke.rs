@@ -8,6 +8,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
 use axum::http::HeaderName;
 use axum::response::{IntoResponse, Response};
+use halfmoon_api::header;
 use halfmoon_roots::command::{Command, Consistency, Invoke, Invoked, Wait};
 use halfmoon_roots::metrics::count;
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
@@ -26,8 +27,8 @@ const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 /// How long a client may wait at most.
 const DEADLINE_MAX: Duration = Duration::from_secs(600);
 
-const DEADLINE_MS: HeaderName = HeaderName::from_static("halfmoon-deadline-ms");
-const CONSISTENCY: HeaderName = HeaderName::from_static("halfmoon-consistency");
+const DEADLINE_MS: HeaderName = HeaderName::from_static(header::DEADLINE_MS);
+const CONSISTENCY: HeaderName = HeaderName::from_static(header::CONSISTENCY);
 
 /// Runs a function, and answers with its result.
 pub(super) async fn invoke(

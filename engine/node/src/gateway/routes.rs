@@ -9,8 +9,9 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any, get, post};
 use axum::{Extension, Router, middleware};
-use halfmoon_roots::command::{Command, Document};
-use serde_json::{Value, json};
+use halfmoon_api::status::Health;
+use halfmoon_api::{ErrorCode, OPENAPI, path};
+use halfmoon_roots::command::Command;
 
 use super::access::RequiredRight::{self, Everywhere, InNamespace, Nothing};
 use super::access::{self, Caller, Guard};
@@ -45,28 +46,23 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 15] = [
-    route(POST, "/v1/functions/{name}/invoke", InNamespace(Right::Invoke), || post(invoke::invoke)),
-    route(POST, "/v1/functions/{name}/start", InNamespace(Right::Invoke), || post(invoke::start)),
-    route(GET, "/v1/invocations/{id}", InNamespace(Right::Invoke), || get(invocations::show)),
-    route(GET, "/v1/invocations", InNamespace(Right::Admin), || get(invocations::list)),
-    route(POST, "/v1/invocations/{id}/resume", InNamespace(Right::Admin), || {
-        post(invocations::resume)
-    }),
-    route(POST, "/v1/invocations/{id}/cancel", InNamespace(Right::Admin), || {
-        post(invocations::cancel)
-    }),
-    route(POST, "/v1/invocations/{id}/retry", InNamespace(Right::Admin), || {
-        post(invocations::retry)
-    }),
-    route(POST, "/v1/deploy", InNamespace(Right::Deploy), || post(deploy::deploy)),
-    route(GET, "/v1/functions", InNamespace(Right::Deploy), || get(functions)),
-    route(GET, "/v1/tables", InNamespace(Right::Deploy), || get(all_tables)),
-    route(POST, "/v1/tables/{name}", InNamespace(Right::Deploy), || post(tables::set)),
-    route(GET, "/v1/status", Everywhere(Right::Admin), || get(status)),
-    route(GET, "/metrics", Everywhere(Right::Metrics), || get(metrics)),
-    route(GET, "/healthz", Nothing, || get(readiness)),
-    route(GET, "/readyz", Nothing, || get(readiness)),
+pub(super) const ROUTES: [Route; 16] = [
+    route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
+    route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
+    route(GET, path::INVOCATION, InNamespace(Right::Invoke), || get(invocations::show)),
+    route(GET, path::INVOCATIONS, InNamespace(Right::Admin), || get(invocations::list)),
+    route(POST, path::RESUME, InNamespace(Right::Admin), || post(invocations::resume)),
+    route(POST, path::CANCEL, InNamespace(Right::Admin), || post(invocations::cancel)),
+    route(POST, path::RETRY, InNamespace(Right::Admin), || post(invocations::retry)),
+    route(POST, path::DEPLOY, InNamespace(Right::Deploy), || post(deploy::deploy)),
+    route(GET, path::FUNCTIONS, InNamespace(Right::Deploy), || get(functions)),
+    route(GET, path::TABLES, InNamespace(Right::Deploy), || get(all_tables)),
+    route(POST, path::TABLE, InNamespace(Right::Deploy), || post(tables::set)),
+    route(GET, path::STATUS, Everywhere(Right::Admin), || get(status)),
+    route(GET, path::METRICS, Everywhere(Right::Metrics), || get(metrics)),
+    route(GET, path::OPENAPI, Nothing, || get(openapi)),
+    route(GET, path::HEALTH, Nothing, || get(readiness)),
+    route(GET, path::READY, Nothing, || get(readiness)),
 ];
 
 /// The requests that are answered at an address.
@@ -122,49 +118,31 @@ pub(super) fn remove_surplus_slashes(uri: &mut Uri) {
     }
 }
 
+/// Lists the functions that the caller may see.
 async fn functions(
     State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
-) -> Response {
-    let may_see = |function: &Value| caller.may_see(function["name"].as_str().unwrap_or_default());
-    show_list(&context, Document::Functions, "functions", may_see).await
+) -> Result<Response, Problem> {
+    let mut list = ask_for_list(&context, Command::ListFunctions).await?;
+    list.functions.retain(|function| caller.may_see(&function.name));
+    Ok(answer::document(StatusCode::OK, &list))
 }
 
+/// Lists the tables that the caller may see.
 async fn all_tables(
     State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
-) -> Response {
-    let may_see = |table: &Value| {
+) -> Result<Response, Problem> {
+    let mut list = ask_for_list(&context, Command::ListTables).await?;
+    list.tables.retain(|table| {
         // The name is NAMESPACE/TABLE.
-        let name = table["name"].as_str().unwrap_or_default();
-        caller.check_namespace(name.split('/').next().unwrap_or_default()).is_ok()
-    };
-    show_list(&context, Document::Tables, "tables", may_see).await
+        caller.check_namespace(table.name.split('/').next().unwrap_or_default()).is_ok()
+    });
+    Ok(answer::document(StatusCode::OK, &list))
 }
 
-/// Answers with a document that has a list with this name. The caller gets only the items that it may see.
-async fn show_list(
-    context: &Context,
-    document: Document,
-    list_name: &str,
-    may_see: impl FnMut(&Value) -> bool,
-) -> Response {
-    match ask_for_list(context, |reply| Command::Show(document, reply)).await {
-        Ok(mut document) => {
-            if let Some(list) = document[list_name].as_array_mut() {
-                list.retain(may_see);
-            }
-            answer::document(StatusCode::OK, &document)
-        }
-        Err(problem) => problem.into_response(),
-    }
-}
-
-async fn status(State(context): State<Arc<Context>>) -> Response {
-    match ask(&context, |reply| Command::Show(Document::Engine, reply)).await {
-        Ok(status) => answer::document(StatusCode::OK, &status),
-        Err(unanswered) => Problem::from(unanswered).into_response(),
-    }
+async fn status(State(context): State<Arc<Context>>) -> Result<Response, Problem> {
+    Ok(answer::document(StatusCode::OK, &ask(&context, Command::Describe).await?))
 }
 
 async fn metrics(State(context): State<Arc<Context>>) -> Response {
@@ -172,25 +150,29 @@ async fn metrics(State(context): State<Arc<Context>>) -> Response {
     ([(CONTENT_TYPE, content_type)], context.metrics.to_prometheus()).into_response()
 }
 
+async fn openapi() -> Response {
+    ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], OPENAPI).into_response()
+}
+
 async fn readiness(State(context): State<Arc<Context>>) -> Response {
     if context.commands.is_ready() {
-        return answer::document(StatusCode::OK, &json!({ "status": "ready" }));
+        return answer::document(StatusCode::OK, &Health { status: "ready".to_owned() });
     }
     Problem::unavailable("the engine has not seen the end of the log yet, or is stopping")
         .into_response()
 }
 
 async fn no_such_path() -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, "no_such_path", "there is nothing at this path")
+    Problem::new(ErrorCode::NoSuchPath, "there is nothing at this path")
         .hint("POST /v1/functions/{name}/invoke runs a function")
 }
 
 async fn only_for_administration() -> Problem {
     let why = "this engine takes such requests at its address for administration";
-    Problem::new(StatusCode::NOT_FOUND, "no_such_path", why)
+    Problem::new(ErrorCode::NoSuchPath, why)
         .hint("that is its setting `admin`; commands with --meta find it")
 }
 
 async fn wrong_method() -> Problem {
-    Problem::new(StatusCode::METHOD_NOT_ALLOWED, "wrong_method", "this path takes another method")
+    Problem::new(ErrorCode::WrongMethod, "this path takes another method")
 }

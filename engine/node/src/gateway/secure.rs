@@ -3,7 +3,7 @@
 use std::io;
 
 use axum::Router;
-use axum::http::StatusCode;
+use halfmoon_api::ErrorCode;
 use tokio::net::TcpStream;
 
 use super::answer::Problem;
@@ -24,6 +24,6 @@ pub async fn is_tls(stream: &TcpStream) -> io::Result<bool> {
 
 /// A router that answers every request with an error: the client has to use TLS.
 pub(super) fn refuse_all() -> Router {
-    let refuse = || async { Problem::new(StatusCode::BAD_REQUEST, "needs_tls", NEEDS_TLS) };
+    let refuse = || async { Problem::new(ErrorCode::NeedsTls, NEEDS_TLS) };
     Router::new().fallback(refuse)
 }

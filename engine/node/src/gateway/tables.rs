@@ -7,31 +7,23 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use halfmoon_api::ErrorCode;
+use halfmoon_api::tables::{SetTableQuery, TableSet};
 use halfmoon_roots::SetFailed;
 use halfmoon_roots::command::Command;
 use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_wire::transition::LoggingPolicy;
-use serde::Deserialize;
-use serde_json::json;
 
 use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::ask;
 
-/// The query of a request.
-#[derive(Default, Deserialize)]
-pub(super) struct SetQuery {
-    protocol: Option<String>,
-    /// What to save if the protocol is `auto`: `time` or `space`.
-    prefer: Option<String>,
-}
-
 pub(super) async fn set(
     State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
     Path(table): Path<String>,
-    query: Result<Query<SetQuery>, QueryRejection>,
+    query: Result<Query<SetTableQuery>, QueryRejection>,
 ) -> Response {
     match try_set(&context, &caller, &table, query).await {
         Ok(response) => response,
@@ -43,7 +35,7 @@ async fn try_set(
     context: &Context,
     caller: &Caller,
     table: &str,
-    query: Result<Query<SetQuery>, QueryRejection>,
+    query: Result<Query<SetTableQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
     // Lists name a table as NAMESPACE/TABLE. A dot works, too, because functions are NAMESPACE.FUNCTION.
     let (namespace, table) = table.split_once(['/', '.']).unwrap_or((DEFAULT_NAMESPACE, table));
@@ -51,24 +43,21 @@ async fn try_set(
     let name = names::table(namespace, table);
 
     let query = query.map(|Query(query)| query).unwrap_or_default();
-    let protocol = query.protocol.unwrap_or_default().to_ascii_lowercase();
-    let prefer = query.prefer.unwrap_or_default().to_ascii_lowercase();
+    let protocol = query.protocol.as_str().to_ascii_lowercase();
+    let prefer = query.prefer.unwrap_or_default().as_str().to_ascii_lowercase();
     let policy = parse_policy(&protocol, &prefer)?;
 
     let command = |reply| Command::SetTable(name.clone(), policy, reply);
     match ask(context, command).await? {
         Ok(()) => {
-            let value = json!({ "name": name, "protocol": protocol });
-            Ok(answer::document(StatusCode::ACCEPTED, &value))
+            let set = TableSet { name, protocol: protocol.as_str().into() };
+            Ok(answer::document(StatusCode::ACCEPTED, &set))
         }
         Err(SetFailed::Unknown) => {
             let why = format!("there is no table {name}");
-            Err(Problem::new(StatusCode::NOT_FOUND, "unknown_table", why)
-                .hint("GET /v1/tables lists them"))
+            Err(Problem::new(ErrorCode::UnknownTable, why).hint("GET /v1/tables lists them"))
         }
-        Err(SetFailed::Refused(why)) => {
-            Err(Problem::new(StatusCode::CONFLICT, "table_refused", why))
-        }
+        Err(SetFailed::Refused(why)) => Err(Problem::new(ErrorCode::TableRefused, why)),
         Err(SetFailed::Unavailable(why)) => Err(Problem::unavailable(why)),
     }
 }

@@ -1,8 +1,8 @@
 //! Roots that an engine takes over from another one, and roots that another engine has at the same time.
 
 use halfmoon::{App, Ctx, Function};
-use halfmoon_roots::command::{Consistency, Document, Invoke, Invoked, RootStatus};
-use halfmoon_roots::document;
+use halfmoon_roots::command::{Consistency, Invoke, Invoked, RootStatus};
+use halfmoon_roots::describe;
 use halfmoon_roots::manifest::Protocol;
 use halfmoon_wire::{
     Incarnation, LocalId, NodeId, Origin, RecordKind, RecordRef, SeqNum, Tag, tag,
@@ -62,9 +62,9 @@ fn a_root_is_taken_over_even_while_a_request_with_its_key_is_refused() {
     heir.rounds(20);
     assert_eq!(heir.inner.least_horizon(), None, "the safe point is released");
     assert_eq!(heir.counted(|m| &m.roots_taken_over_unfinished), 0);
-    let takeover = document(&heir.inner, Document::Engine)["takeovers"][0].clone();
-    assert_eq!(takeover["roots"], 1);
-    assert!(takeover["took_us"].is_u64(), "{takeover}");
+    let takeover = describe(&heir.inner).takeovers.remove(0);
+    assert_eq!(takeover.roots, 1);
+    assert!(takeover.took_us.is_some(), "{takeover:?}");
 
     let right = keyed("f", "key", b"right");
     let id = right.id;

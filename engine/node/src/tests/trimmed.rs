@@ -1,8 +1,8 @@
 //! Engines whose log was trimmed. What the log said before is in the state store.
 
 use halfmoon::App;
-use halfmoon_roots::command::{Document, Invoked};
-use halfmoon_roots::document;
+use halfmoon_roots::command::Invoked;
+use halfmoon_roots::describe;
 use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_wire::{Incarnation, tag};
 
@@ -111,11 +111,12 @@ fn the_status_names_the_root_that_keeps_the_log_from_being_trimmed() {
     engine.world.log.borrow_mut().trim(horizon.0);
     engine.until("the safe point", |engine| engine.inner.log().safe_point() == horizon);
 
-    let log = document(&engine.inner, Document::Engine)["log"].clone();
-    assert_eq!(log["held_by"]["id"], id.to_string());
-    assert_eq!(log["held_by"]["function"], "long");
-    assert_eq!(log["held_by"]["engine"], ENGINE.0);
-    assert_eq!(log["records"], engine.inner.log().applied().0 - engine.inner.log().start().0);
+    let log = describe(&engine.inner).log;
+    let holder = log.held_by.unwrap();
+    assert_eq!(holder.id, id.to_string());
+    assert_eq!(holder.function.unwrap(), "long");
+    assert_eq!(holder.engine, ENGINE.0);
+    assert_eq!(log.records, engine.inner.log().applied().0 - engine.inner.log().start().0);
 
     gate.open();
     engine.answer(answer);

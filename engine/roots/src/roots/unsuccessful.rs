@@ -68,7 +68,7 @@ impl Unsuccessful {
     pub(crate) fn listed(&self, engine: u32, now_ns: u64) -> impl Iterator<Item = ListedRoot> {
         self.latest.iter().map(move |root| ListedRoot {
             id: root.id.to_string(),
-            state: root.state,
+            state: root.state.clone(),
             function: root.function.clone(),
             age_ms: now_ns.saturating_sub(root.began_ns) / 1_000_000,
             attempts: root.attempts,

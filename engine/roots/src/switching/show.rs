@@ -1,9 +1,9 @@
 //! Describes to operators how tables are logged, and why.
 
+use halfmoon_api::tables::{self, DecidedBy, Prefer, SwitchProgress, SwitchStep, Table};
 use halfmoon_protocol::{Order, Protocol, TableSpec};
 use halfmoon_wire::loads::Load;
 use halfmoon_wire::transition::{LoggingPolicy, Phase, Switch};
-use serde_json::{Value, json};
 
 use super::choose::{Estimate, Estimates, towards_other};
 use super::table_state::{TableState, after_switch, before_switch, changed_state};
@@ -20,7 +20,7 @@ pub(super) const fn protocol_name(phase: Phase) -> &'static str {
 }
 
 /// Describes a declared table.
-pub(crate) fn describe(engine: &Engine, declared: &TableSpec) -> Value {
+pub(crate) fn describe(engine: &Engine, declared: &TableSpec) -> Table {
     let order = match declared.order {
         Order::Sequential => "sequential",
         Order::Relaxed => "relaxed",
@@ -32,76 +32,70 @@ pub(crate) fn describe(engine: &Engine, declared: &TableSpec) -> Value {
     let protocol =
         state.as_ref().map_or(by_declaration, |state| protocol_name(before_switch(state.phase)));
 
-    let mut table = json!({
-        "name": declared.name,
-        "protocol": protocol,
-        "order": order,
-        "transactional": declared.transactional,
-        "pinned": declared.transactional,
-        "decided_by": "declaration",
-        "switching_to": null,
-        "waits_for": null,
-        "progress": changed_state(engine, &declared.name).and_then(|state| progress(engine, &state)),
-        "prefers": null,
-        "load": null,
-        "estimates": null,
-        "switches": [],
-    });
+    let mut table = Table {
+        name: declared.name.to_string(),
+        protocol: protocol.into(),
+        order: order.to_owned(),
+        transactional: declared.transactional,
+        pinned: declared.transactional,
+        decided_by: DecidedBy::Declaration,
+        progress: changed_state(engine, &declared.name).and_then(|state| progress(engine, &state)),
+        ..Table::default()
+    };
 
     let Some(state) = state else { return table };
-    table["decided_by"] = match state.change.policy {
-        LoggingPolicy::Read | LoggingPolicy::Write => "operator".into(),
-        LoggingPolicy::Auto | LoggingPolicy::Space => "system".into(),
-        LoggingPolicy::Declared if declared.protocol == Protocol::Auto => "system".into(),
-        LoggingPolicy::Declared => "declaration".into(),
+    table.decided_by = match state.change.policy {
+        LoggingPolicy::Read | LoggingPolicy::Write => DecidedBy::Operator,
+        LoggingPolicy::Auto | LoggingPolicy::Space => DecidedBy::System,
+        LoggingPolicy::Declared if declared.protocol == Protocol::Auto => DecidedBy::System,
+        LoggingPolicy::Declared => DecidedBy::Declaration,
     };
 
     if state.phase.is_switching() {
-        table["switching_to"] = protocol_name(state.phase).into();
+        table.switching_to = Some(protocol_name(state.phase).into());
     } else if let Some(goal) = state.goal.filter(|_| !state.is_settled()) {
-        table["switching_to"] = protocol_name(goal).into();
-        table["waits_for"] = hindrance(engine, &state).into();
+        table.switching_to = Some(protocol_name(goal).into());
+        table.waits_for = hindrance(engine, &state);
     }
     if state.is_by_system() {
-        table["prefers"] = if state.is_for_space { "space" } else { "time" }.into();
+        table.prefers = Some(if state.is_for_space { Prefer::Space } else { Prefer::Time });
         add_load(engine, &state, &mut table);
     }
-    table["switches"] =
+    table.switches =
         state.change.switches.iter().map(|switch| describe_switch(engine, switch)).collect();
     table
 }
 
 /// How far the objects of a table are converted, or removed from the unused place. `None` if neither is to be
 /// done.
-fn progress(engine: &Engine, state: &TableState) -> Option<Value> {
+fn progress(engine: &Engine, state: &TableState) -> Option<SwitchProgress> {
     let step = match state.phase.is_switching() {
-        true => "converting",
-        false if state.has_leftovers() => "emptying",
+        true => SwitchStep::Converting,
+        false if state.has_leftovers() => SwitchStep::Emptying,
         false => return None,
     };
-    let objects = state.change.progress.objects;
-    Some(json!({ "step": step, "objects": objects, "waits_for": pass::hindrance(engine, state) }))
+    let waits_for = pass::hindrance(engine, state).map(str::to_owned);
+    Some(SwitchProgress { step, objects: state.change.progress.objects, waits_for })
 }
 
 /// Adds what functions do with a table, and what an operation costs with each protocol.
-fn add_load(engine: &Engine, state: &TableState, table: &mut Value) {
+fn add_load(engine: &Engine, state: &TableState, table: &mut Table) {
     let meter = &engine.switches.meter;
     let Some(load) = meter.load(&state.change.table) else { return };
-    table["load"] = json!({
-        "reads_per_s": load.reads,
-        "writes_per_s": load.writes,
-        "value_bytes": load.value_bytes,
+    table.load = Some(tables::Load {
+        reads_per_s: load.reads,
+        writes_per_s: load.writes,
+        value_bytes: load.value_bytes,
     });
     let Some(costs) = meter.costs() else { return };
     let Estimates { present, other, .. } = state.estimates(&load, &costs);
-    let show = |estimate: &Estimate| {
+    let show = |phase, estimate: &Estimate| {
         let (us, bytes) = ((estimate.ns / 1e3).round(), estimate.bytes.round());
-        json!({ "us": us, "bytes": bytes })
+        (protocol_name(phase).into(), tables::Estimate { us, bytes })
     };
-    table["estimates"] = json!({
-        protocol_name(before_switch(state.phase)): show(&present),
-        protocol_name(towards_other(state.phase)): show(&other),
-    });
+    let estimates =
+        [show(before_switch(state.phase), &present), show(towards_other(state.phase), &other)];
+    table.estimates = Some(estimates.into());
 }
 
 /// Why the system switches a table, as a text for operators.
@@ -121,15 +115,15 @@ pub(super) fn reason(state: &TableState, load: &Load, estimates: &Estimates) -> 
 }
 
 /// Describes a past switch, or the present one.
-fn describe_switch(engine: &Engine, switch: &Switch) -> Value {
+fn describe_switch(engine: &Engine, switch: &Switch) -> tables::Switch {
     let Switch { to_write, began_ns, ended_ns, is_given_up, why } = switch;
     let ago_ms = (engine.clock_ns)().saturating_sub(*began_ns) / 1_000_000;
     let took_ms = ended_ns.map(|ended_ns| ended_ns.saturating_sub(*began_ns) / 1_000_000);
-    json!({
-        "to": protocol_name(if *to_write { Phase::Write } else { Phase::Read }),
-        "began_ms_ago": ago_ms,
-        "took_ms": took_ms,
-        "given_up": is_given_up,
-        "why": why,
-    })
+    tables::Switch {
+        to: protocol_name(if *to_write { Phase::Write } else { Phase::Read }).into(),
+        began_ms_ago: ago_ms,
+        took_ms,
+        given_up: *is_given_up,
+        why: why.clone(),
+    }
 }

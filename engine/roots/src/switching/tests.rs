@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use halfmoon_api::tables::{SwitchStep, Table};
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_wire::payload::{Entry, Stored};
 use halfmoon_wire::transition::{Progress, Reached};
 use halfmoon_wire::version::SWITCH_PROGRESS;
 use halfmoon_wire::{InstanceId, Origin, RecordKind, WriteRank, tag};
-use serde_json::Value;
 
 use super::table_state::PhaseSince;
 use super::*;
@@ -79,7 +79,7 @@ impl TestEngine {
     }
 
     /// The table as operators see it.
-    fn shown(&self) -> Value {
+    fn shown(&self) -> Table {
         let declared = self.inner.registry.borrow().declared(TABLE).unwrap();
         describe(&self.inner, &declared)
     }
@@ -88,9 +88,9 @@ impl TestEngine {
     fn settle(&mut self, protocol: &str) {
         self.run_until(protocol, |engine| {
             let table = engine.shown();
-            table["protocol"] == protocol
-                && table["switching_to"].is_null()
-                && table["progress"].is_null()
+            table.protocol == protocol.into()
+                && table.switching_to.is_none()
+                && table.progress.is_none()
         });
     }
 
@@ -172,7 +172,7 @@ fn a_switch_that_is_given_up_removes_its_copies() {
     engine.set_policy(LoggingPolicy::Write);
 
     engine.settle("halfmoon-write");
-    assert_eq!(engine.shown()["switches"][0]["given_up"], true);
+    assert!(engine.shown().switches[0].given_up);
     assert_eq!((engine.in_log(), engine.in_cells()), (Values::new(), objects()));
 }
 
@@ -184,15 +184,15 @@ fn on_slow_links_a_switch_works_in_batches_and_shows_its_progress() {
     engine.set_policy(LoggingPolicy::Read);
 
     engine.run_until("some progress", |engine| {
-        engine.shown()["progress"]["objects"].as_u64() > Some(0)
+        engine.shown().progress.is_some_and(|progress| progress.objects > 0)
     });
-    assert_eq!(engine.shown()["progress"]["step"], "converting");
+    assert_eq!(engine.shown().progress.unwrap().step, SwitchStep::Converting);
     let Reached::Key(last) = engine.last_change().progress.reached else {
         panic!("no key is reached")
     };
     assert!(engine.in_log().contains_key(&last));
 
-    engine.run_until("the end", |engine| engine.shown()["protocol"] == "halfmoon-read");
+    engine.run_until("the end", |engine| engine.shown().protocol == "halfmoon-read".into());
     assert_eq!(engine.in_log(), objects());
 }
 
@@ -237,7 +237,8 @@ fn what_an_earlier_release_has_left_is_removed_after_the_upgrade() {
         let mut engine = TestEngine::with_cells(manifest, SWITCH_PROGRESS - 1);
         engine.put_change(&beginning(Phase::Read, (ENGINE, INCARNATION)));
         engine.run_for(1000);
-        assert_eq!(engine.shown()["progress"]["waits_for"], "some nodes run an older release");
+        let waits_for = engine.shown().progress.unwrap().waits_for;
+        assert_eq!(waits_for.unwrap(), "some nodes run an older release");
         assert_eq!(engine.in_cells(), objects());
 
         engine.world.set_version(SWITCH_PROGRESS);

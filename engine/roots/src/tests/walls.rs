@@ -10,7 +10,7 @@ use halfmoon_client::testing::World;
 use halfmoon_wire::SeqNum;
 use halfmoon_wire::version::WALLS;
 
-use crate::command::{Command, DeployBinary, Deployed, Document};
+use crate::command::{Command, DeployBinary, Deployed};
 use crate::host::{
     Acquiring, Arena, Host, Invocation, ValueAnswer, Worker, WorkerLost, WorkerRequest,
 };
@@ -112,7 +112,7 @@ impl Cluster {
         };
         let (reply, mut answer) = tokio::sync::oneshot::channel::<Deployed>();
         let command = Command::Deploy(Box::new(deploy), reply);
-        crate::carry_out(&self.engine.inner, command, |_| serde_json::Value::Null);
+        crate::carry_out(&self.engine.inner, command, |_| {});
         self.until(|_| !answer.is_empty());
         answer.try_recv().unwrap().unwrap().0
     }
@@ -169,12 +169,11 @@ fn a_function_calls_and_spawns_only_what_is_in_the_reach_of_its_deployment() {
         assert_eq!(cluster.run("shop.f", &further), "shop.f bank.g f");
     }
 
-    let shown = cluster.engine.ask(|reply| Command::Show(Document::Functions, reply));
+    let shown = cluster.engine.ask(Command::ListFunctions);
     let reach_of = |function: &str| {
-        let mut functions = shown["functions"].as_array().unwrap().iter();
-        functions.find(|shown| shown["name"] == function).unwrap()["reach"].to_string()
+        shown.functions.iter().find(|shown| shown.name == function).unwrap().reach.clone()
     };
-    assert_eq!([reach_of("audit.f"), reach_of("bank.f")], [r#"["audit"]"#, "null"]);
+    assert_eq!([reach_of("audit.f"), reach_of("bank.f")], [Some(vec!["audit".to_owned()]), None]);
 }
 
 #[test]

@@ -7,11 +7,12 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
+use halfmoon_api::invocations::{Invocations, ListQuery, UnansweredEngine};
+use halfmoon_api::path;
 use halfmoon_roots::command::{Command, Filter, ListedRoot, Listing, State as RootState};
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_roots::order;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 use super::Requester;
 use crate::gateway::Context;
@@ -25,24 +26,16 @@ const LISTED_DEFAULT: usize = 100;
 const LISTED_MAX: usize = 1000;
 
 /// The states that a request can name.
-const STATES: [(&str, RootState); 5] = [
-    ("running", RootState::Running),
-    ("retrying", RootState::Retrying),
-    ("parked", RootState::Parked),
-    ("failed", RootState::Failed),
-    ("cancelled", RootState::Cancelled),
+const STATES: [RootState; 5] = [
+    RootState::Running,
+    RootState::Retrying,
+    RootState::Parked,
+    RootState::Failed,
+    RootState::Cancelled,
 ];
 
-/// The query of a request for a list.
-#[derive(Deserialize)]
-pub(in crate::gateway) struct ListQuery {
-    state: Option<String>,
-    function: Option<String>,
-    limit: Option<usize>,
-}
-
-/// The list of another engine.
-#[derive(Deserialize)]
+/// The list that one engine gives to another.
+#[derive(Serialize, Deserialize)]
 struct PeerList {
     invocations: Vec<ListedRoot>,
     /// Whether the engine has more invocations than it has listed.
@@ -55,7 +48,7 @@ pub(in crate::gateway) async fn list(
     requester: Requester,
 ) -> Response {
     match try_list(&context, query, &requester).await {
-        Ok(value) => answer::document(StatusCode::OK, &value),
+        Ok(response) => response,
         Err(problem) => problem.into_response(),
     }
 }
@@ -64,7 +57,7 @@ async fn try_list(
     context: &Context,
     query: Result<Query<ListQuery>, QueryRejection>,
     requester: &Requester,
-) -> Result<Value, Problem> {
+) -> Result<Response, Problem> {
     let Query(query) = query.map_err(|error| {
         Problem::bad_request(error.body_text())
             .hint("GET /v1/invocations?state=parked,retrying&function=NAME&limit=100")
@@ -77,7 +70,7 @@ async fn try_list(
     let own_list = ask_for_list(context, |reply| Command::List(filter.clone(), reply)).await?;
     let Listing { mut listed, mut more, mut unfinished } = own_list;
     if is_from_peer {
-        return Ok(json!({ "invocations": listed, "more": more }));
+        return Ok(answer::document(StatusCode::OK, &PeerList { invocations: listed, more }));
     }
 
     // If an engine does not answer, its invocations are missing from the list. The log says how many
@@ -105,11 +98,11 @@ async fn try_list(
     listed.sort_by(order);
     more |= listed.len() > filter.limit;
     listed.truncate(filter.limit);
-    Ok(json!({ "invocations": listed, "more": more, "unanswered": unanswered }))
+    Ok(answer::document(StatusCode::OK, &Invocations { invocations: listed, more, unanswered }))
 }
 
-fn unanswered_engine(engine: u32, why: &dyn Display, unfinished: u64) -> Value {
-    json!({ "engine": engine, "why": why.to_string(), "unfinished": unfinished })
+fn unanswered_engine(engine: u32, why: &dyn Display, unfinished: u64) -> UnansweredEngine {
+    UnansweredEngine { engine, why: why.to_string(), unfinished }
 }
 
 fn parse_peer_list(reply: Reply) -> Result<PeerList, PeerError> {
@@ -121,10 +114,11 @@ fn parse_peer_list(reply: Reply) -> Result<PeerList, PeerError> {
 }
 
 fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
-    let states = match &query.state {
-        Some(states) => states.split(',').map(parse_state).collect::<Result<_, _>>()?,
+    query.states.iter().try_for_each(check_state)?;
+    let states = match query.states.as_slice() {
         // All invocations that have not ended.
-        None => vec![RootState::Running, RootState::Retrying, RootState::Parked],
+        [] => vec![RootState::Running, RootState::Retrying, RootState::Parked],
+        states => states.to_vec(),
     };
 
     let limit = query.limit.unwrap_or(LISTED_DEFAULT);
@@ -144,19 +138,19 @@ fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
     Ok(Filter { states, function, namespaces: None, limit })
 }
 
-fn parse_state(name: &str) -> Result<RootState, Problem> {
-    let found = STATES.iter().find(|(known, _)| *known == name.trim());
-    found.map(|(_, state)| *state).ok_or_else(|| {
-        let known = STATES.map(|(known, _)| known).join(", ");
-        Problem::bad_request(format!("state: {name:?} is not known")).hint(known)
-    })
+fn check_state(state: &RootState) -> Result<(), Problem> {
+    if STATES.contains(state) {
+        return Ok(());
+    }
+    let known = STATES.map(|known| known.to_string()).join(", ");
+    Err(Problem::bad_request(format!("state: {:?} is not known", state.as_str())).hint(known))
 }
 
 /// The path by which another engine is asked for the same list.
 fn path_of(filter: &Filter) -> String {
-    let is_wanted = |(_, state): &&(&str, RootState)| filter.states.contains(state);
-    let states: Vec<&str> = STATES.iter().filter(is_wanted).map(|(name, _)| *name).collect();
-    let mut path = format!("/v1/invocations?limit={}&state={}", filter.limit, states.join(","));
+    let wanted = STATES.into_iter().filter(|state| filter.states.contains(state));
+    let states = wanted.map(|state| state.to_string()).collect::<Vec<_>>().join(",");
+    let mut path = format!("{}?limit={}&state={states}", path::INVOCATIONS, filter.limit);
     if let Some(function) = &filter.function {
         path.extend(["&function=", &function.to_string()]);
     }

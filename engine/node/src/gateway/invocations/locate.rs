@@ -1,10 +1,11 @@
 //! Finds the engine that has an invocation.
 
 use axum::http::StatusCode;
+use halfmoon_api::path;
 use halfmoon_roots::command::{Command, RootStatus};
 use halfmoon_wire::{InstanceId, NodeId};
 
-use super::{Requester, path, unknown};
+use super::{Requester, path_of, unknown};
 use crate::gateway::Context;
 use crate::gateway::answer::Problem;
 use crate::gateway::ask::ask;
@@ -107,7 +108,7 @@ async fn search(
     requester: &Requester,
     id: InstanceId,
 ) -> Result<Option<Peer>, Problem> {
-    let answers = context.peers.ask_all(&path(id, ""), &requester.headers).await;
+    let answers = context.peers.ask_all(&path_of(path::INVOCATION, id), &requester.headers).await;
     let mut errors = Vec::new();
     for PeerAnswer { peer, reply } in answers.map_err(Problem::unavailable)? {
         match reply {

@@ -2,8 +2,10 @@
 
 use std::path::PathBuf;
 
+use halfmoon_api::functions::{Function, Functions};
+use halfmoon_api::tables::{Table, Tables};
 use halfmoon_meta::{FileStore, MetaStore};
-use halfmoon_roots::command::{Document, Listing};
+use halfmoon_roots::command::Listing;
 use halfmoon_wire::NodeId;
 
 use super::super::access::RequiredRight;
@@ -56,7 +58,7 @@ const fn right(route: &Route) -> Option<Right> {
 }
 
 #[test]
-fn only_health_checks_need_no_valid_token() {
+fn only_health_checks_and_the_description_of_the_api_need_no_valid_token() {
     let token_file = TokenFile::new();
     let removed = token_file.add("removed", Right::Admin, None);
     let fixture = Fixture::start(token_file.setup(), |command| panic!("{command:?}"));
@@ -79,7 +81,7 @@ fn only_health_checks_need_no_valid_token() {
 
     let open: Vec<&str> =
         ROUTES.iter().filter(|route| right(route).is_none()).map(|route| route.path).collect();
-    assert_eq!(open, ["/healthz", "/readyz"]);
+    assert_eq!(open, ["/v1/openapi.json", "/healthz", "/readyz"]);
 }
 
 #[test]
@@ -103,6 +105,14 @@ fn a_token_without_the_required_right_is_refused() {
     }
 }
 
+fn function(name: &str) -> Function {
+    Function { name: name.to_owned(), ..Function::default() }
+}
+
+fn table(name: &str) -> Table {
+    Table { name: name.to_owned(), ..Table::default() }
+}
+
 /// Answers like an engine with an invocation of the namespace `shop`.
 fn answer_for_shop(command: Command) {
     if let Command::Status(InstanceId(7), reply) = command {
@@ -113,12 +123,11 @@ fn answer_for_shop(command: Command) {
     } else if let Command::List(filter, reply) = command {
         assert_eq!(filter.namespaces.as_deref(), Some(&["billing".to_owned()][..]));
         reply.send(Listing::default()).unwrap();
-    } else if let Command::Show(Document::Functions, reply) = command {
-        let functions = json!([{ "name": "shop.f" }, { "name": "f" }, { "name": "billing.f" }]);
-        reply.send(json!({ "functions": functions })).unwrap();
-    } else if let Command::Show(Document::Tables, reply) = command {
-        let tables = json!([{ "name": "shop/t" }, { "name": "billing/t" }]);
-        reply.send(json!({ "tables": tables })).unwrap();
+    } else if let Command::ListFunctions(reply) = command {
+        let functions = ["shop.f", "f", "billing.f"].map(function).into();
+        reply.send(Functions { functions }).unwrap();
+    } else if let Command::ListTables(reply) = command {
+        reply.send(Tables { tables: ["shop/t", "billing/t"].map(table).into() }).unwrap();
     } else {
         panic!("{command:?}");
     }
@@ -146,10 +155,10 @@ fn a_token_of_another_namespace_is_refused_and_sees_nothing() {
     }
 
     let functions = fixture.send("GET", "/v1/functions", &headers, "").json();
-    assert_eq!(functions["functions"], json!([{ "name": "billing.f" }]));
+    assert_eq!(functions["functions"], json!([function("billing.f")]));
 
     let tables = fixture.send("GET", "/v1/tables", &headers, "").json();
-    assert_eq!(tables["tables"], json!([{ "name": "billing/t" }]));
+    assert_eq!(tables["tables"], json!([table("billing/t")]));
 }
 
 #[test]
@@ -270,4 +279,25 @@ fn the_docs_name_the_right_for_each_request() {
         let required = right(route).map_or("none", Right::name);
         assert_eq!(last_cell.trim().trim_matches('`'), required, "{row}");
     }
+}
+
+#[test]
+fn the_served_openapi_document_has_exactly_the_routes_and_their_rights() {
+    let fixture = Fixture::new(|command| panic!("{command:?}"));
+    let document = fixture.send("GET", "/v1/openapi.json", "", "").json();
+    let mut documented = Vec::new();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        for (method, request) in methods.as_object().unwrap() {
+            let right = request["x-right"].as_str().unwrap();
+            documented.push(format!("{} {path} {right}", method.to_uppercase()));
+        }
+    }
+
+    let describe = |route: Route| {
+        format!("{} {} {}", route.method, route.path, right(&route).map_or("none", Right::name))
+    };
+    let mut routes = ROUTES.map(describe);
+    routes.sort();
+    documented.sort();
+    assert_eq!(documented, routes, "the requests are listed in engine/api/src/tests/openapi.rs");
 }

@@ -1,5 +1,9 @@
 //! Calls and their answers, deployments, and questions about the engine.
 
+use halfmoon_api::functions::Functions;
+use halfmoon_api::status::Status;
+use halfmoon_api::tables::Tables;
+
 use super::*;
 
 #[test]
@@ -196,17 +200,25 @@ fn a_binary_is_deployed_with_its_manifest() {
     assert_eq!((refused.status, refused.code().as_str()), (409, "deploy_refused"));
 }
 
+/// Answers like engine 21, which has no functions and no tables.
+fn show_documents(command: Command) {
+    if let Command::ListFunctions(reply) = command {
+        reply.send(Functions::default()).unwrap();
+    } else if let Command::ListTables(reply) = command {
+        reply.send(Tables::default()).unwrap();
+    } else if let Command::Describe(reply) = command {
+        reply.send(Status { node: 21, ..Status::default() }).unwrap();
+    } else {
+        panic!("{command:?}");
+    }
+}
+
 #[test]
 fn documents_metrics_and_health_are_shown() {
-    let fixture = Fixture::new(|command| {
-        let Command::Show(document, reply) = command else { panic!("{command:?}") };
-        reply.send(json!({ "document": format!("{document:?}") })).unwrap();
-    });
-    let documents =
-        [("/v1/functions", "Functions"), ("/v1/tables", "Tables"), ("/v1/status", "Engine")];
-    for (path, document) in documents {
-        assert_eq!(fixture.send("GET", path, "", "").json()["document"], document);
-    }
+    let fixture = Fixture::new(show_documents);
+    assert_eq!(fixture.send("GET", "/v1/functions", "", "").json(), json!({ "functions": [] }));
+    assert_eq!(fixture.send("GET", "/v1/tables", "", "").json(), json!({ "tables": [] }));
+    assert_eq!(fixture.send("GET", "/v1/status", "", "").json()["node"], 21);
     assert!(fixture.send("GET", "/metrics", "", "").body.contains("halfmoon_requests_total 0"));
     assert_eq!(fixture.send("GET", "/healthz", "", "").status, 200);
     assert_eq!(fixture.send("GET", "/readyz", "", "").status, 200);
@@ -214,10 +226,7 @@ fn documents_metrics_and_health_are_shown() {
 
 #[test]
 fn an_engine_that_has_not_seen_the_end_of_the_log_gives_no_lists() {
-    let fixture = Fixture::start(Setup { is_starting: true, ..Setup::default() }, |command| {
-        let Command::Show(_, reply) = command else { panic!("{command:?}") };
-        reply.send(json!({})).unwrap();
-    });
+    let fixture = Fixture::start(Setup { is_starting: true, ..Setup::default() }, show_documents);
     for path in ["/v1/functions", "/v1/tables", "/v1/invocations"] {
         let reply = fixture.send("GET", path, "", "");
         assert_eq!(reply.status, 503, "{path}");

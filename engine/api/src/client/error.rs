@@ -1,0 +1,176 @@
+//! Why a client cannot be made, and why a request has no result.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use hyper::header::RETRY_AFTER;
+
+use crate::http::{Reply, RequestError};
+use crate::{ErrorAnswer, ErrorCode, Problem, header};
+
+/// The most bytes of a body that an error quotes.
+const QUOTED_MAX_BYTES: usize = 1024;
+
+/// Why a client or its credentials cannot be made.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SetupError {
+    /// The file with the token cannot be read.
+    #[error("cannot read the token in {}", file.display())]
+    TokenFile {
+        /// The file.
+        file: PathBuf,
+        /// The error of the system.
+        source: io::Error,
+    },
+    /// The token cannot be sent in a header.
+    #[error("the token has invalid characters")]
+    Token,
+    /// The certificate authorities cannot be read. The text says why.
+    #[error("{0}")]
+    Authorities(String),
+    /// This URL has another scheme than those of HTTP.
+    #[error("{0}: only http:// and https:// are supported")]
+    Scheme(String),
+    /// A server has no port, or its name cannot be resolved.
+    #[error("{server} is not an address of the form host:port")]
+    Address {
+        /// The server, as it was given.
+        server: String,
+        /// The error of the resolver.
+        source: Option<io::Error>,
+    },
+    /// This host cannot speak HTTPS.
+    #[error("{0} is not a name that a certificate can have")]
+    Name(String),
+}
+
+/// Why a request has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// No engine has received the request. It has had no effect, and may be sent again.
+    #[error(transparent)]
+    NotSent(NotSent),
+    /// The request may or may not have taken effect: the connection broke, no answer came in time, a proxy
+    /// has answered, or the engine does not know. Send a call again only with its idempotency key.
+    #[error("{why}")]
+    Unknown {
+        /// What has happened.
+        why: String,
+        /// The id of the call, if an engine has named it.
+        id: Option<String>,
+    },
+    /// The answer is an error. Its code says whether the request has had an effect.
+    #[error("{}", .0.problem)]
+    Answered(Box<ErrorReply>),
+}
+
+/// Why a request was not sent.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum NotSent {
+    /// The client has no engine to ask.
+    #[error("no engine is running")]
+    NoServer,
+    /// No connection came about.
+    #[error("cannot connect to {address}: {cause}")]
+    Unreachable {
+        /// The server that was tried last.
+        address: SocketAddr,
+        /// The error of the system.
+        cause: io::Error,
+    },
+    /// A server runs, but no encrypted connection came about.
+    #[error("cannot make a secure connection to {address}: {why}")]
+    Insecure {
+        /// The server.
+        address: SocketAddr,
+        /// The reason, in which "it" is the server.
+        why: String,
+    },
+    /// The request cannot be written as HTTP. The text says why.
+    #[error("malformed request: {0}")]
+    Malformed(String),
+}
+
+/// An answer that is an error.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ErrorReply {
+    /// The HTTP status.
+    pub status: u16,
+    /// The error. Its code is empty if the answer has none, as that of a proxy.
+    pub problem: Problem,
+    /// The id of the call, if the request was about one.
+    pub id: Option<String>,
+    /// The position in the log at which the call has ended, if it has failed or was cancelled.
+    pub cursor: Option<u64>,
+    /// The time after which the request may be sent again, if the answer invites to that.
+    pub retry_after: Option<Duration>,
+}
+
+impl Error {
+    /// The code of the answer, if this is [`Error::Answered`].
+    #[must_use]
+    pub fn code(&self) -> Option<&ErrorCode> {
+        match self {
+            Self::Answered(reply) => Some(&reply.problem.code),
+            Self::NotSent(_) | Self::Unknown { .. } => None,
+        }
+    }
+
+    /// Whether the cause lies with the engine, so that another one may do better.
+    pub(super) fn is_of_engine(&self) -> bool {
+        matches!(self.code(), None | Some(ErrorCode::Unavailable | ErrorCode::Overloaded))
+    }
+
+    /// The error for an answer whose status is not a success.
+    pub(super) fn of_reply(reply: &Reply) -> Self {
+        let id = reply.header(header::INSTANCE).map(str::to_owned);
+        let problem = match serde_json::from_slice(&reply.body) {
+            Ok(ErrorAnswer { error }) if error.code == ErrorCode::Unknown => {
+                return Self::Unknown { why: error.to_string(), id };
+            }
+            Ok(ErrorAnswer { error }) if error.code != ErrorCode::default() => error,
+            // A proxy may have passed the request on before it gave up.
+            _ if reply.status.is_server_error() => return Self::Unknown { why: quote(reply), id },
+            _ => Problem { message: quote(reply), ..Problem::default() },
+        };
+
+        Self::Answered(Box::new(ErrorReply {
+            status: reply.status.as_u16(),
+            problem,
+            id,
+            cursor: reply.number(header::CURSOR),
+            retry_after: reply.number(RETRY_AFTER.as_str()).map(Duration::from_secs),
+        }))
+    }
+
+    /// The error for a success whose body is not what the request gets.
+    pub(super) fn unreadable(reply: &Reply, error: &serde_json::Error) -> Self {
+        let why = format!("the answer does not parse ({error}): {}", quote(reply));
+        Self::Unknown { why, id: reply.header(header::INSTANCE).map(str::to_owned) }
+    }
+}
+
+/// The status of an answer, and the beginning of its body.
+fn quote(reply: &Reply) -> String {
+    let beginning = &reply.body[..reply.body.len().min(QUOTED_MAX_BYTES)];
+    format!("{} {}", reply.status, String::from_utf8_lossy(beginning))
+}
+
+#[doc(hidden)]
+impl From<RequestError> for Error {
+    fn from(error: RequestError) -> Self {
+        Self::NotSent(match error {
+            RequestError::NotSent { address, cause } => NotSent::Unreachable { address, cause },
+            RequestError::Insecure { address, why } => NotSent::Insecure { address, why },
+            RequestError::Malformed(error) => NotSent::Malformed(error.to_string()),
+            RequestError::Unknown(_) | RequestError::Timeout(_) | RequestError::TooLong => {
+                return Self::Unknown { why: error.to_string(), id: None };
+            }
+        })
+    }
+}

@@ -1,0 +1,267 @@
+//! All requests of the API, each with the type of its answer.
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::{Method, StatusCode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Error, NotSent};
+use crate::functions::{DeployQuery, Deployment, Functions};
+use crate::http::{self, Call, Reply};
+use crate::invocations::{Invocation, Invocations, ListQuery, ResumeQuery};
+use crate::status::{Health, Status};
+use crate::tables::{SetTableQuery, TableSet, Tables};
+use crate::{header, path};
+
+/// How long an engine may take to answer most requests. It may ask the other engines first.
+const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// How long a deployment may take: the binary is stored on a quorum of the members and run once.
+const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
+/// How long an engine waits for the end of a call, unless the request says how long.
+const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
+/// A client waits this much longer than the deadline of a call, for the answer that the call still runs.
+const DEADLINE_MARGIN: Duration = Duration::from_secs(5);
+
+/// A request whose answer is a `T`. [`Client::send`](super::Client::send) sends it, any number of times.
+#[derive(Clone)]
+#[must_use = "a request does nothing until a client sends it"]
+pub struct Request<T> {
+    method: Method,
+    /// Path and query.
+    path: String,
+    headers: Vec<(String, String)>,
+    body: Bytes,
+    timeout: Duration,
+    /// Reads an answer whose status is a success.
+    read: fn(&Reply) -> serde_json::Result<T>,
+}
+
+/// The answer to a call.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    /// The function has returned a result.
+    Returned(Returned),
+    /// The call goes on. [`Request::invocation`] asks how it ends.
+    Running(Invocation),
+}
+
+/// The result of a call.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Returned {
+    /// The id of the call.
+    pub id: String,
+    /// The bytes that the function has returned.
+    pub result: Bytes,
+    /// The position in the log at which the call has ended, for [`Request::cursor`].
+    pub cursor: u64,
+    /// The number of records that the call has appended to the log.
+    pub appends: u64,
+}
+
+impl<T> Request<T> {
+    fn new(method: Method, path: String, read: fn(&Reply) -> serde_json::Result<T>) -> Self {
+        Self { method, path, headers: Vec::new(), body: Bytes::new(), timeout: ANSWER_WITHIN, read }
+    }
+
+    /// Sets how long the client waits for the whole answer. The default is 20 s, for a deployment 120 s, and
+    /// for a call 5 s more than its deadline.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Sets a header, such as `traceparent`.
+    pub fn header(mut self, name: &str, value: impl ToString) -> Self {
+        self.headers.retain(|(known, _)| !known.eq_ignore_ascii_case(name));
+        self.headers.push((name.to_owned(), value.to_string()));
+        self
+    }
+
+    /// Parses the body of the answer as another type. `serde_json::Value` keeps the keys that this release
+    /// does not know.
+    pub fn answer_as<U: DeserializeOwned>(self) -> Request<U> {
+        let Self { method, path, headers, body, timeout, .. } = self;
+        Request { method, path, headers, body, timeout, read: json }
+    }
+
+    /// Whether the request calls a function, or asks about one call. An engine takes these requests at its
+    /// gateway address. It may take all other requests at a second address, which is for administration.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_for_callers(&self) -> bool {
+        let is_below =
+            |list| self.path.strip_prefix(list).is_some_and(|rest| rest.starts_with('/'));
+        is_below(path::FUNCTIONS) || self.method == Method::GET && is_below(path::INVOCATIONS)
+    }
+}
+
+impl Request<Outcome> {
+    /// Calls a function, NAME or NAMESPACE.NAME, and waits for its result.
+    pub fn invoke(function: &str, input: impl Into<Bytes>) -> Self {
+        Self::call(path::fill(path::INVOKE, function), input.into())
+    }
+
+    /// Calls a function, and waits until the call is durable. It then runs even if every process is killed.
+    pub fn start(function: &str, input: impl Into<Bytes>) -> Self {
+        Self::call(path::fill(path::START, function), input.into())
+    }
+
+    /// Repeats an invocation that has failed or was cancelled.
+    pub fn retry(id: &str) -> Self {
+        Self::new(Method::POST, path::fill(path::RETRY, id), outcome)
+    }
+
+    fn call(path: String, body: Bytes) -> Self {
+        let timeout = DEADLINE_DEFAULT + DEADLINE_MARGIN;
+        Self { body, timeout, ..Self::new(Method::POST, path, outcome) }
+    }
+
+    /// Sets the idempotency key. Requests to one function with the same key are one call.
+    pub fn key(self, key: &str) -> Self {
+        self.header(header::IDEMPOTENCY_KEY, key)
+    }
+
+    /// Sets how long the engine waits for the end of the call; the default is 30 s. The call goes on after
+    /// that. This also sets the timeout.
+    pub fn deadline(self, deadline: Duration) -> Self {
+        self.header(header::DEADLINE_MS, deadline.as_millis())
+            .timeout(deadline.saturating_add(DEADLINE_MARGIN))
+    }
+
+    /// Lets the call see everything that an earlier call with this cursor saw or wrote.
+    pub fn cursor(self, cursor: u64) -> Self {
+        self.header(header::CURSOR, cursor)
+    }
+
+    /// Lets the call see everything that was acknowledged to any client.
+    pub fn linearizable(self) -> Self {
+        self.header(header::CONSISTENCY, "linearizable")
+    }
+}
+
+impl Request<Invocation> {
+    /// Shows an invocation, and its result if it has ended.
+    pub fn invocation(id: &str) -> Self {
+        Self::new(Method::GET, path::fill(path::INVOCATION, id), json)
+    }
+
+    /// Makes the next attempt now, for an invocation that is parked or waits.
+    pub fn resume(id: &str, query: &ResumeQuery) -> Self {
+        Self::new(Method::POST, with_query(&path::fill(path::RESUME, id), query), json)
+    }
+
+    /// Cancels an invocation. Its effects so far are not undone.
+    pub fn cancel(id: &str) -> Self {
+        Self::new(Method::POST, path::fill(path::CANCEL, id), json)
+    }
+}
+
+impl Request<Invocations> {
+    /// Lists the invocations of all engines.
+    pub fn invocations(query: &ListQuery) -> Self {
+        Self::new(Method::GET, with_query(path::INVOCATIONS, query), json)
+    }
+}
+
+impl Request<Deployment> {
+    /// Deploys the functions of a binary.
+    pub fn deploy(binary: impl Into<Bytes>, query: &DeployQuery) -> Self {
+        let request = Self::new(Method::POST, with_query(path::DEPLOY, query), json);
+        Self { body: binary.into(), timeout: DEPLOY_WITHIN, ..request }
+            .header("content-type", "application/octet-stream")
+    }
+}
+
+impl Request<Functions> {
+    /// Lists the deployed functions.
+    pub fn functions() -> Self {
+        Self::new(Method::GET, path::FUNCTIONS.to_owned(), json)
+    }
+}
+
+impl Request<Tables> {
+    /// Lists the declared tables.
+    pub fn tables() -> Self {
+        Self::new(Method::GET, path::TABLES.to_owned(), json)
+    }
+}
+
+impl Request<TableSet> {
+    /// Decides how a table, NAME or NAMESPACE/NAME, is logged.
+    pub fn set_table(table: &str, query: &SetTableQuery) -> Self {
+        Self::new(Method::POST, with_query(&path::fill(path::TABLE, table), query), json)
+    }
+}
+
+impl Request<Status> {
+    /// Shows what the engine does.
+    pub fn status() -> Self {
+        Self::new(Method::GET, path::STATUS.to_owned(), json)
+    }
+}
+
+impl Request<Health> {
+    /// Asks whether the engine takes calls. If it does not, the answer is the error `unavailable`.
+    pub fn health() -> Self {
+        Self::new(Method::GET, path::HEALTH.to_owned(), json)
+    }
+}
+
+impl Request<String> {
+    /// Gets the engine's metrics, in the format of Prometheus.
+    pub fn metrics() -> Self {
+        let text = |reply: &Reply| Ok(String::from_utf8_lossy(&reply.body).into_owned());
+        Self::new(Method::GET, path::METRICS.to_owned(), text)
+    }
+}
+
+/// Shows the method and the path. A body may be long, and headers may be secret.
+impl<T> fmt::Debug for Request<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.method, self.path)
+    }
+}
+
+impl http::Client {
+    /// Sends a typed request, and reads its answer.
+    pub async fn ask<T>(&self, request: &Request<T>) -> Result<T, Error> {
+        let Request { method, path, headers, body, timeout, read } = request;
+        // Engines drop empty parts of a path. Without its name, the request would be another one.
+        if path.contains("//") || path.contains("/?") || path.ends_with('/') {
+            return Err(Error::NotSent(NotSent::Malformed("the name or id is empty".to_owned())));
+        }
+
+        let headers: Vec<_> = headers.iter().map(|(name, value)| (&**name, &**value)).collect();
+        let (method, body) = (method.clone(), body.clone());
+        let reply =
+            self.send(Call { method, path, headers: &headers, body, timeout: *timeout }).await?;
+        if !reply.status.is_success() {
+            return Err(Error::of_reply(&reply));
+        }
+        read(&reply).map_err(|error| Error::unreadable(&reply, &error))
+    }
+}
+
+fn with_query(path: &str, query: &impl Serialize) -> String {
+    let query = serde_urlencoded::to_string(query).expect("a query has only words and numbers");
+    if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") }
+}
+
+fn json<T: DeserializeOwned>(reply: &Reply) -> serde_json::Result<T> {
+    serde_json::from_slice(&reply.body)
+}
+
+fn outcome(reply: &Reply) -> serde_json::Result<Outcome> {
+    if reply.status == StatusCode::ACCEPTED {
+        return json(reply).map(Outcome::Running);
+    }
+    Ok(Outcome::Returned(Returned {
+        id: reply.header(header::INSTANCE).unwrap_or_default().to_owned(),
+        result: reply.body.clone(),
+        cursor: reply.number(header::CURSOR).unwrap_or(0),
+        appends: reply.number(header::APPENDS).unwrap_or(0),
+    }))
+}

@@ -1,0 +1,117 @@
+//! Deployments, and the functions that they bring.
+
+use serde::{Deserialize, Serialize};
+
+use crate::tables::{Prefer, Protocol};
+
+/// The query of a deployment.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct DeployQuery {
+    /// The namespace of the binary's functions and tables. Without one, it is `default`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    /// The protocol of the tables that declare none. Without one, a namespace keeps its protocol, and a new
+    /// one gets `auto`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<Protocol>,
+    /// Whether to deploy all tables as not transactional. The protocols `boki` and `unlogged` need this, as
+    /// they have no transactions.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub without_transactions: bool,
+}
+
+/// A deployment that was made.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Deployment {
+    /// The namespace of the binary's functions and tables.
+    pub namespace: String,
+    /// The BLAKE3 hash of the binary, in hexadecimal digits.
+    pub version: String,
+    /// The protocol of the namespace's tables, unless they declare one of their own.
+    pub protocol: Protocol,
+    /// The binary's functions.
+    pub functions: Vec<DeclaredFunction>,
+    /// The binary's tables.
+    pub tables: Vec<DeclaredTable>,
+    /// The position of the deployment in the log. A call with this cursor finds the functions at any engine.
+    pub cursor: u64,
+}
+
+/// A function, as its binary declares it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct DeclaredFunction {
+    /// The function's name within the namespace.
+    pub name: String,
+    /// Whether the function neither writes nor has other effects.
+    pub read_only: bool,
+    /// The longest time of one attempt, in ms.
+    pub timeout_ms: u64,
+    /// The most attempts before a call is parked; 0 means any number.
+    pub max_attempts: u32,
+    /// How long a call is attempted again before it is parked, in ms; 0 if the function does not say.
+    pub retry_for_ms: u64,
+    /// The most invocations at once on one engine; 0 means as many as there are workers.
+    pub concurrency: u32,
+    /// How the function's invocations share worker processes, unless each has a process of its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub runs_as: Option<String>,
+}
+
+/// A table, as a binary declares it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct DeclaredTable {
+    /// The table's name within the namespace.
+    pub name: String,
+    /// How the table is logged. Without a protocol, or with `auto`, that of the namespace applies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<Protocol>,
+    /// The order that the table promises: `sequential` or `relaxed`.
+    pub order: String,
+    /// Whether transactions use the table.
+    pub transactional: bool,
+    /// What the system saves if it chooses the protocol.
+    pub prefer: Prefer,
+}
+
+/// The deployed functions that the caller may see.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Functions {
+    /// The functions.
+    pub functions: Vec<Function>,
+}
+
+/// A function in its current version.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Function {
+    /// The function's name: NAMESPACE.NAME, or only NAME in the namespace `default`.
+    pub name: String,
+    /// The BLAKE3 hash of the function's binary, in hexadecimal digits.
+    pub version: String,
+    /// Whether the function neither writes nor has other effects.
+    pub read_only: bool,
+    /// The longest time of one attempt, in ms.
+    pub timeout_ms: u64,
+    /// The most attempts before a call is parked; 0 means any number.
+    pub max_attempts: u32,
+    /// How long a call is attempted again before it is parked, in ms, if time is the limit.
+    pub retry_for_ms: Option<u64>,
+    /// The most invocations at once on one engine; 0 means as many as there are workers.
+    pub concurrency: u32,
+    /// How the function's invocations share worker processes.
+    pub runs_as: String,
+    /// The namespaces and functions that the function may call, unless it may call all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Vec<String>>,
+}

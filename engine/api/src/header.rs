@@ -1,0 +1,19 @@
+//! The names of the headers of calls and their answers, in lower case.
+
+/// In a request: the key by which a client names a call, so that it can repeat the request safely.
+pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
+/// In a request: how long the engine waits for the end of the call before it answers, in ms.
+pub const DEADLINE_MS: &str = "halfmoon-deadline-ms";
+/// In a request: `sequential` or `linearizable`.
+pub const CONSISTENCY: &str = "halfmoon-consistency";
+/// In a request: the client's place in a distributed trace.
+pub const TRACEPARENT: &str = "traceparent";
+/// A position in the log. In an answer, it is the position at which the call has ended. In a request, it is a
+/// lower bound: the function sees at least this much of the log.
+pub const CURSOR: &str = "halfmoon-cursor";
+/// In an answer: the id of the call.
+pub const INSTANCE: &str = "halfmoon-instance";
+/// In an answer: the number of appends by the function, and by those that it has called.
+pub const APPENDS: &str = "halfmoon-appends";
+/// In an answer: the number of these appends, by kind.
+pub const APPENDS_BY_KIND: &str = "halfmoon-appends-by-kind";

@@ -1,0 +1,226 @@
+//! Invocations: the state of one, and lists of them.
+
+mod flat;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+pub(crate) use self::flat::FlatInvocation;
+use crate::Problem;
+use crate::words::words;
+
+words! {
+    /// The state of an invocation in a list.
+    State {
+        /// An attempt is under way, or waits for a worker, the log or the state store.
+        Running = "running",
+        /// The attempts fail, and the invocation is tried again.
+        Retrying = "retrying",
+        /// Too many attempts have failed. The invocation waits to be resumed or cancelled.
+        Parked = "parked",
+        /// The function has returned an error. An engine remembers only the latest such invocations.
+        Failed = "failed",
+        /// The invocation was cancelled. An engine remembers only the latest such invocations.
+        Cancelled = "cancelled",
+    }
+}
+
+words! {
+    /// The version of its function with which an invocation goes on.
+    ResumeVersion {
+        /// The version that is deployed now.
+        Current = "current",
+        /// The version that the invocation began with.
+        Recorded = "recorded",
+    }
+}
+
+/// One call of a function, however many attempts it takes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(from = "FlatInvocation", into = "FlatInvocation")]
+pub struct Invocation {
+    /// The invocation's id: 32 hexadecimal digits.
+    pub id: String,
+    /// How far the invocation has come.
+    pub progress: Progress,
+}
+
+/// How far an invocation has come.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Progress {
+    /// The call is durable: it runs even if every process is killed.
+    Accepted,
+    /// The invocation has not ended, and the answer says no more.
+    Unfinished,
+    /// An attempt is under way, or waits for a worker, the log or the state store.
+    Running {
+        /// The invocation's function, where known.
+        function: Option<String>,
+        /// The number of attempts on the engine that answers.
+        attempts: u32,
+        /// Whether the engine that answers runs the invocation.
+        here: bool,
+        /// Why the last attempt did not end, or what the present one waits for.
+        trouble: Option<String>,
+    },
+    /// The attempts fail, and the invocation is tried again.
+    Retrying {
+        /// The invocation's function, where known.
+        function: Option<String>,
+        /// The number of attempts on the engine that has the invocation.
+        attempts: u32,
+        /// Why the last attempt has failed.
+        trouble: String,
+        /// The time until the next attempt, in ms, unless one is under way.
+        next_in_ms: Option<u64>,
+        /// The time until the invocation is parked, in ms, if time is the limit.
+        ends_in_ms: Option<u64>,
+    },
+    /// Too many attempts have failed. The invocation waits to be resumed or cancelled.
+    Parked {
+        /// The invocation's function.
+        function: String,
+        /// The number of attempts on the engine that has the invocation.
+        attempts: u32,
+        /// Why the last attempt has failed.
+        error: Problem,
+        /// The engine that has the invocation.
+        engine: u32,
+    },
+    /// The invocation has ended.
+    Finished {
+        /// The position in the log at which the invocation has ended.
+        cursor: u64,
+        /// The function's result. An error has the code `function_failed` or `cancelled`.
+        end: Result<Output, Problem>,
+    },
+    /// A state that this release does not know.
+    Other {
+        /// The word for clients of older releases, such as `running`.
+        status: String,
+        /// The word for the state.
+        state: Option<String>,
+    },
+}
+
+/// The result of a function in a JSON document. Each variant has a key of its own there.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Output {
+    /// The result is JSON.
+    #[serde(rename = "result")]
+    Json(Value),
+    /// The result is other text in UTF-8.
+    #[serde(rename = "result_text")]
+    Text(String),
+    /// The result is not UTF-8.
+    #[serde(rename = "result_bytes")]
+    Bytes(Vec<u8>),
+}
+
+impl From<&[u8]> for Output {
+    fn from(result: &[u8]) -> Self {
+        if let Ok(json) = serde_json::from_slice(result) {
+            Self::Json(json)
+        } else if let Ok(text) = std::str::from_utf8(result) {
+            Self::Text(text.to_owned())
+        } else {
+            Self::Bytes(result.to_vec())
+        }
+    }
+}
+
+/// The query of a request to resume an invocation.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ResumeQuery {
+    /// The version to go on with. Without one, it is what is deployed now, if anything was deployed since the
+    /// failed attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<ResumeVersion>,
+}
+
+/// The query of a request for a list of invocations.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ListQuery {
+    /// Only invocations in these states. Without any, all invocations that have not ended.
+    #[serde(rename = "state", with = "with_commas", skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, schemars(with = "Vec<State>"))]
+    pub states: Vec<State>,
+    /// Only invocations of this function.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub function: Option<String>,
+    /// The most invocations to list: 1 to 1000. The default is 100.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(range(min = 1, max = 1000)))]
+    pub limit: Option<usize>,
+}
+
+/// The invocations of all engines.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Invocations {
+    /// The invocations, the oldest first.
+    pub invocations: Vec<ListedInvocation>,
+    /// Whether there are more invocations than the limit.
+    pub more: bool,
+    /// The engines whose invocations are missing from the list.
+    pub unanswered: Vec<UnansweredEngine>,
+}
+
+/// An invocation in a list.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ListedInvocation {
+    /// The invocation's id.
+    pub id: String,
+    /// The invocation's state.
+    pub state: State,
+    /// The invocation's function, where known.
+    pub function: Option<String>,
+    /// The time since the invocation began, in ms.
+    pub age_ms: u64,
+    /// The number of attempts on the engine that has the invocation.
+    pub attempts: u32,
+    /// Why the last attempt failed, what the present one waits for, or the error of the function.
+    pub error: Option<String>,
+    /// The time until the next attempt, in ms, if the invocation is tried again by itself.
+    pub next_in_ms: Option<u64>,
+    /// The time until the invocation is parked, in ms, if time is the limit.
+    pub ends_in_ms: Option<u64>,
+    /// The engine that has the invocation, or had it last.
+    pub engine: u32,
+}
+
+/// An engine that has not given its list.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct UnansweredEngine {
+    /// The engine's number.
+    pub engine: u32,
+    /// Why the engine has given no list.
+    pub why: String,
+    /// The number of the engine's unfinished invocations in the log.
+    pub unfinished: u64,
+}
+
+/// A list of states as one value of a query.
+mod with_commas {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    use super::State;
+
+    pub(super) fn serialize<S: Serializer>(states: &[State], to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&states.iter().map(State::as_str).collect::<Vec<_>>().join(","))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<State>, D::Error> {
+        Ok(String::deserialize(from)?.split(',').map(|word| word.trim().into()).collect())
+    }
+}

@@ -1,0 +1,50 @@
+//! The paths of all requests. A part in braces stands for a name or an id, which [`fill`] puts in.
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+/// `POST`: calls a function, and waits for its result.
+pub const INVOKE: &str = "/v1/functions/{name}/invoke";
+/// `POST`: calls a function, and waits until the call is durable.
+pub const START: &str = "/v1/functions/{name}/start";
+/// `GET`: shows an invocation.
+pub const INVOCATION: &str = "/v1/invocations/{id}";
+/// `GET`: lists invocations.
+pub const INVOCATIONS: &str = "/v1/invocations";
+/// `POST`: makes the next attempt of an invocation now.
+pub const RESUME: &str = "/v1/invocations/{id}/resume";
+/// `POST`: cancels an invocation.
+pub const CANCEL: &str = "/v1/invocations/{id}/cancel";
+/// `POST`: repeats an invocation that has failed or was cancelled.
+pub const RETRY: &str = "/v1/invocations/{id}/retry";
+/// `POST`: deploys the functions of a binary.
+pub const DEPLOY: &str = "/v1/deploy";
+/// `GET`: lists the deployed functions.
+pub const FUNCTIONS: &str = "/v1/functions";
+/// `GET`: lists the declared tables.
+pub const TABLES: &str = "/v1/tables";
+/// `POST`: decides how a table is logged.
+pub const TABLE: &str = "/v1/tables/{name}";
+/// `GET`: shows what an engine does.
+pub const STATUS: &str = "/v1/status";
+/// `GET`: the description of this API.
+pub const OPENAPI: &str = "/v1/openapi.json";
+/// `GET`: counters for Prometheus.
+pub const METRICS: &str = "/metrics";
+/// `GET`: whether an engine takes calls.
+pub const HEALTH: &str = "/healthz";
+/// `GET`: whether an engine takes calls.
+pub const READY: &str = "/readyz";
+
+/// The bytes that are encoded in a part of a path.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+/// Puts a name or an id into a path, in place of the part in braces. The value is encoded.
+#[must_use]
+pub fn fill(path: &str, value: &str) -> String {
+    match (path.split_once('{'), path.split_once('}')) {
+        (Some((before, _)), Some((_, after))) => {
+            format!("{before}{}{after}", utf8_percent_encode(value, ENCODED))
+        }
+        _ => path.to_owned(),
+    }
+}

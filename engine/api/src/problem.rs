@@ -1,0 +1,125 @@
+//! The errors with which engines answer.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::words::words;
+
+words! {
+    /// The kind of an error.
+    ErrorCode {
+        /// The request is malformed.
+        BadRequest = "bad_request",
+        /// The port speaks HTTPS, and the request came without it.
+        NeedsTls = "needs_tls",
+        /// The request has no token, or one that is not valid.
+        Unauthorized = "unauthorized",
+        /// The token does not allow the request.
+        Forbidden = "forbidden",
+        /// The function does not exist.
+        UnknownFunction = "unknown_function",
+        /// The invocation was not found.
+        UnknownInvocation = "unknown_invocation",
+        /// The table does not exist.
+        UnknownTable = "unknown_table",
+        /// The path does not exist at this address.
+        NoSuchPath = "no_such_path",
+        /// The path takes another method.
+        WrongMethod = "wrong_method",
+        /// The body did not arrive in time.
+        BodyTimeout = "body_timeout",
+        /// The call was cancelled.
+        Cancelled = "cancelled",
+        /// The invocation is not parked, and none of its attempts has failed.
+        NotParked = "not_parked",
+        /// The invocation has not ended with an error.
+        NotFailed = "not_failed",
+        /// The deployment does not fit what is deployed.
+        DeployRefused = "deploy_refused",
+        /// The table cannot have this protocol.
+        TableRefused = "table_refused",
+        /// The log has not kept the input of the call, or the call was retried too often.
+        InputGone = "input_gone",
+        /// The body is over its limit.
+        TooLarge = "too_large",
+        /// The body is compressed JSON.
+        UnsupportedEncoding = "unsupported_encoding",
+        /// The function has returned this error. It is the answer of the call.
+        FunctionFailed = "function_failed",
+        /// The idempotency key belongs to a call with another input.
+        KeyReused = "key_reused",
+        /// The engine or the log is full. The call has not begun.
+        Overloaded = "overloaded",
+        /// The call has reached its limit of failures, and waits to be resumed or cancelled.
+        Parked = "parked",
+        /// The engine cannot serve now. A call has not begun.
+        Unavailable = "unavailable",
+        /// Every attempt has failed, and the call has had no effect.
+        GaveUp = "gave_up",
+        /// The call may or may not run.
+        Unknown = "unknown",
+    }
+}
+
+impl ErrorCode {
+    /// The HTTP status of an answer with this code. It is 500 for a code that is not known.
+    #[must_use]
+    pub const fn status(&self) -> u16 {
+        match self {
+            Self::BadRequest | Self::NeedsTls => 400,
+            Self::Unauthorized => 401,
+            Self::Forbidden => 403,
+            Self::UnknownFunction
+            | Self::UnknownInvocation
+            | Self::UnknownTable
+            | Self::NoSuchPath => 404,
+            Self::WrongMethod => 405,
+            Self::BodyTimeout => 408,
+            Self::Cancelled
+            | Self::NotParked
+            | Self::NotFailed
+            | Self::DeployRefused
+            | Self::TableRefused => 409,
+            Self::InputGone => 410,
+            Self::TooLarge => 413,
+            Self::UnsupportedEncoding => 415,
+            Self::FunctionFailed | Self::KeyReused => 422,
+            Self::Overloaded => 429,
+            Self::Parked | Self::Other(_) => 500,
+            Self::Unavailable | Self::GaveUp | Self::Unknown => 503,
+        }
+    }
+}
+
+/// An error of a request, or of an invocation.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Problem {
+    /// The kind of the error, for programs.
+    pub code: ErrorCode,
+    /// What has happened, for people.
+    pub message: String,
+    /// What a person can do about it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
+}
+
+/// The message, and the hint in parentheses.
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.hint {
+            Some(hint) => write!(f, "{} ({hint})", self.message),
+            None => f.write_str(&self.message),
+        }
+    }
+}
+
+/// The body of every answer with a status of 400 or more.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ErrorAnswer {
+    /// The error.
+    pub error: Problem,
+}

@@ -1,0 +1,230 @@
+//! Tests of the client. Each test plays the servers.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+
+use crate::functions::DeployQuery;
+use crate::invocations::{ListQuery, Progress, ResumeQuery, ResumeVersion, State};
+use crate::tables::{Prefer, Protocol, SetTableQuery};
+use crate::{Client, Credentials, Error, ErrorCode, NotSent, Outcome, Request, Token};
+
+async fn listen() -> (TcpListener, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}
+
+/// An address that refuses connections for as long as the socket lives.
+fn refusing() -> (TcpSocket, SocketAddr) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
+}
+
+/// Accepts a connection, and reads the head of a request without a body.
+async fn accept(listener: &TcpListener) -> (TcpStream, String) {
+    let (mut stream, _) = listener.accept().await.unwrap();
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap());
+    }
+    (stream, String::from_utf8(head).unwrap())
+}
+
+/// Answers one request. `head` is the status, and further headers. Returns the head of the request.
+async fn answer(listener: &TcpListener, head: &str, body: &str) -> String {
+    let (mut stream, request) = accept(listener).await;
+    let len = body.len();
+    let answer =
+        format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: {len}\r\n\r\n{body}");
+    stream.write_all(answer.as_bytes()).await.unwrap();
+    request
+}
+
+/// What a call gets if its server answers like this.
+async fn outcome_of(head: &str, body: &str) -> Result<Outcome, Error> {
+    let (listener, address) = listen().await;
+    let (client, request) = (Client::from(address), Request::invoke("f", ""));
+    tokio::join!(client.send(&request), answer(&listener, head, body)).0
+}
+
+fn client_of(addresses: [SocketAddr; 2]) -> Client {
+    Client::of_servers(addresses.map(Into::into))
+}
+
+#[test]
+fn names_and_queries_are_encoded() {
+    let (states, function) = (vec![State::Parked, State::Failed], Some("a&b".to_owned()));
+    let list = ListQuery { states, function, limit: Some(5) };
+    let (namespace, protocol) = (Some("shop".to_owned()), Some(Protocol::Boki));
+    let deploy = DeployQuery { namespace, protocol, without_transactions: true };
+    let set = SetTableQuery { protocol: Protocol::Auto, prefer: Some(Prefer::Space) };
+    let resume = ResumeQuery { version: Some(ResumeVersion::Recorded) };
+
+    fn shown<T>(request: &Request<T>) -> (String, bool) {
+        (format!("{request:?}"), request.is_for_callers())
+    }
+    for ((line, is_for_callers), expected, is_call) in [
+        (shown(&Request::start("shop.a b?", "")), "POST /v1/functions/shop.a%20b%3F/start", true),
+        (shown(&Request::invocation("7a")), "GET /v1/invocations/7a", true),
+        (shown(&Request::functions()), "GET /v1/functions", false),
+        (shown(&Request::invocations(&ListQuery::default())), "GET /v1/invocations", false),
+        (
+            shown(&Request::invocations(&list)),
+            "GET /v1/invocations?state=parked%2Cfailed&function=a%26b&limit=5",
+            false,
+        ),
+        (
+            shown(&Request::resume("7a", &resume)),
+            "POST /v1/invocations/7a/resume?version=recorded",
+            false,
+        ),
+        (
+            shown(&Request::deploy("", &deploy)),
+            "POST /v1/deploy?namespace=shop&protocol=boki&without_transactions=true",
+            false,
+        ),
+        (
+            shown(&Request::set_table("shop/t", &set)),
+            "POST /v1/tables/shop%2Ft?protocol=auto&prefer=space",
+            false,
+        ),
+    ] {
+        assert_eq!((line.as_str(), is_for_callers), (expected, is_call));
+    }
+}
+
+#[tokio::test]
+async fn a_call_sends_its_token_and_its_options_and_gets_the_result() {
+    let (listener, address) = listen().await;
+    let credentials = Credentials::new(Some(&Token::Text("hm_1".to_owned())), None).unwrap();
+    let client = Client::new(&address.to_string(), &credentials).unwrap();
+    let request = Request::invoke("f", "").key("old").key("k1").cursor(7).linearizable();
+    let request = request.deadline(Duration::MAX);
+
+    let head = "200 OK\r\nhalfmoon-instance: 7a\r\nhalfmoon-cursor: 9\r\nhalfmoon-appends: 2";
+    let (outcome, sent) = tokio::join!(client.send(&request), answer(&listener, head, "out"));
+    for line in [
+        "authorization: Bearer hm_1\r\n",
+        "idempotency-key: k1\r\n",
+        "halfmoon-cursor: 7\r\n",
+        "halfmoon-consistency: linearizable\r\n",
+        "halfmoon-deadline-ms: 1844",
+    ] {
+        assert!(sent.contains(line), "{line} in {sent}");
+    }
+    assert!(!sent.contains("old"), "{sent}");
+
+    let Outcome::Returned(returned) = outcome.unwrap() else { panic!("no result") };
+    assert_eq!((returned.id.as_str(), &returned.result[..]), ("7a", &b"out"[..]));
+    assert_eq!((returned.cursor, returned.appends), (9, 2));
+
+    let accepted = outcome_of("202 Accepted", r#"{"id":"7a","status":"accepted"}"#).await;
+    assert!(matches!(accepted, Ok(Outcome::Running(call)) if call.progress == Progress::Accepted));
+}
+
+#[tokio::test]
+async fn a_request_that_was_not_sent_goes_to_the_next_engine() {
+    let ((_socket, down), (listener, up)) = (refusing(), listen().await);
+    let request = Request::invoke("f", "");
+    let error = Client::from(down).send(&request).await.unwrap_err();
+    assert!(matches!(error, Error::NotSent(NotSent::Unreachable { .. })), "{error:?}");
+
+    let client = client_of([down, up]);
+    let (outcome, _) = tokio::join!(client.send(&request), answer(&listener, "200 OK", ""));
+    assert!(matches!(outcome, Ok(Outcome::Returned(_))), "{outcome:?}");
+}
+
+#[tokio::test]
+async fn a_request_that_may_have_arrived_is_unknown_and_goes_to_no_other_engine() {
+    let ((first, first_address), (second, second_address)) = (listen().await, listen().await);
+    let client = client_of([first_address, second_address]);
+    let request = Request::invoke("f", "").key("first");
+    let (outcome, ()) = tokio::join!(client.send(&request), async { drop(accept(&first).await) });
+    assert!(matches!(outcome, Err(Error::Unknown { .. })), "{outcome:?}");
+
+    // The first request that the second engine gets is the next one.
+    let request = request.key("next");
+    let (outcome, sent) = tokio::join!(client.send(&request), answer(&second, "200 OK", ""));
+    assert!(outcome.is_ok() && sent.contains("idempotency-key: next"), "{outcome:?}: {sent}");
+}
+
+#[tokio::test]
+async fn a_timeout_is_unknown_only_if_a_connection_came_about() {
+    // The system accepts connections for this listener, and nothing answers on them.
+    let (_listener, address) = listen().await;
+    let mut timeout = Duration::from_millis(20);
+    loop {
+        match Client::from(address).send(&Request::status().timeout(timeout)).await {
+            Err(Error::Unknown { why, .. }) => break assert!(why.contains("no answer"), "{why}"),
+            // On a busy machine, the time may be over before the connection is there.
+            Err(Error::NotSent(_)) if timeout.as_secs() < 60 => timeout *= 2,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    // With HTTPS, there is no connection until the server answers.
+    let directory = tempfile::tempdir().unwrap();
+    let authority = authority_in(directory.path());
+    let credentials = Credentials::new(None, Some(&authority)).unwrap();
+    let client = Client::new(&format!("https://{address}"), &credentials).unwrap();
+    let error = client.send(&Request::status().timeout(timeout)).await.unwrap_err();
+    assert!(matches!(error, Error::NotSent(NotSent::Unreachable { .. })), "{error:?}");
+}
+
+/// Writes the certificate of a new authority. Returns its file.
+fn authority_in(directory: &std::path::Path) -> std::path::PathBuf {
+    let mut authority = rcgen::CertificateParams::default();
+    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let certificate = authority.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+    let file = directory.join("ca.pem");
+    std::fs::write(&file, certificate.pem()).unwrap();
+    file
+}
+
+#[tokio::test]
+async fn an_answer_that_leaves_the_effect_open_is_unknown() {
+    let unsure = r#"{"error":{"code":"unknown","message":"it may run"}}"#;
+    let error = outcome_of("503 X\r\nhalfmoon-instance: 7a", unsure).await.unwrap_err();
+    assert!(matches!(&error, Error::Unknown { id: Some(id), .. } if id == "7a"), "{error:?}");
+
+    for (head, body) in [("504 X", "<html>"), ("502 X", r#"{"error":{}}"#), ("202 X", "<html>")] {
+        let error = outcome_of(head, body).await.unwrap_err();
+        assert!(matches!(error, Error::Unknown { .. }), "{head}: {error:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_error_has_its_code_even_if_that_is_of_a_later_release() {
+    let full = r#"{"error":{"code":"overloaded","message":"it is full","hint":"wait"}}"#;
+    let error = outcome_of("429 X\r\nretry-after: 1", full).await.unwrap_err();
+    assert_eq!(error.to_string(), "it is full (wait)");
+    assert_eq!(error.code(), Some(&ErrorCode::Overloaded));
+    let Error::Answered(reply) = error else { panic!("{error:?}") };
+    assert_eq!((reply.status, reply.retry_after), (429, Some(Duration::from_secs(1))));
+
+    let later = r#"{"error":{"code":"asleep","message":"m","until":3}}"#;
+    let error = outcome_of("409 X", later).await.unwrap_err();
+    assert_eq!(error.code(), Some(&ErrorCode::Other("asleep".to_owned())));
+
+    let error = outcome_of("413 X", "too long for the proxy").await.unwrap_err();
+    assert!(error.code().is_some() && error.to_string().ends_with("for the proxy"), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_malformed_request_is_not_sent() {
+    let (_listener, address) = listen().await;
+    let client = Client::from(address);
+    let errors = [
+        client.send(&Request::invocation("")).await.unwrap_err(),
+        client.send(&Request::invoke("", "")).await.unwrap_err(),
+        client.send(&Request::invoke("f", "").key("a\nb")).await.unwrap_err(),
+    ];
+    for error in errors {
+        assert!(matches!(error, Error::NotSent(NotSent::Malformed(_))), "{error:?}");
+    }
+}

@@ -1,0 +1,418 @@
+//! Makes the OpenAPI document from the types, and compares it with the committed one.
+
+use std::collections::BTreeMap;
+
+use schemars::r#gen::SchemaSettings;
+use schemars::schema::Schema;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::{Map, Value, json};
+
+use crate::ErrorCode::{
+    BadRequest, BodyTimeout, Cancelled, DeployRefused, Forbidden, FunctionFailed, GaveUp,
+    InputGone, KeyReused, NeedsTls, NoSuchPath, NotFailed, NotParked, Overloaded, Parked,
+    TableRefused, TooLarge, Unauthorized, Unavailable, Unknown, UnknownFunction, UnknownInvocation,
+    UnknownTable, UnsupportedEncoding,
+};
+use crate::functions::{DeployQuery, Deployment, Functions};
+use crate::invocations::{FlatInvocation, Invocations, ListQuery, ResumeQuery};
+use crate::status::{Health, Status};
+use crate::tables::{SetTableQuery, TableSet, Tables};
+use crate::{ErrorAnswer, ErrorCode, header, path};
+
+const ABOUT: &str = "Every engine of a Halfmoon cluster serves this API. Later releases may add keys, and \
+    words such as error codes. A request needs a token only if the cluster has tokens; `x-right` names the \
+    right that the token needs. If an engine has an address for administration, its other address takes only \
+    the requests that need the right `invoke`, or none.";
+
+/// The errors with which a call may end, or fail to begin.
+const OF_CALLS: &[ErrorCode] =
+    &[UnknownFunction, Cancelled, FunctionFailed, KeyReused, Overloaded, Parked, GaveUp, Unknown];
+
+/// The schema of an enum of words. It names the known words, and allows others.
+pub(crate) fn schema_of_words(about: &str, known: &[(&str, &str)]) -> Schema {
+    let words: Vec<&str> = known.iter().map(|(word, _)| *word).collect();
+    let list: String = known.iter().map(|(word, means)| format!("\n- `{word}`:{means}")).collect();
+    let schema = json!({
+        "description": format!("{}\n{list}", about.trim()),
+        "anyOf": [{ "type": "string", "enum": words }, { "type": "string" }],
+    });
+    serde_json::from_value(schema).unwrap()
+}
+
+/// The description of one request, while it is put together.
+struct Operation<'a> {
+    document: &'a mut Document,
+    method: &'static str,
+    path: &'static str,
+    object: Value,
+    parameters: Vec<Value>,
+    errors: Vec<ErrorCode>,
+}
+
+struct Document {
+    schemas: SchemaGenerator,
+    paths: Value,
+}
+
+impl Document {
+    /// Begins to describe a request. `right` is what its token needs.
+    fn request(
+        &mut self,
+        (method, path): (&'static str, &'static str),
+        name: &str,
+        right: &str,
+        summary: &str,
+    ) -> Operation<'_> {
+        let mut object = json!({ "operationId": name, "summary": summary, "x-right": right });
+        let mut errors = vec![NeedsTls, Unavailable];
+        match right {
+            "none" => object["security"] = json!([]),
+            "invoke" => errors.extend([Unauthorized, Forbidden]),
+            _ => errors.extend([Unauthorized, Forbidden, NoSuchPath]),
+        }
+        Operation { document: self, method, path, object, parameters: Vec::new(), errors }
+    }
+
+    fn reference<T: JsonSchema>(&mut self) -> Value {
+        json!({ "application/json": { "schema": self.schemas.subschema_for::<T>() } })
+    }
+}
+
+impl Operation<'_> {
+    fn in_path(mut self, name: &str, about: &str, pattern: &str) -> Self {
+        self.parameters.push(json!({
+            "in": "path", "name": name, "required": true, "description": about,
+            "schema": { "type": "string", "pattern": pattern },
+        }));
+        // An engine drops an empty part of a path.
+        self.errors(&[BadRequest, NoSuchPath])
+    }
+
+    fn id(self) -> Self {
+        self.in_path("id", "The id of the invocation.", "^[0-9a-fA-F]{1,32}$")
+            .errors(&[UnknownInvocation])
+    }
+
+    fn header(mut self, name: &str, about: &str, schema: &Value) -> Self {
+        self.parameters
+            .push(json!({ "in": "header", "name": name, "description": about, "schema": schema }));
+        self
+    }
+
+    /// Adds a parameter for each field of `T`. A field is required if it is written even with its default.
+    fn query<T: JsonSchema>(mut self) -> Self {
+        let mut schema = json!(T::json_schema(&mut self.document.schemas));
+        for (name, field) in schema["properties"].as_object_mut().unwrap() {
+            let field = field.as_object_mut().unwrap();
+            let (about, default) = (field.remove("description"), field.remove("default"));
+            self.parameters.push(json!({
+                "in": "query", "name": name, "description": about, "required": default.is_some(),
+                "explode": false, "schema": without_null(field),
+            }));
+        }
+        self.errors(&[BadRequest])
+    }
+
+    fn body(mut self, about: &str, is_required: bool, types: &[&str]) -> Self {
+        let content = any_content(types);
+        self.object["requestBody"] =
+            json!({ "description": about, "required": is_required, "content": content });
+        self.errors(&[BadRequest, TooLarge])
+    }
+
+    fn answer<T: JsonSchema>(self, status: u16, about: &str) -> Self {
+        let content = self.document.reference::<T>();
+        self.answer_with(status, &json!({ "description": about, "content": content }))
+    }
+
+    fn answer_with(mut self, status: u16, answer: &Value) -> Self {
+        self.object["responses"][status.to_string()] = answer.clone();
+        self
+    }
+
+    /// Adds the answers of a request that runs a function.
+    fn outcomes(self, running: &str) -> Self {
+        let (text, number) = (json!({ "type": "string" }), json!({ "type": "integer" }));
+        let id = json!({ "description": "The id of the call.", "schema": text });
+        let returned = json!({
+            "description": "The result of the function. It is sent as JSON if it is JSON of at most 64 KiB.",
+            "content": any_content(&["application/json", "application/octet-stream"]),
+            "headers": {
+                header::INSTANCE: id,
+                header::CURSOR: { "description": "The position at which the call ended.", "schema": number },
+                header::APPENDS: { "description": "The records that the call appended.", "schema": number },
+                header::APPENDS_BY_KIND: { "description": "These records, by kind.", "schema": text },
+            },
+        });
+        let running = json!({
+            "description": running,
+            "content": self.document.reference::<FlatInvocation>(),
+            "headers": {
+                header::INSTANCE: id,
+                "location": { "description": "The path that shows the call.", "schema": text },
+            },
+        });
+        self.answer_with(200, &returned).answer_with(202, &running).errors(OF_CALLS)
+    }
+
+    /// Adds the parameters and the body of a call.
+    fn call(self) -> Self {
+        let number = json!({ "type": "integer", "minimum": 0 });
+        let key = json!({ "type": "string", "minLength": 1, "maxLength": 256 });
+        let consistency = json!({ "type": "string", "enum": ["sequential", "linearizable"] });
+        let text = json!({ "type": "string" });
+        self.in_path("name", "The function: NAME or NAMESPACE.NAME.", &name_pattern("\\."))
+            .header(header::IDEMPOTENCY_KEY, "Requests with the same key are one call.", &key)
+            .header(
+                header::DEADLINE_MS,
+                "How long to wait; 30000 by default, 600000 at most.",
+                &number,
+            )
+            .header(header::CONSISTENCY, "Which writes the call is sure to see.", &consistency)
+            .header(
+                header::CURSOR,
+                "The cursor of an earlier call, whose writes this one sees.",
+                &number,
+            )
+            .header(header::TRACEPARENT, "The trace to which the call belongs.", &text)
+            .body(
+                "The input of the function, 8 MiB at most. Only `application/json` is checked.",
+                false,
+                &["application/json", "application/octet-stream"],
+            )
+            .errors(&[BodyTimeout, UnsupportedEncoding])
+    }
+
+    fn errors(mut self, codes: &[ErrorCode]) -> Self {
+        self.errors.extend_from_slice(codes);
+        self
+    }
+
+    /// Puts the description into the document.
+    fn add(mut self) {
+        self.errors.sort();
+        self.errors.dedup();
+        let mut by_status: BTreeMap<u16, Vec<String>> = BTreeMap::new();
+        for code in &self.errors {
+            by_status.entry(code.status()).or_default().push(format!("`{code}`"));
+        }
+
+        let content = self.document.reference::<ErrorAnswer>();
+        for (status, codes) in by_status {
+            let mut answer = json!({ "description": codes.join(", "), "content": content });
+            if status == Overloaded.status() || status == Unavailable.status() {
+                answer["headers"]["retry-after"] = json!({
+                    "description": "The request may be sent again after this many seconds.",
+                    "schema": { "type": "integer" },
+                });
+            }
+            self.object["responses"][status.to_string()] = answer;
+        }
+
+        if !self.parameters.is_empty() {
+            self.object["parameters"] = self.parameters.into();
+        }
+        self.document.paths[self.path][self.method] = self.object;
+    }
+}
+
+/// The pattern of a name, which may have a namespace and a separator in front.
+fn name_pattern(separator: &str) -> String {
+    let part = "[A-Za-z_][A-Za-z0-9_-]{0,63}";
+    format!("^({part}{separator})?{part}$")
+}
+
+/// A body that may be any JSON, or any bytes.
+fn any_content(types: &[&str]) -> Value {
+    let schema = |name| match name {
+        "application/json" => json!({}),
+        "text/plain" => json!({ "type": "string" }),
+        _ => json!({ "type": "string", "format": "binary" }),
+    };
+    types.iter().map(|name| (*name, json!({ "schema": schema(*name) }))).collect()
+}
+
+/// The schema of a parameter that may be left out. A query cannot say `null`.
+fn without_null(field: &Map<String, Value>) -> Value {
+    let mut schema = Value::Object(field.clone());
+    if let Some(choices) = field.get("anyOf") {
+        return choices[0].clone();
+    }
+    if field.get("type").is_some_and(Value::is_array) {
+        schema["type"] = schema["type"][0].take();
+    }
+    schema
+}
+
+/// Marks the keys that every answer has as required. Their defaults are only for answers of other releases.
+fn require_written_keys(schema: &mut Value) {
+    let Some(fields) = schema.get_mut("properties").and_then(Value::as_object_mut) else { return };
+    let mut required = Vec::new();
+    for (name, field) in fields {
+        if field.as_object_mut().unwrap().remove("default").is_some() {
+            required.push(name.clone());
+        }
+    }
+    if !required.is_empty() {
+        schema["required"] = required.into();
+    }
+}
+
+fn add_calls(document: &mut Document) {
+    document
+        .request(("post", path::INVOKE), "invoke", "invoke", "Call a function")
+        .call()
+        .outcomes("The call is still running at the deadline.")
+        .add();
+    document
+        .request(
+            ("post", path::START),
+            "start",
+            "invoke",
+            "Start a call, and do not wait for its end",
+        )
+        .call()
+        .outcomes("The call is durable: it runs even if every process is killed.")
+        .add();
+}
+
+fn add_invocations(document: &mut Document) {
+    document
+        .request(("get", path::INVOCATION), "invocation", "invoke", "Show an invocation")
+        .id()
+        .answer::<FlatInvocation>(200, "The invocation, even if it has failed.")
+        .add();
+    document
+        .request(("get", path::INVOCATIONS), "invocations", "admin", "List invocations")
+        .query::<ListQuery>()
+        .answer::<Invocations>(200, "The invocations of all engines.")
+        .add();
+    document
+        .request(("post", path::RESUME), "resume", "admin", "Make the next attempt now")
+        .id()
+        .query::<ResumeQuery>()
+        .answer::<FlatInvocation>(202, "The invocation goes on.")
+        .errors(&[NotParked])
+        .add();
+    document
+        .request(("post", path::CANCEL), "cancel", "admin", "Cancel an invocation")
+        .id()
+        .answer::<FlatInvocation>(200, "The invocation had ended already.")
+        .answer::<FlatInvocation>(202, "The invocation has ended now, or is about to.")
+        .add();
+    document
+        .request(("post", path::RETRY), "retry", "admin", "Repeat a failed or cancelled invocation")
+        .id()
+        .outcomes("The invocation was started again.")
+        .errors(&[NotFailed, InputGone])
+        .add();
+}
+
+fn add_deployments(document: &mut Document) {
+    document
+        .request(("post", path::DEPLOY), "deploy", "deploy", "Deploy the functions of a binary")
+        .query::<DeployQuery>()
+        .body("The binary, 256 MiB at most.", true, &["application/octet-stream"])
+        .answer::<Deployment>(200, "The deployment is durable.")
+        .errors(&[DeployRefused])
+        .add();
+    document
+        .request(("get", path::FUNCTIONS), "functions", "deploy", "List the deployed functions")
+        .answer::<Functions>(200, "The functions.")
+        .add();
+    document
+        .request(("get", path::TABLES), "tables", "deploy", "List the declared tables")
+        .answer::<Tables>(200, "The tables.")
+        .add();
+    document
+        .request(("post", path::TABLE), "set_table", "deploy", "Decide how a table is logged")
+        .in_path(
+            "name",
+            "The table: NAME, NAMESPACE.NAME or NAMESPACE/NAME.",
+            &name_pattern("[./]"),
+        )
+        .query::<SetTableQuery>()
+        .answer::<TableSet>(202, "The decision is durable.")
+        .errors(&[UnknownTable, TableRefused])
+        .add();
+}
+
+fn add_engine(document: &mut Document) {
+    document
+        .request(("get", path::STATUS), "status", "admin", "Show what this engine does")
+        .answer::<Status>(200, "The status of the engine.")
+        .add();
+
+    let metrics = json!({ "description": "The metrics.", "content": any_content(&["text/plain"]) });
+    document
+        .request(("get", path::METRICS), "metrics", "metrics", "Get counters for Prometheus")
+        .answer_with(200, &metrics)
+        .add();
+
+    for (path, name) in [(path::HEALTH, "health"), (path::READY, "ready")] {
+        document
+            .request(("get", path), name, "none", "Ask whether this engine takes calls")
+            .answer::<Health>(200, "The engine takes calls.")
+            .add();
+    }
+
+    let itself =
+        json!({ "description": "This document.", "content": any_content(&["application/json"]) });
+    document
+        .request(("get", path::OPENAPI), "openapi", "none", "Get the description of this API")
+        .answer_with(200, &itself)
+        .add();
+}
+
+fn generate() -> Value {
+    let settings = SchemaSettings::draft2019_09()
+        .with(|settings| settings.definitions_path = "#/components/schemas/".to_owned());
+    let mut document = Document { schemas: settings.into_generator(), paths: json!({}) };
+    add_calls(&mut document);
+    add_invocations(&mut document);
+    add_deployments(&mut document);
+    add_engine(&mut document);
+
+    let mut schemas = json!(document.schemas.definitions());
+    schemas.as_object_mut().unwrap().values_mut().for_each(require_written_keys);
+    json!({
+        "openapi": "3.1.0",
+        "info": { "title": "Halfmoon", "version": "1", "description": ABOUT },
+        "security": [{ "token": [] }, {}],
+        "paths": document.paths,
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
+        },
+    })
+}
+
+#[test]
+fn the_openapi_document_is_up_to_date() {
+    let generated = format!("{:#}\n", generate());
+    if std::env::var_os("HALFMOON_BLESS").is_some() {
+        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json"), generated).unwrap();
+        return;
+    }
+    assert!(
+        generated == crate::OPENAPI,
+        "openapi.json is out of date; `HALFMOON_BLESS=1 cargo test -p halfmoon-api` writes it"
+    );
+}
+
+/// The page for users has a table of errors. Each row begins with a status and its codes.
+#[test]
+fn the_page_and_the_document_name_each_error_code_with_its_status() {
+    let page = include_str!("../../../../docs/operating/http.md");
+    let paths = generate()["paths"].to_string();
+    for (word, _) in ErrorCode::KNOWN {
+        let (code, quoted) = (ErrorCode::from(*word), format!("`{word}`"));
+        let is_row = |line: &str| {
+            let cells: Vec<&str> = line.split('|').map(str::trim).collect();
+            cells.len() > 2 && cells[1] == code.status().to_string() && cells[2].contains(&quoted)
+        };
+        assert!(page.lines().any(is_row), "{word} is in no row with {}", code.status());
+        // No request of the document has a wrong method.
+        assert!(paths.contains(&quoted) || code == ErrorCode::WrongMethod, "{word}");
+    }
+}
