@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::rejection::{ExtensionRejection, QueryRejection};
-use axum::extract::{FromRequestParts, Path, Query, State};
+use axum::extract::{FromRequestParts, Query, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
@@ -30,6 +30,7 @@ use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::ask;
 use super::peers::{Peer, PeerError, Reply};
+use super::routes::InPath;
 
 pub(super) use list::list;
 use locate::{Location, find};
@@ -79,7 +80,7 @@ fn relay(id: InstanceId, reply: Reply) -> Response {
 
 pub(super) async fn show(
     State(context): State<Arc<Context>>,
-    Path(id): Path<String>,
+    InPath(id): InPath,
     requester: Requester,
 ) -> Response {
     match try_show(&context, &id, &requester).await {
@@ -114,7 +115,7 @@ fn no_answer(engine: NodeId, why: &PeerError) -> String {
 
 pub(super) async fn resume(
     State(context): State<Arc<Context>>,
-    Path(id): Path<String>,
+    InPath(id): InPath,
     query: Result<Query<ResumeQuery>, QueryRejection>,
     requester: Requester,
 ) -> Response {
@@ -179,7 +180,7 @@ fn not_parked(why: String) -> Problem {
 
 pub(super) async fn cancel(
     State(context): State<Arc<Context>>,
-    Path(id): Path<String>,
+    InPath(id): InPath,
     requester: Requester,
 ) -> Response {
     match try_cancel(&context, &id, &requester).await {
@@ -221,7 +222,7 @@ async fn try_cancel(
 
 pub(super) async fn retry(
     State(context): State<Arc<Context>>,
-    Path(id): Path<String>,
+    InPath(id): InPath,
     requester: Requester,
 ) -> Response {
     match try_retry(&context, &id, &requester).await {

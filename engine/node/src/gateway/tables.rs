@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use halfmoon_api::ErrorCode;
@@ -18,11 +18,12 @@ use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::ask;
+use super::routes::InPath;
 
 pub(super) async fn set(
     State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
-    Path(table): Path<String>,
+    InPath(table): InPath,
     query: Result<Query<SetTableQuery>, QueryRejection>,
 ) -> Response {
     match try_set(&context, &caller, &table, query).await {

@@ -16,6 +16,8 @@ fn malformed_requests_are_refused_before_the_main_thread_sees_them() {
         (INVOKE, "idempotency-key: \r\n", "", "idempotency-key"),
         (INVOKE, &long_key, "", "300"),
         ("/v1/invocations/xyz/resume", "", "", "xyz"),
+        ("/v1/invocations/%FF/cancel", "", "", "UTF-8"),
+        ("/v1/tables/%FF?protocol=auto", "", "", "UTF-8"),
         ("/v1/deploy?namespace=a/b", "", "\x7fELF", "a/b"),
         ("/v1/deploy?protocol=raft", "", "\x7fELF", "raft"),
         ("/v1/deploy", "", "#!/bin/sh", "ELF"),
