@@ -8,7 +8,7 @@ use halfmoon_wire::NodeId;
 use serde::Serialize;
 
 use crate::http::Server;
-use crate::partition::CutDirection;
+use crate::local::partition::CutDirection;
 
 /// A part of a cluster that can be killed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

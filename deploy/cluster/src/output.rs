@@ -5,7 +5,7 @@ use std::io::Write as _;
 use halfmoon_meta::MemberSet;
 use tracing::Level;
 
-use crate::logging;
+use crate::telemetry::logging;
 
 /// Prints a line on standard output. If the reader is gone, the command goes on.
 pub fn print(line: &str) {

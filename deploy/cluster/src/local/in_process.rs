@@ -13,14 +13,15 @@ use halfmoon_meta::{cluster, nodes};
 use halfmoon_wire::{NodeId, Role};
 
 use crate::engine_server;
-use crate::health::Health;
 use crate::http::Server;
-use crate::layout::{self, Layout, OpenCluster};
-use crate::options::RoleName;
-use crate::partition::CutDirection;
-use crate::roles::{RoleOptions, choose_class, listen, run_role};
-use crate::supervisor::Options;
-use crate::{Cluster, Joining, LaneTraffic, Part, lanes};
+use crate::local::layout::{self, Layout, OpenCluster};
+use crate::local::partition::CutDirection;
+use crate::local::supervisor::Options;
+use crate::node::health::Health;
+use crate::node::options::RoleName;
+use crate::node::roles::{RoleOptions, choose_class, listen, run_role};
+use crate::telemetry::lanes;
+use crate::{Cluster, Joining, LaneTraffic, Part};
 
 /// All nodes of a cluster as threads of this process.
 pub struct InProcess {
@@ -52,7 +53,7 @@ impl InProcess {
         let Options { settings, ports, spares, .. } = options;
         let listen = listen(None, settings.transport)?;
         choose_class(settings);
-        crate::version::choose_first(&*opened.meta, settings)?;
+        crate::node::version::choose_first(&*opened.meta, settings)?;
         let (mut engines, mut others) = (Group::default(), Group::default());
         let mut directories = Vec::new();
 

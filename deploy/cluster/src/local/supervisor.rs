@@ -23,12 +23,14 @@ use self::down::DownFile;
 pub use self::down::{DownNode, down_nodes};
 use self::node::Node;
 pub use self::usage::Usage;
-use crate::child_messages::ChildMessages;
-use crate::layout::{self, EnginePorts, Layout, OpenCluster};
-use crate::options::Common;
-use crate::partition::Relays;
-use crate::settings::NodeSettings;
-use crate::{Cluster, LaneTraffic, lanes, notify, private, roles};
+use crate::local::layout::{self, EnginePorts, Layout, OpenCluster};
+use crate::local::partition::Relays;
+use crate::node::child_messages::ChildMessages;
+use crate::node::options::Common;
+use crate::node::settings::NodeSettings;
+use crate::node::{notify, roles};
+use crate::telemetry::lanes;
+use crate::{Cluster, LaneTraffic, private};
 
 /// How often the supervisor looks for children that have ended.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
@@ -124,7 +126,7 @@ impl Supervisor {
     /// Starts all nodes. They find each other through the metadata store.
     pub fn start(layout: Layout, opened: OpenCluster, options: Options) -> anyhow::Result<Self> {
         let binary = std::env::current_exe().context("cannot find the path of this program")?;
-        crate::version::choose_first(&*opened.meta, &options.settings)?;
+        crate::node::version::choose_first(&*opened.meta, &options.settings)?;
         let storage = layout.storage_nodes(&*opened.meta, options.spares)?;
         let mut by_id: BTreeMap<_, _> =
             storage.into_iter().map(|id| (id, Node::new(Kind::Storage, id, ANY))).collect();

@@ -9,7 +9,7 @@ use halfmoon_meta::{Authentication, ClusterInfo};
 use halfmoon_tls::{Certificates, Content, Flaw, Name};
 use halfmoon_wire::Role;
 
-use crate::options::Run;
+use crate::node::options::Run;
 
 /// How often this process checks whether the certificate files have changed. Each new connection checks that,
 /// too.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use halfmoon_meta::{Authentication, ClusterInfo};
 use halfmoon_tls::Certificates;
 
-use crate::options::{RoleName, Run};
+use crate::node::options::{RoleName, Run};
 
 /// Refuses a node that would take requests from other machines without tokens or without encryption, if its
 /// cluster requires authentication. In other clusters, this only logs a warning.

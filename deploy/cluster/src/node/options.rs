@@ -7,8 +7,9 @@ use clap::{Args, ValueEnum};
 use halfmoon_api::{Credentials, Token};
 use halfmoon_sequencer::SUSPECT_MS_DEFAULT;
 
-use crate::settings::NodeSettings;
-use crate::{logging, paths};
+use crate::node::settings::NodeSettings;
+use crate::paths;
+use crate::telemetry::logging;
 
 /// Options of every command. The processes that a command starts get them too.
 #[derive(Debug, Clone, Args)]

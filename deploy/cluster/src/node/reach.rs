@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use halfmoon_meta::{MetaStore, NodeEntry, nodes};
 use halfmoon_wire::{NodeId, Role};
 
-use crate::options::{RoleName, Run};
+use crate::node::options::{RoleName, Run};
 
 /// Which nodes can reach an address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -16,19 +16,19 @@ use halfmoon_rdma::{Choice, Class};
 use halfmoon_tls::Certificates;
 use halfmoon_wire::{NodeId, Role};
 
-use crate::exit_reason::ExitReason;
-use crate::health::Health;
-use crate::lanes::{self, LanesFile};
-use crate::monitor::{self, Monitor};
-use crate::options::{RoleName, Run};
+use crate::node::exit_reason::ExitReason;
+use crate::node::health::Health;
+use crate::node::options::{RoleName, Run};
+use crate::node::settings::{NodeSettings, Transport};
+use crate::node::watched_store::WatchedStore;
+use crate::node::{certificate, child_messages, exposure, notify, reach, stop, version};
 use crate::output::{complain, print};
-use crate::process_metrics::ProcessMetrics;
-use crate::settings::{NodeSettings, Transport};
-use crate::traces::Exporter;
-use crate::watched_store::WatchedStore;
-use crate::{
-    certificate, child_messages, exposure, logging, notify, private, reach, stop, version,
-};
+use crate::private;
+use crate::telemetry::lanes::{self, LanesFile};
+use crate::telemetry::logging;
+use crate::telemetry::monitor::{self, Monitor};
+use crate::telemetry::process_metrics::ProcessMetrics;
+use crate::telemetry::traces::Exporter;
 
 /// Runs one node in the foreground. The exit code shows whether a restart can help. `explain` may add to an
 /// error before it is printed.

@@ -13,7 +13,7 @@ use halfmoon_tls::Certificates;
 use halfmoon_wire::Versions;
 use serde_json::{Value, json};
 
-use crate::memory;
+use crate::node::memory;
 use crate::paths::{self, Paths};
 
 /// Allowed seconds until a storage node that does not answer is replaced.

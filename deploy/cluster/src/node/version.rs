@@ -3,7 +3,7 @@
 use halfmoon_meta::{ClusterInfo, MetaStore, cluster, versions};
 use halfmoon_wire::Versions;
 
-use crate::settings::NodeSettings;
+use crate::node::settings::NodeSettings;
 
 /// Keeps a new cluster at the version to which the settings hold this node, if they hold it.
 pub(crate) fn hold(meta: &dyn MetaStore, settings: &NodeSettings) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use halfmoon_meta::{CasError, Entry, Expected, MetaError, MetaStore, Revision};
 
-use crate::health::Health;
+use crate::node::health::Health;
 
 /// A metadata store whose answers are noted in a node's health.
 pub(crate) struct WatchedStore<S> {

@@ -26,7 +26,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
-use crate::health::{Health, Unready};
+use crate::node::health::{Health, Unready};
 
 /// The most connections at once. Others wait.
 const CONNECTIONS_MAX: usize = 64;

@@ -13,7 +13,7 @@ use halfmoon_wire::{NodeId, Role};
 use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 
-use crate::health::Health;
+use crate::node::health::Health;
 
 /// `/proc` counts processor time in ticks. Linux has this many in a second on all machines that Halfmoon runs
 /// on.

@@ -11,9 +11,9 @@ use halfmoon_wire::NodeId;
 
 use super::trouble::{self, Trouble};
 use super::{DownNode, Kind};
-use crate::child_messages::ChildMessages;
-use crate::exit_reason::ExitReason;
-use crate::layout;
+use crate::local::layout;
+use crate::node::child_messages::ChildMessages;
+use crate::node::exit_reason::ExitReason;
 
 /// If a process ends sooner than this after its start, the start counts as failed.
 const SHORT_LIFE: Duration = Duration::from_secs(2);

@@ -13,8 +13,9 @@ use rustix::process::{Pid, Signal};
 use super::{Kind, Node, Shared};
 use crate::engine_server;
 use crate::http::Server;
-use crate::partition::{Cut, CutDirection};
-use crate::{Cluster, Joining, LaneTraffic, Part, layout};
+use crate::local::layout;
+use crate::local::partition::{Cut, CutDirection};
+use crate::{Cluster, Joining, LaneTraffic, Part};
 
 impl Shared {
     /// Calls `act` with the node of a part.

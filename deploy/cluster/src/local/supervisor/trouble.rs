@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::exit_reason::ExitReason;
+use crate::node::exit_reason::ExitReason;
 
 /// The base of the pause between failed starts. It doubles with each failed start.
 const PAUSE: Duration = Duration::from_millis(50);

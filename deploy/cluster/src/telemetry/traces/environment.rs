@@ -276,7 +276,9 @@ pub(super) mod tests {
 
     /// Reads these variables, whose names lack `OTEL_`. The collector is at `http://c:4318/`, unless they
     /// name another one. Nothing is sent.
-    pub(in crate::traces) fn with(variables: &[(&str, &str)]) -> (Option<Settings>, String) {
+    pub(in crate::telemetry::traces) fn with(
+        variables: &[(&str, &str)],
+    ) -> (Option<Settings>, String) {
         let all = [("EXPORTER_OTLP_ENDPOINT", "http://c:4318/")].iter().chain(variables);
         let all: BTreeMap<OsString, OsString> =
             all.map(|(name, value)| (format!("OTEL_{name}").into(), value.into())).collect();

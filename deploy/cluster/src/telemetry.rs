@@ -1,0 +1,7 @@
+//! What a node tells about itself: log lines, metrics and traces.
+
+pub mod lanes;
+pub mod logging;
+pub(crate) mod monitor;
+pub(crate) mod process_metrics;
+pub(crate) mod traces;
