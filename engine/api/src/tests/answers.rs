@@ -21,7 +21,9 @@ struct Saved {
 
 /// Answers with the keys of release 0.2.0.
 fn saved() -> Vec<Saved> {
-    serde_json::from_str(include_str!("answers-0.2.0.json")).unwrap()
+    let saved: Vec<Saved> = serde_json::from_str(include_str!("answers-0.2.0.json")).unwrap();
+    assert!(!saved.is_empty());
+    saved
 }
 
 impl Saved {
