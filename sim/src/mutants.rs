@@ -71,6 +71,10 @@ const ELSEWHERE: &[Rule] = &[
     Rule::WallsBeforeUpgrade,
     Rule::OldBinaryAsked,
     Rule::UnaskedEffect,
+    Rule::GivenUpWithEffects,
+    Rule::OutageIsFailure,
+    Rule::FinishUnnoticed,
+    Rule::CancelEndsPause,
 ];
 
 /// Plants every bug in turn, each in a process of its own, and prints what has found it. Succeeds if all bugs

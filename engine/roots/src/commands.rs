@@ -193,7 +193,7 @@ async fn cancel(engine: &Rc<Engine>, id: InstanceId) -> Cancelled {
         return Cancelled::Unavailable(stop.to_string());
     }
     let root = engine.roots.borrow().get(&id).cloned();
-    Cancelled::Asked(root.map(|root| root.note_cancel()))
+    Cancelled::Asked(root.map(|root| root.note_cancel(engine)))
 }
 
 /// How a root has ended, if this engine remembers that. `has_key` says whether the root has to be one with an
@@ -213,7 +213,7 @@ fn status_here(engine: &Engine, id: InstanceId) -> Option<RootStatus> {
 
     let function = root.function.borrow().clone();
     let attempts = root.attempts.get();
-    if let Some(error) = root.parked.borrow().clone() {
+    if let Some(error) = root.parked() {
         let function = function.unwrap_or_default();
         return Some(RootStatus::Parked { function, attempts, error });
     }

@@ -20,9 +20,9 @@ use crate::horizons::{Horizon, Horizons};
 use crate::host::Host;
 use crate::ids::RandomSource;
 use crate::metrics::{Metrics, count};
-use crate::names::{DEFAULT_NAMESPACE, FunctionName};
+use crate::names::FunctionName;
 use crate::registry::Registry;
-use crate::roots::{self, EndedRoots, Origin, Root, Unsuccessful};
+use crate::roots::{self, EndedRoots, Origin, RestTable, Root, Unsuccessful, Whereabouts};
 use crate::scratch::Scratch;
 use crate::seats::{Seat, Seats};
 use crate::switching::{self, Switches};
@@ -37,13 +37,11 @@ const ROOTS_MAX: usize = 16 * 1024;
 /// The log has a limited number of *places*: each record takes one for each of its tags. One in this many
 /// places is kept for roots that have begun.
 const LOG_RESERVE: u64 = 8;
-/// The most roots on an engine that may be parked, or wait long for their next attempt. Each of them takes a
-/// task. Beyond this, further requests are refused.
-pub(crate) const RESTING_MAX: usize = 32 * 1024;
-/// The pause after the first of several failures in a row, in ns. It doubles with each further one.
-const BACKOFF_FIRST_NS: u64 = 5_000_000;
-/// The longest such pause, in ns.
-const BACKOFF_MAX_NS: u64 = 5_000_000_000;
+/// The beds of an engine: for roots that are parked, or wait long for their next attempt. A function that has
+/// its share of them gets no further requests. If it is alone, its share is 262,144.
+const BEDS: usize = 384 * 1024;
+/// A function may have this many beds, even if others have taken all. They may have inherited their roots.
+pub(crate) const OWN_BEDS: usize = 256;
 
 /// One incarnation of an engine. All of its tasks run on one thread, the engine's.
 pub struct Engine {
@@ -84,15 +82,17 @@ pub struct Engine {
     pub(crate) safe_point_holds: RefCell<Vec<SeqNum>>,
 
     // The roots here.
-    /// The roots that have a task here.
+    /// The roots that have begun here, and are attempted or rest.
     pub(crate) roots: RefCell<BTreeMap<InstanceId, Rc<Root>>>,
     /// The seats of the roots. A root gives up its seat while it is parked, or waits long for its next
     /// attempt.
     pub(crate) seats: Seats,
-    /// The number of roots that are parked, or wait long for their next attempt.
-    pub(crate) resting: Cell<usize>,
-    /// Roots that this engine has to run and that wait for a seat, by their function. They were inherited, or
-    /// started by a step of this engine.
+    /// The beds of the roots that have given up their seats.
+    pub(crate) beds: Seats,
+    /// The roots that are between attempts.
+    pub(crate) rest_table: RestTable,
+    /// Roots that this engine has to run and that wait for a seat, by their function. They were inherited,
+    /// or started by a step of this engine, or their rest is over.
     to_take_up: RefCell<BTreeMap<FunctionName, VecDeque<InstanceId>>>,
     /// The latest roots that have ended, with their results.
     pub(crate) ended_roots: RefCell<EndedRoots>,
@@ -154,7 +154,8 @@ impl Engine {
             intents: RefCell::default(),
             roots: RefCell::default(),
             seats: Seats::new(ROOTS_MAX),
-            resting: Cell::new(0),
+            beds: Seats::new(BEDS),
+            rest_table: RestTable::default(),
             metrics,
             random,
             last_deployment: Cell::new(SeqNum::ZERO),
@@ -173,6 +174,7 @@ impl Engine {
         engine.follow_log();
         engine.executor.spawn_reserved(tail_lease::run(Rc::clone(&engine))).map(drop).ok();
         engine.executor.spawn_reserved(switching::run(Rc::clone(&engine))).map(drop).ok();
+        engine.executor.spawn_reserved(roots::serve_resting(Rc::clone(&engine))).map(drop).ok();
         engine.executor.spawn(crate::walls::raise_after_upgrade(Rc::clone(&engine))).map(drop).ok();
         engine
     }
@@ -245,7 +247,7 @@ impl Engine {
     /// The number of roots here that are parked, or wait long for their next attempt.
     #[must_use]
     pub fn resting(&self) -> usize {
-        self.resting.get()
+        self.beds.taken()
     }
 
     /// Whether no function runs here: every root is parked, or waits for its next attempt. An engine that
@@ -325,7 +327,7 @@ impl Engine {
                 let took_ns = self.takeovers.borrow_mut().ends(root, self.executor.now_ns());
                 self.update_takeover_metrics(took_ns);
                 if let Some(root) = self.roots.borrow().get(&root) {
-                    root.note_finish();
+                    root.note_finish(self);
                 }
             }
             Err(error) => {
@@ -347,8 +349,8 @@ impl Engine {
         if let Some(known) = known {
             roots::note_init(self, &known);
         } else if owner == self.me {
-            let requested = root::requested(root, record.payload());
-            self.take_up_later(root, requested.map(|requested| requested.function));
+            let function = root::requested(root, record.payload()).map(|known| known.function);
+            self.take_up_later(root, FunctionName::or_unknown(function.as_deref()));
         }
     }
 
@@ -396,7 +398,8 @@ impl Engine {
             let took_ns = self.takeovers.borrow_mut().begins(evict, record.seq(), &moved, now_ns);
             self.update_takeover_metrics(took_ns);
             for root in moved {
-                self.take_up_later(root, self.requested(root).map(|known| known.function));
+                let function = self.requested(root).map(|known| known.function);
+                self.take_up_later(root, FunctionName::or_unknown(function.as_deref()));
             }
         }
 
@@ -416,9 +419,7 @@ impl Engine {
     }
 
     /// Queues a root that this engine is to run. No task here runs it yet.
-    fn take_up_later(&self, root: InstanceId, function: Option<String>) {
-        let function = function.and_then(|name| FunctionName::parse(&name, DEFAULT_NAMESPACE).ok());
-        let function = function.unwrap_or_else(FunctionName::unknown);
+    pub(crate) fn take_up_later(&self, root: InstanceId, function: FunctionName) {
         self.to_take_up.borrow_mut().entry(function).or_default().push_back(root);
     }
 
@@ -435,24 +436,36 @@ impl Engine {
                 let next =
                     self.to_take_up.borrow_mut().get_mut(&function).and_then(VecDeque::pop_front);
                 let Some(id) = next else { break };
-                // Without a horizon, the root has ended meanwhile, or belongs to another engine.
-                let Some(horizon) = self.own_horizon(id) else { continue };
-
-                // A task may still run the root here. When the task ends, it sees that the root is this
-                // engine's, and goes on with it.
-                if self.roots.borrow().contains_key(&id) {
-                    continue;
-                }
-
-                let root = Root::new(id, Origin::Log, self.hold(horizon), self.executor.now_ns());
-                root.seat.replace(Some(seat));
-                if !roots::begin(self, &root) {
+                if !self.take_up(id, seat) {
                     self.to_take_up.borrow_mut().entry(function).or_default().push_front(id);
                     return;
                 }
             }
         }
         self.to_take_up.borrow_mut().retain(|_, waiting| !waiting.is_empty());
+    }
+
+    /// Starts a task for a queued root, if it still needs one. Returns false if there is no room for the task.
+    fn take_up(self: &Rc<Self>, id: InstanceId, seat: Seat) -> bool {
+        let known = self.roots.borrow().get(&id).cloned();
+        if let Some(root) = known {
+            // A task may still run the root here, or will when its rest is over. When the task ends, it sees
+            // that the root is this engine's, and goes on with it.
+            if root.whereabouts.get() != Whereabouts::Queue {
+                return true;
+            }
+            let is_started = roots::start_task(self, &root);
+            if is_started {
+                root.seat.replace(Some(seat));
+            }
+            return is_started;
+        }
+
+        // Without a horizon, the root has ended meanwhile, or belongs to another engine.
+        let Some(horizon) = self.own_horizon(id) else { return true };
+        let root = Root::new(id, Origin::Log, self.hold(horizon), self.executor.now_ns());
+        root.seat.replace(Some(seat));
+        roots::begin(self, &root)
     }
 
     /// The horizon of a root, if the root is unfinished and belongs to this engine.
@@ -487,8 +500,7 @@ impl Engine {
     /// Starts a root in a namespace that logs nothing. No caller waits for it.
     pub(crate) fn start_unlogged(self: &Rc<Self>, id: InstanceId, request: Request<Value>) {
         let horizon = self.log.applied();
-        let function = FunctionName::parse(&request.function, DEFAULT_NAMESPACE);
-        let function = function.unwrap_or_else(|_| FunctionName::unknown());
+        let function = FunctionName::or_unknown(Some(&request.function));
         let (origin, now_ns) = (Origin::Request(Box::new(request)), self.executor.now_ns());
         let root = Root::new(id, origin, self.hold(horizon), now_ns);
         // The root is not refused, because no engine would start it later.
@@ -500,34 +512,7 @@ impl Engine {
 
     /// The pause after this many failures in a row, in ns.
     pub(crate) fn backoff_ns(&self, failures: u32) -> u64 {
-        let factor = 1_u64 << failures.saturating_sub(1).min(16);
-        let pause_ns = BACKOFF_FIRST_NS.saturating_mul(factor).min(BACKOFF_MAX_NS);
-        // The pause is between half of `pause_ns` and all of it. The jitter keeps tasks that have collided
-        // once from colliding again.
-        let jitter_ns = self.random.draw() % u128::from(pause_ns / 2 + 1);
-        pause_ns / 2 + u64::try_from(jitter_ns).unwrap_or(0)
-    }
-
-    /// Counts a root that is parked, and frees its seat.
-    pub(crate) fn note_parked(&self, root: &Root) {
-        count(&self.metrics.roots_parked_total);
-        count(&self.metrics.parked);
-        self.free_seat(root);
-    }
-
-    /// Frees the seat of a root that is parked, or waits long for its next attempt.
-    pub(crate) fn free_seat(&self, root: &Root) {
-        self.resting.set(self.resting.get() + 1);
-        root.seat.take();
-    }
-
-    /// Gives a seat back to a root that has waited without one, even if no seat is free.
-    pub(crate) fn take_seat(&self, root: &Root) {
-        self.resting.set(self.resting.get().saturating_sub(1));
-        let function = root.function.borrow();
-        let function =
-            function.as_deref().and_then(|name| FunctionName::parse(name, DEFAULT_NAMESPACE).ok());
-        root.seat.replace(Some(self.seats.take(&function.unwrap_or_else(FunctionName::unknown))));
+        roots::backoff_ns(failures, self.random.draw())
     }
 
     /// Finds a seat for another root of this function, or says why there is none.
@@ -548,11 +533,11 @@ impl Engine {
             ));
         }
 
-        let resting = self.resting.get();
-        if resting >= RESTING_MAX {
+        let resting = self.beds.of(function);
+        if resting >= OWN_BEDS && !self.beds.has_room_for(function) {
             let what = "resume or cancel them: `halfmoon invocations` lists them";
             return Err(format!(
-                "{RESTING_MAX} invocations are parked here, or wait to be tried again; {what}"
+                "{resting} invocations of {function} are parked here, or wait to be tried again; {what}"
             ));
         }
 

@@ -18,7 +18,7 @@ pub(crate) fn list(engine: &Engine, filter: &Filter) -> Listing {
     let intents = engine.intents.borrow();
 
     // A root whose caller has the answer is left out, even if its end is still being logged.
-    let has_answered = |root: &Root| root.parked.borrow().is_none() && root.end().is_some();
+    let has_answered = |root: &Root| root.parked().is_none() && root.end().is_some();
     let here = roots.values().filter(|root| !has_answered(root));
     let here = here.map(|root| describe(engine, root, now_ns));
 
@@ -62,9 +62,9 @@ fn passes(filter: &Filter, root: &ListedRoot) -> bool {
     function.is_some_and(|function| namespaces.iter().any(|name| name == function.namespace()))
 }
 
-/// Describes a root that has a task here.
+/// Describes a root that has begun here.
 fn describe(engine: &Engine, root: &Root, now_ns: u64) -> ListedRoot {
-    let (parked, retry) = (root.parked.borrow().clone(), root.retry(now_ns));
+    let (parked, retry) = (root.parked(), root.retry(now_ns));
     let state = if parked.is_some() {
         State::Parked
     } else if retry.is_some() {

@@ -4,10 +4,12 @@
 mod attempts;
 mod dismiss;
 mod ended;
+pub(crate) mod life;
 mod limits;
 mod rest;
 mod restart;
 mod root;
+mod task;
 mod unsuccessful;
 
 use std::rc::Rc;
@@ -20,10 +22,11 @@ use crate::seats::Seat;
 
 pub use dismiss::dismiss;
 pub(crate) use ended::EndedRoots;
-pub(crate) use rest::resume;
+pub(crate) use limits::backoff_ns;
+pub(crate) use rest::{RestTable, resume, serve as serve_resting};
 pub(crate) use restart::{Newest, newest_root, restart};
 use root::{KeyUse, requested};
-pub(crate) use root::{Origin, Root};
+pub(crate) use root::{Origin, Root, Whereabouts};
 pub(crate) use unsuccessful::Unsuccessful;
 
 /// Requests may have the idempotency key of a root, but another input. They wait until the log says which
@@ -48,7 +51,7 @@ pub(crate) fn invoke(engine: &Rc<Engine>, request: Invoke, reply: oneshot::Sende
     };
 
     let (id, wait) = (request.id, request.wait);
-    let (origin, now_ns) = (Origin::Client(Box::new(request)), engine.executor.now_ns());
+    let (origin, now_ns) = (Origin::client(request), engine.executor.now_ns());
     let root = Root::new(id, origin, engine.hold(engine.log.applied()), now_ns);
     root.seat.replace(Some(seat));
     root.wait(wait, reply);
@@ -73,12 +76,11 @@ fn admit(engine: &Engine, request: &Invoke) -> Result<Seat, Invoked> {
 /// Lets a request wait for a root that is here, or answers it at once.
 fn join(engine: &Engine, root: &Root, request: Invoke, reply: oneshot::Sender<Invoked>) {
     let key_use = root.key_use(engine, &requested(&request));
-    let parked = root.parked.borrow().clone();
     let answered = root.answered.borrow().clone();
 
     let answer = if matches!(key_use, KeyUse::Reused) {
         Invoked::KeyReused
-    } else if let Some(error) = parked {
+    } else if let Some(error) = root.parked() {
         Invoked::Parked { error }
     } else if matches!(key_use, KeyUse::Unknown) {
         wait_for_key(root, request, reply);
@@ -125,47 +127,22 @@ pub(crate) fn note_init(engine: &Engine, root: &Root) {
     }
 }
 
-/// Starts the task that runs a root. Returns false if there is no room for another task.
+/// Adds a new root to the engine, and starts its task. Returns false if there is no room for another task.
 pub(crate) fn begin(engine: &Rc<Engine>, root: &Rc<Root>) -> bool {
-    engine.roots.borrow_mut().insert(root.id, Rc::clone(root));
-    let task = {
-        let (engine, root) = (Rc::clone(engine), Rc::clone(root));
-        async move { run(&engine, root).await }
-    };
-    let begun = engine.executor.spawn(task).is_ok();
-    if !begun {
-        engine.roots.borrow_mut().remove(&root.id);
+    let is_begun = start_task(engine, root);
+    if is_begun {
+        engine.roots.borrow_mut().insert(root.id, Rc::clone(root));
     }
-    begun
+    is_begun
 }
 
-/// Runs a root until this engine is no longer responsible for it. That may take several rounds. For example,
-/// a client's request for the root is under way here, and is given up. Meanwhile, this engine has inherited
-/// the root from another one, and so has to run it once more.
-async fn run(engine: &Rc<Engine>, mut root: Rc<Root>) {
-    let mut rounds = 0;
-    loop {
-        Box::pin(attempts::run_to_end(engine, &root)).await;
-        engine.roots.borrow_mut().remove(&root.id);
-        for (request, reply) in root.other_inputs.take() {
-            invoke(engine, request, reply);
-        }
-
-        if engine.own_horizon(root.id).is_none() {
-            return;
-        }
-        rounds += 1;
-        engine.executor.sleep(engine.backoff_ns(rounds)).await;
-
-        // Meanwhile, the root may have ended, or another task may run it.
-        let Some(horizon) = engine.own_horizon(root.id) else { return };
-        if engine.stopping.get() || engine.roots.borrow().contains_key(&root.id) {
-            return;
-        }
-
-        let seat = root.seat.take();
-        root = Root::new(root.id, Origin::Log, engine.hold(horizon), engine.executor.now_ns());
-        root.seat.replace(seat);
-        engine.roots.borrow_mut().insert(root.id, Rc::clone(&root));
+/// Starts a task for a root that has none. Returns false if there is no room for it.
+pub(crate) fn start_task(engine: &Rc<Engine>, root: &Rc<Root>) -> bool {
+    let (own_engine, own_root) = (Rc::clone(engine), Rc::clone(root));
+    let is_started =
+        engine.executor.spawn(async move { task::run(&own_engine, own_root).await }).is_ok();
+    if is_started {
+        root.whereabouts.set(Whereabouts::Task);
     }
+    is_started
 }

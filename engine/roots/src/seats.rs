@@ -1,6 +1,8 @@
 //! The seats of an engine. A seat is the right to run a root, so the number of seats limits the roots that
 //! are under way. Functions share the seats by the rules of [`shares`](crate::shares), so that no function
 //! takes them all.
+//!
+//! A root that rests for long gives up its seat, and takes a *bed*. Beds are shared in the same way.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -8,10 +10,10 @@ use std::rc::Rc;
 use crate::names::FunctionName;
 use crate::shares::{Place, Shares};
 
-/// All seats of an engine.
+/// All seats of an engine, or all of its beds.
 pub(crate) struct Seats(Rc<RefCell<Shares>>);
 
-/// The seat of one root. Dropping it frees the seat.
+/// The seat or the bed of one root. Dropping it frees the place.
 pub(crate) struct Seat {
     seats: Rc<RefCell<Shares>>,
     function: FunctionName,
@@ -24,9 +26,13 @@ impl Seats {
 
     /// Takes a seat for a root of this function, if the function may have another one.
     pub(crate) fn find(&self, function: &FunctionName) -> Option<Seat> {
+        self.has_room_for(function).then(|| self.take(function))
+    }
+
+    /// Whether this function may have another seat.
+    pub(crate) fn has_room_for(&self, function: &FunctionName) -> bool {
         let root_depth = 0;
-        let has_place = self.0.borrow().find(function, root_depth).is_some();
-        has_place.then(|| self.take(function))
+        self.0.borrow().find(function, root_depth).is_some()
     }
 
     /// Takes a seat, even if none is free.
@@ -43,6 +49,13 @@ impl Seats {
     /// The number of seats that all functions have.
     pub(crate) fn taken(&self) -> usize {
         self.0.borrow().taken()
+    }
+}
+
+impl Seat {
+    /// Whether this is one of these seats.
+    pub(crate) fn is_of(&self, seats: &Seats) -> bool {
+        Rc::ptr_eq(&self.seats, &seats.0)
     }
 }
 

@@ -121,7 +121,7 @@ pub fn describe(engine: &Engine) -> Status {
         function: root.function.borrow().clone(),
         attempts: root.attempts.get(),
         cursor: root.horizon.get().0,
-        parked: root.parked.borrow().clone(),
+        parked: root.parked(),
         trouble: root.trouble(engine.executor.now_ns()),
     });
 

@@ -3,6 +3,7 @@
 
 mod deployments;
 mod long;
+mod resting;
 mod walls;
 
 use std::rc::Rc;
@@ -11,13 +12,12 @@ use std::sync::atomic::Ordering;
 use halfmoon_client::Limits;
 use halfmoon_client::testing::{SharedLog, World};
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
-use halfmoon_wire::{InstanceId, RecordKind, SeqNum, Tag};
+use halfmoon_wire::{RecordKind, Tag};
 
 use crate::command::{Command, Ended, Invoked};
-use crate::engine::RESTING_MAX;
 use crate::host::Host;
 use crate::operation::{Finished, Message, Operation};
-use crate::roots::{Origin, Root};
+use crate::roots::life::tests::every_event_in_every_stage_keeps_the_rules;
 use crate::seats::Seat;
 use crate::testing::{Scripted, TestEngine, name};
 use crate::value::Value;
@@ -69,26 +69,6 @@ fn a_function_with_as_many_roots_as_it_may_have_leaves_room_for_others() {
 }
 
 #[test]
-fn a_parked_root_takes_no_room_from_others() {
-    let engine = TestEngine::with_echo();
-    let root = Root::new(InstanceId(1), Origin::Log, engine.inner.hold(SeqNum::ZERO), 0);
-    root.seat.replace(engine.inner.seats.find(&name("f")));
-    assert_eq!(engine.inner.seats.taken(), 1);
-    engine.inner.note_parked(&root);
-    assert_eq!(engine.inner.seats.taken(), 0, "a parked root has no seat");
-}
-
-#[test]
-fn very_many_parked_roots_leave_no_room_for_others() {
-    let mut engine = TestEngine::with_echo();
-    engine.inner.resting.set(RESTING_MAX - 1);
-    assert!(has_returned(&engine.invoke("f")));
-    engine.inner.resting.set(RESTING_MAX);
-    let Invoked::Overloaded(why) = engine.invoke("f") else { panic!("too many roots rest") };
-    assert!(why.contains("parked"), "{why}");
-}
-
-#[test]
 fn the_engine_refuses_a_call_and_a_spawn_whose_input_is_too_long() {
     /// The root calls with an input that is longer than the limit by the length of its own. Then it spawns
     /// with one that is too long.
@@ -118,7 +98,7 @@ fn the_engine_refuses_a_call_and_a_spawn_whose_input_is_too_long() {
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
     // Each bug, and the test that has to fail with it.
-    let bugs: [(Broken, fn()); 6] = [
+    let bugs: [(Broken, fn()); 10] = [
         (Broken::TooOldIsAbsent, long::an_invocation_whose_snapshot_is_trimmed_starts_over),
         (Broken::DeploymentTooLate, deployments::a_late_deployment_is_refused),
         (
@@ -134,6 +114,10 @@ fn each_planted_bug_is_found() {
             walls::a_reach_counts_once_no_engine_of_an_older_release_is_left,
         ),
         (Broken::UnaskedEffect, long::side_effects_made_without_asking_are_replayed),
+        (Broken::GivenUpWithEffects, every_event_in_every_stage_keeps_the_rules),
+        (Broken::OutageIsFailure, every_event_in_every_stage_keeps_the_rules),
+        (Broken::FinishUnnoticed, every_event_in_every_stage_keeps_the_rules),
+        (Broken::CancelEndsPause, every_event_in_every_stage_keeps_the_rules),
     ];
     for (bug, test) in bugs {
         broken::set(Some(bug));

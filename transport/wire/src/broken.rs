@@ -172,6 +172,14 @@ rules! {
     WallsBeforeUpgrade,
     /// A root that begins anew runs the binary that was deployed when its request came.
     OldBinaryAsked,
+    /// A root that keeps failing is given up, although it has had effects.
+    GivenUpWithEffects,
+    /// An attempt that an outage has cut short counts as a failure of the function.
+    OutageIsFailure,
+    /// A root is parked or given up, although another engine has ended it meanwhile.
+    FinishUnnoticed,
+    /// A cancelled root makes no pause after an outage.
+    CancelEndsPause,
     /// A function makes a side effect without first asking whether its result is recorded, and the engine
     /// does not make up for that. Another attempt does ask, so the answers in a checkpoint do not match its
     /// operations.

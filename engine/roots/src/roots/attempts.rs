@@ -1,6 +1,4 @@
-//! Attempts of a root, one after another, until the root ends or is given up. Only a root that has left no
-//! trace is given up. Any other root is parked once it has failed too often. When it is resumed, its attempts
-//! go on.
+//! One attempt of a root: how it is prepared, started and run, and how the root's end is logged.
 //!
 //! Each function here that returns [`Next`] handles one possible outcome of an attempt, and says what follows
 //! from it.
@@ -14,16 +12,14 @@ use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
 use halfmoon_protocol::{Attempt, Fault, Stop};
 use halfmoon_wire::{SeqNum, broken, tag};
 
-use super::dismiss::answer_when_leaving;
 use super::ended::EndedRoot;
-use super::limits::Failures;
-use super::rest::{Failure, is_cancelled, park, wait_after_failure, wait_for_forced_cancel};
+use super::life::Setback;
+use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
 use super::{Origin, Root, note_init};
 use crate::command::{Consistency, Ended, Invoke, Invoked};
 use crate::engine::{Engine, client_end};
 use crate::host::{self, AcquireError};
-use crate::ids::fingerprint;
 use crate::manifest::Version;
 use crate::metrics::count;
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
@@ -35,161 +31,16 @@ use crate::tail_lease;
 use crate::trace;
 use crate::value::Value;
 
-/// How often a root may start over in a row before this counts as a failure. A root starts over when an
-/// attempt on another engine was faster. If that happens so many times in a row, there is a bug somewhere.
-const FRESH_STARTS_MAX: u32 = 64;
 /// How long callers wait until the appends of a failed attempt are answered, in ns. After that, they are told
 /// that the root goes on. This is longer than it takes to find a new sequencer.
 const SETTLE_WITHIN_NS: u64 = 2_000_000_000;
 
 /// What follows for a root when one of its attempts is over.
-enum Next {
+pub(super) enum Next {
     /// This engine has no more to do for the root.
     Done,
-    /// The root starts over at once, with another attempt. None of its attempts has failed.
-    StartOver,
-    /// The function or its worker failed. After too many failures, or too long a time, the root is given up
-    /// or parked.
-    Failed(Failure),
-    /// The log, the state store or the pool of workers cannot serve now. This is not the function's fault, so
-    /// it does not count as a failure.
-    Outage(String),
-    /// The attempt's worker failed while it ran this many invocations. Another invocation may be to blame, so
-    /// this does not count as a failure either.
-    SharedWorker { why: String, invocations: usize },
-    /// The queue for workers is full.
-    QueueFull(String),
-    /// The engine is stopping, and begins no more attempts.
-    Stopping,
-    /// Every attempt would fail like this one, so the root is parked, and a person has to look at it.
-    Park(String),
-}
-
-/// What a root's attempts have met so far. Each kind of trouble has its own limit or pause.
-#[derive(Default)]
-pub(super) struct Tally {
-    pub(super) failures: Failures,
-    /// How often the root has started over since its last Init.
-    fresh_starts: u32,
-    /// The position of the Init from which `fresh_starts` counts.
-    init: Option<SeqNum>,
-    /// Attempts in a row that were cut short by an outage.
-    outages: u32,
-}
-
-impl Tally {
-    /// Counts that a root starts over. `init` is the position of its last Init. Returns false if it has
-    /// started over too often.
-    ///
-    /// Each new Init resets the count. An attempt on another engine makes a checkpoint now and then, and each
-    /// checkpoint has an Init. The root then starts over here, which is normal.
-    fn may_start_over(&mut self, init: Option<SeqNum>) -> bool {
-        if init != self.init {
-            self.init = init;
-            self.fresh_starts = 0;
-        }
-        self.fresh_starts += 1;
-        self.fresh_starts <= FRESH_STARTS_MAX
-    }
-}
-
-/// Brings a root to its end.
-pub(super) async fn run_to_end(engine: &Rc<Engine>, root: &Rc<Root>) {
-    // The span of the request lasts as long as this function runs.
-    let Prepared { request, span: _span } = match prepare(engine, root).await {
-        Ok(prepared) => prepared,
-        Err(outcome) => {
-            root.answer(&outcome);
-            return;
-        }
-    };
-
-    let mut tally = Tally::default();
-    loop {
-        root.has_finish.set(false);
-
-        let next = if is_cancelled(engine, root) {
-            Box::pin(end_cancelled(engine, root, request.clone())).await
-        } else {
-            root.attempts.set(root.attempts.get() + 1);
-            count(&engine.metrics.attempts_total);
-            attempt(engine, root, request.clone()).await
-        };
-
-        root.tree.prune();
-        let is_attempted_again = wait_for_next(engine, root, &mut tally, next).await;
-        if !is_attempted_again || can_be_dropped(engine, root) {
-            return;
-        }
-    }
-}
-
-/// Whether the root can be dropped: no caller waits for it, it has left no trace, and no append is under way
-/// that could still leave one.
-fn can_be_dropped(engine: &Engine, root: &Root) -> bool {
-    root.tree.prune();
-    root.is_abandoned() && root.tree.is_settled() && !has_effects(engine, root)
-}
-
-/// Waits until the next attempt is due. Returns false if there is to be none.
-async fn wait_for_next(engine: &Rc<Engine>, root: &Root, tally: &mut Tally, next: Next) -> bool {
-    let failure = match next {
-        Next::Done => return false,
-        Next::StartOver => {
-            let init = engine.intents.borrow().find(root.id).map(|unfinished| unfinished.init);
-            if tally.may_start_over(init) {
-                return true;
-            }
-            "it was started over too often".to_owned().into()
-        }
-        Next::Park(error) => {
-            if !root.has_finish.get() {
-                park(engine, root, &error).await;
-            }
-            *tally = Tally::default();
-            return true;
-        }
-        Next::QueueFull(why) => {
-            settle(engine, root).await;
-            if root.has_finish.get() {
-                return true;
-            }
-            if !has_effects(engine, root) {
-                root.answer(&Invoked::Overloaded(why));
-                return false;
-            }
-            pause_after_outage(engine, root, tally, why).await;
-            return true;
-        }
-        Next::Outage(why) => {
-            pause_after_outage(engine, root, tally, why).await;
-            return true;
-        }
-        Next::SharedWorker { why, invocations } => {
-            root.invocations_max.set(Some(host::fewer_invocations(invocations)));
-            pause_after_outage(engine, root, tally, why).await;
-            return true;
-        }
-        Next::Stopping => {
-            root.answer(&answer_when_leaving(engine, root, "the engine is stopping"));
-            // The root has to keep the log from being trimmed until all of its appends are answered.
-            root.tree.settled().await;
-            return false;
-        }
-        Next::Failed(failure) => failure,
-    };
-
-    tally.outages = 0;
-    wait_after_failure(engine, root, tally, failure).await
-}
-
-/// Pauses before the next attempt, because of trouble that is not the function's fault. The root is never
-/// given up for such trouble, however often it happens.
-async fn pause_after_outage(engine: &Engine, root: &Root, tally: &mut Tally, why: String) {
-    tally.outages += 1;
-    tracing::info!(root = %root.id, outages = tally.outages, why, "an attempt was cut short");
-    root.last_trouble.replace(Some(why));
-    engine.executor.sleep(engine.backoff_ns(tally.outages)).await;
+    /// The attempt has not reached the root's end. The root's life decides what follows.
+    After(Setback),
 }
 
 /// Waits until all appends of the root's attempts are answered. Only then is it known which of them are in
@@ -200,27 +51,19 @@ pub(super) async fn settle(engine: &Engine, root: &Root) {
         root.answer(&Invoked::Running);
         root.tree.settled().await;
         // This answer is not final, so callers that come later must not get it.
-        root.answered.replace(None);
+        root.answered.take();
     }
 }
 
-/// What a root's attempts begin with.
-struct Prepared {
-    /// What the root is to run; `None` if the request is in the log.
-    request: Option<Request<Value>>,
-    /// The span of the client's request, if that is traced.
-    span: Option<trace::Open>,
-}
-
-/// Finds out what the root is to run, and where in the log it starts. The error is the answer to the callers.
-async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<Prepared, Invoked> {
-    let origin = root.origin.borrow_mut().take();
-    let invoke = match origin {
-        Some(Origin::Client(invoke)) => *invoke,
-        Some(Origin::Request(request)) => {
-            return Ok(Prepared { request: Some(*request), span: None });
+/// Finds out what a client's request is to run, and where in the log it starts. The error is the answer to
+/// the callers.
+pub(super) async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<(), Invoked> {
+    let (invoke, fingerprint) = match root.origin.replace(Origin::Log) {
+        Origin::Client { invoke, fingerprint } => (*invoke, fingerprint),
+        prepared @ (Origin::Request(_) | Origin::Log) => {
+            root.origin.replace(prepared);
+            return Ok(());
         }
-        Some(Origin::Log) | None => return Ok(Prepared { request: None, span: None }),
     };
 
     let span = trace::Open::request(engine, invoke.caller, root.id, &invoke.function);
@@ -232,13 +75,15 @@ async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<Prepared, Invoked> 
     let request = Request {
         function: function.name.to_string(),
         version: function.version.0,
-        input: Input { fingerprint: fingerprint(&invoke.input), value: Value::from(invoke.input) },
+        input: Input { fingerprint, value: Value::from(invoke.input) },
         mode,
         keyed: invoke.keyed,
         read_only: function.spec.read_only,
         trace: span.as_ref().and_then(trace::Open::place),
     };
-    Ok(Prepared { request: Some(request), span })
+    root.origin.replace(Origin::Request(Box::new(request)));
+    root.span.set(span.map(Box::new));
+    Ok(())
 }
 
 /// Waits until this engine has seen as much of the log as a client's request needs.
@@ -282,8 +127,8 @@ fn unavailable(error: LogError) -> Invoked {
 }
 
 /// Makes one attempt.
-async fn attempt(engine: &Rc<Engine>, root: &Rc<Root>, request: Option<Request<Value>>) -> Next {
-    let attempt = match start(engine, root, request).await {
+pub(super) async fn attempt(engine: &Rc<Engine>, root: &Rc<Root>) -> Next {
+    let attempt = match start(engine, root).await {
         Ok(attempt) => attempt,
         Err(next) => return next,
     };
@@ -292,23 +137,21 @@ async fn attempt(engine: &Rc<Engine>, root: &Rc<Root>, request: Option<Request<V
         Ok(ending) => end(engine, root, ending).await,
         Err(AttemptLost::Stop(stop)) => after_stop(engine, root, stop).await,
         Err(AttemptLost::NoWorker(error)) => after_no_worker(&error),
-        Err(AttemptLost::Outage(why)) => Next::Outage(why),
-        Err(AttemptLost::Failed(error)) => Next::Failed(error.into()),
+        Err(AttemptLost::Outage(why)) => Next::After(Setback::Outage(why)),
+        Err(AttemptLost::Failed(error)) => Next::After(Setback::failed(error)),
         Err(AttemptLost::SharedWorker { why, invocations }) => {
-            Next::SharedWorker { why, invocations }
+            Next::After(Setback::SharedWorker { why, invocations })
         }
-        Err(AttemptLost::Retry { error, after_ns }) => Next::Failed(Failure { error, after_ns }),
+        Err(AttemptLost::Retry { error, after_ns }) => {
+            Next::After(Setback::Failed { error, after_ns })
+        }
     }
 }
 
 /// Ends a cancelled root between attempts, without running its function.
-async fn end_cancelled(
-    engine: &Rc<Engine>,
-    root: &Rc<Root>,
-    request: Option<Request<Value>>,
-) -> Next {
+pub(super) async fn end_cancelled(engine: &Rc<Engine>, root: &Rc<Root>) -> Next {
     settle(engine, root).await;
-    let next = match start(engine, root, request).await {
+    let next = match start(engine, root).await {
         Ok(attempt) => match attempt.cancel_without_running().await {
             Ok(ending) => end(engine, root, ending).await,
             Err(stop) => after_stop(engine, root, stop).await,
@@ -318,26 +161,23 @@ async fn end_cancelled(
 
     // A cancelled root must end, so it is never parked. Any failure counts as an outage, and is retried
     // without a limit.
-    if let Next::Park(why) | Next::Failed(Failure { error: why, .. }) = next {
-        return Next::Outage(why);
+    if let Next::After(Setback::Fault(why) | Setback::Failed { error: why, .. }) = next {
+        return Next::After(Setback::Outage(why));
     }
     next
 }
 
 /// Starts an attempt, which has run nothing yet. The error says what follows if there is nothing to attempt.
-async fn start(
-    engine: &Rc<Engine>,
-    root: &Rc<Root>,
-    request: Option<Request<Value>>,
-) -> Result<Box<Attempt<EngineOps>>, Next> {
+async fn start(engine: &Rc<Engine>, root: &Rc<Root>) -> Result<Box<Attempt<EngineOps>>, Next> {
     root.run.set(None);
     let ops = EngineOps::new(Rc::clone(engine), Rc::clone(&root.tree));
     let cursor = root.horizon.get();
     // The first attempt begins where the function was looked up, so its request is up to date.
     let is_first = root.attempts.get() <= 1;
-    let request = match request {
-        Some(request) if !is_first => Some(as_deployed(engine, cursor, request)),
-        first => first,
+    let request = match &*root.origin.borrow() {
+        Origin::Request(request) if is_first => Some(Request::clone(request)),
+        Origin::Request(request) => Some(as_deployed(engine, cursor, Request::clone(request))),
+        Origin::Client { .. } | Origin::Log => None,
     };
 
     let seed = request.as_ref().and_then(|request| root.seed_at(engine, cursor, request.keyed));
@@ -422,8 +262,8 @@ async fn run(
         callers: Rc::default(),
         attempt_number: root.attempts.get(),
         declared_at: root.declared_at.get(),
-        invocations_max: root.invocations_max.get(),
-        is_last: root.retry_plan.borrow().as_ref().is_some_and(|plan| plan.is_last),
+        invocations_max: root.life.borrow().invocations_max(),
+        is_last: root.life.borrow().retry_plan().is_some_and(|plan| plan.is_last),
         trace: None,
     };
 
@@ -476,8 +316,8 @@ async fn answer_with_end(engine: &Rc<Engine>, root: &Root, end: call::Ended<Valu
             Ok(false) => {}
             Err(Stop::Ops(error)) => return after_error(&error),
             // The root's kept result was deleted a moment ago.
-            Err(Stop::SnapshotTooOld) => return Next::StartOver,
-            Err(stop) => return Next::Failed(stop.to_string().into()),
+            Err(Stop::SnapshotTooOld) => return Next::After(Setback::StartOver),
+            Err(stop) => return Next::After(Setback::failed(stop)),
         }
     }
 
@@ -561,7 +401,7 @@ async fn log_end(
         // In both cases, there is nothing to start over.
         Err(Stop::RootGone) => {
             let next = after_trim(engine, root).await;
-            if matches!(next, Next::StartOver) { Next::Done } else { next }
+            if matches!(next, Next::After(Setback::StartOver)) { Next::Done } else { next }
         }
         Err(stop) => {
             if !has_init(engine, root) {
@@ -575,17 +415,17 @@ async fn log_end(
 /// Decides what follows if the protocols have stopped an attempt.
 async fn after_stop(engine: &Rc<Engine>, root: &Root, stop: Halt) -> Next {
     match stop {
-        Stop::RunLost => Next::StartOver,
+        Stop::RunLost => Next::After(Setback::StartOver),
         Stop::Ended(ended) => answer_with_end(engine, root, *ended).await,
         Stop::Cancelled => after_cancel(engine, root).await,
         Stop::RootGone | Stop::SnapshotTooOld => after_trim(engine, root).await,
         Stop::Ops(error) if error.is_trimmed() => after_trim(engine, root).await,
-        Stop::Fault(fault) => Next::Park(describe_fault(root, &fault)),
+        Stop::Fault(fault) => Next::After(Setback::Fault(describe_fault(root, &fault))),
         Stop::KeyReused => {
             root.answer(&Invoked::KeyReused);
             Next::Done
         }
-        Stop::Refused(refused) => Next::Failed(refused.to_string().into()),
+        Stop::Refused(refused) => Next::After(Setback::failed(refused)),
         Stop::Ops(error) => after_error(&error),
     }
 }
@@ -593,9 +433,9 @@ async fn after_stop(engine: &Rc<Engine>, root: &Root, stop: Halt) -> Next {
 /// Decides what follows after an error of the log or the state store.
 fn after_error(error: &OpsError) -> Next {
     if error.is_outage() {
-        Next::Outage(error.to_string())
+        Next::After(Setback::Outage(error.to_string()))
     } else {
-        Next::Failed(error.to_string().into())
+        Next::After(Setback::failed(error))
     }
 }
 
@@ -617,8 +457,8 @@ fn describe_fault(root: &Root, fault: &Fault) -> String {
 /// anything after the request.
 async fn after_cancel(engine: &Rc<Engine>, root: &Root) -> Next {
     settle(engine, root).await;
-    if root.has_finish.get() || has_init(engine, root) {
-        return Next::StartOver;
+    if root.life.borrow().has_finish() || has_init(engine, root) {
+        return Next::After(Setback::StartOver);
     }
 
     let point = call::Point { cursor: root.horizon.get(), counter: 0 };
@@ -632,19 +472,21 @@ async fn after_cancel(engine: &Rc<Engine>, root: &Root) -> Next {
 async fn after_trim(engine: &Rc<Engine>, root: &Root) -> Next {
     let ops = EngineOps::new(Rc::clone(engine), Rc::clone(&root.tree));
     if let Err(error) = engine.log.catch_up().await {
-        return Next::Outage(error.to_string());
+        return Next::After(Setback::Outage(error.to_string()));
     }
 
     match root::reload(&ops, root.id, root.run.get()).await {
         Ok(Reload::Ended(ended)) => answer_with_end(engine, root, ended).await,
         Ok(Reload::StartOver) => {
             root.horizon.set(engine.log.applied());
-            Next::StartOver
+            Next::After(Setback::StartOver)
         }
-        Err(Stop::Ops(error)) if error.is_outage() => Next::Outage(error.to_string()),
+        Err(Stop::Ops(error)) if error.is_outage() => {
+            Next::After(Setback::Outage(error.to_string()))
+        }
         // The root's kept result was deleted a moment ago.
-        Err(Stop::SnapshotTooOld) => Next::StartOver,
-        Err(stop) => Next::Park(stop.to_string()),
+        Err(Stop::SnapshotTooOld) => Next::After(Setback::StartOver),
+        Err(stop) => Next::After(Setback::Fault(stop.to_string())),
     }
 }
 
@@ -652,11 +494,13 @@ async fn after_trim(engine: &Rc<Engine>, root: &Root) -> Next {
 fn after_no_worker(error: &AcquireError) -> Next {
     let why = error.to_string();
     match error {
-        AcquireError::Refused(host::Refused::QueueFull { .. }) => Next::QueueFull(why),
-        AcquireError::NoBinary(_) => Next::Outage(why),
-        AcquireError::Stopping => Next::Stopping,
+        AcquireError::Refused(host::Refused::QueueFull { .. }) => {
+            Next::After(Setback::QueueFull(why))
+        }
+        AcquireError::NoBinary(_) => Next::After(Setback::Outage(why)),
+        AcquireError::Stopping => Next::After(Setback::Stopping),
         AcquireError::Refused(host::Refused::TooDeep) | AcquireError::DoesNotStart(_) => {
-            Next::Failed(why.into())
+            Next::After(Setback::failed(why))
         }
     }
 }

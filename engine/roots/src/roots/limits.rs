@@ -7,6 +7,8 @@ const PAUSE_FIRST_NS: u64 = 5_000_000;
 /// The longest pause, in ns. The end of an outage is noticed at most this late, and a function that always
 /// fails costs only about two worker processes a minute.
 const PAUSE_MAX_NS: u64 = 30_000_000_000;
+/// The longest pause after trouble that is not a function's fault, in ns.
+const BACKOFF_MAX_NS: u64 = 5_000_000_000;
 /// The shortest pause that a function gets when it asks for one, in ns. The minimum keeps a function that
 /// retries all the time from occupying a processor.
 const ASKED_MIN_NS: u64 = 10_000_000;
@@ -24,7 +26,7 @@ pub(crate) struct Limits {
 }
 
 /// The consecutive failures of a root.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct Failures {
     count: u32,
     /// When the first one happened, in ns.
@@ -79,11 +81,7 @@ impl Failures {
             return Verdict::Again(now_ns + asked_ns.clamp(ASKED_MIN_NS, ASKED_MAX_NS));
         }
 
-        let factor = 1_u64 << (self.count - 1).min(32);
-        let pause_ns = PAUSE_FIRST_NS.saturating_mul(factor).min(PAUSE_MAX_NS);
-        // The pause is between half of `pause_ns` and all of it.
-        let jitter_ns = u64::try_from(random % u128::from(pause_ns / 2 + 1)).unwrap_or(0);
-        let at_ns = now_ns + pause_ns / 2 + jitter_ns;
+        let at_ns = now_ns + pause_ns(self.count, PAUSE_MAX_NS, random);
         // No pause goes beyond the time limit, so the last attempt is made exactly at the limit.
         Verdict::Again(end_ns.map_or(at_ns, |end_ns| at_ns.min(end_ns)))
     }
@@ -99,15 +97,25 @@ impl Failures {
         Some(self.first_ns?.saturating_add(limits.time_ns?))
     }
 
-    /// The number of failures.
-    pub(crate) const fn count(&self) -> u32 {
-        self.count
-    }
-
     /// The time from the first failure until `at_ns`, in ns.
     pub(crate) fn duration_until(&self, at_ns: u64) -> u64 {
         self.first_ns.map_or(0, |first| at_ns.saturating_sub(first))
     }
+}
+
+/// The pause after the log, the state store or the workers could not serve this many times in a row, in ns.
+pub(crate) fn backoff_ns(outages: u32, random: u128) -> u64 {
+    pause_ns(outages, BACKOFF_MAX_NS, random)
+}
+
+/// The pause after this many failures in a row, in ns.
+fn pause_ns(failures: u32, max_ns: u64, random: u128) -> u64 {
+    let factor = 1_u64 << failures.saturating_sub(1).min(32);
+    let pause_ns = PAUSE_FIRST_NS.saturating_mul(factor).min(max_ns);
+    // The pause is between half of `pause_ns` and all of it. The jitter keeps tasks that have collided once
+    // from colliding again.
+    let jitter_ns = random % u128::from(pause_ns / 2 + 1);
+    pause_ns / 2 + u64::try_from(jitter_ns).unwrap_or(0)
 }
 
 #[cfg(test)]

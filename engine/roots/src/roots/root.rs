@@ -2,19 +2,23 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
 use halfmoon_protocol::payload::Seed;
 use halfmoon_protocol::root::{Request, Requested};
 use halfmoon_wire::{InstanceId, RunId, SeqNum};
 use tokio::sync::oneshot;
 
-use super::rest::{CALLER_TIMEOUT_NS, RetryPlan};
+use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
 use crate::command::{Ended, Invoke, Invoked, Retry, Wait};
 use crate::engine::Engine;
 use crate::horizons::Horizon;
 use crate::ids::fingerprint;
+use crate::metrics::count;
+use crate::names::FunctionName;
 use crate::seats::Seat;
 use crate::sync::Notify;
+use crate::trace;
 use crate::tree::Tree;
 use crate::value::Value;
 
@@ -25,19 +29,34 @@ const WAITS_SHOWN_NS: u64 = 1_000_000_000;
 /// Where a root comes from.
 pub(crate) enum Origin {
     /// A client's request. Its function has not been looked up yet.
-    Client(Box<Invoke>),
-    /// A function on this engine, in a namespace that logs nothing. This is the complete request.
+    Client {
+        invoke: Box<Invoke>,
+        /// The fingerprint of its input.
+        fingerprint: u128,
+    },
+    /// A complete request: that of a client, or of a function here, in a namespace that logs nothing.
     Request(Box<Request<Value>>),
     /// The log, which has the root's Init. The root was inherited, or started by a detached call.
     Log,
+}
+
+/// What serves a root at present.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Whereabouts {
+    /// The root has a task.
+    Task,
+    /// The root has a row in the table of resting roots, with this time.
+    Table { look_ns: u64 },
+    /// The root needs a task, and waits for a seat.
+    Queue,
 }
 
 /// A root that is unfinished here.
 pub(crate) struct Root {
     // What the root runs.
     pub(crate) id: InstanceId,
-    /// Where the root comes from, until its task has begun.
-    pub(super) origin: RefCell<Option<Origin>>,
+    /// Where the root comes from.
+    pub(super) origin: RefCell<Origin>,
     /// The name of the root's function. Unless a client's request has begun the root, this is `None` until
     /// the first attempt starts.
     pub(crate) function: RefCell<Option<String>>,
@@ -62,8 +81,13 @@ pub(crate) struct Root {
     /// From this position on, the root needs the log, so the engine does not let it be trimmed. This is the
     /// root's initial cursor. Before the first attempt has read the log, it may be an earlier position.
     pub(crate) horizon: Horizon,
-    /// The root's seat; `None` while it is parked, or rests for more than a second.
+    /// When the engine last tried to raise the horizon of the resting root, in ns.
+    pub(super) raised_ns: Cell<u64>,
+    /// The root's seat, or its bed while it is parked or rests for more than a second.
     pub(crate) seat: RefCell<Option<Seat>>,
+    pub(crate) whereabouts: Cell<Whereabouts>,
+    /// The span of the client's request, if that is traced.
+    pub(super) span: Cell<Option<Box<trace::Open>>>,
     /// What the attempts of the root and of its callees share.
     pub(super) tree: Rc<Tree>,
 
@@ -72,29 +96,10 @@ pub(crate) struct Root {
     pub(crate) began_ns: u64,
     /// The number of the root's attempts that this engine has begun.
     pub(crate) attempts: Cell<u32>,
-    /// The most invocations in the worker of the next attempt; `None` means any number. The root gets a limit
-    /// if its worker dies while that worker runs several invocations.
-    pub(super) invocations_max: Cell<Option<usize>>,
-    /// Why the last attempt broke off; `None` if no attempt has.
-    pub(super) last_trouble: RefCell<Option<String>>,
-    /// How the root is tried again; `None` before its first failure, and once it is parked.
-    pub(super) retry_plan: RefCell<Option<RetryPlan>>,
-    /// Whether the log has got the root's Finish since the last attempt began. The next attempt then finds
-    /// the result.
-    pub(super) has_finish: Cell<bool>,
+    /// Whether the root is attempted or rests, and what its attempts have met.
+    pub(super) life: RefCell<Life>,
     /// Tells the present attempt that the log has a request to cancel the root.
     pub(super) cancel: Notify,
-
-    // The time between attempts.
-    /// Whether the root waits for its next attempt, or is parked. No function runs for it then.
-    pub(super) is_resting: Cell<bool>,
-    /// Wakes the root's task when `is_resting` becomes false.
-    pub(super) wake: Notify,
-    /// The error for which the root is parked; `None` if it is not.
-    pub(crate) parked: RefCell<Option<String>>,
-    /// Whether a person has resumed the root during its present rest. If so, its earlier failures no longer
-    /// count.
-    pub(super) was_resumed: Cell<bool>,
 
     // The callers.
     /// Callers without an answer, and what each waits for.
@@ -128,14 +133,17 @@ pub(super) enum KeyUse {
 impl Root {
     pub(crate) fn new(id: InstanceId, origin: Origin, horizon: Horizon, now_ns: u64) -> Rc<Self> {
         let (requested, is_keyed) = match &origin {
-            Origin::Client(invoke) => (Some(requested(invoke)), invoke.keyed),
+            Origin::Client { invoke, fingerprint } => {
+                let function = invoke.function.to_string();
+                (Some(Requested { function, fingerprint: *fingerprint }), invoke.keyed)
+            }
             Origin::Request(request) => (None, request.keyed),
             Origin::Log => (None, true),
         };
 
         let tree = Rc::<Tree>::default();
         tree.note_new_horizon(now_ns);
-        if let Origin::Client(invoke) = &origin {
+        if let Origin::Client { invoke, .. } = &origin {
             // The state store may have the result of this call under another id.
             let others = invoke.known_ids.iter().copied().filter(|other| *other != id);
             tree.other_ids.replace(others.collect());
@@ -143,10 +151,10 @@ impl Root {
 
         let declared_at = horizon.get();
         let function = requested.as_ref().map(|requested| requested.function.clone());
-        let is_from_client = matches!(origin, Origin::Client(_));
+        let is_from_client = matches!(origin, Origin::Client { .. });
         Rc::new(Self {
             id,
-            origin: RefCell::new(Some(origin)),
+            origin: RefCell::new(origin),
             function: RefCell::new(function),
             requested: RefCell::new(requested),
             run: Cell::new(None),
@@ -156,21 +164,16 @@ impl Root {
             is_version_chosen: Cell::new(false),
 
             horizon,
+            raised_ns: Cell::new(0),
             seat: RefCell::default(),
+            whereabouts: Cell::new(Whereabouts::Task),
+            span: Cell::new(None),
             tree,
 
             began_ns: now_ns,
             attempts: Cell::new(0),
-            invocations_max: Cell::new(None),
-            last_trouble: RefCell::default(),
-            retry_plan: RefCell::default(),
-            has_finish: Cell::new(false),
+            life: RefCell::default(),
             cancel: Notify::default(),
-
-            is_resting: Cell::new(false),
-            wake: Notify::default(),
-            parked: RefCell::default(),
-            was_resumed: Cell::new(false),
 
             waiters: RefCell::default(),
             other_inputs: RefCell::default(),
@@ -201,24 +204,35 @@ impl Root {
         seed
     }
 
-    /// Ends the root's rest, if it rests.
-    pub(super) fn end_rest(&self) {
-        if self.is_resting.take() {
-            self.parked.take();
-            self.wake.notify();
+    /// Notes an event in the root's life. Returns what has to be done.
+    pub(super) fn note(&self, engine: &Engine, event: Event) -> Option<Action> {
+        let mut life = self.life.borrow_mut();
+        let was_parked = life.parked().is_some();
+        let action = life.next(event);
+
+        let is_parked = life.parked().is_some();
+        if is_parked && !was_parked {
+            count(&engine.metrics.roots_parked_total);
+            count(&engine.metrics.parked);
+        } else if was_parked && !is_parked {
+            engine.metrics.parked.fetch_sub(1, Ordering::Relaxed);
         }
+        action
     }
 
-    /// Whether the root waits for its next attempt, or is parked.
+    /// Whether no function runs for the root: it is parked, or waits for its next attempt.
     pub(crate) fn is_resting(&self) -> bool {
-        self.is_resting.get()
+        self.life.borrow().is_resting() || self.whereabouts.get() == Whereabouts::Queue
     }
 
-    /// Notes that the root's Finish is in the log. If another engine has written it, the next attempt here
-    /// finds the result.
-    pub(crate) fn note_finish(&self) {
-        self.has_finish.set(true);
-        self.end_rest();
+    /// The error for which the root is parked; `None` if it is not.
+    pub(crate) fn parked(&self) -> Option<String> {
+        self.life.borrow().parked().map(str::to_owned)
+    }
+
+    /// The function towards whose share the root counts.
+    pub(super) fn function_name(&self) -> FunctionName {
+        FunctionName::or_unknown(self.function.borrow().as_deref())
     }
 
     /// Adds a caller, which gets the answer that `wait` names.
@@ -235,6 +249,12 @@ impl Root {
             has_caller |= reply.send(outcome.clone()).is_ok();
         }
         has_caller
+    }
+
+    /// Gives the callers an answer that is not final, so callers that come later do not get it.
+    pub(super) fn tell(&self, state: &Invoked) {
+        self.answer(state);
+        self.answered.take();
     }
 
     /// Answers the callers that only wait until the root is sure to run.
@@ -269,7 +289,7 @@ impl Root {
             return Some(format!("the log or the state store has not answered for {waits_s} s"));
         }
 
-        self.last_trouble.borrow().clone()
+        self.life.borrow().trouble().map(str::to_owned)
     }
 
     /// How the root ended, if its caller was told so.
@@ -281,14 +301,14 @@ impl Root {
 
     /// How the root is tried again, if its attempts fail.
     pub(crate) fn retry(&self, now_ns: u64) -> Option<Retry> {
-        let plan = self.retry_plan.borrow();
-        let RetryPlan { error, next_ns, end_ns, .. } = plan.as_ref()?;
+        let life = self.life.borrow();
+        let RetryPlan { error, end_ns, .. } = life.retry_plan()?;
         let ms_until = |at_ns: u64| at_ns.saturating_sub(now_ns) / 1_000_000;
         Some(Retry {
             function: self.function.borrow().clone(),
             attempts: self.attempts.get(),
             error: error.clone(),
-            next_in_ms: next_ns.map(ms_until),
+            next_in_ms: life.due_ns().map(ms_until),
             ends_in_ms: end_ns.map(ms_until),
         })
     }
@@ -323,6 +343,13 @@ impl Root {
             && !self.is_accepted.get()
             && self.is_from_client
             && waiters.iter().all(|(_, reply)| reply.is_closed())
+    }
+}
+
+impl Origin {
+    /// The origin of a root that a client's request begins.
+    pub(super) fn client(invoke: Invoke) -> Self {
+        Self::Client { fingerprint: fingerprint(&invoke.input), invoke: Box::new(invoke) }
     }
 }
 

@@ -209,7 +209,7 @@ impl Worker for LineWorker {
 
 impl TestEngine {
     /// Runs rounds until `done` returns true. `what` says what the test waits for.
-    fn until(&mut self, what: &str, mut done: impl FnMut(&mut Self) -> bool) {
+    pub(super) fn until(&mut self, what: &str, mut done: impl FnMut(&mut Self) -> bool) {
         for _ in 0..ROUNDS_MAX {
             if done(self) {
                 return;
@@ -220,7 +220,7 @@ impl TestEngine {
     }
 
     /// Lets time pass.
-    fn pass(&mut self, seconds: u64) {
+    pub(super) fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds * 1_000_000_000 / JUMP_NS {
             self.world.now_ns += JUMP_NS;
             self.round();
@@ -245,7 +245,7 @@ impl TestEngine {
         *self.inner.roots.borrow().keys().next().unwrap()
     }
 
-    fn resume(&mut self, id: InstanceId) {
+    pub(super) fn resume(&mut self, id: InstanceId) {
         assert_eq!(self.ask(|reply| Command::Resume(id, None, reply)), Resumed::Yes);
     }
 
@@ -363,7 +363,7 @@ fn the_version_chosen_by_a_resume_stays_after_its_record_is_trimmed() {
     host.dies_at_once.set(true);
     engine.resume(id);
     engine.until("the end of its attempts", |engine| {
-        engine.inner.roots.borrow()[&id].parked.borrow().is_some()
+        engine.inner.roots.borrow()[&id].parked().is_some()
     });
     engine.pass_and_trim();
 

@@ -1,0 +1,160 @@
+//! The task of a root. It makes the attempts that are due, and does what the root's [life](super::life) asks
+//! for after each. It ends when the root has ended, or has to wait.
+
+use std::rc::Rc;
+
+use halfmoon_wire::SeqNum;
+
+use super::attempts::{self, Next, has_effects, settle};
+use super::dismiss::answer_when_leaving;
+use super::life::{Action, Circumstances, Event, Setback};
+use super::limits::Limits;
+use super::rest::{is_cancelled, raise_horizon};
+use super::{Origin, Root, invoke, rest};
+use crate::command::Invoked;
+use crate::engine::Engine;
+use crate::metrics::count;
+
+/// Why a root's task makes no further attempt.
+#[derive(PartialEq, Eq)]
+enum Halted {
+    /// The root waits for a time, or for a person.
+    Waits,
+    /// This engine has no more to do for the root.
+    Left,
+}
+
+/// Runs a root until it has to wait, or this engine is no longer responsible for it. That may take several
+/// rounds. For example, a client's request for the root is under way here, and is given up. Meanwhile, this
+/// engine has inherited the root from another one, and so has to run it once more.
+pub(super) async fn run(engine: &Rc<Engine>, mut root: Rc<Root>) {
+    let mut rounds = 0;
+    loop {
+        if Box::pin(attempt_while_due(engine, &root)).await == Halted::Waits {
+            return rest::begin(engine, &root);
+        }
+
+        root.span.take();
+        engine.roots.borrow_mut().remove(&root.id);
+        for (request, reply) in root.other_inputs.take() {
+            invoke(engine, request, reply);
+        }
+
+        if engine.own_horizon(root.id).is_none() {
+            return;
+        }
+        rounds += 1;
+        engine.executor.sleep(engine.backoff_ns(rounds)).await;
+
+        // Meanwhile, the root may have ended, or another task may run it.
+        let Some(horizon) = engine.own_horizon(root.id) else { return };
+        if engine.stopping.get() || engine.roots.borrow().contains_key(&root.id) {
+            return;
+        }
+
+        let seat = root.seat.take();
+        root = Root::new(root.id, Origin::Log, engine.hold(horizon), engine.executor.now_ns());
+        root.seat.replace(seat);
+        engine.roots.borrow_mut().insert(root.id, Rc::clone(&root));
+    }
+}
+
+async fn attempt_while_due(engine: &Rc<Engine>, root: &Rc<Root>) -> Halted {
+    if let Err(answer) = attempts::prepare(engine, root).await {
+        root.answer(&answer);
+        return Halted::Left;
+    }
+
+    // A root that rests has got its task for this alone.
+    if root.life.borrow().is_resting() {
+        Box::pin(raise_horizon(engine, root)).await;
+    }
+
+    while root.life.borrow_mut().begin_attempt() {
+        if root.attempts.get() > 0 && can_be_dropped(engine, root) {
+            return Halted::Left;
+        }
+
+        let next = if is_cancelled(engine, root) {
+            Box::pin(attempts::end_cancelled(engine, root)).await
+        } else {
+            root.attempts.set(root.attempts.get() + 1);
+            count(&engine.metrics.attempts_total);
+            attempts::attempt(engine, root).await
+        };
+
+        root.tree.prune();
+        let Next::After(setback) = next else { return Halted::Left };
+        if !Box::pin(goes_on_after(engine, root, setback)).await {
+            return Halted::Left;
+        }
+        if is_cancelled(engine, root) {
+            root.note(engine, Event::Cancelled);
+        }
+    }
+    Halted::Waits
+}
+
+/// Whether the root can be dropped: no caller waits for it, it has left no trace, and no append is under way
+/// that could still leave one.
+fn can_be_dropped(engine: &Engine, root: &Root) -> bool {
+    root.tree.prune();
+    root.is_abandoned() && root.tree.is_settled() && !has_effects(engine, root)
+}
+
+/// Does what the root's life asks for after an attempt has broken off. Returns whether the root stays here.
+async fn goes_on_after(engine: &Rc<Engine>, root: &Root, setback: Setback) -> bool {
+    let (id, attempt) = (root.id, root.attempts.get());
+    match &setback {
+        Setback::Failed { error, .. } => {
+            tracing::info!(root = %id, attempt, error, "an attempt failed")
+        }
+        Setback::Outage(why) | Setback::SharedWorker { why, .. } => {
+            tracing::info!(root = %id, attempt, why, "an attempt was cut short");
+        }
+        Setback::StartOver | Setback::QueueFull(_) | Setback::Stopping | Setback::Fault(_) => {}
+    }
+
+    let mut event = Event::BrokeOff(setback, circumstances(engine, root));
+    let answer = loop {
+        let Some(action) = root.note(engine, event) else { return true };
+        match action {
+            Action::Settle => {
+                settle(engine, root).await;
+                let (has_effects, circumstances) =
+                    (has_effects(engine, root), circumstances(engine, root));
+                event = Event::Settled { has_effects, circumstances };
+            }
+            Action::TellRetrying => {
+                if let Some(retry) = root.retry(engine.executor.now_ns()) {
+                    root.tell(&Invoked::Retrying(retry));
+                }
+                return true;
+            }
+            Action::TellParked(error) => {
+                tracing::error!(root = %id, error, "parked; `halfmoon invocations resume {id}`");
+                root.tell(&Invoked::Parked { error });
+                return true;
+            }
+            Action::GiveUp(error) => break Invoked::GaveUp { error },
+            Action::Refuse(why) => break Invoked::Overloaded(why),
+            Action::Stop => break answer_when_leaving(engine, root, "the engine is stopping"),
+        }
+    };
+
+    root.answer(&answer);
+    // The root has to keep the log from being trimmed until all of its appends are answered.
+    root.tree.settled().await;
+    false
+}
+
+fn circumstances(engine: &Engine, root: &Root) -> Circumstances {
+    let registry = engine.registry.borrow();
+    let function = registry.function(&root.function_name(), SeqNum::MAX);
+    Circumstances {
+        now_ns: engine.executor.now_ns(),
+        limits: Limits::of(function.map(|function| &function.spec)),
+        init: engine.intents.borrow().find(root.id).map(|unfinished| unfinished.init),
+        random: engine.random.draw(),
+    }
+}
