@@ -47,6 +47,8 @@ pub(super) struct Session<D> {
     to_close: Vec<LaneId>,
     /// `None` while there is no active sequencer.
     report_times: Option<ReportTimes>,
+    /// Whether the lane to the sequencer has refused an append in this turn. It tells when it has room again.
+    is_lane_full: bool,
     /// The number of times that the client has found or lost its sequencer. A task that catches up with the
     /// log uses this number to notice that it was started for an earlier sequencer.
     sequencer_changes: Rc<Cell<u64>>,
@@ -98,6 +100,7 @@ impl<D: Directory> Session<D> {
             storage: Vec::new(),
             to_close: Vec::new(),
             report_times: None,
+            is_lane_full: false,
             sequencer_changes: Rc::default(),
             last_progress: Progress { applied: SeqNum::ZERO, at_ns: 0 },
         }
@@ -204,6 +207,7 @@ impl<D: Directory> Session<D> {
         }
 
         self.report();
+        self.is_lane_full = false;
         if let Some(lane) = self.sequencers.active() {
             send_outbox(endpoint, lane, &mut self.core.outboxes.borrow_mut().sequencer);
             if self.report_times.is_some() {
@@ -229,6 +233,7 @@ impl<D: Directory> Session<D> {
         // epoch is open, which takes a flush on a quorum.
         let reports = self.report_times.filter(|_| self.role == Role::Engine);
         let may_append = self.report_times.is_some() && core.submissions.borrow().is_open();
+        let may_append = may_append && !self.is_lane_full;
         let times = [
             core.executor.next_deadline_ns(),
             core.needs_sequencer().then_some(is_stalled_at_ns),
@@ -286,7 +291,10 @@ impl<D: Directory> Session<D> {
         while let Some(message) = submissions.next_to_send(now_ns, batch_max_bytes) {
             match endpoint.send(lane, &[message]) {
                 Ok(()) => submissions.sent(),
-                Err(SendError::Full | SendError::Dead) => return,
+                Err(SendError::Full | SendError::Dead) => {
+                    self.is_lane_full = true;
+                    return;
+                }
                 Err(error @ SendError::TooLong { .. }) => {
                     tracing::error!(%error, "the sequencer's ring is too small for a record");
                     endpoint.close(lane);

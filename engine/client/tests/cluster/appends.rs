@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
-use halfmoon_client::{Appended, Limits, LogError};
+use halfmoon_client::{AppendRequest, Appended, Limits, LogError};
 use halfmoon_wire::version::APPEND_BATCHES;
 use halfmoon_wire::{Evict, Incarnation, NodeId, Origin, RecordKind, SeqNum, Versions};
 
@@ -30,6 +30,30 @@ fn an_append_is_answered_once_two_nodes_have_flushed_it() {
     assert_eq!(*answer.borrow(), Some(Ok(Appended::At(SeqNum(2)))));
     assert_eq!(world.driver.log().tag_len(TAG), 1);
     assert_eq!(world.driver.log().tag_positions(TAG), [SeqNum(2)]);
+}
+
+#[test]
+fn a_client_sleeps_while_its_lane_to_the_sequencer_is_full() {
+    let mut world = World::new();
+    world.ready();
+    // A sequencer that gets no turn reads nothing.
+    let sequencer = world.sequencer.take();
+
+    let log = world.driver.log();
+    world.start(async move {
+        let payload = vec![0; 200 << 10];
+        let long = AppendRequest { payload: &payload, ..request(&[], &[TAG]) };
+        let appends: Vec<_> = (0..64).map(|_| log.append(&long)).collect();
+        for append in appends {
+            append.await.unwrap();
+        }
+    });
+    world.rounds(20);
+    let wake_at_ns = world.driver.turn(world.now_ns).wake_at_ns;
+    assert!(wake_at_ns.is_none_or(|at_ns| at_ns > world.now_ns), "it spins");
+
+    world.sequencer = sequencer;
+    world.until("all appends", |world| world.distinct_appends() == 64);
 }
 
 #[test]
