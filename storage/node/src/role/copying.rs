@@ -143,7 +143,7 @@ impl<D: Disk> Core<D> {
                 }
                 self.copying.stage = Stage::Copy(self.start_copy(copy));
                 tracing::info!(node = %self.config.node,
-                    "this node has lost some of the state, and copies it from its peers");
+                    "this node lacks some of the state, and copies it from its peers");
             }
             return Ok(());
         }
