@@ -35,6 +35,13 @@ fn nodes_only_talk_to_nodes_and_commands_with_a_certificate() {
         "{unprotected}"
     );
 
+    // A node that only this machine reaches would wait for the others for ever.
+    for (role, node) in [("engine", "22"), ("sequencer", "12"), ("storage", "4")] {
+        let output = cluster.run(role, node, &["--tokens", &tokens]).output().unwrap();
+        let why = text(&output.stderr);
+        assert!(!output.status.success() && why.contains("uses TLS"), "{why}");
+    }
+
     // An engine needs tokens even if only this machine reaches it.
     let own = cluster.certificate("engine-22");
     for more in [&["--tls-dir", &own][..], &["--tls-dir", &own, "--http", "127.0.0.1:0"]] {

@@ -122,6 +122,21 @@ pub fn storage_status(meta: &dyn MetaStore, node: NodeId) -> anyhow::Result<Opti
     Ok(answers.statuses.into_values().next().flatten())
 }
 
+/// Why more than half of the members refuse this process, if they do.
+pub(crate) fn refusal_of_members(
+    meta: &dyn MetaStore,
+    info: &ClusterInfo,
+) -> anyhow::Result<Option<String>> {
+    let members = info.members.nodes();
+    let mut entries = Vec::new();
+    for &node in &members {
+        entries.extend(nodes::find(meta, Role::Storage, node)?);
+    }
+
+    let troubles = greet(info.id(), &entries)?.troubles;
+    Ok(troubles.into_values().nth(members.len() / 2))
+}
+
 fn storage_state(
     info: &ClusterInfo,
     node: NodeId,

@@ -15,7 +15,30 @@ pub fn print(line: &str) {
 /// Prints the error that ends a command.
 pub fn complain(error: &anyhow::Error) {
     let priority = if logging::is_journal() { logging::priority(Level::ERROR) } else { "" };
-    writeln!(std::io::stderr(), "{priority}halfmoon: {error:#}").ok();
+    writeln!(std::io::stderr(), "{priority}halfmoon: {}", with_causes(error)).ok();
+}
+
+/// An error, followed by its causes. Some errors name their cause themselves, and it is not repeated then.
+fn with_causes(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.contains(&format!(": {cause}")) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_cause_is_named_once() {
+        let error =
+            anyhow::anyhow!("it is gone").context("cannot read a: it is gone").context("no tokens");
+        assert_eq!(with_causes(&error), "no tokens: cannot read a: it is gone");
+    }
 }
 
 /// Says how many of the members are a quorum, such as "two of three".

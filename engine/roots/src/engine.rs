@@ -19,7 +19,7 @@ use crate::command::Ended;
 use crate::horizons::{Horizon, Horizons};
 use crate::host::Host;
 use crate::ids::RandomSource;
-use crate::metrics::{Metrics, count};
+use crate::metrics::Metrics;
 use crate::names::FunctionName;
 use crate::registry::Registry;
 use crate::roots::{self, EndedRoots, Origin, RestTable, Root, Unsuccessful, Whereabouts};

@@ -5,10 +5,11 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
-use halfmoon_meta::{Authentication, ClusterInfo};
+use halfmoon_meta::{Authentication, ClusterInfo, MetaStore};
 use halfmoon_tls::{Certificates, Content, Flaw, Name};
 use halfmoon_wire::Role;
 
+use crate::cluster_nodes;
 use crate::node::options::Run;
 
 /// How often this process checks whether the certificate files have changed. Each new connection checks that,
@@ -63,6 +64,25 @@ pub(crate) fn check(options: &Run, listen: SocketAddr, info: &ClusterInfo) -> an
          --tls-dir, or let only the cluster's machines reach it"
     );
     Ok(())
+}
+
+/// Refuses a node without a certificate, if the storage nodes of its protected cluster have theirs. The node
+/// would wait for them for ever. A cluster on one machine may do without certificates, so they are asked.
+pub(crate) fn check_is_not_needed(
+    options: &Run,
+    meta: &dyn MetaStore,
+    info: &ClusterInfo,
+) -> anyhow::Result<()> {
+    let is_required = info.authentication == Authentication::Required;
+    if !is_required || options.one_machine || Certificates::chosen().is_some() {
+        return Ok(());
+    }
+
+    let Some(why) = cluster_nodes::refusal_of_members(meta, info)? else { return Ok(()) };
+    anyhow::bail!(
+        "this node cannot talk to the storage nodes ({why}): give it a certificate with --tls-dir \
+         (`halfmoon cert` makes one)"
+    )
 }
 
 /// Checks that a certificate is for the node with this name.

@@ -116,7 +116,8 @@ fn check_before_start(
     let info = cluster::read(meta)?;
     certificate::check(options, role_options.listen, &info)?;
     version::check(&info, &options.settings)?;
-    exposure::check(options, &info)
+    exposure::check(options, &info)?;
+    certificate::check_is_not_needed(options, meta, &info)
 }
 
 /// Waits until the metadata store answers. So a node can be started before etcd, or while etcd elects a
