@@ -145,9 +145,11 @@ pub const STORE_STALE_SHARE: f32 = 0.4;
 pub const STORE_REWRITTEN_SHARE: f32 = 0.5;
 /// How many bytes of deleted values the embedded database may keep. If there are more, its table files are
 /// merged.
-pub const STORE_GARBAGE_BYTES: u64 = 64 << 20;
+pub const STORE_GARBAGE_BYTES: u64 = 4 << 20;
 /// A large store may keep more bytes of deleted values: its size divided by this number.
-pub const STORE_GARBAGE_SHARE: u64 = 4;
+pub const STORE_GARBAGE_SHARE: u64 = 8;
+/// The pause after a merge. With it, a small store that deletes all the time is not merged all the time.
+pub const STORE_MERGE_PAUSE: Duration = Duration::from_secs(10);
 /// Table files are not merged to remove deleted values if they have more bytes than this, because that would
 /// take long. They hold only the keys and the short values.
 pub const STORE_MERGED_MAX_BYTES: u64 = 256 << 20;

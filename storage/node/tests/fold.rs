@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use halfmoon_meta::{FileStore, cluster};
 use halfmoon_storage::limits::{
-    FOLD_AFTER_BYTES, FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, STORE_GARBAGE_BYTES,
+    FOLD_AFTER_BYTES, FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, STORE_BUFFER_BYTES, STORE_GARBAGE_BYTES,
 };
 use halfmoon_storage::{NodeError, RoleConfig, Snapshot, Unready};
 use halfmoon_wire::payload::{Body, Entry, Init, KeptRoot, Mode, Object, Point, Status, Stored};
@@ -404,7 +404,7 @@ fn the_disk_space_of_deleted_values_is_freed() {
     let (mut node, mut sequencer, mut peer) = open_node(dir.path());
 
     let (long, object) = (vec![7; 400_000], object(1));
-    let count = 2 * STORE_GARBAGE_BYTES / long.len() as u64;
+    let count = 3 * STORE_BUFFER_BYTES / long.len() as u64;
     for id in 0..count {
         let (id, value) = (ValueId(id.into()), ValueSource::Inline(&long));
         let at = SeqNum::ZERO;
@@ -414,9 +414,11 @@ fn the_disk_space_of_deleted_values_is_freed() {
 
     // No record ever names these values.
     let values = dir.path().join("node-1/store/keyspaces");
-    assert!(bytes_in(&values) > STORE_GARBAGE_BYTES);
+    while bytes_in(&values) < STORE_BUFFER_BYTES {
+        peer.request(&mut node, StateRequest::GetRank { object: object_key(&object) }, |_| ());
+    }
 
-    while bytes_in(&values) > STORE_GARBAGE_BYTES {
+    while bytes_in(&values) > 2 * STORE_GARBAGE_BYTES {
         sequencer.fold_all(&mut node);
     }
 }

@@ -5,14 +5,16 @@
 //! and the deleted value may be large. So this module counts the bytes of deleted values, and requests a
 //! merge once there are many.
 
-use std::sync::mpsc::{Receiver, SyncSender};
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
+use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree as _, Keyspace, PersistMode};
 use halfmoon_fold::key::Kind;
 
 use super::embedded::Embedded;
-use crate::limits::{STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGED_MAX_BYTES};
+use crate::limits::{
+    STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES,
+};
 
 /// Counts the bytes of values that were deleted, or replaced by short ones.
 pub(super) struct GarbageCounter {
@@ -40,7 +42,7 @@ impl GarbageCounter {
         Self { bytes: 0, merges }
     }
 
-    /// Counts the value that a write deletes or replaces. This has to be called before the write.
+    /// Counts the bytes by which a write shortens its entry. This has to be called before the write.
     pub(super) fn count(
         &mut self,
         embedded: &Embedded,
@@ -50,8 +52,13 @@ impl GarbageCounter {
         let is_value = [Kind::Cell, Kind::Base, Kind::Result, Kind::Value, Kind::Binary]
             .iter()
             .any(|kind| kind.matches(key));
-        if is_value && new.is_none_or(|new| new.len() <= SHORT_MAX_BYTES) {
-            self.bytes += embedded.keyspace(key).size_of(key)?.map_or(0, u64::from);
+        if is_value
+            && new.is_none_or(|new| new.len() <= SHORT_MAX_BYTES)
+            && let Some(old_bytes) = embedded.keyspace(key).size_of(key)?
+        {
+            let new_bytes = new.map_or(0, |new| key.len() + new.len());
+            self.bytes +=
+                (key.len() as u64 + u64::from(old_bytes)).saturating_sub(new_bytes as u64);
         }
         Ok(())
     }
@@ -76,13 +83,22 @@ impl GarbageCounter {
 /// Merges the tables on request. If a merge fails, for example because the disk is full, deleted values stay
 /// until the database merges the tables by itself.
 pub(super) fn run(embedded: &Embedded, requests: Receiver<()>) {
-    for () in requests {
+    let mut earliest = Instant::now();
+    for () in &requests {
+        // One merge serves all requests that come during the pause.
+        while let Some(pause) = earliest.checked_duration_since(Instant::now()) {
+            if requests.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
+                return;
+            }
+        }
+
         for keyspace in [&embedded.cells, &embedded.values] {
             if let Err(error) = merge(embedded, keyspace) {
                 tracing::warn!(store = %embedded.path.display(), %error,
                     "deleted values still take room on the disk");
             }
         }
+        earliest = Instant::now() + STORE_MERGE_PAUSE;
     }
 }
 
