@@ -139,6 +139,11 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
                 LastInit::Shown(shown) => Some(shown.init.clone()),
                 LastInit::Trimmed(_) => kept_root::find(&ops, root).await?.map(|kept| kept.init),
             };
+            // The key has expired, but the log still has the end of its call. Without the Init, it is unknown
+            // what that call was asked. The request is a new call once the end is trimmed, too.
+            if init.is_none() && request.as_ref().is_some_and(|request| request.keyed) {
+                return Err(Stop::SnapshotTooOld);
+            }
             if let (Some(init), Some(request)) = (&init, &request)
                 && kept_root::is_other_request(init, &request.function, request.input.fingerprint)
             {

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use halfmoon_client::LogError;
 use halfmoon_protocol::call::{self, Input, Status};
 use halfmoon_protocol::finish::{Ending, Finish};
+use halfmoon_protocol::payload::Init;
 use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
 use halfmoon_protocol::{Attempt, Fault, Stop};
 use halfmoon_wire::{SeqNum, broken, tag};
@@ -332,6 +333,13 @@ async fn follow_restart(engine: &Rc<Engine>, root: &Root) -> Result<bool, Halt> 
         let has_expired = root.is_keyed && root.is_from_client;
         return if has_expired { Err(Stop::SnapshotTooOld) } else { Ok(false) };
     };
+
+    // The key may have expired a moment ago, and belong to a later call now.
+    let Init { function, fingerprint, .. } = &beginning.init;
+    let is_other = |own: &Requested| own.function != *function || own.fingerprint != *fingerprint;
+    if root.requested.borrow().as_ref().is_some_and(is_other) {
+        return Err(Stop::SnapshotTooOld);
+    }
 
     // The call may be known under another form of its key, so the id is taken from the Init.
     let next = started_after(engine, beginning.init.root, Some(&beginning)).await?;

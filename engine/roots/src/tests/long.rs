@@ -4,12 +4,14 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use halfmoon_channel::Outcome;
-use halfmoon_client::testing::World;
-use halfmoon_wire::payload::{Body, Entry, Object, Stored};
-use halfmoon_wire::{InstanceId, RunId, tag};
+use halfmoon_client::Limits;
+use halfmoon_client::testing::{SharedLog, World};
+use halfmoon_wire::payload::{Body, Entry, Object, Point, Status, Stored};
+use halfmoon_wire::{InstanceId, Origin, RecordKind, RunId, SeqNum, tag};
 use tokio::sync::oneshot;
 
 use super::has_returned;
@@ -389,6 +391,35 @@ pub(super) fn an_invocation_without_effects_does_not_hold_the_log_back_while_it_
     let answers = [["Absent"], ["1"]];
     assert_eq!(*host.answers.borrow(), answers, "the second attempt reads at the end of the log");
     assert_eq!(host.version.get(), Some(Version::of(b"next")), "the old binary may be gone");
+}
+
+#[test]
+fn the_end_of_a_call_whose_key_has_expired_answers_no_later_call() {
+    // Of the earlier call, only the Finish is left. Its Init is trimmed, and its kept result is deleted.
+    let id = InstanceId(u128::MAX);
+    let (status, point) = (Status::Returned, Point { cursor: SeqNum(1), counter: 0 });
+    let body = Body::Finish { status, result: Stored::Inline(b"earlier".to_vec()), point };
+    let finish = Entry { instance: id, run: RunId(1), init: None, body }.encode();
+    let prepare = |log: &mut SharedLog| {
+        log.open();
+        for payload in [&[][..], &finish] {
+            log.put(RecordKind::Data, Origin::default(), &[tag::step(id)], payload);
+        }
+        log.trim(3);
+    };
+    let world = World::with(prepare, Limits::default());
+    let mut engine = TestEngine::new(world, Rc::new(LineHost::default()), MANIFEST);
+
+    let invoke = Invoke { id, keyed: true, ..engine.request("set", b"in") };
+    let (reply, mut answer) = oneshot::channel();
+    crate::roots::invoke(&engine.inner, invoke, reply);
+    engine.until("a second attempt", |engine| {
+        assert_eq!(answer.try_recv().ok(), None);
+        engine.inner.metrics.attempts_total.load(Ordering::Relaxed) > 1
+    });
+
+    engine.world.log.borrow_mut().trim(4);
+    engine.until("the end", |_| answer.try_recv().is_ok_and(|answer| has_returned(&answer)));
 }
 
 #[test]
