@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
-use halfmoon_cluster::http::Call;
-use halfmoon_cluster::{Gateways, wait_until_up};
-use hyper::Method;
+use halfmoon_api::Request;
+use halfmoon_api::functions::DeployQuery;
+use halfmoon_cluster::{Gateways, returned, wait_until_up};
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
@@ -114,7 +114,8 @@ async fn run_rounds(
     say: &dyn Fn(&Round),
 ) -> anyhow::Result<Vec<Round>> {
     wait_until_up(gateways, UP_WITHIN).await?;
-    gateways.deploy(&format!("namespace={NAMESPACE}"), own_binary()?).await?;
+    let query = DeployQuery { namespace: Some(NAMESPACE.to_owned()), ..DeployQuery::default() };
+    gateways.deploy(&query, own_binary()?).await?;
     warm_up(gateways).await?;
 
     let mut rounds = Vec::new();
@@ -223,27 +224,17 @@ async fn invoke(
     engine: usize,
     function: &str,
     input: &serde_json::Value,
-) -> anyhow::Result<serde_json::Value> {
+) -> anyhow::Result<Bytes> {
     let client = gateways.client(engine).context("the engine is down")?;
-    let path = format!("/v1/functions/{NAMESPACE}.{function}/invoke");
-    let call = Call {
-        method: Method::POST,
-        path: &path,
-        headers: &[("halfmoon-consistency", "linearizable")],
-        body: Bytes::from(input.to_string()),
-        timeout: CALL_WITHIN,
-    };
-
-    let reply = client.send(call).await?;
-    let text = String::from_utf8_lossy(&reply.body);
-    anyhow::ensure!(reply.status == 200, "{function} answered {}: {text}", reply.status);
-    Ok(serde_json::from_slice(&reply.body)?)
+    let call = Request::invoke(&format!("{NAMESPACE}.{function}"), input.to_string());
+    let outcome = client.ask(&call.linearizable().timeout(CALL_WITHIN)).await;
+    Ok(returned(outcome.with_context(|| function.to_owned())?)?.result)
 }
 
 /// Calls a function that returns a number.
 async fn count(gateways: &Gateways, function: &str, input: &str) -> anyhow::Result<u64> {
     let count = invoke(gateways, 0, function, &json!(input)).await?;
-    count.as_u64().with_context(|| format!("{function} answered {count}"))
+    serde_json::from_slice(&count).with_context(|| format!("{function} answered {count:?}"))
 }
 
 /// Waits until this many orders are dispatched, or until their number stops growing. Returns the number.

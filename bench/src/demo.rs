@@ -12,8 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use halfmoon_api::Request;
 use halfmoon_cluster::Gateways;
 use serde::Serialize;
+use serde_json::Value;
 
 use crate::apps::Application;
 use crate::apps::audit::{ClientAnswer, Findings};
@@ -23,8 +25,7 @@ use crate::load::Calls;
 use crate::takeover::Watch;
 pub use command::{Arguments, run};
 pub(crate) use requests::{
-    ChangingClient, SharedAnswers, appends_of, audit, deploy, fresh_seed, populate,
-    send_mix_request,
+    ChangingClient, SharedAnswers, audit, deploy, fresh_seed, populate, send_mix_request,
 };
 use requests::{MeasuredMix, measure_mix};
 
@@ -116,6 +117,11 @@ impl Protocol {
     #[must_use]
     pub const fn has_transactions(self) -> bool {
         matches!(self, Self::HalfmoonRead | Self::HalfmoonWrite | Self::Auto)
+    }
+
+    /// A call of a function in the namespace of this protocol.
+    pub(crate) fn call(self, function: &str, input: &Value) -> Request<halfmoon_api::Outcome> {
+        Request::invoke(&format!("{}.{function}", self.name()), input.to_string())
     }
 
     /// Whether each effect must happen exactly once.

@@ -13,6 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use halfmoon_api::Request;
+use halfmoon_api::functions::DeployQuery;
+use halfmoon_api::tables::Protocol;
 use halfmoon_cluster::supervisor::Usage;
 use halfmoon_cluster::{Gateways, Part, wait_until_up};
 use serde::Serialize;
@@ -122,10 +125,12 @@ async fn run_load(
 ) -> anyhow::Result<Outcome> {
     let (gateways, usage, binary) = (own.gateways(), own.supervisor.usage(), own_binary()?);
     wait_until_up(&gateways, UP_WITHIN).await?;
-    for (namespace, protocol) in [(NAMESPACE, "halfmoon-read"), (CARTS_NAMESPACE, "halfmoon-write")]
+    for (namespace, protocol) in
+        [(NAMESPACE, Protocol::HalfmoonRead), (CARTS_NAMESPACE, Protocol::HalfmoonWrite)]
     {
-        let settings = format!("namespace={namespace}&protocol={protocol}");
-        gateways.deploy(&settings, binary.clone()).await?;
+        let (namespace, protocol) = (Some(namespace.to_owned()), Some(protocol));
+        let query = DeployQuery { namespace, protocol, ..DeployQuery::default() };
+        gateways.deploy(&query, binary.clone()).await?;
     }
     drop(binary);
 
@@ -188,10 +193,10 @@ async fn sum_of_counters(gateways: &Gateways) -> anyhow::Result<u64> {
     let mut sum = 0;
     for counter in load::counters() {
         // The read is linearizable, so that the count includes all calls that were answered before it.
-        let headers = [("halfmoon-consistency", "linearizable")];
-        let function = format!("{NAMESPACE}.tally");
-        let count = gateways.invoke(&function, &json!(counter), &headers, UP_WITHIN).await?;
-        sum += count.as_u64().with_context(|| format!("a counter is not a number: {count}"))?;
+        let call = Request::invoke(&format!("{NAMESPACE}.tally"), json!(counter).to_string());
+        let count = gateways.invoke(&call.linearizable(), UP_WITHIN).await?.result;
+        sum += serde_json::from_slice::<u64>(&count)
+            .with_context(|| format!("a counter is not a number: {count:?}"))?;
     }
     Ok(sum)
 }

@@ -12,12 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bytes::Bytes;
-use halfmoon_cluster::http::Call;
+use halfmoon_api::Request;
+use halfmoon_api::status::Worker;
 use halfmoon_cluster::partition::CutDirection;
 use halfmoon_cluster::{Cluster, Gateways, Joining, Part};
-use hyper::Method;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::takeover::Watch;
 
@@ -64,22 +63,6 @@ pub struct Faults {
     pub cuts: Nodes,
     /// Storage nodes that lost their disk, and whose successor has all of the state.
     pub replaced: u32,
-}
-
-/// A worker in an engine's status.
-#[derive(Clone, Debug, Deserialize)]
-struct Worker {
-    pid: u32,
-    /// The function that the worker runs, if it runs any.
-    #[serde(default)]
-    function: Option<String>,
-}
-
-/// The fields of an engine's status that this module needs.
-#[derive(Debug, Deserialize)]
-struct Status {
-    #[serde(default)]
-    workers: Vec<Worker>,
 }
 
 /// A role whose nodes suffer faults.
@@ -436,15 +419,7 @@ pub(crate) async fn kill_any_worker(gateways: &Gateways) -> bool {
 /// Lists the workers of an engine. The list is empty if the engine does not answer.
 async fn workers(gateways: &Gateways, engine: usize) -> Vec<Worker> {
     let Some(client) = gateways.client(engine) else { return Vec::new() };
-    let call = Call {
-        method: Method::GET,
-        path: "/v1/status",
-        headers: &[],
-        body: Bytes::new(),
-        timeout: Duration::from_secs(1),
-    };
-    let Ok(reply) = client.send(call).await else { return Vec::new() };
-    let status = serde_json::from_slice::<Status>(&reply.body);
+    let status = client.ask(&Request::status().timeout(Duration::from_secs(1))).await;
     status.map(|status| status.workers).unwrap_or_default()
 }
 

@@ -9,7 +9,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::apps::work::{Deployed, Operation, Timed, Values, appends};
+use crate::apps::work::{Deployed, Operation, Timed, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
 use crate::report::page::{Table, digits};
@@ -109,14 +109,14 @@ impl Measurements {
         let operation = self.operation;
         let without = json!(Timed { seed, operation, times: 0 });
         let reply = deployed.call(self.protocol, "timed", &without).await?;
-        self.baseline_appends += appends(&reply);
+        self.baseline_appends += reply.appends;
 
         let with = json!(Timed { seed, operation, times: OPERATIONS_PER_CALL });
         let reply = deployed.call(self.protocol, "timed", &with).await?;
-        self.appends += appends(&reply);
+        self.appends += reply.appends;
 
         let times_ns: Vec<u64> =
-            serde_json::from_slice(&reply.body).context("`timed` answered without its times")?;
+            serde_json::from_slice(&reply.result).context("`timed` answered without its times")?;
         for ns in times_ns {
             self.latency_ns.saturating_record(ns);
         }

@@ -206,7 +206,7 @@ impl Load<'_> {
             }
         }
 
-        let expected = table.expected(self.options.prefer);
+        let expected = admin::expected(&table, self.options.prefer).unwrap_or_default();
         (self.say)(format!("{reads_percent} % reads: {}{expected}", table.protocol));
         Ok(())
     }

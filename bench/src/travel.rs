@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::apps::travel::Travel;
 use crate::benchmark::{Benchmark, Figures, Name, own_binary};
-use crate::demo::{Protocol, appends_of, deploy, fresh_seed, populate, send_mix_request};
+use crate::demo::{Protocol, deploy, fresh_seed, populate, send_mix_request};
 use crate::load::{Calls, Schedule, closed_loop, open_loop};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
@@ -122,7 +122,7 @@ fn requests(
         let number = u64::from(client) << 32 | number;
         Box::pin(async move {
             let sent = send_mix_request(&gateways, &Travel, protocol, seed, number).await;
-            appends_of(sent.reply).map(drop)
+            sent.reply.map(drop)
         })
     }
 }

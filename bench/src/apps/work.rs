@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use anyhow::Context as _;
 use halfmoon::{App, AsyncCtx, Ctx, Order, Result, Table, json as handler, json_async};
-use halfmoon_cluster::Gateways;
-use halfmoon_cluster::http::{Call, Reply};
-use hyper::Method;
+use halfmoon_api::Returned;
+use halfmoon_cluster::{Gateways, returned};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -263,15 +262,9 @@ impl Deployed {
         protocol: Protocol,
         function: &str,
         input: &Value,
-    ) -> anyhow::Result<Reply> {
-        let path = format!("/v1/functions/{}.{function}/invoke", protocol.name());
-        let body = Bytes::from(input.to_string());
-        let call =
-            Call { method: Method::POST, path: &path, headers: &[], body, timeout: CALL_WITHIN };
-        let reply = self.gateways.once(call).await?;
-        let text = String::from_utf8_lossy(&reply.body);
-        anyhow::ensure!(reply.status == 200, "{function} answered {}: {text}", reply.status);
-        Ok(reply)
+    ) -> anyhow::Result<Returned> {
+        let outcome = self.gateways.ask(&protocol.call(function, input).timeout(CALL_WITHIN)).await;
+        returned(outcome.with_context(|| function.to_owned())?)
     }
 }
 
@@ -283,19 +276,12 @@ async fn fill_all(
 ) -> anyhow::Result<()> {
     let mut running = JoinSet::new();
     for call in 0..VALUE_COUNT / VALUES_PER_FILL {
-        let (gateways, function) = (Arc::clone(gateways), format!("{}.fill", protocol.name()));
         let input = json!(Fill { first: call * VALUES_PER_FILL, values });
-        running.spawn(async move {
-            gateways.invoke(&function, &input, &[], FILL_WITHIN).await.map(drop)
-        });
+        let (gateways, call) = (Arc::clone(gateways), protocol.call("fill", &input));
+        running.spawn(async move { gateways.invoke(&call, FILL_WITHIN).await.map(drop) });
     }
     while let Some(ended) = running.join_next().await {
         ended??;
     }
     Ok(())
-}
-
-/// The number of records that a call has appended to the log.
-pub(crate) fn appends(reply: &Reply) -> u64 {
-    reply.header("halfmoon-appends").and_then(|count| count.parse().ok()).unwrap_or_default()
 }

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use halfmoon_cluster::Gateways;
-use halfmoon_cluster::http::{Call, Reply, RequestError};
-use hyper::Method;
+use halfmoon_api::Returned;
+use halfmoon_api::functions::DeployQuery;
+use halfmoon_cluster::{Gateways, returned};
 use serde_json::Value;
 
 use super::{Options, Protocol};
 use crate::apps::audit::{ClientAnswer, ClientAnswers, Findings};
-use crate::apps::work::appends;
 use crate::apps::{Application, Choice, GROUPS, State, inspect_inputs, populate_inputs};
 use crate::load::{Calls, Schedule, open_loop};
 use crate::random::random_from;
@@ -61,11 +60,12 @@ pub(crate) async fn deploy(
     protocol: Protocol,
     binary: Bytes,
 ) -> anyhow::Result<()> {
-    let name = protocol.name();
-    let without_transactions = !protocol.has_transactions();
-    let settings =
-        format!("namespace={name}&protocol={name}&without_transactions={without_transactions}");
-    gateways.deploy(&settings, binary).await
+    let query = DeployQuery {
+        namespace: Some(protocol.name().to_owned()),
+        protocol: Some(protocol.name().into()),
+        without_transactions: !protocol.has_transactions(),
+    };
+    gateways.deploy(&query, binary).await
 }
 
 /// Fills the tables of an application, in the namespace of this protocol.
@@ -76,12 +76,10 @@ pub(crate) async fn populate(
 ) -> anyhow::Result<()> {
     // Each run fills the tables anew, because an earlier run on the same cluster has changed them.
     let run = fresh_seed();
-    let function = format!("{}.{}", protocol.name(), app.functions().populate);
     for (part, input) in populate_inputs(protocol.has_transactions()).enumerate() {
         let key = format!("populate-{run:x}-{part}");
-        let headers = [("idempotency-key", key.as_str())];
         gateways
-            .invoke(&function, &input, &headers, PART_WITHIN)
+            .invoke(&protocol.call(app.functions().populate, &input).key(&key), PART_WITHIN)
             .await
             .with_context(|| format!("populating under {}", protocol.name()))?;
     }
@@ -112,9 +110,9 @@ pub(super) async fn measure_mix(
             let MixReply { change, reply } =
                 send_mix_request(&gateways, app, protocol, seed, index).await;
             if let Some(id) = change {
-                answers.add(id, reply.as_ref().map_or(ClientAnswer::Unknown, parse_answer));
+                answers.add(id, parse_answer(&reply));
             }
-            appends.fetch_add(appends_of(reply)?, Ordering::Relaxed);
+            appends.fetch_add(reply?.appends, Ordering::Relaxed);
             Ok(())
         }
     })
@@ -126,7 +124,7 @@ pub(super) async fn measure_mix(
 pub(crate) struct MixReply {
     /// The id of the request, if it changes something.
     change: Option<String>,
-    pub(crate) reply: Result<Reply, RequestError>,
+    pub(crate) reply: anyhow::Result<Returned>,
 }
 
 /// Sends the request with this index in the mix. `seed` differs between runs.
@@ -145,17 +143,13 @@ pub(crate) async fn send_mix_request(
         app.change_request(id, choice(protocol, number, group))
     });
 
-    let key = change.as_deref().map(|id| [("idempotency-key", id)]);
-    let path = path(app, protocol);
-    let call = Call {
-        method: Method::POST,
-        path: &path,
-        headers: key.as_ref().map_or(&[], |headers| headers),
-        body: Bytes::from(input.to_string()),
-        timeout: MIX_WITHIN,
-    };
+    let mut call = protocol.call(app.functions().entry, &input).timeout(MIX_WITHIN);
+    if let Some(id) = &change {
+        call = call.key(id);
+    }
 
-    let reply = gateways.once(call).await;
+    let reply = gateways.ask(&call).await.map_err(anyhow::Error::from).and_then(returned);
+    let reply = reply.inspect_err(|error| tracing::warn!(%error, "mix"));
     MixReply { change, reply }
 }
 
@@ -169,34 +163,15 @@ fn choice(protocol: Protocol, number: u64, group: u32) -> Choice {
     }
 }
 
-/// The HTTP path of the application's entry function.
-fn path(app: &dyn Application, protocol: Protocol) -> String {
-    format!("/v1/functions/{}.{}/invoke", protocol.name(), app.functions().entry)
-}
-
-/// The number of records that a request of the mix has appended. Returns an error if the request has failed.
-pub(crate) fn appends_of(reply: Result<Reply, RequestError>) -> anyhow::Result<u64> {
-    let reply = reply.inspect_err(|error| tracing::warn!(%error, "mix"))?;
-    if reply.status != 200 {
-        tracing::warn!(status = %reply.status, body = ?reply.body, "mix");
-        anyhow::bail!("{}", reply.status);
-    }
-    Ok(appends(&reply))
-}
-
 /// A seed that differs between runs, so that the idempotency keys differ, too.
 pub(crate) fn fresh_seed() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     now.map_or(0, |now| u64::try_from(now.as_nanos()).unwrap_or(u64::MAX))
 }
 
-/// Parses the HTTP reply to a change.
-fn parse_answer(reply: &Reply) -> ClientAnswer<Value> {
-    if reply.status != 200 {
-        tracing::warn!(status = %reply.status, body = ?reply.body, "change");
-        return ClientAnswer::Unknown;
-    }
-    ClientAnswer::parse(&reply.body)
+/// Parses the reply to a change.
+fn parse_answer(reply: &anyhow::Result<Returned>) -> ClientAnswer<Value> {
+    reply.as_ref().map_or(ClientAnswer::Unknown, |returned| ClientAnswer::parse(&returned.result))
 }
 
 /// A client that sends changes, one after the other.
@@ -238,18 +213,11 @@ impl ChangingClient {
         let random = u64::from(index) << 32 | u64::from(self.number);
         let choice = choice(self.protocol, random, group);
 
-        let path = path(self.app, self.protocol);
-        let call = Call {
-            method: Method::POST,
-            path: &path,
-            headers: &[("idempotency-key", id)],
-            body: Bytes::from(self.app.change_request(id, choice).to_string()),
-            timeout: ATTEMPT_WITHIN,
-        };
-        match self.gateways.until_answered(call, ANSWER_WITHIN).await {
-            Some(reply) => parse_answer(&reply),
-            None => ClientAnswer::Unknown,
-        }
+        let call =
+            self.protocol.call(self.app.functions().entry, &self.app.change_request(id, choice));
+        let reply =
+            self.gateways.invoke(&call.key(id).timeout(ATTEMPT_WITHIN), ANSWER_WITHIN).await;
+        parse_answer(&reply.inspect_err(|error| tracing::warn!("change: {error:#}")))
     }
 }
 
@@ -278,12 +246,10 @@ async fn read_state(
     answers: &ClientAnswers<Value>,
 ) -> anyhow::Result<State> {
     let ids: Vec<String> = answers.keys().cloned().collect();
-    let function = format!("{}.{}", protocol.name(), app.functions().inspect);
-    let headers = [("halfmoon-consistency", "linearizable")];
     let mut state = State::default();
     for input in inspect_inputs(&ids, protocol.has_transactions()) {
-        let part = gateways.invoke(&function, &input, &headers, PART_WITHIN).await?;
-        state.add(serde_json::from_value(part)?);
+        let call = protocol.call(app.functions().inspect, &input).linearizable();
+        state.add(serde_json::from_slice(&gateways.invoke(&call, PART_WITHIN).await?.result)?);
     }
     Ok(state)
 }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use halfmoon_api::Request;
 use halfmoon_cluster::Gateways;
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
@@ -104,7 +105,9 @@ pub(super) async fn fill(gateways: &Arc<Gateways>, clients: u32) -> anyhow::Resu
                 for number in (client..customers).step_by(clients as usize) {
                     let customer = json!(Customer { number });
                     let function = format!("{}.{function}", namespace(function));
-                    gateways.invoke(&function, &customer, &[], CALL_WITHIN).await?;
+                    gateways
+                        .invoke(&Request::invoke(&function, customer.to_string()), CALL_WITHIN)
+                        .await?;
                 }
             }
             anyhow::Ok(())
@@ -175,13 +178,13 @@ async fn send_calls(gateways: Arc<Gateways>, shared: Arc<Shared>, client: u32) {
         }
 
         let Call { namespace, function, input, is_counted } = call(client, number);
-        let function = format!("{namespace}.{function}");
-        let key = format!("{client}-{number}");
-        let with_key = [("idempotency-key", key.as_str())];
-        let headers = if is_counted { &with_key[..] } else { &[] };
+        let mut request = Request::invoke(&format!("{namespace}.{function}"), input.to_string());
+        if is_counted {
+            request = request.key(&format!("{client}-{number}"));
+        }
 
         let begin = Instant::now();
-        match gateways.invoke(&function, &input, headers, CALL_WITHIN).await {
+        match gateways.invoke(&request, CALL_WITHIN).await {
             Ok(_) => {
                 let us = u64::try_from(begin.elapsed().as_micros()).unwrap_or(u64::MAX);
                 let mut latency_us =

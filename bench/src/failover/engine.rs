@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use halfmoon_api::status::Status;
 use halfmoon_cluster::options::Common;
 use halfmoon_cluster::output::print;
 use halfmoon_cluster::{Gateways, Part, wait_until_up};
@@ -21,7 +22,7 @@ use crate::benchmark::own_binary;
 use crate::cluster::{Shape, UP_WITHIN, run_until_interrupted};
 use crate::demo::{self, ChangingClient, Protocol, SharedAnswers};
 use crate::report::exit_code;
-use crate::takeover::{EngineWork, Incarnation, until_taken_over, work_of};
+use crate::takeover::{status, until_taken_over};
 
 /// The number of clients. Each sends its next reservation when it has the answer to the last one. They start
 /// together, so that many reservations run at once.
@@ -142,7 +143,7 @@ async fn fail_engine(
     engine: usize,
     death: Death,
 ) -> anyhow::Result<EngineRun> {
-    let incarnation = busy_incarnation(gateways, engine).await?;
+    let dead = busy_status(gateways, engine).await?;
     let part = Part::Engine(engine);
     let stopped_process = match death {
         Death::Kill => {
@@ -153,7 +154,7 @@ async fn fail_engine(
     };
 
     let died = Instant::now();
-    let takeover = until_taken_over(gateways, incarnation, TAKEN_OVER_WITHIN).await;
+    let takeover = until_taken_over(gateways, &dead, TAKEN_OVER_WITHIN).await;
     let elapsed = died.elapsed();
     if let Some(process) = stopped_process {
         gateways.cluster().resume(process)?;
@@ -172,14 +173,14 @@ async fn fail_engine(
 }
 
 /// Waits until an engine has [`ROOTS_WANTED`] unfinished roots, or until [`ROOTS_WITHIN`] has passed. Returns
-/// the engine's incarnation.
-async fn busy_incarnation(gateways: &Gateways, engine: usize) -> anyhow::Result<Incarnation> {
+/// the engine's status.
+async fn busy_status(gateways: &Gateways, engine: usize) -> anyhow::Result<Status> {
     let deadline = Instant::now() + ROOTS_WITHIN;
     loop {
-        if let Some(EngineWork { incarnation, unfinished_roots }) = work_of(gateways, engine).await
-            && (unfinished_roots >= ROOTS_WANTED || Instant::now() > deadline)
+        if let Some(status) = status(gateways, engine).await
+            && (status.unfinished_roots >= ROOTS_WANTED || Instant::now() > deadline)
         {
-            return Ok(incarnation);
+            return Ok(status);
         }
         anyhow::ensure!(Instant::now() < deadline + ROOTS_WITHIN, "the engine does not answer");
         tokio::time::sleep(POLL_EVERY).await;

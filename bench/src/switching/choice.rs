@@ -89,7 +89,7 @@ impl Measurements {
         let growth = admin::log_bytes(&load.gateways).await?.saturating_sub(bytes_before);
 
         self.log_bytes.push(growth as f64 / calls.succeeded().max(1) as f64);
-        self.logged_by.insert(admin::table(&load.gateways, protocol).await?.protocol);
+        self.logged_by.insert(admin::table(&load.gateways, protocol).await?.protocol.to_string());
         self.rounds.add(calls);
         Ok(())
     }

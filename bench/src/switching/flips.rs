@@ -5,11 +5,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use halfmoon_api::tables::Switch as ReportedSwitch;
 use halfmoon_cluster::Gateways;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::admin::{self, ReportedSwitch};
+use super::admin;
 use super::{Load, Options};
 use crate::demo::Protocol;
 use crate::load::{Calls, EndedCall, Schedule, open_loop_with};
@@ -153,7 +154,7 @@ impl Watch<'_> {
     async fn poll(&mut self) -> anyhow::Result<()> {
         let table = admin::table(self.gateways, Protocol::Auto).await?;
         add_reported(&mut self.switches, self.begin.elapsed(), table.switches);
-        self.protocol = table.protocol;
+        self.protocol = table.protocol.to_string();
         Ok(())
     }
 
@@ -185,6 +186,7 @@ impl Watch<'_> {
 /// since the load began. Switches from before the load do not count.
 fn add_reported(switches: &mut Vec<Switch>, now: Duration, reported: Vec<ReportedSwitch>) {
     for ReportedSwitch { to, began_ms_ago, took_ms, given_up, why } in reported {
+        let to = to.to_string();
         let began_s = now.as_secs_f64() - Duration::from_millis(began_ms_ago).as_secs_f64();
         if began_s < 0.0 {
             continue;
@@ -371,7 +373,7 @@ mod tests {
 
     /// A switch as an engine reports it.
     fn reported(to: &str, began_ms_ago: u64, took_ms: Option<u64>) -> ReportedSwitch {
-        let (to, why) = (to.to_owned(), "few reads".to_owned());
+        let (to, why) = (to.into(), "few reads".to_owned());
         ReportedSwitch { to, began_ms_ago, took_ms, given_up: false, why }
     }
 

@@ -1,6 +1,5 @@
 //! Sends requests to the engines of a cluster, each to the next engine in turn.
 
-use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,13 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use halfmoon_api::{Credentials, Error, NotSent, Request, SetupError, path};
+use halfmoon_api::functions::DeployQuery;
+use halfmoon_api::{Credentials, Error, NotSent, Outcome, Request, Returned, SetupError};
 use halfmoon_meta::NodeEntry;
-use hyper::Method;
-use serde_json::Value;
 
 use crate::Cluster;
-use crate::http::{Call, Client, Reply, RequestError, Server};
+use crate::http::{Client, Server};
 
 /// The cached client of an engine. The cache is empty until the first request, and while the engine is down.
 type CachedClient = Mutex<Option<LookedUp>>;
@@ -79,11 +77,6 @@ impl Gateways {
     }
 
     /// Sends a request to the next engine, without a second try.
-    pub async fn once(&self, call: Call<'_>) -> Result<Reply, RequestError> {
-        send(self.next(|engine| self.client(engine)), call).await
-    }
-
-    /// Sends a typed request to the next engine, without a second try.
     pub async fn ask<T>(&self, request: &Request<T>) -> Result<T, Error> {
         let is_call = request.is_for_callers();
         let client =
@@ -91,80 +84,44 @@ impl Gateways {
         client.ok_or(Error::NotSent(NotSent::NoServer))?.ask(request).await
     }
 
-    /// Sends a request to one engine after another, until one gives a final answer or the deadline has
-    /// passed. The request has to be one that may be repeated: a read, or one with an idempotency key.
-    pub async fn until_answered(&self, call: Call<'_>, deadline: Duration) -> Option<Reply> {
-        self.until_final(call, deadline, |engine| self.client(engine)).await
-    }
-
-    /// Like [`Self::until_answered`], but gets the client of each engine from `client`.
-    async fn until_final(
+    /// Sends a request to one engine after another, until one gives a final answer or the time is over. A
+    /// success is final if `is_final` says so.
+    async fn until_final<T>(
         &self,
-        call: Call<'_>,
-        deadline: Duration,
-        client: impl Fn(usize) -> Option<Arc<Client>>,
-    ) -> Option<Reply> {
-        let end = tokio::time::Instant::now() + deadline;
+        request: &Request<T>,
+        within: Duration,
+        is_final: fn(&T) -> bool,
+    ) -> anyhow::Result<T> {
+        let end = tokio::time::Instant::now() + within;
         while tokio::time::Instant::now() < end {
-            match send(self.next(&client), call.clone()).await {
-                Ok(reply) if is_final(&reply) => return Some(reply),
-                Ok(reply) => tracing::debug!(status = %reply.status, "not final, asking again"),
+            match self.ask(request).await {
+                Ok(answer) if is_final(&answer) => return Ok(answer),
+                Ok(_) => tracing::debug!("not final, asking again"),
+                Err(error) if is_mistake(&error) => {
+                    return Err(error).with_context(|| format!("{request:?}"));
+                }
                 Err(error) => tracing::debug!(%error, "asking another engine"),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-        None
+        anyhow::bail!("no answer to {request:?} within {within:?}")
     }
 
-    /// Invokes a function with a JSON input until it is answered.
+    /// Sends a call to one engine after another, until it has ended or the time is over. The call has to be
+    /// one that may be repeated: a read, or one with an idempotency key.
     pub async fn invoke(
         &self,
-        function: &str,
-        input: &Value,
-        headers: &[(&str, &str)],
-        deadline: Duration,
-    ) -> anyhow::Result<Value> {
-        let path = path::fill(path::INVOKE, function);
-        let call = Call {
-            method: Method::POST,
-            path: &path,
-            headers,
-            body: Bytes::from(input.to_string()),
-            timeout: deadline,
-        };
-
-        let reply = self
-            .until_answered(call, deadline)
-            .await
-            .ok_or_else(|| anyhow::anyhow!("no answer from {function} within {deadline:?}"))?;
-        anyhow::ensure!(
-            reply.status.is_success(),
-            "{function} answered {}: {}",
-            reply.status,
-            String::from_utf8_lossy(&reply.body)
-        );
-        Ok(serde_json::from_slice(&reply.body)?)
+        call: &Request<Outcome>,
+        within: Duration,
+    ) -> anyhow::Result<Returned> {
+        let has_ended = |outcome: &Outcome| matches!(outcome, Outcome::Returned(_));
+        returned(self.until_final(call, within, has_ended).await?)
     }
 
-    /// Deploys the functions of a binary. `query` is the query of the request, which names a namespace, for
-    /// example.
-    pub async fn deploy(&self, query: &str, binary: Bytes) -> anyhow::Result<()> {
-        let path = format!("{}?{query}", path::DEPLOY);
-        let call = Call {
-            method: Method::POST,
-            path: &path,
-            headers: &[("content-type", "application/octet-stream")],
-            body: binary,
-            timeout: DEPLOY_WITHIN,
-        };
-
-        let reply = self
-            .until_final(call, DEPLOY_WITHIN, |engine| self.admin(engine))
-            .await
-            .with_context(|| format!("no engine took the functions ({query})"))?;
-        let text = String::from_utf8_lossy(&reply.body);
-        anyhow::ensure!(reply.status.is_success(), "the functions were refused ({query}): {text}");
-        Ok(())
+    /// Deploys the functions of a binary.
+    pub async fn deploy(&self, query: &DeployQuery, binary: Bytes) -> anyhow::Result<()> {
+        let request = Request::deploy(binary, query).timeout(DEPLOY_WITHIN);
+        self.until_final(&request, DEPLOY_WITHIN, |_| true).await.map(drop)
     }
 }
 
@@ -200,24 +157,18 @@ fn current_client(
     Some(client)
 }
 
-/// Sends a request. `client` is missing if no engine is up.
-async fn send(client: Option<Arc<Client>>, call: Call<'_>) -> Result<Reply, RequestError> {
-    match client {
-        Some(client) => client.send(call).await,
-        None => Err(RequestError::NotSent {
-            address: SocketAddr::from(([0, 0, 0, 0], 0)),
-            cause: io::Error::new(io::ErrorKind::NotConnected, "no engine is listening"),
-        }),
+/// The result of a call. It is an error if the call still runs.
+pub fn returned(outcome: Outcome) -> anyhow::Result<Returned> {
+    match outcome {
+        Outcome::Returned(returned) => Ok(returned),
+        Outcome::Running(invocation) => anyhow::bail!("the call {} still runs", invocation.id),
     }
 }
 
-/// Whether a reply is a result or the caller's own mistake, so that another engine would answer the same.
-fn is_final(reply: &Reply) -> bool {
-    match reply.status.as_u16() {
-        // The call still runs, took too long, or was refused by an overloaded engine.
-        202 | 408 | 429 => false,
-        status => status < 500,
-    }
+/// Whether an error is the caller's own mistake, so that another engine would answer the same. A request that
+/// took too long, or that an overloaded engine has refused, is none.
+fn is_mistake(error: &Error) -> bool {
+    matches!(error, Error::Answered(reply) if !matches!(reply.status, 408 | 429 | 500..))
 }
 
 /// Waits until every engine answers its health check.

@@ -14,7 +14,7 @@ mod telemetry;
 pub mod variables;
 
 pub use cluster::{Cluster, Joining, LaneTraffic, Part};
-pub use gateways::{Gateways, engine_server, wait_until_up};
+pub use gateways::{Gateways, engine_server, returned, wait_until_up};
 pub use halfmoon_api::http;
 pub use local::in_process::InProcess;
 pub use local::layout::{self, EnginePorts, Layout};

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use halfmoon_cluster::http::{Call, Client, Reply};
+use halfmoon_api::status::Status;
+use halfmoon_api::{Client, Error, Outcome, Request, http, path};
 use hyper::Method;
-use serde_json::Value;
 
 /// How long anything may take to end once there are no faults. The limit is generous, because machines can be
 /// slow and the pauses between attempts grow. A real hang exceeds any limit.
@@ -36,63 +36,51 @@ impl Gateways {
         self.addresses[self.requests.fetch_add(1, Ordering::Relaxed) % self.addresses.len()]
     }
 
-    /// Sends a POST request to one gateway, once. `None`: there is no answer, so the request may or may not
-    /// have had an effect.
-    pub(crate) fn post(
-        &self,
-        path: &str,
-        headers: &[(&str, &str)],
-        body: &[u8],
-        timeout: Duration,
-    ) -> Option<Reply> {
-        let deadline_ms = (timeout - DEADLINE_MARGIN).as_millis().to_string();
-        let headers = &[headers, &[("halfmoon-deadline-ms", &deadline_ms)]].concat();
-        let body = Bytes::copy_from_slice(body);
-        send(self.next(), Call { method: Method::POST, path, headers, body, timeout })
+    /// Sends a request to one gateway, once, on a new connection.
+    pub(crate) fn ask<T>(&self, request: &Request<T>) -> Result<T, Error> {
+        block_on(Client::from(self.next()).send(request))
     }
 
-    /// Asks every gateway for a JSON document. `None`: this gateway does not give it.
-    pub(crate) fn each(&self, path: &str) -> Vec<Option<Value>> {
-        let ask = |to: &SocketAddr| serde_json::from_slice(&get(*to, path)?.body).ok();
-        self.addresses.iter().map(ask).collect()
+    /// Sends a call to one gateway, once, and waits this long for the answer.
+    pub(crate) fn call(&self, call: Request<Outcome>, within: Duration) -> Result<Outcome, Error> {
+        self.ask(&call.deadline(within - DEADLINE_MARGIN).timeout(within))
+    }
+
+    /// Sends a request to every gateway. `None`: this gateway answers with an error, or not at all.
+    pub(crate) fn each<T>(&self, request: Request<T>) -> Vec<Option<T>> {
+        let request = request.timeout(ANSWER_WITHIN);
+        self.addresses.iter().map(|to| block_on(Client::from(*to).send(&request)).ok()).collect()
     }
 
     /// The status of each engine. `None`: the engine does not answer.
-    pub(crate) fn statuses(&self) -> Vec<Option<Value>> {
-        self.each("/v1/status")
+    pub(crate) fn statuses(&self) -> Vec<Option<Status>> {
+        self.each(Request::status())
     }
 
     /// The highest epoch that an engine knows.
     pub(crate) fn epoch(&self) -> Option<u64> {
-        self.statuses().iter().flatten().filter_map(|status| status["epoch"].as_u64()).max()
+        self.statuses().iter().flatten().map(|status| status.epoch).max()
     }
 
     /// Checks that all engines answer, and know of no unfinished root.
     pub(crate) fn check_all_ended(&self) -> anyhow::Result<()> {
         for (address, status) in self.addresses.iter().zip(self.statuses()) {
             let Some(status) = status else { anyhow::bail!("{address} does not answer") };
-            let is_idle =
-                status["unfinished_roots"] == 0 && status["unfinished_roots_of_cluster"] == 0;
-            anyhow::ensure!(is_idle, "something has not ended: {status}");
+            let is_idle = status.unfinished_roots == 0 && status.unfinished_roots_of_cluster == 0;
+            anyhow::ensure!(is_idle, "something has not ended: {status:?}");
         }
         Ok(())
     }
 }
 
-/// Sends a GET request to a node. `None`: it does not answer with 200.
-pub(crate) fn get(to: SocketAddr, path: &str) -> Option<Reply> {
-    let (body, timeout) = (Bytes::new(), ANSWER_WITHIN);
-    send(to, Call { method: Method::GET, path, headers: &[], body, timeout })
-        .filter(|reply| reply.status == 200)
+/// Whether a node of any role says that it is ready.
+pub(crate) fn is_ready(node: SocketAddr) -> bool {
+    let (method, body, timeout) = (Method::GET, Bytes::new(), ANSWER_WITHIN);
+    let call = http::Call { method, path: path::READY, headers: &[], body, timeout };
+    block_on(http::Client::new(node).send(call)).is_ok_and(|reply| reply.status == 200)
 }
 
-/// Sends a request on a new connection.
-fn send(to: SocketAddr, call: Call<'_>) -> Option<Reply> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    runtime.block_on(Client::new(to).send(call)).ok()
-}
-
-/// The body of an answer, for messages.
-pub(crate) fn text(reply: &Reply) -> String {
-    String::from_utf8_lossy(&reply.body).trim_end().to_owned()
+fn block_on<T>(request: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.expect("a runtime needs only a few file descriptors").block_on(request)
 }

@@ -16,11 +16,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use collector::Collector;
+use halfmoon_api::{Request, header};
+use halfmoon_cluster::returned;
 use serde_json::{Value, json};
 
 use crate::Program;
 use crate::cluster::Cluster;
-use crate::gateways::{Gateways, text};
+use crate::gateways::Gateways;
 use crate::process::ProcessTree;
 use crate::run::{Tally, has, root, succeeds, target};
 
@@ -130,12 +132,10 @@ fn watch(program: &Program, folder: &Path) -> anyhow::Result<()> {
 /// `frontend`. The parent of each span must be the span that started it.
 fn check_trace(engine: SocketAddr, collector: &Collector) -> anyhow::Result<()> {
     let trace = format!("{:032x}", u64::from(std::process::id()));
-    let headers = [("traceparent", &*format!("00-{trace}-00000000000000aa-01"))];
-    let body = br#"{"op":"reserve","id":"traced","hotel":1,"flight":1,"atomic":true}"#;
-    let path = "/v1/functions/halfmoon-read.frontend/invoke";
-    let reply = Gateways::new(vec![engine]).post(path, &headers, body, STEP_MAX);
-    let reply = reply.context("the traced request has no answer")?;
-    anyhow::ensure!(reply.status == 200, "the traced request: {}", text(&reply));
+    let body = r#"{"op":"reserve","id":"traced","hotel":1,"flight":1,"atomic":true}"#;
+    let call = Request::invoke("halfmoon-read.frontend", body);
+    let call = call.header(header::TRACEPARENT, format!("00-{trace}-00000000000000aa-01"));
+    returned(Gateways::new(vec![engine]).call(call, STEP_MAX).context("the traced request")?)?;
 
     let expected = ["frontend", "frontend", "order", "reserve"];
     let start = Instant::now();

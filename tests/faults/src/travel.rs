@@ -5,12 +5,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use halfmoon_api::functions::DeployQuery;
+use halfmoon_api::tables::Protocol;
+use halfmoon_api::{Error, Outcome, Request};
 use halfmoon_bench::apps::audit::{ClientAnswer, Snapshot};
 use halfmoon_bench::apps::travel::{FLIGHTS, HOTELS, Travel};
 use halfmoon_bench::apps::{self, Application as _, Choice, State};
 use halfmoon_bench::random::random_from;
 
-use crate::gateways::{ANSWER_WITHIN, END_WITHIN, Gateways, RETRY_PAUSE, text};
+use crate::gateways::{ANSWER_WITHIN, END_WITHIN, Gateways, RETRY_PAUSE};
 
 /// How long a client that expects no faults waits for a gateway.
 const CALM_WITHIN: Duration = Duration::from_secs(30);
@@ -52,10 +55,11 @@ impl Reserve {
 impl Client<'_> {
     /// Deploys the application, and fills its tables.
     pub(crate) fn deploy(self, program: &Path) -> anyhow::Result<()> {
-        let path = "/v1/deploy?namespace=travel&protocol=halfmoon-read";
-        let reply = self.gateways.post(path, &[], &std::fs::read(program)?, END_WITHIN);
-        let reply = reply.context("a deployment has no answer")?;
-        anyhow::ensure!(reply.status == 200, "not deployed: {}", text(&reply));
+        let (namespace, protocol) = (Some(Travel.name().to_owned()), Some(Protocol::HalfmoonRead));
+        let query = DeployQuery { namespace, protocol, ..DeployQuery::default() };
+        self.gateways
+            .ask(&Request::deploy(std::fs::read(program)?, &query))
+            .context("not deployed")?;
 
         for (part, input) in apps::populate_inputs(true).enumerate() {
             let key = format!("populate-{part}");
@@ -113,21 +117,24 @@ impl Client<'_> {
     fn ask(self, function: &str, key: Option<&str>, input: &str) -> anyhow::Result<Option<Bytes>> {
         let is_expected = self.trouble == Trouble::Expected;
         let within = if is_expected { ANSWER_WITHIN } else { CALM_WITHIN };
-        let header =
-            key.map_or(("halfmoon-consistency", "linearizable"), |key| ("idempotency-key", key));
-        let path = format!("/v1/functions/travel.{function}/invoke");
-        let Some(reply) = self.gateways.post(&path, &[header], input.as_bytes(), within) else {
-            anyhow::ensure!(is_expected, "{function} has no answer");
-            return Ok(None);
+        let call = Request::invoke(&format!("{}.{function}", Travel.name()), input.to_owned());
+        let call = match key {
+            Some(key) => call.key(key),
+            None => call.linearizable(),
         };
 
-        match reply.status.as_u16() {
-            200 => Ok(Some(reply.body)),
-            202 => Ok(None),
+        match self.gateways.call(call, within) {
+            Ok(Outcome::Returned(returned)) => Ok(Some(returned.result)),
+            Ok(Outcome::Running(_)) => Ok(None),
+            Err(Error::NotSent(_) | Error::Unknown { .. }) if is_expected => Ok(None),
             // A call that was parked, or given up after too many attempts, is answered with 5xx. Faults can
             // cause both.
-            408 | 429 | 500.. if is_expected => Ok(None),
-            status => anyhow::bail!("{function}: {status}: {}", text(&reply)),
+            Err(Error::Answered(reply))
+                if is_expected && matches!(reply.status, 408 | 429 | 500..) =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(error).with_context(|| function.to_owned()),
         }
     }
 }

@@ -158,7 +158,14 @@ const PACKAGES: &[Package] = &[
     package(
         "halfmoon-faults",
         Impure,
-        &["halfmoon-wire", "halfmoon-cluster", "halfmoon-bench", "halfmoon-programs", "xtask"],
+        &[
+            "halfmoon-wire",
+            "halfmoon-api",
+            "halfmoon-cluster",
+            "halfmoon-bench",
+            "halfmoon-programs",
+            "xtask",
+        ],
     ),
 ];
 

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use halfmoon_api::status::SequencerRole;
+
 use super::net::{self, Link, Net};
 use super::nodes::Nodes;
 use super::plan::{Fault, Kind, Node, PlannedFault, SEQUENCERS};
 use super::stage::Stage;
-use crate::gateways::{END_WITHIN, get};
+use crate::gateways::{END_WITHIN, is_ready};
 
 /// Pause between two checks of a condition.
 const POLL_EVERY: Duration = Duration::from_millis(20);
@@ -91,8 +93,7 @@ impl<'a> Driver<'a> {
     pub(super) fn wait_until_ready(&mut self) -> anyhow::Result<()> {
         let end = Instant::now() + END_WITHIN;
         for node in Node::all(false) {
-            let is_ready = || get(net::gateway(node), "/readyz").is_some();
-            self.until(|| is_ready() || Instant::now() > end)?;
+            self.until(|| is_ready(net::gateway(node)) || Instant::now() > end)?;
             anyhow::ensure!(Instant::now() <= end, "{node} does not get ready; its log says why");
         }
         Ok(())
@@ -192,12 +193,11 @@ impl<'a> Driver<'a> {
     /// active sequencer, returns the first sequencer.
     pub(super) fn active_sequencer(&self) -> Node {
         let statuses = self.stage.gateways.statuses();
-        let latest = statuses.iter().flatten().max_by_key(|status| status["epoch"].as_u64());
-        let sequencers = latest.and_then(|status| status["sequencers"].as_array());
-        let active = sequencers.into_iter().flatten().find(|entry| entry["role"] == "active");
-        let id = active.and_then(|entry| entry["node"].as_u64());
+        let latest = statuses.iter().flatten().max_by_key(|status| status.epoch);
+        let mut sequencers = latest.into_iter().flat_map(|status| &status.sequencers);
+        let active = sequencers.find(|sequencer| sequencer.role == SequencerRole::Active);
 
-        let is_active = |node: &Node| Some(u64::from(node.id())) == id;
+        let is_active = |node: &Node| active.is_some_and(|active| active.node == node.id());
         SEQUENCERS.into_iter().find(is_active).unwrap_or(SEQUENCERS[0])
     }
 }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use halfmoon_api::status::Status;
 
 use super::machines::address;
 use crate::process::ProcessTree;
@@ -146,16 +147,14 @@ impl<'a> Operator<'a> {
     pub(super) fn wait_for_lanes(&self, used: &str, unused: &str) -> anyhow::Result<()> {
         let began = Instant::now();
         loop {
-            let status: serde_json::Value =
-                serde_json::from_str(&self.run(&["status", "--json"])?)?;
-            let transport = &status["transport"];
-            let lanes = |name: &str| transport[name]["lanes"].as_u64().unwrap_or_default();
-            if lanes(used) > 0 && lanes(unused) == 0 {
-                let bytes = &transport[used]["bytes"];
-                println!("  {used}: {} lanes, {bytes} bytes; {unused}: 0 lanes", lanes(used));
+            let Status { transport, .. } = serde_json::from_str(&self.run(&["status", "--json"])?)?;
+            let traffic = |name| if name == "rdma" { &transport.rdma } else { &transport.tcp };
+            let (lanes, bytes) = (traffic(used).lanes, traffic(used).bytes);
+            if lanes > 0 && traffic(unused).lanes == 0 {
+                println!("  {used}: {lanes} lanes, {bytes} bytes; {unused}: 0 lanes");
                 return Ok(());
             }
-            anyhow::ensure!(began.elapsed() < LANES_MAX, "{transport}");
+            anyhow::ensure!(began.elapsed() < LANES_MAX, "{transport:?}");
             std::thread::sleep(POLL_EVERY);
         }
     }

@@ -1,6 +1,8 @@
 //! Compares the whole state of a cluster with the model. The cluster may have been restored from a backup.
 
 use anyhow::Context as _;
+use halfmoon_api::Request;
+use halfmoon_cluster::returned;
 use halfmoon_programs::{Action, Books, End, Program, Report, Table};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -8,7 +10,7 @@ use serde::de::DeserializeOwned;
 use super::client::KEYLESS_WITHIN;
 use super::{Account, NAMESPACES, Programs, draw};
 use crate::chaos::stage::{Stage, lock};
-use crate::gateways::{Gateways, text};
+use crate::gateways::Gateways;
 
 /// For each client, the number of its last program with effects that was answered.
 pub(super) fn turns(programs: &Programs) -> Vec<u64> {
@@ -83,14 +85,11 @@ impl Auditor<'_> {
         function: &str,
         input: &impl Serialize,
     ) -> anyhow::Result<T> {
-        let path = format!("/v1/functions/{}.{function}/invoke", self.account.namespace);
-        let (headers, body) =
-            ([("halfmoon-consistency", "linearizable")], serde_json::to_vec(input)?);
+        let name = format!("{}.{function}", self.account.namespace);
+        let call = Request::invoke(&name, serde_json::to_vec(input)?).linearizable();
         self.stage.insist(|| {
-            let reply = self.gateways.post(&path, &headers, &body, KEYLESS_WITHIN);
-            let reply = reply.context("no answer")?;
-            anyhow::ensure!(reply.status == 200, "{function}: {} {}", reply.status, text(&reply));
-            Ok(serde_json::from_slice(&reply.body)?)
+            let outcome = self.gateways.call(call.clone(), KEYLESS_WITHIN).context(name.clone())?;
+            Ok(serde_json::from_slice(&returned(outcome)?.result)?)
         })
     }
 }

@@ -5,15 +5,16 @@ use std::io::Write as _;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
-use halfmoon_cluster::http::Reply;
+use halfmoon_api::invocations::{Invocation, Progress};
+use halfmoon_api::{Error, ErrorCode, ErrorReply, Outcome, Request, Returned};
+use halfmoon_cluster::returned;
 use halfmoon_programs::{Action, End, Op, Program, Report};
-use serde_json::Value;
 
 use super::draw::{self, Dice};
 use super::{Account, KEEP_RESULTS, Programs};
 use crate::chaos::plan::Random;
 use crate::chaos::stage::{Stage, lock};
-use crate::gateways::{ANSWER_WITHIN, text};
+use crate::gateways::ANSWER_WITHIN;
 
 /// Pause between two programs.
 const PAUSE: Duration = Duration::from_millis(60);
@@ -28,6 +29,9 @@ const KEY_LASTS: Duration = KEEP_RESULTS.saturating_sub(BEHIND_MAX);
 /// The key that some clients use again and again.
 const REUSED_KEY: &str = "nightly";
 
+/// An answer after which a request need not be sent again.
+type Reply = Result<Returned, Box<ErrorReply>>;
+
 /// The answer to a program.
 struct Answer {
     /// The time before which the call cannot have begun.
@@ -41,7 +45,7 @@ pub(super) struct Client<'a> {
     account: &'a Account,
     dice: Dice,
     /// The cursor of the last answer, if it had one.
-    cursor: Option<String>,
+    cursor: Option<u64>,
 }
 
 impl<'a> Client<'a> {
@@ -97,13 +101,15 @@ impl<'a> Client<'a> {
         let ops = [vec![Op::Uuid, Op::Random, Op::Spawn], self.dice.ops()].concat();
         let program = self.program(ops, End::Fail);
         let Answer { not_before, reply } = self.call(&program, Some(REUSED_KEY))?;
-        let id = reply.header("halfmoon-instance").context("an answer has no id")?;
+        let id =
+            reply.as_ref().map_or_else(|error| error.id.as_deref(), |returned| Some(&returned.id));
+        let id = id.filter(|id| !id.is_empty()).context("an answer has no id")?;
         self.programs.count("uses of one key");
 
         let (mut answered, mut shown) = (Ok(()), Ok(()));
         while not_before.elapsed() < KEY_LASTS - ASK_AGAIN_PAUSE {
-            let again = self.send("invoke", &program, Some(REUSED_KEY)).filter(is_final);
-            let documents = self.stage.gateways.each(&format!("/v1/invocations/{id}"));
+            let again = self.send(Request::invoke, &program, Some(REUSED_KEY)).ok();
+            let documents = self.stage.gateways.each(Request::invocation(id));
             if not_before.elapsed() < KEY_LASTS {
                 answered = answered.and(again.map_or(Ok(()), |again| check_same(&reply, &again)));
                 shown = shown.and(check_shown(&reply, &documents));
@@ -113,9 +119,8 @@ impl<'a> Client<'a> {
         self.stage.note(answered);
         self.stage.note(shown);
 
-        let retry = format!("/v1/invocations/{id}/retry");
-        let reply = self.stage.gateways.post(&retry, &[], b"", ANSWER_WITHIN);
-        if reply.is_some_and(|reply| reply.status == 202) {
+        if let Ok(Outcome::Running(_)) = self.stage.gateways.call(Request::retry(id), ANSWER_WITHIN)
+        {
             self.programs.count("retries");
         }
         Ok(())
@@ -134,7 +139,7 @@ impl<'a> Client<'a> {
 
         let answer =
             self.ask(program, key).with_context(|| format!("program {number}, {ops:?}"))?;
-        self.record(&format!("{number} ends: {} {}", answer.reply.status, text(&answer.reply)))?;
+        self.record(&format!("{number} ends: {}", text(&answer.reply)))?;
         let report = self.check(program, &answer).with_context(|| format!("program {number}"))?;
         anyhow::ensure!(
             report.values == expected,
@@ -145,7 +150,10 @@ impl<'a> Client<'a> {
         if *end != End::Look {
             lock(&self.account.ledger).answered = *number;
         }
-        self.cursor = answer.reply.header("halfmoon-cursor").map(str::to_owned);
+        self.cursor = answer
+            .reply
+            .as_ref()
+            .map_or_else(|error| error.cursor, |returned| Some(returned.cursor));
         self.stage.note_answer();
         self.programs.count("answered");
         Ok(answer)
@@ -155,7 +163,8 @@ impl<'a> Client<'a> {
     fn ask(&mut self, program: &Program, key: Option<&str>) -> anyhow::Result<Answer> {
         let mut not_before = Instant::now();
         if key.is_some() && self.dice.one_in(8) {
-            self.send("start", program, key);
+            // Whatever the answer is, the request below gets the result.
+            self.send(Request::start, program, key).ok();
         }
 
         // Only a request without an answer can have begun the call unnoticed.
@@ -164,36 +173,47 @@ impl<'a> Client<'a> {
             if !may_have_begun && not_before.elapsed() > ANSWER_WITHIN {
                 not_before = Instant::now() - ANSWER_WITHIN;
             }
-            let reply = self.send("invoke", program, key);
-            if key == Some(REUSED_KEY) && reply.as_ref().is_some_and(is_key_in_use) {
+            let reply = self.send(Request::invoke, program, key);
+            if key == Some(REUSED_KEY) && reply.as_ref().is_ok_and(is_key_in_use) {
                 anyhow::bail!("the key does not expire");
             }
 
             may_have_begun = true;
-            let reply = reply.context("no answer")?;
-            anyhow::ensure!(is_final(&reply), "no end: {} {}", reply.status, text(&reply));
-            Ok(Answer { not_before, reply })
+            Ok(Answer { not_before, reply: reply.context("no end")? })
         })
     }
 
-    /// Sends a program to one gateway, once. The call has to see what the programs before it have written.
-    fn send(&mut self, verb: &str, program: &Program, key: Option<&str>) -> Option<Reply> {
-        let order = match &self.cursor {
-            Some(cursor) if !self.dice.one_in(4) => ("halfmoon-cursor", cursor.as_str()),
-            Some(_) | None => ("halfmoon-consistency", "linearizable"),
+    /// Sends a program to one gateway, once. The call has to see what the programs before it have written. It
+    /// is an error if there is no answer, or none that is final.
+    fn send(
+        &mut self,
+        request: fn(&str, Vec<u8>) -> Request<Outcome>,
+        program: &Program,
+        key: Option<&str>,
+    ) -> anyhow::Result<Reply> {
+        let call =
+            request(&format!("{}.run", self.account.namespace), serde_json::to_vec(program)?);
+        let call = match self.cursor {
+            Some(cursor) if !self.dice.one_in(4) => call.cursor(cursor),
+            Some(_) | None => call.linearizable(),
         };
-        let headers: Vec<_> = key.map(|key| ("idempotency-key", key)).into_iter().collect();
-        let timeout = if key.is_some() { ANSWER_WITHIN } else { KEYLESS_WITHIN };
+        let (call, within) = match key {
+            Some(key) => (call.key(key), ANSWER_WITHIN),
+            None => (call, KEYLESS_WITHIN),
+        };
 
-        let path = format!("/v1/functions/{}.run/{verb}", self.account.namespace);
-        let body = serde_json::to_vec(program).ok()?;
-        self.stage.gateways.post(&path, &[&headers[..], &[order]].concat(), &body, timeout)
+        match self.stage.gateways.call(call, within) {
+            Err(Error::Answered(error)) if !matches!(error.status, 408 | 429 | 503) => {
+                Ok(Err(error))
+            }
+            outcome => Ok(Ok(returned(outcome?)?)),
+        }
     }
 
     /// Checks everything in an answer but the values that were read. Returns the report.
     fn check(&self, program: &Program, answer: &Answer) -> anyhow::Result<Report> {
         let Answer { not_before, reply } = answer;
-        let unexpected = || format!("the answer is {} {}", reply.status, text(reply));
+        let unexpected = || format!("the answer is {}", text(reply));
         let report = report(reply).with_context(unexpected)?;
         anyhow::ensure!(report.number == program.number, "it has another's answer: {report:?}");
 
@@ -201,7 +221,7 @@ impl<'a> Client<'a> {
             anyhow::ensure!(not_before.elapsed() > KEY_LASTS, "it ran again under a valid key");
             self.programs.count("sent again after the key had expired");
         } else {
-            anyhow::ensure!((reply.status == 422) == (program.end == End::Fail), unexpected());
+            anyhow::ensure!(reply.is_err() == (program.end == End::Fail), unexpected());
         }
 
         // The state is as the model has it even so, and the client can go on.
@@ -229,42 +249,46 @@ impl<'a> Client<'a> {
     }
 }
 
-/// Whether a request need not be sent again.
-fn is_final(reply: &Reply) -> bool {
-    !matches!(reply.status.as_u16(), 202 | 408 | 429 | 503)
-}
-
 fn is_key_in_use(reply: &Reply) -> bool {
-    error(reply)["code"] == "key_reused"
+    reply.as_ref().is_err_and(|error| error.problem.code == ErrorCode::KeyReused)
 }
 
-/// The error in an answer. It is null if there is none.
-fn error(reply: &Reply) -> Value {
-    let mut body: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
-    body.get_mut("error").map(Value::take).unwrap_or_default()
+/// An answer, for messages.
+fn text(reply: &Reply) -> String {
+    match reply {
+        Ok(returned) => format!("200 {}", String::from_utf8_lossy(&returned.result)),
+        Err(error) => format!("{} {}: {}", error.status, error.problem.code, error.problem),
+    }
 }
 
 /// The report in the result or in the error of a program.
 fn report(reply: &Reply) -> Option<Report> {
-    match reply.status.as_u16() {
-        200 => serde_json::from_slice(&reply.body).ok(),
-        422 => serde_json::from_str(error(reply)["message"].as_str()?).ok(),
-        _ => None,
+    match reply {
+        Ok(returned) => serde_json::from_slice(&returned.result).ok(),
+        Err(error) if error.status == 422 => serde_json::from_str(&error.problem.message).ok(),
+        Err(_) => None,
     }
 }
 
 /// Checks that a request that was sent again has got the first answer.
 fn check_same(first: &Reply, again: &Reply) -> anyhow::Result<()> {
-    let is_same = again.status == first.status && report(again) == report(first);
+    let is_same = again.is_ok() == first.is_ok() && report(again) == report(first);
     anyhow::ensure!(is_same, "an answer was {}, and is now {}", text(first), text(again));
     Ok(())
 }
 
 /// Checks that each engine that shows a call as finished shows the error that was its answer.
-fn check_shown(answer: &Reply, documents: &[Option<Value>]) -> anyhow::Result<()> {
-    for shown in documents.iter().flatten().filter(|shown| shown["state"] == "finished") {
-        let is_same = shown["error"]["message"] == error(answer)["message"];
-        anyhow::ensure!(is_same, "an answer was {}, but an engine shows {shown}", text(answer));
+fn check_shown(answer: &Reply, documents: &[Option<Invocation>]) -> anyhow::Result<()> {
+    let answered = answer.as_ref().err().map(|error| &error.problem.message);
+    for shown in documents.iter().flatten() {
+        if let Progress::Finished { end, .. } = &shown.progress {
+            let is_same = end.as_ref().err().map(|problem| &problem.message) == answered;
+            anyhow::ensure!(
+                is_same,
+                "an answer was {}, but an engine shows {shown:?}",
+                text(answer)
+            );
+        }
     }
     Ok(())
 }

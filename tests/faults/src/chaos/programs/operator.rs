@@ -7,14 +7,16 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use halfmoon_api::Request;
+use halfmoon_api::functions::DeployQuery;
+use halfmoon_api::tables::{self, Protocol, SetTableQuery};
 use halfmoon_programs::Table;
-use serde_json::Value;
 
 use super::{NAMESPACES, Programs, audit};
 use crate::chaos::plan::Random;
 use crate::chaos::stage::{Stage, lock};
 use crate::cluster::Cluster;
-use crate::gateways::{ANSWER_WITHIN, END_WITHIN, text};
+use crate::gateways::{ANSWER_WITHIN, END_WITHIN};
 use crate::run::must_run;
 
 /// Pause between two changes.
@@ -28,7 +30,7 @@ const COLLECT_PAUSE: Duration = Duration::from_secs(1);
 /// The tables that can be switched.
 const SWITCHED: [Table; 4] = [Table::ReadsFree, Table::WritesFree, Table::Relaxed, Table::Chosen];
 /// What an operator can set as the protocol of a table.
-const PROTOCOLS: [&str; 3] = ["halfmoon-read", "halfmoon-write", "auto"];
+const PROTOCOLS: [Protocol; 3] = [Protocol::HalfmoonRead, Protocol::HalfmoonWrite, Protocol::Auto];
 
 pub(super) struct Operator<'a> {
     programs: &'a Programs,
@@ -44,10 +46,8 @@ impl<'a> Operator<'a> {
     pub(super) fn deploy(&self, namespace: &str) -> anyhow::Result<()> {
         let version = self.stage.now().as_nanos().to_le_bytes();
         let binary = [&self.programs.functions[..], &version].concat();
-        let path = format!("/v1/deploy?namespace={namespace}");
-        let reply = self.stage.gateways.post(&path, &[], &binary, END_WITHIN);
-        let reply = reply.context("a deployment has no answer")?;
-        anyhow::ensure!(reply.status == 200, "not deployed: {}", text(&reply));
+        let query = DeployQuery { namespace: Some(namespace.to_owned()), ..DeployQuery::default() };
+        self.stage.gateways.ask(&Request::deploy(binary, &query)).context("not deployed")?;
         self.programs.count("deployments");
         Ok(())
     }
@@ -59,7 +59,7 @@ impl<'a> Operator<'a> {
             std::thread::sleep(CHANGE_PAUSE);
             let namespace = NAMESPACES[random.index(NAMESPACES.len())];
             let table = SWITCHED[random.index(SWITCHED.len())];
-            let protocol = PROTOCOLS[random.index(PROTOCOLS.len())];
+            let protocol = &PROTOCOLS[random.index(PROTOCOLS.len())];
             let changed = match random.below(DEPLOY_EVERY) {
                 0 => self.deploy(namespace),
                 _ => self.set_protocol(&full_name(namespace, table), protocol),
@@ -97,7 +97,7 @@ impl<'a> Operator<'a> {
         for namespace in NAMESPACES {
             for name in SWITCHED.map(|table| full_name(namespace, table)) {
                 let table = self.stage.insist(|| self.table(&name))?;
-                let goal = PROTOCOLS[usize::from(table["protocol"] == PROTOCOLS[0])];
+                let goal = &PROTOCOLS[usize::from(table.protocol == PROTOCOLS[0])];
                 self.stage.insist(|| self.set_protocol(&name, goal))?;
                 goals.push((name, goal));
             }
@@ -106,8 +106,8 @@ impl<'a> Operator<'a> {
         for (name, goal) in goals {
             self.stage.insist(|| {
                 let table = self.table(&name)?;
-                let is_switched = table["protocol"] == goal && table["switching_to"].is_null();
-                anyhow::ensure!(is_switched, "a table is not switched to {goal}: {table}");
+                let is_switched = table.protocol == *goal && table.switching_to.is_none();
+                anyhow::ensure!(is_switched, "a table is not switched to {goal}: {table:?}");
                 Ok(())
             })?;
         }
@@ -135,21 +135,19 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    fn set_protocol(&self, table: &str, protocol: &str) -> anyhow::Result<()> {
-        let path = format!("/v1/tables/{}?protocol={protocol}", table.replace('/', "."));
-        let reply = self.stage.gateways.post(&path, &[], b"", ANSWER_WITHIN);
-        let reply = reply.context("no answer")?;
-        anyhow::ensure!(reply.status == 202, "{table} is not switched: {}", text(&reply));
+    fn set_protocol(&self, table: &str, protocol: &Protocol) -> anyhow::Result<()> {
+        let query = SetTableQuery { protocol: protocol.clone(), prefer: None };
+        let request = Request::set_table(&table.replace('/', "."), &query).timeout(ANSWER_WITHIN);
+        self.stage.gateways.ask(&request).with_context(|| format!("{table} is not switched"))?;
         self.programs.count("protocols set");
         Ok(())
     }
 
     /// What an engine says about a table.
-    fn table(&self, name: &str) -> anyhow::Result<Value> {
-        let lists = self.stage.gateways.each("/v1/tables");
-        let lists = lists.iter().flatten().filter_map(|list| list["tables"].as_array());
-        let table = lists.flatten().find(|table| table["name"] == name);
-        table.cloned().with_context(|| format!("no engine knows {name}"))
+    fn table(&self, name: &str) -> anyhow::Result<tables::Table> {
+        let lists = self.stage.gateways.each(Request::tables()).into_iter().flatten();
+        let table = lists.flat_map(|list| list.tables).find(|table| table.name == name);
+        table.with_context(|| format!("no engine knows {name}"))
     }
 
     /// Forgets the states that a backup may not have if it begins now. Returns the turns that it must have.
