@@ -523,7 +523,10 @@ impl<O: Ops> Attempt<O> {
             self.ensure_init().await?;
         }
 
-        let Some(step) = self.replay().await? else { return Ok(SideEffect::Run) };
+        let Some(step) = self.replay().await? else {
+            assert_rule!(self.known_init().is_some(), "I2: a side effect follows the Init");
+            return Ok(SideEffect::Run);
+        };
         let result = self.result_of_side_effect(&step.body, name)?;
         let object = Object::of_instance(self.identity.instance);
         self.load(&object, result).await.map(SideEffect::Recorded)

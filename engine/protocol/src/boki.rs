@@ -35,6 +35,7 @@ pub(crate) async fn write<O: Ops>(
     if attempt.peek()?.is_none() {
         let instance = attempt.identity.instance;
         let rank = WriteRank { cursor: intent.seq, counter: 0, instance };
+        assert_rule!(rank == attempt.rank(), "B2: the first step gives a write its rank");
         attempt.ops.put_cell(object, rank, value).await.map_err(Stop::Ops)?;
     }
 

@@ -194,6 +194,26 @@ pub(crate) const fn is(_: Broken) -> bool {
     false
 }
 
+/// Whether any rule is broken on this thread.
+#[cfg(any(test, feature = "mutants"))]
+pub(crate) fn is_any() -> bool {
+    BROKEN.with(Cell::get).is_some()
+}
+
+/// Whether any rule is broken. Outside the tests, none is.
+#[cfg(not(any(test, feature = "mutants")))]
+pub(crate) const fn is_any() -> bool {
+    false
+}
+
+/// Asserts that a rule holds, in every build. The condition must not depend on what a peer, a disk, a worker
+/// or a client supplies. A planted bug switches the assertion off, so tests have to find it by its effects.
+macro_rules! assert_rule {
+    ($holds:expr, $rule:literal) => {
+        assert!($holds || crate::broken::is_any(), $rule)
+    };
+}
+
 macro_rules! broken {
     ($rule:ident) => {
         crate::broken::is(crate::broken::Broken::$rule)

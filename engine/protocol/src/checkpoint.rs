@@ -368,6 +368,11 @@ impl<O: Ops> Attempt<O> {
 
     /// Appends a checkpoint with this history at the next place. Returns whether there is one now.
     async fn append_checkpoint(&mut self, history: History) -> ProtocolResult<bool, O> {
+        assert_rule!(!self.log.has_next(), "C1, C5: a checkpoint takes the place of no known step");
+        assert_rule!(!self.is_before_checkpoint(), "C3: the history is replayed first");
+        assert_rule!(self.outstanding.is_empty(), "C4: no callee is under way at a checkpoint");
+        assert_rule!(self.transaction.is_none(), "T7: a checkpoint goes before a transaction");
+
         let Draft { run, append } = match self.draft_checkpoint(&history).await {
             Ok(draft) => draft,
             Err(Stop::Ops(_)) => return Ok(false),
@@ -527,6 +532,13 @@ impl<O: Ops> Attempt<O> {
 
         Ok(Some(self.entry(body)))
     }
+}
+
+/// Parses the history of a checkpoint, and encodes it again, for fuzzing. `None`: it does not parse.
+#[doc(hidden)]
+#[must_use]
+pub fn history_encoded_again(bytes: &[u8]) -> Option<Vec<u8>> {
+    History::decode(bytes).ok().map(|history| history.encode())
 }
 
 /// A checkpoint that is still to be appended.

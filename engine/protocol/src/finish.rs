@@ -73,6 +73,10 @@ pub(crate) async fn finish<O: Ops>(
         Err(stop) => return Err(stop),
     };
 
+    let needs_init = attempt.keyed && is_logged && !is_cancelled;
+    let has_init = attempt.known_init().is_some();
+    assert_rule!(has_init || !needs_init, "I2: the reply to a request with a key follows the Init");
+
     let outcome = Outcome { call: attempt.call, ended: ended.clone(), transaction };
     let needs_finish = match attempt.identity.mode {
         Mode::Unlogged => false,
@@ -160,6 +164,12 @@ impl<O: Ops> Attempt<O> {
         ended: &Ended<O::Value>,
         repeats_init: bool,
     ) -> ProtocolResult<Append, O> {
+        let is_alone = self.outstanding.is_empty() || ended.status == Status::Cancelled;
+        assert_rule!(is_alone, "F2: a Finish follows the ends of all callees");
+        let has_init = self.known_init().is_some();
+        assert_rule!(has_init || !self.is_root(), "F3: only a root with an Init gets a Finish");
+        assert_rule!(self.keeps_result || !repeats_init, "F4: a repeated Init keeps the result");
+
         let identity = &self.identity;
         let object = Object::of_instance(identity.instance);
         let nonce = self.ops.nonce();

@@ -94,6 +94,9 @@ pub(crate) async fn write<O: Ops>(
 
     if !was_made {
         let rank = attempt.rank(); // W1
+        let follows_init = attempt.known_init().is_some_and(|init| init <= rank.cursor);
+        assert_rule!(follows_init, "W3: a write follows the Init, in time and in rank");
+        assert_rule!(!attempt.is_before_checkpoint(), "W4: no write is made again");
         attempt.ops.put_cell(object, rank, value).await.map_err(Stop::Ops)?; // W2
     }
 

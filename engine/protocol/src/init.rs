@@ -15,6 +15,7 @@
 use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, tag};
 
 use crate::call::Input;
+use crate::kept_root::KeptRootState;
 use crate::ops::{Append, AppendOutcome};
 use crate::payload::{Body, Init, Stored};
 use crate::step_log::{collision, parse};
@@ -34,7 +35,9 @@ impl<O: Ops> Attempt<O> {
     /// Waits until the Init of this run is durable, and appends it if that is necessary. Returns the position
     /// of the Init, which is 0 for an unlogged tree.
     pub async fn ensure_init(&mut self) -> ProtocolResult<SeqNum, O> {
+        let point = self.point;
         loop {
+            assert_rule!(self.point == point, "I3: an Init moves neither cursor nor counter");
             match self.init {
                 InitState::Known(seq) => return Ok(seq),
                 InitState::Sent(_) => self.take_init_answer().await?,
@@ -127,6 +130,9 @@ impl<O: Ops> Attempt<O> {
 
     /// The append of an Init as a record of its own. It is refused if the root has a step, or was cancelled.
     async fn init_append(&mut self) -> ProtocolResult<Append, O> {
+        let is_first = self.is_root() && matches!(self.init, InitState::Unknown);
+        assert_rule!(is_first, "I1: only a root appends an Init, and only if it knows of none");
+
         let root = self.identity.root;
         let mut entry = self.entry(Body::Init);
         entry.init = Some(self.first_init().await?);
@@ -145,6 +151,8 @@ impl<O: Ops> Attempt<O> {
     /// ended before, the attempt stops here.
     pub(crate) async fn first_init(&mut self) -> ProtocolResult<Init, O> {
         self.stop_if_root_has_ended().await?;
+        let is_new = matches!(self.kept_root, KeptRootState::Nothing);
+        assert_rule!(is_new, "P1: a root gets an Init only if nothing is kept of it");
         self.init_for_run(self.identity.run, self.identity.horizon).await
     }
 

@@ -55,6 +55,7 @@ impl Intents {
         self.note_finish(root);
         self.roots.insert(root, now);
         self.horizons.insert((now.owner, now.horizon, root));
+        assert_rule!(self.horizons.len() == self.roots.len(), "E1: each root has one owner");
     }
 
     /// Notes that the Finish of `root` is applied. Returns whether the root was unfinished.
@@ -83,6 +84,8 @@ impl Intents {
                 moved.push(*id);
             }
         }
+
+        assert_rule!(self.horizons.len() == self.roots.len(), "E1: each root has one owner");
         moved
     }
 

@@ -31,6 +31,7 @@
 //!
 //! [`broken`] lists what happens if a rule is broken. `cargo run -p halfmoon-protocol --features mutants
 //! --bin mutants` breaks each one, and shows that the tests notice.
+//! Where one attempt can tell that a rule holds, `assert_rule!` checks it.
 //!
 //! # What a driver does about a [`Stop`]
 //! The driver of a callee hands some stops on to the driver of the root.
@@ -82,6 +83,7 @@ pub mod transaction;
 mod unlogged;
 
 pub use attempt::Attempt;
+pub use checkpoint::history_encoded_again;
 pub use error::{Fault, ProtocolResult, Refused, Stop};
 pub use halfmoon_wire::limits::{INLINE_MAX_BYTES, TXN_WRITES_MAX};
 pub use halfmoon_wire::payload::{self, Mode};

@@ -194,6 +194,7 @@ impl Reservations {
             }
         }
 
+        assert_rule!(!self.tickets.contains_key(&arrival), "Q2: who waits has nothing reserved");
         if self.tickets.len() < TICKETS_MAX {
             self.enqueue(arrival, request, now_ns);
         }
@@ -227,7 +228,8 @@ impl Reservations {
     pub(crate) fn give_up(&mut self, arrival: Arrival, now_ns: u64) -> Option<Request> {
         let ticket = self.tickets.remove(&arrival)?;
         if let Some(until_ns) = ticket.until_ns {
-            self.ends.remove(&(until_ns, arrival));
+            let had_end = self.ends.remove(&(until_ns, arrival));
+            assert_rule!(had_end, "Q3: each reservation has an end");
         }
 
         for object in &ticket.request.objects {
@@ -240,6 +242,9 @@ impl Reservations {
                 self.queues.remove(object);
             }
         }
+
+        let is_tidy = !self.tickets.is_empty() || self.queues.is_empty();
+        assert_rule!(is_tidy, "Q1: an object without conflicts has no queue");
 
         if !broken!(ReservationNotHandedOn) {
             self.grant_next(&ticket.request.objects, now_ns);
@@ -280,6 +285,9 @@ impl Reservations {
         let Some(ticket) = self.tickets.get_mut(&arrival) else { return };
         for object in &ticket.request.objects {
             if let Some(queue) = self.queues.get_mut(object) {
+                assert_rule!(queue.waiting.first() == Some(&arrival), "Q2: the oldest goes first");
+                let is_free = queue.holders == 0 || queue.is_shared && ticket.request.is_shared;
+                assert_rule!(is_free, "Q2: an object is reserved once, or shared");
                 queue.waiting.remove(&arrival);
                 queue.holders += 1;
                 queue.is_shared = ticket.request.is_shared;

@@ -18,7 +18,7 @@ use crate::call::{Ended, Point};
 use crate::init::InitState;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
 use crate::payload::{Body, Entry, Stored};
-use crate::{Attempt, Fault, Object, Ops, ProtocolResult, Stop, ids};
+use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids};
 
 /// The steps that an attempt knows of its instance.
 #[derive(Default)]
@@ -60,6 +60,11 @@ impl StepLog {
     /// Adds steps of the instance to the known ones.
     pub(crate) fn learn(&mut self, records: impl IntoIterator<Item = StreamRecord>) {
         self.records.extend(records.into_iter().map(|record| (record.place, record)));
+    }
+
+    /// Whether the record at the next place is known.
+    pub(crate) fn has_next(&self) -> bool {
+        self.records.contains_key(&self.next)
     }
 
     /// The known records from the next place on.
@@ -166,6 +171,13 @@ impl<O: Ops> Attempt<O> {
             return Ok(Logged::PlaceTaken);
         }
 
+        let is_init_settled = match self.init {
+            InitState::Known(_) => true,
+            InitState::Unknown => self.is_root() || self.identity.mode == Mode::Unlogged,
+            InitState::Sent(_) => false,
+        };
+        assert_rule!(is_init_settled, "I1, I2: a step follows the Init, or carries it");
+
         // The sequencer reports the first condition that fails, so `place_is_free` comes first. An attempt
         // that has lost the place then adopts the winner's record, even if the root was cancelled (S2).
         let identity = &self.identity;
@@ -184,6 +196,7 @@ impl<O: Ops> Attempt<O> {
         }
 
         conditions.extend_from_slice(own);
+        assert_rule!(conditions[0] == place_is_free, "S2: the place of a step is judged first");
 
         let mut tags = vec![tag::step(identity.instance)];
         let mut entry = self.entry(body.clone());

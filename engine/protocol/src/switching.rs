@@ -196,6 +196,7 @@ async fn to_cell<O: Ops>(
 
     // A value is put without a look at the cell, which keeps a newer one. But a tombstone would take room.
     if value.is_some() {
+        assert_rule!(rank.cursor >= since, "X10: a converted cell has the rank of the switch");
         ops.put_cell(object, rank, value.as_ref()).await.map_err(Stop::Ops)?;
         return Ok(Converted::Yes { bytes: len_bytes(value.as_ref()) });
     }
@@ -261,6 +262,9 @@ async fn import<O: Ops>(
     unchanged: &[Tag],
     upto: SeqNum,
 ) -> ProtocolResult<bool, O> {
+    let checks_table = unchanged.contains(&tag::transition(&object.table));
+    assert_rule!(checks_table, "X6, X9: an import is refused once its table has changed");
+
     let body = Body::Import { object: object.clone(), value };
     let entry = Entry { instance: InstanceId(0), run: RunId(0), init: None, body };
     let nothing_after = |tag: &Tag| Condition::NothingAfter { tag: *tag, after: upto };

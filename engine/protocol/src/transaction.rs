@@ -404,6 +404,14 @@ async fn append_commit<O: Ops>(
     frame: &Frame<O::Value>,
     run: Run,
 ) -> ProtocolResult<Logged, O> {
+    assert_rule!(frame.cursor == run.cursor, "T1: the whole body reads at one position");
+    let needs_record = !frame.writes.is_empty() || !run.is_first || attempt.point.counter > 0;
+    assert_rule!(needs_record, "T2: a first run that only reads leaves no record");
+    let is_latest = run.transaction == attempt.transactions.wrapping_sub(1);
+    assert_rule!(is_latest, "T3: a commit has the number of its transaction");
+    let held_max = TXN_HELD_MAX_BYTES + TXN_WRITES_MAX * INLINE_MAX_BYTES;
+    assert_rule!(frame.held_bytes() <= held_max, "T8: only small values are held beyond the limit");
+
     let (run_id, instance, place) =
         (attempt.identity.run, attempt.identity.instance, attempt.log.next);
     let mut writes: Vec<(Object, Option<Stored>)> = Vec::with_capacity(frame.writes.len());
@@ -426,6 +434,8 @@ async fn append_commit<O: Ops>(
             true => frame.reads.iter().map(is_unchanged).collect(),
             false => Vec::new(),
         };
+    let is_checked = conditions.len() == frame.reads.len();
+    assert_rule!(is_checked || writes.is_empty(), "T6: a commit that writes checks every read");
 
     let body = Body::Commit { transaction: run.transaction, cursor: frame.cursor, writes };
     attempt.append_step(body, &conditions).await

@@ -419,7 +419,10 @@ impl Replica {
     /// belongs.
     fn begin_anew(&mut self, start: SeqNum, epoch_start: EpochStart) -> Ticket {
         self.effects.push_back(Effect::BeganAnew { start });
-        self.log.begin(start, epoch_start)
+        let promised = self.log.accepted().promised;
+        let ticket = self.log.begin(start, epoch_start);
+        assert!(self.log.accepted().promised == promised, "B1: promises stay in force");
+        ticket
     }
 
     /// Stops asking other storage nodes for the next record, because all of them have trimmed it.
@@ -450,6 +453,7 @@ impl Replica {
             return Ok(StreamOutcome::Full);
         }
 
+        followed.assert_is_promised(&self.log);
         let accepted = self.log.accepted();
         let records = records_after(accepted.end, records)?;
         let checked = accepted.check(records)?;
@@ -523,6 +527,8 @@ impl Replica {
         let Some((epoch, seq)) = self.watermark() else { return };
         let Some(followed) = &mut self.followed else { return };
         if followed.published < Some(seq) {
+            followed.assert_is_promised(&self.log);
+            assert!(seq <= self.log.accepted().end, "W1: a watermark has no record that was cut");
             followed.published = Some(seq);
             self.effects.push_back(Effect::Watermark { epoch, seq });
         }
@@ -530,6 +536,14 @@ impl Replica {
 }
 
 impl FollowedEpoch {
+    /// Asserts that no later epoch is promised.
+    fn assert_is_promised(&self, log: &Log) {
+        // Tests have to find these planted bugs by their effects.
+        let is_planted = || broken!(FlushAfterSeal) || broken!(OldEpochAccepted);
+        let is_promised = self.epoch == log.accepted().promised;
+        assert!(is_promised || is_planted(), "S1: nothing of an older epoch counts");
+    }
+
     /// Whether this epoch ended before those that the welcome names, in the trimmed part of the log (B2).
     fn has_forgotten(&self, start: &EpochStart) -> bool {
         self.history.first().is_some_and(|oldest| {

@@ -100,11 +100,16 @@ pub struct DeletedCounts {
 impl Task {
     /// Decides what to change in a store with these contents.
     pub fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
-        match self {
+        let may_delete = matches!(self, Self::Delete(_));
+        let outcome = match self {
             Self::Fold(fold) => fold.run(store),
             Self::Delete(delete) => delete.run(store),
             Self::Sweep(sweep) => sweep.run(store),
-        }
+        }?;
+
+        let only_writes = || outcome.writes.values().all(Option::is_some);
+        assert!(may_delete || only_writes(), "F2 to F4: nothing is deleted before its note is due");
+        Ok(outcome)
     }
 }
 
