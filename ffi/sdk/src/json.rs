@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 #[cfg(feature = "async")]
-use crate::AsyncCtx;
+use crate::{AsyncCtx, AsyncTxn};
 use crate::{Ctx, Error, Result, Txn, Value};
 
 /// The byte-order mark that some editors and Windows put before UTF-8 text.
@@ -109,6 +109,22 @@ impl Ctx {
         self.write(table, key, encode(value)?)
     }
 
+    /// Replaces an object by the result of `change`, like [`Ctx::update`]. Returns the new value. If the old
+    /// one is not JSON of this type, the object stays as it is, and the error is [`Error::Form`].
+    pub fn update_json<T: Serialize + DeserializeOwned>(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        mut change: impl FnMut(Option<T>) -> T,
+    ) -> Result<T> {
+        let key = key.as_ref();
+        self.transaction(|txn| {
+            let new = change(txn.read_json(table, key)?);
+            txn.write_json(table, key, &new)?;
+            Ok(new)
+        })
+    }
+
     /// Calls a function and waits for its result.
     pub fn call_json<T: DeserializeOwned>(
         &mut self,
@@ -175,6 +191,15 @@ impl AsyncCtx {
         self.read(table, key).await?.map(|value| value.json()).transpose()
     }
 
+    /// Reads an object as it is now, like [`AsyncCtx::read_latest`].
+    pub async fn read_latest_json<T: DeserializeOwned>(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<T>> {
+        self.read_latest(table, key).await?.map(|value| value.json()).transpose()
+    }
+
     /// Writes an object.
     pub async fn write_json(
         &mut self,
@@ -185,6 +210,22 @@ impl AsyncCtx {
         self.write(table, key, encode(value)?).await
     }
 
+    /// Replaces an object by the result of `change`, like [`Ctx::update_json`].
+    pub async fn update_json<T: Serialize + DeserializeOwned>(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        mut change: impl FnMut(Option<T>) -> T,
+    ) -> Result<T> {
+        let key = key.as_ref();
+        self.transaction(async |txn| {
+            let new = change(txn.read_json(table, key).await?);
+            txn.write_json(table, key, &new).await?;
+            Ok(new)
+        })
+        .await
+    }
+
     /// Calls a function and waits for its result.
     pub async fn call_json<T: DeserializeOwned>(
         &mut self,
@@ -192,6 +233,14 @@ impl AsyncCtx {
         input: &impl Serialize,
     ) -> Result<T> {
         self.call(function, encode(input)?).await?.json()
+    }
+
+    /// Records the result of `effect`, like [`AsyncCtx::side_effect`].
+    pub async fn side_effect_json<T: Serialize + DeserializeOwned>(
+        &mut self,
+        effect: impl Future<Output = T>,
+    ) -> Result<T> {
+        self.try_side_effect_json(async { Ok(effect.await) }).await
     }
 
     /// Records the result of `effect`, like [`AsyncCtx::try_side_effect`]. If `effect` returns `Err`, nothing
@@ -206,5 +255,28 @@ impl AsyncCtx {
             })
             .await?;
         recorded.json()
+    }
+}
+
+/// Operations on JSON, like those of [`Txn`].
+#[cfg(feature = "async")]
+impl AsyncTxn<'_> {
+    /// Reads an object.
+    pub async fn read_json<T: DeserializeOwned>(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<T>> {
+        self.read(table, key).await?.map(|value| value.json()).transpose()
+    }
+
+    /// Writes an object when the transaction commits.
+    pub async fn write_json(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        value: &impl Serialize,
+    ) -> Result<()> {
+        self.write(table, key, encode(value)?).await
     }
 }

@@ -85,3 +85,13 @@ pub use value::Value;
 pub const DESCRIBE_ENV: &str = "HALFMOON_DESCRIBE";
 /// The SDK with which the program was built, as its manifest names it.
 pub const SDK: &str = concat!("rust ", env!("CARGO_PKG_VERSION"));
+
+/// The pages with examples in Rust. Doctests compile these examples.
+#[cfg(doctest)]
+mod pages {
+    #[doc = include_str!("../../../README.md")]
+    struct Readme;
+
+    #[doc = include_str!("../../../docs/writing-functions.md")]
+    struct WritingFunctions;
+}

@@ -1,11 +1,13 @@
 //! Tests of functions with an engine in memory.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use halfmoon::limits::{INPUT_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon::testing::{Ended, FakeError, harness, serve_in_process};
-use halfmoon::{App, Ctx, Error, Refusal, Result, Table};
+use halfmoon::{App, AsyncCtx, Ctx, Error, Refusal, Result, Table};
 use halfmoon_channel::{
     Buffer, ChannelConfig, Data, Doorbell, EngineSide, Finish, Inbox, Invoke, Operation, Outcome,
     Request,
@@ -434,6 +436,76 @@ fn functions_and_operations_can_use_json() {
     assert_eq!(engine.invoke("f", input).unwrap(), returned(b"42"));
     let Ended::Failed(text) = engine.invoke("f", b"{").unwrap() else { panic!("no JSON") };
     assert!(text.starts_with(b"the value is not a valid input of this function"));
+}
+
+#[test]
+fn an_update_in_json_counts_once_and_leaves_a_value_of_another_type_alone() {
+    let add_one = |old: Option<u32>| old.unwrap_or(0) + 1;
+    let blocking = move |ctx: &mut Ctx, (): ()| ctx.update_json("t", "k", add_one);
+    let not_blocking =
+        async move |ctx: &mut AsyncCtx, (): ()| ctx.update_json("t", "k", add_one).await;
+    let app =
+        app_with(halfmoon::json(blocking)).async_function("g", halfmoon::json_async(not_blocking));
+
+    for function in ["f", "g"] {
+        let mut engine = harness(&app).unwrap();
+        assert_eq!(engine.invoke(function, b"").unwrap(), returned(b"1"));
+        engine.conflict_next(2);
+        assert_eq!(engine.invoke(function, b"").unwrap(), returned(b"2"));
+        assert_eq!(engine.object("t", b"k"), Some(&b"2"[..]));
+
+        engine.set_object("t", b"k", b"two");
+        assert!(matches!(engine.invoke(function, b"").unwrap(), Ended::Failed(_)));
+        assert_eq!(engine.object("t", b"k"), Some(&b"two"[..]));
+    }
+}
+
+#[test]
+fn an_async_function_records_a_side_effect_and_reads_the_latest_value_in_json() {
+    async fn note(ctx: &mut AsyncCtx, number: u32) -> Result<Option<u32>> {
+        let doubled = ctx.side_effect_json(async { number * 2 }).await?;
+        ctx.write_json("t", "k", &doubled).await?;
+        ctx.read_latest_json("t", "k").await
+    }
+
+    let app = App::new().table("t").async_function("f", halfmoon::json_async(note));
+    assert_eq!(harness(&app).unwrap().invoke("f", b"21").unwrap(), returned(b"42"));
+}
+
+/// The names of the public methods of a type, according to the sources in a folder and below it.
+fn methods(handle: &str, folder: &Path) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for entry in folder.read_dir().unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            names.extend(methods(handle, &path));
+            continue;
+        }
+
+        let mut is_in_block = false;
+        for line in std::fs::read_to_string(path).unwrap().lines() {
+            if line.starts_with("impl") {
+                is_in_block = line.split([' ', '<']).nth(1) == Some(handle);
+            }
+            let method = line.strip_prefix("    pub ").and_then(|rest| rest.split_once("fn "));
+            if is_in_block && let Some((_, rest)) = method {
+                names.extend(rest.split(['(', '<']).next().map(str::to_owned));
+            }
+        }
+    }
+    names
+}
+
+#[test]
+fn the_async_handles_have_the_same_methods_as_the_blocking_ones() {
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    for handle in ["Ctx", "Txn"] {
+        let mut blocking = methods(handle, &sources);
+        assert!(blocking.contains("read") && blocking.contains("read_json"), "{blocking:?}");
+        // This is an older name of `begin_call`.
+        blocking.remove("call_async");
+        assert_eq!(methods(&format!("Async{handle}"), &sources), blocking);
+    }
 }
 
 #[test]

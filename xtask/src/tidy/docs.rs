@@ -14,6 +14,9 @@ const README_COMMANDS: &[&str] = &["cargo run --release -- demo", "cargo xtask t
 /// The page that lists all dependencies.
 const DEPENDENCIES: &str = "docs/design/dependencies.md";
 
+/// The file whose doctests compile the examples of the pages.
+const DOCTESTS: &str = "ffi/sdk/src/lib.rs";
+
 const HEADER: &str = "ffi/c/include/halfmoon.h";
 
 pub(super) fn check(metadata: &Value, files: &[TextFile]) -> anyhow::Result<Vec<Violation>> {
@@ -42,6 +45,7 @@ pub(super) fn check(metadata: &Value, files: &[TextFile]) -> anyhow::Result<Vec<
     for file in files.iter().filter(|file| file.path.ends_with(".md")) {
         violations.extend(check_links(file));
         violations.extend(check_source_paths(file));
+        violations.extend(find(DOCTESTS).and_then(|doctests| check_examples(file, doctests)));
     }
 
     for package in members(metadata)? {
@@ -107,6 +111,14 @@ fn check_source_paths(file: &TextFile) -> Vec<Violation> {
         }
     }
     violations
+}
+
+/// Finds an example in Rust that no doctest compiles.
+fn check_examples(page: &TextFile, doctests: &TextFile) -> Option<Violation> {
+    let index = page.text.lines().position(|line| line.trim_start().starts_with("```rust"))?;
+    let is_compiled = doctests.text.contains(&format!("../{}\")]", page.path));
+    let message = format!("has an example in Rust; add the page to `pages` in {DOCTESTS}");
+    (!is_compiled).then(|| Violation::new(&page.path, index + 1, message))
 }
 
 /// Finds Rust files below `src/` that no file declares as a module.
@@ -201,5 +213,15 @@ mod tests {
         let violations = check_header(&file(HEADER, header), &[file("ffi/c/src/lib.rs", source)]);
         let messages: Vec<_> = violations.iter().map(|violation| &*violation.message).collect();
         assert_eq!(messages, ["hm_write is exported and not in it", "hm_gone is not exported"]);
+    }
+
+    #[test]
+    fn a_page_with_an_example_in_rust_has_to_be_a_doctest() {
+        let file = |path: &str, text: &str| TextFile { path: path.into(), text: text.into() };
+        let doctests = file(DOCTESTS, "#[doc = include_str!(\"../../../docs/a.md\")]");
+        let line = |path, text| Some(check_examples(&file(path, text), &doctests)?.line);
+        assert_eq!(line("docs/a.md", "text\n```rust\n"), None);
+        assert_eq!(line("docs/b.md", "text\n```sh\n"), None);
+        assert_eq!(line("docs/b.md", "text\n```rust,no_run\n"), Some(2));
     }
 }
