@@ -49,6 +49,36 @@ fn on_a_kernel_with_an_old_io_uring_nodes_use_poll_and_doctor_says_so() {
 }
 
 #[test]
+fn backups_restores_and_checks_with_and_without_io_uring_fit_together() {
+    let scratch = Scratch::new();
+    let Some(library) = old_kernel(&scratch) else {
+        let name = "backups_restores_and_checks_with_and_without_io_uring_fit_together";
+        return skip(name, "there is no C compiler");
+    };
+    let path = |name: &str| scratch.path(name).to_str().unwrap().to_owned();
+    let run = |has_io_uring: bool, arguments: &[&str]| {
+        let mut command = Command::new(HALFMOON);
+        command.envs((!has_io_uring).then_some(("LD_PRELOAD", &library)));
+        let output = command.args(arguments).arg("--json").output().unwrap();
+        assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()
+    };
+
+    let dev = Dev::start_with(&scratch.path("data"), &["--engines", "1", "--segment-mib", "1"]);
+    dev.deploy(&example("each_kind"));
+    for has_io_uring in [true, false] {
+        let (backups, new) = (path("backups"), path(&format!("new-{has_io_uring}")));
+        let backup = run(has_io_uring, &["backup", &backups, "--data-dir", &path("data")]);
+        assert_eq!(run(!has_io_uring, &["backup", &backups, "--check"]), backup);
+        run(!has_io_uring, &["restore", &backups, "--data-dir", &new, "--members", "1"]);
+
+        let report = run(has_io_uring, &["verify", "--data-dir", &new]);
+        assert_eq!(report["end"], backup["position"]);
+        assert_eq!(report["state"]["binaries"], 1);
+    }
+}
+
+#[test]
 fn nodes_do_not_get_ctrl_c_and_end_when_their_supervisor_is_killed() {
     let scratch = Scratch::new();
     let dev = Dev::start_with(&scratch.path("data"), &["--segment-mib", "1"]);

@@ -22,6 +22,7 @@ use std::fmt;
 use std::pin::pin;
 use std::rc::Rc;
 
+use futures_util::future::try_join;
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::limits::{BINARY_PIECE_BYTES, KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES};
 use halfmoon_wire::{
@@ -424,7 +425,7 @@ impl State {
         let mut ranks = Vec::with_capacity(needed);
         let (cell, has_ranks) =
             (cell_read.next(1, pick_cell), add_ranks(&mut rank_read, &mut ranks, needed));
-        let (Some((first, cell)), true) = quorum::both(cell, has_ranks).await? else {
+        let (Some((first, cell)), true) = try_join(cell, has_ranks).await? else {
             return Ok(None);
         };
 

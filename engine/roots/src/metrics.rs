@@ -10,95 +10,52 @@ use halfmoon_transport::{TrafficGauge, carrier, metrics};
 /// Prints metrics that only the host of the engine knows, such as those of its process.
 pub type OfHost = Arc<dyn Fn() -> String + Send + Sync>;
 
-macro_rules! counters {
-    ($($name:ident: $kind:literal $help:literal;)*) => {
-        /// Counters and gauges. The engine's thread writes them, and the gateway's threads read them.
-        #[derive(Default)]
-        pub struct Metrics {
-            $(#[doc = $help] pub $name: AtomicU64,)*
-            latency: Histogram,
-            takeovers: Summary,
-            traffic: Arc<TrafficGauge>,
-            of_host: Option<OfHost>,
-        }
-
-        /// The counters at one moment.
-        #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-        pub struct Snapshot {
-            $(#[doc = $help] pub $name: u64,)*
-        }
-
-        impl Metrics {
-            /// The counters now. Each is exact, but they are not all of the same instant.
-            #[must_use]
-            pub fn snapshot(&self) -> Snapshot {
-                Snapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
-            }
-
-            /// The metrics in the text format of Prometheus.
-            #[must_use]
-            pub fn to_prometheus(&self) -> String {
-                let mut text = String::new();
-                $(
-                    let name = concat!("halfmoon_", stringify!($name));
-                    let value = self.$name.load(Ordering::Relaxed);
-                    metrics::print(&mut text, name, $kind, $help, value);
-                )*
-                self.latency.print(&mut text);
-                self.takeovers.print(&mut text);
-                carrier::print(&self.traffic.lanes(), &mut text);
-                text.extend(self.of_host.iter().map(|of_host| of_host()));
-                text
-            }
-        }
-    };
-}
-
-counters! {
-    ready: "gauge" "1 if this node serves, 0 if it starts, stops, or waits for something.";
-    requests_total: "counter" "Requests to run a function.";
-    requests_refused_total: "counter" "Requests refused for want of room.";
-    roots_finished_total: "counter" "Roots that ended with a result or an error of the function.";
-    roots_failed_total: "counter" "Roots that ended with an error of the function.";
-    roots_parked_total: "counter" "Roots that were parked because they failed too often.";
-    parked: "gauge" "Roots that are parked here, and wait to be resumed or cancelled.";
-    roots_taken_over_total: "counter" "Roots inherited from evicted engines.";
-    roots_taken_over_unfinished: "gauge" "Roots inherited from evicted engines that have not ended.";
-    roots_unfinished: "gauge" "Roots that run, wait or are parked here.";
-    attempts_total: "counter" "Attempts of roots.";
-    calls_total: "counter" "Calls between functions.";
-    appends_init_total: "counter" "Init records appended alone.";
-    appends_step_total: "counter" "Steps appended, fences left out.";
-    appends_fence_total: "counter" "Fences appended.";
-    appends_finish_total: "counter" "Finish records appended.";
-    appends_conflict_total: "counter" "Appends that lost to another record.";
-    turns_total: "counter" "Requests of transactions to reserve or claim objects, with or without a wait.";
-    turns_claimed_total: "counter" "Reservations that the other engines were asked to keep.";
-    reads_total: "counter" "Reads of objects by functions.";
-    writes_total: "counter" "Writes of objects by functions.";
-    values_landed_total: "counter" "Large values that storage wrote straight into a worker's memory.";
-    value_bytes_copied_total: "counter" "Bytes of large values that the engine copied on their way in.";
-    value_bytes_copied_out_total: "counter" "Bytes of large values that the engine copied on their way out.";
-    value_buffers_lent: "gauge" "Buffers of functions whose values may still be on their way to storage.";
-    workers: "gauge" "Worker processes.";
-    workers_busy: "gauge" "Worker processes that run an invocation.";
-    invocations_running: "gauge" "Invocations that have a place in a worker.";
-    workers_started_total: "counter" "Worker processes started.";
-    workers_killed_total: "counter" "Worker processes killed for breaking a rule or a deadline.";
-    workers_died_total: "counter" "Worker processes that ended, and were not killed by their engine.";
-    queue_waiting: "gauge" "Invocations that wait for a worker.";
-    applied_seqnum: "gauge" "The log is applied up to here.";
-    log_places: "gauge" "Places that the records in the log have within their tags.";
-    log_places_max: "gauge" "Limit of places: above it, nothing is ordered until the log is trimmed.";
-    log_records: "gauge" "Records that are in the log, and not trimmed.";
-    log_bytes: "gauge" "Bytes of the records that are in the log, and not trimmed.";
-    log_applied_bytes_total: "counter" "Bytes of all records that this engine has applied.";
-    safe_point_age_seconds: "gauge" "Age of the safe point; a long invocation holds it.";
-    lanes_tcp: "gauge" "Lanes to other nodes that are up, over TCP.";
-    lanes_rdma: "gauge" "Lanes to other nodes that are up, over RDMA.";
-    lane_bytes_tcp_total: "counter" "Bytes written to other nodes over TCP.";
-    lane_bytes_rdma_total: "counter" "Bytes written to other nodes over RDMA.";
-    lane_bytes_copied_total: "counter" "Bytes of large values that were copied before they left.";
+halfmoon_transport::define_metrics! {
+    "halfmoon_", others: Others;
+    ready: gauge "1 if this node serves, 0 if it starts, stops, or waits for something.";
+    requests_total: counter "Requests to run a function.";
+    requests_refused_total: counter "Requests refused for want of room.";
+    roots_finished_total: counter "Roots that ended with a result or an error of the function.";
+    roots_failed_total: counter "Roots that ended with an error of the function.";
+    roots_parked_total: counter "Roots that were parked because they failed too often.";
+    parked: gauge "Roots that are parked here, and wait to be resumed or cancelled.";
+    roots_taken_over_total: counter "Roots inherited from evicted engines.";
+    roots_taken_over_unfinished: gauge "Roots inherited from evicted engines that have not ended.";
+    roots_unfinished: gauge "Roots that run, wait or are parked here.";
+    attempts_total: counter "Attempts of roots.";
+    calls_total: counter "Calls between functions.";
+    appends_init_total: counter "Init records appended alone.";
+    appends_step_total: counter "Steps appended, fences left out.";
+    appends_fence_total: counter "Fences appended.";
+    appends_finish_total: counter "Finish records appended.";
+    appends_conflict_total: counter "Appends that lost to another record.";
+    turns_total: counter "Requests of transactions to reserve or claim objects, with or without a wait.";
+    turns_claimed_total: counter "Reservations that the other engines were asked to keep.";
+    reads_total: counter "Reads of objects by functions.";
+    writes_total: counter "Writes of objects by functions.";
+    values_landed_total: counter "Large values that storage wrote straight into a worker's memory.";
+    value_bytes_copied_total: counter "Bytes of large values that the engine copied on their way in.";
+    value_bytes_copied_out_total: counter "Bytes of large values that the engine copied on their way out.";
+    value_buffers_lent: gauge "Buffers of functions whose values may still be on their way to storage.";
+    workers: gauge "Worker processes.";
+    workers_busy: gauge "Worker processes that run an invocation.";
+    invocations_running: gauge "Invocations that have a place in a worker.";
+    workers_started_total: counter "Worker processes started.";
+    workers_killed_total: counter "Worker processes killed for breaking a rule or a deadline.";
+    workers_died_total: counter "Worker processes that ended, and were not killed by their engine.";
+    queue_waiting: gauge "Invocations that wait for a worker.";
+    applied_seqnum: gauge "The log is applied up to here.";
+    log_places: gauge "Places that the records in the log have within their tags.";
+    log_places_max: gauge "Limit of places: above it, nothing is ordered until the log is trimmed.";
+    log_records: gauge "Records that are in the log, and not trimmed.";
+    log_bytes: gauge "Bytes of the records that are in the log, and not trimmed.";
+    log_applied_bytes_total: counter "Bytes of all records that this engine has applied.";
+    safe_point_age_seconds: gauge "Age of the safe point; a long invocation holds it.";
+    lanes_tcp: gauge "Lanes to other nodes that are up, over TCP.";
+    lanes_rdma: gauge "Lanes to other nodes that are up, over RDMA.";
+    lane_bytes_tcp_total: counter "Bytes written to other nodes over TCP.";
+    lane_bytes_rdma_total: counter "Bytes written to other nodes over RDMA.";
+    lane_bytes_copied_total: counter "Bytes of large values that were copied before they left.";
 }
 
 /// Upper bounds of the latency buckets, in µs.
@@ -106,6 +63,15 @@ const BOUNDS_US: [u64; 16] = [
     100, 200, 300, 500, 750, 1_000, 1_500, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 500_000,
     2_500_000, 30_000_000,
 ];
+
+/// The metrics that are more than a number.
+#[derive(Default)]
+struct Others {
+    latency: Histogram,
+    takeovers: Summary,
+    traffic: Arc<TrafficGauge>,
+    of_host: Option<OfHost>,
+}
 
 /// A histogram of the latencies of requests.
 #[derive(Debug, Default)]
@@ -127,28 +93,44 @@ impl Metrics {
     /// Notes that all roots of an evicted engine have ended. `after` is the time since the eviction.
     pub fn taken_over(&self, after: Duration) {
         let us = u64::try_from(after.as_micros()).unwrap_or(u64::MAX);
-        self.takeovers.count.fetch_add(1, Ordering::Relaxed);
-        self.takeovers.sum_us.fetch_add(us, Ordering::Relaxed);
+        self.others.takeovers.count.fetch_add(1, Ordering::Relaxed);
+        self.others.takeovers.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 
     /// Makes the metrics of an engine. `traffic` measures its lanes.
     #[must_use]
     pub fn of(traffic: Arc<TrafficGauge>, of_host: OfHost) -> Self {
-        Self { traffic, of_host: Some(of_host), ..Self::default() }
+        let others = Others { traffic, of_host: Some(of_host), ..Others::default() };
+        Self { others, ..Self::default() }
     }
 
     /// Notes that a request was answered with a result. `after` is the time that it took.
     pub fn answered(&self, after: Duration) {
         let us = u64::try_from(after.as_micros()).unwrap_or(u64::MAX);
         let bucket = BOUNDS_US.partition_point(|bound| *bound < us);
-        self.latency.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        self.latency.sum_us.fetch_add(us, Ordering::Relaxed);
+        self.others.latency.buckets[bucket].fetch_add(1, Ordering::Relaxed);
+        self.others.latency.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 }
 
 /// Adds one.
 pub fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
+}
+
+impl Others {
+    fn print(&self, text: &mut String) {
+        self.latency.print(text);
+        self.takeovers.print(text);
+        carrier::print(&self.traffic.lanes(), text);
+        text.extend(self.of_host.iter().map(|of_host| of_host()));
+    }
+}
+
+impl fmt::Debug for Others {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Others").finish_non_exhaustive()
+    }
 }
 
 impl Histogram {

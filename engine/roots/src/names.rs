@@ -80,7 +80,7 @@ pub fn table(namespace: &str, table: &str) -> String {
 pub fn similar<'a>(wanted: &str, known: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut ranked: Vec<(usize, &str)> = Vec::new();
     for name in known {
-        let distance = distance(wanted, name);
+        let distance = strsim::levenshtein(wanted, name);
         let is_close = distance * 3 <= name.len().max(wanted.len());
         let contains = wanted.len() >= 3 && (name.contains(wanted) || wanted.contains(name));
         if is_close || contains {
@@ -90,26 +90,6 @@ pub fn similar<'a>(wanted: &str, known: impl Iterator<Item = &'a str>) -> Vec<St
 
     ranked.sort_unstable();
     ranked.into_iter().take(SUGGESTIONS_MAX).map(|(_, name)| name.to_owned()).collect()
-}
-
-/// The least number of insertions, deletions and replacements that turn `from` into `to` (the Levenshtein
-/// distance).
-fn distance(from: &str, to: &str) -> usize {
-    // One row of the usual table: entry `n` is the distance between the letters of `from` that were read so
-    // far and the first `n` letters of `to`.
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (index, letter) in from.bytes().enumerate() {
-        let mut diagonal = index;
-        row[0] = index + 1;
-        for (column, other) in to.bytes().enumerate() {
-            let replaced = diagonal + usize::from(letter != other);
-            diagonal = row[column + 1];
-            let deleted = diagonal + 1;
-            let inserted = row[column] + 1;
-            row[column + 1] = replaced.min(deleted).min(inserted);
-        }
-    }
-    row[to.len()]
 }
 
 #[cfg(test)]

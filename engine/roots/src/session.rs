@@ -238,7 +238,7 @@ async fn wait_until_deadline<T>(
     let mut check_ns = deadline_ns;
     loop {
         let check = engine.executor.sleep_until(check_ns);
-        if let Either::First(done) = first_of(&mut session, check).await {
+        if let Either::Left(done) = first_of(&mut session, check).await {
             return Some(done);
         }
 
@@ -436,9 +436,9 @@ async fn wait_and_send_init<T>(
     loop {
         let asked_or_answered = first_of(tree.need_init.notified(), attempt.watch_init());
         match first_of(wait.as_mut(), asked_or_answered).await {
-            Either::First(done) => return Ok(done),
-            Either::Second(Either::First(())) => attempt.send_init().await?,
-            Either::Second(Either::Second(answered)) => answered?,
+            Either::Left(done) => return Ok(done),
+            Either::Right(Either::Left(())) => attempt.send_init().await?,
+            Either::Right(Either::Right(answered)) => answered?,
         }
     }
 }

@@ -2,9 +2,12 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+
+pub use futures_util::future::Either;
+use futures_util::future::select;
 
 /// The sending end of a one-shot channel within one thread. [`slot`] makes one.
 pub struct SlotSender<T>(Rc<Shared<T>>);
@@ -107,34 +110,20 @@ pub async fn give_way() {
     .await;
 }
 
-/// The result of [`first_of`]: the output of the future that was ready first.
-pub enum Either<A, B> {
-    /// The output of the future `a`.
-    First(A),
-    /// The output of the future `b`.
-    Second(B),
-}
-
 /// Waits until one of two futures is ready, and drops the other one. If both are ready, `a` wins.
 pub async fn first_of<A, B>(
     a: impl Future<Output = A>,
     b: impl Future<Output = B>,
 ) -> Either<A, B> {
-    let mut a = std::pin::pin!(a);
-    let mut b = std::pin::pin!(b);
-    std::future::poll_fn(|context| {
-        if let Poll::Ready(value) = a.as_mut().poll(context) {
-            return Poll::Ready(Either::First(value));
-        }
-        b.as_mut().poll(context).map(Either::Second)
-    })
-    .await
+    match select(pin!(a), pin!(b)).await {
+        Either::Left((a, _)) => Either::Left(a),
+        Either::Right((b, _)) => Either::Right(b),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::pin::pin;
 
     fn poll<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
         future.poll(&mut Context::from_waker(Waker::noop()))

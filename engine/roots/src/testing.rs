@@ -130,9 +130,16 @@ pub type Script = fn(&Value, u64) -> Message;
 /// A host that runs the same script for all functions.
 pub struct Scripted(pub Script);
 
+/// Sees what an engine sends to the functions that a script runs.
+pub(crate) trait Watcher {
+    fn invoked(&self, invocation: &Invocation<'_>);
+    fn answered(&self, answer: &Outcome<'_>);
+}
+
 /// An invocation that a script runs.
 struct ScriptedWorker {
     script: Script,
+    watcher: Option<Rc<dyn Watcher>>,
     input: RefCell<Value>,
     /// The number of messages that the function has sent.
     sent: Cell<u64>,
@@ -140,15 +147,21 @@ struct ScriptedWorker {
 
 impl Host for Scripted {
     fn acquire(self: Rc<Self>, _request: WorkerRequest) -> Acquiring {
-        let (script, input, sent) = (self.0, RefCell::default(), Cell::new(0));
-        Box::pin(
-            async move { Ok(Box::new(ScriptedWorker { script, input, sent }) as Box<dyn Worker>) },
-        )
+        scripted_worker(self.0, None)
     }
+}
+
+/// A worker that runs one invocation by a script.
+pub(crate) fn scripted_worker(script: Script, watcher: Option<Rc<dyn Watcher>>) -> Acquiring {
+    let worker = ScriptedWorker { script, watcher, input: RefCell::default(), sent: Cell::new(0) };
+    Box::pin(async { Ok(Box::new(worker) as Box<dyn Worker>) })
 }
 
 impl Worker for ScriptedWorker {
     fn invoke(&self, invocation: &Invocation<'_>) -> Result<(), WorkerLost> {
+        if let Some(watcher) = &self.watcher {
+            watcher.invoked(invocation);
+        }
         self.input.replace(invocation.input.clone());
         Ok(())
     }
@@ -158,7 +171,10 @@ impl Worker for ScriptedWorker {
         Poll::Ready(Ok((self.script)(&self.input.borrow(), sent)))
     }
 
-    fn reply(&self, _id: u64, _answer: &Outcome<'_>) -> Result<(), WorkerLost> {
+    fn reply(&self, _id: u64, answer: &Outcome<'_>) -> Result<(), WorkerLost> {
+        if let Some(watcher) = &self.watcher {
+            watcher.answered(answer);
+        }
         Ok(())
     }
 

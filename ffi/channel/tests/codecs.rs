@@ -7,6 +7,7 @@ use halfmoon_channel::limits::{
 use halfmoon_channel::{
     Buffer, Data, EndReason, Finish, Invoke, Level, Operation, Outcome, Refusal, Request, ToWorker,
 };
+use halfmoon_fuzz::Fuzzer;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -223,4 +224,46 @@ fn the_largest_message_fits_into_an_entry() {
     let mut into = Vec::new();
     Request::Ask { id: 1, operation }.encode(&mut into).unwrap();
     assert!(into.len() <= ENTRY_MAX_BYTES);
+}
+
+#[test]
+fn channel_messages_survive_fuzzing() {
+    let mut samples = Vec::new();
+    for buffer in [None, Some(Buffer { offset: 4096, len: 5000, generation: 1 })] {
+        let parts = Parts {
+            table: "table".to_owned(),
+            key: b"key".to_vec(),
+            function: "function".to_owned(),
+            text: "text".to_owned(),
+            bytes: b"bytes".to_vec(),
+            buffer,
+            number: 1,
+            wide_number: 2,
+            small_number: 3,
+            code: 0,
+            random_bytes: [4; 32],
+        };
+        let mut bytes = Vec::new();
+        for message in parts.messages_to_worker() {
+            message.encode(&mut bytes).unwrap();
+            samples.push(vec![bytes.clone()]);
+        }
+        for request in parts.requests() {
+            request.encode(&mut bytes).unwrap();
+            samples.push(vec![bytes.clone()]);
+        }
+    }
+
+    let mut again = Vec::new();
+    Fuzzer::new("channel messages", samples).run(|case| {
+        let to_worker = ToWorker::decode(&case[0]).map(|message| {
+            message.encode(&mut again).unwrap();
+            assert_eq!(ToWorker::decode(&again), Ok(message));
+        });
+        let request = Request::decode(&case[0]).map(|request| {
+            request.encode(&mut again).unwrap();
+            assert_eq!(Request::decode(&again), Ok(request));
+        });
+        to_worker.is_ok() || request.is_ok()
+    });
 }

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use halfmoon_channel::{
-    ChannelConfig, ChannelError, Data, Doorbell, EngineSide, Finish, Inbox, Invoke, Operation,
-    Outcome, Request, WorkerSide,
+    Buffer, ChannelConfig, ChannelError, Data, Doorbell, EngineSide, Finish, Inbox, Invoke, Level,
+    Operation, Outcome, Request, WorkerSide,
 };
+use halfmoon_fuzz::Fuzzer;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -191,7 +192,7 @@ fn a_worker_that_scribbles_while_the_engine_reads_harms_only_itself() {
         });
 
         for _ in 0..200 {
-            drop(worker.log(halfmoon_channel::Level::Info, "a line"));
+            drop(worker.log(Level::Info, "a line"));
             if !test.turn() {
                 break;
             }
@@ -322,4 +323,53 @@ fn a_worker_says_hello_first_and_once() {
     let mut forger = Forger { test: TestEngine::new(), head: 0 };
     let refused = forger.send(&Request::Hello { version: 77, sdk: "from the future" });
     assert!(matches!(refused, Err(ChannelError::Version { theirs: 77 })));
+}
+
+/// The first byte of a piece of a case that is no message. An offset of four bytes follows, and then what the
+/// worker writes there.
+const SCRIBBLE: u8 = 0xfe;
+
+/// What a worker of this version sends during an invocation.
+fn conversation(version: u32) -> Vec<Vec<u8>> {
+    let ask = |id, operation| Request::Ask { id, operation };
+    let shared = Data::Shared(Buffer { offset: 128 * 1024, len: 5000, generation: 1 });
+    let requests = [
+        Request::Hello { version, sdk: "forged" },
+        ask(1, Operation::Read { table: "t", key: b"k" }),
+        ask(2, Operation::Write { table: "t", key: b"k", value: Some(shared) }),
+        Request::Release(Buffer { offset: 0, len: 3000, generation: 1 }),
+        Request::Log { level: Level::Info, text: "a line" },
+        ask(3, Operation::Call { function: "g", input: Data::Inline(b"in") }),
+        Request::Finish(Finish::Returned(Data::Inline(b"out"))),
+    ];
+
+    let mut pieces = Vec::from(requests.map(|request| {
+        let mut bytes = Vec::new();
+        request.encode(&mut bytes).unwrap();
+        bytes
+    }));
+    // One message names its slot.
+    pieces[4].splice(0..0, [0xff, 0, 0, 0, 0]);
+    pieces.push([&[SCRIBBLE][..], &(CONTROL as u32).to_le_bytes(), &[0; 8]].concat());
+    pieces
+}
+
+#[test]
+fn channel_conversations_survive_fuzzing() {
+    let versions = [halfmoon_channel::LAYOUT_VERSION, halfmoon_channel::MANY_INVOCATIONS_VERSION];
+    let fuzzer = Fuzzer::new("channel conversations", versions.map(conversation).into());
+    Fuzzer { cases: 2000, ..fuzzer }.run(|case| {
+        let mut forger = Forger { test: TestEngine::new(), head: 0 };
+        case.iter().all(|piece| {
+            if let Some((offset, bytes)) =
+                piece.strip_prefix(&[SCRIBBLE]).and_then(<[u8]>::split_first_chunk)
+            {
+                let offset = u64::from(u32::from_le_bytes(*offset)) % (TO_ENGINE + 256 * 1024);
+                forger.test.write(offset, bytes);
+            } else {
+                forger.push(piece, piece.len() as u32, 1 + piece.len().div_ceil(8) as u64);
+            }
+            forger.test.turn()
+        })
+    });
 }

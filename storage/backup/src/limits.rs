@@ -8,6 +8,9 @@ use std::time::Duration;
 /// A backup begins its next file once the current one has reached this size. Up to three such files are in
 /// memory at a time.
 pub const PART_BYTES: usize = 32 << 20;
+/// The longest file that a manifest may name. It is read into memory. A file ends with the first record or
+/// entry beyond [`PART_BYTES`], so real ones are much shorter.
+pub const PART_MAX_BYTES: u64 = 256 << 20;
 /// How long it may take to connect to a storage node.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a storage node may take to answer.

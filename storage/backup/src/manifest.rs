@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use halfmoon_meta::cluster::MEMBERS_MAX;
 use halfmoon_meta::{Authentication, Durability};
 use halfmoon_wire::SeqNum;
 use serde::{Deserialize, Serialize};
 
 use crate::BackupError;
+use crate::limits::PART_MAX_BYTES;
 
 /// The file name of the manifest.
 pub(crate) const NAME: &str = "backup.json";
@@ -109,7 +111,24 @@ impl Manifest {
             return Err(damaged("its checksum does not match".to_owned()));
         }
 
-        Ok(manifest)
+        match manifest.impossible_field() {
+            Some(field) => Err(damaged(format!("its field `{field}` has an impossible value"))),
+            None => Ok(manifest),
+        }
+    }
+
+    /// The name of a field that no backup can have like this. A checksum does not rule that out, because
+    /// other programs may write manifests, too.
+    fn impossible_field(&self) -> Option<&'static str> {
+        let is_possible = |part: &Part| part.bytes <= PART_MAX_BYTES && !part.name.contains('/');
+        let fields = [
+            ("members", self.members <= MEMBERS_MAX),
+            ("cut", self.start <= self.cut && self.cut <= u64::MAX / 2),
+            ("start_epoch", self.start == 0 || self.start_epoch[1] <= self.start),
+            ("log", self.log.iter().all(is_possible)),
+            ("state", self.state.iter().all(is_possible)),
+        ];
+        fields.into_iter().find(|(_, is_possible)| !is_possible).map(|(field, _)| field)
     }
 }
 

@@ -3,8 +3,13 @@
 //!
 //! A thread of its own writes the parts, so the backup can go on reading from the storage nodes.
 
+use std::fs::File;
+use std::io;
+use std::path::Path;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
+
+use halfmoon_files::{Files, Reader, Span};
 
 use crate::limits::{LOG_RETRY, PART_BYTES};
 use crate::manifest::Part;
@@ -102,18 +107,56 @@ fn pause() -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Reads a part, and compares its length and checksum with those in the manifest.
-pub(crate) fn read(target: &Target, part: &Part) -> Result<Vec<u8>, BackupError> {
-    let damaged = |why: String| BackupError::Damaged { place: target.described(&part.name), why };
-    let content = target.read(&part.name)?.ok_or_else(|| damaged("it is missing".to_owned()))?;
-    if content.len() as u64 != part.bytes {
-        return Err(damaged(format!("it has {} bytes instead of {}", content.len(), part.bytes)));
-    }
-    if blake3::hash(&content).to_hex().as_str() != part.blake3 {
-        return Err(damaged("its checksum does not match".to_owned()));
-    }
+/// Reads parts, and compares their lengths and checksums with those in the manifest. `visit` is called with
+/// each part and its content, in order.
+pub(crate) fn read_each(
+    target: &Target,
+    parts: &[Part],
+    mut visit: impl FnMut(&Part, &[u8]) -> Result<(), BackupError>,
+) -> Result<(), BackupError> {
+    let damaged =
+        |part: &Part, why| BackupError::Damaged { place: target.described(&part.name), why };
+    let missing = |part| damaged(part, "it is missing".to_owned());
+    let mut check_and_visit = |part, content: &[u8]| {
+        check_len(part, content.len()).map_err(|why| damaged(part, why))?;
+        if blake3::hash(content).to_hex().as_str() != part.blake3 {
+            return Err(damaged(part, "its checksum does not match".to_owned()));
+        }
+        visit(part, content)
+    };
 
-    Ok(content)
+    let Some(directory) = target.path() else {
+        return parts.iter().try_for_each(|part| {
+            check_and_visit(part, &target.read(&part.name)?.ok_or_else(|| missing(part))?)
+        });
+    };
+
+    let mut reader = Reader::new(Files::best(), parts.iter().map(|part| open(directory, part)));
+    for part in parts {
+        match reader.read_next() {
+            Ok(content) => check_and_visit(part, content)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing(part)),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                return Err(damaged(part, error.to_string()));
+            }
+            Err(error) => return Err(target.io_error("read", &part.name, &error)),
+        }
+    }
+    Ok(())
+}
+
+/// Opens the file of a part. A file of another length is invalid data, so it is not read into memory.
+fn open(directory: &Path, part: &Part) -> io::Result<Span> {
+    let span = Span::whole(File::open(directory.join(&part.name))?)?;
+    check_len(part, span.len).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
+    Ok(span)
+}
+
+fn check_len(part: &Part, len: usize) -> Result<(), String> {
+    if len as u64 == part.bytes {
+        return Ok(());
+    }
+    Err(format!("it has {len} bytes instead of {}", part.bytes))
 }
 
 /// Returns the error for a part whose checksum is right, but whose content does not parse.

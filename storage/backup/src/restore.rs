@@ -11,9 +11,10 @@ use halfmoon_meta::{ClusterError, ClusterInfo, MetaStore};
 use halfmoon_storage::{DirectoryFiller, FilledDirectory, LogBeginning, Restoration, RoleConfig};
 use halfmoon_wire::{Epoch, EpochStart, Incarnation, NodeId, SeqNum};
 
-use crate::manifest::{Manifest, Part};
-use crate::parts::{self, Entry};
-use crate::{Backup, BackupError, Target};
+use crate::check::{Content, read_checked};
+use crate::manifest::Manifest;
+use crate::parts::Entry;
+use crate::{Backup, BackupError};
 
 /// A cluster that was founded from a backup.
 pub struct NewCluster {
@@ -38,7 +39,7 @@ pub fn restore(
     directories: &[(NodeId, PathBuf)],
     progress: impl FnMut(u64),
 ) -> Result<NewCluster, BackupError> {
-    let Backup { manifest, target } = backup;
+    let manifest = &backup.manifest;
     if let Some((node, _)) = directories.iter().find(|(node, _)| !members.contains(node)) {
         return Err(no_member(*node, members));
     }
@@ -64,7 +65,7 @@ pub fn restore(
         }
     }
 
-    fill(manifest, target, &mut unfilled, progress)?;
+    fill(backup, &mut unfilled, progress)?;
     for (node, filler) in unfilled {
         filled.push((node, filler.finish(SeqNum(manifest.folded))?));
     }
@@ -84,42 +85,23 @@ fn no_member(node: NodeId, members: &[NodeId]) -> BackupError {
 
 /// Writes the whole backup to each of these directories.
 fn fill(
-    manifest: &Manifest,
-    target: &Target,
+    backup: &Backup,
     directories: &mut [(NodeId, Box<DirectoryFiller>)],
-    mut progress: impl FnMut(u64),
+    progress: impl FnMut(u64),
 ) -> Result<(), BackupError> {
     if directories.is_empty() {
         return Ok(());
     }
 
-    let mut bytes = 0;
-    let mut read = |part: &Part| {
-        let content = parts::read(target, part)?;
-        bytes += part.bytes;
-        progress(bytes);
-        Ok::<_, BackupError>(content)
-    };
-    for part in &manifest.log {
-        let records = read(part)?;
+    read_checked(backup, progress, |content| {
         for (_, directory) in &mut *directories {
-            directory.add_records(&records)?;
-        }
-    }
-
-    for part in &manifest.state {
-        let content = read(part)?;
-        let mut rest = &content[..];
-        while !rest.is_empty() {
-            let Entry { key, value } =
-                parts::take_entry(&mut rest).ok_or_else(|| parts::not_parsed(target, part))?;
-            for (_, directory) in &mut *directories {
-                directory.add_value(key, value)?;
+            match &content {
+                Content::Records(records) => directory.add_records(records)?,
+                Content::Entry(Entry { key, value }) => directory.add_value(key, value)?,
             }
         }
-    }
-
-    Ok(())
+        Ok(())
+    })
 }
 
 /// Lets the node start with its filled directory. From then on, no other directory can be filled for this
@@ -169,6 +151,7 @@ mod tests {
     use halfmoon_meta::FileStore;
 
     use super::*;
+    use crate::Target;
 
     #[test]
     fn a_restore_with_other_members_names_those_of_the_founded_cluster() {
@@ -184,3 +167,6 @@ mod tests {
         assert_eq!(error.to_string(), no_member(NodeId(4), &founders).to_string());
     }
 }
+
+#[cfg(test)]
+mod fuzzing;

@@ -584,6 +584,6 @@ mod tests {
         })
         .unwrap();
 
-        assert_eq!(parts::read(&output.target, &log.parts[0]).unwrap(), record(1));
+        assert_eq!(output.target.read(&log.parts[0].name).unwrap(), Some(record(1)));
     }
 }

@@ -3,11 +3,12 @@
 //! Each backup has a directory of its own there. Its name is the time at which the backup was begun.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use halfmoon_files::{Files, Writer};
 use object_store::path::Path as Key;
 
 use crate::BackupError;
@@ -110,6 +111,14 @@ impl Target {
         (self.warn)(line);
     }
 
+    /// The path of this directory. `None` if it is in a bucket.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        match &self.place {
+            Place::Directory(path) => Some(path),
+            Place::Bucket { .. } => None,
+        }
+    }
+
     /// Returns the subdirectory with this name.
     pub(crate) fn below(&self, name: &str) -> Self {
         self.at(match &self.place {
@@ -147,7 +156,7 @@ impl Target {
     pub(crate) fn write(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
         match &self.place {
             Place::Directory(path) => {
-                write(path, name, &bytes).map_err(|error| self.io_error("write", name, &error))
+                write(path, name, bytes).map_err(|error| self.io_error("write", name, &error))
             }
             Place::Bucket { bucket, key, .. } => self.ask("write", name, |on_retry| {
                 bucket.put(&key.clone().join(name), bytes, on_retry)
@@ -242,11 +251,12 @@ impl Target {
 }
 
 /// Writes a file under a temporary name, and renames it once it is durable.
-fn write(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+fn write(directory: &Path, name: &str, bytes: Vec<u8>) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let temporary = directory.join(format!(".{name}.new"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
+    let (file, mut writer) = (File::create(&temporary)?, Writer::new(Files::best()));
+    let written = writer.write(&file, 0, bytes.into()).and_then(|()| writer.wait());
+    written.map_err(|error| error.source)?;
     file.sync_all()?;
     fs::rename(&temporary, directory.join(name))?;
     File::open(directory)?.sync_all()?;

@@ -118,6 +118,10 @@ struct Header {
 const MAGIC: u32 = 0x4253_4d48; // "HMSB"
 const VERSION: u16 = 1;
 
+/// The highest number of a segment, a batch, a start of the node, or a record. No log gets this far, so code
+/// may count on from any number that it has read.
+const NUMBER_MAX: u64 = u64::MAX / 2;
+
 /// The size on disk of a batch with a body of `body_len` bytes.
 #[must_use]
 pub const fn batch_bytes(body_len: usize) -> usize {
@@ -167,7 +171,9 @@ impl<'a> Batch<'a> {
             && header.version == VERSION
             && header.log == log.0
             && header.segment == segment.0;
-        if !is_ours {
+        let last_record = if header.kind == BatchKind::Records as u16 { header.last } else { 0 };
+        let highest = header.segment.max(header.number).max(header.life).max(last_record);
+        if !is_ours || highest > NUMBER_MAX {
             return None;
         }
 

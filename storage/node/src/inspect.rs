@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
+use halfmoon_files::Files;
 use halfmoon_fold::Base;
 use halfmoon_log::limits::TAIL_MAX_BYTES;
 use halfmoon_log::{Contents, LogConfig, LogId, Recovered, extract};
@@ -117,7 +118,7 @@ impl Inspection {
         let mut tries = if is_running { TRIES_MAX } else { 1 };
         let (log, segments) = loop {
             tries -= 1;
-            match log_dir.scan(config, EmptyLog::IsDamaged, |_| {}) {
+            match log_dir.scan(Files::best(), config, EmptyLog::IsDamaged, |_| {}) {
                 Ok((log, segments)) => break (log, segments.len()),
                 Err(error) if tries == 0 => return Err(error),
                 Err(_) => {}
@@ -181,8 +182,7 @@ impl Inspection {
     pub fn records(&self, mut visit: impl FnMut(RecordRef<'_>)) -> Result<(), NodeError> {
         let log_dir = SegmentDir::open_read_only(self.root.join("log"));
         let mut records = Vec::new();
-        for run in self.log.runs() {
-            let bytes = log_dir.read_run(&run)?;
+        log_dir.read_runs(Files::best(), &self.log, |run, bytes| {
             let damaged = || NodeError::Damaged {
                 segment: run.segment,
                 offset: run.offset,
@@ -191,16 +191,15 @@ impl Inspection {
 
             records.clear();
             let (log, from) = (self.identity.log, run.first);
-            let last = extract(log, &run, &bytes, from, usize::MAX, &mut records);
+            let last = extract(log, run, bytes, from, usize::MAX, &mut records);
             if last != Some(run.last) {
                 return Err(damaged());
             }
             for record in Records::new(&records) {
                 visit(record.map_err(|_| damaged())?);
             }
-        }
-
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Lists the damaged files of the node's state store. Other members have their contents, and the node
@@ -228,7 +227,8 @@ impl Inspection {
         let state_dir = SegmentDir::open_read_only(self.root.join("state"));
         let config = log_config(self.identity.state, Contents::Opaque);
         let mut puts = PutReader::default();
-        let (log, _) = state_dir.scan(config, EmptyLog::IsDamaged, |batch| puts.take(batch))?;
+        let (log, _) =
+            state_dir.scan(Files::best(), config, EmptyLog::IsDamaged, |batch| puts.take(batch))?;
 
         // A node that is copying the state may lack what the copy will still bring.
         let trimmed = if self.identity.has_all_state { log.summary().trimmed.0 } else { 0 };

@@ -12,11 +12,11 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::Thread;
 
+use halfmoon_files::{Files, WriteError, Writer};
 use halfmoon_fold::{Fold, Task};
 use halfmoon_log::limits::WRITE_MAX_BYTES;
 use halfmoon_log::{FollowError, Log, LogConfig, LogId, Recovered};
@@ -64,10 +64,11 @@ pub enum Restoration {
 
 /// Writes the records and the state of a backup into the directory of one node.
 pub struct DirectoryFiller {
-    directory: DataDir,
-    identity: Identity,
     log: LogFiles,
     state_log: LogFiles,
+    /// The lock of the directory. It is dropped after the logs, whose writes have ended by then.
+    directory: DataDir,
+    identity: Identity,
     /// The epoch in which the records are written.
     epoch: Epoch,
     /// Records for the next write.
@@ -89,7 +90,8 @@ struct LogFiles {
     dir: SegmentDir,
     /// The segment that is being written.
     segment: Segment<Arc<File>>,
-    buffer: AlignedBuffer,
+    /// Has the writes to that segment that are under way.
+    writer: Writer,
 }
 
 /// Wakes the thread that waits for the embedded database.
@@ -258,8 +260,7 @@ impl LogFiles {
     fn create(dir: SegmentDir, config: LogConfig) -> Result<Self, NodeError> {
         let log = Log::resume(config, Recovered::empty());
         let segment = dir.prepare(log.segment_wanted(), 0)?;
-        let buffer = AlignedBuffer::zeroed(WRITE_MAX_BYTES);
-        let mut files = Self { log, dir, segment, buffer };
+        let mut files = Self { log, dir, segment, writer: Writer::new(Files::best()) };
         files.write()?;
         Ok(files)
     }
@@ -267,15 +268,16 @@ impl LogFiles {
     /// Writes what the log has accepted. It is durable once [`Self::finish`] has returned.
     fn write(&mut self) -> Result<(), NodeError> {
         while !self.log.is_idle() {
-            let Some(write) = self.log.next_write(self.segment.id, self.buffer.bytes_mut()) else {
+            let mut buffer = AlignedBuffer::zeroed(WRITE_MAX_BYTES);
+            let Some(write) = self.log.next_write(self.segment.id, buffer.bytes_mut()) else {
                 // The segment is full.
                 self.sync()?;
                 self.segment = self.dir.prepare(self.log.segment_wanted(), 0)?;
                 continue;
             };
-            let (segment, offset) = (write.segment, write.offset);
-            let written = self.segment.file.write_all_at(&self.buffer.bytes()[..write.len], offset);
-            written.map_err(|source| NodeError::Flush { segment, offset, source })?;
+            let bytes = halfmoon_files::share(buffer).slice(..write.len);
+            let begun = self.writer.write(&self.segment.file, write.offset, bytes);
+            begun.map_err(|error| self.not_written(error))?;
             self.log.completed(write.number);
         }
 
@@ -292,10 +294,14 @@ impl LogFiles {
         self.sync()
     }
 
-    fn sync(&self) -> Result<(), NodeError> {
-        let (segment, offset) = (self.segment.id, 0);
+    fn sync(&mut self) -> Result<(), NodeError> {
+        self.writer.wait().map_err(|error| self.not_written(error))?;
         let synced = self.segment.file.sync_data();
-        synced.map_err(|source| NodeError::Flush { segment, offset, source })
+        synced.map_err(|source| self.not_written(WriteError { offset: 0, source }))
+    }
+
+    fn not_written(&self, WriteError { offset, source }: WriteError) -> NodeError {
+        NodeError::Flush { segment: self.segment.id, offset, source }
     }
 }
 

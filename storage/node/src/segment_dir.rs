@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use halfmoon_files::{Files, Reader, Span};
 use halfmoon_log::{Batch, Log, LogConfig, Recovered, Run, Scan, SegmentId};
 use halfmoon_reactor::AlignedBuffer;
 use rustix::fs::{Advice, fadvise};
@@ -67,7 +68,7 @@ impl SegmentDir {
         empty_log: EmptyLog,
         visit: impl FnMut(&Batch<'_>),
     ) -> Result<OpenedLog<Arc<File>>, NodeError> {
-        let (recovered, ids) = self.scan(config, empty_log, visit)?;
+        let (recovered, ids) = self.scan(Files::PLAIN, config, empty_log, visit)?;
         self.resume(config, recovered, &ids)
     }
 
@@ -75,6 +76,7 @@ impl SegmentDir {
     /// files.
     pub(crate) fn scan(
         &self,
+        files: Files,
         config: LogConfig,
         empty_log: EmptyLog,
         mut visit: impl FnMut(&Batch<'_>),
@@ -82,27 +84,21 @@ impl SegmentDir {
         let corrupt = |source| NodeError::Corrupt { path: self.path.clone(), source };
         let ids = self.list()?;
         let mut scan = Scan::new(config);
-        let mut bytes = Vec::new();
+        let segments = ids.iter().map(|id| {
+            let file = File::open(self.segment_path(*id))?;
+            // An earlier process may have written data without flushing it. Whatever is read back counts as
+            // durable, so it is flushed now.
+            file.sync_data()?;
+            Span::whole(file)
+        });
 
+        let mut reader = Reader::new(files, segments);
         for id in &ids {
             let path = self.segment_path(*id);
-            let mut read = || {
-                let file = File::open(&path)?;
-                // An earlier process may have written data without flushing it. Whatever is read back counts
-                // as durable, so it is flushed now.
-                file.sync_data()?;
-                let len = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
-                if bytes.len() != len {
-                    // A new vector gets zeroed pages from the system. Resizing the old one would fill it with
-                    // zeros here, which takes longer than the read.
-                    bytes = vec![0; len];
-                }
-                file.read_exact_at(&mut bytes, 0)
-            };
-
-            read().map_err(NodeError::directory("read", &path))?;
-            scan.segment(*id, &bytes, &mut visit).map_err(corrupt)?;
+            let bytes = reader.read_next().map_err(NodeError::directory("read", &path))?;
+            scan.segment(*id, bytes, &mut visit).map_err(corrupt)?;
         }
+        drop(reader);
 
         let recovered = scan.finish().map_err(corrupt)?;
         if recovered.is_empty() && empty_log == EmptyLog::IsDamaged {
@@ -145,15 +141,24 @@ impl SegmentDir {
         }))
     }
 
-    /// Reads the bytes of a run from its segment.
-    pub(crate) fn read_run(&self, run: &Run) -> Result<Vec<u8>, NodeError> {
-        let path = self.segment_path(run.segment);
-        let read = || {
-            let mut bytes = vec![0; usize::try_from(run.bytes).map_err(io::Error::other)?];
-            File::open(&path)?.read_exact_at(&mut bytes, run.offset)?;
-            Ok(bytes)
-        };
-        read().map_err(NodeError::directory("read", &path))
+    /// Reads the runs of a log from their segments. `visit` is called with each run and its bytes, in order.
+    pub(crate) fn read_runs(
+        &self,
+        files: Files,
+        log: &Recovered,
+        mut visit: impl FnMut(&Run, &[u8]) -> Result<(), NodeError>,
+    ) -> Result<(), NodeError> {
+        let spans = log.runs().map(|run| {
+            let len = usize::try_from(run.bytes).map_err(io::Error::other)?;
+            Ok(Span { file: File::open(self.segment_path(run.segment))?, offset: run.offset, len })
+        });
+
+        let mut reader = Reader::new(files, spans);
+        for run in log.runs() {
+            let path = self.segment_path(run.segment);
+            visit(&run, reader.read_next().map_err(NodeError::directory("read", &path))?)?;
+        }
+        Ok(())
     }
 
     /// Continues a log that was read back: opens its segments, and recycles the files after its end.

@@ -15,15 +15,28 @@ pub fn print(text: &mut String, name: &str, kind: &str, help: &str, value: impl 
     writeln!(text, "{name} {value}").ok();
 }
 
+/// The name of a metric for Prometheus. That of a counter ends in `_total`.
+#[must_use]
+pub fn full_name(name: &str, kind: &str) -> String {
+    let ending = if kind == "counter" && !name.ends_with("_total") { "_total" } else { "" };
+    format!("{name}{ending}")
+}
+
 /// Defines the types `Metrics` and `Snapshot`. A single thread writes the `Metrics`, and any thread may read
 /// them. A `Snapshot` has their values at one moment. For Prometheus, each name gets the prefix in front, and
-/// the name of a counter gets `_total` at its end.
+/// the name of a counter gets `_total` at its end, unless it has that already.
+///
+/// After the prefix may come a private field for metrics that are more than a number, with its type. The type
+/// has a method `print`, which adds their lines to the text.
 #[macro_export]
 macro_rules! define_metrics {
-    ($prefix:literal; $($name:ident: $kind:ident $help:literal;)*) => {
+    ($prefix:literal $(, $field:ident: $type:ty)?; $($name:ident: $kind:ident $help:literal;)*) => {
         /// The metrics of a node.
         #[derive(Default, Debug)]
-        pub struct Metrics { $(#[doc = $help] pub $name: ::std::sync::atomic::AtomicU64,)* }
+        pub struct Metrics {
+            $(#[doc = $help] pub $name: ::std::sync::atomic::AtomicU64,)*
+            $($field: $type,)?
+        }
 
         /// The metrics at one moment. The values are read one after the other, and not atomically.
         #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -46,11 +59,11 @@ macro_rules! define_metrics {
             pub fn to_prometheus(&self) -> String {
                 let (now, mut text) = (self.snapshot(), String::new());
                 $(
-                    let kind = stringify!($kind);
-                    let ending = if kind == "counter" { "_total" } else { "" };
-                    let name = format!(concat!($prefix, stringify!($name), "{}"), ending);
+                    let (name, kind) = (concat!($prefix, stringify!($name)), stringify!($kind));
+                    let name = $crate::metrics::full_name(name, kind);
                     $crate::metrics::print(&mut text, &name, kind, $help, now.$name);
                 )*
+                $(self.$field.print(&mut text);)?
                 text
             }
         }

@@ -2,6 +2,7 @@
 //! panic.
 #![allow(missing_docs, reason = "tests")]
 
+use halfmoon_fuzz::Fuzzer;
 use halfmoon_wire::*;
 use proptest::prelude::*;
 
@@ -81,7 +82,7 @@ fn samples() -> Vec<Message<'static>> {
         EpochStart { epoch: Epoch(4), first: SeqNum(9) },
     ];
 
-    let mut samples = [read_samples(), state_samples()].concat();
+    let mut samples = [read_samples(), state_samples(), refill_samples()].concat();
     samples.extend([
         Message::Append {
             epoch: Epoch(2),
@@ -236,6 +237,18 @@ fn state_samples() -> Vec<Message<'static>> {
     ]
 }
 
+/// The messages of a refill.
+fn refill_samples() -> Vec<Message<'static>> {
+    let compare = |outline| {
+        let request = StateRequest::Compare { after: b"c", upto: b"v", outline };
+        Message::State { token: 1, epoch: Epoch(2), request }
+    };
+    let items = vec![StoredItem { key: b"c", total: 9, bytes: b"part" }];
+    let reply = StateReply::Missed { items, end: false, latest: SeqNum(5) };
+    let missed = Message::StateAnswer { token: 1, reply };
+    vec![compare(Outline::Digest(7)), compare(Outline::Whole(b"keys")), missed]
+}
+
 #[test]
 fn every_message_comes_back_as_it_was() {
     for message in samples() {
@@ -368,15 +381,34 @@ fn two_logs_agree_up_to_the_last_position_of_the_same_epoch() {
 }
 
 #[test]
-fn the_messages_of_a_refill_are_read_back() {
-    let compare = |outline| {
-        let request = StateRequest::Compare { after: b"c", upto: b"v", outline };
-        Message::State { token: 1, epoch: Epoch(2), request }
-    };
-    let items = vec![StoredItem { key: b"c", total: 9, bytes: b"part" }];
-    let reply = StateReply::Missed { items, end: false, latest: SeqNum(5) };
-    let missed = Message::StateAnswer { token: 1, reply };
-    for message in [compare(Outline::Digest(7)), compare(Outline::Whole(b"keys")), missed] {
-        assert_eq!(Message::parse(&message.to_bytes()).unwrap(), message);
-    }
+fn messages_survive_fuzzing() {
+    let hello =
+        Hello { cluster: 1, role: Role::Engine, node: NodeId(3), incarnation: Incarnation(4) };
+    let encoded = samples().into_iter().map(|message| message.to_bytes()).chain([hello.to_bytes()]);
+
+    Fuzzer::new("messages", encoded.map(|bytes| vec![bytes]).collect()).run(|case| {
+        // A message may have several appends.
+        let bytes = case.concat();
+        for (_, view) in append_views(&bytes).into_iter().flatten().flatten() {
+            assert!(view.conditions().count() <= limits::CONDITIONS_MAX);
+            let len = encoded_len(view.tags().count(), view.payload.len());
+            assert!(view.tags().count() <= limits::TAGS_MAX && len <= limits::RECORD_MAX_BYTES);
+        }
+
+        if let Ok(hello) = Hello::parse(&bytes) {
+            assert_eq!(hello.to_bytes(), bytes);
+            return true;
+        }
+        let Ok(message) = Message::parse(&bytes) else { return false };
+        assert_eq!(Message::parse(&message.to_bytes()).as_ref(), Ok(&message));
+
+        // Receivers compare the logs that these messages describe with their own.
+        if let Message::Welcome { history, tail: end, .. } | Message::Sealed { history, end, .. } =
+            &message
+        {
+            let own = [EpochStart { epoch: Epoch(1), first: SeqNum(1) }];
+            assert!(agreement((&own, SeqNum(8)), (history, *end)) <= SeqNum(8).min(*end));
+        }
+        true
+    });
 }

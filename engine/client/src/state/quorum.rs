@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::Poll;
 
 use halfmoon_transport::RemoteSpan;
@@ -341,41 +341,4 @@ impl State {
 /// The number of nodes in a quorum: more than half of the members.
 pub(super) const fn quorum_of(members: usize) -> usize {
     members / 2 + 1
-}
-
-/// Runs two futures at once. Returns both results, or the first error.
-pub(super) async fn both<A, B, E>(
-    a: impl Future<Output = Result<A, E>>,
-    b: impl Future<Output = Result<B, E>>,
-) -> Result<(A, B), E> {
-    let (mut a, mut b) = (pin!(a), pin!(b));
-    let (mut a_value, mut b_value) = (None, None);
-    poll_fn(|context| {
-        if a_value.is_none()
-            && let Poll::Ready(result) = a.as_mut().poll(context)
-        {
-            match result {
-                Ok(value) => a_value = Some(value),
-                Err(error) => return Poll::Ready(Err(error)),
-            }
-        }
-
-        if b_value.is_none()
-            && let Poll::Ready(result) = b.as_mut().poll(context)
-        {
-            match result {
-                Ok(value) => b_value = Some(value),
-                Err(error) => return Poll::Ready(Err(error)),
-            }
-        }
-
-        match (a_value.take(), b_value.take()) {
-            (Some(a), Some(b)) => Poll::Ready(Ok((a, b))),
-            (a, b) => {
-                (a_value, b_value) = (a, b);
-                Poll::Pending
-            }
-        }
-    })
-    .await
 }

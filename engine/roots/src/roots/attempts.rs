@@ -270,9 +270,9 @@ async fn run(
 
     let ran = session::run(engine, &root.tree, plan, attempt);
     match first_of(ran, wait_for_forced_cancel(engine, root)).await {
-        Either::First(ran) => ran,
+        Either::Left(ran) => ran,
         // The session is dropped, which ends its worker.
-        Either::Second(()) => Err(AttemptLost::Stop(Stop::Cancelled)),
+        Either::Right(()) => Err(AttemptLost::Stop(Stop::Cancelled)),
     }
 }
 

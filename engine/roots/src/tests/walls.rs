@@ -1,9 +1,8 @@
 //! Calls between namespaces. The input of each function is a list of steps, such as `call:bank.f spawn:g`.
 //! The function makes the first step, and passes the others on as the input of its callee.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
-use std::task::{Context, Poll};
 
 use halfmoon_channel::{Outcome, Refusal};
 use halfmoon_client::testing::World;
@@ -11,11 +10,9 @@ use halfmoon_wire::SeqNum;
 use halfmoon_wire::version::WALLS;
 
 use crate::command::{Command, DeployBinary, Deployed};
-use crate::host::{
-    Acquiring, Arena, Host, Invocation, ValueAnswer, Worker, WorkerLost, WorkerRequest,
-};
+use crate::host::{Acquiring, Host, Invocation, WorkerRequest};
 use crate::operation::{Finished, Message, Operation};
-use crate::testing::{ROUNDS_MAX, TestEngine, deployment, name};
+use crate::testing::{ROUNDS_MAX, TestEngine, Watcher, deployment, name, scripted_worker};
 use crate::value::Value;
 use crate::walls::Reach;
 
@@ -27,63 +24,40 @@ const JUMP_NS: u64 = 100_000_000;
 #[derive(Default)]
 struct Witness(RefCell<Vec<String>>);
 
-struct StepWorker {
-    witness: Rc<Witness>,
-    step: Cell<Option<Operation>>,
-}
-
 impl Host for Witness {
     fn acquire(self: Rc<Self>, _request: WorkerRequest) -> Acquiring {
-        let worker = StepWorker { witness: self, step: Cell::new(None) };
-        Box::pin(async { Ok(Box::new(worker) as Box<dyn Worker>) })
+        scripted_worker(make_first_step, Some(self))
     }
 }
 
-impl Worker for StepWorker {
-    fn invoke(&self, invocation: &Invocation<'_>) -> Result<(), WorkerLost> {
-        self.witness.0.borrow_mut().push(invocation.function.to_string());
-        let steps = String::from_utf8_lossy(&invocation.input.bytes()).into_owned();
-        let (step, others) = steps.split_once(' ').unwrap_or((&steps, ""));
-        let Some((how, function)) = step.split_once(':') else { return Ok(()) };
-
-        let (function, input) = (function.to_owned(), Value::from(others.as_bytes().to_vec()));
-        self.step.set(Some(match how {
-            "call" => Operation::Call { function, input },
-            "begin" => Operation::CallBegin { function, input },
-            _ => Operation::Spawn { function, input },
-        }));
-        Ok(())
+impl Watcher for Witness {
+    fn invoked(&self, invocation: &Invocation<'_>) {
+        self.0.borrow_mut().push(invocation.function.to_string());
     }
 
-    fn poll_next(&self, _context: &mut Context<'_>) -> Poll<Result<Message, WorkerLost>> {
-        Poll::Ready(Ok(match self.step.take() {
-            Some(step) => Message::Ask(1, step),
-            None => Message::Finish(Finished::Returned(Value::default())),
-        }))
-    }
-
-    fn reply(&self, _id: u64, answer: &Outcome<'_>) -> Result<(), WorkerLost> {
+    fn answered(&self, answer: &Outcome<'_>) {
         if let Outcome::Refused { code, .. } = answer {
             let word = if *code == Refusal::NotAllowed { "refused" } else { "unknown" };
-            self.witness.0.borrow_mut().push(word.to_owned());
+            self.0.borrow_mut().push(word.to_owned());
         }
-        Ok(())
     }
+}
 
-    fn reply_value(
-        &self,
-        _id: u64,
-        _value: &Value,
-        _kind: ValueAnswer,
-    ) -> Result<bool, WorkerLost> {
-        Ok(true)
-    }
+/// The script of all functions.
+fn make_first_step(input: &Value, sent: u64) -> Message {
+    let steps = String::from_utf8_lossy(&input.bytes()).into_owned();
+    let (step, others) = steps.split_once(' ').unwrap_or((&steps, ""));
+    let Some((how, function)) = step.split_once(':').filter(|_| sent == 0) else {
+        return Message::Finish(Finished::Returned(Value::default()));
+    };
 
-    fn mark_panicked(&self) {}
-
-    fn arena(&self) -> Option<Rc<dyn Arena>> {
-        None
-    }
+    let (function, input) = (function.to_owned(), Value::from(others.as_bytes().to_vec()));
+    let operation = match how {
+        "call" => Operation::Call { function, input },
+        "begin" => Operation::CallBegin { function, input },
+        _ => Operation::Spawn { function, input },
+    };
+    Message::Ask(1, operation)
 }
 
 struct Cluster {

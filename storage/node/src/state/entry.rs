@@ -288,3 +288,6 @@ mod tests {
         assert_eq!(puts, [put(2, 10, 5), put(3, 500, entries.len() as u64)]);
     }
 }
+
+#[cfg(test)]
+mod fuzzing;

@@ -173,4 +173,23 @@ mod tests {
             prop_assert_eq!(parse(&bytes, NEW), Err(DownReason::Corrupt));
         }
     }
+
+    #[test]
+    fn greetings_survive_fuzzing() {
+        let repair = |case: &mut halfmoon_fuzz::Case| {
+            if let Some((body, crc)) = case[0].split_last_chunk_mut() {
+                *crc = halfmoon_wire::crc32c(body).to_le_bytes();
+            }
+        };
+        let fuzzer = halfmoon_fuzz::Fuzzer::new("greetings", vec![vec![greeting(NEW)]]);
+        halfmoon_fuzz::Fuzzer { repair, ..fuzzer }.run(|case| {
+            let parsed = parse(&case[0], NEW).map_err(|reason| reason.to_string());
+            parsed.is_ok_and(|Greeting { region, ring_id, ring_bytes, hello, .. }| {
+                let again = encode(NEW, region, ring_id, ring_bytes, hello);
+                let end = again.len() - CRC_BYTES;
+                assert_eq!(again[6..end], case[0][6..end]);
+                true
+            })
+        });
+    }
 }

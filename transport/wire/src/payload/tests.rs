@@ -1,10 +1,18 @@
 //! Tests of the payloads of all records that engines append.
 
+use halfmoon_fuzz::{Case, Fuzzer, repair_record};
+
 use super::{
     Body, End, Entry, Init, Intent, KeptRoot, Kind, Mode, Object, Point, Seed, Status, Stored,
     Trace, intent, kind,
 };
-use crate::{InstanceId, RunId, SeqNum, ValueId};
+use crate::loads::{self, Load};
+use crate::registry::{self, Deployment};
+use crate::transition::{Phase, Progress, Reached, Switch, Transition};
+use crate::{
+    Epoch, Evict, Incarnation, InstanceId, NewRecord, NodeId, Open, Origin, RecordKind, RecordRef,
+    Records, RunId, SafePoint, SeqNum, Tag, TagPlace, ValueId,
+};
 
 fn object() -> Object {
     Object { table: "shop/hotels".to_owned(), key: vec![0, 1, 2] }
@@ -150,4 +158,107 @@ fn the_kind_of_a_record_follows_from_its_body() {
     assert_eq!(kind_of(Body::Init), Some(Kind::Init));
     assert_eq!(kind_of(Body::Begin), Some(Kind::Step));
     assert_eq!(kind(b"nonsense"), None);
+}
+
+/// A payload of each kind that is not an [`Entry`].
+fn other_payloads() -> Vec<Vec<u8>> {
+    let engine = (NodeId(4), Incarnation(5));
+    let why = "more writes".to_owned();
+    let switch = Switch { to_write: true, began_ns: 7, ended_ns: Some(8), is_given_up: false, why };
+    let transition = Transition {
+        table: "hotels".to_owned(),
+        phases: vec![(SeqNum(3), Phase::ToWrite)],
+        begins: Some(Phase::Write),
+        switches: vec![switch],
+        progress: Progress { objects: 9, reached: Reached::Key(b"k".to_vec()) },
+        ..Transition::default()
+    };
+    let deployment = Deployment { unused: vec![[1; 32]], text: &[b'a'; 64] }.encode();
+    let mut folded = Vec::new();
+    registry::add(&mut folded, SeqNum(1), &deployment);
+    registry::add(&mut folded, SeqNum(2), &transition.encode());
+
+    let (result, point) = (Stored::Large(ValueId(9)), Point::default());
+    let end = Some(End { status: Status::Failed, result, point, kept_until_ns: 77 });
+    vec![
+        Open { members: vec![NodeId(1), NodeId(2)] }.to_bytes(),
+        Evict { engine: NodeId(1), incarnation: Incarnation(2), heirs: vec![engine; 2] }.to_bytes(),
+        SafePoint { safe_point: SeqNum(9), start: SeqNum(3) }.to_bytes(),
+        loads::encode(&[("hotels".to_owned(), Load { first_writes: 1, ..Load::default() })]),
+        KeptRoot { init: init(1), end }.encode(),
+        transition.encode(),
+        deployment,
+        folded,
+    ]
+}
+
+/// Gives bytes to the decoders of all payloads, and checks that what they accept survives encoding. Returns
+/// whether one has accepted them. Nearly all bytes are a deployment, so that counts only with unused binaries.
+fn decode_in_all_ways(bytes: &[u8]) -> bool {
+    let entry = Entry::decode(bytes).map(|entry| {
+        entry.stored_values(drop);
+        assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
+    });
+    std::hint::black_box((intent(bytes).is_ok(), kind(bytes)));
+
+    let evict = Evict::parse(bytes).map(|evict| {
+        assert!(evict.heir_of(InstanceId(7)).is_some());
+        assert_eq!(evict.to_bytes(), bytes);
+    });
+    let loads = loads::parse(bytes).map(|loads| {
+        std::hint::black_box(loads.iter().fold(Load::default(), |sum, (_, load)| sum.merge(*load)));
+        assert_eq!(loads::parse(&loads::encode(&loads)), Ok(loads));
+    });
+    let deployment = Deployment::parse(bytes).is_ok_and(|deployment| {
+        deployment.binaries().for_each(drop);
+        assert!(deployment.unused.is_empty() || deployment.encode() == bytes);
+        !deployment.unused.is_empty()
+    });
+    let folded = registry::deployments(bytes).map(|_| {
+        let mut value = bytes.to_vec();
+        let change = Transition { table: "hotels".to_owned(), ..Transition::default() }.encode();
+        registry::add(&mut value, SeqNum(9), &change);
+        assert_eq!(registry::deployments(&value).unwrap().last(), Some(&(SeqNum(9), &change[..])));
+    });
+
+    let others = [
+        Open::parse(bytes).map(|open| assert_eq!(open.to_bytes(), bytes)),
+        SafePoint::parse(bytes).map(|it| assert_eq!(SafePoint::parse(&it.to_bytes()), Ok(it))),
+        KeptRoot::decode(bytes).map(|it| assert_eq!(KeptRoot::decode(&it.encode()), Ok(it))),
+        Transition::parse(bytes).map(|it| assert_eq!(Transition::parse(&it.encode()), Ok(it))),
+    ];
+    deployment || [entry, evict, loads, folded].iter().chain(&others).any(Result::is_ok)
+}
+
+#[test]
+fn records_and_payloads_survive_fuzzing() {
+    let record = |payload: Vec<u8>| {
+        let mut bytes = Vec::new();
+        NewRecord {
+            seq: SeqNum(7),
+            epoch: Epoch(3),
+            time_ns: 17,
+            origin: Origin::default(),
+            horizon: SeqNum(1),
+            kind: RecordKind::Data,
+            tags: &[TagPlace::new(Tag(1), 2)],
+            payload: &payload,
+        }
+        .encode(&mut bytes);
+        vec![bytes]
+    };
+    let payloads = || entries().map(|entry| entry.encode()).chain(other_payloads());
+
+    // A payload is also changed without a record around it, whose padding would follow its end.
+    let samples = payloads().map(record).chain(payloads().map(|payload| vec![Vec::new(), payload]));
+    let repair = |case: &mut Case| repair_record(&mut case[0]);
+    Fuzzer { repair, ..Fuzzer::new("records and payloads", samples.collect()) }.run(|case| {
+        let in_records = Records::new(&case[0]).map(|record| {
+            let Ok(record) = record else { return false };
+            let again = RecordRef::parse_again(record.bytes()).unwrap();
+            assert!(again.tags().eq(record.tags()));
+            decode_in_all_ways(record.payload())
+        });
+        in_records.chain(case[1..].iter().map(|bytes| decode_in_all_ways(bytes))).all(|ok| ok)
+    });
 }

@@ -4,6 +4,8 @@
 //! every change that was durable. It may also have the first few changes that were only accepted.
 #![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
 
+mod fuzzing;
+
 use std::collections::BTreeMap;
 
 use halfmoon_log::limits::{BLOCK_BYTES, READ_MAX_BYTES, WRITE_MAX_BYTES};
