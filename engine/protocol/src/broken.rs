@@ -206,11 +206,15 @@ pub(crate) const fn is_any() -> bool {
     false
 }
 
-/// Asserts that a rule holds, in every build. The condition must not depend on what a peer, a disk, a worker
-/// or a client supplies. A planted bug switches the assertion off, so tests have to find it by its effects.
+/// Asserts that a rule holds, in tests and in the simulator. A planted bug switches the assertion off, so
+/// tests have to find it by its effects.
+///
+/// A released engine asserts nothing here. A root that ended its engine would end each heir, too.
 macro_rules! assert_rule {
     ($holds:expr, $rule:literal) => {
-        assert!($holds || crate::broken::is_any(), $rule)
+        if cfg!(any(test, feature = "assertions")) {
+            assert!($holds || crate::broken::is_any(), $rule)
+        }
     };
 }
 
