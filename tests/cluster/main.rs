@@ -33,6 +33,7 @@ mod support;
 mod tables;
 mod tokens;
 mod trimmed;
+mod typed_client;
 mod unruly;
 mod upgrade;
 mod verify;
