@@ -130,3 +130,25 @@ fn restores_of_backups_survive_fuzzing() {
         restored.is_ok()
     });
 }
+
+#[test]
+fn a_backup_that_is_impossible_in_spite_of_its_checksums_is_not_restored() {
+    let in_manifest = |old: &str, new: &str| {
+        let mut case = sample();
+        case[0] = String::from_utf8_lossy(&case[0]).replace(old, new).into_bytes();
+        case
+    };
+    let with_key = |len: usize| [&sample()[..3], &[entry(&vec![b'v'; len], b"")]].concat();
+
+    for case in [
+        in_manifest("\"start_epoch\":[1,1]", "\"start_epoch\":[1,5]"),
+        in_manifest("\"cut\":7", "\"cut\":8"),
+        in_manifest("log-000001", "./log-000001"),
+        with_key(0),
+        with_key(1 << 16),
+    ] {
+        let [directory, node] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let restored = open(&case, directory.path()).map(|it| restore_one(&it, node.path()));
+        assert!(matches!(restored, None | Some(Err(BackupError::Damaged { .. }))), "{restored:?}");
+    }
+}

@@ -193,7 +193,8 @@ fn other_payloads() -> Vec<Vec<u8>> {
 }
 
 /// Gives bytes to the decoders of all payloads, and checks that what they accept survives encoding. Returns
-/// whether one has accepted them. Nearly all bytes are a deployment, so that counts only with unused binaries.
+/// whether one has accepted them. Nearly all bytes parse as a deployment, so one counts only if it names
+/// unused binaries.
 fn decode_in_all_ways(bytes: &[u8]) -> bool {
     let entry = Entry::decode(bytes).map(|entry| {
         entry.stored_values(drop);
