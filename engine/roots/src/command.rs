@@ -301,8 +301,10 @@ pub type Deployed = Result<(SeqNum, Deploy), DeployFailed>;
 pub enum DeployFailed {
     /// The deployment breaks a rule of the registry.
     Refused(String),
-    /// The cluster cannot take the deployment now. Whether it was made is unknown.
+    /// The cluster cannot take the deployment now.
     Unavailable(String),
+    /// The deployment may be in the log, or may still get there.
+    Unsure(String),
 }
 
 /// A command, with the channel for its answer.

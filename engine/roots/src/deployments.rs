@@ -193,6 +193,9 @@ impl Engine {
                 // Another deployment came first. This one has to be checked again.
                 Ok(Appended::Conflict { .. }) => {}
                 Ok(other) => return Err(unavailable(format!("the log refused it: {other:?}"))),
+                Err(error @ LogError::Unknown) => {
+                    return Err(DeployFailed::Unsure(error.to_string()));
+                }
                 Err(error) => return Err(unavailable(error.to_string())),
             }
         }

@@ -445,7 +445,7 @@ impl Engine {
         self.to_take_up.borrow_mut().retain(|_, waiting| !waiting.is_empty());
     }
 
-    /// Starts a task for a queued root, if it still needs one. Returns false if there is no room for the task.
+    /// Starts a task for a queued root, if it still needs one. Returns false if there is no room for it.
     fn take_up(self: &Rc<Self>, id: InstanceId, seat: Seat) -> bool {
         let known = self.roots.borrow().get(&id).cloned();
         if let Some(root) = known {

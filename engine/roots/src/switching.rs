@@ -101,9 +101,12 @@ pub enum SetFailed {
     /// The table cannot have this protocol.
     #[error("{0}")]
     Refused(String),
-    /// The cluster cannot take the decision now. Whether it is in the log is unknown.
+    /// The cluster cannot take the decision now.
     #[error("{0}")]
     Unavailable(String),
+    /// The change may be in the log, or may still get there.
+    #[error("{0}")]
+    Unsure(String),
 }
 
 impl Switches {
@@ -340,7 +343,7 @@ pub(crate) async fn set(
         match change(&ops(engine), upto, &next).await {
             Ok(true) => return Ok(()),
             Ok(false) => engine.executor.sleep(engine.backoff_ns(1)).await,
-            Err(stop) => return Err(unavailable(&stop)),
+            Err(stop) => return Err(SetFailed::Unsure(stop.to_string())),
         }
     }
     Err(unavailable(&"others deploy or decide all the time"))

@@ -444,7 +444,7 @@ impl Client {
                     Some(Err(DeployFailed::Refused(why))) => {
                         return self.work.report(DEPLOYED, why);
                     }
-                    Some(Err(DeployFailed::Unavailable(_))) | None => {}
+                    Some(Err(DeployFailed::Unavailable(_) | DeployFailed::Unsure(_))) | None => {}
                 }
                 self.engine.executor().sleep(MILLI).await;
             }

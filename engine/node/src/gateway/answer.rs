@@ -61,6 +61,13 @@ impl Problem {
             .hint("try again, here or at another engine")
             .repeatable()
     }
+
+    /// A deployment, or a change of a table, may have been made. It does no harm to make it twice.
+    pub(super) fn unsure_of_change(why: impl ToString) -> Self {
+        Self::new(ErrorCode::Unknown, why)
+            .hint("it may have been done; send the request again")
+            .repeatable()
+    }
 }
 
 impl IntoResponse for Problem {

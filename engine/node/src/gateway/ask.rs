@@ -23,6 +23,16 @@ pub(super) enum Unanswered {
     Stopped,
 }
 
+impl Unanswered {
+    /// The problem, if the command changes the cluster. The main thread may have begun to carry it out.
+    pub(super) fn of_change(self) -> Problem {
+        match self {
+            Self::Late | Self::Stopped => Problem::unsure_of_change("the engine has not answered"),
+            Self::QueueFull => self.into(),
+        }
+    }
+}
+
 impl From<Unanswered> for Problem {
     fn from(unanswered: Unanswered) -> Self {
         Self::unavailable(match unanswered {

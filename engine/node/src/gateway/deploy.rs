@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
-use super::ask::ask_until;
+use super::ask::{Unanswered, ask_until};
 use super::bodies::{BodyMemory, ReceivedBody};
 use axum::Extension;
 use axum::extract::rejection::QueryRejection;
@@ -114,7 +114,7 @@ async fn try_deploy(
     let deploy =
         DeployBinary { namespace, protocol, reach: caller.reach(), manifest, version, binary };
     let command = |reply| Command::Deploy(Box::new(deploy), reply);
-    match ask_until(context, deadline, command).await? {
+    match ask_until(context, deadline, command).await.map_err(Unanswered::of_change)? {
         Ok((cursor, deploy)) => {
             let mut response =
                 answer::document(StatusCode::OK, &describe_deployment(deploy, cursor));
@@ -123,6 +123,7 @@ async fn try_deploy(
         }
         Err(DeployFailed::Refused(why)) => Err(Problem::new(ErrorCode::DeployRefused, why)),
         Err(DeployFailed::Unavailable(why)) => Err(Problem::unavailable(why)),
+        Err(DeployFailed::Unsure(why)) => Err(Problem::unsure_of_change(why)),
     }
 }
 

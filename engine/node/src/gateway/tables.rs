@@ -17,7 +17,7 @@ use halfmoon_wire::transition::LoggingPolicy;
 use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
-use super::ask::ask;
+use super::ask::{Unanswered, ask};
 use super::routes::InPath;
 
 pub(super) async fn set(
@@ -49,7 +49,7 @@ async fn try_set(
     let policy = parse_policy(&protocol, &prefer)?;
 
     let command = |reply| Command::SetTable(name.clone(), policy, reply);
-    match ask(context, command).await? {
+    match ask(context, command).await.map_err(Unanswered::of_change)? {
         Ok(()) => {
             let set = TableSet { name, protocol: protocol.as_str().into() };
             Ok(answer::document(StatusCode::ACCEPTED, &set))
@@ -60,6 +60,7 @@ async fn try_set(
         }
         Err(SetFailed::Refused(why)) => Err(Problem::new(ErrorCode::TableRefused, why)),
         Err(SetFailed::Unavailable(why)) => Err(Problem::unavailable(why)),
+        Err(SetFailed::Unsure(why)) => Err(Problem::unsure_of_change(why)),
     }
 }
 

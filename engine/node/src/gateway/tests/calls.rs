@@ -200,6 +200,15 @@ fn a_binary_is_deployed_with_its_manifest() {
     assert_eq!((refused.status, refused.code().as_str()), (409, "deploy_refused"));
 }
 
+#[test]
+fn a_change_that_may_have_been_made_is_unknown() {
+    let fixture = Fixture::new(drop);
+    for path in ["/v1/deploy", "/v1/tables/t?protocol=auto"] {
+        let answer = fixture.send("POST", path, "", "\x7fELF code");
+        assert_eq!((answer.status, answer.code().as_str()), (503, "unknown"), "{path}");
+    }
+}
+
 /// Answers like engine 21, which has no functions and no tables.
 fn show_documents(command: Command) {
     if let Command::ListFunctions(reply) = command {
