@@ -29,6 +29,14 @@ fn with_causes(error: &anyhow::Error) -> String {
     text
 }
 
+/// Says how many of the members are a quorum, such as "two of three".
+pub fn quorum_text(members: &MemberSet) -> String {
+    const WORDS: [&str; 8] = ["none", "one", "two", "three", "four", "five", "six", "seven"];
+    let word =
+        |count: usize| WORDS.get(count).map_or_else(|| count.to_string(), |&word| word.to_owned());
+    format!("{} of {}", word(members.quorum()), word(members.nodes().len()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -39,12 +47,4 @@ mod tests {
             anyhow::anyhow!("it is gone").context("cannot read a: it is gone").context("no tokens");
         assert_eq!(with_causes(&error), "no tokens: cannot read a: it is gone");
     }
-}
-
-/// Says how many of the members are a quorum, such as "two of three".
-pub fn quorum_text(members: &MemberSet) -> String {
-    const WORDS: [&str; 8] = ["none", "one", "two", "three", "four", "five", "six", "seven"];
-    let word =
-        |count: usize| WORDS.get(count).map_or_else(|| count.to_string(), |&word| word.to_owned());
-    format!("{} of {}", word(members.quorum()), word(members.nodes().len()))
 }
