@@ -16,6 +16,8 @@ const DEPENDENCIES: &str = "docs/design/dependencies.md";
 
 /// The file whose doctests compile the examples of the pages.
 const DOCTESTS: &str = "ffi/sdk/src/lib.rs";
+/// The same for the examples of the HTTP client.
+const CLIENT_DOCTESTS: &str = "engine/api/src/lib.rs";
 
 const HEADER: &str = "ffi/c/include/halfmoon.h";
 
@@ -45,7 +47,9 @@ pub(super) fn check(metadata: &Value, files: &[TextFile]) -> anyhow::Result<Vec<
     for file in files.iter().filter(|file| file.path.ends_with(".md")) {
         violations.extend(check_links(file));
         violations.extend(check_source_paths(file));
-        violations.extend(find(DOCTESTS).and_then(|doctests| check_examples(file, doctests)));
+        let doctests =
+            if file.text.contains("halfmoon_api::") { CLIENT_DOCTESTS } else { DOCTESTS };
+        violations.extend(find(doctests).and_then(|doctests| check_examples(file, doctests)));
     }
 
     for package in members(metadata)? {
@@ -117,7 +121,7 @@ fn check_source_paths(file: &TextFile) -> Vec<Violation> {
 fn check_examples(page: &TextFile, doctests: &TextFile) -> Option<Violation> {
     let index = page.text.lines().position(|line| line.trim_start().starts_with("```rust"))?;
     let is_compiled = doctests.text.contains(&format!("../{}\")]", page.path));
-    let message = format!("has an example in Rust; add the page to `pages` in {DOCTESTS}");
+    let message = format!("has an example in Rust; make the page a doctest in {}", doctests.path);
     (!is_compiled).then(|| Violation::new(&page.path, index + 1, message))
 }
 
