@@ -141,7 +141,8 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
             };
             // The key has expired, but the log still has the end of its call. Without the Init, it is unknown
             // what that call was asked. The request is a new call once the end is trimmed, too.
-            if init.is_none() && request.as_ref().is_some_and(|request| request.keyed) {
+            let has_expired = init.is_none() && !broken!(ResultForgotten);
+            if has_expired && request.as_ref().is_some_and(|request| request.keyed) {
                 return Err(Stop::SnapshotTooOld);
             }
             if let (Some(init), Some(request)) = (&init, &request)
