@@ -54,6 +54,8 @@ struct RootContents {
     /// The Init, if the root's result is to be kept.
     init: Option<Init>,
     end: Option<End>,
+    /// The position of the record with that end.
+    ended_at: SeqNum,
 }
 
 /// A record that deploys functions.
@@ -142,24 +144,26 @@ impl Contents {
         }
 
         if has_tag(tag::intent()) && !broken!(ResultForgotten) {
-            self.add_roots(entry, record.time_ns().saturating_add(keep_results_ns));
+            self.add_roots(entry, seq, record.time_ns().saturating_add(keep_results_ns));
         }
     }
 
     /// Adds what the record of an Init or a Finish says about its roots.
-    fn add_roots(&mut self, entry: Entry, kept_until_ns: u64) {
+    fn add_roots(&mut self, entry: Entry, seq: SeqNum, kept_until_ns: u64) {
         // A checkpoint repeats the Init, but may name another stored value as its input. All nodes have to
         // keep the first Init, so checkpoints are skipped.
         let is_checkpoint = matches!(entry.body, Body::Checkpoint { .. });
         for init in entry.inits().filter(|init| init.keeps_result && !is_checkpoint) {
             // Once the result of a root has expired, a new root can have the same idempotency key, and so the
             // same id. The new root replaces the old one.
-            self.roots.insert(init.root, RootContents { init: Some(init.clone()), end: None });
+            let root = RootContents { init: Some(init.clone()), ..RootContents::default() };
+            self.roots.insert(init.root, root);
         }
 
         if let Body::Finish { status, result, point } = entry.body {
-            let end = End { status, result, point, kept_until_ns };
-            self.roots.entry(entry.instance).or_default().end = Some(end);
+            let root = self.roots.entry(entry.instance).or_default();
+            root.end = Some(End { status, result, point, kept_until_ns });
+            root.ended_at = seq;
         }
     }
 }
@@ -220,11 +224,19 @@ impl Changes {
             });
         }
 
+        // A copied result may be ahead of these records, and belong to a root that began after this end.
+        let began_later = |old: &KeptRoot| {
+            old.init.cursor >= Some(root.ended_at) && !broken!(EndOfEarlierRootKept)
+        };
+        let is_ahead = old.as_ref().is_some_and(began_later);
+
         // Combine what the store has with what the records say. A result that is complete stays as it is.
         let (kept, has_changed) = match (old, root) {
-            (Some(old), root) if old.end.is_some() || root.end.is_none() => (old, false),
+            (Some(old), root) if old.end.is_some() || root.end.is_none() || is_ahead => {
+                (old, false)
+            }
             (Some(old), root) => (KeptRoot { init: old.init, end: root.end }, true),
-            (None, RootContents { init: Some(init), end }) => (KeptRoot { init, end }, true),
+            (None, RootContents { init: Some(init), end, .. }) => (KeptRoot { init, end }, true),
             // The result of this root is not to be kept.
             (None, RootContents { init: None, .. }) => return Ok(()),
         };

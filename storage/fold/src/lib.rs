@@ -17,7 +17,9 @@
 //! - F2. The last record that writes an object becomes the object's base. A deleted object gets a base that
 //!   says so. That base stays until every member has folded the deletion. Otherwise a member that copies the
 //!   state could bring the value back.
-//! - F3. A result is kept for a set time after its root has ended ([`Fold::keep_results_ns`]).
+//! - F3. A result *expires* a set time after its root has ended ([`Fold::keep_results_ns`]). From then on, it
+//!   is not given out. But it stays until every member has folded the end. Otherwise a member that copies the
+//!   state could be left with the Init alone, or with the result of an earlier root.
 //! - F4. A stored value may be deleted once nothing in the store names it, and no new record can name it. So
 //!   the value first gets a note. Only a root that may have stored the value can still append a record that
 //!   names it. The node waits until all such roots have ended, and all of their records are folded. Then it
@@ -41,4 +43,4 @@ pub use fold::Fold;
 pub use key::Key;
 pub use sweep::Sweep;
 pub use task::{DeletedCounts, Outcome, RangeEnds, StoreContents, Task, TaskResult, Writes};
-pub use value::{Base, BaseValue, is_at_least_as_new};
+pub use value::{Base, BaseValue, expiry_ns, is_at_least_as_new};

@@ -31,6 +31,12 @@ pub fn is_at_least_as_new(key: &[u8], a: &[u8], b: &[u8]) -> bool {
     seq(a) >= seq(b)
 }
 
+/// The time at which a stored result expires, in ns since 1970. `None` if its root has not ended.
+#[must_use]
+pub fn expiry_ns(result: &[u8]) -> Option<u64> {
+    Some(KeptRoot::decode(result).ok()?.end?.kept_until_ns)
+}
+
 /// The value of an object where the log begins, as it is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Base<'a> {

@@ -430,14 +430,34 @@ fn a_root_leaves_its_result_for_as_long_as_it_is_kept() {
     }
 }
 
-#[test]
-fn the_result_of_an_idempotency_key_is_that_of_the_last_root() {
+/// The records of two roots with the same idempotency key. The second one begins after the first has ended.
+fn two_roots_with_one_key() -> [Vec<u8>; 4] {
     let begin = |seq: u64| {
         let cursor = Some(SeqNum(seq - 1));
         let init = Init { cursor, ..init(1, Stored::Inline(vec![])) };
         entry(seq, 1, Some(init), Body::Init)
     };
-    let log = [begin(1), finish(2, 1, large(11)), begin(3), finish(4, 1, large(12))];
+    [begin(1), finish(2, 1, large(11)), begin(3), finish(4, 1, large(12))]
+}
+
+#[test]
+fn a_copied_root_does_not_get_the_end_of_an_earlier_one() {
+    let log = two_roots_with_one_key();
+
+    // The result was copied from a node that had folded three records. Other keys were copied earlier.
+    for folded in 0..=3 {
+        let mut store = Store::default();
+        store.fold(&log[..3], 3);
+        for (record, seq) in log.chunks(1).zip(1..).skip(folded) {
+            store.fold(record, seq);
+        }
+        assert_eq!(store.result(1).unwrap().end.unwrap().result, large(12), "folded {folded}");
+    }
+}
+
+#[test]
+fn the_result_of_an_idempotency_key_is_that_of_the_last_root() {
+    let log = two_roots_with_one_key();
 
     for split in 0..=4 {
         let mut store = Store::default();
@@ -612,7 +632,8 @@ fn a_binary_of_very_many_pieces_is_deleted_by_several_tasks() {
 #[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
-    let bugs: [(Broken, fn()); 3] = [
+    let bugs: [(Broken, fn()); 4] = [
+        (Broken::EndOfEarlierRootKept, a_copied_root_does_not_get_the_end_of_an_earlier_one),
         (Broken::ResultForgotten, a_root_leaves_its_result_for_as_long_as_it_is_kept),
         (Broken::UsedBinaryDeleted, a_binary_is_deleted_once_no_function_uses_it),
         (

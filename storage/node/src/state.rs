@@ -239,15 +239,6 @@ impl<F: Clone> State<F> {
         self.writer.preparation_failed();
     }
 
-    /// Writes a copied value, under the same rules as any other write. The value is durable once the state
-    /// log is durable up to the returned entry.
-    pub(crate) fn put_copied(&mut self, put: Put) -> u64 {
-        let mut copied = put.clone();
-        copied.last_entry = self.put(put);
-        self.note_copied(&copied);
-        copied.last_entry
-    }
-
     /// The position up to which the log is folded.
     pub(crate) const fn folded(&self) -> SeqNum {
         self.folded

@@ -6,6 +6,7 @@ mod support;
 use std::path::Path;
 use std::time::Duration;
 
+use halfmoon_fold::key::Kind;
 use halfmoon_meta::{FileStore, cluster};
 use halfmoon_storage::limits::{
     FOLD_AFTER_BYTES, FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, STORE_BUFFER_BYTES, STORE_GARBAGE_BYTES,
@@ -436,8 +437,16 @@ fn result(peer: &mut Peer, node: &mut Node, root: u128, min_folded: u64) -> Opti
     })
 }
 
+/// Whether a member that copies the state gets something of this kind from a node.
+fn is_copied(peer: &mut Peer, node: &mut Node, kind: Kind) -> bool {
+    peer.request(node, StateRequest::Scan { after: b"", offset: 0 }, |reply| match reply {
+        StateReply::Page { items, .. } => items.iter().any(|item| kind.matches(item.key)),
+        other => panic!("{other:?}"),
+    })
+}
+
 #[test]
-fn the_result_of_a_root_with_an_idempotency_key_can_be_read_as_long_as_it_is_kept() {
+fn a_result_can_be_read_until_it_expires_and_is_copied_until_every_member_has_folded_it() {
     let dir = tempfile::tempdir().unwrap();
     // The time of a record is its position here.
     let config = RoleConfig { keep_results: Duration::from_nanos(100), ..config(dir.path(), 1) };
@@ -472,10 +481,23 @@ fn the_result_of_a_root_with_an_idempotency_key_can_be_read_as_long_as_it_is_kep
     assert_eq!((kept.result, kept.kept_until_ns), (value, finished + 100));
 
     while result(&mut peer, &mut node, 5, finished).is_some() {
-        assert!(sequencer.end < 1000, "the result is never deleted");
+        assert!(sequencer.end < 1000, "the result never expires");
         sequencer.fold_all(&mut node);
     }
     assert!(sequencer.end > finished + 100);
+
+    // No member has said that it has folded anything.
+    let mut member = Peer::dial(WireRole::Storage, 2, &mut node);
+    for _ in 0..4 {
+        sequencer.fold_all(&mut node);
+        assert!(is_copied(&mut member, &mut node, Kind::Result));
+    }
+    while is_copied(&mut member, &mut node, Kind::Result) {
+        assert!(sequencer.end < 1000, "the result is never deleted");
+        let upto = sequencer.end;
+        sequencer.report_progress(Progress { folded_by_all: upto, ..Progress::default() });
+        sequencer.wait_until_folded(&mut node, upto);
+    }
 }
 
 #[test]
@@ -902,6 +924,10 @@ fn each_planted_bug_is_found() {
         (
             Broken::DeletionForgotten,
             a_deleted_object_has_a_base_until_every_member_has_folded_the_deletion,
+        ),
+        (
+            Broken::ResultDeletedEarly,
+            a_result_can_be_read_until_it_expires_and_is_copied_until_every_member_has_folded_it,
         ),
         (Broken::TombstoneDeletedEarly, a_tombstone_is_deleted_once_no_older_value_can_come_back),
         (

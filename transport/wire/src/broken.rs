@@ -154,6 +154,10 @@ rules! {
     TombstoneOnQuorum,
     /// Storage nodes do not keep the result of a root when its records are trimmed.
     ResultForgotten,
+    /// A storage node deletes an expired result before every member has folded the end of its root.
+    ResultDeletedEarly,
+    /// A member that has copied the Init of a root gives it the end of an earlier root with the same id.
+    EndOfEarlierRootKept,
     /// A member that has copied the state skips records when it goes on folding. It takes the position that
     /// its source had folded to at the end of a read, and not at the beginning.
     CopyFoldedTooFar,

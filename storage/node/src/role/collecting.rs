@@ -5,8 +5,8 @@
 //! names is *unnamed*.
 //!
 //! The node works in *cycles*. A cycle folds the log up to the newest safe point, then deletes what is due,
-//! and then searches a few stored values for unnamed ones. Unnamed values and tombstones cannot be deleted at
-//! once. They are deleted in *rounds*, which last for several cycles (G4, G5).
+//! and then searches a few stored values for unnamed ones. Unnamed values, tombstones and results cannot be
+//! deleted at once. They are deleted in *rounds*, which last for several cycles (G4 to G6).
 //!
 //! - G1. Records before the newest committed safe point are folded, because no reader has a cursor there any
 //!   more. A node folds only as far as its log is durable, and equals the log of the epoch.
@@ -30,6 +30,8 @@
 //!     `refill.rs`).
 //!   - The state log has trimmed the writes that this node accepted until then. So they are in the embedded
 //!     database, and are not replayed after a crash.
+//! - G6. An expired result is deleted once every member has folded the end of its root. Its round waits until
+//!   every member has folded what this node had folded when the round began.
 //!
 //! A cycle is due after a period (`fold_every`), after [`FOLD_AFTER_BYTES`] of log, or if the disk is full.
 //! So an object that is written often reaches the state store only once per cycle. Within a cycle, the node
@@ -81,8 +83,9 @@ pub(super) struct Collecting {
     paused_until: Option<Instant>,
     /// Where the ranges of the next [`Delete`] task begin.
     next_ranges: RangeEnds,
-    /// The latest time in the folded records, in ns since 1970.
-    latest_ns: u64,
+    /// Results that have expired before this time can be deleted (G6).
+    expired_before_ns: u64,
+    result_round: Option<ResultRound>,
     value_round: Option<ValueRound>,
     tombstone_round: Option<TombstoneRound>,
     /// The end of the log, according to the last *welcome*: the message in which a sequencer describes its
@@ -146,6 +149,15 @@ struct TombstoneRound {
     last_entry: Option<u64>,
 }
 
+/// The round in which expired results are deleted (G6).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct ResultRound {
+    /// The round deletes the results that have expired before this time, in ns since 1970.
+    expired_before_ns: u64,
+    /// Their roots have ended at or before this position.
+    ended_upto: SeqNum,
+}
+
 impl Cycle {
     /// Adds records to those that are folded next.
     fn add_part(&mut self, part: Bytes) {
@@ -170,7 +182,8 @@ impl Collecting {
             task_began: None,
             paused_until: None,
             next_ranges: RangeEnds::default(),
-            latest_ns: 0,
+            expired_before_ns: 0,
+            result_round: None,
             value_round: None,
             tombstone_round: None,
             tail: None,
@@ -249,6 +262,28 @@ impl Collecting {
         self.cycle.add_part(part.into());
     }
 
+    /// Ends the round of results if every member has folded their ends, and then begins the next one.
+    fn continue_result_round(&mut self, folded: SeqNum, expired_upto_ns: u64) {
+        let is_over = |round: &mut ResultRound| {
+            self.folded_by_all >= round.ended_upto || broken!(ResultDeletedEarly)
+        };
+        if let Some(round) = self.result_round.take_if(is_over) {
+            self.expired_before_ns = round.expired_before_ns;
+        }
+        let expired_before_ns = expired_upto_ns.saturating_add(1);
+        self.result_round.get_or_insert(ResultRound { expired_before_ns, ended_upto: folded });
+    }
+
+    /// Notes when the first of the newly folded results expires. The time in the log may go back. So the
+    /// result may expire before the next range begins, or before the time of a round that does not cover it.
+    fn note_new_results(&mut self, first_expiry_ns: u64) {
+        let of_round = self.result_round.as_mut().map(|round| &mut round.expired_before_ns);
+        let times = [&mut self.next_ranges.expiries, &mut self.expired_before_ns];
+        for time in times.into_iter().chain(of_round) {
+            *time = first_expiry_ns.min(*time);
+        }
+    }
+
     /// Returns the task that deletes what is due. `last_trimmed` is the last entry that the state log has
     /// trimmed.
     fn delete_task(
@@ -284,7 +319,7 @@ impl Collecting {
 
         Delete {
             deletions: begin.deletions..folded_by_all.0 + 1,
-            expiries: begin.expiries..self.latest_ns.saturating_add(1),
+            expiries: begin.expiries..self.expired_before_ns,
             unnamed: begin.unnamed..unnamed_end,
             needs: begin.needs..needs_end,
             tombstones: begin.tombstones..tombstones_end,
@@ -440,6 +475,7 @@ impl<D: Disk> Core<D> {
         };
 
         self.begin_value_round(folded);
+        self.collecting.continue_result_round(folded, self.state.expired_upto_ns());
         if self.collecting.tombstone_round.is_none() {
             self.collecting.tombstone_round = Some(TombstoneRound {
                 number: self.state.end_tombstone_round(),
@@ -531,11 +567,8 @@ impl<D: Disk> Core<D> {
         collecting.paused_until = duration.map(|duration| now + duration);
 
         match result {
-            TaskResult::Folded { latest_ns, first_expiry_ns, .. } => {
-                collecting.latest_ns = collecting.latest_ns.max(latest_ns);
-                // The time in the log may go back, so a new result may expire before the next range begins.
-                let begin = &mut collecting.next_ranges.expiries;
-                *begin = first_expiry_ns.min(*begin);
+            TaskResult::Folded { first_expiry_ns, .. } => {
+                collecting.note_new_results(first_expiry_ns)
             }
             TaskResult::Deleted { counts, has_more, ends } => {
                 add(&self.metrics.deleted_versions, counts.values);

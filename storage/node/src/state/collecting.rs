@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use halfmoon_fold::key::Kind;
-use halfmoon_fold::{Key, Task, TaskResult};
+use halfmoon_fold::key::{self, Kind};
+use halfmoon_fold::{Key, Task, TaskResult, expiry_ns};
 use halfmoon_wire::{SeqNum, ValueId, broken};
 
 use crate::limits::STORED_SINCE_ROUND_MAX;
 use crate::state::State;
-use crate::state::entry::Put;
+use crate::state::entry::{Put, PutRule};
 
 /// What the state store notes for garbage collection.
 #[derive(Default)]
@@ -32,6 +32,8 @@ pub(super) struct GarbageNotes {
     pub(super) has_new_binaries: bool,
     /// The round to which the next deletable tombstones belong.
     pub(super) tombstone_round: u64,
+    /// The time of the records that were folded last, in ns since 1970.
+    pub(super) folded_ns: u64,
 }
 
 impl GarbageNotes {
@@ -96,10 +98,37 @@ impl<F: Clone> State<F> {
         if !broken!(OldBaseCached) {
             changed.iter().for_each(|key| self.cache.remove(key));
         }
-        if let TaskResult::Folded { upto, .. } = result {
+        if let TaskResult::Folded { upto, latest_ns, .. } = result {
             self.folded = upto;
+            // The time follows the log also backwards. Otherwise, after a clock was ahead once, all new
+            // results would expire at once.
+            if latest_ns > 0 {
+                self.garbage.folded_ns = latest_ns;
+            }
         }
         self.garbage.result = Some(result);
+    }
+
+    /// The time up to which results have expired, in ns since 1970.
+    pub(crate) const fn expired_upto_ns(&self) -> u64 {
+        self.garbage.folded_ns
+    }
+
+    /// Writes a copied value, under the same rules as any other write. The value is durable once the state
+    /// log is durable up to the returned entry.
+    pub(crate) fn put_copied(&mut self, put: Put) -> u64 {
+        // The sources may delete a result and its note before the copy reaches the notes.
+        if Kind::Result.matches(&put.key)
+            && let Some(expiry_ns) = expiry_ns(&put.value)
+        {
+            let key = key::note(Kind::ExpiryNote, expiry_ns, &put.key);
+            self.put(Put { rule: PutRule::of(&key), key, value: Arc::from([]), last_entry: 0 });
+        }
+
+        let mut copied = put.clone();
+        copied.last_entry = self.put(put);
+        self.note_copied(&copied);
+        copied.last_entry
     }
 
     /// Notes a write that was copied from another node.

@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use halfmoon_fold::{Base, BaseValue, key};
+use halfmoon_fold::{Base, BaseValue, expiry_ns, key};
 use halfmoon_wire::{SeqNum, StateReply, broken};
 
 use crate::lanes::Lanes;
@@ -105,6 +105,12 @@ impl<F: Clone> State<F> {
     fn answer_value(&mut self, pending: &Pending, stored: Option<Arc<[u8]>>, lanes: &mut Lanes) {
         let Wanted::Value { form, key, landing } = &pending.wanted else { return };
         let ValueForm::Base { cursor } = *form else {
+            // An expired result stays in the store for a while (F3 in `halfmoon-fold`).
+            let has_expired = |stored: &[u8]| {
+                *form == ValueForm::Result
+                    && expiry_ns(stored).is_some_and(|expiry| expiry <= self.expired_upto_ns())
+            };
+            let stored = stored.filter(|stored| !has_expired(stored));
             return pending.answer_value(*form, stored, *landing, lanes);
         };
 
