@@ -132,7 +132,12 @@ fn main() {
     let app = App::new()
         .table(Table::new("counters").transactional())
         .table(Table::new("large").transactional())
+        .table("seats")
         .function("count", count)
+        .function("seat", |ctx, seat| {
+            Ok(ctx.read_latest("seats", seat)?.map_or(vec![], |v| v.to_vec()))
+        })
+        .function("order", |_, _| Err("this version takes no orders".into()))
         .function("crash_once", crash_once)
         .function_with(Function::new("wait", wait).timeout(Duration::from_secs(600)))
         .function_with(

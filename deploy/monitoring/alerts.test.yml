@@ -40,6 +40,8 @@ tests:
       - { series: 'halfmoon_requests_refused_total{job="halfmoon",instance="e1"}', values: '7x1000' }
       - { series: 'halfmoon_queue_waiting{job="halfmoon",instance="e1"}', values: '0 5 0 5 0x996' }
       - { series: 'halfmoon_parked{job="halfmoon",instance="e1"}', values: '0x1000' }
+      - { series: 'halfmoon_suspended_parked{job="halfmoon",instance="e1"}', values: '0x1000' }
+      - { series: 'halfmoon_wake_backlog_seconds{job="halfmoon",instance="e1"}', values: '0 90 0 2x997' }
       - { series: 'halfmoon_roots_failed_total{job="halfmoon",instance="e1"}', values: '0+1x1000' }
       - { series: 'halfmoon_roots_finished_total{job="halfmoon",instance="e1"}', values: '0+100x1000' }
       - { series: 'halfmoon_roots_taken_over_unfinished{job="halfmoon",instance="e1"}', values: '0x1000' }
@@ -244,6 +246,7 @@ tests:
       - { series: 'halfmoon_requests_refused_total{job="halfmoon",instance="e1"}', values: '0+1x200' }
       - { series: 'halfmoon_queue_waiting{job="halfmoon",instance="e1"}', values: '5x200' }
       - { series: 'halfmoon_parked{job="halfmoon",instance="e1"}', values: '0x80 2x120' }
+      - { series: 'halfmoon_suspended_parked{job="halfmoon",instance="e1"}', values: '0x80 2x120' }
     promql_expr_test:
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 4m }
       - expr: 'ALERTS{alertstate="firing"}'
@@ -252,6 +255,20 @@ tests:
           - { labels: 'ALERTS{alertname="HalfmoonCallsRefused",alertstate="firing",severity="critical",instance="e1"}', value: 1 }
           - { labels: 'ALERTS{alertname="HalfmoonCallsWait",alertstate="firing",severity="warning",instance="e1",job="halfmoon"}', value: 1 }
           - { labels: 'ALERTS{alertname="HalfmoonCallsParked",alertstate="firing",severity="warning",instance="e1",job="halfmoon"}', value: 1 }
+
+  - name: wakes are late, and an engine that has gone has parked a call
+    interval: 15s
+    input_series:
+      - { series: 'halfmoon_wake_backlog_seconds{job="halfmoon",instance="e1"}', values: '0+15x200' }
+      - { series: 'halfmoon_parked{job="halfmoon",instance="e1"}', values: '0x200' }
+      - { series: 'halfmoon_suspended_parked{job="halfmoon",instance="e1"}', values: '0x80 1x120' }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 5m }
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 30m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="HalfmoonWakesLate",alertstate="firing",severity="warning"}', value: 1 }
+          - { labels: 'ALERTS{alertname="HalfmoonCallsParked",alertstate="firing",severity="warning"}', value: 1 }
 
   - name: calls fail, and functions crash
     interval: 15s

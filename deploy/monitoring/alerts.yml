@@ -165,12 +165,22 @@ groups:
           help: docs/operating/alerts.md#halfmooncallswait
 
       - alert: HalfmoonCallsParked
-        expr: halfmoon_parked > 0
+        expr: |
+          halfmoon_parked > 0
+            or (max by (cluster) (halfmoon_suspended_parked) > 0 unless on (cluster) halfmoon_parked > 0)
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $value }} calls on the engine at {{ $labels.instance }} have failed again and again, and are parked.'
+          summary: '{{ $value }} calls have failed again and again, and are parked.'
           help: docs/operating/alerts.md#halfmooncallsparked
+
+      - alert: HalfmoonWakesLate
+        expr: max by (cluster) (halfmoon_wake_backlog_seconds) > 60
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Suspended calls are woken {{ $value | humanizeDuration }} late.
+          help: docs/operating/alerts.md#halfmoonwakeslate
 
       - alert: HalfmoonCallsFail
         expr: |

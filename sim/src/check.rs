@@ -5,6 +5,7 @@ pub(crate) mod functions;
 pub mod log;
 pub mod registers;
 pub(crate) mod stores;
+pub(crate) mod waits;
 
 use std::cell::RefCell;
 use std::fmt;

@@ -26,6 +26,15 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::PastNotAsked,
     ProtocolRule::ReservationNotHandedOn,
     ProtocolRule::ClaimIgnored,
+    ProtocolRule::EngineClockDecides,
+    ProtocolRule::TimeoutIgnoresObjects,
+    ProtocolRule::SuspendIgnoresObjects,
+    ProtocolRule::SuspendIgnoresInbox,
+    ProtocolRule::CancelToldTwice,
+    ProtocolRule::WakeUnconditional,
+    ProtocolRule::LetterToSleeper,
+    ProtocolRule::ResolveUnconditional,
+    ProtocolRule::UnmarkUnconditional,
 ];
 
 /// The bugs that the simulator seldom or never finds. `cargo xtask mutants` plants them, and the tests in the
@@ -49,6 +58,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::StartUncommitted,
     // `storage/fold/tests/model.rs`. No simulated root runs long enough for a checkpoint.
     Rule::BinaryOfCheckpointDeleted,
+    Rule::EndOfEarlierRootKept,
     // `storage/core/tests/replica.rs`
     Rule::UnknownRecordsKept,
     // `storage/node/tests/fold.rs`
@@ -57,6 +67,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::TombstoneDeletedEarly,
     Rule::LateCellTaken,
     Rule::BinaryPutForgotten,
+    Rule::ResultDeletedEarly,
     // `storage/node/src/state/tests.rs`
     Rule::CopyFoldedTooFar,
     // `storage/node/tests/view.rs` and `storage/backup/src/cut.rs`. The simulator makes no backups.
@@ -75,6 +86,13 @@ const ELSEWHERE: &[Rule] = &[
     Rule::OutageIsFailure,
     Rule::FinishUnnoticed,
     Rule::CancelEndsPause,
+    // `engine/roots/src/journal/tests.rs`
+    Rule::JournalOfLastAttempt,
+    Rule::JournalLacksWrite,
+    // `engine/node/src/tests/suspended.rs`
+    Rule::HeirSuspends,
+    Rule::RivalUnannounced,
+    Rule::UnmarkBeforeWake,
 ];
 
 /// Plants every bug in turn, each in a process of its own, and prints what has found it. Succeeds if all bugs

@@ -70,6 +70,12 @@ impl Report {
             total.reused_keys
         )
         .ok();
+        writeln!(
+            text,
+            "roots suspended at waits {}, after failed attempts {}",
+            total.waits, total.rests
+        )
+        .ok();
 
         let (wall_s, virtual_s) = (wall.as_secs_f64(), self.virtual_ns as f64 / 1e9);
         write!(
@@ -112,6 +118,8 @@ impl Report {
             "deleted_values": total.deleted_values,
             "deleted_binaries": total.deleted_binaries,
             "new_keys": total.reused_keys,
+            "suspended_at_waits": total.waits,
+            "suspended_after_failures": total.rests,
             "events": total.events,
             "virtual_s": self.virtual_ns as f64 / 1e9,
             "wall_s": wall.as_secs_f64(),

@@ -6,4 +6,5 @@ pub(crate) mod functions;
 pub(crate) mod log;
 mod operations;
 mod programs;
+mod waits;
 mod workers;

@@ -79,6 +79,10 @@ pub struct Counts {
     pub deleted_binaries: u64,
     /// Idempotency keys that were used again, after their first results were no longer kept.
     pub reused_keys: u64,
+    /// Suspensions of roots at waits.
+    pub waits: u64,
+    /// Suspensions of roots whose attempts had failed.
+    pub rests: u64,
     /// Events that were handled.
     pub events: u64,
 }
@@ -114,6 +118,8 @@ impl Counts {
         self.deleted_values += other.deleted_values;
         self.deleted_binaries += other.deleted_binaries;
         self.reused_keys += other.reused_keys;
+        self.waits += other.waits;
+        self.rests += other.rests;
         self.events += other.events;
     }
 }
@@ -361,6 +367,7 @@ impl World {
         self.counts.store = self.work.operations();
         self.counts.instances = self.work.instances();
         self.counts.reused_keys = self.work.reused_keys();
+        (self.counts.waits, self.counts.rests) = self.work.suspensions();
         for deleted in self.storage.iter().map(StorageHost::deleted) {
             self.counts.deleted_values += deleted.values;
             self.counts.deleted_binaries += deleted.binaries;

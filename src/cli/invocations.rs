@@ -23,9 +23,9 @@ pub(crate) enum InvocationsCommand {
     /// Cancel invocations. Their effects so far are not undone.
     ///
     /// An invocation that is parked, or waits for its next attempt, ends at once. A running one ends at its
-    /// next step.
-    Cancel(InvocationIds),
-    /// Make the next attempt now, for invocations that are parked or waiting.
+    /// next step. A function that waits is told at a wait instead, and can undo what it has done.
+    Cancel(InvocationsCancel),
+    /// Make the next attempt now, for invocations that are parked or retrying.
     ///
     /// If a new version was deployed since they failed, they go on with it. Steps that were done are not
     /// repeated.
@@ -44,9 +44,8 @@ impl Invocations {
             None => &mut self.list.target,
             Some(InvocationsCommand::List(list)) => &mut list.target,
             Some(InvocationsCommand::Show(show)) => &mut show.target,
-            Some(InvocationsCommand::Cancel(named) | InvocationsCommand::Retry(named)) => {
-                &mut named.target
-            }
+            Some(InvocationsCommand::Cancel(cancel)) => &mut cancel.named.target,
+            Some(InvocationsCommand::Retry(named)) => &mut named.target,
             Some(InvocationsCommand::Resume(resume)) => &mut resume.named.target,
         }
     }
@@ -54,8 +53,8 @@ impl Invocations {
 
 #[derive(Debug, Args)]
 pub(crate) struct InvocationsList {
-    /// Only invocations in these states: running, retrying, parked, failed, cancelled. Engines remember the
-    /// latest failed and cancelled ones [default: running,retrying,parked].
+    /// Only invocations in these states: running, waiting, retrying, parked, failed, cancelled. Engines
+    /// remember the latest failed and cancelled ones [default: running,waiting,retrying,parked].
     #[arg(long, value_delimiter = ',', value_name = "STATES")]
     pub(crate) state: Vec<String>,
 
@@ -88,6 +87,16 @@ pub(crate) struct InvocationIds {
 
     #[command(flatten)]
     pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InvocationsCancel {
+    /// End the invocations at once, even if their functions wait. Nothing is undone.
+    #[arg(long)]
+    pub(crate) force: bool,
+
+    #[command(flatten)]
+    pub(crate) named: InvocationIds,
 }
 
 #[derive(Debug, Args)]

@@ -16,6 +16,8 @@ pub(crate) enum Table {
     /// way round. The command returns once the decision is durable; `halfmoon table show` tells when the
     /// switch is over.
     Set(TableSet),
+    /// Give a promise a value, unless it has one. The functions that wait for it go on.
+    Resolve(TableResolve),
 }
 
 impl Table {
@@ -25,6 +27,7 @@ impl Table {
             Self::List(target) => target,
             Self::Show(show) => &mut show.target,
             Self::Set(set) => &mut set.target,
+            Self::Resolve(resolve) => &mut resolve.target,
         }
     }
 }
@@ -33,6 +36,22 @@ impl Table {
 pub(crate) struct TableShow {
     /// The table: NAME, or NAMESPACE/NAME.
     pub(crate) table: String,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TableResolve {
+    /// The watched table: NAME, or NAMESPACE/NAME.
+    pub(crate) table: String,
+
+    /// The promise's key.
+    pub(crate) key: String,
+
+    /// The value.
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) value: String,
 
     #[command(flatten)]
     pub(crate) target: Target,

@@ -21,8 +21,9 @@ pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
         None => list(&options.list),
         Some(InvocationsCommand::List(options)) => list(options),
         Some(InvocationsCommand::Show(options)) => show(options),
-        Some(InvocationsCommand::Cancel(named)) => {
-            request_for_each(named, Request::cancel, outcome_text)
+        Some(InvocationsCommand::Cancel(options)) => {
+            let cancel = if options.force { Request::force_cancel } else { Request::cancel };
+            request_for_each(&options.named, cancel, outcome_text)
         }
         Some(InvocationsCommand::Retry(named)) => {
             request_for_each(named, Request::retry, |outcome| match outcome {
@@ -145,6 +146,11 @@ fn describe(invocation: &Invocation) -> Vec<String> {
                 lines.extend(ms.map(|ms| format!("{what}: in {}", duration_text(ms))));
             }
             "retrying"
+        }
+        Progress::Waiting { function, what, next_in_ms } => {
+            lines.push(format!("function: {function}, which {what}"));
+            lines.extend(next_in_ms.map(|ms| format!("deadline: in {}", duration_text(ms))));
+            "waiting"
         }
         Progress::Parked { function, attempts, error, .. } => {
             lines.extend([function_line(function, attempts), error_line(&error.message)]);

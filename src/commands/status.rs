@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use halfmoon_api::Request;
 use halfmoon_api::functions::{Function, Functions};
-use halfmoon_api::status::{Lane, Log, Status, Transports};
+use halfmoon_api::status::{Lane, Log, Status, Suspended, Transports};
 use halfmoon_cluster::output::print;
 use halfmoon_cluster::supervisor::{self, DownNode};
 use halfmoon_cluster::{Layout, lanes};
@@ -149,6 +149,8 @@ fn describe(status: &Status) -> Vec<String> {
         status.unfinished_roots, status.unfinished_roots_of_cluster
     ));
 
+    lines.extend(status.suspended.as_ref().and_then(describe_suspended));
+
     for root in &status.roots {
         let trouble = match (&root.parked, &root.trouble) {
             (Some(error), _) => format!("parked: {error}"),
@@ -165,6 +167,19 @@ fn describe(status: &Status) -> Vec<String> {
     }
 
     lines
+}
+
+/// Describes the suspended invocations, if there are any.
+fn describe_suspended(suspended: &Suspended) -> Option<String> {
+    let Suspended { waiting, retrying, parked, counted, backlog_ms } = *suspended;
+    let mut line = format!("suspended: {waiting} waiting, {retrying} retrying, {parked} parked");
+    if !counted {
+        line.push_str(", counted so far");
+    }
+    if backlog_ms >= 1000 {
+        line = format!("{line}; wakes are {} s late", backlog_ms / 1000);
+    }
+    (waiting + retrying + parked > 0).then_some(line)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `halfmoon table`: shows and changes the protocols with which tables are logged.
+//! `halfmoon table`: shows and changes the protocols with which tables are logged, and resolves promises.
 
 use std::process::ExitCode;
 
@@ -26,6 +26,10 @@ pub(crate) fn run(options: &Table) -> anyhow::Result<ExitCode> {
         Table::List(target) => list(target)?,
         Table::Show(options) => show(options)?,
         Table::Set(options) => set(options)?,
+        Table::Resolve(options) => {
+            let request = Request::resolve(&options.table, &options.key, options.value.clone());
+            print_answer(&options.target, request, |_| vec!["resolved".to_owned()])?;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -28,6 +28,7 @@ mod repair;
 mod results;
 mod sandbox;
 mod settings;
+mod sleepers;
 mod stops;
 mod support;
 mod tables;

@@ -14,6 +14,8 @@ words! {
     State {
         /// An attempt is under way, or waits for a worker, the log or the state store.
         Running = "running",
+        /// The function waits for a time, or for an object to change.
+        Waiting = "waiting",
         /// The attempts fail, and the invocation is tried again.
         Retrying = "retrying",
         /// Too many attempts have failed. The invocation waits to be resumed or cancelled.
@@ -63,6 +65,15 @@ pub enum Progress {
         here: bool,
         /// Why the last attempt did not end, or what the present one waits for.
         trouble: Option<String>,
+    },
+    /// The function waits for a time, or for an object to change.
+    Waiting {
+        /// The invocation's function.
+        function: String,
+        /// What the function waits for, in words.
+        what: String,
+        /// The time until the deadline, in ms, if there is one.
+        next_in_ms: Option<u64>,
     },
     /// The attempts fail, and the invocation is tried again.
     Retrying {
@@ -141,6 +152,16 @@ pub struct ResumeQuery {
     pub version: Option<ResumeVersion>,
 }
 
+/// The query of a request to cancel an invocation.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct CancelQuery {
+    /// Ends the invocation at once, even if its function waits. Nothing is undone then.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+}
+
 /// The query of a request for a list of invocations.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -189,7 +210,8 @@ pub struct ListedInvocation {
     pub attempts: u32,
     /// Why the last attempt failed, what the present one waits for, or the error of the function.
     pub error: Option<String>,
-    /// The time until the next attempt, in ms, if the invocation is tried again by itself.
+    /// The time until the next attempt, in ms, if the invocation is tried again by itself, or until the
+    /// deadline of its wait.
     pub next_in_ms: Option<u64>,
     /// The time until the invocation is parked, in ms, if time is the limit.
     pub ends_in_ms: Option<u64>,

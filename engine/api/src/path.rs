@@ -24,6 +24,8 @@ pub const FUNCTIONS: &str = "/v1/functions";
 pub const TABLES: &str = "/v1/tables";
 /// `POST`: decides how a table is logged.
 pub const TABLE: &str = "/v1/tables/{name}";
+/// `POST`: gives a promise a value.
+pub const RESOLVE: &str = "/v1/tables/{name}/resolve";
 /// `GET`: shows what an engine does.
 pub const STATUS: &str = "/v1/status";
 /// `GET`: the description of this API.

@@ -37,8 +37,10 @@ words! {
         NotFailed = "not_failed",
         /// The deployment does not fit what is deployed.
         DeployRefused = "deploy_refused",
-        /// The table cannot have this protocol.
+        /// The table cannot have this protocol, or is not watched.
         TableRefused = "table_refused",
+        /// The promise has another value, and keeps it.
+        ResolvedOtherwise = "resolved_otherwise",
         /// The log has not kept the input of the call, or the call was retried too often.
         InputGone = "input_gone",
         /// The body is over its limit.
@@ -80,6 +82,7 @@ impl ErrorCode {
             | Self::NotParked
             | Self::NotFailed
             | Self::DeployRefused
+            | Self::ResolvedOtherwise
             | Self::TableRefused => 409,
             Self::InputGone => 410,
             Self::TooLarge => 413,

@@ -62,8 +62,11 @@ pub struct Status {
     pub unanswered_appends: u64,
     /// The number of unfinished invocations on this engine.
     pub unfinished_roots: u64,
-    /// The number of unfinished invocations in the log, of all engines.
+    /// The number of unfinished invocations of all engines, with the suspended ones.
     pub unfinished_roots_of_cluster: u64,
+    /// The suspended invocations of the cluster. Releases before 0.3.0 have none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub suspended: Option<Suspended>,
     /// Up to 100 of the unfinished invocations on this engine.
     pub roots: Vec<Root>,
     /// The latest takeovers from other engines, the oldest first.
@@ -78,6 +81,23 @@ pub struct Status {
     pub backend: String,
     /// The protections of the sandbox, each as a text.
     pub sandbox: Vec<String>,
+}
+
+/// The invocations that are kept on disk, and that no engine has.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Suspended {
+    /// The number of those whose functions wait.
+    pub waiting: u64,
+    /// The number of those that wait for their next attempt.
+    pub retrying: u64,
+    /// The number of those that are parked.
+    pub parked: u64,
+    /// Whether the numbers are complete. An engine counts for a while after its start.
+    pub counted: bool,
+    /// For how long the most overdue one should have been woken, in ms.
+    pub backlog_ms: u64,
 }
 
 /// A sequencer, as an engine sees it.

@@ -176,3 +176,21 @@ pub struct Switch {
     /// Why the switch was made.
     pub why: String,
 }
+
+/// The query of a request to resolve a promise.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ResolveQuery {
+    /// The promise's key, of 1024 bytes at most.
+    #[cfg_attr(test, schemars(default))]
+    pub key: String,
+}
+
+/// A promise that has the requested value.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Resolved {
+    /// The position in the log from which on the promise has the value.
+    pub cursor: u64,
+}

@@ -7,7 +7,6 @@ use std::task::{Context, Poll, Waker};
 use halfmoon_wire::{Epoch, NodeId, SeqNum, WriteRank};
 
 use crate::staging::Room;
-use crate::state::KeyPage;
 
 /// The most requests without an answer.
 pub(crate) const REQUESTS_MAX: usize = 64 * 1024;
@@ -42,7 +41,11 @@ pub(crate) enum Reply {
         total: u64,
         bytes: Vec<u8>,
     },
-    Keys(KeyPage),
+    /// A page of keys, each with whether its item has a value.
+    Keys {
+        items: Vec<(Vec<u8>, bool)>,
+        is_last: bool,
+    },
     /// The node does not have the binary.
     NoBinary,
     /// The request is based on a position of the log that is too old for the node.

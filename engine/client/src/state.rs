@@ -19,6 +19,7 @@ mod read;
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
@@ -60,6 +61,15 @@ pub struct KeyPage {
     pub keys: Vec<Vec<u8>>,
     /// Whether there are no more keys after these.
     pub is_last: bool,
+}
+
+/// The objects in the first part of a range of keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RangePage {
+    /// The keys, in order. There may be none, although the range goes on.
+    pub keys: Vec<Vec<u8>>,
+    /// The part ends before this key.
+    pub end: Vec<u8>,
 }
 
 /// The reason why the state store did not do what was asked.
@@ -242,6 +252,30 @@ impl State {
         self.read_until(deadline_ns, self.list_by_quorum(request)).await
     }
 
+    /// Lists the first objects in a range of keys whose bases say that they exist. The answer comes from a
+    /// node that has folded the log at least up to `min_folded`.
+    ///
+    /// # Errors
+    /// See [`StateError`]; never `Unknown`.
+    pub async fn bases_in(
+        &self,
+        table: &str,
+        range: Range<&[u8]>,
+        min_folded: SeqNum,
+        deadline_ns: u64,
+    ) -> Result<RangePage, StateError> {
+        let (from, end) = (object(table, range.start)?, range.end);
+        let request = StateRequest::ListRange { from, end, min_folded };
+        let read = self.one_answer(request, None, |reply| {
+            let Reply::Keys { items, is_last } = reply else { return None };
+            let last = items.last().filter(|_| !is_last);
+            let end = last.map_or_else(|| end.to_vec(), |(key, _)| [key, &[0][..]].concat());
+            let keys = items.into_iter().filter_map(|(key, exists)| exists.then_some(key));
+            Some(RangePage { keys: keys.collect(), end })
+        });
+        self.read_until(deadline_ns, read).await
+    }
+
     /// What is kept of a root whose records are trimmed: an encoded
     /// [`KeptRoot`](halfmoon_wire::payload::KeptRoot). `None` if there was no such root, or if its result is
     /// no longer kept. The answer comes from a node that has folded the log at least up to `min_folded`,
@@ -346,7 +380,10 @@ impl State {
     /// Merges the lists of a quorum of nodes. An acknowledged write is on a quorum, so at least one of these
     /// nodes has it.
     async fn list_by_quorum(&self, request: StateRequest<'_>) -> Result<KeyPage, StateError> {
-        let pick = |reply| if let Reply::Keys(page) = reply { Some(page) } else { None };
+        let pick = |reply| {
+            let Reply::Keys { items, is_last } = reply else { return None };
+            Some(KeyPage { keys: items.into_iter().map(|(key, _)| key).collect(), is_last })
+        };
         loop {
             let nodes = self.nodes_to_ask().await?;
             let quorum = quorum_of(nodes.len());

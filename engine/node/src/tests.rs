@@ -18,6 +18,7 @@ mod outages;
 mod seeds;
 mod status;
 mod stops;
+mod suspended;
 mod tables;
 mod tail_lease;
 mod trimmed;
@@ -50,7 +51,7 @@ use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_roots::{Engine, Parts, Scratch, carry_out};
 use halfmoon_transport::{ExposeError, Memory, RegionId};
 use halfmoon_wire::payload::{Body, Entry};
-use halfmoon_wire::{Condition, Incarnation, InstanceId, NodeId, RunId, SeqNum, tag};
+use halfmoon_wire::{Condition, Incarnation, InstanceId, NodeId, RunId, SeqNum, Tag, tag};
 use tokio::sync::oneshot;
 
 use crate::binaries::Binaries;
@@ -407,7 +408,11 @@ impl TestEngine {
     /// root yet.
     fn cancel_unseen(&mut self, id: InstanceId) {
         let entry = Entry { instance: id, run: RunId(0), init: None, body: Body::Cancel };
-        let tag = tag::cancel(id);
+        self.append_first(tag::cancel(id), &entry);
+    }
+
+    /// Appends the first record of a tag.
+    fn append_first(&mut self, tag: Tag, entry: &Entry) {
         let append = self.inner.log().append(&AppendRequest {
             horizon: SeqNum::MAX,
             conditions: &[Condition::Length { tag, length: 0 }],

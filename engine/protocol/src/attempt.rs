@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 
 use halfmoon_wire::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, VALUE_MAX_BYTES};
+use halfmoon_wire::wait::Carried;
 use halfmoon_wire::{InstanceId, SeqNum, WriteRank, tag};
 
 use crate::call::{BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
@@ -30,6 +31,7 @@ use crate::transaction::{Commit, Frame, Open, Run, Writes};
 use crate::{
     Fault, Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, call,
     fence, finish, halfmoon_read, halfmoon_write, ids, root, switching, transaction, unlogged,
+    watch,
 };
 
 /// The outcome of a callee's start.
@@ -72,12 +74,16 @@ pub struct Attempt<O: Ops> {
     pub(crate) keyed: bool,
     /// Whether storage nodes keep the result of this root after its records are trimmed.
     pub(crate) keeps_result: bool,
-    /// The position at which the root began. The root sees functions and tables as they were declared there,
-    /// unless an operator has resumed it with a later version.
+    /// The position at which the root began, or was last woken. It uses tables under the protocols that they
+    /// had there.
     pub(crate) began: SeqNum,
     /// Set if an operator has resumed the root with a later version of its function. The root then runs the
     /// version that was deployed at this position.
     pub(crate) chosen_version: Option<SeqNum>,
+    /// Set if the root was ever suspended: the position at which it first began. `began` is that of its Wake.
+    pub(crate) first_began: Option<SeqNum>,
+    /// What the root has carried over from its earlier runs.
+    pub(crate) carried: Carried,
 
     // What the log has of the instance.
     pub(crate) log: StepLog,
@@ -155,6 +161,8 @@ impl<O: Ops> Attempt<O> {
             cursor_moves: 0,
             began,
             chosen_version: None,
+            first_began: None,
+            carried: Carried::default(),
             wants_checkpoint: false,
             last_marker: LastMarker::at(began),
             earliest_now_ns,
@@ -187,6 +195,7 @@ impl<O: Ops> Attempt<O> {
 
         let identity = Identity {
             instance,
+            known_as: envelope.known_as,
             root: envelope.root,
             run: envelope.run,
             horizon: envelope.horizon,
@@ -275,11 +284,30 @@ impl<O: Ops> Attempt<O> {
         self.forget_later_answers();
     }
 
-    /// The position at which the root began. The root sees functions and tables as they were declared there,
-    /// unless an operator has resumed it with a later version.
+    /// The position at which the root began, or was last woken. It uses tables under the protocols that they
+    /// had there.
     #[must_use]
     pub const fn began(&self) -> SeqNum {
         self.began
+    }
+
+    /// The position at which the root first began. The root sees functions and tables as they were declared
+    /// there, unless an operator has resumed it with a later version.
+    #[must_use]
+    pub fn declared_at(&self) -> SeqNum {
+        self.first_began.unwrap_or(self.began)
+    }
+
+    /// What the root has carried over from its earlier runs.
+    #[must_use]
+    pub const fn carried(&self) -> &Carried {
+        &self.carried
+    }
+
+    /// Whether this instance takes part in a transaction now, its own or that of a caller.
+    #[must_use]
+    pub const fn is_in_transaction(&self) -> bool {
+        self.transaction.is_some()
     }
 
     /// Set if an operator has resumed the root with a later version of its function. The root then runs the
@@ -365,6 +393,9 @@ impl<O: Ops> Attempt<O> {
             return Err(Refused::ValueTooLong.into());
         }
 
+        if table.watched {
+            return watch::write(self, object, value).await;
+        }
         if self.transaction.is_some() {
             return transaction::write(self, object, value).await;
         }
@@ -618,7 +649,7 @@ impl<O: Ops> Attempt<O> {
     pub fn random(&mut self) -> [u8; 32] {
         let index = self.draws;
         self.draws += 1;
-        ids::draw(self.identity.seed, self.identity.instance, index)
+        ids::draw(self.identity.seed, self.identity.known_as, index)
     }
 
     /// Asks storage nodes to keep the result of this root, even if the root has no idempotency key. This has

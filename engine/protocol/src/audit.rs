@@ -206,7 +206,9 @@ impl StepAudit {
         let is_first = !is_known && place == 0;
         let is_checkpoint = matches!(entry.body, Body::Checkpoint { .. });
         // A root's first Init must not be in a checkpoint, and every later one must be.
-        if is_first == is_checkpoint {
+        // A Wake may follow records that are trimmed, and then has any place.
+        let follows_trimmed = entry.body.is_wake() && self.start > SeqNum::ZERO;
+        if is_first == is_checkpoint && !follows_trimmed {
             flaw(StepFlaw::MisplacedInit { root, place });
         }
 
@@ -262,9 +264,8 @@ impl StepAudit {
     }
 }
 
-/// The tag that a record must have if it is not among the steps of an instance. There are three such kinds:
-/// `Cancel` asks to cancel a root, `Resume` chooses a root's function version, and `Import` moves a value
-/// from its cell into the log. `None` for all other records.
+/// The tag that a record must have if it is not among the steps of an instance. `None` for all other
+/// records.
 fn tag_of_non_step(entry: &Entry) -> Option<Tag> {
     if let Body::Import { object, .. } = &entry.body {
         Some(object.tag())
@@ -272,6 +273,12 @@ fn tag_of_non_step(entry: &Entry) -> Option<Tag> {
         Some(tag::cancel(entry.instance))
     } else if let Body::Resume { .. } = entry.body {
         Some(tag::resume(entry.instance))
+    } else if let Body::Ask = entry.body {
+        Some(tag::inbox(entry.instance))
+    } else if let Body::Rival = entry.body {
+        Some(tag::rivals(entry.run))
+    } else if let Body::Change { .. } = entry.body {
+        Some(tag::waits())
     } else {
         None
     }

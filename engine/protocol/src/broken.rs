@@ -110,6 +110,24 @@ pub enum Broken {
     BaseWithoutCursor,
     /// The result of a root with an idempotency key is trimmed with its records.
     ResultForgotten,
+    /// A timeout is logged as soon as the engine's clock has reached the deadline.
+    EngineClockDecides,
+    /// A timeout is logged although a watched object was written since the attempt looked.
+    TimeoutIgnoresObjects,
+    /// A root is suspended although a watched object was written since the attempt looked.
+    SuspendIgnoresObjects,
+    /// A root is suspended although a request to cancel it has come since the attempt looked.
+    SuspendIgnoresInbox,
+    /// A function is told at each of its waits that it is cancelled.
+    CancelToldTwice,
+    /// A root is woken although another engine has woken it since its image was read.
+    WakeUnconditional,
+    /// A request to cancel a root is appended although the root was suspended meanwhile.
+    LetterToSleeper,
+    /// A promise is resolved although it was resolved since it was read.
+    ResolveUnconditional,
+    /// A mark is deleted although it was written again since it was read.
+    UnmarkUnconditional,
     /// A stored value is deleted while the record that will name it is still on its way to the log.
     OrphanDeletedAtOnce,
     /// A late write brings a deleted value back, because the tombstone is collected.

@@ -28,6 +28,8 @@ pub struct Input<V> {
 pub struct Envelope<V> {
     /// The callee's id, which is a hash of the run, the caller and the call's number.
     pub instance: InstanceId,
+    /// See [`crate::root::Identity::known_as`].
+    pub known_as: InstanceId,
     /// The root of the tree.
     pub root: InstanceId,
     /// The root's run.
@@ -152,8 +154,10 @@ pub(crate) async fn begin<O: Ops>(
         point.counter = 0;
     }
 
+    let instance = ids::callee(identity.run, identity.instance, call);
     Ok(BeginCall::Run(Box::new(Envelope {
-        instance: ids::callee(identity.run, identity.instance, call),
+        instance,
+        known_as: instance,
         root: identity.root,
         run: identity.run,
         horizon: identity.horizon,

@@ -23,13 +23,14 @@ mod history;
 
 use std::collections::BTreeMap;
 
+use halfmoon_wire::wait::Carried;
 use halfmoon_wire::{Condition, RunId, SeqNum, tag};
 
 use crate::call::{Ended, Outcome, Point};
 use crate::init::InitState;
 use crate::marker::LastMarker;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
-use crate::payload::{Body, Entry, Stored};
+use crate::payload::{Body, Entry, Stored, Woken};
 use crate::step_log::{StepLog, parse};
 use crate::{
     Attempt, Fault, HISTORY_MAX_BYTES, INPUT_INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult,
@@ -120,6 +121,16 @@ impl LastCheckpoint {
     /// The place after the checkpoint.
     pub(crate) const fn next_place(&self) -> u64 {
         self.place + 1
+    }
+
+    /// Whether the checkpoint is a Wake. No operation of its run comes before it.
+    pub(crate) fn is_wake(&self) -> bool {
+        self.history.next == NextOperation::AfterWake
+    }
+
+    /// Takes what the root has carried over. The attempt keeps it up to date from then on.
+    pub(crate) fn take_carried(&mut self) -> Carried {
+        std::mem::take(&mut self.history.carried)
     }
 
     /// A lower bound for the times that functions of the tree are told after the checkpoint.
@@ -367,13 +378,13 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Appends a checkpoint with this history at the next place. Returns whether there is one now.
-    async fn append_checkpoint(&mut self, history: History) -> ProtocolResult<bool, O> {
+    async fn append_checkpoint(&mut self, mut history: History) -> ProtocolResult<bool, O> {
         assert_rule!(!self.log.has_next(), "C1, C5: a checkpoint takes the place of no known step");
         assert_rule!(!self.is_before_checkpoint(), "C3: the history is replayed first");
         assert_rule!(self.outstanding.is_empty(), "C4: no callee is under way at a checkpoint");
         assert_rule!(self.transaction.is_none(), "T7: a checkpoint goes before a transaction");
 
-        let Draft { run, append } = match self.draft_checkpoint(&history).await {
+        let Draft { run, append } = match self.draft_checkpoint(&mut history).await {
             Ok(draft) => draft,
             Err(Stop::Ops(_)) => return Ok(false),
             Err(stop) => return Err(stop),
@@ -406,20 +417,24 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Makes the record of a checkpoint. The values that the record names are durable when this returns.
-    async fn draft_checkpoint(&self, history: &History) -> ProtocolResult<Draft, O> {
+    async fn draft_checkpoint(&mut self, history: &mut History) -> ProtocolResult<Draft, O> {
         let (horizon, run_before) = (self.ops.applied(), self.identity.run);
-        // The checkpoint carries over the latest choice of a version. Any later choice comes after the new
-        // horizon, so it stays in the log.
+        // The checkpoint carries over the latest choice of a version, and a request to cancel at a wait. Any
+        // later one comes after the new horizon, so it stays in the log.
         let resume_seq = root::chosen_version(self).await?;
+        self.read_inbox().await?;
         let (root, run) = (self.identity.root, ids::run_after(run_before, horizon));
         let init = self.init_for_run(run, horizon).await?;
 
+        history.carried = self.carried.clone();
         let value = self.ops.inline(&history.encode());
+        history.carried = Carried::default();
         let id = ids::unique_value_id(run, root, self.log.next, self.ops.nonce());
         let object = Object::of_instance(root);
         let kept = self.store_value_with_limit(INPUT_INLINE_MAX_BYTES, &object, id, &value).await?;
 
-        let body = Body::Checkpoint { began: self.began, resume_seq, history: kept };
+        let woken = self.first_began.map(|declared_at| Woken { declared_at, writes: Vec::new() });
+        let body = Body::Checkpoint { began: self.began, resume_seq, history: kept, woken };
         let entry = Entry { instance: root, run, init: Some(init), body };
         let append = Append {
             tags: vec![tag::step(root), tag::init(run), tag::intent()],
@@ -450,9 +465,10 @@ impl<O: Ops> Attempt<O> {
         history.earliest_now_ns = self.earliest_now_ns.max(earliest_now_ns.map_err(Stop::Ops)?);
 
         let steps = self.ops.stream(tag::step(self.identity.root)).await.map_err(Stop::Ops)?;
-        let wanted = first..self.log.next;
+        let (wanted, horizon) = (first..self.log.next, self.identity.horizon);
+        let is_wanted = |step: &StreamRecord| wanted.contains(&step.place) && step.seq >= horizon;
         let mut count = 0;
-        for step in steps.into_iter().filter(|step| wanted.contains(&step.place)) {
+        for step in steps.into_iter().filter(is_wanted) {
             count += 1;
             if let Some(entry) = self.carried_step(parse(&step)?).await? {
                 history.steps.push(entry.encode());
@@ -527,11 +543,22 @@ impl<O: Ops> Attempt<O> {
             | Body::Resume { .. }
             | Body::Checkpoint { .. }
             | Body::Marker { .. }
-            | Body::Import { .. } => {}
+            | Body::Import { .. }
+            | Body::Waited(_)
+            | Body::Suspend { .. }
+            | Body::Ask
+            | Body::Change { .. }
+            | Body::Rival => {}
         }
 
         Ok(Some(self.entry(body)))
     }
+}
+
+/// The encoded history of a Wake. `now_ns` is the latest time that the function may have been told.
+pub(crate) fn history_of_wake(carried: Carried, now_ns: u64) -> Vec<u8> {
+    let next = NextOperation::AfterWake;
+    History { next, earliest_now_ns: now_ns, carried, ..History::default() }.encode()
 }
 
 /// Parses the history of a checkpoint, and encodes it again, for fuzzing. `None`: it does not parse.

@@ -21,6 +21,9 @@ pub enum Stop<V, E> {
     /// calls [`crate::Attempt::finish_cancelled`].
     #[error("the root was cancelled")]
     Cancelled,
+    /// The root is suspended, by this attempt or by another one. The driver forgets it.
+    #[error("the root is suspended")]
+    Asleep,
     /// The root's idempotency key was used before, for another function or with another input. This attempt
     /// had no effect. The driver refuses the request.
     #[error("the idempotency key was used before with another input")]
@@ -143,9 +146,12 @@ pub enum Refused {
     /// The call with this number was never begun, or was joined already.
     #[error("no such call is outstanding")]
     NoSuchCall,
-    /// The function has ended, or begins a transaction, while callees run.
+    /// The function has ended, waits, or begins a transaction, while callees run.
     #[error("calls are outstanding")]
     CallsOutstanding,
+    /// A callee wants to wait, or a function whose tree is not logged by Halfmoon's protocols.
+    #[error("only a root can wait, and not in a namespace that is logged by boki or not at all")]
+    CannotWait,
 }
 
 /// The result of an operation of an attempt. `O` is the attempt's implementation of [`crate::Ops`].

@@ -109,7 +109,7 @@ pub(crate) async fn record<O: Ops>(
 
 /// Waits until no transaction has reserved the object. Otherwise, this write would make that transaction run
 /// its body again.
-async fn reserve_to_write<O: Ops>(
+pub(crate) async fn reserve_to_write<O: Ops>(
     attempt: &mut Attempt<O>,
     object: &Object,
 ) -> ProtocolResult<Option<O::Reservation>, O> {

@@ -162,20 +162,28 @@ impl<O: Ops> Attempt<O> {
         run: RunId,
         horizon: SeqNum,
     ) -> ProtocolResult<Init, O> {
+        let input = self.keep_input(self.identity.root, run, &self.input).await?;
+        let mut init = self.init_with(horizon, input);
+        init.seed.take_if(|_| run != self.identity.run && broken!(CheckpointWithoutSeed));
+        Ok(init)
+    }
+
+    /// The Init of this root with this initial cursor, and with its input in this form.
+    pub(crate) fn init_with(&self, cursor: SeqNum, input: Stored) -> Init {
         let identity = &self.identity;
-        Ok(Init {
+        Init {
             root: identity.root,
-            cursor: Some(horizon),
+            cursor: Some(cursor),
             function: identity.function.clone(),
             version: identity.version,
-            input: self.keep_input(identity.root, run, &self.input).await?,
+            input,
             fingerprint: self.input.fingerprint,
             mode: identity.mode,
             read_only: identity.read_only,
             keeps_result: self.keeps_result,
             trace: identity.trace,
-            seed: identity.seed.filter(|_| run == identity.run || !broken!(CheckpointWithoutSeed)),
-        })
+            seed: identity.seed,
+        }
     }
 
     /// Makes an input ready to be named by a record, as [`Attempt::store_value`] does for values.

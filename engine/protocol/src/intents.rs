@@ -6,7 +6,8 @@
 //!   which of them gets it.
 //! - E2. An Evict hands over exactly the roots whose last Init lies before it. Nothing of the evicted
 //!   incarnation is ordered after it.
-//! - E3. A root with an Init is unfinished until its Finish is applied.
+//! - E3. A root with an Init is unfinished until its Finish is applied. While it is suspended, it is not
+//!   listed here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +33,16 @@ pub struct Unfinished {
     pub began: SeqNum,
     /// The position of the root's Init.
     pub init: SeqNum,
+    /// Whether the owner may not know all that its run has done, apart from what rivals have done.
+    pub has_unseen_attempts: bool,
+}
+
+impl Unfinished {
+    /// A root that `owner` has given a new run, by the record at `init`.
+    #[must_use]
+    pub const fn new(owner: Owner, horizon: SeqNum, began: SeqNum, init: SeqNum) -> Self {
+        Self { owner, horizon, began, init, has_unseen_attempts: false }
+    }
 }
 
 /// The unfinished roots of the cluster.
@@ -47,7 +58,7 @@ impl Intents {
     /// Notes the first Init of `root`, which is in the record at `init`. `owner` has appended the record, and
     /// `horizon` is the record's horizon.
     pub fn note_init(&mut self, root: InstanceId, owner: Owner, horizon: SeqNum, init: SeqNum) {
-        self.note_checkpoint(root, Unfinished { owner, horizon, began: horizon, init });
+        self.note_checkpoint(root, Unfinished::new(owner, horizon, horizon, init));
     }
 
     /// Notes a checkpoint of `root`, which changes its owner, its horizon, and the position of its Init.
@@ -58,7 +69,7 @@ impl Intents {
         assert_rule!(self.horizons.len() == self.roots.len(), "E1: each root has one owner");
     }
 
-    /// Notes that the Finish of `root` is applied. Returns whether the root was unfinished.
+    /// Notes that the Finish or a Suspend of `root` is applied. Returns whether the root was unfinished.
     pub fn note_finish(&mut self, root: InstanceId) -> bool {
         let ended = self.roots.remove(&root);
         ended.is_some_and(|ended| self.horizons.remove(&(ended.owner, ended.horizon, root)))
@@ -80,6 +91,7 @@ impl Intents {
             {
                 self.horizons.remove(&(root.owner, root.horizon, *id));
                 root.owner = Owner { engine, incarnation };
+                root.has_unseen_attempts = true;
                 self.horizons.insert((root.owner, root.horizon, *id));
                 moved.push(*id);
             }
@@ -87,6 +99,13 @@ impl Intents {
 
         assert_rule!(self.horizons.len() == self.roots.len(), "E1: each root has one owner");
         moved
+    }
+
+    /// Notes that the owner of a root has forgotten what its attempts have done.
+    pub fn note_forgotten(&mut self, root: InstanceId) {
+        if let Some(root) = self.roots.get_mut(&root) {
+            root.has_unseen_attempts = true;
+        }
     }
 
     /// Looks up an unfinished root.
@@ -209,7 +228,7 @@ mod tests {
         let (a, b) = (owner(1, 1), owner(2, 1));
         let mut intents = with_roots(&[(10, a, 5)]);
         let (horizon, began, init) = (SeqNum(50), SeqNum(5), SeqNum(51));
-        intents.note_checkpoint(InstanceId(10), Unfinished { owner: b, horizon, began, init });
+        intents.note_checkpoint(InstanceId(10), Unfinished::new(b, horizon, began, init));
         assert_eq!(intents.first_begun().map(|(_, root)| root.began), Some(SeqNum(5)));
         assert_eq!((intents.least_horizon(a), intents.least_horizon(b)), (None, Some(SeqNum(50))));
         assert!(intents.note_finish(InstanceId(10)));

@@ -27,7 +27,8 @@
 //! | B | `boki` | X | [`switching`]: tables that change their protocol |
 //! | U | `unlogged` | E | [`intents`]: unfinished roots and their engines |
 //! | F | [`finish`] | O | [`ops`] |
-//! | P | `kept_root`: results that outlive the log | | |
+//! | P | `kept_root`: results that outlive the log | Y | [`suspend`]: roots without an engine |
+//! | Z | [`wait`] | V | [`watch`]: tables on which functions wait |
 //!
 //! [`broken`] lists what happens if a rule is broken. `cargo run -p halfmoon-protocol --features mutants
 //! --bin mutants` breaks each one, and shows that the tests notice.
@@ -41,6 +42,7 @@
 //! | `RunLost` | calls [`root::start`] again, with the same request | ends without an outcome |
 //! | `Ended` | replies with the outcome of the attempt that ended first | returns that outcome |
 //! | `Cancelled` | calls [`Attempt::finish_cancelled`] | the same; the caller is then cancelled, too |
+//! | `Asleep` | forgets the root | – |
 //! | `KeyReused` | refuses the request | – |
 //! | `RootGone`, `SnapshotTooOld` | applies the log to its end, then calls [`root::reload`] | hands it on |
 //! | `Fault` | parks the root | hands it on |
@@ -77,10 +79,13 @@ pub mod ops;
 pub mod reservations;
 pub mod root;
 mod step_log;
+pub mod suspend;
 pub mod switching;
 mod table;
 pub mod transaction;
 mod unlogged;
+pub mod wait;
+pub mod watch;
 
 pub use attempt::Attempt;
 pub use checkpoint::history_encoded_again;

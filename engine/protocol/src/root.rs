@@ -3,7 +3,7 @@
 //! This module also has the operations on a root from outside. They look up its end or its input, cancel it,
 //! or choose the version of the function that its further attempts run.
 
-use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, tag};
+use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, tag, wait};
 
 use crate::call::{Ended, Input, Point};
 use crate::checkpoint::LastCheckpoint;
@@ -84,6 +84,9 @@ pub enum Reload<V> {
 pub struct Identity {
     /// The id of the instance.
     pub instance: InstanceId,
+    /// The id that the function is told, and from which its random numbers follow. It is `instance`, except
+    /// in a callee that goes on after its root was suspended. That one keeps the id of its first run.
+    pub known_as: InstanceId,
     /// The root of its tree.
     pub root: InstanceId,
     /// The root's run.
@@ -111,6 +114,15 @@ pub struct Beginning {
     pub init: Init,
     /// The position at which the root began. For a detached root, this may be 0.
     pub position: SeqNum,
+}
+
+/// How a root is cancelled.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cancel {
+    /// The log takes no further step of the root's tree.
+    AtOnce,
+    /// The function is told at its next wait, and goes on.
+    AtWait,
 }
 
 /// How often a request to cancel is tried on the condition that its root has made no further step. A root
@@ -153,13 +165,17 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
             if let Some(ended) = end_in_steps::<O>(&ops, root, &steps).await? {
                 return Ok(Started::Ended(ended));
             }
+            if is_suspended(&steps)? {
+                return Err(Stop::Asleep);
+            }
             attempt_of_logged_run(ops, root, last).await?
         }
     };
 
     // The steps before the last checkpoint come from the checkpoint's history, and not from the log.
     let first = attempt.last_checkpoint.as_ref().map_or(0, LastCheckpoint::next_place);
-    attempt.log.learn(steps.into_iter().filter(|step| step.place >= first));
+    let is_of_run = |step: &StreamRecord| step.place >= first && step.seq >= attempt.point.cursor;
+    attempt.log.learn(steps.into_iter().filter(is_of_run));
     attempt.peek()?;
     if attempt.identity.mode == Mode::Boki {
         attempt.ensure_init().await?;
@@ -205,7 +221,7 @@ pub async fn reload<O: Ops>(
 
     // The attempt had no run yet, or its run has lost without its engine noticing. So its cursor says nothing
     // about the winner's. The winner may even have another input.
-    if run != Some(winner) {
+    if run != Some(winner) || is_suspended(&steps)? {
         return Ok(Reload::StartOver);
     }
 
@@ -271,8 +287,22 @@ pub async fn input<O: Ops>(ops: &O, init: &Init) -> ProtocolResult<O::Value, O> 
 ///
 /// A request after the Finish could stay in the log for longer than the root's result is kept. It would then
 /// cancel the next call with the same idempotency key.
-pub async fn cancel<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<(), O> {
-    let entry = Entry { instance: root, run: RunId(0), init: None, body: Body::Cancel };
+///
+/// The root was not suspended at the position `awake_at`. Returns false if it was suspended since, so that
+/// the request has to go with a Wake (Y6 in `suspend.rs`).
+pub async fn cancel<O: Ops>(
+    ops: &O,
+    root: InstanceId,
+    how: Cancel,
+    awake_at: SeqNum,
+) -> ProtocolResult<bool, O> {
+    let (own_tag, body) = match how {
+        Cancel::AtOnce => (tag::cancel(root), Body::Cancel),
+        Cancel::AtWait => (tag::inbox(root), Body::Ask),
+    };
+    let entry = Entry { instance: root, run: RunId(0), init: None, body };
+    let awake_at = if broken!(LetterToSleeper) { SeqNum::MAX } else { awake_at };
+
     for tries in 0..=CANCEL_TRIES_MAX {
         let applied = ops.applied();
         if let Some(last) = ops.last(tag::step(root), applied).await.map_err(Stop::Ops)?
@@ -280,24 +310,28 @@ pub async fn cancel<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<(), O> 
             && parse::<O::Value, O::Error>(&last)
                 .is_ok_and(|last| matches!(last.body, Body::Finish { .. }))
         {
-            return Ok(());
+            break;
         }
 
-        let mut conditions = vec![Condition::Length { tag: tag::cancel(root), length: 0 }];
+        let mut conditions = vec![
+            Condition::Length { tag: tag::cancel(root), length: 0 },
+            Condition::NothingAfter { tag: wait::image(root).tag(), after: awake_at },
+        ];
         if tries < CANCEL_TRIES_MAX {
             conditions.push(Condition::NothingAfter { tag: tag::step(root), after: applied });
         }
-        let (tags, payload) = (vec![tag::cancel(root)], entry.encode());
+        let (tags, payload) = (vec![own_tag], entry.encode());
         let append = Append { tags, conditions, horizon: SeqNum::MAX, payload };
 
         match ops.append(append).await.map_err(Stop::Ops)? {
-            // A conflict means that the log has such a request already.
+            // A conflict means that the root is cancelled already.
             AppendOutcome::Appended(_) | AppendOutcome::Conflict { condition: 0, .. } => break,
+            AppendOutcome::Conflict { condition: 1, .. } => return Ok(false),
             AppendOutcome::Conflict { .. } | AppendOutcome::RootGone => {}
             AppendOutcome::Gap { .. } => return Err(Stop::RootGone),
         }
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Chooses the version of the function that further attempts of a root run, on any engine. Returns the
@@ -358,6 +392,7 @@ fn attempt_of_new_run<O: Ops>(
     let fingerprint = request.input.fingerprint;
     let identity = Identity {
         instance: root,
+        known_as: root,
         root,
         run: ids::run(root, cursor, &request.function, &request.version, fingerprint, seed),
         horizon: cursor,
@@ -392,6 +427,7 @@ async fn attempt_of_logged_run<O: Ops>(
     let value = step_log::load(&ops, &object, &init.input).await?;
     let identity = Identity {
         instance: root,
+        known_as: root,
         root,
         run,
         horizon: cursor,
@@ -409,7 +445,10 @@ async fn attempt_of_logged_run<O: Ops>(
 
     if let Some(checkpoint) = checkpoint {
         let history = step_log::load(&attempt.ops, &object, &checkpoint.history).await?;
-        let last = LastCheckpoint::parse(seq, place, &history.to_vec())?;
+        let mut last = LastCheckpoint::parse(seq, place, &history.to_vec())?;
+        let is_wake = last.is_wake();
+        attempt.carried = last.take_carried();
+        attempt.first_began = checkpoint.first_began;
         attempt.log = last.steps();
         attempt.earliest_now_ns = last.earliest_now_ns();
         attempt.last_checkpoint = Some(last);
@@ -418,6 +457,9 @@ async fn attempt_of_logged_run<O: Ops>(
         attempt.init = InitState::Known(seq);
         attempt.has_effects = true;
         attempt.point.cursor = seq;
+        if is_wake {
+            attempt.go_on_after_checkpoint();
+        }
     }
 
     Ok(attempt)
@@ -446,6 +488,7 @@ struct ShownInit {
 /// The fields of [`Body::Checkpoint`].
 struct Checkpoint {
     began: SeqNum,
+    first_began: Option<SeqNum>,
     chosen_version: Option<SeqNum>,
     history: Stored,
 }
@@ -459,8 +502,10 @@ fn last_init<V, E>(
         let entry = parse(step)?;
         let Some(init) = entry.init_of(root) else { continue };
         let (run, init) = (ids::run_of_record(&entry, init), init.clone());
-        let checkpoint = if let Body::Checkpoint { began, resume_seq, history } = entry.body {
-            Some(Checkpoint { began, chosen_version: resume_seq, history })
+        let checkpoint = if let Body::Checkpoint { began, resume_seq, history, woken } = entry.body
+        {
+            let first_began = woken.map(|woken| woken.declared_at);
+            Some(Checkpoint { began, first_began, chosen_version: resume_seq, history })
         } else {
             None
         };
@@ -475,6 +520,12 @@ fn last_init<V, E>(
         return Err(collision(root, entry.instance, first.seq));
     }
     Ok(Some(LastInit::Trimmed(entry.run)))
+}
+
+/// Whether the last of a root's steps is a Suspend.
+fn is_suspended<V, E>(steps: &[StreamRecord]) -> Result<bool, Stop<V, E>> {
+    let last = steps.last().map(parse).transpose()?;
+    Ok(last.is_some_and(|last| matches!(last.body, Body::Suspend { .. })))
 }
 
 /// How an instance has ended, if its last step is a Finish.

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use halfmoon_wire::limits::INLINE_MAX_BYTES;
-use halfmoon_wire::{Condition, InstanceId, SeqNum, Tag, ValueId, tag};
+use halfmoon_wire::{Condition, InstanceId, SeqNum, Tag, ValueId, tag, wait};
 
 use crate::call::{Ended, Point};
 use crate::init::InitState;
@@ -153,6 +153,9 @@ impl<O: Ops> Attempt<O> {
                 }
             }
 
+            if let Body::Suspend { .. } = entry.body {
+                return Err(Stop::Asleep);
+            }
             return Ok(Some((seq, entry)));
         }
         Ok(None)
@@ -292,15 +295,7 @@ impl<O: Ops> Attempt<O> {
         id: ValueId,
         value: &O::Value,
     ) -> ProtocolResult<Stored, O> {
-        if value.len_bytes() <= inline_max {
-            let mut bytes = Vec::with_capacity(value.len_bytes());
-            value.copy_to(&mut bytes);
-            return Ok(Stored::Inline(bytes));
-        }
-        if !broken!(CommitBeforePut) {
-            self.ops.put_value(object, id, value).await.map_err(Stop::Ops)?;
-        }
-        Ok(Stored::Large(id))
+        store(&self.ops, inline_max, object, id, value).await
     }
 
     /// The value that a record names.
@@ -322,6 +317,27 @@ impl<O: Ops> Attempt<O> {
         let place = self.log.next.saturating_sub(1);
         Err(Fault::NotDeterministic { place, recorded: recorded.description(), now }.into())
     }
+}
+
+/// Prepares a value for a record. If it has more than `inline_max` bytes, it goes into the state store, and
+/// is durable when this function returns.
+pub(crate) async fn store<O: Ops>(
+    ops: &O,
+    inline_max: usize,
+    object: &Object,
+    id: ValueId,
+    value: &O::Value,
+) -> ProtocolResult<Stored, O> {
+    if value.len_bytes() <= inline_max {
+        let mut bytes = Vec::with_capacity(value.len_bytes());
+        value.copy_to(&mut bytes);
+        return Ok(Stored::Inline(bytes));
+    }
+
+    if !broken!(CommitBeforePut) {
+        ops.put_value(object, id, value).await.map_err(Stop::Ops)?;
+    }
+    Ok(Stored::Large(id))
 }
 
 /// The value that a record names.
@@ -350,13 +366,18 @@ pub(crate) fn collision<V, E>(wanted: InstanceId, found: InstanceId, seq: SeqNum
     Stop::Fault(Fault::TagCollision { wanted, found, seq })
 }
 
+/// The tags of a record with these writes.
+pub(crate) fn tags_of(writes: &[(Object, Option<Stored>)]) -> impl Iterator<Item = Tag> {
+    let is_of_waits = writes.iter().any(|(object, _)| object.table == wait::TABLE);
+    writes.iter().map(|(object, _)| object.tag()).chain(is_of_waits.then(tag::waits))
+}
+
 /// Adds the tags that depend on a step's body, and removes duplicates from `tags`.
 fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
     match body {
         Body::Write { object, .. } => tags.push(tag::object(&object.table, &object.key)),
-        Body::Commit { writes, .. } => {
-            tags.extend(writes.iter().map(|(object, _)| tag::object(&object.table, &object.key)));
-        }
+        Body::Commit { writes, .. } => tags.extend(tags_of(writes)),
+        Body::Suspend { writes } => tags.extend(tags_of(writes).chain([tag::intent()])),
         Body::Detached(init) => {
             tags.extend([tag::step(init.root), tag::init(ids::run_of(init)), tag::intent()]);
         }
@@ -376,7 +397,11 @@ fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
         | Body::Resume { .. }
         | Body::Checkpoint { .. }
         | Body::Marker { .. }
-        | Body::Import { .. } => {}
+        | Body::Import { .. }
+        | Body::Waited(_)
+        | Body::Ask
+        | Body::Change { .. }
+        | Body::Rival => {}
     }
 
     // If the first step of a root is a detached call, the tag *intent* was added twice.

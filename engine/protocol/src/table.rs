@@ -48,6 +48,8 @@ pub struct TableSpec {
     pub order: Order,
     /// Whether transactions use the table. Its protocol is then always `halfmoon-read`.
     pub transactional: bool,
+    /// Whether functions can wait on the table's objects. Such a table is transactional.
+    pub watched: bool,
     /// Whether the system chooses the protocol that leaves fewer bytes in the log, rather than the faster
     /// one.
     pub prefers_space: bool,
@@ -81,6 +83,7 @@ impl TableSpec {
             protocol,
             order: Order::Sequential,
             transactional: false,
+            watched: false,
             prefers_space: false,
             switching: None,
         }

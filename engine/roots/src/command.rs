@@ -195,6 +195,15 @@ pub enum RootStatus {
     },
     /// The root's attempts fail, and this engine tries it again.
     Retrying(Retry),
+    /// The root is suspended, because its function waits.
+    Waiting {
+        /// The function that the root runs.
+        function: String,
+        /// What the function waits for, in words.
+        what: String,
+        /// Time until the deadline, in ms, if there is one.
+        next_in_ms: Option<u64>,
+    },
     /// Another engine has the root.
     Elsewhere {
         /// The engine that has the root.
@@ -238,6 +247,8 @@ pub enum Resumed {
     Yes,
     /// None of the root's attempts here has failed, so there is nothing to resume.
     Runs,
+    /// The root is set aside, so it can only be cancelled.
+    SetAside,
     /// The engine does not have the root.
     NotHere,
     /// The log cannot take the choice of a version now.
@@ -269,6 +280,37 @@ pub enum Restarted {
     Gone,
 }
 
+/// A request to give a promise a value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Resolve {
+    /// The full name of the promise's table.
+    pub table: String,
+    /// The promise's key.
+    pub key: Vec<u8>,
+    /// The value.
+    pub value: Vec<u8>,
+}
+
+/// The answer to [`Command::Resolve`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Resolved {
+    /// The promise has this value, by this request or by an earlier one.
+    Yes {
+        /// A request that passes this cursor sees the value.
+        cursor: SeqNum,
+    },
+    /// The promise has another value, and keeps it.
+    Otherwise,
+    /// There is no such table.
+    UnknownTable,
+    /// The table is not watched.
+    NotWatched,
+    /// The log cannot take the value now.
+    Unavailable(String),
+    /// The value may be in the log, or may still get there.
+    Unsure(String),
+}
+
 /// The roots to list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Filter {
@@ -280,6 +322,18 @@ pub struct Filter {
     pub namespaces: Option<Vec<String>>,
     /// The most roots to list. The oldest come first.
     pub limit: usize,
+    /// Whether the suspended roots of the cluster are listed, too, and not only this engine's own roots.
+    pub with_suspended: bool,
+}
+
+impl Filter {
+    /// Whether roots of this function are listed.
+    pub(crate) fn includes(&self, function: &FunctionName) -> bool {
+        let has_namespace =
+            |names: &Vec<String>| names.iter().any(|name| name == function.namespace());
+        self.function.as_ref().is_none_or(|wanted| wanted == function)
+            && self.namespaces.as_ref().is_none_or(has_namespace)
+    }
 }
 
 /// The answer to [`Command::List`]: the roots that one engine knows.
@@ -291,6 +345,8 @@ pub struct Listing {
     pub more: bool,
     /// The number of unfinished roots in the log, by the engine that has them.
     pub unfinished: BTreeMap<u32, u64>,
+    /// Why the suspended roots are missing, if they are.
+    pub trouble: Option<String>,
 }
 
 /// The answer to a deployment.
@@ -319,8 +375,12 @@ pub enum Command {
     /// Make the next attempt of a root that has failed or is parked. Without a choice, it runs the version
     /// that is deployed now.
     Resume(InstanceId, Option<Choice>, oneshot::Sender<Resumed>),
-    /// Ask for a root to be cancelled.
+    /// Ask for a root to be cancelled. A function that waits is told at a wait, and goes on.
     Cancel(InstanceId, oneshot::Sender<Cancelled>),
+    /// Cancel a root at once, even if its function waits.
+    ForceCancel(InstanceId, oneshot::Sender<Cancelled>),
+    /// Give a promise a value, unless it has one.
+    Resolve(Box<Resolve>, oneshot::Sender<Resolved>),
     /// Start a failed or cancelled root once more.
     Restart(InstanceId, oneshot::Sender<Restarted>),
     /// List roots.

@@ -5,7 +5,8 @@
 use std::rc::Rc;
 
 use halfmoon_api::status::Status;
-use halfmoon_protocol::{Stop, root};
+use halfmoon_protocol::Stop;
+use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_wire::{InstanceId, tag};
 use tokio::sync::oneshot;
 
@@ -14,6 +15,7 @@ use crate::engine::{Engine, client_end};
 use crate::listing;
 use crate::ops::EngineOps;
 use crate::roots::{self, Newest};
+use crate::sleepers::{self, Look};
 use crate::status;
 use crate::switching;
 use crate::tree::Tree;
@@ -21,6 +23,9 @@ use crate::tree::Tree;
 /// How long the sequencer may take to say where the log ends, in ns. After that, a question about a root is
 /// answered with "cannot tell now". This is less than the gateway waits.
 const TAIL_WITHIN_NS: u64 = 5_000_000_000;
+
+/// How often a request to resume a root looks whether the root's suspension is over, in ns.
+const CHANGED_CHECK_NS: u64 = 5_000_000;
 
 /// Carries out a command, or starts the task that does. For [`Command::Describe`], `complete` adds what only
 /// the engine's host knows.
@@ -44,13 +49,22 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
             answer_later(engine, reply, async move { resume(&own, id, choice).await });
         }
         Command::Cancel(id, reply) => {
-            answer_later(engine, reply, async move { cancel(&own, id).await });
+            answer_later(engine, reply, async move { cancel(&own, id, false).await });
+        }
+        Command::ForceCancel(id, reply) => {
+            answer_later(engine, reply, async move { cancel(&own, id, true).await });
+        }
+        Command::Resolve(request, reply) => {
+            answer_later(engine, reply, async move { sleepers::resolve(&own, *request).await });
         }
         Command::Restart(id, reply) => {
             answer_later(engine, reply, async move { roots::restart(&own, id).await });
         }
+        Command::List(filter, reply) if filter.with_suspended => {
+            answer_later(engine, reply, async move { listing::list(&own, &filter).await });
+        }
         Command::List(filter, reply) => {
-            reply.send(listing::list(engine, &filter)).ok();
+            reply.send(listing::list_with(engine, &filter, Vec::new())).ok();
         }
         Command::SetTable(table, policy, reply) => {
             answer_later(engine, reply, async move { switching::set(&own, &table, policy).await });
@@ -120,6 +134,16 @@ pub(crate) async fn status_of_root(engine: &Rc<Engine>, id: InstanceId) -> RootS
         return status;
     }
 
+    // The look holds the log. So if the root is suspended after it, the log still shows that.
+    let look = Look::new(engine);
+    if engine.intents.borrow().find(id).is_none() {
+        match look.find(id).await {
+            Ok(Some(asleep)) => return sleepers::status(engine, &asleep.image),
+            Ok(None) => {}
+            Err(stop) => return RootStatus::Unavailable(stop.to_string()),
+        }
+    }
+
     let ops = EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()));
     let end = root::find_end(&ops, id).await;
     let is_logged = engine.log.tag_len(tag::step(id)) > 0;
@@ -144,7 +168,10 @@ async fn function_of(engine: &Rc<Engine>, id: InstanceId) -> Option<String> {
     }
 
     let ops = EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()));
-    Some(root::beginning(&ops, id).await.ok()??.init.function)
+    match root::beginning(&ops, id).await.ok()? {
+        Some(beginning) => Some(beginning.init.function),
+        None => Some(Look::new(engine).find(id).await.ok()??.image.init.function),
+    }
 }
 
 /// The state of a root that is unfinished in the log, and that has no task here.
@@ -161,39 +188,55 @@ fn unfinished_status(engine: &Engine, id: InstanceId) -> RootStatus {
     }
 }
 
-/// Makes the next attempt of the newest root of the invocation `id`, if this engine has that root.
+/// Makes the next attempt of the newest root of the invocation `id`, if this engine has that root, or if
+/// it is suspended.
 async fn resume(engine: &Rc<Engine>, id: InstanceId, choice: Option<Choice>) -> Resumed {
     let Newest { id, status, .. } = roots::newest_root(engine, id).await;
     if let RootStatus::Unavailable(why) = status {
         return Resumed::Unavailable(why);
     }
 
-    let root = engine.roots.borrow().get(&id).cloned();
-    match root {
-        Some(root) => roots::resume(engine, &root, choice).await,
-        None => Resumed::NotHere,
+    loop {
+        let root = engine.roots.borrow().get(&id).cloned();
+        let Some(root) = root else { return sleepers::resume(engine, id, choice).await };
+        if !root.is_being_changed.replace(true) {
+            let resumed = roots::resume(engine, &root, choice).await;
+            root.is_being_changed.set(false);
+            return resumed;
+        }
+        engine.executor.sleep(CHANGED_CHECK_NS).await;
     }
 }
 
 /// Logs a request to cancel the newest root of the invocation `id`, if that root exists and has not ended.
-async fn cancel(engine: &Rc<Engine>, id: InstanceId) -> Cancelled {
+async fn cancel(engine: &Rc<Engine>, id: InstanceId, force: bool) -> Cancelled {
     let Newest { id, status, .. } = roots::newest_root(engine, id).await;
     match status {
         RootStatus::Unknown => return Cancelled::Unknown,
         RootStatus::Unavailable(why) => return Cancelled::Unavailable(why),
         ended @ RootStatus::Ended { .. } => return Cancelled::Ended(ended),
         RootStatus::Running { .. }
+        | RootStatus::Waiting { .. }
         | RootStatus::Retrying(_)
         | RootStatus::Elsewhere { .. }
         | RootStatus::Parked { .. } => {}
     }
 
-    let ops = EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()));
-    if let Err(stop) = root::cancel(&ops, id).await {
-        return Cancelled::Unavailable(stop.to_string());
-    }
+    let how = match sleepers::cancel(engine, id, force).await {
+        Ok(how) => how,
+        Err(why) => return Cancelled::Unavailable(why),
+    };
+
     let root = engine.roots.borrow().get(&id).cloned();
-    Cancelled::Asked(root.map(|root| root.note_cancel(engine)))
+    if let Some(root) = root.filter(|_| how == Cancel::AtOnce) {
+        return Cancelled::Asked(Some(root.note_cancel(engine)));
+    }
+    if engine.own_horizon(id).is_none() {
+        return Cancelled::Asked(None);
+    }
+    let (reply, end) = oneshot::channel();
+    sleepers::keep_caller(engine, id, reply);
+    Cancelled::Asked(Some(end))
 }
 
 /// How a root has ended, if this engine remembers that. `has_key` says whether the root has to be one with an

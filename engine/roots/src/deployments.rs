@@ -10,6 +10,7 @@ use halfmoon_client::{AppendRequest, Appended, LogError, StateError};
 use halfmoon_protocol::ops::{Base, Object, Ops as _, Written};
 use halfmoon_wire::registry::{self, Deployment};
 use halfmoon_wire::transition::Transition;
+use halfmoon_wire::version::WAITING;
 use halfmoon_wire::{Condition, RecordRef, SeqNum, broken, tag};
 
 use crate::command::{DeployBinary, DeployFailed, Deployed};
@@ -134,6 +135,17 @@ impl Engine {
         }
     }
 
+    /// Waits a moment for a lane version to become active. Returns whether it is.
+    async fn await_version(&self, version: u16) -> bool {
+        let until_ns = self.executor.now_ns() + walls::AGREE_WITHIN_NS;
+        let mut tries = 0;
+        while !self.log.is_version_active(version) && self.executor.now_ns() < until_ns {
+            self.executor.sleep(self.backoff_ns(tries).min(walls::TRY_EVERY_NS)).await;
+            tries += 1;
+        }
+        self.log.is_version_active(version)
+    }
+
     /// Makes a binary's functions available: stores the binary, and then appends the deployment to the log.
     pub(crate) async fn deploy(self: Rc<Self>, binary: DeployBinary) -> Deployed {
         let unavailable = |why: String| DeployFailed::Unavailable(why);
@@ -142,6 +154,12 @@ impl Engine {
             tail_lease::renew(&self).await.map_err(|error| unavailable(error.to_string()))?;
         }
 
+        if manifest.has_waits() && !self.await_version(WAITING).await {
+            return Err(DeployFailed::Refused(format!(
+                "functions wait only once all nodes speak lane version {WAITING}; `halfmoon node list` \
+                 shows which ones do not"
+            )));
+        }
         if reach.is_some() {
             let raised = walls::raise_for_deployment(&self).await;
             raised.map_err(|error| unavailable(error.to_string()))?;

@@ -25,6 +25,7 @@ use crate::registry::Registry;
 use crate::roots::{self, EndedRoots, Origin, RestTable, Root, Unsuccessful, Whereabouts};
 use crate::scratch::Scratch;
 use crate::seats::{Seat, Seats};
+use crate::sleepers::{self, Sleepers};
 use crate::switching::{self, Switches};
 use crate::tail_lease::{self, TailLease};
 use crate::takeovers::Takeovers;
@@ -94,6 +95,8 @@ pub struct Engine {
     /// Roots that this engine has to run and that wait for a seat, by their function. They were inherited,
     /// or started by a step of this engine, or their rest is over.
     to_take_up: RefCell<BTreeMap<FunctionName, VecDeque<InstanceId>>>,
+    /// The suspended roots of the cluster.
+    pub(crate) sleepers: Sleepers,
     /// The latest roots that have ended, with their results.
     pub(crate) ended_roots: RefCell<EndedRoots>,
     /// The latest roots that failed or were cancelled, for lists.
@@ -169,9 +172,18 @@ impl Engine {
             ended_roots: RefCell::default(),
             unsuccessful: RefCell::default(),
             to_take_up: RefCell::default(),
+            sleepers: Sleepers::default(),
         });
 
+        // An earlier incarnation may have counted, too.
+        let Metrics { parked, suspended_waiting, suspended_retrying, suspended_parked, .. } =
+            &*engine.metrics;
+        for gauge in [parked, suspended_waiting, suspended_retrying, suspended_parked] {
+            gauge.store(0, Ordering::Relaxed);
+        }
+
         engine.follow_log();
+        engine.executor.spawn_reserved(sleepers::serve(Rc::clone(&engine))).map(drop).ok();
         engine.executor.spawn_reserved(tail_lease::run(Rc::clone(&engine))).map(drop).ok();
         engine.executor.spawn_reserved(switching::run(Rc::clone(&engine))).map(drop).ok();
         engine.executor.spawn_reserved(roots::serve_resting(Rc::clone(&engine))).map(drop).ok();
@@ -289,6 +301,7 @@ impl Engine {
             RecordKind::Data => {
                 self.apply_to_reservations(record);
                 let (registry, intent, loads) = (tag::registry(), tag::intent(), tag::loads());
+                let waits = tag::waits();
                 for pos in record.tags() {
                     if pos.tag() == registry {
                         self.apply_deploy(record);
@@ -296,6 +309,8 @@ impl Engine {
                         self.apply_intent(record);
                     } else if pos.tag() == loads {
                         self.switches.note_loads(record, self.executor.now_ns());
+                    } else if pos.tag() == waits {
+                        self.sleepers.apply(self, record);
                     }
                 }
             }
@@ -303,7 +318,7 @@ impl Engine {
         }
     }
 
-    /// Applies a record of the tag *intent*: roots begin, go on after a checkpoint, or end.
+    /// Applies a record of the tag *intent*: roots begin, go on after a checkpoint, are suspended, or end.
     fn apply_intent(&self, record: RecordRef<'_>) {
         let origin = record.origin();
         let owner = Owner { engine: origin.engine, incarnation: origin.incarnation };
@@ -318,11 +333,12 @@ impl Engine {
             }
             Ok(Intent::Checkpoint { root, began }) => {
                 let (horizon, init) = (record.horizon(), record.seq());
-                let unfinished = Unfinished { owner, horizon, began, init };
+                let unfinished = Unfinished::new(owner, horizon, began, init);
                 self.intents.borrow_mut().note_checkpoint(root, unfinished);
                 self.note_init(root, owner, record);
             }
-            Ok(Intent::Finish(root)) => {
+            Ok(Intent::Finish(root) | Intent::Suspend(root)) => {
+                self.sleepers.note_end_of_run(root);
                 self.intents.borrow_mut().note_finish(root);
                 let took_ns = self.takeovers.borrow_mut().ends(root, self.executor.now_ns());
                 self.update_takeover_metrics(took_ns);
@@ -421,6 +437,11 @@ impl Engine {
     /// Queues a root that this engine is to run. No task here runs it yet.
     pub(crate) fn take_up_later(&self, root: InstanceId, function: FunctionName) {
         self.to_take_up.borrow_mut().entry(function).or_default().push_back(root);
+    }
+
+    /// The number of a function's roots that wait for a seat.
+    pub(crate) fn queued(&self, function: &FunctionName) -> usize {
+        self.to_take_up.borrow().get(function).map_or(0, VecDeque::len)
     }
 
     /// Begins the queued roots. Those that find no seat stay queued, because a root under way takes a task

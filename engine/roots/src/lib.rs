@@ -18,6 +18,7 @@
 //! - The *tail* is the end of the log.
 //! - A root *holds* the log: nothing from the root's horizon on can be trimmed.
 //! - A root *rests* while it is parked, or waits for its next attempt.
+//! - A *sleeper* is a root that is suspended. It waits or rests, and no engine has it.
 //! - A large value *lands* when a storage node writes it directly into memory that the engine has named.
 //!
 //! # Invariants
@@ -36,6 +37,7 @@ mod engine;
 mod horizons;
 pub mod host;
 pub mod ids;
+mod journal;
 mod listing;
 pub mod manifest;
 pub mod metrics;
@@ -48,6 +50,7 @@ mod scratch;
 mod seats;
 mod session;
 pub mod shares;
+mod sleepers;
 mod status;
 mod switching;
 pub mod sync;

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use halfmoon_wire::InstanceId;
 
@@ -9,9 +10,24 @@ use crate::command::{Filter, ListedRoot, Listing, State};
 use crate::engine::Engine;
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::roots::Root;
+use crate::sleepers;
 
-/// The roots of this engine that pass a filter, the oldest first.
-pub(crate) fn list(engine: &Engine, filter: &Filter) -> Listing {
+/// The roots of this engine and the suspended ones that pass a filter, the oldest first.
+pub(crate) async fn list(engine: &Rc<Engine>, filter: &Filter) -> Listing {
+    match sleepers::list(engine, filter).await {
+        Ok(suspended) => list_with(engine, filter, suspended),
+        Err(stop) => {
+            Listing { trouble: Some(stop.to_string()), ..list_with(engine, filter, Vec::new()) }
+        }
+    }
+}
+
+/// The roots of this engine that pass a filter, together with these suspended ones.
+pub(crate) fn list_with(
+    engine: &Engine,
+    filter: &Filter,
+    mut suspended: Vec<ListedRoot>,
+) -> Listing {
     let now_ns = engine.executor.now_ns();
     let roots = engine.roots.borrow();
     let unsuccessful = engine.unsuccessful.borrow();
@@ -26,7 +42,10 @@ pub(crate) fn list(engine: &Engine, filter: &Filter) -> Listing {
     let queued = queued.map(|(id, _)| describe_queued(engine, id));
 
     let ended = unsuccessful.listed(engine.me.engine.0, now_ns);
-    let all = here.chain(queued).chain(ended);
+    // A root may have been woken while the list was made.
+    suspended.retain(|root| root.id.parse().is_ok_and(|id| intents.find(id).is_none()));
+
+    let all = here.chain(queued).chain(ended).chain(suspended);
     let mut listed: Vec<ListedRoot> = all.filter(|root| passes(filter, root)).collect();
     listed.sort_by(order);
     let more = listed.len() > filter.limit;
@@ -36,7 +55,7 @@ pub(crate) fn list(engine: &Engine, filter: &Filter) -> Listing {
     for owner in intents.owners() {
         *unfinished.entry(owner.engine.0).or_default() += 1;
     }
-    Listing { listed, more, unfinished }
+    Listing { listed, more, unfinished, trouble: None }
 }
 
 /// The order of a list: the oldest first.
@@ -53,13 +72,10 @@ fn passes(filter: &Filter, root: &ListedRoot) -> bool {
 
     let name = root.function.as_ref();
     let function = name.and_then(|name| FunctionName::parse(name, DEFAULT_NAMESPACE).ok());
-    if filter.function.is_some() && filter.function != function {
-        return false;
+    match function {
+        Some(function) => filter.includes(&function),
+        None => filter.function.is_none() && filter.namespaces.is_none(),
     }
-
-    let Some(namespaces) = &filter.namespaces else { return true };
-    let function = function.as_ref();
-    function.is_some_and(|function| namespaces.iter().any(|name| name == function.namespace()))
 }
 
 /// Describes a root that has begun here.

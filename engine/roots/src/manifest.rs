@@ -67,6 +67,9 @@ pub struct FunctionSpec {
     /// Whether the function neither writes nor has other effects.
     #[serde(default)]
     pub read_only: bool,
+    /// Whether the function may wait. It then runs only as a root.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waits: bool,
     /// The longest time of one attempt, in ms.
     #[serde(default = "timeout_default", deserialize_with = "null_is_default_timeout")]
     pub timeout_ms: u64,
@@ -105,6 +108,9 @@ pub struct TableDecl {
     /// Whether transactions use the table.
     #[serde(default)]
     pub transactional: bool,
+    /// Whether functions can wait on the table's objects. Such a table is transactional.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub watched: bool,
     /// What the system minimizes if it chooses the protocol.
     #[serde(default)]
     pub prefer: Prefer,
@@ -185,6 +191,9 @@ pub enum ManifestError {
          protocol out, or make the table not transactional"
     )]
     Transactional(String),
+    /// A write of a watched table is a commit.
+    #[error("table {0:?} is watched, so it has to be transactional")]
+    Watched(String),
 }
 
 impl FunctionSpec {
@@ -211,6 +220,13 @@ impl Manifest {
         Ok(manifest)
     }
 
+    /// Whether a function waits, or a table is watched.
+    #[must_use]
+    pub fn has_waits(&self) -> bool {
+        self.functions.iter().any(|function| function.waits)
+            || self.tables.iter().any(|table| table.watched)
+    }
+
     /// Checks names and limits.
     pub fn check(&self) -> Result<(), ManifestError> {
         check_limit("functions", self.functions.len() as u64, FUNCTIONS_MAX as u64)?;
@@ -230,6 +246,9 @@ impl Manifest {
                 matches!(table.protocol, None | Some(Protocol::Auto | Protocol::HalfmoonRead));
             if table.transactional && !may_be_halfmoon_read {
                 return Err(ManifestError::Transactional(table.name.clone()));
+            }
+            if table.watched && !table.transactional {
+                return Err(ManifestError::Watched(table.name.clone()));
             }
         }
         Ok(())

@@ -18,7 +18,13 @@ halfmoon_transport::define_metrics! {
     roots_finished_total: counter "Roots that ended with a result or an error of the function.";
     roots_failed_total: counter "Roots that ended with an error of the function.";
     roots_parked_total: counter "Roots that were parked because they failed too often.";
-    parked: gauge "Roots that are parked here, and wait to be resumed or cancelled.";
+    parked: gauge "Roots that this engine has parked, and that wait to be resumed or cancelled.";
+    suspended_waiting: gauge "Suspended roots of the whole cluster whose functions wait.";
+    suspended_retrying: gauge "Suspended roots of the whole cluster that wait for their next attempt.";
+    suspended_parked: gauge "Suspended roots of the whole cluster that are parked.";
+    suspensions_total: counter "Roots that this engine has suspended.";
+    wakes_total: counter "Suspended roots that this engine has woken.";
+    wake_backlog_seconds: gauge "For how long the most overdue root should have been woken.";
     roots_taken_over_total: counter "Roots inherited from evicted engines.";
     roots_taken_over_unfinished: gauge "Roots inherited from evicted engines that have not ended.";
     roots_unfinished: gauge "Roots that run, wait or are parked here.";

@@ -183,7 +183,7 @@ impl EngineOps {
             Appended::Conflict { condition, winner } => {
                 count(&self.engine.metrics.appends_conflict_total);
                 let condition = usize::from(condition);
-                let tag = conditions.get(condition).map(|condition| condition.tag());
+                let tag = conditions.get(condition).and_then(Condition::tag);
                 let winner = match tag {
                     Some(tag) if winner != SeqNum::ZERO => match self.load(winner, tag).await {
                         Ok(winner) => Some(winner),
@@ -220,7 +220,7 @@ impl EngineOps {
             Some(Kind::Step) => (&mut of_tree.steps, &metrics.appends_step_total),
             Some(Kind::Fence) => (&mut of_tree.fences, &metrics.appends_fence_total),
             Some(Kind::Finish) => (&mut of_tree.finish, &metrics.appends_finish_total),
-            Some(Kind::Cancel | Kind::Resume) | None => return,
+            Some(Kind::Cancel | Kind::Resume | Kind::Rival) | None => return,
         };
         *own += 1;
         total.fetch_add(1, Ordering::Relaxed);

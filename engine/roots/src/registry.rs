@@ -10,6 +10,8 @@
 //!   All other settings of a table are those of its last declaration up to the cursor. But once a table is
 //!   declared `transactional`, it stays transactional. The reason is that one application may use the table
 //!   in transactions, while another one declares it without this setting.
+//!   A table is `watched` from its first declaration on, or never. Roots that began earlier would write it
+//!   without waking anyone.
 //! - G3. A table exists from its first declaration on. A root that started earlier does not see the table, in
 //!   any of its attempts. In a namespace that logs nothing, every table exists.
 //! - G4. A record that does not parse, or that breaks G2, is skipped. All engines skip the same ones.
@@ -51,6 +53,8 @@ pub struct Registry {
     /// The versions that each function has had, and the position from which each applies.
     functions: BTreeMap<FunctionName, Vec<(SeqNum, Function)>>,
     namespaces: BTreeMap<String, Protocol>,
+    /// The positions of all deployments.
+    deployments: Vec<SeqNum>,
     /// The settings that each table has had, and the position from which they apply. The key is the table's
     /// full name.
     tables: BTreeMap<String, Vec<(SeqNum, TableDecl)>>,
@@ -116,6 +120,21 @@ pub enum DeployError {
         /// The table's full name.
         table: String,
     },
+    /// The table was first declared without `watched`.
+    #[error("table {table:?} exists, and is not watched. A watched table needs a new name")]
+    NotWatched {
+        /// The table's full name.
+        table: String,
+    },
+    /// The namespace's protocol allows no waits.
+    #[error(
+        "no function can wait in a namespace that is logged by {protocol}. Deploy into another namespace, \
+         with another protocol"
+    )]
+    CannotWait {
+        /// The protocol of the namespace.
+        protocol: &'static str,
+    },
     /// The cluster would have too many functions or tables.
     #[error("the cluster holds as many {what} as it may: {limit}")]
     Full {
@@ -144,6 +163,7 @@ impl Registry {
 
         self.unused.extend(unused.into_iter().map(Version));
         self.unused.remove(&deploy.version);
+        self.deployments.push(seq);
         self.namespaces.entry(deploy.namespace.clone()).or_insert(deploy.protocol);
         self.reaches.extend(deploy.reach.clone().map(|reach| (seq, reach)));
         for table in &deploy.manifest.tables {
@@ -151,7 +171,8 @@ impl Registry {
                 self.tables.entry(names::table(&deploy.namespace, &table.name)).or_default();
             let last = settings.last().map(|(_, last)| last);
             let transactional = table.transactional || last.is_some_and(|last| last.transactional);
-            let next = TableDecl { transactional, ..table.clone() };
+            let watched = last.map_or(table.watched, |last| last.watched);
+            let next = TableDecl { transactional, watched, ..table.clone() };
             if last != Some(&next) {
                 settings.push((seq, next));
             }
@@ -171,8 +192,17 @@ impl Registry {
     /// must be able to use its tables.
     pub fn check(&self, deploy: &Deploy) -> Result<(), DeployError> {
         self.check_rules(deploy)?;
+        if deploy.manifest.has_waits()
+            && matches!(deploy.protocol, Protocol::Boki | Protocol::Unlogged)
+        {
+            return Err(DeployError::CannotWait { protocol: deploy.protocol.name() });
+        }
         for table in &deploy.manifest.tables {
             let full = names::table(&deploy.namespace, &table.name);
+            if table.watched && self.declared(&full).is_some_and(|declared| !declared.watched) {
+                return Err(DeployError::NotWatched { table: full });
+            }
+
             let phase = self.transitions.phase(&full).map(|(_, phase)| phase);
             if table.transactional && phase.is_some_and(|phase| phase != Phase::Read) {
                 return Err(DeployError::Switched { table: full });
@@ -276,6 +306,18 @@ impl Registry {
     pub fn function_in(&self, name: &FunctionName, version: Version) -> Option<&Function> {
         let versions = self.functions.get(name)?;
         versions.iter().map(|(_, function)| function).rfind(|function| function.version == version)
+    }
+
+    /// The position of a deployment that has given a function this version.
+    pub(crate) fn deployment_of(&self, name: &FunctionName, version: Version) -> Option<SeqNum> {
+        let mut versions = self.functions.get(name)?.iter();
+        versions.rfind(|(_, function)| function.version == version).map(|(seq, _)| *seq)
+    }
+
+    /// The position of the last deployment up to `cursor`.
+    pub(crate) fn deployment_at(&self, cursor: SeqNum) -> Option<SeqNum> {
+        let count = self.deployments.partition_point(|seq| *seq <= cursor);
+        self.deployments[..count].last().copied()
     }
 
     /// What `function` may call in other namespaces, in a root that sees functions as of `cursor`. `None`
@@ -431,6 +473,7 @@ fn table_spec(name: String, declared: &TableDecl, inherited: Protocol) -> TableS
         protocol: own.unwrap_or(inherited).into(),
         order: declared.order.into(),
         transactional: declared.transactional && !lacks_transactions,
+        watched: declared.watched,
         prefers_space: declared.prefer == Prefer::Space,
         switching: None,
     }

@@ -9,6 +9,7 @@ mod limits;
 mod rest;
 mod restart;
 mod root;
+mod suspension;
 mod task;
 mod unsuccessful;
 
@@ -22,11 +23,12 @@ use crate::seats::Seat;
 
 pub use dismiss::dismiss;
 pub(crate) use ended::EndedRoots;
-pub(crate) use limits::backoff_ns;
+pub(crate) use limits::{Limits, backoff_ns};
 pub(crate) use rest::{RestTable, resume, serve as serve_resting};
 pub(crate) use restart::{Newest, newest_root, restart};
 use root::{KeyUse, requested};
 pub(crate) use root::{Origin, Root, Whereabouts};
+pub(crate) use suspension::relieve_log;
 pub(crate) use unsuccessful::Unsuccessful;
 
 /// Requests may have the idempotency key of a root, but another input. They wait until the log says which

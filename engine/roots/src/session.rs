@@ -2,9 +2,11 @@
 //! function's end to the caller. Meanwhile, the function asks for one operation after another, and the module
 //! `operations` carries them out. Each callee runs concurrently, in a session of its own (module `calls`).
 
+mod answers;
 mod calls;
 mod operations;
 mod unjoined;
+mod waits;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -18,15 +20,17 @@ use halfmoon_wire::{SeqNum, Tag};
 
 use crate::engine::Engine;
 use crate::host::{AcquireError, Invocation, Worker, WorkerLost, WorkerRequest, arena_full};
+use crate::journal::{Recorder, Slot};
 use crate::names::FunctionName;
 use crate::operation::{Finished, Message, Operation};
 use crate::ops::{EngineOps, OpsError};
 use crate::registry::Function;
 use crate::sync::{Either, first_of};
 use crate::trace::{self, Trace};
-use crate::tree::Tree;
+use crate::tree::{Pressure, Tree};
 use crate::value::Value;
 
+use answers::RecordedWorker;
 use calls::{Call, Handles};
 use operations::BegunEffect;
 
@@ -72,6 +76,10 @@ pub(crate) enum AttemptLost {
 #[derive(Clone)]
 pub(crate) struct Plan {
     pub(crate) function: Function,
+    /// The place of the instance's journal; `None` if it needs none.
+    pub(crate) slot: Option<Slot>,
+    /// Whether a person has resumed the root with another version of its function.
+    pub(crate) is_version_chosen: bool,
     /// The functions that wait for this one: the root's comes first, and the direct caller last.
     pub(crate) callers: Rc<Vec<FunctionName>>,
     /// The number of the attempt, from 1.
@@ -92,7 +100,7 @@ struct Session {
     engine: Rc<Engine>,
     tree: Rc<Tree>,
     plan: Plan,
-    worker: Box<dyn Worker>,
+    worker: RecordedWorker,
     attempt: Box<Attempt<EngineOps>>,
     /// Calls that the function has begun and not joined, by the id of the request that began each.
     calls: BTreeMap<u64, Call>,
@@ -185,11 +193,13 @@ async fn run_on_worker(
     let deadline_ns = engine.executor.now_ns() + limit_ms * 1_000_000;
     let name = plan.function.name.clone();
     let (invocations_max, (held_up_before, _)) = (plan.invocations_max, tree.notes.held_up());
+    let known_as = attempt.identity().known_as;
+    let recorder = plan.slot.map(|slot| Recorder::new(&tree.journals, slot, known_as));
     let session = Session {
         engine: Rc::clone(engine),
         tree: Rc::clone(tree),
         plan,
-        worker,
+        worker: RecordedWorker::new(worker, recorder),
         attempt,
         calls: BTreeMap::new(),
         handles: Handles::default(),
@@ -272,12 +282,13 @@ impl Session {
         self.attempt.ops().land_values_in(self.worker.arena());
         let invocation = Invocation {
             function: &self.plan.function.name,
-            instance: self.attempt.identity().instance,
+            instance: self.attempt.identity().known_as,
             attempt: self.plan.attempt_number,
             time_limit_ms: limit_ms,
             input: self.attempt.input(),
             tree: &self.tree.notes,
         };
+        self.note_reached();
         self.worker.invoke(&invocation)?;
 
         match self.serve_operations().await {
@@ -287,7 +298,7 @@ impl Session {
                 self.end_stopped(stop).await
             }
             Err(Unanswered::Attempt(lost)) => {
-                unwind(&self.engine, self.worker, EndReason::Restart);
+                unwind(&self.engine, self.worker.into_inner(), EndReason::Restart);
                 Err(lost)
             }
         }
@@ -299,7 +310,9 @@ impl Session {
             match self.next_message().await? {
                 Message::Ask(id, operation) => {
                     self.want_checkpoint_if_due();
-                    self.answer(id, operation).await?;
+                    let answered = self.answer(id, operation).await;
+                    self.note_reached();
+                    answered?;
                 }
                 Message::Finish(finished) => return Ok(finished),
             }
@@ -318,13 +331,15 @@ impl Session {
 
     /// Asks for a checkpoint of the root if one is due. One is due if the root has kept the log from being
     /// trimmed for [`HOLD_MAX_NS`]. One is also due in the last attempt before the root would be parked,
-    /// because a parked root may wait for a very long time.
+    /// because a parked root may wait for a very long time. And one is due if the log fills up.
     fn want_checkpoint_if_due(&mut self) {
         let now_ns = self.engine.executor.now_ns();
         let since_ns = self.tree.held_since_ns().max(self.checkpoint_wanted_ns);
         let holds_for_long = now_ns.saturating_sub(since_ns) >= HOLD_MAX_NS;
         let may_be_parked = self.plan.is_last && self.checkpoint_wanted_ns == 0;
-        if self.is_root() && (holds_for_long || may_be_parked) {
+        let is_pressed = self.tree.pressure.get() > Pressure::None
+            && self.checkpoint_wanted_ns <= self.tree.held_since_ns();
+        if self.is_root() && (holds_for_long || may_be_parked || is_pressed) {
             self.checkpoint_wanted_ns = now_ns;
             self.attempt.want_checkpoint();
         }
@@ -336,7 +351,12 @@ impl Session {
 
     /// Carries out an operation. If that fails, the function is told why. After a refusal, it may go on.
     async fn answer(&mut self, id: u64, operation: Operation) -> Result<(), Unanswered> {
-        match self.carry_out(id, operation).await {
+        let done = match self.replay(id, &operation) {
+            Ok(false) => self.carry_out(id, operation).await,
+            replayed => replayed.map(drop),
+        };
+
+        match done {
             Err(Unanswered::Stop(Stop::Refused(refused))) => {
                 let answer = Answer::Refused { code: refusal(refused), text: &refused.to_string() };
                 Ok(self.worker.reply(id, &answer)?)
@@ -380,8 +400,11 @@ impl Session {
             }
         };
 
+        self.check_replayed().map_err(AttemptLost::Stop)?;
+
         // The function ends only when all of its calls have ended, including those that it did not join.
         for call in std::mem::take(&mut self.calls).into_values() {
+            let Call::Live(call) = call else { continue };
             let joined = match self.wait_for_callee(call).await {
                 Ok(outcome) => self.attempt.join_calls(vec![outcome]).await.map(drop),
                 Err(Unanswered::Stop(stop)) => Err(stop),
@@ -416,7 +439,7 @@ impl Session {
     async fn end_stopped(mut self, stop: Halt) -> Result<Ending<EngineOps>, AttemptLost> {
         // Dropping the handles aborts the callees.
         self.handles = Handles::default();
-        unwind(&self.engine, self.worker, end_reason(&stop));
+        unwind(&self.engine, self.worker.into_inner(), end_reason(&stop));
         if matches!(stop, Stop::Cancelled) {
             self.attempt.finish_cancelled().await.map_err(AttemptLost::Stop)
         } else {
@@ -475,6 +498,7 @@ const fn refusal(refused: Refused) -> Refusal {
         | Refused::ParallelInTransaction
         | Refused::NoTransaction
         | Refused::LoggedTable
+        | Refused::CannotWait
         | Refused::CallsOutstanding => Refusal::NotAllowed,
         Refused::NotTransactional => Refusal::NotTransactional,
         Refused::TransactionTooLarge => Refusal::TransactionTooLarge,
@@ -486,7 +510,7 @@ const fn refusal(refused: Refused) -> Refusal {
 /// The reason that a function is given if the protocols have stopped its attempt.
 const fn end_reason(stop: &Halt) -> EndReason {
     match stop {
-        Stop::RunLost | Stop::Ended(_) | Stop::KeyReused => EndReason::Superseded,
+        Stop::RunLost | Stop::Ended(_) | Stop::Asleep | Stop::KeyReused => EndReason::Superseded,
         Stop::Cancelled => EndReason::Cancelled,
         Stop::RootGone | Stop::SnapshotTooOld | Stop::Refused(_) => EndReason::Restart,
         Stop::Fault(_) => EndReason::Parked,

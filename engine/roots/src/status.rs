@@ -9,7 +9,7 @@ use halfmoon_wire::SeqNum;
 
 use crate::engine::Engine;
 use crate::manifest::{Deploy, Order, Prefer};
-use crate::switching;
+use crate::{sleepers, switching};
 
 /// The most roots in the document about an engine.
 const LISTED_MAX: usize = 100;
@@ -125,6 +125,9 @@ pub fn describe(engine: &Engine) -> Status {
         trouble: root.trouble(engine.executor.now_ns()),
     });
 
+    let suspended = sleepers::counts(engine);
+    let asleep = suspended.waiting + suspended.retrying + suspended.parked;
+
     Status {
         node: engine.me.engine.0,
         incarnation: engine.me.incarnation.0,
@@ -137,9 +140,10 @@ pub fn describe(engine: &Engine) -> Status {
         log: log(engine),
         unanswered_appends: engine.log.unanswered() as u64,
         unfinished_roots: roots.len() as u64,
-        unfinished_roots_of_cluster: engine.intents.borrow().len() as u64,
+        unfinished_roots_of_cluster: engine.intents.borrow().len() as u64 + asleep,
         takeovers: engine.takeovers.borrow().show(),
         roots: listed.collect(),
+        suspended: Some(suspended),
         stopping: engine.stopping.get(),
         ..Status::default()
     }

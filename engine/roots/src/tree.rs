@@ -13,6 +13,7 @@ use halfmoon_wire::{InstanceId, WriteRank};
 
 use crate::command::Appends;
 use crate::host::TreeNotes;
+use crate::journal::Journals;
 use crate::ops::Pending;
 use crate::sync::Notify;
 use crate::value::Value;
@@ -34,6 +35,10 @@ pub(crate) struct Tree {
     pub(crate) result_bytes: Cell<usize>,
     /// When the root got its present horizon, in ns. Since then, the log could not be trimmed beyond it.
     held_since_ns: Cell<u64>,
+    /// What the root has to do because it holds a log that fills up.
+    pub(crate) pressure: Cell<Pressure>,
+    /// The answers that the functions have got.
+    pub(crate) journals: Rc<RefCell<Journals>>,
     waits: Rc<Waits>,
     reservation_waits: Rc<ReservationWaits>,
     /// Appends whose answers no attempt waits for any more. They may still get into the log. Their number is
@@ -46,6 +51,17 @@ pub(crate) struct Tree {
     /// Set if this is no tree of a root, but a batch of a table's switch: the bytes of large values that the
     /// batch may still read.
     pub(crate) batch_room: Cell<Option<usize>>,
+}
+
+/// What a root has to do because it holds a log that fills up.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(crate) enum Pressure {
+    #[default]
+    None,
+    /// The root makes a checkpoint as soon as it can.
+    Checkpoint,
+    /// The root leaves the engine at once.
+    Leave,
 }
 
 /// A write to a cell.
@@ -155,6 +171,7 @@ impl Tree {
     /// Notes that the root has another horizon from now on.
     pub(crate) fn note_new_horizon(&self, now_ns: u64) {
         self.held_since_ns.set(now_ns);
+        self.pressure.set(Pressure::None);
     }
 
     /// When the root got its present horizon, in ns.

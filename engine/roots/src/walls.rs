@@ -25,9 +25,9 @@ pub(crate) const RECORD: &[u8] = br#"{"walls":true}"#;
 
 /// How long a deployment waits until all nodes know of walls, in ns. Nodes agree on a version within
 /// this time after the last one has started. If it passes, some of them run an older release.
-const AGREE_WITHIN_NS: u64 = 15_000_000_000;
+pub(crate) const AGREE_WITHIN_NS: u64 = 15_000_000_000;
 /// The pause between two tries to raise the walls while a deployment waits, in ns.
-const TRY_EVERY_NS: u64 = 200_000_000;
+pub(crate) const TRY_EVERY_NS: u64 = 200_000_000;
 /// The pause between two such tries in the background, in ns. Each one may ask the metadata store.
 const CHECK_EVERY_NS: u64 = 5_000_000_000;
 

@@ -52,6 +52,9 @@ extern "C" {
  * this status at once. */
 #define HM_RETRY 6
 
+/* Somebody has cancelled the call. Only a wait returns this, and only once. The function may go on. */
+#define HM_CANCELLED 7
+
 /* The system chooses how a table is logged. */
 #define HM_PROTOCOL_AUTO 0
 
@@ -100,6 +103,18 @@ typedef struct hm_pending hm_pending;
 /* Where a side effect puts its result. */
 typedef struct hm_output hm_output;
 
+/* A condition of hm_wait: an object of a watched table has another value than the function has seen. */
+typedef struct hm_until {
+    /* The table. */
+    const char *table;
+    /* The key. */
+    const uint8_t *key;
+    /* The number of bytes of the key. */
+    size_t key_len;
+    /* The value that the function has seen. Null: there was no such object, as for a promise. */
+    const hm_value *seen;
+} hm_until;
+
 /* A function. To succeed, it sets its result with hm_return, and returns HM_OK. To fail, it sets
  * its error with hm_fail, and returns HM_FAILED. If an operation has failed and the function cannot
  * go on, it returns the status of that operation. */
@@ -126,6 +141,13 @@ void hm_app_free(hm_app *app);
  * writes keeps their order. Only a `transactional` table can be used in transactions. */
 int32_t hm_app_table(hm_app *app, const char *name, int32_t protocol, bool relaxed,
     bool transactional);
+
+/* Adds a watched table: functions can wait on its objects. It is transactional, too. */
+int32_t hm_app_watched_table(hm_app *app, const char *name);
+
+/* Says whether functions may wait. Others can spawn such a function, but not call it. This applies
+ * to functions that are added after this call. The default is false. */
+int32_t hm_app_waits(hm_app *app, bool waits);
 
 /* Sets for how long a function is attempted again while its attempts fail. The pause between two
  * attempts grows with the number of failures. After `time_ms`, the instance is parked with its
@@ -227,6 +249,29 @@ int32_t hm_join(hm_ctx *ctx, hm_pending *pending, hm_value **out);
  * 16 bytes. `out` may be null. */
 int32_t hm_spawn(hm_ctx *ctx, const char *function, const uint8_t *input, size_t input_len,
     uint8_t *out);
+
+/* Gives the time that is `ms` milliseconds from now, in ns since 1970, for a deadline. It is the
+ * same in every attempt. */
+int32_t hm_after(hm_ctx *ctx, uint64_t ms, uint64_t *out);
+
+/* Waits for `ms` milliseconds. Returns HM_OK or HM_CANCELLED. A call that waits takes no memory:
+ * the wait returns HM_ENDED, and a later attempt gets its outcome. See hm_app_waits. */
+int32_t hm_sleep(hm_ctx *ctx, uint64_t ms);
+
+/* Waits, as hm_sleep does, until one of up to 16 conditions holds, or until `deadline_ns`. Zero:
+ * there is no deadline. Returns HM_OK, the index of the first condition that holds, and the new
+ * value of its object, which is null if it was deleted. Returns HM_ABSENT at the deadline. */
+int32_t hm_wait(hm_ctx *ctx, const hm_until *conditions, size_t count, uint64_t deadline_ns,
+    size_t *index, hm_value **out);
+
+/* Gives a promise, an object of a watched table, a value unless it has one. Returns HM_OK if it has
+ * this value now, and HM_ABSENT if it keeps another one. */
+int32_t hm_resolve(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key_len,
+    const uint8_t *data, size_t len);
+
+/* Notes a call that makes up for what the function has just done. If the function ends with an
+ * error, these calls are made first, the last one first. */
+int32_t hm_undo(hm_ctx *ctx, const char *function, const uint8_t *input, size_t input_len);
 
 /* Gives the time, in ns since 1970. It is the same in every attempt. */
 int32_t hm_now_ns(hm_ctx *ctx, uint64_t *out);

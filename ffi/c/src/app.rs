@@ -25,6 +25,9 @@ pub const HM_INVALID: i32 = 5;
 /// this status at once.
 pub const HM_RETRY: i32 = 6;
 
+/// Somebody has cancelled the call. Only a wait returns this, and only once. The function may go on.
+pub const HM_CANCELLED: i32 = 7;
+
 /// The system chooses how a table is logged.
 pub const HM_PROTOCOL_AUTO: i32 = 0;
 /// Reads append nothing to the log, a write is one record.
@@ -46,6 +49,8 @@ pub struct hm_app {
     /// Whether a function may run on several threads at once. This applies to functions that are added from
     /// now on.
     thread_safe: bool,
+    /// Whether a function may wait. This applies to functions that are added from now on.
+    waits: bool,
 }
 
 /// The settings of a function. Zero lets the engine choose.
@@ -77,7 +82,12 @@ pub type hm_function = Option<
 /// Makes an app without functions and tables. Never returns null.
 #[unsafe(no_mangle)]
 pub extern "C" fn hm_app_new() -> *mut hm_app {
-    Box::into_raw(Box::new(hm_app { app: App::new(), retry_for: None, thread_safe: false }))
+    Box::into_raw(Box::new(hm_app {
+        app: App::new(),
+        retry_for: None,
+        thread_safe: false,
+        waits: false,
+    }))
 }
 
 /// Frees an app that is not served. Null is allowed.
@@ -120,6 +130,27 @@ pub unsafe extern "C" fn hm_app_table(
     let table = Table::new(name).protocol(protocol).prefer(prefer).order(order);
     let table = if transactional { table.transactional() } else { table };
     app.app = std::mem::take(&mut app.app).table(table);
+    HM_OK
+}
+
+/// Adds a watched table: functions can wait on its objects. It is transactional, too.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_watched_table(app: *mut hm_app, name: *const c_char) -> i32 {
+    // SAFETY: as in `hm_app_table`.
+    let (Some(app), Some(name)) = (unsafe { app.as_mut() }, unsafe { text(name) }) else {
+        return HM_INVALID;
+    };
+    app.app = std::mem::take(&mut app.app).table(Table::new(name).watched());
+    HM_OK
+}
+
+/// Says whether functions may wait. Others can spawn such a function, but not call it. This applies
+/// to functions that are added after this call. The default is false.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_waits(app: *mut hm_app, waits: bool) -> i32 {
+    // SAFETY: as in `hm_app_table`.
+    let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
+    app.waits = waits;
     HM_OK
 }
 
@@ -188,6 +219,9 @@ pub unsafe extern "C" fn hm_app_function(
     }
     if options.concurrency != 0 {
         added = added.concurrency(options.concurrency);
+    }
+    if app.waits {
+        added = added.waits();
     }
     if options.read_only {
         added = added.read_only();

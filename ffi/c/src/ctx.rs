@@ -1,11 +1,13 @@
 //! The operations of a function.
 
 use std::ffi::{CString, c_char, c_void};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use halfmoon::{Ctx, Error, Level, Pending, Result, Txn, Value};
+use halfmoon::{Ctx, Error, Level, Pending, Result, Txn, Until, Value};
 
-use crate::app::{HM_ABSENT, HM_ENDED, HM_FAILED, HM_INVALID, HM_OK, HM_REFUSED, HM_RETRY};
+use crate::app::{
+    HM_ABSENT, HM_CANCELLED, HM_ENDED, HM_FAILED, HM_INVALID, HM_OK, HM_REFUSED, HM_RETRY,
+};
 use crate::pointers::{UserData, bytes, text, write_to};
 
 /// The handle for all operations of a function. Valid until the function returns.
@@ -40,6 +42,20 @@ pub struct hm_pending(Pending);
 
 /// Where a side effect puts its result.
 pub struct hm_output(Vec<u8>);
+
+/// A condition of hm_wait: an object of a watched table has another value than the function has seen.
+#[derive(Clone, Copy, Debug)]
+#[repr(C)]
+pub struct hm_until {
+    /// The table.
+    pub table: *const c_char,
+    /// The key.
+    pub key: *const u8,
+    /// The number of bytes of the key.
+    pub key_len: usize,
+    /// The value that the function has seen. Null: there was no such object, as for a promise.
+    pub seen: *const hm_value,
+}
 
 /// The body of a transaction. HM_OK commits, any other status drops its writes. It may run again.
 pub type hm_body = Option<unsafe extern "C" fn(txn: *mut hm_txn<'_, '_>, user: *mut c_void) -> i32>;
@@ -148,6 +164,7 @@ fn status_of(error: &Error) -> i32 {
         Error::App(_) | Error::Callee { .. } => HM_FAILED,
         Error::Ended(_) | Error::Channel(_) => HM_ENDED,
         Error::Retry { .. } => HM_RETRY,
+        Error::Cancelled => HM_CANCELLED,
         Error::TooLong(_) => HM_INVALID,
         _ => HM_REFUSED,
     }
@@ -513,6 +530,103 @@ pub unsafe extern "C" fn hm_spawn(
             HM_OK
         },
     )
+}
+
+/// Gives the time that is `ms` milliseconds from now, in ns since 1970, for a deadline. It is the
+/// same in every attempt.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_after(ctx: *mut hm_ctx<'_>, ms: u64, out: *mut u64) -> i32 {
+    let in_ns = |time: SystemTime| {
+        let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+    };
+    context!(ctx).run(
+        |ctx| ctx.after(Duration::from_millis(ms)),
+        // SAFETY: by the header's rules `out` is null or may be written.
+        |time| status_of_write(unsafe { write_to(out, in_ns(time)) }),
+    )
+}
+
+/// Waits for `ms` milliseconds. Returns HM_OK or HM_CANCELLED. A call that waits takes no memory:
+/// the wait returns HM_ENDED, and a later attempt gets its outcome. See hm_app_waits.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_sleep(ctx: *mut hm_ctx<'_>, ms: u64) -> i32 {
+    context!(ctx).run(|ctx| ctx.sleep(Duration::from_millis(ms)), |()| HM_OK)
+}
+
+/// Waits, as hm_sleep does, until one of up to 16 conditions holds, or until `deadline_ns`. Zero:
+/// there is no deadline. Returns HM_OK, the index of the first condition that holds, and the new
+/// value of its object, which is null if it was deleted. Returns HM_ABSENT at the deadline.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_wait(
+    ctx: *mut hm_ctx<'_>,
+    conditions: *const hm_until,
+    count: usize,
+    deadline_ns: u64,
+    index: *mut usize,
+    out: *mut *mut hm_value,
+) -> i32 {
+    if (conditions.is_null() && count > 0) || index.is_null() || out.is_null() {
+        return HM_INVALID;
+    }
+    let mut all = Vec::new();
+    for number in 0..count {
+        // SAFETY: by the header's rules `conditions` points to `count` conditions.
+        let until = unsafe { conditions.wrapping_add(number).read() };
+        let (table, key) = (parse!(text(until.table)), parse!(bytes(until.key, until.key_len)));
+        // SAFETY: by the header's rules `seen` is null or was not freed.
+        let seen = unsafe { until.seen.as_ref() };
+        all.push(Until::changed(table, key, seen.map(|seen| &*seen.0)));
+    }
+
+    let deadline =
+        (deadline_ns > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_nanos(deadline_ns));
+    context!(ctx).run(
+        |ctx| ctx.wait(&all, deadline),
+        |changed| {
+            let Some((first, value)) = changed else { return HM_ABSENT };
+            let value = value
+                .map_or(std::ptr::null_mut(), |value| Box::into_raw(Box::new(hm_value(value))));
+            // SAFETY: by the header's rules `index` may be written.
+            let has_index = unsafe { write_to(index, first) };
+            // SAFETY: by the header's rules `out` may be written.
+            status_of_write(has_index && unsafe { write_to(out, value) })
+        },
+    )
+}
+
+/// Gives a promise, an object of a watched table, a value unless it has one. Returns HM_OK if it has
+/// this value now, and HM_ABSENT if it keeps another one.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_resolve(
+    ctx: *mut hm_ctx<'_>,
+    table: *const c_char,
+    key: *const u8,
+    key_len: usize,
+    data: *const u8,
+    len: usize,
+) -> i32 {
+    let (table, key) = (parse!(text(table)), parse!(bytes(key, key_len)));
+    let data = parse!(bytes(data, len));
+    context!(ctx)
+        .run(|ctx| ctx.resolve(table, key, data), |now| if now == data { HM_OK } else { HM_ABSENT })
+}
+
+/// Notes a call that makes up for what the function has just done. If the function ends with an
+/// error, these calls are made first, the last one first.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_undo(
+    ctx: *mut hm_ctx<'_>,
+    function: *const c_char,
+    input: *const u8,
+    input_len: usize,
+) -> i32 {
+    let (function, input) = (parse!(text(function)), parse!(bytes(input, input_len)));
+    let undo = |ctx: &mut Ctx| {
+        ctx.undo(function, input);
+        Ok(())
+    };
+    context!(ctx).run(undo, |()| HM_OK)
 }
 
 /// Gives the time, in ns since 1970. It is the same in every attempt.

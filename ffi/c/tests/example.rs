@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use halfmoon::testing::{Ended, FakeEngine, ProcessLaunch};
 
@@ -84,6 +85,29 @@ fn a_c_function_that_returns_hm_retry_is_attempted_again() {
         error.contains("\"ada\" in an earlier") && error.contains("\"bob\" in this"),
         "{error}"
     );
+}
+
+#[test]
+fn a_c_function_sleeps_waits_for_a_promise_and_is_undone() {
+    let folder = tempfile::tempdir().unwrap();
+    let program = compile("tests/waits.c", folder.path());
+
+    let described = Command::new(&program).env("HALFMOON_DESCRIBE", "1").output().unwrap();
+    let manifest = String::from_utf8(described.stdout).unwrap();
+    assert_eq!(manifest.matches("\"waits\":true").count(), 1, "{manifest}");
+    assert!(manifest.contains("\"watched\":true"), "{manifest}");
+
+    let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
+    engine.declare_table("promises");
+    assert_eq!(engine.invoke("order", b"").unwrap(), returned("unpaid"));
+
+    let waiting = engine.start("order", b"").unwrap();
+    engine.advance(Duration::from_secs(36 * 3600)).unwrap();
+    let cancelled = engine.start("order", b"").unwrap();
+    engine.cancel(cancelled).unwrap();
+    assert!(matches!(engine.result(cancelled), Some(Ended::Failed(_))));
+    assert_eq!(engine.result(waiting), Some(&returned("undone")));
+    assert_eq!(engine.invoke("pay", b"paid").unwrap(), returned("too late"));
 }
 
 #[test]

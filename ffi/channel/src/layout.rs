@@ -40,8 +40,8 @@ pub const MANY_INVOCATIONS_VERSION: u32 = 3;
 /// this version in the header. The worker does not name it in its hello.
 const EFFECTS_VERSION: u32 = 4;
 
-/// From this version of the messages on, a side effect may have a name. The engine names this version in the
-/// header. The worker does not name it in its hello.
+/// From this version of the messages on, a side effect may have a name, and a function may wait. The engine
+/// names this version in the header. The worker does not name it in its hello.
 const NAMED_EFFECTS_VERSION: u32 = 5;
 
 /// The first word of the memory.

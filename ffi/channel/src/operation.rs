@@ -88,6 +88,12 @@ pub enum OperationOf<Name, Key, Value> {
     Now,
     /// Asks for random bytes, which are the same in every attempt, and new for each request. → `Draw`.
     Random,
+    /// Waits until an object changes, or until a deadline. → `Value`, with the index of the condition that
+    /// holds as one byte, or `Absent` at the deadline. If the engine suspends the call, the attempt ends.
+    Wait {
+        /// An encoded [`Request`](halfmoon_wire::wait::Request).
+        request: Value,
+    },
 }
 
 /// The outcome of an operation.
@@ -135,6 +141,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::CallBegin { input, .. }
             | Self::Spawn { input, .. } => Some(input),
             Self::SideEffectDone { result } => Some(result),
+            Self::Wait { request } => Some(request),
             Self::Read { .. }
             | Self::TxnBegin
             | Self::TxnCommit
@@ -185,6 +192,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             Self::Fence => OperationOf::Fence,
             Self::Now => OperationOf::Now,
             Self::Random => OperationOf::Random,
+            Self::Wait { request } => OperationOf::Wait { request: to_value(request) },
         }
     }
 }
@@ -223,6 +231,10 @@ impl<'a> Operation<'a> {
                 to.0.u8(15);
                 return to.key(name);
             }
+            Self::Wait { request } => {
+                to.0.u8(16);
+                return to.data(request);
+            }
         };
         Ok(())
     }
@@ -248,6 +260,7 @@ impl<'a> Operation<'a> {
             13 => Self::Now,
             14 => Self::Random,
             15 => Self::NamedEffectBegin { name: from.key()? },
+            16 => Self::Wait { request: from.data()? },
             other => return from.invalid_value(other),
         })
     }

@@ -7,6 +7,7 @@
 mod journal;
 mod launch;
 mod operations;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,6 +21,7 @@ pub use launch::{Launch, ProcessLaunch, RunningWorker, ThreadLaunch};
 pub use operations::OwnedOutcome;
 
 use self::operations::{OwnedOperation, copy_operation, describe, send};
+use self::waiting::{MayWait, Sleeper};
 use crate::engine::{ChannelConfig, ChannelError, EngineSide, Inbox, SendError};
 use crate::message::{Data, EndReason, Finish, Invoke, Level, Operation, Request};
 use crate::{Doorbell, RingError};
@@ -65,6 +67,9 @@ pub enum FakeError {
         /// The operation in this attempt.
         now: String,
     },
+    /// The function waits for something that no time and no other function brings about.
+    #[error("the function waits without a deadline; use `start` and `resolve` for it")]
+    Waits,
     /// The attempt took too long.
     #[error("no answer from the worker in {ATTEMPT_TIMEOUT:?}")]
     TimedOut,
@@ -122,6 +127,14 @@ pub struct FakeEngine {
     attempts: u32,
     /// The number of steps that a real engine would have logged so far.
     steps: u64,
+    /// The time that has passed on the virtual clock, in ns.
+    passed_ns: u64,
+    may_wait: Option<MayWait>,
+    sleepers: Vec<Sleeper>,
+    /// The instances that are cancelled, each with whether its function was told.
+    cancelled: BTreeMap<u128, bool>,
+    /// How the instances have ended that were started or spawned.
+    results: BTreeMap<u128, Ended>,
 }
 
 /// An instance to run.
@@ -134,7 +147,10 @@ struct Instance {
 /// One attempt under way.
 struct Attempt<'a> {
     journal: &'a mut Journal,
-    instance: u128,
+    instance: &'a Instance,
+    is_root: bool,
+    /// The encoded request of the wait that has ended the attempt.
+    waits_for: Option<Vec<u8>>,
     /// The writes of a transaction that is open.
     transaction: Option<BTreeMap<Object, Option<Vec<u8>>>>,
     /// Whether the attempt was interrupted.
@@ -143,8 +159,17 @@ struct Attempt<'a> {
     operations: usize,
 }
 
+/// How the attempts of an instance have ended.
+enum Run {
+    Ended(Ended),
+    /// The function waits. This is its encoded request.
+    Waits(Vec<u8>),
+}
+
 /// How an attempt has ended.
 enum AttemptEnd {
+    /// The function waits.
+    Waits(Vec<u8>),
     /// The function has a result.
     Ended(Ended),
     /// The engine has interrupted the attempt.
@@ -173,6 +198,11 @@ impl FakeEngine {
             conflicts: 0,
             attempts: 0,
             steps: 0,
+            passed_ns: 0,
+            may_wait: None,
+            sleepers: Vec::new(),
+            cancelled: BTreeMap::new(),
+            results: BTreeMap::new(),
         })
     }
 
@@ -215,15 +245,16 @@ impl FakeEngine {
         self.conflicts = count;
     }
 
-    /// Runs a function, and everything that it starts, until all of them have ended.
+    /// Runs a function to its end, and everything that it starts until that has ended or waits. If the
+    /// function waits, the virtual clock moves on from deadline to deadline.
     pub fn invoke(&mut self, function: &str, input: &[u8]) -> Result<Ended, FakeError> {
-        let id = self.next_instance();
-        let instance = Instance { id, function: function.to_owned(), input: input.to_vec() };
-        let ended = self.run(&instance)?;
-        while let Some(spawned) = self.spawned.pop() {
-            self.run(&spawned)?;
+        let id = self.start(function, input)?;
+        loop {
+            if let Some(ended) = self.results.remove(&id) {
+                return Ok(ended);
+            }
+            self.move_clock(self.first_deadline_ns().ok_or(FakeError::Waits)?)?;
         }
-        Ok(ended)
     }
 
     /// The id for a new instance.
@@ -232,17 +263,25 @@ impl FakeEngine {
         self.last_instance
     }
 
-    /// Attempts an instance until it has a result.
-    fn run(&mut self, instance: &Instance) -> Result<Ended, FakeError> {
-        let mut journal = Journal::default();
+    /// Attempts an instance until it has a result, or waits.
+    fn run(
+        &mut self,
+        instance: &Instance,
+        journal: &mut Journal,
+        is_root: bool,
+    ) -> Result<Run, FakeError> {
         let mut last_failure = String::new();
         for attempt in 1..=ATTEMPTS_MAX {
             self.attempts += 1;
             let mut worker = self.worker()?;
-            match self.attempt(&mut worker, instance, attempt, &mut journal)? {
+            match self.attempt(&mut worker, instance, attempt, journal, is_root)? {
                 AttemptEnd::Ended(ended) => {
                     self.idle.push(worker);
-                    return Ok(ended);
+                    return Ok(Run::Ended(ended));
+                }
+                AttemptEnd::Waits(request) => {
+                    self.idle.push(worker);
+                    return Ok(Run::Waits(request));
                 }
                 AttemptEnd::Unwound => self.idle.push(worker),
                 AttemptEnd::Retry(why) => {
@@ -272,6 +311,7 @@ impl FakeEngine {
         instance: &Instance,
         number: u32,
         journal: &mut Journal,
+        is_root: bool,
     ) -> Result<AttemptEnd, FakeError> {
         let input = worker.side.place(&instance.input).map_err(SendError::from)?;
         worker.side.invoke(&Invoke {
@@ -285,7 +325,9 @@ impl FakeEngine {
         journal.rewind();
         let mut attempt = Attempt {
             journal,
-            instance: instance.id,
+            instance,
+            is_root,
+            waits_for: None,
             transaction: None,
             is_over: false,
             operations: 0,
@@ -310,7 +352,7 @@ impl FakeEngine {
         };
 
         self.inbox = inbox;
-        Ok(end_of_attempt)
+        Ok(attempt.waits_for.map_or(end_of_attempt, AttemptEnd::Waits))
     }
 
     /// Waits for a message of the worker, or for some time.
@@ -381,6 +423,9 @@ impl FakeEngine {
         }
 
         let outcome = self.execute(attempt, operation)?;
+        if attempt.is_over {
+            return Ok(outcome);
+        }
         // `Go` lets a side effect begin, and a real engine logs no step for that. Nor does it log the
         // operations within a transaction.
         if outcome != OwnedOutcome::Go && attempt.transaction.is_none() {

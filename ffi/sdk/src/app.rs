@@ -70,6 +70,7 @@ pub struct Table {
     pub(crate) protocol: Protocol,
     pub(crate) order: Order,
     pub(crate) transactional: bool,
+    pub(crate) watched: bool,
     pub(crate) prefer: Prefer,
 }
 
@@ -82,6 +83,7 @@ impl Table {
             protocol: Protocol::default(),
             order: Order::default(),
             transactional: false,
+            watched: false,
             prefer: Prefer::default(),
         }
     }
@@ -111,6 +113,13 @@ impl Table {
     pub fn transactional(self) -> Self {
         Self { transactional: true, ..self }
     }
+
+    /// Lets functions wait on the table's objects ([`Ctx::wait`], [`Ctx::promise`]). The table is then
+    /// transactional, too. A table is watched from its first deployment on, or never.
+    #[must_use]
+    pub fn watched(self) -> Self {
+        Self { watched: true, ..self.transactional() }
+    }
 }
 
 impl From<&str> for Table {
@@ -139,6 +148,7 @@ pub struct Function {
     pub(crate) handler: Handler,
     pub(crate) runs_as: RunsAs,
     pub(crate) read_only: bool,
+    pub(crate) waits: bool,
     pub(crate) timeout: Option<Duration>,
     pub(crate) max_attempts: Option<u32>,
     pub(crate) retry_for: Option<Duration>,
@@ -171,6 +181,7 @@ impl Function {
             handler,
             runs_as,
             read_only: false,
+            waits: false,
             timeout: None,
             max_attempts: None,
             retry_for: None,
@@ -191,6 +202,14 @@ impl Function {
     #[must_use]
     pub fn read_only(self) -> Self {
         Self { read_only: true, ..self }
+    }
+
+    /// Declares that the function may wait ([`Ctx::sleep`], [`Ctx::wait`], [`Ctx::promise`]). Other functions
+    /// can spawn it, but not call it. A request to cancel it arrives at a wait, as
+    /// [`Error::Cancelled`](crate::Error::Cancelled). The time of a wait does not count towards the timeout.
+    #[must_use]
+    pub fn waits(self) -> Self {
+        Self { waits: true, ..self }
     }
 
     /// Sets the time that one attempt may take, in whole milliseconds and at least one. After that, the

@@ -55,6 +55,10 @@ pub enum Error {
         /// The least time until the next attempt; `None` lets the engine choose.
         after: Option<Duration>,
     },
+    /// Somebody has cancelled the call. Only a wait returns this, and only once. Later operations work as
+    /// usual, so the function can clean up.
+    #[error("the call was cancelled")]
+    Cancelled,
     /// The attempt is over. Return from the function.
     #[error("this attempt is over: {0:?}")]
     Ended(EndReason),
@@ -103,6 +107,7 @@ impl Error {
             | Self::Refused { .. }
             | Self::TooLong(_)
             | Self::Form { .. }
+            | Self::Cancelled
             | Self::Arena(_) => false,
         }
     }
@@ -115,6 +120,7 @@ impl Error {
             | Self::Refused { .. }
             | Self::TooLong(_)
             | Self::Form { .. }
+            | Self::Cancelled
             | Self::Arena(_)
             | Self::Retry { .. }
             | Self::Ended(_)

@@ -24,6 +24,9 @@
 //! With the feature `async`, functions can be `async`, and thousands of them can wait at once:
 //! `Function::new_async`.
 //!
+//! # Functions that wait
+//! A function can sleep for a month, or wait for a payment, without a thread or memory: [`Function::waits`].
+//!
 //! # What "exactly once" means
 //! An invocation may be *attempted* more than once, because its process is killed or its engine dies. Each
 //! attempt runs the function from its beginning. The operations that an earlier attempt has done are not done
@@ -78,6 +81,7 @@ pub use ops::outside::Uuid;
 #[cfg(feature = "async")]
 pub use ops::transactions::AsyncTxn;
 pub use ops::transactions::Txn;
+pub use ops::waits::{Changed, Until};
 pub use serve::{ServeError, serve, serve_worker};
 pub use value::Value;
 
@@ -94,4 +98,7 @@ mod pages {
 
     #[doc = include_str!("../../../docs/writing-functions.md")]
     struct WritingFunctions;
+
+    #[doc = include_str!("../../../docs/waiting.md")]
+    struct Waiting;
 }

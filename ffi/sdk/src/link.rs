@@ -166,6 +166,11 @@ impl Link {
         self.port.sender().takes_effect_names()
     }
 
+    /// Whether the engine lets functions wait. That came with the names of side effects.
+    pub(crate) fn knows_waits(&self) -> bool {
+        self.takes_effect_names()
+    }
+
     pub(crate) const fn end_reason(&self) -> Option<EndReason> {
         self.end_reason
     }

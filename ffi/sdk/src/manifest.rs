@@ -11,7 +11,8 @@ use crate::SDK;
 use crate::app::{App, Function, Order, Prefer, Table};
 
 impl App {
-    /// The manifest. `null` means that the engine chooses.
+    /// The manifest. `null` means that the engine chooses. A function that waits also has `"waits":true`, and
+    /// a watched table `"watched":true`.
     ///
     /// ```json
     /// {"sdk":"rust 0.2.0","layout":2,
@@ -46,7 +47,7 @@ fn function(function: &Function) -> String {
     };
     format!(
         "{{\"name\":{},\"read_only\":{},\"timeout_ms\":{},\"max_attempts\":{},\
-         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}}}",
+         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}}}",
         text(&function.name),
         function.read_only,
         number(ms(function.timeout)),
@@ -54,6 +55,7 @@ fn function(function: &Function) -> String {
         number(ms(function.retry_for)),
         number(function.concurrency.map(|invocations| u64::from(invocations.max(1)))),
         text(function.runs_as.name()),
+        if function.waits { ",\"waits\":true" } else { "" },
     )
 }
 
@@ -67,12 +69,13 @@ fn table(table: &Table) -> String {
         Prefer::Space => "space",
     };
     format!(
-        "{{\"name\":{},\"protocol\":{},\"order\":{},\"transactional\":{},\"prefer\":{}}}",
+        "{{\"name\":{},\"protocol\":{},\"order\":{},\"transactional\":{},\"prefer\":{}{}}}",
         text(&table.name),
         text(table.protocol.name()),
         text(order),
         table.transactional,
-        text(prefer)
+        text(prefer),
+        if table.watched { ",\"watched\":true" } else { "" },
     )
 }
 

@@ -17,6 +17,7 @@ pub(crate) mod calls;
 mod objects;
 pub(crate) mod outside;
 pub(crate) mod transactions;
+pub(crate) mod waits;
 
 use std::time::Duration;
 
@@ -36,6 +37,8 @@ pub(crate) struct Ops {
     begun_calls: Vec<u64>,
     /// The name that the function has given to its next side effect.
     effect_name: Option<Vec<u8>>,
+    /// The calls to make if the function fails, in the order in which they were noted.
+    undos: Vec<waits::Undo>,
 }
 
 impl Ops {
@@ -47,6 +50,7 @@ impl Ops {
             time_limit: None,
             begun_calls: Vec::new(),
             effect_name: None,
+            undos: Vec::new(),
         }
     }
 
@@ -57,6 +61,7 @@ impl Ops {
         self.time_limit = (time_limit_ms != 0).then(|| Duration::from_millis(time_limit_ms));
         self.begun_calls.clear();
         self.effect_name = None;
+        self.undos.clear();
     }
 
     /// Joins the calls that the function has begun and not joined, and waits for all answers.

@@ -214,6 +214,10 @@ pub(crate) async fn conclude(
 ) -> Result<Option<String>, WorkerError> {
     settle(ops).await?;
     match outcome {
+        Ok(Err(error)) if !error.is_of_attempt() => {
+            let error = ops.undo_all().await.err().unwrap_or(error);
+            ops.link.finish(Err(error)).await.map(|()| None)
+        }
         Ok(returned) => ops.link.finish(returned).await.map(|()| None),
         Err(panic) => ops.link.crashed(&panic).map(|()| Some(panic)),
     }

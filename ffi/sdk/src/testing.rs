@@ -33,6 +33,13 @@ pub fn harness(app: &App) -> io::Result<FakeEngine> {
     for table in &app.tables {
         engine.declare_table(&table.name);
     }
+
+    let waiting = app.functions.iter().filter(|function| function.waits);
+    let watched = app.tables.iter().filter(|table| table.watched);
+    engine.declare_waits(
+        waiting.map(|function| function.name.clone()).collect(),
+        watched.map(|table| table.name.clone()).collect(),
+    );
     Ok(engine)
 }
 

@@ -277,7 +277,8 @@ impl Order {
             return Verdict::Refused(Refusal::Overloaded);
         }
 
-        if let Some(refusal) = self.check_horizon(append).or_else(|| self.check_conditions(append))
+        if let Some(refusal) =
+            self.check_horizon(append).or_else(|| self.check_conditions(append, now_ns))
         {
             return Verdict::Refused(refusal);
         }
@@ -449,7 +450,7 @@ impl Order {
         let least = if belongs_to_root { safe_point } else { start };
         let is_below = |condition: Condition| match condition {
             Condition::NothingAfter { after, .. } => after < least,
-            Condition::Length { .. } => false,
+            Condition::Length { .. } | Condition::NotBefore { .. } => false,
         };
 
         // The engine acts on this refusal only once it has applied the record of the safe point. By then,
@@ -459,13 +460,18 @@ impl Order {
     }
 
     /// Returns the refusal for the first condition that does not hold.
-    fn check_conditions(&self, append: &AppendView<'_>) -> Option<Refusal> {
+    fn check_conditions(&self, append: &AppendView<'_>, now_ns: u64) -> Option<Refusal> {
         (0..).zip(append.conditions()).find_map(|(index, condition)| match condition {
             Condition::Length { tag, length } => self.check_length(append, index, tag, length),
             Condition::NothingAfter { tag, after } => {
                 let last = self.tags.find(tag).map_or(SeqNum::ZERO, |state| state.last);
                 let is_refused = last > after && !broken!(NothingAfterUnchecked);
                 is_refused.then_some(Refusal::Conflict { condition: index, winner: last })
+            }
+            Condition::NotBefore { time_ns } => {
+                let is_early =
+                    stamp(self.time_ns, now_ns) < time_ns && !broken!(NotBeforeUnchecked);
+                is_early.then_some(Refusal::Conflict { condition: index, winner: SeqNum::ZERO })
             }
         })
     }

@@ -13,15 +13,17 @@
 //! - Every audit finds as much money as there was at first.
 //! - Each increment of a counter returns a different number, and together they return 1, 2, 3 … without a
 //!   gap.
-//! - A workflow and its callees read its object as the workflow has last written it.
+//! - A workflow and its callees read its object as the workflow has last written it. So does a *sleeper*,
+//!   which is suspended in between. [`super::waits`] has the rules for the waits themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use halfmoon_wire::payload::{self, Body, Stored};
-use halfmoon_wire::{InstanceId, RecordRef, SeqNum, tag};
+use halfmoon_wire::{InstanceId, RecordKind, RecordRef, SeqNum, tag};
 
 use super::Judge;
+use super::waits::{Finding, WaitLedger};
 use crate::shared::Shared;
 
 // The rules, in the words in which a violation is reported.
@@ -54,6 +56,11 @@ pub(crate) enum Task {
     Delegate {
         counter: u8,
     },
+    Sleeper {
+        counter: u8,
+    },
+    Order,
+    Listener,
 }
 
 /// All requests to functions, and the replies.
@@ -72,6 +79,7 @@ pub(crate) struct Ledger {
     time_ns: u64,
     /// How long results are kept, in ns.
     keep_results_ns: u64,
+    waits: WaitLedger,
 }
 
 /// The objects that all roots share.
@@ -119,6 +127,11 @@ pub(crate) fn decode(bytes: &[u8]) -> Vec<i64> {
 }
 
 impl Task {
+    /// Whether the root is likely to be suspended.
+    pub(crate) const fn is_patient(self) -> bool {
+        matches!(self, Self::Sleeper { .. } | Self::Order | Self::Listener)
+    }
+
     /// For a `Delegate`, returns the root that it has started, and the task of that root. `reply` is the
     /// reply of the `Delegate`. `None` for all other tasks.
     fn started_root(self, reply: &[i64]) -> Option<(InstanceId, Self)> {
@@ -139,6 +152,7 @@ impl Ledger {
             unfinished: 0,
             time_ns: 0,
             keep_results_ns,
+            waits: WaitLedger::default(),
         }
     }
 
@@ -153,9 +167,27 @@ impl Ledger {
         self.roots.iter().filter(move |(_, root)| is_waiting(root)).map(|(id, _)| *id)
     }
 
-    /// The number of runs in the log that have not ended.
+    /// The roots with this task that have a run in the log which has not ended, each with the number of that
+    /// run.
+    pub(crate) fn running(&self, task: Task) -> impl Iterator<Item = (InstanceId, usize)> + '_ {
+        self.roots.iter().filter(move |(_, root)| root.task == task).filter_map(|(id, _)| {
+            let runs = self.runs.get(id)?;
+            runs.last()?.is_none().then_some((*id, runs.len()))
+        })
+    }
+
+    /// Whether a root is likely to be suspended.
+    pub(crate) fn is_patient(&self, id: InstanceId) -> bool {
+        self.roots.get(&id).is_some_and(|root| root.task.is_patient())
+    }
+
+    /// The number of runs in the log that have not ended, and of keys in the wait table.
     pub(crate) fn unfinished(&self) -> usize {
-        self.unfinished
+        self.unfinished + self.waits.keys()
+    }
+
+    pub(crate) const fn waits(&self) -> &WaitLedger {
+        &self.waits
     }
 
     /// How many times an idempotency key was used again after its result was no longer kept.
@@ -173,28 +205,30 @@ impl Ledger {
     pub(crate) fn judge_record(&mut self, record: &RecordRef<'_>) {
         let before_ns = self.time_ns;
         self.time_ns = before_ns.max(record.time_ns());
-        if !record.tags().any(|place| place.tag() == tag::intent()) {
+        let Ok(entry) = payload::Entry::decode(record.payload()) else { return };
+        if record.kind() != RecordKind::Data {
             return;
         }
 
-        let Ok(entry) = payload::Entry::decode(record.payload()) else { return };
-        if let Body::Finish { result, point, .. } = &entry.body {
+        let is_intent = record.tags().any(|place| place.tag() == tag::intent());
+        // A checkpoint repeats the Init of a root that goes on.
+        if is_intent && !matches!(entry.body, Body::Checkpoint { .. } | Body::Finish { .. }) {
+            for init in entry.inits() {
+                self.begin_run(init.root, record.seq(), before_ns);
+            }
+        }
+
+        let found = self.waits.judge(record, &entry);
+        self.report_finding(found);
+        if is_intent && let Body::Finish { result, point, .. } = &entry.body {
             let reply = if let Stored::Inline(bytes) = result { decode(bytes) } else { vec![] };
             let kept_until_ns = record.time_ns().saturating_add(self.keep_results_ns);
+            let found = self.waits.end_run(entry.instance, &reply);
+            self.report_finding(found);
             self.end_run(
                 entry.instance,
                 End { cursor: point.cursor, reply, kept_until_ns, next_run_at: None },
             );
-            return;
-        }
-
-        // A checkpoint repeats the Init of a root that goes on.
-        if matches!(entry.body, Body::Checkpoint { .. }) {
-            return;
-        }
-
-        for init in entry.inits() {
-            self.begin_run(init.root, record.seq(), before_ns);
         }
     }
 
@@ -211,6 +245,7 @@ impl Ledger {
             }
         };
         runs.push(None);
+        self.waits.begin_run(root);
         self.unfinished += 1;
         if !may_begin {
             self.report(ONE_RUN, format!("{root} begins a second run too early"));
@@ -335,7 +370,21 @@ impl Ledger {
                     );
                 }
             }
-            (Task::Transfer { .. } | Task::Delegate { .. }, [_, _])
+            (Task::Sleeper { .. }, [_, first, second, third, ..]) => {
+                if (*first, *second, *third) != (1, 2, 3) {
+                    self.report(
+                        READS_OWN_WRITE,
+                        format!("{root} counts to 3, and is told {reply:?}"),
+                    );
+                }
+            }
+            (Task::Order, [value, ..]) => {
+                if *value != 0 && self.waits.promise(root) != Some(*value) {
+                    self.report(READS_OWN_WRITE, format!("{root} finds {value} in its promise"));
+                }
+            }
+            (Task::Listener, [_, ..])
+            | (Task::Transfer { .. } | Task::Delegate { .. }, [_, _])
             | (Task::Increment { .. }, [_]) => {}
             _ => self.report(ONE_REPLY, format!("{root} is told {reply:?}, which makes no sense")),
         }
@@ -435,6 +484,12 @@ impl Ledger {
         accounts
     }
 
+    fn report_finding(&self, found: Result<(), Finding>) {
+        if let Err((rule, what)) = found {
+            self.report(rule, what);
+        }
+    }
+
     fn report(&self, rule: &'static str, what: String) {
         self.judge.report(self.shared.now(), rule, what);
     }
@@ -445,7 +500,7 @@ fn increments(runs: &[EndedRun<'_>]) -> BTreeMap<u8, Vec<i64>> {
     let mut increments: BTreeMap<u8, Vec<i64>> = BTreeMap::new();
     for run in runs {
         match (run.task, run.reply) {
-            (Task::Increment { counter }, [number]) => {
+            (Task::Increment { counter }, [number]) | (Task::Sleeper { counter }, [number, ..]) => {
                 increments.entry(counter).or_default().push(*number);
             }
             // The other numbers are the reads of the workflow's object, and the result of its side effect.

@@ -422,6 +422,7 @@ impl History {
                     self.length(tag) == length || (length == 0 && self.may_be_trimmed(tag))
                 }
                 Condition::NothingAfter { tag, after } => self.last(tag) <= after,
+                Condition::NotBefore { time_ns } => record.time_ns() >= time_ns,
             };
             if !holds {
                 let what = format!("append {index} is record {seq} in spite of {condition:?}");

@@ -56,6 +56,11 @@ pub(crate) trait Work {
         0
     }
 
+    /// How often roots were suspended at waits, and how often after failed attempts.
+    fn suspensions(&self) -> (u64, u64) {
+        (0, 0)
+    }
+
     /// The number of idempotency keys that were used again after their results were no longer kept.
     fn reused_keys(&self) -> u64 {
         0

@@ -8,10 +8,12 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
-use halfmoon_channel::{Data, Outcome, OutcomeOf};
+use halfmoon_channel::{Data, Outcome, OutcomeOf, Refusal};
 use halfmoon_client::Executor;
 use halfmoon_roots::operation::{Message, Operation};
 use halfmoon_wire::InstanceId;
+use halfmoon_wire::payload::Waited;
+use halfmoon_wire::wait::Request;
 
 /// One invocation, as its program sees it. The program asks for operations. The worker sends them to the
 /// engine, and brings back the answers.
@@ -196,6 +198,21 @@ impl Caller {
     pub(super) async fn now(&self) -> ProgramResult<u64> {
         match self.ask(Operation::Now).await? {
             Answer::Time(time) => Ok(time),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// The time of a new step.
+    pub(super) async fn fresh_now(&self) -> ProgramResult<u64> {
+        self.ask_without_result(Operation::Fence).await?;
+        self.now().await
+    }
+
+    pub(super) async fn wait(&self, request: &Request<'_>) -> ProgramResult<Waited> {
+        match self.ask(Operation::Wait { request: request.encode().into() }).await? {
+            Answer::Value(index) if index.len() == 1 => Ok(Waited::Changed(index[0])),
+            Answer::Absent => Ok(Waited::TimedOut),
+            Answer::Refused { code: Refusal::Cancelled, .. } => Ok(Waited::Cancelled),
             other => Err(unexpected(other)),
         }
     }

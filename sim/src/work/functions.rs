@@ -1,6 +1,8 @@
 //! Clients that call functions. They send their engine the commands that its gateway would send, and judge
 //! the answers.
 
+mod patient;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -79,6 +81,9 @@ const SHOWN_MAX: usize = 4;
 /// the same number.
 const DEPLOYER: usize = u16::MAX as usize;
 
+/// The number of each engine's clients that ask for roots which are suspended. One more resolves promises.
+const PATIENT_CLIENTS: usize = 2;
+
 // The rules that clients check.
 const COMMITS: &str = "every transaction commits after a few tries";
 const NO_FAULT: &str = "every root returns a result, and every answer fits its request";
@@ -98,14 +103,16 @@ pub(crate) struct FunctionWork {
     programs: RefCell<BTreeMap<InstanceId, Program>>,
     /// Roots that were accepted, or started by other roots. Clients ask for their results by their ids.
     accepted: RefCell<BTreeSet<InstanceId>>,
+    /// The runs of orders that were cancelled, or whose promises were resolved.
+    nudged: RefCell<BTreeSet<(InstanceId, usize)>>,
     /// The last process of each engine, by the number of the engine.
     engines: RefCell<BTreeMap<usize, Weak<Engine>>>,
     /// Whether an engine has deployed all programs.
     is_deployed: Cell<bool>,
     /// Whether clients begin nothing new.
     is_stopped: Cell<bool>,
-    /// The number of clients that have not ended.
-    clients: Cell<usize>,
+    /// Each client that has to end has a clone of this.
+    clients: Rc<()>,
     most_tries: MostTries,
     /// How many times an engine has begun to check what is stored at the end.
     checks: Cell<usize>,
@@ -119,6 +126,8 @@ struct Client {
     random: Random,
     /// How far the client has seen the log.
     cursor: SeqNum,
+    /// `None` for a client that never ends.
+    counted: Option<Rc<()>>,
 }
 
 impl FunctionWork {
@@ -136,10 +145,11 @@ impl FunctionWork {
             plan,
             programs: RefCell::default(),
             accepted: RefCell::default(),
+            nudged: RefCell::default(),
             engines: RefCell::default(),
             is_deployed: Cell::new(false),
             is_stopped: Cell::new(false),
-            clients: Cell::new(0),
+            clients: Rc::new(()),
             most_tries: MostTries::default(),
             checks: Cell::new(0),
             is_verified: Cell::new(false),
@@ -192,8 +202,10 @@ impl FunctionWork {
     }
 
     /// Makes a root that no client has asked for before.
-    fn new_root(&self, random: &mut Random) -> InstanceId {
-        let (program, task) = if self.plan.scenario == Scenario::Contention {
+    fn new_root(&self, random: &mut Random, is_patient: bool) -> InstanceId {
+        let (program, task) = if is_patient {
+            patient::draw_patient(random)
+        } else if self.plan.scenario == Scenario::Contention {
             Self::draw_contended(random)
         } else {
             Self::draw_any(random)
@@ -209,17 +221,20 @@ impl FunctionWork {
 
     /// The root that a client asks for next: one without a reply, a new one, or sometimes one that has ended.
     /// `None`: nothing is left.
-    fn next_root(&self, random: &mut Random) -> Option<InstanceId> {
-        let waiting: Vec<_> = self.ledger.borrow().waiting().collect();
+    fn next_root(&self, random: &mut Random, is_patient: bool) -> Option<InstanceId> {
+        let mut waiting: Vec<_> = self.ledger.borrow().waiting().collect();
         if self.is_stopped.get() {
             return random.pick(&waiting).copied();
         }
+        let is_for_client = |id: &InstanceId| self.ledger.borrow().is_patient(*id) == is_patient;
+        waiting.retain(is_for_client);
 
         if random.chance(self.plan.asked_later_chance) {
             // An audit without a key cannot be asked for again.
             let (programs, accepted) = (self.programs.borrow(), self.accepted.borrow());
             let has_key = |id: &InstanceId| programs.contains_key(id) || accepted.contains(id);
-            let ended: Vec<_> = self.ledger.borrow().ended().filter(has_key).collect();
+            let ended: Vec<_> =
+                self.ledger.borrow().ended().filter(has_key).filter(is_for_client).collect();
             if let Some(root) = random.pick(&ended) {
                 return Some(*root);
             }
@@ -228,7 +243,7 @@ impl FunctionWork {
         let asks_twice = random.chance(ASKED_TWICE_CHANCE);
         match random.pick(&waiting) {
             Some(root) if asks_twice => Some(*root),
-            Some(_) | None => Some(self.new_root(random)),
+            Some(_) | None => Some(self.new_root(random, is_patient)),
         }
     }
 
@@ -250,8 +265,14 @@ impl FunctionWork {
     ) -> Client {
         let salt = (process.number as u64) << 48 | (number as u64) << 32 | process.incarnation.0;
         let random = Random::new(self.seed, Concern::Workload, salt);
-        self.clients.set(self.clients.get() + 1);
-        Client { work: Rc::clone(self), engine: Rc::clone(engine), random, cursor: SeqNum::ZERO }
+        let (work, engine, counted) =
+            (Rc::clone(self), Rc::clone(engine), Some(Rc::clone(&self.clients)));
+        Client { work, engine, random, cursor: SeqNum::ZERO, counted }
+    }
+
+    /// The number of clients that have yet to end.
+    fn clients(&self) -> usize {
+        Rc::strong_count(&self.clients) - 1
     }
 
     /// Judges how a root has ended, as a client was told.
@@ -268,8 +289,8 @@ impl FunctionWork {
 
 impl Client {
     /// Asks for one root after another.
-    async fn run(mut self) {
-        while let Some(root) = self.work.next_root(&mut self.random) {
+    async fn run(mut self, is_patient: bool) {
+        while let Some(root) = self.work.next_root(&mut self.random, is_patient) {
             let think_ns = self.random.skewed(0..=self.work.plan.think_ns);
             self.engine.executor().sleep(think_ns).await;
 
@@ -412,6 +433,7 @@ impl Client {
                 self.work.report(NO_FAULT, format!("{root} is parked: {error}"));
             }
             RootStatus::Running { .. }
+            | RootStatus::Waiting { .. }
             | RootStatus::Retrying(_)
             | RootStatus::Elsewhere { .. }
             | RootStatus::Unavailable(_) => {}
@@ -499,12 +521,6 @@ impl Client {
     }
 }
 
-impl Drop for Client {
-    fn drop(&mut self) {
-        self.work.clients.set(self.work.clients.get() - 1);
-    }
-}
-
 impl Work for FunctionWork {
     fn begin(self: Rc<Self>, process: &EngineProcess, scratch: Scratch) -> Option<Rc<Engine>> {
         let (work, last_applied) = (Rc::clone(&self), Cell::new(None));
@@ -546,10 +562,16 @@ impl Work for FunctionWork {
             assert!(spawned.is_ok(), "an engine has few clients");
         }
 
-        for number in 0..self.plan.clients {
-            let spawned = process.executor.spawn(self.client(process, &engine, number).run());
+        let clients = self.plan.clients + PATIENT_CLIENTS;
+        for number in 0..clients {
+            let client = self.client(process, &engine, number);
+            let spawned = process.executor.spawn(client.run(number >= self.plan.clients));
             assert!(spawned.is_ok(), "an engine has few clients");
         }
+
+        let mut nudger = self.client(process, &engine, clients);
+        nudger.counted = None;
+        assert!(process.executor.spawn(nudger.nudge_orders()).is_ok(), "an engine has few clients");
         Some(engine)
     }
 
@@ -561,16 +583,23 @@ impl Work for FunctionWork {
         let on_engines: usize =
             self.running_engines().iter().map(|engine| engine.unfinished()).sum();
         let ledger = self.ledger.borrow();
-        self.clients.get() + ledger.waiting().count() + ledger.unfinished() + on_engines
+        self.clients() + ledger.waiting().count() + ledger.unfinished() + on_engines
     }
 
     fn describe(&self) -> String {
-        let (clients, waiting) = (self.clients.get(), self.ledger.borrow().waiting().count());
+        let (clients, waiting) = (self.clients(), self.ledger.borrow().waiting().count());
         let mut text = format!("{clients} clients, {waiting} roots without a reply");
+        write!(text, ", {} keys in the wait table", self.ledger.borrow().waits().keys()).ok();
         for engine in self.running_engines() {
             let (reply, mut listing) = oneshot::channel();
             let states = vec![State::Running, State::Retrying, State::Parked];
-            let filter = Filter { states, function: None, namespaces: None, limit: SHOWN_MAX };
+            let filter = Filter {
+                states,
+                function: None,
+                namespaces: None,
+                limit: SHOWN_MAX,
+                with_suspended: false,
+            };
             carry_out(&engine, Command::List(filter, reply), |_| {});
             let listed = listing.try_recv().map(|listing| listing.listed).unwrap_or_default();
             write!(text, "; an engine has {} roots: {listed:?}", engine.unfinished()).ok();
@@ -598,6 +627,10 @@ impl Work for FunctionWork {
 
     fn instances(&self) -> u64 {
         self.ledger.borrow().ended().count() as u64
+    }
+
+    fn suspensions(&self) -> (u64, u64) {
+        self.ledger.borrow().waits().suspensions()
     }
 
     fn reused_keys(&self) -> u64 {

@@ -9,6 +9,7 @@ use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_wire::InstanceId;
 
 use super::caller::{Caller, Stopped};
+use super::waits;
 use crate::check::functions::Bank;
 use crate::time::MILLI;
 
@@ -20,6 +21,9 @@ const BOKI: &str = "boki";
 
 /// The table of accounts and counters. Transactions use it.
 const SHARED: &str = "shared";
+
+/// The function whose attempts often fail, and ask for a long pause. So do those of its callees.
+pub(super) const FLAKY: &str = "flaky-sleeper";
 
 /// Bytes of a long value: more than a record holds.
 const LONG_BYTES: usize = 5000;
@@ -43,6 +47,12 @@ pub(super) enum Program {
     Workflow { first: u8, second: u8, table: u8 },
     /// Starts a root that adds one to a counter, and does not wait for it.
     Delegate { counter: u8 },
+    /// Writes an object of its own, increments a counter, and sleeps for this many ms.
+    Sleeper { counter: u8, table: u8, ms: u8, is_flaky: bool },
+    /// Waits for its promise, for this many ms. 0 is for ever.
+    Order { ms: u8 },
+    /// Follows the writes that another root makes to a watched object.
+    Listener { pause: u8 },
     /// Reads all counters and accounts without a transaction.
     ReadShared,
     /// Reads the object of a workflow.
@@ -50,7 +60,7 @@ pub(super) enum Program {
 }
 
 /// The numbers that a program returns.
-type Reply = Vec<i64>;
+pub(super) type Reply = Vec<i64>;
 
 type ProgramResult<T> = Result<T, Stopped>;
 
@@ -66,6 +76,10 @@ impl Program {
             Self::Workflow { table: 2, .. } => (BOKI, "workflow"),
             Self::Workflow { .. } => (DEFAULT_NAMESPACE, "workflow"),
             Self::Delegate { .. } => (DEFAULT_NAMESPACE, "delegate"),
+            Self::Sleeper { is_flaky: true, .. } => (DEFAULT_NAMESPACE, FLAKY),
+            Self::Sleeper { .. } => (DEFAULT_NAMESPACE, "sleeper"),
+            Self::Order { .. } => (DEFAULT_NAMESPACE, "order"),
+            Self::Listener { .. } => (DEFAULT_NAMESPACE, "listener"),
             Self::ReadShared => (DEFAULT_NAMESPACE, "read-shared"),
             Self::ReadObject { table: 2, .. } => (BOKI, "read-object"),
             Self::ReadObject { .. } => (DEFAULT_NAMESPACE, "read-object"),
@@ -81,13 +95,16 @@ impl Program {
             | Self::IncrementSlowly { counter }
             | Self::Delegate { counter } => vec![counter],
             Self::Workflow { first, second, table } => vec![first, second, table],
+            Self::Sleeper { counter, table, ms, .. } => vec![counter, table, ms],
+            Self::Order { ms } => vec![ms],
+            Self::Listener { pause } => vec![pause],
             Self::ReadObject { workflow, table } => object_input(workflow, table),
         }
     }
 }
 
 /// The input of the function that reads the object of a workflow.
-fn object_input(workflow: InstanceId, table: u8) -> Vec<u8> {
+pub(super) fn object_input(workflow: InstanceId, table: u8) -> Vec<u8> {
     [&[table][..], &workflow.0.to_le_bytes()].concat()
 }
 
@@ -97,8 +114,9 @@ pub(super) fn final_value(workflow: InstanceId) -> i64 {
     if (workflow.0 >> 8).is_multiple_of(4) { 0 } else { 2 }
 }
 
-/// The two applications to deploy: one in the default namespace, and one in `boki`. Different texts in `salt`
-/// make different binaries.
+/// The applications to deploy: one in the default namespace, one in `boki`, and one that waits. The last one
+/// needs the newest lane version, and the others run before that is active. Different texts in `salt` make
+/// different binaries.
 pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
     let shared_functions = r#"
         {"name":"transfer"},
@@ -114,6 +132,15 @@ pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
         {"name":"shared","transactional":true},
         {"name":"own-0"},
         {"name":"own-1","protocol":"halfmoon-write"}"#;
+    let waiting_manifest = r#"{"functions":[
+        {"name":"sleeper","waits":true},
+        {"name":"flaky-sleeper","waits":true},
+        {"name":"add-one"},
+        {"name":"order","waits":true},
+        {"name":"listener","waits":true},
+        {"name":"tick"}],"tables":[
+        {"name":"promises","transactional":true,"watched":true},
+        {"name":"signals","transactional":true,"watched":true}]}"#;
     let default_manifest =
         format!(r#"{{"functions":[{shared_functions}{workflow_functions}],"tables":[{tables}]}}"#);
     let boki_manifest =
@@ -122,6 +149,7 @@ pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
     vec![
         application(DEFAULT_NAMESPACE, Protocol::Auto, &default_manifest, salt),
         application(BOKI, Protocol::Boki, &boki_manifest, salt),
+        application(DEFAULT_NAMESPACE, Protocol::Auto, waiting_manifest, &format!("{salt}, waits")),
     ]
 }
 
@@ -139,7 +167,7 @@ fn application(namespace: &str, protocol: Protocol, manifest: &str, salt: &str) 
 
 /// The name of a table for the objects of workflows. Each object is written by one root only. There is one
 /// such table for each protocol.
-fn own_table(table: u8) -> String {
+pub(super) fn own_table(table: u8) -> String {
     format!("own-{table}")
 }
 
@@ -154,13 +182,22 @@ fn counter(number: u8) -> [u8; 2] {
 }
 
 /// The number at the front of a stored value. If there is no value, the number is `default`.
-fn decode_number(value: Option<&[u8]>, default: i64) -> i64 {
+pub(super) fn decode_number(value: Option<&[u8]>, default: i64) -> i64 {
     let word = value.and_then(|value| value.first_chunk().copied());
     word.map_or(default, i64::from_le_bytes)
 }
 
-fn encode_number(number: i64) -> Vec<u8> {
+pub(super) fn encode_number(number: i64) -> Vec<u8> {
     number.to_le_bytes().to_vec()
+}
+
+/// The value of a root's own object. One root in two writes values that do not fit into records.
+pub(super) fn sized_value(root: InstanceId, number: i64) -> Vec<u8> {
+    let mut value = encode_number(number);
+    if root.0.is_multiple_of(2) {
+        value.resize(LONG_BYTES, 7);
+    }
+    value
 }
 
 fn encode(reply: &[i64]) -> Vec<u8> {
@@ -183,6 +220,13 @@ pub(super) async fn run(
             let root = caller.spawn("increment", &[*counter]).await?;
             vec![(root >> 64) as i64, root as i64]
         }
+        ("sleeper" | FLAKY, [counter, table, ms]) => {
+            waits::sleeper(&caller, *counter, *table, *ms).await?
+        }
+        ("add-one", [table, key @ ..]) => waits::add_one(&caller, *table, key).await?,
+        ("order", [ms]) => waits::order(&caller, *ms).await?,
+        ("listener", [pause]) => waits::listener(&caller, *pause).await?,
+        ("tick", [pause, key @ ..]) => waits::tick(&caller, *pause, key).await?,
         ("read-shared", []) => read_shared(&caller).await?,
         ("read-object", [table, key @ ..]) => {
             vec![decode_number(caller.read(&own_table(*table), key).await?.as_deref(), 0)]
@@ -273,24 +317,16 @@ async fn workflow(caller: &Caller, first: u8, second: u8, table: u8) -> ProgramR
     let id = caller.instance();
     let (table_name, key) = (own_table(table), id.0.to_le_bytes());
     let read_input = object_input(id, table);
-    // One in two workflows writes values that do not fit into records.
-    let value_of = |number: i64| {
-        let mut value = encode_number(number);
-        if key[0].is_multiple_of(2) {
-            value.resize(LONG_BYTES, 7);
-        }
-        value
-    };
     let begun_ns = caller.now().await?;
 
     // Both applications use the counters of the default namespace.
     let increment = "default.increment";
 
-    caller.write(&table_name, &key, value_of(1)).await?;
+    caller.write(&table_name, &key, sized_value(id, 1)).await?;
     let callees: [(&str, &[u8]); 2] = [(increment, &[first]), ("read-object", &read_input)];
     let mut replies = caller.call(&callees).await?;
 
-    caller.write(&table_name, &key, value_of(2)).await?;
+    caller.write(&table_name, &key, sized_value(id, 2)).await?;
     let callees: [(&str, &[u8]); 2] = [("read-object", &read_input), (increment, &[second])];
     replies.extend(caller.call(&callees).await?);
 
@@ -326,6 +362,10 @@ mod tests {
             Program::Increment { counter },
             Program::IncrementSlowly { counter },
             Program::Delegate { counter },
+            Program::Sleeper { counter, table: 0, ms: 1, is_flaky: true },
+            Program::Sleeper { counter, table: 0, ms: 1, is_flaky: false },
+            Program::Order { ms: 0 },
+            Program::Listener { pause: 0 },
             Program::ReadShared,
             Program::Workflow { first, second, table: 0 },
             Program::Workflow { first, second, table: 1 },

@@ -1,6 +1,6 @@
 //! Simulated workers. They run the programs in `programs`, and die at any time.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
@@ -30,6 +30,15 @@ const DIES_CHANCE: u64 = 120_000;
 /// A worker that dies does so within this time after its invocation has begun, in ns.
 const DIES_WITHIN_NS: u64 = 3 * MILLI;
 
+/// Chance in a million that an invocation in a flaky tree asks for another attempt.
+const RETRIES_CHANCE: u64 = 200_000;
+
+/// Such an invocation does so after at most this many operations.
+const RETRIES_WITHIN: u64 = 14;
+
+/// The pause that it asks for, in ms. This is long enough for its root to be suspended.
+const RETRY_AFTER_MS: u64 = 1050;
+
 /// How long fetching a binary may take, in ns.
 const FETCH_WITHIN_NS: u64 = 20 * SECOND;
 
@@ -50,6 +59,8 @@ struct SimWorker {
     workers: Rc<Workers>,
     /// A timer that fires when the worker dies. `None`: the worker survives the invocation.
     until_death: RefCell<Option<Sleep>>,
+    /// The number of operations after which the function asks for another attempt. `None`: it does not.
+    until_retry: Cell<Option<u64>>,
     running: RefCell<Option<RunningProgram>>,
 }
 
@@ -107,14 +118,20 @@ impl Host for Workers {
     fn acquire(self: Rc<Self>, request: WorkerRequest) -> Acquiring {
         Box::pin(async move {
             self.fetch(request.version).await?;
-            let dies_after_ns = {
+            let (dies_after_ns, until_retry) = {
                 let mut random = self.random.borrow_mut();
-                random.chance(DIES_CHANCE).then(|| random.within(1..=DIES_WITHIN_NS))
+                let retries =
+                    request.root.name() == programs::FLAKY && random.chance(RETRIES_CHANCE);
+                (
+                    random.chance(DIES_CHANCE).then(|| random.within(1..=DIES_WITHIN_NS)),
+                    retries.then(|| random.below(RETRIES_WITHIN) >> random.below(3)),
+                )
             };
             let until_death = dies_after_ns.map(|ns| self.process.executor.sleep(ns));
             let worker = SimWorker {
                 workers: self,
                 until_death: RefCell::new(until_death),
+                until_retry: Cell::new(until_retry),
                 running: RefCell::default(),
             };
             Ok(Box::new(worker) as Box<dyn Worker>)
@@ -166,10 +183,18 @@ impl Worker for SimWorker {
             })));
         }
 
-        match caller.next_message() {
-            Some(message) => Poll::Ready(Ok(message)),
-            None => Poll::Pending,
+        let Some(message) = caller.next_message() else { return Poll::Pending };
+        if self.until_retry.replace(self.until_retry.get().and_then(|left| left.checked_sub(1)))
+            == Some(0)
+        {
+            running.take();
+            let why = "a service is away".to_owned();
+            return Poll::Ready(Ok(Message::Finish(Finished::Retry {
+                why,
+                after_ms: RETRY_AFTER_MS,
+            })));
         }
+        Poll::Ready(Ok(message))
     }
 
     fn reply(&self, id: u64, answer: &Outcome<'_>) -> Result<(), WorkerLost> {

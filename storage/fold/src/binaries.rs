@@ -17,12 +17,14 @@
 //!   `lib.rs`). A binary stays at least until the safe point has passed the position at which it was stored.
 //!   The deployment's record has this position as its horizon, and the log refuses a record whose horizon is
 //!   below the safe point. So a binary that may be gone is never deployed.
+//! - B5. A suspended root leaves no later notes. Instead, it has a key in the wait table for each deployment
+//!   that it may run. The record that wakes the root deletes these keys, and leaves notes again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::registry::{self, Deployment, Part};
-use halfmoon_wire::{SeqNum, broken};
+use halfmoon_wire::{InstanceId, ObjectKey, SeqNum, broken, wait};
 
 use crate::StoreContents;
 use crate::delete::NOTES_MAX;
@@ -71,9 +73,9 @@ impl Need {
     /// Returns what a root may still run, according to one of its records.
     pub(crate) fn of(entry: &Entry) -> Vec<Self> {
         let mut needs = Vec::new();
-        if let Body::Checkpoint { began, resume_seq, .. } = entry.body {
-            // The root sees functions as they were when it began, or when it was resumed.
-            needs.push(Self::DeployedAt(began));
+        if let Body::Checkpoint { began, resume_seq, woken, .. } = &entry.body {
+            // The root sees functions as they were when it first began, or when it was resumed.
+            needs.push(Self::DeployedAt(woken.as_ref().map_or(*began, |woken| woken.declared_at)));
             needs.extend(resume_seq.map(Self::DeployedAt));
             needs.extend(entry.init.as_ref().map(|init| Self::Binary(init.version)));
         } else if let Some(started) = entry.body.detached() {
@@ -114,6 +116,10 @@ impl Binaries {
             from = [&**last, &[0]].concat().into();
         }
 
+        if !broken!(BinaryOfSleeperDeleted) {
+            add_needs_of_suspended(store, &mut needs)?;
+        }
+
         Ok(Self { usage: read_usage(store)?, needs })
     }
 
@@ -136,6 +142,23 @@ impl Binaries {
             Verdict::Delete
         }
     }
+}
+
+/// Adds what suspended roots may run (B5). Many roots have the same need, so one key of each is read.
+fn add_needs_of_suspended<S: StoreContents>(
+    store: &S,
+    needs: &mut BTreeSet<Need>,
+) -> Result<(), S::Error> {
+    let base_of = |key: &[u8]| key::base(ObjectKey { table: wait::TABLE, key });
+    let (mut from, end) = (base_of(&[wait::NEED]), base_of(&[wait::NEED + 1]));
+
+    while let Some(first) = store.keys(&from, &end, 1)?.pop() {
+        let deployed = key::parse_object(&first).and_then(|(object, _)| wait::needed(object.key));
+        let Some(deployed) = deployed.filter(|deployed| *deployed < SeqNum::MAX) else { break };
+        needs.insert(Need::DeployedAt(deployed));
+        from = base_of(&wait::need(deployed.next(), InstanceId(0)));
+    }
+    Ok(())
 }
 
 /// Finds out from the folded deployments when each binary was in use. `None` if they do not parse.

@@ -473,8 +473,12 @@ fn the_result_of_an_idempotency_key_is_that_of_the_last_root() {
 #[test]
 fn a_root_with_checkpoints_leaves_the_input_that_it_began_with() {
     let [input, repeated_input, history] = [11, 12, 13].map(ValueId);
-    let checkpoint =
-        Body::Checkpoint { began: SeqNum(0), resume_seq: None, history: Stored::Large(history) };
+    let checkpoint = Body::Checkpoint {
+        began: SeqNum(0),
+        resume_seq: None,
+        history: Stored::Large(history),
+        woken: None,
+    };
     let log = [
         entry(1, 1, Some(init(1, Stored::Large(input))), Body::Init),
         entry(2, 1, Some(init(1, Stored::Large(repeated_input))), checkpoint),
@@ -570,7 +574,7 @@ fn a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it() 
         let init = Init { version: [version; 32], ..init(1, Stored::Inline(vec![])) };
         let (began, resume_seq, history) =
             (SeqNum(began), resume_seq.map(SeqNum), Stored::Inline(vec![]));
-        entry(8, 1, Some(init), Body::Checkpoint { began, resume_seq, history })
+        entry(8, 1, Some(init), Body::Checkpoint { began, resume_seq, history, woken: None })
     };
     let start_root = |version: u8| {
         let init = Init { version: [version; 32], ..init(2, Stored::Inline(vec![])) };

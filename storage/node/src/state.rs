@@ -459,6 +459,7 @@ impl<F: Clone> State<F> {
             }
             StateRequest::GetBase { min_folded, .. }
             | StateRequest::GetResult { min_folded, .. }
+            | StateRequest::ListRange { min_folded, .. }
                 if !self.has_folded(min_folded) =>
             {
                 let behind = StateReply::Failed("this node has not folded the log that far yet");
@@ -481,6 +482,7 @@ impl<F: Clone> State<F> {
                 self.scan(Pending { id, wanted }, epoch, offset, lanes);
             }
             StateRequest::List { after, bases } => self.list_objects(id, after, bases, lanes),
+            StateRequest::ListRange { from, end, .. } => self.list_range(id, from, end, lanes),
             // The role handles requests for views and comparisons, because they depend on the log.
             StateRequest::View { .. }
             | StateRequest::Compare { .. }

@@ -21,6 +21,11 @@ pub enum Condition {
         /// The position up to which the engine has seen the tag.
         after: SeqNum,
     },
+    /// The record's timestamp is not earlier than a time. Since version [`WAITING`](crate::version::WAITING).
+    NotBefore {
+        /// The time, in ns since 1970.
+        time_ns: u64,
+    },
 }
 
 /// The reason why the sequencer has not ordered an append.
@@ -38,6 +43,7 @@ pub enum Refusal {
         ///
         /// 0: there is no winner, because the tag is shorter than expected. For example, an Init is still
         /// missing. If the record itself was to join this tag, the refusal is [`Refusal::Gap`] instead.
+        /// [`Condition::NotBefore`] has no winner either.
         winner: SeqNum,
     },
     /// The tag is shorter than expected, and the record was to join it. That would leave a gap in the tag.
@@ -120,13 +126,16 @@ const TAG_BYTES: usize = 8;
 const LENGTH: u8 = 0;
 /// The first byte of a [`Condition::NothingAfter`].
 const NOTHING_AFTER: u8 = 1;
+/// The first byte of a [`Condition::NotBefore`]. Its tag is 0.
+const NOT_BEFORE: u8 = 2;
 
 impl Condition {
-    /// The tag that the condition is about.
+    /// The tag that the condition is about, if there is one.
     #[must_use]
-    pub const fn tag(&self) -> Tag {
+    pub const fn tag(&self) -> Option<Tag> {
         match self {
-            Self::Length { tag, .. } | Self::NothingAfter { tag, .. } => *tag,
+            Self::Length { tag, .. } | Self::NothingAfter { tag, .. } => Some(*tag),
+            Self::NotBefore { .. } => None,
         }
     }
 }
@@ -177,7 +186,7 @@ impl<'a> AppendView<'a> {
         let horizon = reader.seq()?;
         let conditions = take_list(reader, CONDITIONS_MAX, CONDITION_BYTES)?;
         if let Some(bad) =
-            conditions.iter().step_by(CONDITION_BYTES).find(|kind| **kind > NOTHING_AFTER)
+            conditions.iter().step_by(CONDITION_BYTES).find(|kind| **kind > NOT_BEFORE)
         {
             return Err(reader.invalid_value(u64::from(*bad)));
         }
@@ -203,6 +212,7 @@ impl<'a> AppendView<'a> {
             let (tag, value) = (Tag(word(entry, 1)), word(entry, 1 + TAG_BYTES));
             match entry.first() {
                 Some(&LENGTH) => Condition::Length { tag, length: value },
+                Some(&NOT_BEFORE) => Condition::NotBefore { time_ns: value },
                 _ => Condition::NothingAfter { tag, after: SeqNum(value) },
             }
         })
@@ -223,6 +233,7 @@ impl AppendParts<'_> {
             match *condition {
                 Condition::Length { tag, length } => out.u8(LENGTH).tag(tag).u64(length),
                 Condition::NothingAfter { tag, after } => out.u8(NOTHING_AFTER).tag(tag).seq(after),
+                Condition::NotBefore { time_ns } => out.u8(NOT_BEFORE).tag(Tag(0)).u64(time_ns),
             };
         }
         out.u16(u16::try_from(self.tags.len()).unwrap_or(u16::MAX));

@@ -188,6 +188,30 @@ rules! {
     /// does not make up for that. Another attempt does ask, so the answers in a checkpoint do not match its
     /// operations.
     UnaskedEffect,
+    /// The sequencer orders an append before the time that the append names.
+    NotBeforeUnchecked,
+    /// A binary is deleted although a suspended root may run it.
+    BinaryOfSleeperDeleted,
+    /// A woken root reads again, instead of taking the answers from its journal.
+    ReplayReadsAgain,
+    /// A woken root writes again what its journal has already.
+    ReplayWritesAgain,
+    /// A woken root uses tables under the protocols that they had when it first began.
+    OldProtocolAfterWake,
+    /// An engine deletes a mark, and only then wakes the roots that watch the object.
+    UnmarkBeforeWake,
+    /// A list of the wait table leaves out the writes that are not folded yet.
+    ListOnlyBases,
+    /// A failed root is suspended with the journal of its last attempt, although an earlier one got further.
+    JournalOfLastAttempt,
+    /// A failed root is suspended although a write is missing from its journal, and may have taken effect.
+    JournalLacksWrite,
+    /// An heir suspends a failed root, although it has not seen the attempts of the evicted engine.
+    HeirSuspends,
+    /// An engine attempts the run of another one without saying so.
+    RivalUnannounced,
+    /// A failed root is suspended without the journals of its callees.
+    CalleeJournalsForgotten,
     /// A lane comes up with a node of another cluster whose certificate the same authority has signed.
     OtherClusterTrusted,
     /// A peer may claim to be a node that its certificate does not name.

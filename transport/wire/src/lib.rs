@@ -21,6 +21,7 @@ mod state;
 pub mod tag;
 pub mod transition;
 pub mod version;
+pub mod wait;
 
 pub use append::{Append, AppendParts, AppendView, Condition, Refusal};
 pub use checksum::{Crc32c, crc32c};

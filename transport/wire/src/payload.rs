@@ -21,7 +21,7 @@ pub enum Intent {
     /// The record has the Inits of these roots. There can be two: the first step of a root has its Init, and
     /// may also start a detached root.
     Inits(Vec<InstanceId>),
-    /// The record is a checkpoint.
+    /// The record is a checkpoint. It may wake the root.
     Checkpoint {
         /// The root that goes on from here.
         root: InstanceId,
@@ -30,6 +30,8 @@ pub enum Intent {
     },
     /// The record is the Finish of this root.
     Finish(InstanceId),
+    /// The record suspends this root. No engine has it any more.
+    Suspend(InstanceId),
 }
 
 /// Parses a record with the tag *intent*. From these records, engines find the roots that have an Init and no
@@ -38,6 +40,9 @@ pub fn intent(payload: &[u8]) -> Result<Intent, DecodeError> {
     let entry = Entry::decode(payload)?;
     if let Body::Finish { .. } = entry.body {
         return Ok(Intent::Finish(entry.instance));
+    }
+    if let Body::Suspend { .. } = entry.body {
+        return Ok(Intent::Suspend(entry.instance));
     }
     if let Body::Checkpoint { began, .. } = entry.body {
         return Ok(Intent::Checkpoint { root: entry.instance, began });
@@ -61,7 +66,7 @@ const SEEDED: u8 = 8;
 pub enum Kind {
     /// A standalone Init, or a checkpoint.
     Init,
-    /// A step other than a fence or a marker. A [`Body::Import`] is counted here, too, though it is no step.
+    /// A step other than a fence or a marker. Records that write without being a step are counted here, too.
     Step,
     /// A fence, or a marker ([`Body::Marker`]). Both are empty steps.
     Fence,
@@ -71,6 +76,8 @@ pub enum Kind {
     Cancel,
     /// A choice of the function version for later attempts.
     Resume,
+    /// The notice of a rival.
+    Rival,
 }
 
 /// The kind of the record with this payload. `None`: the payload does not parse.
@@ -80,7 +87,8 @@ pub fn kind(payload: &[u8]) -> Option<Kind> {
         Body::Init | Body::Checkpoint { .. } => Kind::Init,
         Body::Fence | Body::Marker { .. } => Kind::Fence,
         Body::Finish { .. } => Kind::Finish,
-        Body::Cancel => Kind::Cancel,
+        Body::Cancel | Body::Ask => Kind::Cancel,
+        Body::Rival => Kind::Rival,
         Body::Resume { .. } => Kind::Resume,
         Body::Write { .. }
         | Body::Import { .. }
@@ -94,6 +102,9 @@ pub fn kind(payload: &[u8]) -> Option<Kind> {
         | Body::Detached(_)
         | Body::CallIntent { .. }
         | Body::CallDone { .. }
+        | Body::Waited(_)
+        | Body::Suspend { .. }
+        | Body::Change { .. }
         | Body::Begin => Kind::Step,
     })
 }
@@ -253,7 +264,8 @@ pub struct End {
 }
 
 /// What a record says. The record is a step, unless this is `Init`, `Finish`, `Cancel`, `Resume`,
-/// `Checkpoint` or `Import`. A field `call` is the number that the caller has given to one of its calls.
+/// `Checkpoint`, `Import`, or one of those after `Waited`. A field `call` is the number that the caller has
+/// given to one of its calls.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "each variant's comment tells of its fields")]
 pub enum Body {
@@ -302,7 +314,8 @@ pub enum Body {
     /// - `resume_seq` is the position of the `Resume` that has chosen the current function version, if there
     ///   is one. The root then runs the version that was deployed as of that position.
     /// - `history` has what an attempt needs to know of the time before the checkpoint.
-    Checkpoint { began: SeqNum, resume_seq: Option<SeqNum>, history: Stored },
+    /// - `woken` is set if the root was ever suspended. It then counts as begun where it was last woken.
+    Checkpoint { began: SeqNum, resume_seq: Option<SeqNum>, history: Stored, woken: Option<Woken> },
     /// An empty step before a call. It gives a long-running root a place for a checkpoint.
     Marker { call: u32 },
     /// The value of an object whose table changes from `halfmoon-write` to `halfmoon-read`. The value was in
@@ -310,6 +323,40 @@ pub enum Body {
     /// this. After a switch to `halfmoon-write`, an import without a value removes the object from the log.
     /// The record belongs to no instance.
     Import { object: Object, value: Option<Stored> },
+    /// The outcome of a wait.
+    Waited(Waited),
+    /// The end of a run, at the place of the root's next step. The record writes the root's objects in the
+    /// [wait table](crate::wait).
+    Suspend { writes: Vec<(Object, Option<Stored>)> },
+    /// A request to cancel the root `instance` at its next wait.
+    Ask,
+    /// Writes that belong to no instance: a promise is resolved from outside, or a mark is deleted.
+    Change { writes: Vec<(Object, Option<Stored>)> },
+    /// An engine attempts the run `run`, which belongs to another engine.
+    Rival,
+}
+
+/// The outcome of a wait.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Waited {
+    /// The condition with this index holds.
+    Changed(u8),
+    /// The deadline has passed.
+    TimedOut,
+    /// Somebody has asked to cancel the root.
+    Cancelled,
+    /// The root cannot be suspended, because its journal is too long.
+    TooLong,
+}
+
+/// What a checkpoint says of a root that was once suspended.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Woken {
+    /// The root sees functions and tables as they were declared at this position.
+    pub declared_at: SeqNum,
+    /// If the checkpoint is the *Wake* that ends a suspension, it deletes the root's objects in the
+    /// [wait table](crate::wait). Later checkpoints write nothing.
+    pub writes: Vec<(Object, Option<Stored>)>,
 }
 
 impl Object {
@@ -334,7 +381,7 @@ impl Object {
 }
 
 impl Init {
-    fn encode(&self, out: &mut Writer<'_>) {
+    pub(crate) fn encode(&self, out: &mut Writer<'_>) {
         out.u128(self.root.0).option(self.cursor, |out, cursor| {
             out.seq(cursor);
         });
@@ -363,7 +410,7 @@ impl Init {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut init = Self {
             root: reader.instance()?,
             cursor: reader.option(Reader::seq)?,
@@ -496,9 +543,8 @@ impl Entry {
             } else {
                 None
             };
-        let commit = if let Body::Commit { writes, .. } = &self.body { &writes[..] } else { &[] };
-        let commit = commit.iter().map(|(object, value)| (object, value.as_ref()));
-        single_write.into_iter().chain(commit)
+        let listed = self.body.listed_writes().iter();
+        single_write.into_iter().chain(listed.map(|(object, value)| (object, value.as_ref())))
     }
 
     /// Calls `take` for each value of the state store that this record names.
@@ -519,16 +565,15 @@ impl Entry {
         | Body::Read { object, value: Some(value) } = &self.body
         {
             take_large(object, value);
-        } else if let Body::Commit { writes, .. } = &self.body {
-            for (object, value) in writes {
-                value.iter().for_each(|value| take_large(object, value));
-            }
         } else if let Body::SideEffect { result, .. }
         | Body::CallDone { result, .. }
         | Body::Finish { result, .. }
         | Body::Checkpoint { history: result, .. } = &self.body
         {
             take_large(&own, result);
+        }
+        for (object, value) in self.body.listed_writes() {
+            value.iter().for_each(|value| take_large(object, value));
         }
     }
 
@@ -540,6 +585,24 @@ impl Entry {
 }
 
 impl Body {
+    /// The writes of a record that has a list of them.
+    pub fn listed_writes(&self) -> &[(Object, Option<Stored>)] {
+        if let Self::Commit { writes, .. }
+        | Self::Suspend { writes }
+        | Self::Change { writes }
+        | Self::Checkpoint { woken: Some(Woken { writes, .. }), .. } = self
+        {
+            writes
+        } else {
+            &[]
+        }
+    }
+
+    /// Whether the record ends the suspension of a root.
+    pub fn is_wake(&self) -> bool {
+        matches!(self, Self::Checkpoint { woken: Some(woken), .. } if !woken.writes.is_empty())
+    }
+
     /// The Init of the detached root that this record starts, if it starts one.
     pub const fn detached(&self) -> Option<&Init> {
         if let Self::Detached(init) = self { Some(init) } else { None }
@@ -567,6 +630,11 @@ impl Body {
             Self::Checkpoint { .. } => "a checkpoint",
             Self::Marker { .. } => "a marker before a call",
             Self::Import { .. } => "an import",
+            Self::Waited(_) => "a wait",
+            Self::Suspend { .. } => "a suspension",
+            Self::Ask => "a request to cancel at a wait",
+            Self::Change { .. } => "a change from outside",
+            Self::Rival => "the notice of a rival",
         }
     }
 
@@ -578,11 +646,7 @@ impl Body {
             Self::WriteIntent { object } => put_object(out.u8(3), object),
             Self::WriteDone { object } => put_object(out.u8(4), object),
             Self::Commit { transaction, cursor, writes } => {
-                let count = u32::try_from(writes.len()).unwrap_or(u32::MAX);
-                out.u8(5).u32(*transaction).seq(*cursor).u32(count);
-                for (object, value) in writes {
-                    put_value(out, object, value.as_ref());
-                }
+                put_writes(out.u8(5).u32(*transaction).seq(*cursor), writes);
             }
             Self::TooManyConflicts { transaction } => drop(out.u8(6).u32(*transaction)),
             Self::SideEffect { name: None, result } => result.encode(out.u8(7)),
@@ -598,14 +662,23 @@ impl Body {
             Self::Finish { status, result, point } => put_end(out.u8(14), *status, result, *point),
             Self::Cancel => drop(out.u8(15)),
             Self::Resume { current } => drop(out.u8(16).u8(u8::from(*current))),
-            Self::Checkpoint { began, resume_seq, history } => {
-                out.u8(17).seq(*began).option(*resume_seq, |out, resume_seq| {
+            Self::Checkpoint { began, resume_seq, history, woken } => {
+                let kind = if woken.is_some() { 23 } else { 17 };
+                out.u8(kind).seq(*began).option(*resume_seq, |out, resume_seq| {
                     out.seq(resume_seq);
                 });
                 history.encode(out);
+                if let Some(Woken { declared_at, writes }) = woken {
+                    put_writes(out.seq(*declared_at), writes);
+                }
             }
             Self::Marker { call } => drop(out.u8(18).u32(*call)),
             Self::Import { object, value } => put_value(out.u8(19), object, value.as_ref()),
+            Self::Waited(waited) => waited.encode(out.u8(21)),
+            Self::Suspend { writes } => put_writes(out.u8(22), writes),
+            Self::Ask => drop(out.u8(24)),
+            Self::Change { writes } => put_writes(out.u8(25), writes),
+            Self::Rival => drop(out.u8(26)),
         }
     }
 
@@ -620,10 +693,7 @@ impl Body {
             4 => Self::WriteDone { object: take_object(reader)? },
             5 => {
                 let (transaction, cursor) = (reader.u32()?, reader.seq()?);
-                let count = reader.count(TAGS_MAX)?;
-                let write = |_| Ok((take_object(reader)?, reader.option(Stored::decode)?));
-                let writes = (0..count).map(write).collect::<Result<_, DecodeError>>()?;
-                Self::Commit { transaction, cursor, writes }
+                Self::Commit { transaction, cursor, writes: take_writes(reader)? }
             }
             6 => Self::TooManyConflicts { transaction: reader.u32()? },
             7 => Self::SideEffect { name: None, result: Stored::decode(reader)? },
@@ -643,10 +713,14 @@ impl Body {
             }
             15 => Self::Cancel,
             16 => Self::Resume { current: reader.flag()? },
-            17 => Self::Checkpoint {
+            kind @ (17 | 23) => Self::Checkpoint {
                 began: reader.seq()?,
                 resume_seq: reader.option(Reader::seq)?,
                 history: Stored::decode(reader)?,
+                woken: match kind {
+                    17 => None,
+                    _ => Some(Woken { declared_at: reader.seq()?, writes: take_writes(reader)? }),
+                },
             },
             18 => Self::Marker { call: reader.u32()? },
             19 => {
@@ -656,12 +730,50 @@ impl Body {
                 name: Some(reader.bytes(KEY_MAX_BYTES)?.to_vec()),
                 result: Stored::decode(reader)?,
             },
+            21 => Self::Waited(Waited::decode(reader)?),
+            22 => Self::Suspend { writes: take_writes(reader)? },
+            24 => Self::Ask,
+            25 => Self::Change { writes: take_writes(reader)? },
+            26 => Self::Rival,
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
 }
 
-fn put_object(out: &mut Writer<'_>, object: &Object) {
+impl Waited {
+    fn encode(self, out: &mut Writer<'_>) {
+        match self {
+            Self::Changed(index) => out.u8(0).u8(index),
+            Self::TimedOut => out.u8(1),
+            Self::Cancelled => out.u8(2),
+            Self::TooLong => out.u8(3),
+        };
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(match reader.u8()? {
+            0 => Self::Changed(reader.u8()?),
+            1 => Self::TimedOut,
+            2 => Self::Cancelled,
+            3 => Self::TooLong,
+            other => return Err(reader.invalid_value(u64::from(other))),
+        })
+    }
+}
+
+fn put_writes(out: &mut Writer<'_>, writes: &[(Object, Option<Stored>)]) {
+    out.u32(u32::try_from(writes.len()).unwrap_or(u32::MAX));
+    for (object, value) in writes {
+        put_value(out, object, value.as_ref());
+    }
+}
+
+fn take_writes(reader: &mut Reader<'_>) -> Result<Vec<(Object, Option<Stored>)>, DecodeError> {
+    let count = reader.count(TAGS_MAX)?;
+    (0..count).map(|_| Ok((take_object(reader)?, reader.option(Stored::decode)?))).collect()
+}
+
+pub(crate) fn put_object(out: &mut Writer<'_>, object: &Object) {
     out.text(&object.table).bytes(&object.key);
 }
 
@@ -675,7 +787,7 @@ fn put_end(out: &mut Writer<'_>, status: Status, result: &Stored, point: Point) 
     out.seq(point.cursor).u32(point.counter);
 }
 
-fn take_object(reader: &mut Reader<'_>) -> Result<Object, DecodeError> {
+pub(crate) fn take_object(reader: &mut Reader<'_>) -> Result<Object, DecodeError> {
     let table = reader.text(TABLE_NAME_MAX_BYTES)?.to_owned();
     Ok(Object { table, key: reader.bytes(KEY_MAX_BYTES)?.to_vec() })
 }

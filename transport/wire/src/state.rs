@@ -171,6 +171,17 @@ pub enum StateRequest<'a> {
         /// Whether the list has the objects with a base. Otherwise, it has those with a cell.
         bases: bool,
     },
+    /// Lists the objects in a range of keys that have a base. The answer is a [`StateReply::Page`] with the
+    /// objects' keys. The item of an object has one byte if the object exists, and none if it was deleted.
+    /// Since version [`WAITING`](crate::version::WAITING).
+    ListRange {
+        /// The table, and the first key of the range.
+        from: ObjectKey<'a>,
+        /// The range ends before this key.
+        end: &'a [u8],
+        /// The node answers only if it has folded the log up to here.
+        min_folded: SeqNum,
+    },
     /// Asks the node to keep a *view* of its state: a copy as of one moment. The node takes the view once its
     /// log has reached `from`, or a little later if the log does not grow. After that, a [`Self::Scan`] on
     /// this lane reads the view. Only backups ask for this. The answer is [`StateReply::View`].
@@ -490,6 +501,10 @@ impl<'a> StateRequest<'a> {
                 after.encode(out);
                 out.u8(u8::from(bases));
             }
+            Self::ListRange { from, end, min_folded } => {
+                from.encode(out.u8(17));
+                out.bytes(end).seq(min_folded);
+            }
         }
     }
 
@@ -558,6 +573,11 @@ impl<'a> StateRequest<'a> {
             7 => Self::GetRank { object },
             10 => Self::ForgetCell { object, rank: reader.rank()? },
             12 => Self::List { after: object, bases: reader.flag()? },
+            17 => Self::ListRange {
+                from: object,
+                end: reader.bytes(KEY_MAX_BYTES)?,
+                min_folded: reader.seq()?,
+            },
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }

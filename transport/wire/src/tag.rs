@@ -18,6 +18,9 @@ enum Kind {
     Claims = 9,
     Resume = 10,
     Loads = 11,
+    Waits = 12,
+    Inbox = 13,
+    Rivals = 14,
 }
 
 fn hash(kind: Kind, name: &[u8]) -> Tag {
@@ -70,6 +73,24 @@ pub fn cancel(root: InstanceId) -> Tag {
 #[must_use]
 pub fn resume(root: InstanceId) -> Tag {
     hash(Kind::Resume, &root.0.to_le_bytes())
+}
+
+/// The tag of the requests to cancel a root at its next wait.
+#[must_use]
+pub fn inbox(root: InstanceId) -> Tag {
+    hash(Kind::Inbox, &root.0.to_le_bytes())
+}
+
+/// The tag of the records by which engines say that they attempt a run which they do not own.
+#[must_use]
+pub fn rivals(run: RunId) -> Tag {
+    hash(Kind::Rivals, &run.0.to_le_bytes())
+}
+
+/// The tag of all records that write to the [wait table](crate::wait).
+#[must_use]
+pub fn waits() -> Tag {
+    hash(Kind::Waits, b"")
 }
 
 /// The tag of deployments. These say which functions and tables exist, and in which version.

@@ -82,7 +82,8 @@ fn samples() -> Vec<Message<'static>> {
         EpochStart { epoch: Epoch(4), first: SeqNum(9) },
     ];
 
-    let mut samples = [read_samples(), state_samples(), refill_samples()].concat();
+    let mut samples =
+        [read_samples(), state_samples(), refill_samples(), vec![range_sample()]].concat();
     samples.extend([
         Message::Append {
             epoch: Epoch(2),
@@ -93,6 +94,7 @@ fn samples() -> Vec<Message<'static>> {
                 conditions: vec![
                     Condition::Length { tag: Tag(1), length: 3 },
                     Condition::NothingAfter { tag: Tag(2), after: SeqNum(4) },
+                    Condition::NotBefore { time_ns: 5 },
                 ],
                 tags: vec![Tag(1), Tag(9)],
                 payload: b"payload",
@@ -235,6 +237,13 @@ fn state_samples() -> Vec<Message<'static>> {
         }),
         answer(StateReply::Failed("disk full")),
     ]
+}
+
+/// The request for the keys of suspended roots.
+fn range_sample() -> Message<'static> {
+    let from = ObjectKey { table: "halfmoon.wait", key: b"d" };
+    let request = StateRequest::ListRange { from, end: b"e", min_folded: SeqNum(3) };
+    Message::State { token: 1, epoch: Epoch(2), request }
 }
 
 /// The messages of a refill.

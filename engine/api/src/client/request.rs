@@ -11,9 +11,9 @@ use serde::de::DeserializeOwned;
 use super::{Error, NotSent};
 use crate::functions::{DeployQuery, Deployment, Functions};
 use crate::http::{self, Call, Reply};
-use crate::invocations::{Invocation, Invocations, ListQuery, ResumeQuery};
+use crate::invocations::{CancelQuery, Invocation, Invocations, ListQuery, ResumeQuery};
 use crate::status::{Health, Status};
-use crate::tables::{SetTableQuery, TableSet, Tables};
+use crate::tables::{ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
 use crate::{header, path};
 
 /// How long an engine may take to answer most requests. It may ask the other engines first.
@@ -87,14 +87,18 @@ impl<T> Request<T> {
         Request { method, path, headers, body, timeout, read: json }
     }
 
-    /// Whether the request calls a function, or asks about one call. An engine takes these requests at its
-    /// gateway address. It may take all other requests at a second address, which is for administration.
+    /// Whether the request calls a function, asks about one call, or resolves a promise. An engine takes
+    /// these requests at its gateway address. It may take all other requests at a second address, which is
+    /// for administration.
     #[doc(hidden)]
     #[must_use]
     pub fn is_for_callers(&self) -> bool {
         let is_below =
             |list| self.path.strip_prefix(list).is_some_and(|rest| rest.starts_with('/'));
-        is_below(path::FUNCTIONS) || self.method == Method::GET && is_below(path::INVOCATIONS)
+        let resolves = is_below(path::TABLES) && self.path.contains("/resolve?");
+        resolves
+            || is_below(path::FUNCTIONS)
+            || self.method == Method::GET && is_below(path::INVOCATIONS)
     }
 }
 
@@ -153,9 +157,16 @@ impl Request<Invocation> {
         Self::new(Method::POST, with_query(&path::fill(path::RESUME, id), query), json)
     }
 
-    /// Cancels an invocation. Its effects so far are not undone.
+    /// Cancels an invocation. A function that waits is told at a wait, and can undo what it has done. The
+    /// effects of any other are not undone.
     pub fn cancel(id: &str) -> Self {
         Self::new(Method::POST, path::fill(path::CANCEL, id), json)
+    }
+
+    /// Cancels an invocation at once, even if its function waits. Its effects so far are not undone.
+    pub fn force_cancel(id: &str) -> Self {
+        let query = CancelQuery { force: true };
+        Self::new(Method::POST, with_query(&path::fill(path::CANCEL, id), &query), json)
     }
 }
 
@@ -193,6 +204,15 @@ impl Request<TableSet> {
     /// Decides how a table, NAME or NAMESPACE/NAME, is logged.
     pub fn set_table(table: &str, query: &SetTableQuery) -> Self {
         Self::new(Method::POST, with_query(&path::fill(path::TABLE, table), query), json)
+    }
+}
+
+impl Request<Resolved> {
+    /// Gives a promise a value, unless it has one. The table is NAME or NAMESPACE/NAME.
+    pub fn resolve(table: &str, key: &str, value: impl Into<Bytes>) -> Self {
+        let path =
+            with_query(&path::fill(path::RESOLVE, table), &ResolveQuery { key: key.to_owned() });
+        Self { body: value.into(), ..Self::new(Method::POST, path, json) }
     }
 }
 

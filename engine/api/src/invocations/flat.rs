@@ -18,8 +18,8 @@ pub(crate) struct FlatInvocation {
     id: String,
     /// `accepted`, `running`, `parked` or `finished`.
     status: String,
-    /// `running`, `retrying`, `parked` or `finished`. Later releases may add states. An answer with the HTTP
-    /// status 202 may have none.
+    /// `running`, `waiting`, `retrying`, `parked` or `finished`. Later releases may add states. An answer
+    /// with the HTTP status 202 may have none.
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<String>,
     /// The invocation's function, where known, unless it has finished.
@@ -31,10 +31,12 @@ pub(crate) struct FlatInvocation {
     /// If running or retrying: whether the engine that has made this answer runs the invocation.
     #[serde(skip_serializing_if = "Option::is_none")]
     here: Option<bool>,
-    /// If running or retrying: why the last attempt did not end, or what the present one waits for.
+    /// If running or retrying: why the last attempt did not end, or what the present one waits for. If
+    /// waiting: what the function waits for.
     #[serde(skip_serializing_if = "Option::is_none")]
     trouble: Nullable<String>,
-    /// If retrying: the time until the next attempt, in ms, unless one is under way.
+    /// If retrying: the time until the next attempt, in ms, unless one is under way. If waiting: the time
+    /// until the deadline, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_in_ms: Nullable<u64>,
     /// If retrying: the time until the invocation is parked, in ms, if time is the limit.
@@ -94,6 +96,12 @@ impl From<Invocation> for FlatInvocation {
                 ends_in_ms: Some(ends_in_ms),
                 ..with("running", Some("retrying"))
             },
+            Progress::Waiting { function, what, next_in_ms } => Self {
+                function: Some(Some(function)),
+                trouble: Some(Some(what)),
+                next_in_ms: Some(next_in_ms),
+                ..with("running", Some("waiting"))
+            },
             Progress::Parked { function, attempts, error, engine } => Self {
                 function: Some(Some(function)),
                 attempts: Some(attempts),
@@ -132,6 +140,11 @@ impl From<FlatInvocation> for Invocation {
             ("running", ..) => {
                 Progress::Running { function, attempts, here: flat.here.unwrap_or(false), trouble }
             }
+            ("waiting", ..) => Progress::Waiting {
+                function: function.unwrap_or_default(),
+                what: trouble.unwrap_or_default(),
+                next_in_ms: flat.next_in_ms.flatten(),
+            },
             ("retrying", ..) => Progress::Retrying {
                 function,
                 attempts,

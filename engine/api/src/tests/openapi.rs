@@ -10,19 +10,19 @@ use serde_json::{Map, Value, json};
 use crate::ErrorCode::{
     BadRequest, BodyTimeout, Cancelled, DeployRefused, Forbidden, FunctionFailed, GaveUp,
     InputGone, KeyReused, NeedsTls, NoSuchPath, NotFailed, NotParked, Overloaded, Parked,
-    TableRefused, TooLarge, Unauthorized, Unavailable, Unknown, UnknownFunction, UnknownInvocation,
-    UnknownTable, UnsupportedEncoding,
+    ResolvedOtherwise, TableRefused, TooLarge, Unauthorized, Unavailable, Unknown, UnknownFunction,
+    UnknownInvocation, UnknownTable, UnsupportedEncoding,
 };
 use crate::functions::{DeployQuery, Deployment, Functions};
-use crate::invocations::{FlatInvocation, Invocations, ListQuery, ResumeQuery};
+use crate::invocations::{CancelQuery, FlatInvocation, Invocations, ListQuery, ResumeQuery};
 use crate::status::{Health, Status};
-use crate::tables::{SetTableQuery, TableSet, Tables};
+use crate::tables::{ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
 use crate::{ErrorAnswer, ErrorCode, header, path};
 
 const ABOUT: &str = "Every engine of a Halfmoon cluster serves this API. Later releases may add keys, and \
     words such as error codes. A request needs a token only if the cluster has tokens; `x-right` names the \
     right that the token needs. If an engine has an address for administration, its other address takes only \
-    the requests that need the right `invoke`, or none.";
+    the requests that need the right `invoke` or `resolve`, or none.";
 
 /// The errors with which a call may end, or fail to begin.
 const OF_CALLS: &[ErrorCode] =
@@ -67,7 +67,7 @@ impl Document {
         let mut errors = vec![NeedsTls, Unavailable];
         match right {
             "none" => object["security"] = json!([]),
-            "invoke" => errors.extend([Unauthorized, Forbidden]),
+            "invoke" | "resolve" => errors.extend([Unauthorized, Forbidden]),
             _ => errors.extend([Unauthorized, Forbidden, NoSuchPath]),
         }
         Operation { document: self, method, path, object, parameters: Vec::new(), errors }
@@ -276,6 +276,31 @@ fn add_calls(document: &mut Document) {
         .add();
 }
 
+fn add_promises(document: &mut Document) {
+    document
+        .request(("post", path::RESOLVE), "resolve", "resolve", "Give a promise a value")
+        .in_path("name", "The watched table: NAME or NAMESPACE.NAME.", &name_pattern("\\."))
+        .query::<ResolveQuery>()
+        .body(
+            "The value, 8 MiB at most. Only `application/json` is checked.",
+            false,
+            &["application/json", "application/octet-stream"],
+        )
+        .answer::<Resolved>(
+            200,
+            "The promise has this value, by this request or by an earlier one.",
+        )
+        .errors(&[
+            UnknownTable,
+            TableRefused,
+            ResolvedOtherwise,
+            BodyTimeout,
+            UnsupportedEncoding,
+            Unknown,
+        ])
+        .add();
+}
+
 fn add_invocations(document: &mut Document) {
     document
         .request(("get", path::INVOCATION), "invocation", "invoke", "Show an invocation")
@@ -297,6 +322,7 @@ fn add_invocations(document: &mut Document) {
     document
         .request(("post", path::CANCEL), "cancel", "admin", "Cancel an invocation")
         .id()
+        .query::<CancelQuery>()
         .answer::<FlatInvocation>(200, "The invocation had ended already.")
         .answer::<FlatInvocation>(202, "The invocation has ended now, or is about to.")
         .add();
@@ -369,6 +395,7 @@ fn generate() -> Value {
         .with(|settings| settings.definitions_path = "#/components/schemas/".to_owned());
     let mut document = Document { schemas: settings.into_generator(), paths: json!({}) };
     add_calls(&mut document);
+    add_promises(&mut document);
     add_invocations(&mut document);
     add_deployments(&mut document);
     add_engine(&mut document);

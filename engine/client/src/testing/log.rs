@@ -212,6 +212,8 @@ impl SharedLog {
                     None => Some(Refusal::Gap { condition: index, length: current }),
                 }
             }
+            Condition::NotBefore { time_ns } => (self.clock_ns < time_ns)
+                .then_some(Refusal::Conflict { condition: index, winner: SeqNum(0) }),
             Condition::NothingAfter { tag, after } => {
                 let last = self.seqs(tag).last().copied().filter(|last| *last > after);
                 last.map(|winner| Refusal::Conflict { condition: index, winner })

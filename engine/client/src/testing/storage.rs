@@ -321,6 +321,7 @@ impl Storage {
         match request {
             StateRequest::GetBase { min_folded, .. }
             | StateRequest::GetResult { min_folded, .. }
+            | StateRequest::ListRange { min_folded, .. }
                 if min_folded.0 >= self.log.borrow().safe_point.max(1) =>
             {
                 self.answer(lane, token, StateReply::Failed("not folded that far"));
@@ -348,6 +349,23 @@ impl Storage {
                 self.answer_with_value(lane, token, landing, value.as_deref(), |value| {
                     StateReply::Value(Some((seq, value)))
                 });
+            }
+            StateRequest::ListRange { from, end, .. } => {
+                assert!(!self.log.borrow().has_old_node, "an old node does not know this request");
+                let all = self.log.borrow().objects_with_base();
+                let wanted = |(table, key): &&Object| {
+                    table == from.table && (from.key..end).contains(&&key[..])
+                };
+                let mut items = Vec::new();
+                for (_, key) in all.iter().filter(wanted) {
+                    let base = self.log.borrow().base(ObjectKey { key, ..from });
+                    let total = u32::from(matches!(base, Some((_, Some(_)))));
+                    items.push(StoredItem { key, total, bytes: &[1][..total as usize] });
+                }
+
+                let end = items.len() <= LISTED_MAX;
+                items.truncate(LISTED_MAX);
+                self.answer(lane, token, StateReply::Page { items, end, folded: SeqNum::ZERO });
             }
             StateRequest::GetResult { root, landing, .. } => {
                 let kept_root =

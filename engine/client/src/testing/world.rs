@@ -270,6 +270,7 @@ impl World {
     /// Runs one turn of the client and of each node.
     pub fn round(&mut self) {
         self.now_ns += ROUND_NS;
+        self.log.borrow_mut().clock_ns += ROUND_NS;
         let pace = self.driver.turn(self.now_ns);
         for sequencer in self.sequencer.iter_mut().chain(&mut self.standby) {
             sequencer.turn();

@@ -17,7 +17,9 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use halfmoon_api::invocations::{Invocation, Output, Progress, ResumeQuery, ResumeVersion};
+use halfmoon_api::invocations::{
+    CancelQuery, Invocation, Output, Progress, ResumeQuery, ResumeVersion,
+};
 use halfmoon_api::{ErrorCode, path};
 use halfmoon_roots::command::{
     Cancelled, Choice, Command, Ended, Invoked, Restarted, Resumed, Retry, RootStatus,
@@ -161,11 +163,17 @@ async fn try_resume(
         Resumed::Yes => Ok(answer::invocation(id, Invoked::Running)),
         Resumed::Unavailable(why) => Err(Problem::unavailable(why)),
         Resumed::Runs => Err(not_parked(format!("{id} runs, and none of its attempts has failed"))),
+        Resumed::SetAside => {
+            let why = format!("{id} is set aside, so it cannot go on");
+            Err(Problem::new(ErrorCode::NotParked, why)
+                .hint("cancel it; `retry` then starts it anew"))
+        }
         Resumed::NotHere => match status {
             RootStatus::Unknown => Err(unknown(id)),
             RootStatus::Unavailable(why) => Err(Problem::unavailable(why)),
             RootStatus::Ended { .. } => Err(not_parked(format!("{id} has ended"))),
             RootStatus::Running { .. }
+            | RootStatus::Waiting { .. }
             | RootStatus::Retrying(_)
             | RootStatus::Elsewhere { .. }
             | RootStatus::Parked { .. } => Err(not_parked(format!("{id} is not parked here"))),
@@ -181,9 +189,10 @@ fn not_parked(why: String) -> Problem {
 pub(super) async fn cancel(
     State(context): State<Arc<Context>>,
     InPath(id): InPath,
+    query: Result<Query<CancelQuery>, QueryRejection>,
     requester: Requester,
 ) -> Response {
-    match try_cancel(&context, &id, &requester).await {
+    match try_cancel(&context, &id, query, &requester).await {
         Ok(response) => response,
         Err(problem) => problem.into_response(),
     }
@@ -192,19 +201,25 @@ pub(super) async fn cancel(
 async fn try_cancel(
     context: &Context,
     id: &str,
+    query: Result<Query<CancelQuery>, QueryRejection>,
     requester: &Requester,
 ) -> Result<Response, Problem> {
     let id = parse_id(id)?;
+    let Query(CancelQuery { force }) =
+        query.map_err(|error| Problem::bad_request(error.body_text()).hint("?force=true"))?;
+    let (command, query): (fn(_, _) -> Command, _) =
+        if force { (Command::ForceCancel, "?force=true") } else { (Command::Cancel, "") };
+
     if let Location::OtherEngine(peer) = find(context, requester, id).await?
         && let Ok(response) =
-            post_to(peer, context, requester, id, &path_of(path::CANCEL, id)).await
+            post_to(peer, context, requester, id, &(path_of(path::CANCEL, id) + query)).await
     {
         return Ok(response);
     }
 
     // Cancelling works even if the invocation's engine does not answer. This engine appends the request to
     // the log. The invocation's engine finds it there, or else its heir does.
-    let end = match ask(context, |reply| Command::Cancel(id, reply)).await? {
+    let end = match ask(context, |reply| command(id, reply)).await? {
         Cancelled::Ended(status) => return Ok(answer_status(context, id, status)),
         Cancelled::Unknown => return Err(unknown(id)),
         Cancelled::Unavailable(why) => return Err(Problem::unavailable(why)),
@@ -265,6 +280,7 @@ fn not_failed(id: InstanceId, status: RootStatus) -> Problem {
         RootStatus::Unavailable(why) => return Problem::unavailable(why),
         RootStatus::Ended { .. } => "has ended without an error",
         RootStatus::Running { .. }
+        | RootStatus::Waiting { .. }
         | RootStatus::Retrying(_)
         | RootStatus::Elsewhere { .. }
         | RootStatus::Parked { .. } => "has not ended",
@@ -297,6 +313,9 @@ fn answer_status(context: &Context, id: InstanceId, status: RootStatus) -> Respo
         RootStatus::Elsewhere { engine, function } => {
             let trouble = Some(format!("engine {engine} has it"));
             Progress::Running { function, attempts: 0, here: false, trouble }
+        }
+        RootStatus::Waiting { function, what, next_in_ms } => {
+            Progress::Waiting { function, what, next_in_ms }
         }
         RootStatus::Retrying(retry) => describe_retry(retry),
         RootStatus::Parked { function, attempts, error } => {

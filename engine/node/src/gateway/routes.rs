@@ -27,8 +27,8 @@ pub(super) struct Route {
     pub(super) method: Method,
     pub(super) path: &'static str,
     pub(super) required_right: RequiredRight,
-    /// Whether the request is a call, or asks about one. Other requests go to the address for administration,
-    /// if there is one.
+    /// Whether the request is a call, asks about one, or resolves a promise. Other requests go to the address
+    /// for administration, if there is one.
     is_call: bool,
     handler: fn() -> MethodRouter<Arc<Context>>,
 }
@@ -39,7 +39,7 @@ const fn route(
     required_right: RequiredRight,
     handler: fn() -> MethodRouter<Arc<Context>>,
 ) -> Route {
-    let is_call = matches!(required_right, Nothing | InNamespace(Right::Invoke));
+    let is_call = matches!(required_right, Nothing | InNamespace(Right::Invoke | Right::Resolve));
     Route { method, path, required_right, is_call, handler }
 }
 
@@ -47,9 +47,10 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 16] = [
+pub(super) const ROUTES: [Route; 17] = [
     route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
     route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
+    route(POST, path::RESOLVE, InNamespace(Right::Resolve), || post(tables::resolve)),
     route(GET, path::INVOCATION, InNamespace(Right::Invoke), || get(invocations::show)),
     route(GET, path::INVOCATIONS, InNamespace(Right::Admin), || get(invocations::list)),
     route(POST, path::RESUME, InNamespace(Right::Admin), || post(invocations::resume)),

@@ -1,24 +1,26 @@
-//! Handles requests that set the protocol of a table: how its reads and writes are logged.
+//! Handles requests about a table: to set how its reads and writes are logged, and to resolve a promise.
 
 use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, State};
+use axum::extract::{Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use halfmoon_api::ErrorCode;
-use halfmoon_api::tables::{SetTableQuery, TableSet};
+use halfmoon_api::tables::{self as api, ResolveQuery, SetTableQuery, TableSet};
 use halfmoon_roots::SetFailed;
-use halfmoon_roots::command::Command;
+use halfmoon_roots::command::{Command, Resolve, Resolved};
 use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
+use halfmoon_wire::limits::KEY_MAX_BYTES;
 use halfmoon_wire::transition::LoggingPolicy;
 
-use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask};
+use super::bodies::{BodyMemory, ReceivedBody};
 use super::routes::InPath;
+use super::{Context, input};
 
 pub(super) async fn set(
     State(context): State<Arc<Context>>,
@@ -38,10 +40,7 @@ async fn try_set(
     table: &str,
     query: Result<Query<SetTableQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    // Lists name a table as NAMESPACE/TABLE. A dot works, too, because functions are NAMESPACE.FUNCTION.
-    let (namespace, table) = table.split_once(['/', '.']).unwrap_or((DEFAULT_NAMESPACE, table));
-    caller.check_namespace(namespace)?;
-    let name = names::table(namespace, table);
+    let name = full_name(caller, table)?;
 
     let query = query.map(|Query(query)| query).unwrap_or_default();
     let protocol = query.protocol.as_str().to_ascii_lowercase();
@@ -54,14 +53,71 @@ async fn try_set(
             let set = TableSet { name, protocol: protocol.as_str().into() };
             Ok(answer::document(StatusCode::ACCEPTED, &set))
         }
-        Err(SetFailed::Unknown) => {
-            let why = format!("there is no table {name}");
-            Err(Problem::new(ErrorCode::UnknownTable, why).hint("GET /v1/tables lists them"))
-        }
+        Err(SetFailed::Unknown) => Err(unknown(&name)),
         Err(SetFailed::Refused(why)) => Err(Problem::new(ErrorCode::TableRefused, why)),
         Err(SetFailed::Unavailable(why)) => Err(Problem::unavailable(why)),
         Err(SetFailed::Unsure(why)) => Err(Problem::unsure_of_change(why)),
     }
+}
+
+/// Gives a promise a value, unless it has one.
+pub(super) async fn resolve(
+    State(context): State<Arc<Context>>,
+    Extension(body_memory): Extension<BodyMemory>,
+    Extension(caller): Extension<Caller>,
+    InPath(table): InPath,
+    query: Result<Query<ResolveQuery>, QueryRejection>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let table = full_name(&caller, &table)?;
+    let Query(ResolveQuery { key }) = query.map_err(|error| {
+        Problem::bad_request(error.body_text()).hint("POST /v1/tables/NAME/resolve?key=KEY")
+    })?;
+    if key.len() > KEY_MAX_BYTES {
+        let why = format!("the key has {} bytes; at most {KEY_MAX_BYTES} are allowed", key.len());
+        return Err(Problem::bad_request(why));
+    }
+
+    let ReceivedBody { bytes: value, reserved: _reserved } =
+        input::read(request, &body_memory).await?;
+    let resolve = Box::new(Resolve { table: table.clone(), key: key.into_bytes(), value });
+    let unsure = |why: &str| {
+        Problem::new(ErrorCode::Unknown, format!("{why}; the promise may be resolved"))
+            .hint("send the same request again")
+    };
+
+    match ask(&context, |reply| Command::Resolve(resolve, reply)).await {
+        Ok(Resolved::Yes { cursor }) => {
+            Ok(answer::document(StatusCode::OK, &api::Resolved { cursor: cursor.0 }))
+        }
+        Ok(Resolved::Otherwise) => Err(Problem::new(
+            ErrorCode::ResolvedOtherwise,
+            "the promise has another value, and keeps it",
+        )),
+        Ok(Resolved::UnknownTable) => Err(unknown(&table)),
+        Ok(Resolved::NotWatched) => {
+            let why = format!("table {table} is not watched, so it has no promises");
+            Err(Problem::new(ErrorCode::TableRefused, why)
+                .hint("declare a table with Table::watched"))
+        }
+        Ok(Resolved::Unavailable(why)) => Err(Problem::unavailable(why)),
+        Ok(Resolved::Unsure(why)) => Err(unsure(&why)),
+        Err(Unanswered::Late | Unanswered::Stopped) => Err(unsure("the engine has not answered")),
+        Err(full @ Unanswered::QueueFull) => Err(full.into()),
+    }
+}
+
+/// The full name of a table, if the caller's rights count in its namespace.
+fn full_name(caller: &Caller, table: &str) -> Result<String, Problem> {
+    // Lists name a table as NAMESPACE/TABLE. A dot works, too, because functions are NAMESPACE.FUNCTION.
+    let (namespace, table) = table.split_once(['/', '.']).unwrap_or((DEFAULT_NAMESPACE, table));
+    caller.check_namespace(namespace)?;
+    Ok(names::table(namespace, table))
+}
+
+fn unknown(table: &str) -> Problem {
+    Problem::new(ErrorCode::UnknownTable, format!("there is no table {table}"))
+        .hint("GET /v1/tables lists them")
 }
 
 fn parse_policy(protocol: &str, prefer: &str) -> Result<LoggingPolicy, Problem> {

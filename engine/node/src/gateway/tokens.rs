@@ -46,6 +46,8 @@ const WRITTEN_WITHIN: Duration = Duration::from_secs(10);
 pub enum Right {
     /// Calls functions, and reads their results.
     Invoke,
+    /// Resolves promises.
+    Resolve,
     /// Deploys functions, and lists them.
     Deploy,
     /// Reads metrics.
@@ -56,13 +58,15 @@ pub enum Right {
 
 impl Right {
     /// All rights.
-    pub const ALL: [Self; 4] = [Self::Invoke, Self::Deploy, Self::Metrics, Self::Admin];
+    pub const ALL: [Self; 5] =
+        [Self::Invoke, Self::Resolve, Self::Deploy, Self::Metrics, Self::Admin];
 
     /// The name in files and on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Invoke => "invoke",
+            Self::Resolve => "resolve",
             Self::Deploy => "deploy",
             Self::Metrics => "metrics",
             Self::Admin => "admin",
@@ -595,7 +599,7 @@ mod tests {
         let hash = blake3::hash(b"x");
         for (text, why) in [
             ("ci invoke".to_owned(), "2 parts"),
-            (format!("ci invok * {hash}"), "there are invoke, deploy"),
+            (format!("ci invok * {hash}"), "there are invoke, resolve, deploy"),
             (format!("ci , * {hash}"), "no rights"),
             (format!("a/b invoke * {hash}"), "name of a token"),
             (format!("ci invoke a/b {hash}"), "namespace"),

@@ -110,6 +110,7 @@ fn a_call_on_an_idle_log_begins_at_the_time_of_the_sequencer_and_appends_nothing
 
     let outcome = engine.call(unkeyed("f", b""));
     let now_ns = u64::from_le_bytes(returned(&outcome).unwrap().try_into().unwrap());
-    assert!((CLOCK_NS..CLOCK_NS + TAIL_LEASE_NS).contains(&now_ns), "{now_ns}");
+    let clock_ns = engine.world.log.borrow().clock_ns;
+    assert!((CLOCK_NS.max(clock_ns - TAIL_LEASE_NS)..=clock_ns).contains(&now_ns), "{now_ns}");
     assert_eq!(engine.end_of_log(), end);
 }

@@ -172,8 +172,13 @@ fn an_engine_does_not_show_its_own_call_once_another_engine_runs_a_later_one_wit
     assert!(has_failed(&engine.call(request)));
     engine.trim();
     engine.forget_results();
-    let failed =
-        || Filter { states: vec![State::Failed], function: None, namespaces: None, limit: 9 };
+    let failed = || Filter {
+        states: vec![State::Failed],
+        function: None,
+        namespaces: None,
+        limit: 9,
+        with_suspended: true,
+    };
     assert_eq!(engine.list(failed()).listed.len(), 1);
 
     // Another engine begins a call with the same key. Its first record is like that of the old call.

@@ -65,13 +65,13 @@ fn a_root_that_hangs_after_a_write_is_parked_and_goes_on_when_it_is_resumed() {
     let Invoked::Parked { error } = &outcome else { panic!("{outcome:?}") };
     assert!(error.contains("did not end within 3000 ms"), "{error}");
     assert!(matches!(engine.status(id), RootStatus::Parked { attempts: 3, .. }));
-    assert_eq!(engine.inner.resting(), 1);
+    assert_eq!(engine.counted(|m| &m.parked), 1);
 
     gate.open();
     engine.resume(id);
     assert_eq!(returned(&engine.call(keyed("f", "key", b"v"))), Some(&b"out"[..]));
     engine.until("its Finish", |engine| engine.inner.unfinished_of_cluster() == 0);
-    assert_eq!(engine.inner.resting(), 0);
+    assert_eq!(engine.counted(|m| &m.parked), 0);
 }
 
 #[test]

@@ -67,9 +67,11 @@ pub(crate) fn make_stage(scenario: &Rc<Scenario>) -> Stage {
     }
 
     if let Some(index) = scenario.cancel {
-        stage.spawn(async move |mock| match root::cancel(&mock, root_id(index)).await {
-            Ok(()) => {}
-            Err(stop) => mock.violated(format!("the cancel request: {stop}")),
+        stage.spawn(async move |mock| {
+            match root::cancel(&mock, root_id(index), root::Cancel::AtOnce, SeqNum::MAX).await {
+                Ok(_) => {}
+                Err(stop) => mock.violated(format!("the cancel request: {stop}")),
+            }
         });
     }
 

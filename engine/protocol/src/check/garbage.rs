@@ -54,10 +54,10 @@ impl Garbage {
                 }
             }
             Ok(Intent::Checkpoint { root, began }) => {
-                let now = Unfinished { owner: ENGINE, horizon: append.horizon, began, init: seq };
+                let now = Unfinished::new(ENGINE, append.horizon, began, seq);
                 self.intents.note_checkpoint(root, now);
             }
-            Ok(Intent::Finish(root)) => {
+            Ok(Intent::Finish(root) | Intent::Suspend(root)) => {
                 self.intents.note_finish(root);
                 self.finished.insert(root);
             }
@@ -222,7 +222,7 @@ impl World {
         append.horizon < least
             || append.conditions.iter().any(|condition| match condition {
                 Condition::NothingAfter { after, .. } => *after < least,
-                Condition::Length { .. } => false,
+                Condition::Length { .. } | Condition::NotBefore { .. } => false,
             })
     }
 

@@ -47,6 +47,7 @@ fn tables(order: Order) -> Vec<TableSpec> {
         protocol,
         order,
         transactional,
+        watched: false,
         prefers_space: false,
         switching: None,
     };

@@ -244,6 +244,7 @@ impl RootSession<'_> {
             | Stop::RootGone
             | Stop::SnapshotTooOld
             | Stop::Cancelled
+            | Stop::Asleep
             | Stop::Fault(_)
             | Stop::Refused(_)
             | Stop::Ops(_) => {
@@ -349,6 +350,7 @@ fn stopped(mock: &Mock, call: u32, stop: Stopped) -> CalleeEnd {
         Stop::RunLost => CalleeEnd::RunLost,
         Stop::RootGone | Stop::SnapshotTooOld if mock.collects() => CalleeEnd::Gone,
         Stop::Cancelled
+        | Stop::Asleep
         | Stop::KeyReused
         | Stop::RootGone
         | Stop::SnapshotTooOld

@@ -193,6 +193,7 @@ impl World {
                 let winner = self.last(tag, SeqNum::MAX).filter(|last| last.seq > after)?;
                 Some(AppendOutcome::Conflict { condition: index, winner: Some(winner) })
             }
+            Condition::NotBefore { .. } => unreachable!("no program waits"),
         }
     }
 
@@ -283,7 +284,7 @@ impl World {
             Kind::Step => &mut self.counts.steps,
             Kind::Fence => &mut self.counts.fences,
             Kind::Finish => &mut self.counts.finish,
-            Kind::Cancel | Kind::Resume => return,
+            Kind::Cancel | Kind::Resume | Kind::Rival => return,
         };
 
         *count += 1;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use halfmoon_wire::wait::Carried;
 use halfmoon_wire::{DecodeError, Reader, Writer, limits};
 
 use crate::Object;
@@ -17,6 +18,8 @@ pub(crate) enum NextOperation {
     Transaction(u32),
     /// The call with this number. It makes no step.
     Call(u32),
+    /// Whatever follows the journals. The checkpoint is a Wake.
+    AfterWake,
 }
 
 /// All that a checkpoint carries over besides the Init. The maps have the same keys as those of
@@ -39,6 +42,8 @@ pub(crate) struct History {
     pub(super) reads: BTreeMap<(u32, Object), Option<Vec<u8>>>,
     /// The outcomes of calls, each as the payload of a [`CallDone`](crate::payload::Body::CallDone).
     pub(super) calls: BTreeMap<u32, Vec<u8>>,
+    /// What the root has carried over from its last suspension, and a request to cancel it at a wait.
+    pub(super) carried: Carried,
 }
 
 impl NextOperation {
@@ -47,6 +52,7 @@ impl NextOperation {
             Self::Step => drop(out.u8(0)),
             Self::Transaction(number) => drop(out.u8(1).u32(number)),
             Self::Call(number) => drop(out.u8(2).u32(number)),
+            Self::AfterWake => drop(out.u8(3)),
         }
     }
 
@@ -55,6 +61,7 @@ impl NextOperation {
             0 => Self::Step,
             1 => Self::Transaction(reader.u32()?),
             2 => Self::Call(reader.u32()?),
+            3 => Self::AfterWake,
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
@@ -93,6 +100,11 @@ impl History {
             out.u32(*call).bytes(entry);
         }
 
+        // Without this part, earlier releases can read the history.
+        if self.carried != Carried::default() {
+            self.carried.encode(&mut out);
+        }
+
         bytes
     }
 
@@ -123,6 +135,13 @@ impl History {
 
         for _ in 0..reader.count(max)? {
             history.calls.insert(reader.u32()?, reader.bytes(longest)?.to_vec());
+        }
+
+        if !reader.rest().is_empty() {
+            history.carried = Carried::decode(&mut reader)?;
+            if history.carried == Carried::default() {
+                return Err(reader.invalid_value(0));
+            }
         }
 
         reader.finish()?;
@@ -157,10 +176,15 @@ mod tests {
             times: BTreeMap::from([(1, 7), (5, 9)]),
             reads: BTreeMap::from([((1, object(b"a")), None), ((1, object(b"b")), Some(vec![3]))]),
             calls: BTreeMap::from([(3, vec![4; 40])]),
+            carried: Carried::default(),
         };
 
         let bytes = history.encode();
-        assert_eq!(History::decode(&bytes), Ok(history));
+        assert_eq!(History::decode(&bytes), Ok(history.clone()));
+
+        let carried = Carried { journals: vec![5], ..Carried::default() };
+        let of_woken = History { next: NextOperation::AfterWake, carried, ..history };
+        assert_eq!(History::decode(&of_woken.encode()), Ok(of_woken));
         assert!((0..bytes.len()).all(|len| History::decode(&bytes[..len]).is_err()));
         assert_eq!(History::decode(&History::default().encode()), Ok(History::default()));
     }

@@ -5,28 +5,34 @@
 
 use std::rc::Rc;
 
+use halfmoon_channel::limits::TEXT_MAX_BYTES;
 use halfmoon_client::LogError;
 use halfmoon_protocol::call::{self, Input, Status};
 use halfmoon_protocol::finish::{Ending, Finish};
 use halfmoon_protocol::payload::Init;
 use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
-use halfmoon_protocol::{Attempt, Fault, Stop};
-use halfmoon_wire::{SeqNum, broken, tag};
+use halfmoon_protocol::{Attempt, Fault, Mode, Stop};
+use halfmoon_wire::{SeqNum, broken, tag, wait};
 
 use super::ended::EndedRoot;
 use super::life::Setback;
+use super::limits::Failures;
 use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
+use super::suspension::{HOLDS_LOG, hand_over_callers, wait_until_pressed};
+use super::task::circumstances;
 use super::{Origin, Root, note_init};
 use crate::command::{Consistency, Ended, Invoke, Invoked};
 use crate::engine::{Engine, client_end};
 use crate::host::{self, AcquireError};
+use crate::journal::{JOURNALS_MAX_BYTES, Slot};
 use crate::manifest::Version;
 use crate::metrics::count;
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::ops::{EngineOps, OpsError};
 use crate::registry::Function;
 use crate::session::{self, AttemptLost, Halt, Plan};
+use crate::sleepers::Look;
 use crate::sync::{Either, first_of};
 use crate::tail_lease;
 use crate::trace;
@@ -35,6 +41,9 @@ use crate::value::Value;
 /// How long callers wait until the appends of a failed attempt are answered, in ns. After that, they are told
 /// that the root goes on. This is longer than it takes to find a new sequencer.
 const SETTLE_WITHIN_NS: u64 = 2_000_000_000;
+
+/// The most bytes of a journal in the first attempt of a function that does not wait.
+const FIRST_JOURNAL_MAX_BYTES: usize = 16 * 1024;
 
 /// What follows for a root when one of its attempts is over.
 pub(super) enum Next {
@@ -185,16 +194,32 @@ async fn start(engine: &Rc<Engine>, root: &Rc<Root>) -> Result<Box<Attempt<Engin
     let start = Start { root: root.id, cursor, seed, request };
     match root::start(ops, start).await {
         Ok(Started::Run(attempt)) => {
+            *root.function.borrow_mut() = Some(attempt.identity().function.clone());
+            carry_over_failures(engine, root, &attempt.carried().failures);
             let identity = attempt.identity();
             root.horizon.set(identity.horizon);
             root.run.set(Some(identity.run));
             root.has_key.set(identity.seed.map_or(root.is_keyed, |seed| seed.has_key));
-            *root.function.borrow_mut() = Some(identity.function.clone());
             Ok(attempt)
         }
         Ok(Started::Ended(ended)) => Err(answer_with_end(engine, root, ended).await),
         Ok(Started::Nothing) => Err(Next::Done),
         Err(stop) => Err(after_stop(engine, root, stop).await),
+    }
+}
+
+/// Takes over the failures with which a root was woken, in its first attempt on this engine.
+fn carry_over_failures(engine: &Engine, root: &Root, carried: &wait::Failures) {
+    if carried.attempts == 0 || root.attempts.get() > 1 {
+        return;
+    }
+    root.attempts.update(|own| own + carried.attempts);
+
+    if carried.count > 0 {
+        let for_ns = engine.log.sequencer_time_ns().unwrap_or(0).saturating_sub(carried.first_ns);
+        let failures = Failures::carried_over(carried.count, for_ns, engine.executor.now_ns());
+        let circumstances = circumstances(engine, root);
+        root.life.borrow_mut().carry_over(failures, carried.error.clone(), circumstances);
     }
 }
 
@@ -227,9 +252,19 @@ async fn end(engine: &Rc<Engine>, root: &Rc<Root>, ending: Ending<EngineOps>) ->
     let is_answered = reply(engine, root, &outcome.ended, Source::Attempt);
     let Some(mut finish) = finish else { return Next::Done };
     if !is_answered {
+        warn_if_failed(root, &outcome.ended);
         finish.keep_result();
     }
     log_end(engine, root, finish, is_answered).await
+}
+
+/// Logs the error of a function whose caller does not wait, because nobody else learns of it.
+fn warn_if_failed(root: &Root, end: &call::Ended<Value>) {
+    if end.status == Status::Failed {
+        let (function, error) = (root.function_name(), end.result.bytes());
+        let error = String::from_utf8_lossy(&error[..error.len().min(TEXT_MAX_BYTES)]);
+        tracing::warn!(root = %root.id, %function, ?error, "a call has failed, and nobody waits for it");
+    }
 }
 
 /// Runs the root's function on a worker.
@@ -258,8 +293,12 @@ async fn run(
         }
     }
 
+    let slot =
+        begin_journals(engine, root, &attempt, &function).await.map_err(AttemptLost::Stop)?;
     let plan = Plan {
         function,
+        slot,
+        is_version_chosen: root.is_version_chosen.get(),
         callers: Rc::default(),
         attempt_number: root.attempts.get(),
         declared_at: root.declared_at.get(),
@@ -269,11 +308,41 @@ async fn run(
     };
 
     let ran = session::run(engine, &root.tree, plan, attempt);
-    match first_of(ran, wait_for_forced_cancel(engine, root)).await {
+    let must_end = first_of(wait_for_forced_cancel(engine, root), wait_until_pressed(root));
+    match first_of(ran, must_end).await {
         Either::Left(ran) => ran,
         // The session is dropped, which ends its worker.
-        Either::Right(()) => Err(AttemptLost::Stop(Stop::Cancelled)),
+        Either::Right(Either::Left(())) => Err(AttemptLost::Stop(Stop::Cancelled)),
+        Either::Right(Either::Right(())) => Err(AttemptLost::Failed(HOLDS_LOG.to_owned())),
     }
+}
+
+/// Prepares the journals of a root's tree for an attempt. Returns the root's slot, unless the root can never
+/// be suspended with journals.
+async fn begin_journals(
+    engine: &Engine,
+    root: &Root,
+    attempt: &Attempt<EngineOps>,
+    function: &Function,
+) -> Result<Option<Slot>, Halt> {
+    let (identity, woken) = (attempt.identity(), &attempt.carried().journals);
+    if identity.mode != Mode::Halfmoon || (identity.seed.is_none() && !function.spec.waits) {
+        return Ok(None);
+    }
+
+    let owner = engine.intents.borrow().find(root.id).map(|unfinished| unfinished.owner);
+    let is_rival = owner.is_some_and(|owner| owner != engine.me) && !broken!(RivalUnannounced);
+    if is_rival && engine.log.tag_len(tag::rivals(identity.run)) == 0 {
+        Box::pin(attempt.announce_rival()).await?;
+    }
+
+    // Few roots fail. So the first attempt copies no long values, unless it is the only one.
+    let is_first = root.attempts.get() <= 1 && woken.is_empty() && function.spec.max_attempts != 1;
+    let max_bytes =
+        if is_first && !function.spec.waits { FIRST_JOURNAL_MAX_BYTES } else { JOURNALS_MAX_BYTES };
+    let begun = root.tree.journals.borrow_mut().begin_attempt(identity.run, woken, max_bytes);
+    begun.map_err(|source| Fault::Corrupt { seq: identity.horizon, source })?;
+    Ok(Some(Slot::ROOT))
 }
 
 /// Chooses the version of the function that a root runs, and the position in the log as of which the root
@@ -292,7 +361,7 @@ async fn choose_function(
 
     let (identity, chosen_at) = (attempt.identity(), attempt.chosen_version());
     root.is_version_chosen.set(chosen_at.is_some());
-    root.declared_at.set(chosen_at.unwrap_or_else(|| attempt.began()));
+    root.declared_at.set(chosen_at.unwrap_or_else(|| attempt.declared_at()));
 
     let gone = || AttemptLost::Failed(format!("{} is not deployed any more", identity.function));
     let name =
@@ -335,9 +404,7 @@ async fn follow_restart(engine: &Rc<Engine>, root: &Root) -> Result<bool, Halt> 
     };
 
     // The key may have expired a moment ago, and belong to a later call now.
-    let Init { function, fingerprint, .. } = &beginning.init;
-    let is_other = |own: &Requested| own.function != *function || own.fingerprint != *fingerprint;
-    if root.requested.borrow().as_ref().is_some_and(is_other) {
+    if root.is_other_request(&beginning.init) {
         return Err(Stop::SnapshotTooOld);
     }
 
@@ -426,6 +493,10 @@ async fn after_stop(engine: &Rc<Engine>, root: &Root, stop: Halt) -> Next {
         Stop::RunLost => Next::After(Setback::StartOver),
         Stop::Ended(ended) => answer_with_end(engine, root, *ended).await,
         Stop::Cancelled => after_cancel(engine, root).await,
+        Stop::Asleep => {
+            hand_over_callers(engine, root);
+            Next::Done
+        }
         Stop::RootGone | Stop::SnapshotTooOld => after_trim(engine, root).await,
         Stop::Ops(error) if error.is_trimmed() => after_trim(engine, root).await,
         Stop::Fault(fault) => Next::After(Setback::Fault(describe_fault(root, &fault))),
@@ -483,7 +554,13 @@ async fn after_trim(engine: &Rc<Engine>, root: &Root) -> Next {
         return Next::After(Setback::Outage(error.to_string()));
     }
 
-    match root::reload(&ops, root.id, root.run.get()).await {
+    let reloaded = match Look::new(engine).find(root.id).await {
+        Ok(Some(asleep)) => return after_finding_asleep(engine, root, &asleep.image.init),
+        Ok(None) => root::reload(&ops, root.id, root.run.get()).await,
+        Err(stop) => Err(stop),
+    };
+
+    match reloaded {
         Ok(Reload::Ended(ended)) => answer_with_end(engine, root, ended).await,
         Ok(Reload::StartOver) => {
             root.horizon.set(engine.log.applied());
@@ -496,6 +573,16 @@ async fn after_trim(engine: &Rc<Engine>, root: &Root) -> Next {
         Err(Stop::SnapshotTooOld) => Next::After(Setback::StartOver),
         Err(stop) => Next::After(Setback::Fault(stop.to_string())),
     }
+}
+
+/// Handles a root that was suspended so long ago that its records are trimmed. `init` is from its image.
+fn after_finding_asleep(engine: &Engine, root: &Root, init: &Init) -> Next {
+    if root.is_other_request(init) {
+        root.answer(&Invoked::KeyReused);
+    } else {
+        hand_over_callers(engine, root);
+    }
+    Next::Done
 }
 
 /// Decides what follows if an attempt has found no worker.

@@ -26,7 +26,7 @@ use crate::host;
 /// How long a caller waits for a root whose attempts keep failing, in ns. After that, the caller is told of
 /// the failures. Replacing a dead worker or restarting a node takes less time, and a person can still wait
 /// that long.
-pub(super) const CALLER_TIMEOUT_NS: u64 = 5_000_000_000;
+pub(crate) const CALLER_TIMEOUT_NS: u64 = 5_000_000_000;
 /// How often a root may start over in a row before this counts as a failure. A root starts over when an
 /// attempt on another engine was faster. If that happens so many times in a row, there is a bug somewhere.
 const FRESH_STARTS_MAX: u32 = 64;
@@ -110,7 +110,7 @@ pub(super) enum Event {
     Resumed,
     /// The log has a request to cancel the root.
     Cancelled,
-    /// The log has the root's Finish.
+    /// The log has the root's Finish, or a Suspend.
     Finished,
 }
 
@@ -180,6 +180,20 @@ impl Life {
             self.stage = Stage::Attempting { has_finish: false };
         }
         is_due
+    }
+
+    /// Takes over the failures with which the root was woken. `error` is that of the last one.
+    pub(super) fn carry_over(&mut self, failures: Failures, error: String, now: Circumstances) {
+        let (end_ns, is_last) =
+            (failures.end_ns(now.limits), failures.is_last(now.now_ns, now.limits));
+        self.trouble = Some(error.clone());
+        (self.tally.failures, self.tally.retry) =
+            (failures, Some(RetryPlan { error, end_ns, is_last }));
+    }
+
+    /// The number of failures in a row, and for how long they have gone on, in ns.
+    pub(super) fn failures(&self, now_ns: u64) -> (u32, u64) {
+        (self.tally.failures.count(), self.tally.failures.duration_until(now_ns))
     }
 
     /// Takes the root to its next stage. An event that means nothing in the present stage changes nothing.

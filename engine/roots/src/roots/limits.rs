@@ -1,6 +1,10 @@
 //! Decides when a root whose attempts fail is tried again, and when it has failed too often.
 
+use halfmoon_wire::SeqNum;
+
+use crate::engine::Engine;
 use crate::manifest::{FunctionSpec, RETRY_FOR_DEFAULT_MS};
+use crate::names::FunctionName;
 
 /// The first pause after a failure, in ns. It doubles with each failure.
 const PAUSE_FIRST_NS: u64 = 5_000_000;
@@ -29,8 +33,10 @@ pub(crate) struct Limits {
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Failures {
     count: u32,
-    /// When the first one happened, in ns.
+    /// When the first one happened, in ns, or when this engine has learned of them.
     first_ns: Option<u64>,
+    /// For how long they had gone on by then, in ns.
+    earlier_ns: u64,
 }
 
 /// The decision after a failure.
@@ -52,6 +58,18 @@ impl Limits {
         Self { attempts, time_ns: time_ms.map(|ms| ms.saturating_mul(1_000_000)) }
     }
 
+    /// The limits that a function declares now.
+    pub(crate) fn declared(engine: &Engine, function: &FunctionName) -> Self {
+        let registry = engine.registry.borrow();
+        Self::of(registry.function(function, SeqNum::MAX).map(|function| &function.spec))
+    }
+
+    /// When the time limit is reached if the first failure was at `first_ns`; `None` if there is no such
+    /// limit.
+    pub(crate) fn end_ns(self, first_ns: u64) -> Option<u64> {
+        Some(first_ns.saturating_add(self.time_ns?))
+    }
+
     /// Whether the function says how often it may be attempted.
     pub(crate) const fn counts_attempts(self) -> bool {
         self.attempts > 0
@@ -59,6 +77,16 @@ impl Limits {
 }
 
 impl Failures {
+    /// The failures of a root that was woken at `now_ns`. They have gone on for `for_ns`.
+    pub(crate) const fn carried_over(count: u32, for_ns: u64, now_ns: u64) -> Self {
+        Self { count, first_ns: Some(now_ns), earlier_ns: for_ns }
+    }
+
+    /// The number of failures.
+    pub(crate) const fn count(&self) -> u32 {
+        self.count
+    }
+
     /// Counts an attempt that failed at `now_ns`, and decides what follows. `asked_ns` is the pause that the
     /// function asks for. `random` spreads the next attempts of roots that failed together.
     pub(crate) fn note(
@@ -94,12 +122,12 @@ impl Failures {
 
     /// When the time limit is reached, in ns; `None` if there is no such limit, or no failure yet.
     pub(crate) fn end_ns(&self, limits: Limits) -> Option<u64> {
-        Some(self.first_ns?.saturating_add(limits.time_ns?))
+        Some(limits.end_ns(self.first_ns?)?.saturating_sub(self.earlier_ns))
     }
 
     /// The time from the first failure until `at_ns`, in ns.
     pub(crate) fn duration_until(&self, at_ns: u64) -> u64 {
-        self.first_ns.map_or(0, |first| at_ns.saturating_sub(first))
+        self.first_ns.map_or(0, |first| at_ns.saturating_sub(first) + self.earlier_ns)
     }
 }
 

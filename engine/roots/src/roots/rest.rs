@@ -2,7 +2,8 @@
 //! longer after each failure. If it fails too often, it is parked: it rests until a person resumes or cancels
 //! it.
 //!
-//! Between its attempts, a root has no task. It is a row in a table, which is ordered by the time at which
+//! A root that rests for long is usually [suspended](super::suspension). Until then, it has no task between
+//! its attempts. It is a row in a table, which is ordered by the time at which
 //! the engine has to look at the root. One task serves the table.
 
 use std::cell::RefCell;
@@ -22,7 +23,7 @@ use crate::engine::Engine;
 use crate::ops::EngineOps;
 use crate::sync::{Notify, give_way};
 use crate::tail_lease;
-use crate::tree::Tree;
+use crate::tree::{Pressure, Tree};
 
 /// A root whose next attempt is farther off than this, in ns, frees its seat.
 const LONG_REST_NS: u64 = 1_000_000_000;
@@ -50,7 +51,7 @@ pub(crate) struct RestTable {
 
 impl RestTable {
     /// Gives a root a row, or moves the row that it has.
-    fn put(&self, root: &Root, look_ns: u64) {
+    pub(super) fn put(&self, root: &Root, look_ns: u64) {
         let mut rows = self.rows.borrow_mut();
         if let Whereabouts::Table { look_ns } =
             root.whereabouts.replace(Whereabouts::Table { look_ns })
@@ -99,14 +100,23 @@ pub(crate) async fn serve(engine: Rc<Engine>) {
 /// Puts a root into the table, when its task has no more to do for now.
 pub(super) fn begin(engine: &Engine, root: &Root) {
     let now_ns = engine.executor.now_ns();
-    let life = root.life.borrow();
-    let is_long = life.due_ns().is_none_or(|due_ns| due_ns > now_ns + LONG_REST_NS);
-    if life.is_resting() && is_long {
+    if is_long_rest(engine, root) {
         root.seat.replace(Some(engine.beds.take(&root.function_name())));
         forget_logged_request(engine, root);
     }
-    drop(life);
     look_again(engine, root, now_ns);
+}
+
+/// Whether a root is parked, or waits for an attempt that is far off.
+pub(super) fn is_long_rest(engine: &Engine, root: &Root) -> bool {
+    let (life, now_ns) = (root.life.borrow(), engine.executor.now_ns());
+    life.is_resting() && life.due_ns().is_none_or(|due_ns| due_ns > now_ns + LONG_REST_NS)
+}
+
+/// Whether it is time to move a resting root to the end of the log.
+pub(super) fn holds_for_long(engine: &Engine, root: &Root) -> bool {
+    let since_ns = root.tree.held_since_ns().max(root.raised_ns.get());
+    engine.executor.now_ns().saturating_sub(since_ns) >= HOLD_RESTING_MAX_NS
 }
 
 /// Frees the memory of a root's request, if the log has that very request.
@@ -135,9 +145,9 @@ fn look_at(engine: &Rc<Engine>, root: &Rc<Root>) {
     }
 
     root.note(engine, Event::Time(now_ns));
-    let held_ns = now_ns.saturating_sub(root.tree.held_since_ns().max(root.raised_ns.get()));
+    let must_move = holds_for_long(engine, root) || root.tree.pressure.get() > Pressure::None;
     let life = root.life.borrow();
-    let needs_task = life.is_due() || life.is_resting() && held_ns >= HOLD_RESTING_MAX_NS;
+    let needs_task = life.is_due() || life.is_resting() && must_move;
     drop(life);
     if !needs_task {
         return look_again(engine, root, now_ns);

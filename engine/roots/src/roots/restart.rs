@@ -117,7 +117,10 @@ pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
                 appends: Appends::default(),
             });
         }
-        RootStatus::Running { .. } | RootStatus::Retrying(_) | RootStatus::Parked { .. }
+        RootStatus::Running { .. }
+        | RootStatus::Waiting { .. }
+        | RootStatus::Retrying(_)
+        | RootStatus::Parked { .. }
             if was_restarted =>
         {
             return Restarted::Started(Invoked::Running);
@@ -126,6 +129,7 @@ pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
         | RootStatus::Unavailable(_)
         | RootStatus::Running { .. }
         | RootStatus::Retrying(_)
+        | RootStatus::Waiting { .. }
         | RootStatus::Elsewhere { .. }
         | RootStatus::Parked { .. }
         | RootStatus::Ended { .. }) => return Restarted::NotFailed(status),

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
-use halfmoon_protocol::payload::Seed;
+use halfmoon_protocol::payload::{Init, Seed};
 use halfmoon_protocol::root::{Request, Requested};
 use halfmoon_wire::{InstanceId, RunId, SeqNum};
 use tokio::sync::oneshot;
@@ -100,6 +100,12 @@ pub(crate) struct Root {
     pub(super) life: RefCell<Life>,
     /// Tells the present attempt that the log has a request to cancel the root.
     pub(super) cancel: Notify,
+    /// Tells the present attempt that the root holds a log which fills up.
+    pub(super) pressed: Notify,
+    /// Whether the root is being suspended or resumed. The one waits for the other.
+    pub(crate) is_being_changed: Cell<bool>,
+    /// Whether the root has left this engine because it was suspended.
+    pub(super) has_slept: Cell<bool>,
 
     // The callers.
     /// Callers without an answer, and what each waits for.
@@ -174,6 +180,9 @@ impl Root {
             attempts: Cell::new(0),
             life: RefCell::default(),
             cancel: Notify::default(),
+            pressed: Notify::default(),
+            is_being_changed: Cell::new(false),
+            has_slept: Cell::new(false),
 
             waiters: RefCell::default(),
             other_inputs: RefCell::default(),
@@ -334,6 +343,13 @@ impl Root {
             None if is_own => KeyUse::Same,
             None => KeyUse::Unknown,
         }
+    }
+
+    /// Whether the root was requested to run something else than this Init says.
+    pub(super) fn is_other_request(&self, init: &Init) -> bool {
+        let is_other =
+            |own: &Requested| own.function != init.function || own.fingerprint != init.fingerprint;
+        self.requested.borrow().as_ref().is_some_and(is_other)
     }
 
     /// Whether only its clients needed the root, and none of them waits any more.

@@ -3,14 +3,12 @@
 
 use std::rc::Rc;
 
-use halfmoon_wire::SeqNum;
-
 use super::attempts::{self, Next, has_effects, settle};
 use super::dismiss::answer_when_leaving;
 use super::life::{Action, Circumstances, Event, Setback};
 use super::limits::Limits;
-use super::rest::{is_cancelled, raise_horizon};
-use super::{Origin, Root, invoke, rest};
+use super::rest::is_cancelled;
+use super::{Origin, Root, invoke, rest, suspension};
 use crate::command::Invoked;
 use crate::engine::Engine;
 use crate::metrics::count;
@@ -36,6 +34,9 @@ pub(super) async fn run(engine: &Rc<Engine>, mut root: Rc<Root>) {
 
         root.span.take();
         engine.roots.borrow_mut().remove(&root.id);
+        if !root.has_slept.get() {
+            engine.intents.borrow_mut().note_forgotten(root.id);
+        }
         for (request, reply) in root.other_inputs.take() {
             invoke(engine, request, reply);
         }
@@ -43,8 +44,11 @@ pub(super) async fn run(engine: &Rc<Engine>, mut root: Rc<Root>) {
         if engine.own_horizon(root.id).is_none() {
             return;
         }
-        rounds += 1;
-        engine.executor.sleep(engine.backoff_ns(rounds)).await;
+        // A root that was suspended may have been woken at once.
+        if !root.has_slept.get() {
+            rounds += 1;
+            engine.executor.sleep(engine.backoff_ns(rounds)).await;
+        }
 
         // Meanwhile, the root may have ended, or another task may run it.
         let Some(horizon) = engine.own_horizon(root.id) else { return };
@@ -65,11 +69,21 @@ async fn attempt_while_due(engine: &Rc<Engine>, root: &Rc<Root>) -> Halted {
         return Halted::Left;
     }
 
-    // A root that rests has got its task for this alone.
-    if root.life.borrow().is_resting() {
-        Box::pin(raise_horizon(engine, root)).await;
+    loop {
+        if make_due_attempts(engine, root).await == Halted::Left {
+            return Halted::Left;
+        }
+        // A root that rests may have got its task for this alone.
+        if Box::pin(suspension::leave_or_move(engine, root)).await {
+            return Halted::Left;
+        }
+        if !root.life.borrow().is_due() {
+            return Halted::Waits;
+        }
     }
+}
 
+async fn make_due_attempts(engine: &Rc<Engine>, root: &Rc<Root>) -> Halted {
     while root.life.borrow_mut().begin_attempt() {
         if root.attempts.get() > 0 && can_be_dropped(engine, root) {
             return Halted::Left;
@@ -148,12 +162,10 @@ async fn goes_on_after(engine: &Rc<Engine>, root: &Root, setback: Setback) -> bo
     false
 }
 
-fn circumstances(engine: &Engine, root: &Root) -> Circumstances {
-    let registry = engine.registry.borrow();
-    let function = registry.function(&root.function_name(), SeqNum::MAX);
+pub(super) fn circumstances(engine: &Engine, root: &Root) -> Circumstances {
     Circumstances {
         now_ns: engine.executor.now_ns(),
-        limits: Limits::of(function.map(|function| &function.spec)),
+        limits: Limits::declared(engine, &root.function_name()),
         init: engine.intents.borrow().find(root.id).map(|unfinished| unfinished.init),
         random: engine.random.draw(),
     }

@@ -18,6 +18,7 @@ use super::{AttemptLost, Plan, Session, Unanswered, run, wait_and_send_init};
 use crate::engine::Engine;
 use crate::host::{AcquireError, DEPTH_MAX, Refused, ValueAnswer, WorkerLost, fewer_invocations};
 use crate::ids::fingerprint;
+use crate::journal::{CallResult, Recorded, Slot};
 use crate::metrics::count;
 use crate::names::FunctionName;
 use crate::ops::EngineOps;
@@ -38,6 +39,13 @@ type CalleeHandle = JoinHandle<Result<Unjoined, AttemptLost>>;
 
 /// A call that was begun and not joined.
 pub(super) enum Call {
+    Live(LiveCall),
+    /// The callee had ended before the root was suspended.
+    Replayed(CallResult),
+}
+
+/// A call of the present run.
+pub(super) enum LiveCall {
     /// The callee runs, as far as the caller knows. `number` is its number in [`Handles`].
     Runs { number: u32, input_bytes: usize },
     /// The callee has ended.
@@ -127,7 +135,19 @@ impl Session {
         function: &str,
         input: Value,
     ) -> Result<Option<Call>, Unanswered> {
+        let slot = self.worker.journal(|recorder| recorder.next_callee()).flatten();
+        if let Some(result) = slot.and_then(|slot| self.tree.journals.borrow().woken_result(slot)) {
+            self.note_begun(slot);
+            return Ok(Some(Call::Replayed(result)));
+        }
+
         let Some(callee) = self.callee(id, function)? else { return Ok(None) };
+        if callee.spec.waits {
+            let text =
+                format!("{function} is declared to wait, so it runs only as a root: spawn it");
+            self.refuse(id, Refusal::NotAllowed, cut_text(&text))?;
+            return Ok(None);
+        }
 
         // Another attempt would nest its calls just as deeply. So the attempt goes on, and the function gets
         // an error that it can handle.
@@ -151,11 +171,22 @@ impl Session {
         count(&self.engine.metrics.calls_total);
         let input = Input { value: input, fingerprint: 0 };
         let name = callee.name.to_string();
-        match self.attempt.begin_call(&name, input, callee.spec.read_only).await? {
+        let begun = self.attempt.begin_call(&name, input, callee.spec.read_only).await?;
+        self.note_begun(slot);
+        Ok(Some(Call::Live(match begun {
             BeginCall::Recorded(outcome) => {
-                Ok(Some(Call::Ended(Box::new(Unjoined::in_memory(&self.tree, outcome)))))
+                note_end(&self.tree, slot, &outcome);
+                LiveCall::Ended(Box::new(Unjoined::in_memory(&self.tree, outcome)))
             }
-            BeginCall::Run(envelope) => Ok(Some(self.spawn_callee(callee, *envelope)?)),
+            BeginCall::Run(envelope) => self.spawn_callee(callee, slot, *envelope)?,
+        })))
+    }
+
+    /// Notes in the journal that a call was begun, if the callee has a slot of its own.
+    fn note_begun(&self, slot: Option<Slot>) {
+        if slot.is_some() {
+            self.worker.journal(|recorder| recorder.record(Some(Recorded::Begun)));
+            self.note_reached();
         }
     }
 
@@ -174,11 +205,14 @@ impl Session {
     /// Waits for the oldest callees to end, until there is room for an input of `len` bytes.
     async fn make_room_for_input(&mut self, len: usize) -> Result<(), Unanswered> {
         while self.input_bytes + len > INPUTS_HELD_MAX_BYTES {
-            let running = self.calls.iter().find(|(_, call)| matches!(call, Call::Runs { .. }));
+            let running = self
+                .calls
+                .iter()
+                .find(|(_, call)| matches!(call, Call::Live(LiveCall::Runs { .. })));
             let oldest = running.map(|(id, _)| *id).and_then(|id| self.calls.remove_entry(&id));
-            let Some((id, oldest)) = oldest else { break };
+            let Some((id, Call::Live(oldest))) = oldest else { break };
             let ended = self.wait_for_end(oldest).await?;
-            self.calls.insert(id, Call::Ended(Box::new(ended)));
+            self.calls.insert(id, Call::Live(LiveCall::Ended(Box::new(ended))));
         }
         Ok(())
     }
@@ -187,12 +221,18 @@ impl Session {
     fn spawn_callee(
         &mut self,
         callee: Function,
-        envelope: Envelope<Value>,
-    ) -> Result<Call, Unanswered> {
+        slot: Option<Slot>,
+        mut envelope: Envelope<Value>,
+    ) -> Result<LiveCall, Unanswered> {
+        let earlier_id = slot.and_then(|slot| self.tree.journals.borrow().woken_id(slot));
+        envelope.known_as = earlier_id.unwrap_or(envelope.known_as);
+
         let mut callers = Vec::clone(&self.plan.callers);
         callers.push(self.plan.function.name.clone());
         let plan = Plan {
             function: callee,
+            slot,
+            is_version_chosen: self.plan.is_version_chosen,
             callers: Rc::new(callers),
             attempt_number: 1,
             declared_at: self.plan.declared_at,
@@ -206,6 +246,7 @@ impl Session {
         let task = async move {
             let callee = envelope.instance;
             let outcome = run_callee(Rc::clone(&engine), Rc::clone(&tree), plan, envelope).await?;
+            note_end(&tree, slot, &outcome);
             Ok(Unjoined::keep(&engine, &tree, callee, outcome).await)
         };
         let handle = self.engine.executor.spawn(task).map_err(|error: TooManyTasks| {
@@ -213,12 +254,18 @@ impl Session {
         })?;
         self.handles.0.insert(number, handle);
         self.input_bytes += input_bytes;
-        Ok(Call::Runs { number, input_bytes })
+        Ok(LiveCall::Runs { number, input_bytes })
     }
 
     /// Waits for the end of a call, and answers the function with it.
     async fn join(&mut self, id: u64, call: Call) -> Result<(), Unanswered> {
-        let outcome = self.wait_for_callee(call).await?;
+        let outcome = match call {
+            Call::Live(call) => self.wait_for_callee(call).await?,
+            Call::Replayed(CallResult { has_failed, bytes }) => {
+                let kind = if has_failed { ValueAnswer::CalleeFailed } else { ValueAnswer::Value };
+                return Ok(self.worker.reply_value(id, &Value::Bytes(bytes), kind).map(drop)?);
+            }
+        };
         let mut ended = self.attempt.join_calls(vec![outcome]).await?;
         let Some(Ended { status, result, .. }) = ended.pop() else { return Ok(()) };
         match status {
@@ -238,17 +285,17 @@ impl Session {
     /// Waits for the outcome of a callee.
     pub(super) async fn wait_for_callee(
         &mut self,
-        call: Call,
+        call: LiveCall,
     ) -> Result<Outcome<Value>, Unanswered> {
         let ended = self.wait_for_end(call).await?;
         Ok(ended.take(&self.engine, &self.tree).await?)
     }
 
     /// Waits for the end of a callee. Meanwhile, a root sends its Init if a callee needs that.
-    async fn wait_for_end(&mut self, call: Call) -> Result<Unjoined, Unanswered> {
+    async fn wait_for_end(&mut self, call: LiveCall) -> Result<Unjoined, Unanswered> {
         let (number, input_bytes) = match call {
-            Call::Ended(ended) => return Ok(*ended),
-            Call::Runs { number, input_bytes } => (number, input_bytes),
+            LiveCall::Ended(ended) => return Ok(*ended),
+            LiveCall::Runs { number, input_bytes } => (number, input_bytes),
         };
 
         let is_root = self.is_root();
@@ -309,6 +356,13 @@ impl Session {
     fn refuse_unknown(&self, id: u64, function: &str) -> Result<(), WorkerLost> {
         let text = format!("no function {function:?} was deployed when this root started");
         self.refuse(id, Refusal::UnknownFunction, cut_text(&text))
+    }
+}
+
+/// Keeps the result of a callee among the journals, if the callee has a slot there.
+fn note_end(tree: &Tree, slot: Option<Slot>, outcome: &Outcome<Value>) {
+    if let Some(slot) = slot {
+        tree.journals.borrow_mut().note_end(slot, &outcome.ended);
     }
 }
 

@@ -11,6 +11,7 @@ use halfmoon_wire::{broken, tag};
 use super::calls::cut_text;
 use super::{Session, Unanswered};
 use crate::host::{ValueAnswer, WorkerLost};
+use crate::journal::Recorded;
 use crate::metrics::count;
 use crate::operation::Operation;
 use crate::ops::OpsError;
@@ -20,7 +21,7 @@ use crate::value::Value;
 /// A side effect that the function makes now.
 pub(super) struct BegunEffect {
     /// The name that the function has given to the effect.
-    name: Option<Vec<u8>>,
+    pub(super) name: Option<Vec<u8>>,
 }
 
 impl Session {
@@ -50,6 +51,7 @@ impl Session {
             Operation::SideEffectBegin => self.begin_side_effect(id, None).await,
             Operation::NamedEffectBegin { name } => self.begin_side_effect(id, Some(name)).await,
             Operation::SideEffectDone { result } => self.record_side_effect(id, &result).await,
+            Operation::Wait { request } => Box::pin(self.wait(id, &request)).await,
             Operation::Fence => {
                 self.attempt.fence().await?;
                 Ok(self.worker.reply(id, &Answer::Done)?)
@@ -134,16 +136,21 @@ impl Session {
     }
 
     /// A table as it was declared at [`Plan::declared_at`](super::Plan::declared_at).
-    fn table(&self, table: &str) -> Option<TableSpec> {
+    pub(super) fn table(&self, table: &str) -> Option<TableSpec> {
         let registry = self.engine.registry.borrow();
         let namespace = self.plan.function.name.namespace();
-        registry.table_for(namespace, table, self.plan.declared_at, self.attempt.began())
+        let began = if broken!(OldProtocolAfterWake) {
+            self.attempt.declared_at()
+        } else {
+            self.attempt.began()
+        };
+        registry.table_for(namespace, table, self.plan.declared_at, began)
     }
 
     /// Refuses a table that is not declared. If such a table could be used, its first use would give it a
     /// protocol. A later declaration might give it another one. Then the data that was written before would
     /// not be found.
-    fn refuse_undeclared(&self, id: u64, table: &str) -> Result<(), WorkerLost> {
+    pub(super) fn refuse_undeclared(&self, id: u64, table: &str) -> Result<(), WorkerLost> {
         let text = format!(
             "table {table:?} was not declared when this root started; declare it in the \
              application (App::table, hm_app_table) and deploy that"
@@ -207,6 +214,7 @@ impl Session {
         let name = begun.as_ref().and_then(|begun| begun.name.as_deref());
         let recorded = self.attempt.record_side_effect(name, Value::Bytes(own.clone())).await?;
         if recorded.bytes() == own {
+            self.worker.journal(|recorder| recorder.record(Some(Recorded::Value(&own))));
             return Ok(self.worker.reply(id, &Answer::Done)?);
         }
         Ok(self.worker.reply_value(id, &recorded, ValueAnswer::Value).map(drop)?)

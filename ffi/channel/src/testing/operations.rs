@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Attempt, Ended, FakeEngine, FakeError, Instance, Object, TIME_AT_START_NS, Worker};
+use super::{Attempt, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run, Worker};
 use crate::engine::{ChannelError, SendError};
 use crate::limits::TXN_WRITES_MAX;
 use crate::message::{EndReason, Refusal};
@@ -123,17 +123,19 @@ impl FakeEngine {
             }
             // The journal has the result already.
             OwnedOperation::SideEffectDone { .. } | OwnedOperation::Fence => OwnedOutcome::Done,
-            OwnedOperation::Now => OwnedOutcome::Time(TIME_AT_START_NS + self.steps),
-            OwnedOperation::Random => attempt.journal.draw(attempt.instance),
+            OwnedOperation::Now => OwnedOutcome::Time(self.now_ns()),
+            OwnedOperation::Wait { request } => self.wait_for(attempt, request),
+            OwnedOperation::Random => attempt.journal.draw(attempt.instance.id),
         })
     }
 
     /// Runs a callee to its end.
     fn call(&mut self, function: String, input: Vec<u8>) -> Result<OwnedOutcome, FakeError> {
         let id = self.next_instance();
-        Ok(match self.run(&Instance { id, function, input })? {
-            Ended::Returned(bytes) => OwnedOutcome::Value(bytes),
-            Ended::Failed(bytes) => OwnedOutcome::CalleeFailed(bytes),
+        Ok(match self.run(&Instance { id, function, input }, &mut Journal::default(), false)? {
+            Run::Ended(Ended::Returned(bytes)) => OwnedOutcome::Value(bytes),
+            Run::Ended(Ended::Failed(bytes)) => OwnedOutcome::CalleeFailed(bytes),
+            Run::Waits(_) => return Err(FakeError::Waits),
         })
     }
 

@@ -73,7 +73,7 @@ impl Ops {
         self.wait_until_done(id).await
     }
 
-    async fn fence(&mut self) -> Result<()> {
+    pub(super) async fn fence(&mut self) -> Result<()> {
         let id = self.link.send(&Operation::Fence).await?;
         self.wait_until_done(id).await
     }

@@ -75,6 +75,7 @@ impl History {
                 winner_in(tag).is_some_and(|record| record.place == length)
             }
             Condition::NothingAfter { tag, after } => winner > after && winner_in(tag).is_some(),
+            Condition::NotBefore { .. } => winner == SeqNum::ZERO,
         };
 
         if !is_justified {
@@ -100,7 +101,7 @@ impl History {
                     && found < length
                     && (found >= append.lengths[number] || self.was_trimmed(tag, append.horizon))
             }
-            Condition::NothingAfter { .. } => false,
+            Condition::NothingAfter { .. } | Condition::NotBefore { .. } => false,
         });
 
         if !is_justified {
@@ -114,7 +115,7 @@ impl History {
         let append = &self.appends[index];
         let is_below = |condition: &Condition| match condition {
             Condition::NothingAfter { after, .. } => *after < safe_point,
-            Condition::Length { .. } => false,
+            Condition::Length { .. } | Condition::NotBefore { .. } => false,
         };
         let is_justified = append.horizon < safe_point || append.conditions.iter().any(is_below);
         if !is_justified || safe_point > self.safe_point {

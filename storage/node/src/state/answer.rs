@@ -9,6 +9,7 @@ use halfmoon_wire::{Landing, SeqNum, StateReply, StoredCell, ValueSource, WriteR
 
 use crate::lanes::{Lanes, RequestId};
 use crate::limits::MESSAGE_HEAD_BYTES;
+use crate::state::Selection;
 use crate::state::comparing::Comparison;
 use crate::state::entry::{CELL_HEAD_BYTES, parse_cell};
 
@@ -44,8 +45,8 @@ pub(super) enum Wanted {
 /// The keys of objects that a request asks for.
 #[derive(Clone, Debug)]
 pub(super) struct WantedKeys {
-    /// The answer begins after this key of the state store.
-    pub(super) after: Arc<[u8]>,
+    /// The keys of the state store that the answer has.
+    pub(super) selection: Selection,
     /// The length of the prefix that all keys of the table share in the state store.
     pub(super) prefix: usize,
     /// The last entry that the state log had accepted before the request. The answer waits until the database

@@ -83,6 +83,7 @@ pub(super) fn parse_put(
         | StateRequest::GetBinary { .. }
         | StateRequest::Scan { .. }
         | StateRequest::List { .. }
+        | StateRequest::ListRange { .. }
         | StateRequest::Compare { .. }
         | StateRequest::View { .. } => unreachable!("this function is only called for writes"),
     };

@@ -134,11 +134,25 @@ impl<F: Clone> State<F> {
         lanes: &mut Lanes,
     ) {
         let key_of = if bases { key::base } else { key::cell };
-        let wanted = WantedKeys {
-            after: key_of(after),
-            prefix: key_of(ObjectKey { key: &[], ..after }).len(),
-            needed: self.last_accepted(),
-        };
+        let prefix = key_of(ObjectKey { key: &[], ..after }).len();
+        let selection = Selection::Keys { after: key_of(after), prefix };
+        let wanted = WantedKeys { selection, prefix, needed: self.last_accepted() };
+        self.queue_scan(Pending { id, wanted: Wanted::ObjectKeys(wanted) }, lanes);
+    }
+
+    /// Handles the request to list the bases of a table from the object `from` on, and before the key `end`.
+    pub(super) fn list_range(
+        &mut self,
+        id: RequestId,
+        from: ObjectKey<'_>,
+        end: &[u8],
+        lanes: &mut Lanes,
+    ) {
+        let base_of = |key| key::base(ObjectKey { key, ..from });
+        let selection = Selection::Bases { from: base_of(from.key), end: base_of(end) };
+        // Folds write to the database directly. Only copied bases pass through the state log.
+        let (prefix, needed) = (base_of(&[]).len(), self.garbage.last_copied);
+        let wanted = WantedKeys { selection, prefix, needed };
         self.queue_scan(Pending { id, wanted: Wanted::ObjectKeys(wanted) }, lanes);
     }
 
@@ -175,9 +189,7 @@ impl<F: Clone> State<F> {
             let id = self.note_database_read(pending, false);
             match wanted {
                 Wanted::Page { after } => self.database.scan(id, after),
-                Wanted::ObjectKeys(WantedKeys { after, prefix, .. }) => {
-                    self.database.select(id, Selection::Keys { after, prefix });
-                }
+                Wanted::ObjectKeys(keys) => self.database.select(id, keys.selection),
                 Wanted::Missed(comparison) => self.database.select(id, comparison.selection()),
                 Wanted::Durable | Wanted::Value { .. } | Wanted::Binary { .. } => {}
             }
@@ -273,8 +285,11 @@ impl<F: Clone> State<F> {
 
 /// Answers with the keys of a table's objects that are on a page.
 fn send_keys(read: &DatabaseRead, wanted: &WantedKeys, page: &Page, lanes: &mut Lanes) {
-    let keys = page.items.iter().filter_map(|(key, _)| key.get(wanted.prefix..));
-    let items: Vec<_> = keys.map(|key| StoredItem { key, total: 0, bytes: &[] }).collect();
+    let items = page
+        .items
+        .iter()
+        .filter_map(|(key, value)| Some(stored_item(key.get(wanted.prefix..)?, value, value)));
+    let items = items.collect();
     read.pending.answer(StateReply::Page { items, end: page.end, folded: read.folded }, lanes);
 }
 

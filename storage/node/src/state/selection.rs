@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use halfmoon_fold::key::Kind;
-use halfmoon_fold::{Key, StoreContents};
+use halfmoon_fold::{Base, BaseValue, Key, StoreContents};
 use halfmoon_wire::limits::STORED_KEY_MAX_BYTES;
 use halfmoon_wire::{Reader, Writer};
 use xxhash_rust::xxh3::xxh3_128;
@@ -34,6 +34,13 @@ pub enum Selection {
         after: Key,
         /// The length of the prefix that `after` shares with all keys of the table.
         prefix: usize,
+    },
+    /// The keys of the bases in a range. The value is one byte if the object exists, and empty otherwise.
+    Bases {
+        /// The first key of the range.
+        from: Key,
+        /// The range ends before this key.
+        end: Key,
     },
     /// The outline.
     Outline {
@@ -66,6 +73,15 @@ impl Selection {
                 }
                 let keys = keys_in(store, [after, &[0][..]].concat(), end);
                 Page::take(keys.map(|key| Ok((key?, Arc::from([])))))
+            }
+            Self::Bases { from, end } => {
+                Page::take(keys_in(store, from.to_vec(), end.to_vec()).map(|key| {
+                    let key = key?;
+                    let stored = store.get(&key)?;
+                    let base = stored.as_ref().and_then(|stored| Base::parse(stored.as_ref()).ok());
+                    let exists = base.is_some_and(|base| base.value != BaseValue::Deleted);
+                    Ok((key, if exists { Arc::from([1]) } else { Arc::from([]) }))
+                }))
             }
             Self::Outline { after } => {
                 // The values of cells count towards the size of the page, because they have to be read.

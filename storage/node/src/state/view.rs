@@ -69,6 +69,7 @@ impl Views {
             | StateRequest::GetBinary { .. }
             | StateRequest::Scan { .. }
             | StateRequest::List { .. }
+            | StateRequest::ListRange { .. }
             | StateRequest::Compare { .. }
             | StateRequest::View { .. } => return,
         };

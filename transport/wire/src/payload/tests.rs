@@ -4,7 +4,7 @@ use halfmoon_fuzz::{Case, Fuzzer, repair_record};
 
 use super::{
     Body, End, Entry, Init, Intent, KeptRoot, Kind, Mode, Object, Point, Seed, Status, Stored,
-    Trace, intent, kind,
+    Trace, Waited, Woken, intent, kind,
 };
 use crate::loads::{self, Load};
 use crate::registry::{self, Deployment};
@@ -48,7 +48,7 @@ fn bodies() -> Vec<Body> {
         Body::Read { object: object(), value: Some(small()) },
         Body::WriteIntent { object: object() },
         Body::WriteDone { object: object() },
-        Body::Commit { transaction: 3, cursor: SeqNum(9), writes },
+        Body::Commit { transaction: 3, cursor: SeqNum(9), writes: writes.clone() },
         Body::TooManyConflicts { transaction: 4 },
         Body::SideEffect { name: None, result: large() },
         Body::SideEffect { name: Some(b"mail".to_vec()), result: small() },
@@ -61,9 +61,28 @@ fn bodies() -> Vec<Body> {
         Body::Finish { status: Status::Cancelled, result: large(), point },
         Body::Cancel,
         Body::Resume { current: true },
-        Body::Checkpoint { began: SeqNum(3), resume_seq: Some(SeqNum(4)), history: large() },
+        Body::Checkpoint {
+            began: SeqNum(3),
+            resume_seq: Some(SeqNum(4)),
+            history: large(),
+            woken: None,
+        },
         Body::Marker { call: 3 },
         Body::Import { object: object(), value: Some(large()) },
+        Body::Waited(Waited::Changed(15)),
+        Body::Waited(Waited::TimedOut),
+        Body::Waited(Waited::Cancelled),
+        Body::Waited(Waited::TooLong),
+        Body::Suspend { writes: writes.clone() },
+        Body::Checkpoint {
+            began: SeqNum(3),
+            resume_seq: None,
+            history: small(),
+            woken: Some(Woken { declared_at: SeqNum(2), writes: writes.clone() }),
+        },
+        Body::Ask,
+        Body::Change { writes },
+        Body::Rival,
     ]
 }
 
@@ -144,7 +163,7 @@ fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
     assert_eq!(read(entry(None, finish)), Intent::Finish(InstanceId(1)));
 
     let history = Stored::Inline(vec![]);
-    let checkpoint = Body::Checkpoint { began: SeqNum(3), resume_seq: None, history };
+    let checkpoint = Body::Checkpoint { began: SeqNum(3), resume_seq: None, history, woken: None };
     let expected = Intent::Checkpoint { root: InstanceId(1), began: SeqNum(3) };
     assert_eq!(read(entry(Some(init(1)), checkpoint)), expected);
     assert!(intent(b"nonsense").is_err());

@@ -18,7 +18,6 @@ use crate::directory::Directory;
 use crate::log::{LogPart, LogRead};
 use crate::requests::{Bytes, Peer, ReadCell, ReadValue, Reply};
 use crate::staging::Staging;
-use crate::state::KeyPage;
 
 /// How many bytes of the log are read at once while the client catches up.
 const CATCH_UP_BYTES: u32 = 256 * 1024;
@@ -317,8 +316,8 @@ fn copied(reply: StateReply<'_>) -> Reply {
         StateReply::NoBinary => Reply::NoBinary,
         StateReply::TooOld => Reply::TooOld,
         StateReply::Page { items, end, .. } => {
-            let keys = items.iter().map(|item| item.key.to_vec()).collect();
-            Reply::Keys(KeyPage { keys, is_last: end })
+            let items = items.iter().map(|item| (item.key.to_vec(), item.total > 0)).collect();
+            Reply::Keys { items, is_last: end }
         }
         // An engine never asks a storage node to take a view of its state, or to compare it.
         StateReply::View(_) | StateReply::Missed { .. } => Reply::Failed,

@@ -26,8 +26,9 @@ const LISTED_DEFAULT: usize = 100;
 const LISTED_MAX: usize = 1000;
 
 /// The states that a request can name.
-const STATES: [RootState; 5] = [
+const STATES: [RootState; 6] = [
     RootState::Running,
+    RootState::Waiting,
     RootState::Retrying,
     RootState::Parked,
     RootState::Failed,
@@ -67,8 +68,16 @@ async fn try_list(
 
     let is_from_peer =
         context.peers.is_from_peer(&requester.headers).map_err(Problem::unavailable)?;
+    // Suspended invocations belong to no engine, so the one that the client has asked lists them.
+    filter.with_suspended = !is_from_peer;
+
     let own_list = ask_for_list(context, |reply| Command::List(filter.clone(), reply)).await?;
-    let Listing { mut listed, mut more, mut unfinished } = own_list;
+    let Listing { mut listed, mut more, mut unfinished, trouble } = own_list;
+    if let Some(why) = trouble {
+        return Err(Problem::unavailable(format!(
+            "the suspended invocations cannot be listed: {why}"
+        )));
+    }
     if is_from_peer {
         return Ok(answer::document(StatusCode::OK, &PeerList { invocations: listed, more }));
     }
@@ -76,6 +85,11 @@ async fn try_list(
     // If an engine does not answer, its invocations are missing from the list. The log says how many
     // unfinished ones it has, and the client is told this number.
     unfinished.remove(&context.peers.own_number());
+    filter.states.retain(|state| *state != RootState::Waiting);
+    if filter.states.is_empty() {
+        let all = Invocations { invocations: listed, more, unanswered: Vec::new() };
+        return Ok(answer::document(StatusCode::OK, &all));
+    }
     let answers = context.peers.ask_all(&path_of(&filter), &requester.headers).await;
     let mut unanswered = Vec::new();
     for PeerAnswer { peer, reply } in answers.map_err(Problem::unavailable)? {
@@ -117,7 +131,7 @@ fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
     query.states.iter().try_for_each(check_state)?;
     let states = match query.states.as_slice() {
         // All invocations that have not ended.
-        [] => vec![RootState::Running, RootState::Retrying, RootState::Parked],
+        [] => vec![RootState::Running, RootState::Waiting, RootState::Retrying, RootState::Parked],
         states => states.to_vec(),
     };
 
@@ -135,7 +149,7 @@ fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
         }
         None => None,
     };
-    Ok(Filter { states, function, namespaces: None, limit })
+    Ok(Filter { states, function, namespaces: None, limit, with_suspended: false })
 }
 
 fn check_state(state: &RootState) -> Result<(), Problem> {

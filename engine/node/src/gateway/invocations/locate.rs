@@ -52,6 +52,7 @@ pub(super) async fn find(
         | RootStatus::Unknown
         | RootStatus::Unavailable(_)
         | RootStatus::Running { .. }
+        | RootStatus::Waiting { .. }
         | RootStatus::Retrying(_)
         | RootStatus::Parked { .. }
         | RootStatus::Ended { .. } => Ok(Location::ThisEngine(status)),
@@ -78,6 +79,7 @@ async fn check_status(
         }
         RootStatus::Elsewhere { function: None, .. }
         | RootStatus::Running { .. }
+        | RootStatus::Waiting { .. }
         | RootStatus::Retrying(_)
         | RootStatus::Parked { .. }
         | RootStatus::Ended { .. } => check_access(context, requester, id).await,

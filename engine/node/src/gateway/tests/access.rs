@@ -207,7 +207,7 @@ fn the_main_address_serves_only_calls_if_there_is_an_address_for_administration(
     let fixture = Fixture::start(setup, drop);
     let admin = fixture.addresses().admin.unwrap();
     for route in &ROUTES {
-        let is_call = matches!(right(route), None | Some(Right::Invoke));
+        let is_call = matches!(right(route), None | Some(Right::Invoke | Right::Resolve));
         let answer = send(&fixture, route, "");
         let is_refused = answer.status == 404 && answer.body.contains("address for administration");
         assert_eq!(is_refused, !is_call, "{}: {}", route.path, answer.body);

@@ -195,7 +195,7 @@ fn answer_as(engine: u32, command: Command) {
             };
             let unfinished = [(20, 2), (21, 1), (22, 4)].into();
             let more = listed.len() > filter.limit;
-            reply.send(Listing { listed, more, unfinished }).unwrap();
+            reply.send(Listing { listed, more, unfinished, trouble: None }).unwrap();
         }
         other => panic!("{other:?}"),
     }
@@ -255,7 +255,7 @@ fn a_list_is_the_same_from_every_engine_and_names_those_that_do_not_answer() {
     assert_eq!((some["invocations"].as_array().unwrap().len(), &some["more"]), (2, &json!(true)));
 
     for (query, hint) in [
-        ("?state=lost", "running, retrying"),
+        ("?state=lost", "running, waiting, retrying"),
         ("?limit=0", "1 to 1000"),
         ("?limit=many", "limit"),
         ("?function=a.b.c", "b.c"),

@@ -124,7 +124,7 @@ impl Model {
         let least = if request.horizon == SeqNum::MAX { start } else { safe_point };
         let is_below = |condition: &Condition| match condition {
             Condition::NothingAfter { after, .. } => *after < least,
-            Condition::Length { .. } => false,
+            Condition::Length { .. } | Condition::NotBefore { .. } => false,
         };
         let is_refused = request.horizon < least || request.conditions.iter().any(is_below);
         is_refused.then(|| self.root_gone())
@@ -137,7 +137,7 @@ impl Model {
         index: u16,
         condition: &Condition,
     ) -> Option<Verdict> {
-        let tag = condition.tag().0;
+        let tag = condition.tag()?.0;
         let records = self.records_of(tag);
         let expected = match condition {
             Condition::Length { length, .. } => *length,
@@ -145,6 +145,7 @@ impl Model {
                 let last = records.last().filter(|last| last.seq > after.0);
                 return last.map(|last| conflict(index, last.seq));
             }
+            Condition::NotBefore { .. } => return None,
         };
 
         let length = self.length(tag);

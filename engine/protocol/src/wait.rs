@@ -1,0 +1,162 @@
+//! Waits: a function waits until an object changes, or until a deadline. Meanwhile, its root is
+//! [suspended](crate::suspend).
+//!
+//! - Z1. The outcome of a wait is one step. The attempt looks at the end of the log. A request to cancel
+//!   wins, then the first condition in the list, then the deadline.
+//! - Z2. The step of a timeout has two conditions. The sequencer's clock has reached the deadline, and no
+//!   watched object was written since the look. So no timer fires early, and no order expires after its
+//!   payment was acknowledged.
+//! - Z3. Without an outcome, the root is suspended at the place of that step, on the same condition for the
+//!   objects. After a conflict, the attempt looks again.
+//! - Z4. A function is told once that it is cancelled. Its later waits are ordinary ones.
+
+use halfmoon_wire::wait::{Cancellation, Rest, digest};
+use halfmoon_wire::{Condition, SeqNum, tag};
+
+use crate::ops::Value as _;
+use crate::payload::{Body, Waited};
+use crate::step_log::{Logged, parse};
+use crate::suspend::Suspension;
+use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop, halfmoon_read};
+
+/// What a function waits for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Wait {
+    /// Objects of watched tables, each with the [`digest`] of the value that the function has seen.
+    pub conditions: Vec<(Object, u128)>,
+    /// The deadline by the sequencer's clock, in ns since 1970.
+    pub deadline_ns: Option<u64>,
+}
+
+impl Wait {
+    /// The conditions that no watched object was written after a position.
+    fn nothing_after(&self, after: SeqNum) -> Vec<Condition> {
+        let objects = self.conditions.iter().map(|(object, _)| object.tag());
+        objects.map(|tag| Condition::NothingAfter { tag, after }).collect()
+    }
+}
+
+impl<O: Ops> Attempt<O> {
+    /// Refuses a wait where there can be none.
+    pub fn check_may_wait(&self) -> Result<(), Refused> {
+        if self.transaction.is_some() {
+            Err(Refused::InTransaction)
+        } else if !self.outstanding.is_empty() {
+            Err(Refused::CallsOutstanding)
+        } else if !self.is_root() || self.identity.mode != Mode::Halfmoon {
+            Err(Refused::CannotWait)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the outcome of a wait, or suspends the root ([`Stop::Asleep`]). `now_ns` is the time of the
+    /// sequencer's clock, as far as the engine knows. `suspension` is `None` if the journal is too long.
+    pub async fn wait(
+        &mut self,
+        wait: &Wait,
+        mut now_ns: u64,
+        suspension: impl Fn() -> Option<Suspension>,
+    ) -> ProtocolResult<Waited, O> {
+        self.check_may_wait()?;
+        self.before_step().await?;
+
+        let step = loop {
+            if let Some(step) = self.replay().await? {
+                break step;
+            }
+            if self.is_before_checkpoint() {
+                self.pass_checkpoint()?;
+                continue;
+            }
+            self.ensure_init().await?;
+            if self.peek()?.is_some() {
+                continue;
+            }
+
+            let at = self.ops.applied();
+            let (outcome, conditions) = match self.look(wait, at, now_ns).await? {
+                Some(found) => found,
+                None => match suspension() {
+                    Some(suspension) => {
+                        self.suspend_at_wait(wait, at, suspension).await?;
+                        continue;
+                    }
+                    None => (Waited::TooLong, Vec::new()),
+                },
+            };
+
+            match self.append_step(Body::Waited(outcome), &conditions).await? {
+                Logged::Step(step) => break step,
+                // This engine's idea of the time was ahead.
+                Logged::ConditionFailed(SeqNum::ZERO) => now_ns = 0,
+                Logged::ConditionFailed(_) | Logged::PlaceTaken => {}
+            }
+        };
+
+        let Body::Waited(outcome) = step.body else {
+            return self.nondeterministic(&step.body, "a wait");
+        };
+        if outcome == Waited::Cancelled && !broken!(CancelToldTwice) {
+            self.carried.cancellation = Cancellation::Told;
+        }
+        Ok(outcome)
+    }
+
+    /// The outcome of a wait at the position `at`, with the conditions of its step (Z1, Z2).
+    async fn look(
+        &mut self,
+        wait: &Wait,
+        at: SeqNum,
+        now_ns: u64,
+    ) -> ProtocolResult<Option<(Waited, Vec<Condition>)>, O> {
+        self.read_inbox().await?;
+        if self.carried.cancellation == Cancellation::Asked {
+            return Ok(Some((Waited::Cancelled, Vec::new())));
+        }
+
+        for (index, (object, seen)) in (0..).zip(&wait.conditions) {
+            let value = halfmoon_read::read_at(self, object, at).await?;
+            if digest(value.map(|value| value.to_vec()).as_deref()) != *seen {
+                return Ok(Some((Waited::Changed(index), Vec::new())));
+            }
+        }
+
+        let Some(time_ns) = wait.deadline_ns.filter(|deadline_ns| *deadline_ns <= now_ns) else {
+            return Ok(None);
+        };
+        let mut conditions =
+            if broken!(TimeoutIgnoresObjects) { Vec::new() } else { wait.nothing_after(at) };
+        if !broken!(EngineClockDecides) {
+            conditions.push(Condition::NotBefore { time_ns });
+        }
+        Ok(Some((Waited::TimedOut, conditions)))
+    }
+
+    /// Suspends the root, which has found no outcome at the position `at` (Z3). Returns if that has met a
+    /// conflict.
+    async fn suspend_at_wait(
+        &mut self,
+        wait: &Wait,
+        at: SeqNum,
+        suspension: Suspension,
+    ) -> ProtocolResult<(), O> {
+        let objects = wait.conditions.iter().map(|(object, _)| object.clone()).collect();
+        let rest = Rest::Waiting { objects, deadline_ns: wait.deadline_ns };
+        let conditions =
+            if broken!(SuspendIgnoresObjects) { Vec::new() } else { wait.nothing_after(at) };
+        self.suspend(rest, suspension, at, conditions).await
+    }
+
+    /// Notes a request to cancel the root at a wait, if the index shows one. A request from before the root
+    /// began was made for an earlier call with the same key, or is carried already.
+    pub(crate) async fn read_inbox(&mut self) -> ProtocolResult<(), O> {
+        let root = self.identity.root;
+        for letter in self.ops.stream(tag::inbox(root)).await.map_err(Stop::Ops)? {
+            if letter.seq > self.began && parse(&letter)?.instance == root {
+                self.carried.cancellation = self.carried.cancellation.max(Cancellation::Asked);
+            }
+        }
+        Ok(())
+    }
+}

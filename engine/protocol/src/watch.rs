@@ -1,0 +1,131 @@
+//! Watched tables, on whose objects functions can wait. A *promise* is such an object that is written once.
+//!
+//! - V1. A write to a watched table writes the object's *mark* in the same record. With a second record, a
+//!   crash in between would leave the watchers asleep. So such tables are transactional, and a plain write is
+//!   a commit.
+//! - V2. An engine wakes each watcher that was suspended before the mark. Only then does it delete the mark,
+//!   on the condition that the mark was not written again.
+
+use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, ValueId, wait};
+
+use crate::ops::{Append, AppendOutcome, Written};
+use crate::payload::{Body, Entry, Stored};
+use crate::step_log::{store, tags_of};
+use crate::{
+    Attempt, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Refused, Stop, TXN_WRITES_MAX,
+    halfmoon_read, ids, transaction,
+};
+
+/// The number that the commit of a plain write has. No transaction has it.
+const PLAIN_WRITE: u32 = u32::MAX;
+
+/// The outcome of [`resolve`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Resolved<V> {
+    /// The promise has the value from this position on.
+    At(SeqNum),
+    /// The promise had this value already.
+    Before(Written<V>),
+    /// The promise was written meanwhile. The caller has to try again.
+    Again,
+}
+
+/// Writes an object of a watched table, with its mark (V1).
+pub(crate) async fn write<O: Ops>(
+    attempt: &mut Attempt<O>,
+    object: Object,
+    value: Option<O::Value>,
+) -> ProtocolResult<(), O> {
+    let mark = wait::mark(&object);
+    if let Some(open) = &attempt.transaction {
+        let writes = &open.frame.writes;
+        if writes.len() + 2 > TXN_WRITES_MAX && !writes.contains_key(&object) {
+            return Err(Refused::TransactionTooLarge.into());
+        }
+        transaction::write(attempt, mark, Some(attempt.ops.inline(&[]))).await?;
+        return transaction::write(attempt, object, value).await;
+    }
+
+    attempt.before_step().await?;
+    let _reservation = halfmoon_read::reserve_to_write(attempt, &object).await?;
+    let (run, instance) = (attempt.identity.run, attempt.identity.instance);
+    let step = attempt.step(async |attempt, place| {
+        let id = ids::value_id(run, instance, place);
+        let stored = match &value {
+            Some(value) => Some(attempt.store_value(&object, id, value).await?),
+            None => None,
+        };
+        let (cursor, writes) = (attempt.point.cursor, with_mark(object.clone(), stored));
+        Ok(Body::Commit { transaction: PLAIN_WRITE, cursor, writes })
+    });
+
+    let body = step.await?.body;
+    // A checkpoint does not carry the writes over.
+    if let Body::Commit { transaction: PLAIN_WRITE, writes, .. } = &body
+        && writes.first().is_none_or(|(written, _)| *written == object)
+    {
+        return Ok(());
+    }
+    attempt.nondeterministic(&body, "a write of a watched object")
+}
+
+/// Resolves a promise from outside, unless it has a value at the position `at`. The caller holds the log from
+/// there on.
+pub async fn resolve<O: Ops>(
+    ops: &O,
+    promise: &Object,
+    value: &O::Value,
+    at: SeqNum,
+) -> ProtocolResult<Resolved<O::Value>, O> {
+    let written = halfmoon_read::last_written(ops, promise, at).await?;
+    if let Some(written) = written.filter(|written| written.value.is_some()) {
+        return Ok(Resolved::Before(written));
+    }
+
+    let stored = store(ops, INLINE_MAX_BYTES, promise, ValueId(ops.nonce()), value).await?;
+    let writes = with_mark(promise.clone(), Some(stored));
+    let unchanged = (!broken!(ResolveUnconditional)).then_some(promise);
+    Ok(change(ops, writes, unchanged, at).await?.map_or(Resolved::Again, Resolved::At))
+}
+
+/// The position at which a mark was last written, if it exists at the position `at`.
+pub async fn marked_at<O: Ops>(
+    ops: &O,
+    mark: &Object,
+    at: SeqNum,
+) -> ProtocolResult<Option<SeqNum>, O> {
+    let written = halfmoon_read::last_written(ops, mark, at).await?;
+    Ok(written.and_then(|written| written.value.map(|_| written.seq)))
+}
+
+/// Deletes a mark, unless it was written after the position `at` (V2).
+pub async fn unmark<O: Ops>(ops: &O, mark: &Object, at: SeqNum) -> ProtocolResult<(), O> {
+    let unchanged = (!broken!(UnmarkUnconditional)).then_some(mark);
+    change(ops, vec![(mark.clone(), None)], unchanged, at).await.map(drop)
+}
+
+fn with_mark(object: Object, value: Option<Stored>) -> Vec<(Object, Option<Stored>)> {
+    let mark = (wait::mark(&object), Some(Stored::Inline(Vec::new())));
+    vec![(object, value), mark]
+}
+
+/// Appends writes that belong to no instance, unless `unchanged` was written after the position `at`. Returns
+/// their position.
+async fn change<O: Ops>(
+    ops: &O,
+    writes: Vec<(Object, Option<Stored>)>,
+    unchanged: Option<&Object>,
+    at: SeqNum,
+) -> ProtocolResult<Option<SeqNum>, O> {
+    let condition =
+        unchanged.map(|object| Condition::NothingAfter { tag: object.tag(), after: at });
+    let (tags, conditions) = (tags_of(&writes).collect(), condition.into_iter().collect());
+    let body = Body::Change { writes };
+    let payload = Entry { instance: InstanceId(0), run: RunId(0), init: None, body }.encode();
+
+    match ops.append(Append { tags, conditions, horizon: at, payload }).await.map_err(Stop::Ops)? {
+        AppendOutcome::Appended(seq) => Ok(Some(seq)),
+        AppendOutcome::Conflict { .. } => Ok(None),
+        AppendOutcome::Gap { .. } | AppendOutcome::RootGone => Err(Stop::RootGone),
+    }
+}

@@ -1,0 +1,229 @@
+//! The *journal* of an instance: every answer that its function has got, in order. A suspended root takes the
+//! journals of its tree along. When it is woken, the functions get their answers from there, and nothing is
+//! carried out again.
+//!
+//! ```text
+//! entry:  kind u8 | hash of the operation's names u64 | answer
+//! ```
+//!
+//! - J1. A side effect is one entry. Random draws have none, because each attempt can compute them.
+//! - J2. Of a transaction, the journal has only the run of the body that has counted.
+//! - J3. The entry of a call only says that it was begun. Its result, or else its own journal, is kept beside
+//!   the caller's ([`Journals`]). So it does not matter when the caller joins it. A call in a transaction is
+//!   an ordinary entry with its result.
+
+mod kept;
+mod recorder;
+#[cfg(test)]
+mod tests;
+
+use halfmoon_channel::Refusal;
+use halfmoon_wire::limits::VALUE_MAX_BYTES;
+use halfmoon_wire::wait::digest;
+use halfmoon_wire::{DecodeError, Reader, Writer};
+
+use crate::operation::Operation;
+pub(crate) use kept::{CallResult, Journals, Slot};
+pub(crate) use recorder::{Recorder, Replay};
+
+/// The most bytes of all journals of a tree.
+pub(crate) const JOURNALS_MAX_BYTES: usize = 4 * 1024 * 1024;
+
+/// The kinds of operations that have entries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub(crate) enum Kind {
+    Read,
+    Now,
+    Write,
+    Begin,
+    End,
+    Call,
+    Join,
+    Spawn,
+    SideEffect,
+    Fence,
+    Wait,
+}
+
+/// An operation, as far as a journal tells it from others.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Asked {
+    pub(crate) kind: Kind,
+    /// A hash of the names in the operation; 0 if it has none.
+    names: u64,
+}
+
+/// An answer in a journal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Recorded<'a> {
+    Done,
+    Absent,
+    Committed,
+    /// A call was begun (J3).
+    Begun,
+    Time(u64),
+    Instance(u128),
+    Value(&'a [u8]),
+    CalleeFailed(&'a [u8]),
+    Refused(Refusal, &'a str),
+}
+
+/// The journal of one instance.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+struct Journal {
+    bytes: Vec<u8>,
+    /// The number of entries, with those that were left out.
+    len: u32,
+    /// The number of entries that begin a call.
+    calls: u32,
+    /// Whether entries were left out, because the journal had no room for them.
+    is_cut: bool,
+}
+
+impl Kind {
+    const ALL: [Self; 11] = [
+        Self::Read,
+        Self::Now,
+        Self::Write,
+        Self::Begin,
+        Self::End,
+        Self::Call,
+        Self::Join,
+        Self::Spawn,
+        Self::SideEffect,
+        Self::Fence,
+        Self::Wait,
+    ];
+
+    /// The kind in words, for errors.
+    pub(crate) const fn description(self) -> &'static str {
+        match self {
+            Self::Read => "a read",
+            Self::Now => "a question for the time",
+            Self::Write => "a write",
+            Self::Begin => "the start of a transaction",
+            Self::End => "the end of a transaction",
+            Self::Call => "a call",
+            Self::Join => "the end of a call",
+            Self::Spawn => "the start of a detached root",
+            Self::SideEffect => "a side effect",
+            Self::Fence => "a fence",
+            Self::Wait => "a wait",
+        }
+    }
+
+    /// Whether such an operation changes nothing, so that another version of a function may do without it.
+    const fn only_looks(self) -> bool {
+        matches!(self, Self::Read | Self::Now)
+    }
+}
+
+impl Asked {
+    /// What a journal notes of an operation. `None`: it has no entry. `effect_name` is the name of the side
+    /// effect that is under way.
+    pub(crate) fn of(operation: &Operation, effect_name: Option<&[u8]>) -> Option<Self> {
+        let of_object =
+            |table: &str, key| hash(Some(table.as_bytes())).rotate_left(1) ^ hash(Some(key));
+        let (kind, names) = match operation {
+            Operation::Read { table, key } => (Kind::Read, of_object(table, key)),
+            Operation::Write { table, key, .. } => (Kind::Write, of_object(table, key)),
+            Operation::TxnBegin => (Kind::Begin, 0),
+            Operation::TxnCommit | Operation::TxnAbort => (Kind::End, 0),
+            Operation::Call { function, .. } | Operation::CallBegin { function, .. } => {
+                (Kind::Call, hash(Some(function.as_bytes())))
+            }
+            Operation::Join { .. } => (Kind::Join, 0),
+            Operation::Spawn { function, .. } => (Kind::Spawn, hash(Some(function.as_bytes()))),
+            Operation::SideEffectBegin => (Kind::SideEffect, 0),
+            Operation::NamedEffectBegin { name } => (Kind::SideEffect, hash(Some(name))),
+            Operation::SideEffectDone { .. } => (Kind::SideEffect, hash(effect_name)),
+            Operation::Fence => (Kind::Fence, 0),
+            Operation::Now => (Kind::Now, 0),
+            Operation::Wait { .. } => (Kind::Wait, 0),
+            Operation::Random => return None,
+        };
+        Some(Self { kind, names })
+    }
+
+    /// Whether the entry of this operation answers `now`. A side effect without a name answers any other.
+    fn answers(self, now: Self) -> bool {
+        self == now || (self == Self { kind: Kind::SideEffect, names: 0 } && now.kind == self.kind)
+    }
+}
+
+fn hash(name: Option<&[u8]>) -> u64 {
+    digest(name) as u64
+}
+
+impl Journal {
+    /// Adds an entry. It is left out if the journal would have more than `max_bytes`, or if there is no
+    /// `answer` because that alone is too long.
+    fn push(&mut self, asked: Asked, answer: Option<Recorded<'_>>, max_bytes: usize) {
+        self.len = self.len.saturating_add(1);
+        self.calls += u32::from(answer == Some(Recorded::Begun));
+        let Some(answer) = answer.filter(|_| !self.is_cut) else {
+            self.is_cut = true;
+            return;
+        };
+
+        let before = self.bytes.len();
+        let mut out = Writer(&mut self.bytes);
+        out.u8(asked.kind as u8).u64(asked.names);
+        match answer {
+            Recorded::Done => out.u8(0),
+            Recorded::Absent => out.u8(1),
+            Recorded::Committed => out.u8(2),
+            Recorded::Begun => out.u8(3),
+            Recorded::Time(time_ns) => out.u8(4).u64(time_ns),
+            Recorded::Instance(id) => out.u8(5).u128(id),
+            Recorded::Value(value) => out.u8(6).bytes(value),
+            Recorded::CalleeFailed(error) => out.u8(7).bytes(error),
+            Recorded::Refused(code, text) => out.u8(8).u8(code.code()).text(text),
+        };
+
+        if self.bytes.len() > max_bytes {
+            self.bytes.truncate(before);
+            self.is_cut = true;
+        }
+    }
+
+    /// Parses the entries of a whole journal.
+    fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let mut journal = Self { bytes: bytes.to_vec(), ..Self::default() };
+        let mut rest = bytes;
+        while !rest.is_empty() {
+            let answer;
+            (_, answer, rest) = first_entry(rest)?;
+            journal.len += 1;
+            journal.calls += u32::from(answer == Recorded::Begun);
+        }
+        Ok(journal)
+    }
+}
+
+/// Parses the first entry of a journal. Returns the bytes after it, too.
+fn first_entry(bytes: &[u8]) -> Result<(Asked, Recorded<'_>, &[u8]), DecodeError> {
+    let mut reader = Reader::new(bytes, "journal");
+    let kind = reader.u8()?;
+    let kind = *Kind::ALL.get(usize::from(kind)).ok_or(reader.invalid_value(kind.into()))?;
+    let asked = Asked { kind, names: reader.u64()? };
+
+    let answer = match reader.u8()? {
+        0 => Recorded::Done,
+        1 => Recorded::Absent,
+        2 => Recorded::Committed,
+        3 => Recorded::Begun,
+        4 => Recorded::Time(reader.u64()?),
+        5 => Recorded::Instance(reader.u128()?),
+        6 => Recorded::Value(reader.bytes(VALUE_MAX_BYTES)?),
+        7 => Recorded::CalleeFailed(reader.bytes(VALUE_MAX_BYTES)?),
+        8 => {
+            let code = reader.u8()?;
+            let code = Refusal::from_code(code).ok_or(reader.invalid_value(code.into()))?;
+            Recorded::Refused(code, reader.text(VALUE_MAX_BYTES)?)
+        }
+        other => return Err(reader.invalid_value(other.into())),
+    };
+    Ok((asked, answer, reader.rest()))
+}

@@ -1,0 +1,255 @@
+//! The journals of one tree: those that its root was woken with, and the longest ones of this engine's
+//! attempts since.
+//!
+//! ```text
+//! encoding:  slot u128 | 0 | id u128 | entries      an instance that has not ended
+//!            slot u128 | 1 or 2 | result            a callee that has returned, or has failed
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use halfmoon_protocol::call::{Ended, Status};
+use halfmoon_protocol::ops::Value as _;
+use halfmoon_protocol::suspend::Reached;
+use halfmoon_wire::wait::digest;
+use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, Writer, broken};
+
+use super::{JOURNALS_MAX_BYTES, Journal};
+use crate::value::Value;
+
+/// The most callees of one tree whose journals or results are kept.
+const CALLEES_MAX: usize = 64 * 1024;
+
+/// The name of an instance within its tree. Unlike the instance's id, it is the same in all runs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Slot(u128);
+
+/// The result of a callee.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct CallResult {
+    /// Whether the result is an error of the function.
+    pub(crate) has_failed: bool,
+    pub(crate) bytes: Bytes,
+}
+
+/// The journal of an instance that has not ended.
+#[derive(Clone, Debug)]
+pub(super) struct Unended {
+    /// The id that the function was told.
+    pub(super) known_as: InstanceId,
+    pub(super) journal: Journal,
+    /// Whether the operation after the last entry was begun, and may have had an effect.
+    pub(super) lacks_effect: bool,
+    /// How far a root had come.
+    pub(super) reached: Option<Reached>,
+}
+
+/// What is kept of an instance.
+#[derive(Clone, Debug)]
+enum Kept {
+    Unended(Unended),
+    Ended(CallResult),
+    /// The callee has ended, and there was no room for its result.
+    LongResult,
+}
+
+/// The journals of one tree.
+#[derive(Default, Debug)]
+pub(crate) struct Journals {
+    /// The run that the attempts belong to.
+    run: Option<RunId>,
+    /// What the root was woken with.
+    woken: BTreeMap<Slot, Kept>,
+    /// The root's longest journal. Most roots have no callees, and so need no map.
+    root: Option<Unended>,
+    callees: BTreeMap<Slot, Kept>,
+    /// The bytes of the results in `callees`.
+    result_bytes: usize,
+    /// The most bytes of the root's journal in the present attempt, and also of the callees' results.
+    pub(super) max_bytes: usize,
+    /// The number of functions that run, and whose journals are not here yet.
+    pub(super) running: usize,
+    /// Whether two attempts have done different things, so that neither journal has all that was done.
+    have_diverged: bool,
+    /// Whether the tree has had too many callees. Nothing of them is kept then.
+    is_full: bool,
+}
+
+impl Slot {
+    pub(crate) const ROOT: Self = Self(0);
+
+    /// The slot of this instance's callee with this number.
+    pub(super) fn callee(self, number: u32) -> Self {
+        let mut name = [0; 20];
+        name[..16].copy_from_slice(&self.0.to_le_bytes());
+        name[16..].copy_from_slice(&number.to_le_bytes());
+        Self(digest(Some(&name)))
+    }
+}
+
+impl Journals {
+    /// Prepares for an attempt of this run. `woken` are the encoded journals that the run has carried over.
+    pub(crate) fn begin_attempt(
+        &mut self,
+        run: RunId,
+        woken: &[u8],
+        max_bytes: usize,
+    ) -> Result<(), DecodeError> {
+        // No attempt gets past the beginning of another run. So what was seen before it is of no use.
+        if self.run != Some(run) {
+            let (run, woken, running) = (Some(run), decode(woken)?, self.running);
+            *self = Self { run, woken, running, ..Self::default() };
+        }
+        self.max_bytes = max_bytes;
+        Ok(())
+    }
+
+    /// The id and the journal with which an instance was suspended.
+    pub(super) fn woken(&self, slot: Slot) -> Option<&Unended> {
+        if let Some(Kept::Unended(unended)) = self.woken.get(&slot) { Some(unended) } else { None }
+    }
+
+    /// The id that a callee had before its root was suspended.
+    pub(crate) fn woken_id(&self, slot: Slot) -> Option<InstanceId> {
+        self.woken(slot).map(|unended| unended.known_as)
+    }
+
+    /// The result that a callee had before its root was suspended.
+    pub(crate) fn woken_result(&self, slot: Slot) -> Option<CallResult> {
+        if let Some(Kept::Ended(result)) = self.woken.get(&slot) {
+            Some(result.clone())
+        } else {
+            None
+        }
+    }
+
+    /// Keeps the journal of an attempt that is over, unless an earlier one got further.
+    pub(super) fn keep(&mut self, slot: Slot, new: Unended) {
+        if slot == Slot::ROOT {
+            // The attempt may have made a checkpoint, and so begun another run.
+            self.run = new.reached.map(|reached| reached.run).or(self.run);
+            match &mut self.root {
+                Some(old) => self.have_diverged |= !old.merge(new),
+                None => self.root = Some(new),
+            }
+            return;
+        }
+
+        match self.callees.get_mut(&slot) {
+            Some(Kept::Unended(old)) => self.have_diverged |= !old.merge(new),
+            Some(Kept::Ended(_) | Kept::LongResult) => {}
+            None => self.insert(slot, Kept::Unended(new)),
+        }
+    }
+
+    /// Keeps the result of a callee, in place of its journal.
+    pub(crate) fn note_end(&mut self, slot: Slot, ended: &Ended<Value>) {
+        let has_failed = match ended.status {
+            Status::Returned => false,
+            Status::Failed => true,
+            Status::Cancelled | Status::Parked => return,
+        };
+        if let Some(Kept::Unended(unended)) = self.remove(slot) {
+            (0..unended.journal.calls).for_each(|number| drop(self.remove(slot.callee(number))));
+        }
+
+        let has_room = self.result_bytes + ended.result.len_bytes() <= self.max_bytes;
+        let result = has_room.then(|| CallResult { has_failed, bytes: ended.result.bytes() });
+        self.insert(slot, result.map_or(Kept::LongResult, Kept::Ended));
+    }
+
+    fn insert(&mut self, slot: Slot, kept: Kept) {
+        self.is_full |= self.callees.len() >= CALLEES_MAX;
+        if self.is_full {
+            return self.callees.clear();
+        }
+        if let Kept::Ended(result) = &kept {
+            self.result_bytes += result.bytes.len();
+        }
+        self.callees.insert(slot, kept);
+    }
+
+    fn remove(&mut self, slot: Slot) -> Option<Kept> {
+        let kept = self.callees.remove(&slot);
+        if let Some(Kept::Ended(result)) = &kept {
+            self.result_bytes -= result.bytes.len();
+        }
+        kept
+    }
+
+    /// The encoded journals of a root whose attempts are over, and how far they reach. `None`: they may lack
+    /// something that an attempt of this engine has done.
+    pub(crate) fn of_failed(&self) -> Option<(Vec<u8>, Reached)> {
+        let root = self.root.as_ref().filter(|_| self.running == 0 && !self.have_diverged)?;
+        Some((self.encode(root)?, root.reached?))
+    }
+
+    /// The encoding of this journal of the root, with what is kept of the callees that it names. `None`:
+    /// something is missing, or the whole is too long.
+    pub(super) fn encode(&self, root: &Unended) -> Option<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.encode_unended(Slot::ROOT, root, &mut Writer(&mut bytes))?;
+        (bytes.len() <= JOURNALS_MAX_BYTES && !self.is_full).then_some(bytes)
+    }
+
+    fn encode_unended(&self, slot: Slot, unended: &Unended, out: &mut Writer<'_>) -> Option<()> {
+        let Unended { known_as, journal, lacks_effect, .. } = unended;
+        if journal.is_cut || (*lacks_effect && !broken!(JournalLacksWrite)) {
+            return None;
+        }
+        out.u128(slot.0).u8(0).u128(known_as.0).bytes(&journal.bytes);
+
+        for slot in (0..journal.calls).map(|number| slot.callee(number)) {
+            match self.callees.get(&slot).or_else(|| self.woken.get(&slot)) {
+                Some(Kept::Unended(_)) if broken!(CalleeJournalsForgotten) => {}
+                Some(Kept::Unended(callee)) => self.encode_unended(slot, callee, out)?,
+                Some(Kept::Ended(CallResult { has_failed, bytes })) => {
+                    out.u128(slot.0).u8(1 + u8::from(*has_failed)).bytes(bytes);
+                }
+                Some(Kept::LongResult) => return None,
+                // The callee has never run.
+                None => {}
+            }
+        }
+        Some(())
+    }
+}
+
+impl Unended {
+    /// Takes over what a later attempt has done. Returns false if the two journals contradict each other.
+    fn merge(&mut self, later: Self) -> bool {
+        let (old, new) = (&self.journal, &later.journal);
+        let do_agree = old.bytes.starts_with(&new.bytes) || new.bytes.starts_with(&old.bytes);
+
+        if new.len > old.len || broken!(JournalOfLastAttempt) {
+            *self = later;
+        } else if new.len == old.len {
+            let lacks_effect = self.lacks_effect || later.lacks_effect;
+            *self = Self { lacks_effect, reached: later.reached.or(self.reached), ..later };
+        }
+        do_agree
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<BTreeMap<Slot, Kept>, DecodeError> {
+    let (mut all, mut reader) = (BTreeMap::new(), Reader::new(bytes, "journals of a root"));
+    while !reader.rest().is_empty() {
+        let slot = Slot(reader.u128()?);
+        let kept = match reader.u8()? {
+            0 => Kept::Unended(Unended {
+                known_as: reader.instance()?,
+                journal: Journal::decode(reader.bytes(JOURNALS_MAX_BYTES)?)?,
+                lacks_effect: false,
+                reached: None,
+            }),
+            kind @ (1 | 2) => {
+                let bytes = Bytes::copy_from_slice(reader.bytes(JOURNALS_MAX_BYTES)?);
+                Kept::Ended(CallResult { has_failed: kind == 2, bytes })
+            }
+            other => return Err(reader.invalid_value(other.into())),
+        };
+        all.insert(slot, kept);
+    }
+    Ok(all)
+}

@@ -1,0 +1,194 @@
+//! The journal of one attempt. The attempt first replays the journal that its instance was woken with, and
+//! records all answers, replayed or not.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use halfmoon_protocol::suspend::Reached;
+use halfmoon_wire::InstanceId;
+
+use super::kept::Unended;
+use super::{Asked, Journal, Journals, Kind, Recorded, Slot, first_entry};
+
+/// The most bytes of a callee's journal. Thousands of callees may run at once.
+const CALLEE_MAX_BYTES: usize = 256 * 1024;
+
+/// Records the answers of one attempt. When it is dropped, the tree keeps its journal.
+pub(crate) struct Recorder {
+    all: Rc<RefCell<Journals>>,
+    slot: Slot,
+    own: Unended,
+    max_bytes: usize,
+    /// The entries that are still to be replayed.
+    ahead: Bytes,
+    /// The operation that has no answer yet.
+    asked: Option<Asked>,
+    /// What is ahead once that operation is answered, if its answer is replayed.
+    ahead_after: Option<Bytes>,
+    /// The journal's bytes, entries and whether it was cut, before the transaction that is open (J2).
+    before_transaction: Option<(usize, u32, bool)>,
+}
+
+/// What the journal of a woken instance says about an operation.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum Replay {
+    /// The operation has to be carried out.
+    New,
+    /// The operation was done before. [`Recorder::answer_in`] finds its answer in this entry.
+    Entry(Bytes),
+    /// The function did something else at this place.
+    Differs { number: u32, recorded: Kind },
+}
+
+impl Recorder {
+    pub(crate) fn new(all: &Rc<RefCell<Journals>>, slot: Slot, known_as: InstanceId) -> Self {
+        let mut journals = all.borrow_mut();
+        journals.running += 1;
+        let ahead = journals.woken(slot).map(|woken| Bytes::copy_from_slice(&woken.journal.bytes));
+        let own_max = if slot == Slot::ROOT { usize::MAX } else { CALLEE_MAX_BYTES };
+
+        Self {
+            all: Rc::clone(all),
+            slot,
+            own: Unended {
+                known_as,
+                journal: Journal::default(),
+                lacks_effect: false,
+                reached: None,
+            },
+            max_bytes: journals.max_bytes.min(own_max),
+            ahead: ahead.unwrap_or_default(),
+            asked: None,
+            ahead_after: None,
+            before_transaction: None,
+        }
+    }
+
+    /// Notes that the function asks for an operation. `is_other_version` says whether a person has chosen
+    /// another version of the function. That one may read other objects than the journal has.
+    pub(crate) fn ask(&mut self, asked: Option<Asked>, is_other_version: bool) -> Replay {
+        let has_entry = |asked: &Asked| asked.kind != Kind::Join || self.is_in_transaction();
+        (self.asked, self.ahead_after) = (asked.filter(has_entry), None);
+        let Some(asked) = self.asked else { return Replay::New };
+
+        let mut entries = self.ahead.clone();
+        while let Ok((recorded, _, rest)) = first_entry(&entries) {
+            let rest = entries.slice_ref(rest);
+            if recorded.answers(asked) {
+                self.ahead_after = Some(rest);
+                return Replay::Entry(entries);
+            }
+            if is_other_version && recorded.kind.only_looks() {
+                entries = rest;
+            } else if is_other_version && asked.kind.only_looks() {
+                return Replay::New;
+            } else {
+                return Replay::Differs { number: self.own.journal.len, recorded: recorded.kind };
+            }
+        }
+
+        if !asked.kind.only_looks() {
+            self.ahead = Bytes::new();
+        }
+        Replay::New
+    }
+
+    /// The answer in an entry of [`Replay::Entry`].
+    pub(crate) fn answer_in(entry: &[u8]) -> Option<Recorded<'_>> {
+        first_entry(entry).ok().map(|(_, answer, _)| answer)
+    }
+
+    /// The first operation in the journal that the function has left out, when it ends.
+    pub(crate) fn left_out(&self, is_other_version: bool) -> Option<(u32, Kind)> {
+        let mut entries = &self.ahead[..];
+        while let Ok((recorded, _, rest)) = first_entry(entries) {
+            if !is_other_version || !recorded.kind.only_looks() {
+                return Some((self.own.journal.len, recorded.kind));
+            }
+            entries = rest;
+        }
+        None
+    }
+
+    /// Notes that the operation which was asked for may have an effect from now on.
+    pub(crate) const fn begin_effect(&mut self) {
+        self.own.lacks_effect = true;
+    }
+
+    /// The kind of the operation whose answer is to be recorded, if there is one.
+    pub(crate) fn asked(&self) -> Option<Kind> {
+        self.asked.map(|asked| asked.kind)
+    }
+
+    /// Whether a value of this length may fit into the journal.
+    pub(crate) const fn has_room_for(&self, len: usize) -> bool {
+        !self.own.journal.is_cut && self.own.journal.bytes.len() + len <= self.max_bytes
+    }
+
+    /// Records the answer to the operation that was asked for. `None`: the answer is too long.
+    pub(crate) fn record(&mut self, answer: Option<Recorded<'_>>) {
+        let Some(asked) = self.asked.take() else { return };
+        if let Some(ahead) = self.ahead_after.take() {
+            self.ahead = ahead;
+        }
+
+        let journal = &mut self.own.journal;
+        if (asked.kind, answer) == (Kind::Begin, Some(Recorded::Done)) {
+            self.before_transaction = Some((journal.bytes.len(), journal.len, journal.is_cut));
+        } else if answer == Some(Recorded::Committed) {
+            self.before_transaction = None;
+        }
+        journal.push(asked, answer, self.max_bytes);
+        self.own.lacks_effect = false;
+    }
+
+    /// Forgets the present run of a transaction's body, which does not count (J2).
+    pub(crate) fn forget_transaction(&mut self) {
+        self.own.lacks_effect = false;
+        self.asked = None;
+        self.cut_transaction();
+    }
+
+    fn cut_transaction(&mut self) {
+        if let Some((bytes, len, is_cut)) = self.before_transaction.take() {
+            let journal = &mut self.own.journal;
+            journal.bytes.truncate(bytes);
+            (journal.len, journal.is_cut) = (len, is_cut);
+        }
+    }
+
+    pub(crate) const fn is_in_transaction(&self) -> bool {
+        self.before_transaction.is_some()
+    }
+
+    /// The slot of the next callee. `None`: a transaction is open, so the call is an ordinary entry (J3).
+    pub(crate) fn next_callee(&self) -> Option<Slot> {
+        (!self.is_in_transaction()).then(|| self.slot.callee(self.own.journal.calls))
+    }
+
+    /// Notes how far the attempt of a root has come in the log.
+    pub(crate) const fn note_reached(&mut self, reached: Option<Reached>) {
+        self.own.reached = reached;
+    }
+
+    /// The encoded journals of a root at a wait. `None`: they are too long.
+    pub(crate) fn encode_at_wait(&self) -> Option<Vec<u8>> {
+        self.all.borrow().encode(&Unended { lacks_effect: false, ..self.own.clone() })
+    }
+}
+
+impl Drop for Recorder {
+    fn drop(&mut self) {
+        self.cut_transaction();
+        let mut all = self.all.borrow_mut();
+        all.running -= 1;
+
+        // An attempt that has not replayed all entries has done nothing beyond them.
+        let journal = match all.woken(self.slot).filter(|_| !self.ahead.is_empty()) {
+            Some(woken) => woken.journal.clone(),
+            None => std::mem::take(&mut self.own.journal),
+        };
+        all.keep(self.slot, Unended { journal, ..self.own });
+    }
+}

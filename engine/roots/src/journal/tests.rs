@@ -1,0 +1,199 @@
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use halfmoon_protocol::call::{Ended, Point, Status};
+use halfmoon_protocol::suspend::Reached;
+use halfmoon_wire::{InstanceId, RunId};
+
+use super::*;
+
+const ROOT: InstanceId = InstanceId(1);
+const REACHED: Reached = Reached { run: RunId(1), place: 1, is_before_step: false };
+
+type Shared = Rc<RefCell<Journals>>;
+
+fn read(key: u8) -> Asked {
+    Asked::of(&Operation::Read { table: "t".to_owned(), key: vec![key] }, None).unwrap()
+}
+
+fn write(key: u8) -> Asked {
+    Asked::of(&Operation::Write { table: "t".to_owned(), key: vec![key], value: None }, None)
+        .unwrap()
+}
+
+const fn plain(kind: Kind) -> Asked {
+    Asked { kind, names: 0 }
+}
+
+fn woken_with(journals: &[u8]) -> Shared {
+    let all = Shared::default();
+    all.borrow_mut().begin_attempt(RunId(1), journals, JOURNALS_MAX_BYTES).unwrap();
+    all
+}
+
+fn attempt(all: &Shared, operations: &[(Asked, Recorded<'_>)]) -> Recorder {
+    let mut recorder = Recorder::new(all, Slot::ROOT, ROOT);
+    recorder.note_reached(Some(REACHED));
+    go_on(&mut recorder, operations);
+    recorder
+}
+
+fn go_on(recorder: &mut Recorder, operations: &[(Asked, Recorded<'_>)]) {
+    for (asked, answer) in operations {
+        recorder.ask(Some(*asked), false);
+        recorder.record(Some(*answer));
+    }
+}
+
+/// The journals of a root that was suspended and woken.
+fn after_wake(all: &Shared) -> Option<Shared> {
+    all.borrow().of_failed().map(|(journals, _)| woken_with(&journals))
+}
+
+/// Asserts that the journal answers an operation like this.
+fn assert_replays(
+    recorder: &mut Recorder,
+    asked: Asked,
+    is_other_version: bool,
+    answer: Recorded<'_>,
+) {
+    let Replay::Entry(entry) = recorder.ask(Some(asked), is_other_version) else {
+        panic!("{asked:?} is not replayed");
+    };
+    assert_eq!(Recorder::answer_in(&entry), Some(answer));
+    recorder.record(Some(answer));
+}
+
+#[test]
+fn a_woken_root_gets_the_answers_of_its_longest_attempt() {
+    let all = woken_with(&[]);
+    let operations = [(read(1), Recorded::Value(b"old")), (write(1), Recorded::Done)];
+    drop(attempt(&all, &operations));
+    drop(attempt(&all, &operations[..1]));
+
+    let all = after_wake(&all).unwrap();
+    // An attempt that fails during the replay loses nothing.
+    drop(attempt(&all, &[]));
+    let all = after_wake(&all).unwrap();
+    let mut woken = attempt(&all, &[]);
+    for (asked, answer) in operations {
+        assert!(woken.left_out(false).is_some());
+        assert_replays(&mut woken, asked, false, answer);
+    }
+    assert_eq!((woken.left_out(false), woken.ask(Some(write(2)), false)), (None, Replay::New));
+}
+
+#[test]
+fn journals_are_not_whole_until_an_attempt_gets_past_an_unanswered_write() {
+    let all = woken_with(&[]);
+    let mut first = attempt(&all, &[]);
+    first.ask(Some(write(1)), false);
+    first.begin_effect();
+    assert!(after_wake(&all).is_none(), "the function still runs");
+    drop(first);
+
+    drop(attempt(&all, &[]));
+    assert!(after_wake(&all).is_none());
+    drop(attempt(&all, &[(write(1), Recorded::Done)]));
+    assert!(after_wake(&all).is_some());
+}
+
+#[test]
+fn journals_that_contradict_each_other_or_lack_a_value_are_not_whole() {
+    let all = woken_with(&[]);
+    drop(attempt(&all, &[(write(1), Recorded::Done)]));
+    drop(attempt(&all, &[(read(1), Recorded::Absent), (read(2), Recorded::Absent)]));
+    assert!(after_wake(&all).is_none());
+
+    let (all, operations) = (woken_with(&[]), [(read(1), Recorded::Value(&[0; 100]))]);
+    for (max_bytes, is_whole) in [(99, false), (200, true)] {
+        all.borrow_mut().begin_attempt(RunId(1), &[], max_bytes).unwrap();
+        drop(attempt(&all, &operations));
+        assert_eq!(after_wake(&all).is_some(), is_whole);
+    }
+}
+
+#[test]
+fn only_the_run_of_a_transaction_that_has_committed_is_replayed() {
+    let (begin, end) =
+        ((plain(Kind::Begin), Recorded::Done), (plain(Kind::End), Recorded::Committed));
+    let committed = [begin, (read(1), Recorded::Value(b"new")), end];
+
+    let all = woken_with(&[]);
+    let mut recorder = attempt(&all, &[begin, (read(1), Recorded::Value(b"old"))]);
+    recorder.forget_transaction();
+    go_on(&mut recorder, &committed);
+    go_on(&mut recorder, &[begin, (read(2), Recorded::Absent)]);
+    drop(recorder);
+
+    let all = after_wake(&all).unwrap();
+    let mut woken = attempt(&all, &[]);
+    committed
+        .into_iter()
+        .for_each(|(asked, answer)| assert_replays(&mut woken, asked, false, answer));
+    assert_eq!(woken.ask(Some(begin.0), false), Replay::New);
+}
+
+#[test]
+fn a_callee_goes_on_under_its_id_unless_it_has_ended() {
+    let (all, call) = (woken_with(&[]), (plain(Kind::Call), Recorded::Begun));
+    drop(attempt(&all, &[call, call]));
+    let [ended, unended] = [0, 1].map(|number| Slot::ROOT.callee(number));
+    for slot in [ended, unended] {
+        go_on(&mut Recorder::new(&all, slot, InstanceId(9)), &[(write(1), Recorded::Done)]);
+    }
+    let end =
+        Ended { status: Status::Failed, result: b"no".to_vec().into(), point: Point::default() };
+    all.borrow_mut().note_end(ended, &end);
+
+    let all = after_wake(&all).unwrap();
+    let result = CallResult { has_failed: true, bytes: b"no"[..].into() };
+    assert_eq!(all.borrow().woken_result(ended), Some(result));
+    assert_eq!(all.borrow().woken_id(unended), Some(InstanceId(9)));
+    assert_replays(
+        &mut Recorder::new(&all, unended, InstanceId(9)),
+        write(1),
+        false,
+        Recorded::Done,
+    );
+}
+
+#[test]
+fn only_a_chosen_version_may_read_other_objects_and_none_may_write_others() {
+    let all = woken_with(&[]);
+    let reads = [(read(1), Recorded::Absent), (read(2), Recorded::Value(b"2"))];
+    drop(attempt(&all, &[reads[0], reads[1], (write(1), Recorded::Done), reads[0]]));
+    let all = after_wake(&all).unwrap();
+    let mut woken = attempt(&all, &[]);
+
+    assert_eq!(
+        woken.ask(Some(read(3)), false),
+        Replay::Differs { number: 0, recorded: Kind::Read }
+    );
+    assert_eq!(woken.ask(Some(read(3)), true), Replay::New);
+    assert_replays(&mut woken, read(2), true, Recorded::Value(b"2"));
+    assert!(matches!(
+        woken.ask(Some(write(2)), true),
+        Replay::Differs { recorded: Kind::Write, .. }
+    ));
+    assert_replays(&mut woken, write(1), true, Recorded::Done);
+    assert_eq!((woken.left_out(true), woken.left_out(false)), (None, Some((2, Kind::Read))));
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    use halfmoon_wire::broken::{self, Broken};
+    let bugs: [(Broken, fn()); 2] = [
+        (Broken::JournalOfLastAttempt, a_woken_root_gets_the_answers_of_its_longest_attempt),
+        (
+            Broken::JournalLacksWrite,
+            journals_are_not_whole_until_an_attempt_gets_past_an_unanswered_write,
+        ),
+    ];
+    for (bug, test) in bugs {
+        broken::set(Some(bug));
+        let passed = std::panic::catch_unwind(test).is_ok();
+        broken::set(None);
+        assert!(!passed, "{bug:?} is not found");
+    }
+}

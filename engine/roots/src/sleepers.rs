@@ -1,0 +1,113 @@
+//! The suspended roots of the cluster, or *sleepers*. They are objects of the [wait table](wait), and belong
+//! to no engine. Every engine wakes them, so an engine that dies needs no takeover for them.
+//!
+//! An engine's memory does not grow with their number. It has the table's keys that the log still has
+//! (`keys`), one page of each queue (`pages`), and counts (`census`).
+
+mod callers;
+mod census;
+mod keys;
+mod leftovers;
+mod pages;
+mod requests;
+mod show;
+mod wakers;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use halfmoon_protocol::Attempt;
+use halfmoon_protocol::suspend::{self, Asleep, Suspension};
+use halfmoon_wire::payload::Entry;
+use halfmoon_wire::wait::{self, Failures};
+use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
+
+use crate::engine::Engine;
+use crate::horizons::Horizon;
+use crate::manifest::Version;
+use crate::names::{DEFAULT_NAMESPACE, FunctionName};
+use crate::ops::EngineOps;
+use crate::session::Halt;
+use crate::sync::Notify;
+pub(crate) use callers::{Callers, keep_caller};
+use census::Census;
+use keys::LogKeys;
+use leftovers::Leftovers;
+use pages::Pages;
+pub(crate) use requests::{cancel, resolve, resume};
+pub(crate) use show::{counts, list, status};
+pub(crate) use wakers::serve;
+
+/// What an engine knows of the sleepers.
+#[derive(Default)]
+pub(crate) struct Sleepers {
+    keys: RefCell<LogKeys>,
+    pages: RefCell<Pages>,
+    census: RefCell<Census>,
+    pub(crate) callers: RefCell<Callers>,
+    pub(crate) leftovers: RefCell<Leftovers>,
+    /// Tells the task that wakes roots that there may be something to do.
+    changed: Notify,
+}
+
+/// A look at the wait table, as it is at the end of the applied log. It holds the log from there on.
+pub(crate) struct Look {
+    ops: EngineOps,
+    held: Horizon,
+}
+
+impl Sleepers {
+    /// Applies a record that writes to the wait table.
+    pub(crate) fn apply(&self, engine: &Engine, record: RecordRef<'_>) {
+        let Ok(entry) = Entry::decode(record.payload()) else { return };
+        let is_own = record.origin().engine == engine.me.engine;
+
+        for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE) {
+            let (key, exists) = (&object.key[..], value.is_some());
+            if !matches!(key.first(), Some(&(wait::DUE | wait::MARK | wait::WATCH))) {
+                continue;
+            }
+            self.keys.borrow_mut().note(key, exists, record.seq());
+            self.pages.borrow_mut().note(key, exists, is_own, record.time_ns());
+            self.census.borrow_mut().note(engine, key, exists);
+        }
+        self.changed.notify();
+    }
+
+    /// Notes that a root has ended, or was suspended. Its callers here may have to be told.
+    pub(crate) fn note_end_of_run(&self, root: InstanceId) {
+        if self.callers.borrow_mut().note_end_of_run(root) {
+            self.changed.notify();
+        }
+    }
+}
+
+impl Look {
+    pub(crate) fn new(engine: &Rc<Engine>) -> Self {
+        let ops = EngineOps::new(Rc::clone(engine), Rc::default());
+        Self { ops, held: engine.hold(engine.log.applied()) }
+    }
+
+    fn at(&self) -> SeqNum {
+        self.held.get()
+    }
+
+    /// Reads the image of a root, if the root is suspended.
+    pub(crate) async fn find(&self, root: InstanceId) -> Result<Option<Asleep>, Halt> {
+        Box::pin(suspend::find(&self.ops, root, self.at())).await
+    }
+}
+
+/// What this engine adds to the image of an attempt's root, except for the journals.
+pub(crate) fn suspension(
+    engine: &Engine,
+    attempt: &Attempt<EngineOps>,
+    failures: Failures,
+) -> Suspension {
+    let (registry, identity) = (engine.registry.borrow(), attempt.identity());
+    let name = FunctionName::parse(&identity.function, DEFAULT_NAMESPACE).ok();
+    // A detached root may run a binary that was replaced before it began.
+    let own = name.and_then(|name| registry.deployment_of(&name, Version(identity.version)));
+    let needs = own.into_iter().chain(registry.deployment_at(attempt.declared_at())).collect();
+    Suspension { engine: engine.me.engine, needs, journals: Vec::new(), failures }
+}

@@ -1,0 +1,261 @@
+//! The keys of the wait table that an engine has to act on next: one *page* of each queue that has times, and
+//! one of the marks. Nothing here waits, or knows the engine.
+//!
+//! - K1. A page has all keys of its queue before some key. It learns of them from the log. If it overflows,
+//!   it drops its last keys.
+//! - K2. A page is filled from that key on, and never from the first one again. The state store is slow at
+//!   skipping deleted keys.
+//! - K3. An engine acts at once on the keys that it has written itself, and a little later on all others.
+
+use std::collections::BTreeMap;
+
+use halfmoon_client::RangePage;
+use halfmoon_wire::NodeId;
+use halfmoon_wire::wait::{self, Due, Queue, State};
+
+use super::keys::end_of;
+
+/// The most keys of a page.
+const PAGE_KEYS_MAX: usize = 1024;
+
+/// How long an engine leaves a key to the engine that has written it, in ns.
+const OTHERS_AFTER_NS: u64 = 50_000_000;
+
+/// What the keys of a page are.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Topic {
+    /// The times of the roots in a queue.
+    Times(Queue),
+    Marks,
+}
+
+/// All pages of an engine.
+#[derive(Default)]
+pub(super) struct Pages {
+    pub(super) all: BTreeMap<Topic, Page>,
+    /// Whether every topic with keys has a page. A new one is then known to have no earlier keys.
+    pub(super) are_all_found: bool,
+}
+
+/// The first keys of a topic.
+pub(super) struct Page {
+    keys: BTreeMap<Vec<u8>, Plan>,
+    /// The page has all keys of its topic before this one (K1).
+    known_before: Vec<u8>,
+    /// The topic's keys end before this one.
+    end: Vec<u8>,
+    is_being_filled: bool,
+    /// The number of keys on which the engine acts now.
+    pub(super) under_way: usize,
+}
+
+/// When the engine acts on a key.
+#[derive(Clone, Copy)]
+struct Plan {
+    /// The time by the sequencer's clock, in ns since 1970.
+    at_ns: u64,
+    is_own: bool,
+    is_under_way: bool,
+    /// How often in a row acting on the key has failed.
+    failures: u32,
+}
+
+/// The keys of a page whose time has come.
+#[derive(Default, PartialEq, Eq, Debug)]
+pub(super) struct Ripe {
+    pub(super) keys: Vec<Vec<u8>>,
+    /// When to look at the page again, if nothing changes before.
+    pub(super) next_ns: Option<u64>,
+}
+
+impl Topic {
+    /// The topic of a key. `None`: no engine acts on it by itself.
+    pub(super) fn of(key: &[u8]) -> Option<Self> {
+        match Due::parse(key) {
+            Some(Due { queue, .. }) => (queue.state != State::Parked).then_some(Self::Times(queue)),
+            None => key.starts_with(&[wait::MARK]).then_some(Self::Marks),
+        }
+    }
+
+    fn prefix(self) -> Vec<u8> {
+        match self {
+            Self::Times(queue) => queue.prefix(),
+            Self::Marks => vec![wait::MARK],
+        }
+    }
+}
+
+impl Pages {
+    /// The page of a topic, which is made if there is none.
+    pub(super) fn of(&mut self, topic: Topic) -> &mut Page {
+        self.all.entry(topic).or_insert_with(|| {
+            let (first, end) = (topic.prefix(), end_of(&topic.prefix()));
+            let known_before = if self.are_all_found { end.clone() } else { first };
+            Page { keys: BTreeMap::new(), known_before, end, is_being_filled: false, under_way: 0 }
+        })
+    }
+
+    /// Notes a write of the log, whose record has this timestamp.
+    pub(super) fn note(&mut self, key: &[u8], exists: bool, is_own: bool, written_ns: u64) {
+        let Some(page) = Topic::of(key).map(|topic| self.of(topic)) else { return };
+        if !exists {
+            page.keys.remove(key);
+        } else if *key < *page.known_before {
+            let at_ns = Due::parse(key).map_or(written_ns, |due| due.at_ns);
+            // A mark that is written again stays due.
+            page.keys.entry(key.to_vec()).or_insert(Plan::new(at_ns, is_own));
+            page.drop_surplus();
+        }
+    }
+}
+
+impl Plan {
+    const fn new(at_ns: u64, is_own: bool) -> Self {
+        let at_ns = if is_own { at_ns } else { at_ns.saturating_add(OTHERS_AFTER_NS) };
+        Self { at_ns, is_own, is_under_way: false, failures: 0 }
+    }
+}
+
+impl Page {
+    /// Begins to fill the page, if it is half empty and its topic may have more keys. Returns the range of
+    /// keys to list (K2).
+    pub(super) fn begin_fill(&mut self) -> Option<(Vec<u8>, Vec<u8>)> {
+        let is_short = self.keys.len() < PAGE_KEYS_MAX / 2 && self.known_before < self.end;
+        let begins = is_short && !self.is_being_filled;
+        self.is_being_filled |= begins;
+        begins.then(|| (self.known_before.clone(), self.end.clone()))
+    }
+
+    /// Ends the filling with the keys from `from` on, as they are now. `None`: they were not listed.
+    pub(super) fn fill(&mut self, from: &[u8], listed: Option<RangePage>, me: NodeId) {
+        self.is_being_filled = false;
+        // The page may have overflowed meanwhile. Then the list does not continue it.
+        let Some(listed) = listed.filter(|_| self.known_before == from) else { return };
+
+        for key in listed.keys {
+            let plan = Due::parse(&key).map(|due| Plan::new(due.at_ns, due.engine == me));
+            self.keys.insert(key, plan.unwrap_or(Plan::new(0, false)));
+        }
+        self.known_before = listed.end;
+        self.drop_surplus();
+    }
+
+    fn drop_surplus(&mut self) {
+        while self.keys.len() > PAGE_KEYS_MAX
+            && let Some((last, _)) = self.keys.pop_last()
+        {
+            self.known_before = last;
+        }
+    }
+
+    /// Takes up to `max` keys whose time has come. The engine's own keys come first. The others begin at a
+    /// random one, so that engines seldom take the same.
+    pub(super) fn take_ripe(&mut self, now_ns: u64, max: usize, random: usize) -> Ripe {
+        let (mut own, mut others, mut next_ns) = (Vec::new(), Vec::new(), None::<u64>);
+        for (key, plan) in self.keys.iter_mut().filter(|(_, plan)| !plan.is_under_way) {
+            if plan.at_ns > now_ns {
+                next_ns = Some(next_ns.map_or(plan.at_ns, |next_ns| next_ns.min(plan.at_ns)));
+                // All later keys have later times.
+                if Due::parse(key)
+                    .is_some_and(|due| due.at_ns > now_ns && Some(due.at_ns) >= next_ns)
+                {
+                    break;
+                }
+            } else if plan.is_own {
+                own.push((key, plan));
+            } else {
+                others.push((key, plan));
+            }
+            if own.len() > max {
+                break;
+            }
+        }
+
+        let first = random.checked_rem(others.len()).unwrap_or(0);
+        others.rotate_left(first);
+        if own.len() + others.len() > max {
+            next_ns = Some(now_ns);
+        }
+
+        let mut keys = Vec::new();
+        for (key, plan) in own.into_iter().chain(others).take(max) {
+            plan.is_under_way = true;
+            keys.push(key.clone());
+        }
+        self.under_way += keys.len();
+        Ripe { keys, next_ns }
+    }
+
+    /// Notes that the engine has acted on a key. If the key is still there, the engine acts on it again at
+    /// the time that `again` returns for the number of its tries.
+    pub(super) fn finish(&mut self, key: &[u8], again: impl FnOnce(u32) -> u64) {
+        self.under_way -= 1;
+        if let Some(plan) = self.keys.get_mut(key).filter(|plan| plan.is_under_way) {
+            plan.failures = plan.failures.saturating_add(1);
+            (plan.at_ns, plan.is_under_way) = (again(plan.failures), false);
+        }
+    }
+
+    /// The time of the first root, if the page has times.
+    pub(super) fn first_ns(&self) -> Option<u64> {
+        Due::parse(self.keys.first_key_value()?.0).map(|due| due.at_ns)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use halfmoon_wire::InstanceId;
+
+    use super::*;
+
+    const ME: NodeId = NodeId(1);
+
+    fn key(at_ns: u64, engine: NodeId) -> Vec<u8> {
+        Due { queue: queue(), at_ns, root: InstanceId(at_ns.into()), engine }.key()
+    }
+
+    fn queue() -> Queue {
+        Queue::of(State::Waiting, "ns.f")
+    }
+
+    fn found() -> Pages {
+        Pages { are_all_found: true, ..Pages::default() }
+    }
+
+    #[test]
+    fn the_keys_of_other_engines_are_ripe_a_little_later() {
+        let mut pages = found();
+        pages.note(&key(10, NodeId(2)), true, false, 0);
+        pages.note(&key(20, ME), true, true, 0);
+        let page = pages.of(Topic::Times(queue()));
+
+        assert_eq!(page.take_ripe(15, 9, 0), Ripe { keys: vec![], next_ns: Some(20) });
+        let later_ns = 10 + OTHERS_AFTER_NS;
+        assert_eq!(
+            page.take_ripe(20, 9, 0),
+            Ripe { keys: vec![key(20, ME)], next_ns: Some(later_ns) }
+        );
+        assert_eq!(page.take_ripe(later_ns, 9, 0).keys, [key(10, NodeId(2))]);
+
+        page.finish(&key(20, ME), |tries| later_ns + u64::from(tries));
+        assert_eq!(page.take_ripe(later_ns, 9, 0).next_ns, Some(later_ns + 1));
+    }
+
+    #[test]
+    fn a_page_that_overflows_lists_the_dropped_keys_again_and_no_earlier_ones() {
+        let mut pages = found();
+        let all: Vec<_> = (0..PAGE_KEYS_MAX as u64 + 2).map(|at_ns| key(at_ns, ME)).collect();
+        all.iter().rev().for_each(|key| pages.note(key, true, true, 0));
+        assert_eq!(pages.of(Topic::Times(queue())).begin_fill(), None);
+
+        let (kept, dropped) = all.split_at(PAGE_KEYS_MAX);
+        kept.iter().for_each(|key| pages.note(key, false, true, 0));
+        let page = pages.of(Topic::Times(queue()));
+        let (from, end) = page.begin_fill().unwrap();
+        assert_eq!(from, dropped[0]);
+
+        page.fill(&from, Some(RangePage { keys: dropped.to_vec(), end }), ME);
+        assert_eq!(page.take_ripe(u64::MAX, 9, 0).keys, dropped);
+        assert_eq!(page.begin_fill(), None);
+    }
+}

@@ -1,0 +1,169 @@
+//! Describes suspended roots to people: what each one waits for, and until when.
+
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::join_all;
+use halfmoon_api::status::Suspended;
+use halfmoon_protocol::Stop;
+use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
+
+use super::Look;
+use super::keys::{self, end_of};
+use super::pages::Topic;
+use crate::command::{Filter, ListedRoot, Retry, RootStatus, State};
+use crate::engine::Engine;
+use crate::names::{DEFAULT_NAMESPACE, FunctionName};
+use crate::roots::Limits;
+use crate::session::Halt;
+
+/// The most images that are read at once for a list. Each may have some MiB.
+const IMAGES_AT_ONCE: usize = 16;
+
+/// The most bytes of a key that are shown.
+const KEY_SHOWN_MAX: usize = 64;
+
+/// The state of the root with this image.
+pub(crate) fn status(engine: &Engine, image: &Image) -> RootStatus {
+    let (function, failures) = (image.init.function.clone(), &image.carried.failures);
+    let (attempts, error) = (failures.attempts, failures.error.clone());
+    let now_ns = engine.log.sequencer_time_ns().unwrap_or(image.now_ns);
+    let ms_until = |at_ns: u64| at_ns.saturating_sub(now_ns) / 1_000_000;
+
+    match &image.rest {
+        Rest::Waiting { objects, deadline_ns } => {
+            let objects: Vec<String> = objects.iter().map(describe_object).collect();
+            let what = match (&objects[..], deadline_ns) {
+                ([], Some(_)) => "sleeps".to_owned(),
+                ([], None) => "waits until it is cancelled".to_owned(),
+                _ => format!("waits for {}", objects.join(" or ")),
+            };
+            RootStatus::Waiting { function, what, next_in_ms: deadline_ns.map(ms_until) }
+        }
+        Rest::Retrying { at_ns } => {
+            let end_ns = limits(engine, &function).end_ns(failures.first_ns);
+            let (next_in_ms, ends_in_ms) = (Some(ms_until(*at_ns)), end_ns.map(ms_until));
+            RootStatus::Retrying(Retry {
+                function: Some(function),
+                attempts,
+                error,
+                next_in_ms,
+                ends_in_ms,
+            })
+        }
+        Rest::Parked | Rest::SetAside => RootStatus::Parked { function, attempts, error },
+    }
+}
+
+fn limits(engine: &Engine, function: &str) -> Limits {
+    let name = FunctionName::parse(function, DEFAULT_NAMESPACE);
+    name.map_or(Limits::of(None), |name| Limits::declared(engine, &name))
+}
+
+fn describe_object(object: &halfmoon_protocol::Object) -> String {
+    let shown = &object.key[..object.key.len().min(KEY_SHOWN_MAX)];
+    format!("{:?} in {}", String::from_utf8_lossy(shown), object.table)
+}
+
+/// How many roots of the cluster are suspended.
+pub(crate) fn counts(engine: &Engine) -> Suspended {
+    let metrics = &engine.metrics;
+    let pages = engine.sleepers.pages.borrow();
+    let times = pages.all.iter().filter(|(topic, _)| **topic != Topic::Marks);
+    let first_ns = times.filter_map(|(_, page)| page.first_ns()).min().unwrap_or(u64::MAX);
+
+    Suspended {
+        waiting: metrics.suspended_waiting.load(Ordering::Relaxed),
+        retrying: metrics.suspended_retrying.load(Ordering::Relaxed),
+        parked: metrics.suspended_parked.load(Ordering::Relaxed),
+        counted: engine.sleepers.census.borrow().is_complete(),
+        backlog_ms: engine.log.sequencer_time_ns().unwrap_or(0).saturating_sub(first_ns)
+            / 1_000_000,
+    }
+}
+
+/// The suspended roots that pass a filter: one more than its limit, if there are that many. Parked roots are
+/// chosen first, and within a function those that are due first.
+pub(crate) async fn list(engine: &Rc<Engine>, filter: &Filter) -> Result<Vec<ListedRoot>, Halt> {
+    let mut chosen = Vec::new();
+    for state in wait::State::ALL.into_iter().rev() {
+        if filter.states.contains(&listed_state(state)) && keys::can_be_listed(engine) {
+            choose(engine, filter, state, &mut chosen).await?;
+        }
+    }
+    chosen.truncate(filter.limit + 1);
+
+    let mut listed = Vec::new();
+    for some in chosen.chunks(IMAGES_AT_ONCE) {
+        let look = Look::new(engine);
+        for found in join_all(some.iter().map(|due| look.find(due.root))).await {
+            listed.extend(found?.map(|asleep| describe(engine, &asleep.image)));
+        }
+    }
+    Ok(listed)
+}
+
+/// Adds the keys of the roots in one state that pass a filter, until there are more than its limit.
+async fn choose(
+    engine: &Engine,
+    filter: &Filter,
+    state: wait::State,
+    chosen: &mut Vec<Due>,
+) -> Result<(), Halt> {
+    let names = engine
+        .registry
+        .borrow()
+        .functions()
+        .map(|function| function.name.clone())
+        .collect::<Vec<_>>();
+    let names = names.iter().filter(|name| filter.includes(name));
+    let wanted: std::collections::BTreeSet<_> =
+        names.map(|name| Queue::of(state, &name.to_string())).collect();
+
+    let mut from = vec![wait::DUE, state as u8];
+    let end = end_of(&from);
+    while from < end && chosen.len() <= filter.limit {
+        let page = keys::list(engine, &from, &end).await.map_err(Stop::Ops)?;
+        from = page.end;
+        for due in page.keys.iter().filter_map(|key| Due::parse(key)) {
+            if wanted.contains(&due.queue) {
+                chosen.push(due);
+            } else {
+                from = from.max(end_of(&due.queue.prefix()));
+            }
+        }
+    }
+    Ok(())
+}
+
+const fn listed_state(state: wait::State) -> State {
+    match state {
+        wait::State::Waiting => State::Waiting,
+        wait::State::Retrying => State::Retrying,
+        wait::State::Parked => State::Parked,
+    }
+}
+
+fn describe(engine: &Engine, image: &Image) -> ListedRoot {
+    // A detached root has no time in its seed.
+    let began_ns = image.init.seed.map(|seed| seed.began_ns).filter(|began_ns| *began_ns > 0);
+    let now_ns = engine.log.sequencer_time_ns().unwrap_or(0);
+    let mut listed = ListedRoot {
+        id: image.init.root.to_string(),
+        state: listed_state(image.due().queue.state),
+        function: Some(image.init.function.clone()),
+        age_ms: now_ns.saturating_sub(began_ns.unwrap_or(image.now_ns)) / 1_000_000,
+        attempts: image.carried.failures.attempts,
+        error: Some(image.carried.failures.error.clone()),
+        engine: image.engine.0,
+        ..ListedRoot::default()
+    };
+
+    let status = status(engine, image);
+    if let RootStatus::Waiting { what, next_in_ms, .. } = status {
+        (listed.error, listed.next_in_ms) = (Some(what), next_in_ms);
+    } else if let RootStatus::Retrying(retry) = status {
+        (listed.next_in_ms, listed.ends_in_ms) = (retry.next_in_ms, retry.ends_in_ms);
+    }
+    listed
+}

@@ -1,0 +1,240 @@
+//! Wakes the roots whose time has come, and those that watch an object with a mark. An engine wakes a root
+//! only while the root's function has room here. So a backlog stays on disk.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::join_all;
+use halfmoon_protocol::suspend::{self, Reason, Woke};
+use halfmoon_protocol::{Stop, watch};
+use halfmoon_wire::wait::{self, Due, Queue, State};
+use halfmoon_wire::{InstanceId, SeqNum, broken};
+
+use super::keys::{can_be_listed, end_of, list, list_patiently};
+use super::pages::Topic;
+use super::{Look, callers, census};
+use crate::engine::Engine;
+use crate::metrics::count;
+use crate::names::{DEFAULT_NAMESPACE, FunctionName};
+use crate::roots;
+use crate::session::Halt;
+
+/// The most keys of one page on which an engine acts at once.
+const UNDER_WAY_MAX: usize = 64;
+
+/// No root of a function is woken while this many of its roots have seats, or wait for one.
+const AWAKE_MAX: usize = 1024;
+
+/// The most watchers of one object that are woken at once.
+const WATCHERS_AT_ONCE: usize = 16;
+
+/// How soon the engine looks again if a function has no room, or the engine is not ready, in ns.
+const SOON_NS: u64 = 10_000_000;
+
+/// How often the engine looks at the least, in ns. Its idea of the sequencer's time may change at any moment.
+const LOOK_EVERY_NS: u64 = 250_000_000;
+
+/// The functions of the queues, as far as they were looked up.
+type Names = BTreeMap<Queue, FunctionName>;
+
+/// Wakes roots for as long as the engine lives.
+pub(crate) async fn serve(engine: Rc<Engine>) {
+    let (sleepers, executor) = (&engine.sleepers, &engine.executor);
+    while !engine.is_caught_up() {
+        executor.sleep(SOON_NS).await;
+    }
+    executor.spawn_reserved(survey(Rc::clone(&engine))).map(drop).ok();
+
+    let (mut names, mut tidy_ns) = (Names::new(), 0);
+    loop {
+        if executor.now_ns() >= tidy_ns {
+            tidy_ns = executor.now_ns() + LOOK_EVERY_NS;
+            sleepers.keys.borrow_mut().trim(engine.log.start());
+            sleepers.callers.borrow_mut().prune();
+            sleepers.leftovers.borrow_mut().stop_cancelled(&engine);
+            roots::relieve_log(&engine);
+        }
+
+        callers::tell(&engine);
+        let pause_ns = act_on_pages(&engine, &mut names);
+        let until_ns = tidy_ns.min(executor.now_ns().saturating_add(pause_ns));
+        executor.timeout_at(until_ns, sleepers.changed.notified()).await.ok();
+    }
+}
+
+/// Finds the queues that had roots before this engine started, and then counts the roots.
+async fn survey(engine: Rc<Engine>) {
+    while !can_be_listed(&engine) {
+        engine.executor.sleep(LOOK_EVERY_NS).await;
+    }
+
+    let sleepers = &engine.sleepers;
+    sleepers.pages.borrow_mut().of(Topic::Marks);
+    sleepers.changed.notify();
+
+    let (mut from, end) = (vec![wait::DUE], [wait::DUE, State::Parked as u8]);
+    while *from < *end.as_slice() {
+        let page = list_patiently(&engine, &from, &end).await;
+        from = page.end;
+        for due in page.keys.iter().filter_map(|key| Due::parse(key)) {
+            sleepers.pages.borrow_mut().of(Topic::Times(due.queue));
+            from = from.max(end_of(&due.queue.prefix()));
+        }
+        sleepers.changed.notify();
+    }
+
+    sleepers.pages.borrow_mut().are_all_found = true;
+    census::run(engine).await;
+}
+
+/// Starts a task for each key whose time has come, as far as there is room. Returns the time until there may
+/// be more to do, in ns.
+fn act_on_pages(engine: &Rc<Engine>, names: &mut Names) -> u64 {
+    let Some(now_ns) = engine.log.sequencer_time_ns().filter(|_| !engine.is_draining()) else {
+        return u64::MAX;
+    };
+    let (mut pause_ns, mut late_ns) = (u64::MAX, 0);
+
+    for (topic, page) in &mut engine.sleepers.pages.borrow_mut().all {
+        if let Some((from, end)) = page.begin_fill()
+            && engine.executor.spawn(fill(Rc::clone(engine), *topic, from.clone(), end)).is_err()
+        {
+            page.fill(&from, None, engine.me.engine);
+        }
+        late_ns = late_ns.max(page.first_ns().map_or(0, |first| now_ns.saturating_sub(first)));
+
+        let room = match topic {
+            Topic::Times(queue) => room_in(engine, *queue, names).min(UNDER_WAY_MAX),
+            Topic::Marks => UNDER_WAY_MAX,
+        };
+        let ripe = page.take_ripe(
+            now_ns,
+            room.saturating_sub(page.under_way),
+            engine.random.draw() as usize,
+        );
+        pause_ns = pause_ns.min(match ripe.next_ns {
+            Some(next_ns) if next_ns > now_ns => next_ns - now_ns,
+            Some(_) => SOON_NS,
+            None => u64::MAX,
+        });
+
+        for key in ripe.keys {
+            if engine.executor.spawn(act(Rc::clone(engine), *topic, key.clone())).is_err() {
+                page.finish(&key, |_| now_ns + LOOK_EVERY_NS);
+            }
+        }
+    }
+
+    engine.metrics.wake_backlog_seconds.store(late_ns / 1_000_000_000, Ordering::Relaxed);
+    pause_ns
+}
+
+/// How many more roots of a queue may be woken now.
+fn room_in(engine: &Engine, queue: Queue, names: &mut Names) -> usize {
+    let function = names.entry(queue).or_insert_with(|| {
+        let registry = engine.registry.borrow();
+        let mut names = registry.functions().map(|function| &function.name);
+        let found = names.find(|name| Queue::of(queue.state, &name.to_string()) == queue);
+        found.cloned().unwrap_or_else(|| FunctionName::or_unknown(None))
+    });
+    room_for(engine, function)
+}
+
+/// How many more roots of a function may be woken now.
+fn room_for(engine: &Engine, function: &FunctionName) -> usize {
+    let awake = engine.seats.of(function) + engine.queued(function);
+    if engine.seats.has_room_for(function) { AWAKE_MAX.saturating_sub(awake) } else { 0 }
+}
+
+async fn fill(engine: Rc<Engine>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
+    let listed = list_patiently(&engine, &from, &end).await;
+    engine.sleepers.pages.borrow_mut().of(topic).fill(&from, Some(listed), engine.me.engine);
+    engine.sleepers.changed.notify();
+}
+
+/// Acts on a key. If that succeeds, a record deletes the key, and so takes it off its page.
+async fn act(engine: Rc<Engine>, topic: Topic, key: Vec<u8>) {
+    let result = match Due::parse(&key) {
+        Some(due) => wake_at_time(&engine, due).await,
+        None => clear_mark(&engine, &key).await,
+    };
+    if let Err(stop) = &result {
+        tracing::info!(%stop, "a suspended call is not woken yet");
+    }
+
+    let now_ns = engine.log.sequencer_time_ns().unwrap_or(0);
+    let pause_ns = |tries| if result.is_ok() { SOON_NS } else { engine.backoff_ns(tries) };
+    engine.sleepers.pages.borrow_mut().of(topic).finish(&key, |tries| now_ns + pause_ns(tries));
+    engine.sleepers.changed.notify();
+}
+
+async fn wake_at_time(engine: &Rc<Engine>, due: Due) -> Result<(), Halt> {
+    let look = Look::new(engine);
+    match look.find(due.root).await?.filter(|asleep| asleep.image.due() == due) {
+        Some(asleep) => look.wake(engine, asleep, Reason::Due).await.map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Wakes the roots that were suspended before a mark, and then deletes the mark (V2 in the protocols).
+async fn clear_mark(engine: &Rc<Engine>, key: &[u8]) -> Result<(), Halt> {
+    let mark = wait::object(key.to_vec());
+    let marked_at = async |look: &Look| watch::marked_at(&look.ops, &mark, look.at()).await;
+    let Some(marked) = marked_at(&Look::new(engine)).await? else { return Ok(()) };
+    if broken!(UnmarkBeforeWake) {
+        let look = Look::new(engine);
+        watch::unmark(&look.ops, &mark, look.at()).await?;
+    }
+
+    let mut from = wait::watchers(key);
+    let end = end_of(&from);
+    while from != end {
+        let page = list(engine, &from, &end).await.map_err(Stop::Ops)?;
+        for keys in page.keys.chunks(WATCHERS_AT_ONCE) {
+            let roots = keys.iter().filter_map(|key| wait::watcher(key));
+            for is_awake in join_all(roots.map(|root| wake_watcher(engine, root, marked))).await {
+                if !is_awake? {
+                    return Ok(());
+                }
+            }
+        }
+        from = page.end;
+    }
+
+    let look = Look::new(engine);
+    if marked_at(&look).await? == Some(marked) {
+        watch::unmark(&look.ops, &mark, look.at()).await?;
+    }
+    Ok(())
+}
+
+/// Wakes a root if it was suspended before the position `marked`. Returns false if there is no room for it.
+async fn wake_watcher(engine: &Rc<Engine>, root: InstanceId, marked: SeqNum) -> Result<bool, Halt> {
+    let look = Look::new(engine);
+    let Some(asleep) = look.find(root).await?.filter(|asleep| asleep.since < marked) else {
+        return Ok(true);
+    };
+
+    let function = FunctionName::parse(&asleep.image.init.function, DEFAULT_NAMESPACE);
+    if function.is_ok_and(|function| room_for(engine, &function) == 0) {
+        return Ok(false);
+    }
+    look.wake(engine, asleep, Reason::Changed).await.map(|_| true)
+}
+
+impl Look {
+    /// Wakes a root that this look has found.
+    pub(super) async fn wake(
+        &self,
+        engine: &Engine,
+        asleep: suspend::Asleep,
+        reason: Reason,
+    ) -> Result<Woke, Halt> {
+        let woke = Box::pin(suspend::wake(&self.ops, asleep, reason)).await?;
+        if woke == Woke::Yes {
+            count(&engine.metrics.wakes_total);
+        }
+        Ok(woke)
+    }
+}

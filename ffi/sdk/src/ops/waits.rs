@@ -1,0 +1,266 @@
+//! Waits: for a time, or until an object changes. A call that waits takes no thread and no memory. When it
+//! goes on, its function runs from the first line again, and gets the answers that it got before.
+
+use std::time::{Duration, SystemTime};
+
+use halfmoon_channel::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES};
+use halfmoon_channel::wait::{self, CONDITIONS_MAX, digest};
+use halfmoon_channel::{Answer, Level, Operation, Refusal, TooLong};
+
+use super::{Ops, unexpected};
+#[cfg(feature = "async")]
+use crate::AsyncCtx;
+use crate::link::ready;
+use crate::{Ctx, Error, Result, Value};
+
+/// A condition of [`Ctx::wait`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Until<'a>(wait::Until<'a>);
+
+/// What has ended a wait before its deadline: the index of the condition, and the new value of its object.
+/// The value is `None` if the object was deleted.
+pub type Changed = (usize, Option<Value>);
+
+/// A call that makes up for something, if the function fails.
+pub(crate) struct Undo {
+    function: String,
+    input: Vec<u8>,
+}
+
+impl<'a> Until<'a> {
+    /// The object has another value than `seen`. `None` stands for an object that does not exist. The table
+    /// must be [watched](crate::Table::watched). A change that is undone at once may go unnoticed.
+    pub fn changed(
+        table: &'a str,
+        key: &'a (impl AsRef<[u8]> + ?Sized),
+        seen: Option<&[u8]>,
+    ) -> Self {
+        Self(wait::Until { table, key: key.as_ref(), seen: digest(seen) })
+    }
+
+    /// The object exists. This is the condition that a promise is resolved.
+    pub fn exists(table: &'a str, key: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
+        Self::changed(table, key, None)
+    }
+}
+
+/// A time in ns since 1970. An earlier time counts as 1970, and one after the year 2554 as that year.
+fn time_ns(time: SystemTime) -> u64 {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}
+
+fn encode_request(conditions: &[Until<'_>], deadline: Option<SystemTime>) -> Result<Vec<u8>> {
+    if conditions.len() > CONDITIONS_MAX {
+        let text = format!(
+            "a wait has {} conditions; at most {CONDITIONS_MAX} are allowed",
+            conditions.len()
+        );
+        return Err(Error::Refused { code: Refusal::TooLong, text });
+    }
+    for Until(wait::Until { table, key, .. }) in conditions {
+        let names = [
+            ("the table's name", table.len(), TABLE_NAME_MAX_BYTES),
+            ("the key", key.len(), KEY_MAX_BYTES),
+        ];
+        if let Some((what, len, limit)) = names.into_iter().find(|(_, len, limit)| len > limit) {
+            return Err(TooLong { what, len, limit }.into());
+        }
+    }
+
+    let conditions = conditions.iter().map(|until| until.0).collect();
+    Ok(wait::Request { conditions, deadline_ns: deadline.map(time_ns) }.encode())
+}
+
+impl Ops {
+    async fn after(&mut self, duration: Duration) -> Result<SystemTime> {
+        // Without the fence, the time would be that of the last step, which may be long ago.
+        self.fence().await?;
+        let duration_ns = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        let at_ns = self.now_ns().await?.saturating_add(duration_ns);
+        Ok(SystemTime::UNIX_EPOCH + Duration::from_nanos(at_ns))
+    }
+
+    async fn wait(
+        &mut self,
+        conditions: &[Until<'_>],
+        deadline: Option<SystemTime>,
+    ) -> Result<Option<Changed>> {
+        if !self.link.knows_waits() {
+            let text = "this engine is too old for functions that wait".to_owned();
+            return Err(Error::Refused { code: Refusal::NotAllowed, text });
+        }
+
+        let request = encode_request(conditions, deadline)?;
+        loop {
+            let Some(index) = self.ask_wait(&request).await? else { return Ok(None) };
+            let Some(Until(until)) = conditions.get(index) else {
+                return Err(unexpected("a wait", &Answer::Done));
+            };
+
+            // The change may have been undone since.
+            let value = self.read(until.table, until.key).await?;
+            if digest(value.as_deref()) != until.seen {
+                return Ok(Some((index, value)));
+            }
+        }
+    }
+
+    /// Returns the index of the condition that holds, or `None` at the deadline.
+    async fn ask_wait(&mut self, request: &[u8]) -> Result<Option<usize>> {
+        let payload = self.link.payload(request).await?;
+        let id = self.link.send_payload(payload, |request| Operation::Wait { request }).await?;
+        match self.link.answer(id).await {
+            Ok(Answer::Value(index)) if index.len() == 1 => Ok(Some(index[0].into())),
+            Ok(Answer::Absent) => Ok(None),
+            Ok(other) => Err(unexpected("a wait", &other)),
+            Err(Error::Refused { code: Refusal::Cancelled, .. }) => Err(Error::Cancelled),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn sleep(&mut self, duration: Duration) -> Result<()> {
+        let until = self.after(duration).await?;
+        self.wait(&[], Some(until)).await.map(drop)
+    }
+
+    async fn promise(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        deadline: Option<SystemTime>,
+    ) -> Result<Option<Value>> {
+        let changed = self.wait(&[Until::exists(table, key)], deadline).await?;
+        Ok(changed.and_then(|(_, value)| value))
+    }
+
+    fn undo(&mut self, function: &str, input: &[u8]) {
+        self.undos.push(Undo { function: function.to_owned(), input: input.to_vec() });
+    }
+
+    /// Calls the functions of `undo`, the last one first, because the function has failed. One that fails
+    /// does not keep the others from being called.
+    pub(crate) async fn undo_all(&mut self) -> Result<()> {
+        while let Some(Undo { function, input }) = self.undos.pop() {
+            match self.call(&function, &input).await {
+                Err(error) if error.is_of_attempt() => return Err(error),
+                Err(error) => self
+                    .link
+                    .log(Level::Error, &format!("{function} has undone nothing: {error}"))?,
+                Ok(_) => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Waits. Only a function that is declared with [`Function::waits`](crate::Function::waits) may wait, and not
+/// in a transaction, or while calls are not joined. Each wait may return [`Error::Cancelled`].
+impl Ctx {
+    /// The time that is `duration` from now, for a deadline. It is the same in every attempt. This costs one
+    /// record of the log.
+    pub fn after(&mut self, duration: Duration) -> Result<SystemTime> {
+        ready(self.ops.after(duration))
+    }
+
+    /// Waits for this long, or a little longer.
+    pub fn sleep(&mut self, duration: Duration) -> Result<()> {
+        ready(self.ops.sleep(duration))
+    }
+
+    /// Waits until one of up to 16 conditions holds. If several do, the first one counts. Returns `None` if
+    /// the deadline comes first. Without conditions, this sleeps until the deadline.
+    pub fn wait(
+        &mut self,
+        conditions: &[Until<'_>],
+        deadline: impl Into<Option<SystemTime>>,
+    ) -> Result<Option<Changed>> {
+        ready(self.ops.wait(conditions, deadline.into()))
+    }
+
+    /// Waits for a *promise*, an object of a [watched](crate::Table::watched) table that is written once.
+    /// Returns its value, or `None` if the deadline comes first. The promise stays until it is deleted.
+    pub fn promise(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        deadline: impl Into<Option<SystemTime>>,
+    ) -> Result<Option<Value>> {
+        ready(self.ops.promise(table, key.as_ref(), deadline.into()))
+    }
+
+    /// Gives a promise a value, unless it has one. Returns the value that it has now. Any function may do
+    /// this.
+    pub fn resolve(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<Vec<u8>> {
+        let (key, value) = (key.as_ref(), value.as_ref());
+        self.transaction(|txn| match txn.read(table, key)? {
+            Some(first) => Ok(first.to_vec()),
+            None => txn.write(table, key, value).map(|()| value.to_vec()),
+        })
+    }
+
+    /// Notes a call that makes up for what this function has just done. If this function returns an error,
+    /// such as [`Error::Cancelled`], these calls are made first, the last one first. Any function may do
+    /// this.
+    pub fn undo(&mut self, function: &str, input: impl AsRef<[u8]>) {
+        self.ops.undo(function, input.as_ref());
+    }
+}
+
+/// Waits.
+#[cfg(feature = "async")]
+impl AsyncCtx {
+    /// The time that is `duration` from now, for a deadline.
+    pub async fn after(&mut self, duration: Duration) -> Result<SystemTime> {
+        self.ops.after(duration).await
+    }
+
+    /// Waits for this long, or a little longer.
+    pub async fn sleep(&mut self, duration: Duration) -> Result<()> {
+        self.ops.sleep(duration).await
+    }
+
+    /// Waits until one of up to 16 conditions holds. Returns `None` if the deadline comes first.
+    pub async fn wait(
+        &mut self,
+        conditions: &[Until<'_>],
+        deadline: impl Into<Option<SystemTime>>,
+    ) -> Result<Option<Changed>> {
+        self.ops.wait(conditions, deadline.into()).await
+    }
+
+    /// Waits for a promise. Returns its value, or `None` if the deadline comes first.
+    pub async fn promise(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        deadline: impl Into<Option<SystemTime>>,
+    ) -> Result<Option<Value>> {
+        self.ops.promise(table, key.as_ref(), deadline.into()).await
+    }
+
+    /// Gives a promise a value, unless it has one. Returns the value that it has now.
+    pub async fn resolve(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<Vec<u8>> {
+        let (key, value) = (key.as_ref(), value.as_ref());
+        self.transaction(async |txn| match txn.read(table, key).await? {
+            Some(first) => Ok(first.to_vec()),
+            None => txn.write(table, key, value).await.map(|()| value.to_vec()),
+        })
+        .await
+    }
+
+    /// Notes a call that is made if this function returns an error.
+    pub fn undo(&mut self, function: &str, input: impl AsRef<[u8]>) {
+        self.ops.undo(function, input.as_ref());
+    }
+}

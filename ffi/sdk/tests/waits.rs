@@ -1,0 +1,104 @@
+//! Tests of functions that wait, with an engine in memory and its virtual clock.
+
+use std::time::Duration;
+
+use halfmoon::testing::{Ended, FakeEngine, FakeError, harness};
+use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Result, Table, Until};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+fn returned(bytes: &[u8]) -> Ended {
+    Ended::Returned(bytes.to_vec())
+}
+
+/// An engine with this function, which may wait. The function `note` appends its input to an object.
+fn engine_with(function: Function) -> std::io::Result<FakeEngine> {
+    let note = |ctx: &mut Ctx, input: &[u8]| {
+        let before = ctx.read("t", "notes")?.map(|notes| notes.to_vec()).unwrap_or_default();
+        ctx.write("t", "notes", [&before, input].concat()).map(|()| Vec::new())
+    };
+    let app = App::new().table("t").table(Table::new("w").watched());
+    harness(&app.function_with(function.waits()).function("note", note))
+}
+
+/// Notes `r` if it is not paid within three days. If it fails, it notes `2`, and then `1`.
+fn order(ctx: &mut Ctx, _: &[u8]) -> Result<Vec<u8>> {
+    ctx.undo("note", "1");
+    ctx.undo("note", "2");
+    let deadline = ctx.after(3 * DAY)?;
+    if ctx.promise("w", "p", deadline)?.is_none() {
+        ctx.call("note", "r")?;
+    }
+    Ok(ctx.promise("w", "p", None)?.ok_or("no deadline was given")?.to_vec())
+}
+
+#[test]
+fn an_order_reminds_once_and_ends_with_the_first_value_of_its_promise() {
+    let mut engine = engine_with(Function::new("f", order)).unwrap();
+    let call = engine.start("f", b"").unwrap();
+    engine.advance(2 * DAY).unwrap();
+    assert_eq!(engine.object("t", b"notes"), None);
+
+    engine.advance(30 * DAY).unwrap();
+    assert_eq!(engine.result(call), None);
+    engine.resolve("w", b"p", b"paid").unwrap();
+    engine.resolve("w", b"p", b"declined").unwrap();
+    assert_eq!(engine.result(call), Some(&returned(b"paid")));
+    assert_eq!(engine.object("t", b"notes"), Some(&b"r"[..]));
+    assert_eq!(engine.invoke("f", b"").unwrap(), returned(b"paid"));
+}
+
+#[test]
+fn a_cancelled_order_is_undone_from_its_last_step_on() {
+    let mut engine = engine_with(Function::new("f", order)).unwrap();
+    assert!(matches!(engine.invoke("f", b""), Err(FakeError::Waits)));
+
+    let call = engine.start("f", b"").unwrap();
+    engine.cancel(call).unwrap();
+    assert!(matches!(engine.result(call), Some(Ended::Failed(_))));
+    assert_eq!(engine.object("t", b"notes"), Some(&b"r21"[..]));
+}
+
+#[test]
+fn a_function_is_told_once_that_it_is_cancelled() {
+    let function = Function::new("f", |ctx, _| {
+        let is_told = matches!(ctx.sleep(DAY), Err(Error::Cancelled));
+        ctx.sleep(DAY).map(|()| vec![is_told.into()])
+    });
+    let mut engine = engine_with(function).unwrap();
+    let call = engine.start("f", b"").unwrap();
+    engine.cancel(call).unwrap();
+    engine.cancel(call).unwrap();
+    engine.advance(2 * DAY).unwrap();
+    assert_eq!(engine.result(call), Some(&returned(&[1])));
+}
+
+#[test]
+fn a_wait_returns_the_first_condition_that_holds() {
+    async fn watch(ctx: &mut AsyncCtx, _: &[u8]) -> Result<Vec<u8>> {
+        let conditions = [Until::exists("w", "a"), Until::changed("w", "b", Some(b"old"))];
+        let changed = ctx.wait(&conditions, None).await?;
+        Ok(format!("{:?}", changed.map(|(index, value)| (index, value.map(|value| value.len()))))
+            .into_bytes())
+    }
+
+    let mut engine = engine_with(Function::new_async("f", watch)).unwrap();
+    assert_eq!(engine.invoke("f", b"").unwrap(), returned(b"Some((1, None))"));
+
+    engine.set_object("w", b"b", b"old");
+    let call = engine.start("f", b"").unwrap();
+    engine.set_object("w", b"b", b"newer");
+    engine.resolve("w", b"a", b"").unwrap();
+    assert_eq!(engine.result(call), Some(&returned(b"Some((0, Some(0)))")));
+}
+
+#[test]
+fn a_wait_with_too_many_conditions_is_refused() {
+    let function = Function::new("f", |ctx, _| {
+        ctx.wait(&[Until::exists("w", "a"); 17], None).map(|_| Vec::new())
+    });
+    let Ended::Failed(error) = engine_with(function).unwrap().invoke("f", b"").unwrap() else {
+        panic!("the wait is not refused")
+    };
+    assert!(String::from_utf8_lossy(&error).contains("at most 16"));
+}

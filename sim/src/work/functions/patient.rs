@@ -1,0 +1,86 @@
+//! Clients of the roots that wait, or fail for long. They are clients of their own, so that the others keep
+//! their pace.
+
+use halfmoon_roots::command::{Cancelled, Command, Resolve, Resolved};
+use halfmoon_wire::InstanceId;
+
+use super::{Client, NO_FAULT};
+use crate::check::functions::Task;
+use crate::check::waits::PROMISES;
+use crate::random::Random;
+use crate::time::MILLI;
+use crate::work::programs::{BANK, Program, encode_number};
+
+/// The longest pause before a client turns to the next order, in ns.
+const NUDGE_WITHIN_NS: u64 = 40 * MILLI;
+
+const ONE_VALUE: &str = "a promise has the value that was acknowledged";
+
+/// Draws a root that is likely to be suspended.
+pub(super) fn draw_patient(random: &mut Random) -> (Program, Task) {
+    let mut below = |end: u64| u8::try_from(random.below(end)).unwrap_or(0);
+    match below(8) {
+        kind @ 0..4 => {
+            let (counter, table, ms) = (below(BANK.counters.into()), below(2), 1 + below(250));
+            (Program::Sleeper { counter, table, ms, is_flaky: kind < 2 }, Task::Sleeper { counter })
+        }
+        4 | 5 => (Program::Order { ms: below(30) * below(2) }, Task::Order),
+        _ => (Program::Listener { pause: below(256) >> below(6) }, Task::Listener),
+    }
+}
+
+impl Client {
+    /// Resolves the promises of the orders that run, or cancels them. An order is left alone once such a
+    /// request is acknowledged, so an order without a deadline never ends if the request is lost.
+    pub(super) async fn nudge_orders(mut self) {
+        loop {
+            let pause_ns = self.random.skewed(MILLI / 10..=NUDGE_WITHIN_NS);
+            self.engine.executor().sleep(pause_ns).await;
+
+            let nudged = || self.work.nudged.borrow();
+            let mut orders: Vec<_> = self.work.ledger.borrow().running(Task::Order).collect();
+            orders.retain(|order| !nudged().contains(order));
+            let Some(&(order, run)) = self.random.pick(&orders) else { continue };
+
+            let is_acknowledged = match self.random.chance(500_000) {
+                true => self.resolve(order).await,
+                false => self.cancel(order).await,
+            };
+            if is_acknowledged {
+                self.work.nudged.borrow_mut().insert((order, run));
+            }
+        }
+    }
+
+    async fn resolve(&mut self, order: InstanceId) -> bool {
+        let number = 1 + self.random.below(3).cast_signed();
+        let (table, key) = (format!("default/{PROMISES}"), order.0.to_le_bytes().to_vec());
+        let request = Box::new(Resolve { table, key, value: encode_number(number) });
+
+        let is_own = match self.ask(|reply| Command::Resolve(request, reply)).await {
+            Some(Resolved::Yes { .. }) => true,
+            Some(Resolved::Otherwise) => false,
+            Some(refused @ (Resolved::UnknownTable | Resolved::NotWatched)) => {
+                self.work.report(NO_FAULT, format!("the promise of {order}: {refused:?}"));
+                return false;
+            }
+            Some(Resolved::Unavailable(_) | Resolved::Unsure(_)) | None => return false,
+        };
+
+        let found = self.work.ledger.borrow().waits().promise(order);
+        if found.is_none_or(|found| (found == number) != is_own) {
+            let what = format!("{order} has {found:?}; {number} is acknowledged: {is_own}");
+            self.work.report(ONE_VALUE, what);
+        }
+        true
+    }
+
+    async fn cancel(&mut self, order: InstanceId) -> bool {
+        // An engine that lags would cancel an earlier run.
+        self.engine.log().catch_up().await.is_ok()
+            && matches!(
+                self.ask(|reply| Command::Cancel(order, reply)).await,
+                Some(Cancelled::Asked(_))
+            )
+    }
+}

@@ -1,0 +1,171 @@
+//! The *wait table*: the objects that stand for suspended roots. A suspended root has no engine, and does not
+//! hold the log. It is a few objects of this table, which are folded, copied and backed up like any others.
+//!
+//! ```text
+//! a | root                                    the root's image
+//! d | state | function | time | root | engine when to wake the root, and which engine has suspended it
+//! m | object                                  a mark: roots that watch the object may have missed a write
+//! n | position | root                         the root may run what was deployed at this position
+//! w | object | root                           the root watches the object
+//! ```
+//!
+//! Functions and objects are hashes of their names. Integers are big-endian, so the keys sort by them. Only
+//! the image has a value.
+
+mod image;
+mod request;
+
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+use crate::payload::Object;
+use crate::{InstanceId, NodeId, SeqNum, Writer};
+pub use image::{Cancellation, Carried, Failures, Image, Rest};
+pub use request::{CONDITIONS_MAX, Request, Until, digest};
+
+/// The name of the table. No name of a user's table has a dot.
+pub const TABLE: &str = "halfmoon.wait";
+
+/// The first byte of each key that says when to wake a root.
+pub const DUE: u8 = b'd';
+/// The first byte of each mark.
+pub const MARK: u8 = b'm';
+/// The first byte of each key that keeps deployed binaries.
+pub const NEED: u8 = b'n';
+/// The first byte of each key by which a root watches an object.
+pub const WATCH: u8 = b'w';
+const IMAGE: u8 = b'a';
+
+/// Why a root is suspended, in one word.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[repr(u8)]
+pub enum State {
+    /// The function waits.
+    Waiting = 0,
+    /// The root waits for its next attempt.
+    Retrying = 1,
+    /// The root waits for a person.
+    Parked = 2,
+}
+
+/// The roots of one function in one state. Their keys lie together, in the order of their times.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Queue {
+    /// The state of the roots.
+    pub state: State,
+    /// A hash of the function's full name.
+    pub function: u64,
+}
+
+/// The key that says when to wake a root.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Due {
+    /// The root's queue.
+    pub queue: Queue,
+    /// The time by the sequencer's clock, in ns since 1970. `u64::MAX`: no time wakes the root.
+    pub at_ns: u64,
+    /// The root.
+    pub root: InstanceId,
+    /// The engine that has suspended the root.
+    pub engine: NodeId,
+}
+
+impl State {
+    /// All states, in the order of their keys.
+    pub const ALL: [Self; 3] = [Self::Waiting, Self::Retrying, Self::Parked];
+}
+
+impl Queue {
+    /// The queue of the function with this full name.
+    #[must_use]
+    pub fn of(state: State, function: &str) -> Self {
+        Self { state, function: xxh3_64(function.as_bytes()) }
+    }
+
+    /// The bytes with which all keys of the queue begin.
+    #[must_use]
+    pub fn prefix(self) -> Vec<u8> {
+        [&[DUE, self.state as u8][..], &self.function.to_be_bytes()].concat()
+    }
+}
+
+impl Due {
+    /// The key.
+    #[must_use]
+    pub fn key(self) -> Vec<u8> {
+        let Self { queue, at_ns, root, engine } = self;
+        let (at, root, engine) =
+            (at_ns.to_be_bytes(), root.0.to_be_bytes(), engine.0.to_be_bytes());
+        [&queue.prefix()[..], &at, &root, &engine].concat()
+    }
+
+    /// Parses a key. `None`: it is of another kind.
+    #[must_use]
+    pub fn parse(key: &[u8]) -> Option<Self> {
+        let (&[DUE, state], rest) = key.split_first_chunk()? else { return None };
+        let (function, rest) = rest.split_first_chunk()?;
+        let (at, rest) = rest.split_first_chunk()?;
+        let (root, engine) = rest.split_first_chunk()?;
+
+        let state = *State::ALL.get(usize::from(state))?;
+        Some(Self {
+            queue: Queue { state, function: u64::from_be_bytes(*function) },
+            at_ns: u64::from_be_bytes(*at),
+            root: InstanceId(u128::from_be_bytes(*root)),
+            engine: NodeId(u32::from_be_bytes(engine.try_into().ok()?)),
+        })
+    }
+}
+
+/// The object of the wait table with this key.
+#[must_use]
+pub fn object(key: Vec<u8>) -> Object {
+    Object { table: TABLE.to_owned(), key }
+}
+
+/// The object whose value is the image of a root. It exists exactly while the root is suspended.
+#[must_use]
+pub fn image(root: InstanceId) -> Object {
+    object([&[IMAGE][..], &root.0.to_be_bytes()].concat())
+}
+
+/// The mark of a watched object.
+#[must_use]
+pub fn mark(watched: &Object) -> Object {
+    let mut name = Vec::new();
+    Writer(&mut name).text(&watched.table).bytes(&watched.key);
+    object([&[MARK][..], &xxh3_128(&name).to_be_bytes()].concat())
+}
+
+/// The bytes with which the keys of all roots begin that watch the object with this mark.
+#[must_use]
+pub fn watchers(mark: &[u8]) -> Vec<u8> {
+    [&[WATCH], mark.get(1..).unwrap_or_default()].concat()
+}
+
+/// The key by which a root watches an object.
+#[must_use]
+pub fn watch(watched: &Object, root: InstanceId) -> Vec<u8> {
+    [&watchers(&mark(watched).key)[..], &root.0.to_be_bytes()].concat()
+}
+
+/// The root whose key of [`watch`] this is.
+#[must_use]
+pub fn watcher(key: &[u8]) -> Option<InstanceId> {
+    key.last_chunk().map(|root| InstanceId(u128::from_be_bytes(*root)))
+}
+
+/// The key that keeps the binaries which were in use at this position, for a root.
+#[must_use]
+pub fn need(deployed: SeqNum, root: InstanceId) -> Vec<u8> {
+    [&[NEED][..], &deployed.0.to_be_bytes(), &root.0.to_be_bytes()].concat()
+}
+
+/// The position in a key of [`need`].
+#[must_use]
+pub fn needed(key: &[u8]) -> Option<SeqNum> {
+    let position = key.strip_prefix(&[NEED])?.first_chunk()?;
+    Some(SeqNum(u64::from_be_bytes(*position)))
+}
+
+#[cfg(test)]
+mod tests;
