@@ -1,16 +1,22 @@
 //! The functions that carry out a [`Program`].
 
 use std::hash::{BuildHasher as _, RandomState};
+use std::time::Duration;
 
-use halfmoon::{App, AsyncCtx, Ctx, Error, Order, Protocol, Result, Txn, Value};
+use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Order, Protocol, Result, Txn, Value};
 use halfmoon_programs::{
-    Access, Action, Books, End, Object, Op, Program, Report, Stamp, Table, bumped,
+    Access, Action, Books, End, Object, Op, Program, Report, Stamp, Table, WAITS, bumped,
 };
 
 /// The table with turns, counters, and the last number that each client has drawn.
 const BOOKS: &str = "books";
 /// The key of the counter that all transactions of a namespace change.
 const TRANSACTIONS: &str = "transactions";
+
+/// The watched table.
+const PROMISES: &str = "promises";
+/// The pause of [`Op::RetryLater`]. No caller waits for that long.
+const LONG_PAUSE: Duration = Duration::from_millis(5500);
 
 /// Runs a program, unless its turn has been taken.
 fn run(ctx: &mut Ctx, program: Program) -> Result<Report> {
@@ -66,6 +72,32 @@ async fn carry_out_async(
 /// Counts a message as received.
 fn receive(ctx: &mut Ctx, client: u32) -> Result<()> {
     count(ctx, &format!("received/{client}"))
+}
+
+/// Sleeps, and then resolves a promise with its own key.
+fn keep_promise(ctx: &mut Ctx, (key, ms): (String, u16)) -> Result<()> {
+    ctx.sleep(Duration::from_millis(ms.into()))?;
+    ctx.resolve(PROMISES, &key, &key).map(drop)
+}
+
+/// Spawns [`keep_promise`], and waits for it without a deadline.
+fn await_promise(ctx: &mut Ctx, ms: u16) -> Result<()> {
+    let key = ctx.uuid()?.to_string();
+    ctx.spawn("keep_promise", serde_json::to_vec(&(&key, ms)).map_err(Error::app)?)?;
+    if ctx.promise(PROMISES, &key, None)?.as_deref() != Some(key.as_bytes()) {
+        return Err(Error::app("a promise has another value"));
+    }
+    ctx.delete(PROMISES, &key)
+}
+
+/// Sleeps, and checks that it is not woken early.
+fn sleep(ctx: &mut Ctx, ms: u16) -> Result<()> {
+    let deadline = ctx.after(Duration::from_millis(ms.into()))?;
+    ctx.wait(&[], deadline)?;
+    if ctx.now()? < deadline {
+        return Err(Error::app("a sleep has ended early"));
+    }
+    Ok(())
 }
 
 /// Reads the counters of a client.
@@ -141,7 +173,12 @@ impl Run {
             })?,
             Op::Retry if chance().is_multiple_of(2) => return Err(Error::retry("as planned")),
             Op::Crash if chance().is_multiple_of(2) => std::process::exit(1),
-            Op::Retry | Op::Crash => {}
+            Op::RetryLater if chance().is_multiple_of(2) => {
+                return Err(Error::retry_after(LONG_PAUSE, "as planned"));
+            }
+            Op::Retry | Op::RetryLater | Op::Crash => {}
+            Op::Sleep(ms) => sleep(ctx, ms)?,
+            Op::Promise(ms) => await_promise(ctx, ms)?,
         }
         Ok(())
     }
@@ -244,10 +281,18 @@ fn main() {
     let app = Table::ALL.into_iter().map(declare).fold(App::new(), App::table);
     let app = app
         .table(halfmoon::Table::new(BOOKS).transactional())
-        .function("run", halfmoon::json(run))
         .function("carry_out", halfmoon::json(carry_out))
         .async_function("carry_out_async", halfmoon::json_async(carry_out_async))
         .function("receive", halfmoon::json(receive))
         .function("books", halfmoon::json(books));
+
+    let run = Function::new("run", halfmoon::json(run));
+    if !std::hint::black_box(&WAITS).ends_with(b"1") {
+        halfmoon::serve(app.function_with(run))
+    }
+    let app = app
+        .table(halfmoon::Table::new(PROMISES).watched())
+        .function_with(run.waits())
+        .function_with(Function::new("keep_promise", halfmoon::json(keep_promise)).waits());
     halfmoon::serve(app)
 }

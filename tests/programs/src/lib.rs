@@ -12,6 +12,10 @@ const MARK: u8 = 0xa7;
 /// The length of the mark. A backup also has the function binary, in which no run is that long.
 const MARK_LEN: usize = 72;
 
+/// The function binary has this text, and so declares that its functions wait. A copy in which the last byte
+/// is another one does not, and runs on releases without waits.
+pub static WAITS: [u8; 24] = *b"the programs may wait: 1";
+
 /// Whether a file has the value of an object.
 #[must_use]
 pub fn has_value(file: &[u8]) -> bool {
@@ -145,6 +149,12 @@ pub enum Op {
     NamedEffect,
     /// In one attempt of two, asks for another attempt.
     Retry,
+    /// In one attempt of two, asks for another attempt after so long that the call is suspended.
+    RetryLater,
+    /// Sleeps for this many ms. Only the function `run` can.
+    Sleep(u16),
+    /// Spawns a function that resolves a promise after this many ms, and waits for that. Only `run` can.
+    Promise(u16),
     /// In one attempt of two, ends the worker process.
     Crash,
 }

@@ -14,7 +14,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use halfmoon_programs::has_value;
+use halfmoon_programs::{WAITS, has_value};
 
 use super::driver::Driver;
 use super::plan::Fault;
@@ -48,10 +48,12 @@ struct Account {
 /// The clients and the operator.
 pub(super) struct Programs {
     seed: u64,
-    /// Whether a client uses one key again and again. Nodes of 0.2.0 give wrong answers then.
-    reuses_keys: bool,
+    /// Whether no node is of 0.2.0. Such nodes know no waits, and give wrong answers if a key is used again.
+    are_nodes_new: bool,
     /// The function binary.
     functions: Vec<u8>,
+    /// The offset of the last byte of [`WAITS`] in the binary.
+    waits_at: usize,
     accounts: Vec<Account>,
     /// All random numbers and UUIDs that programs have drawn.
     drawn: Mutex<BTreeSet<String>>,
@@ -60,9 +62,11 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    pub(super) fn new(seed: u64, reuses_keys: bool, functions: &Path) -> anyhow::Result<Self> {
+    pub(super) fn new(seed: u64, are_nodes_new: bool, functions: &Path) -> anyhow::Result<Self> {
         let functions = std::fs::read(functions).context("the functions are not built")?;
         anyhow::ensure!(!has_value(&functions), "a search would take the functions for a value");
+        let waits = functions.windows(WAITS.len()).position(|bytes| bytes == WAITS);
+        let waits_at = waits.context("these are other functions")? + WAITS.len() - 1;
 
         let mut accounts = Vec::new();
         for namespace in NAMESPACES {
@@ -71,12 +75,18 @@ impl Programs {
         }
         Ok(Self {
             seed,
-            reuses_keys,
+            are_nodes_new,
             functions,
+            waits_at,
             accounts,
             drawn: Mutex::default(),
             counts: Mutex::default(),
         })
+    }
+
+    /// Whether the programs of a namespace wait. Those of the other one are as if there were no waits.
+    fn has_waits(&self, namespace: &str) -> bool {
+        self.are_nodes_new && namespace == NAMESPACES[0]
     }
 
     fn count(&self, what: &'static str) {

@@ -33,10 +33,10 @@ pub(super) fn run(options: &Options, built: &Built) -> anyhow::Result<bool> {
     fs::create_dir_all(&folder)?;
     let program = copy(&built.halfmoon, &folder, "halfmoon")?;
     let scenario = scenario(options, seed, capabilities, &program);
-    let reuses_keys = options.upgrade_from.is_none();
+    let are_nodes_new = options.upgrade_from.is_none();
     let (workload, settings): (Box<dyn Workload>, _) = match options.programs {
         true => {
-            (Box::new(Programs::new(seed, reuses_keys, &built.functions)?), programs::settings())
+            (Box::new(Programs::new(seed, are_nodes_new, &built.functions)?), programs::settings())
         }
         false => (Box::new(Travel::default()), Vec::new()),
     };

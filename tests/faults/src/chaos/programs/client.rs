@@ -61,14 +61,17 @@ impl<'a> Client<'a> {
     /// Runs programs until the faults are over.
     pub(super) fn run(&mut self) -> anyhow::Result<()> {
         while !self.stage.is_over() {
-            if self.account.client == 0 && self.programs.reuses_keys {
+            if self.account.client == 0 && self.programs.are_nodes_new {
                 self.reuse_key()?;
             } else if self.dice.one_in(5) {
                 let ops = self.dice.reads();
                 self.carry_out(ops, End::Look)?;
             } else {
                 let end = if self.dice.one_in(10) { End::Fail } else { End::Succeed };
-                let ops = self.dice.ops();
+                let mut ops = self.dice.ops();
+                if self.programs.has_waits(self.account.namespace) {
+                    self.dice.add_wait(&mut ops);
+                }
                 self.carry_out(ops, end)?;
             }
             std::thread::sleep(PAUSE);
@@ -79,7 +82,11 @@ impl<'a> Client<'a> {
     /// Does this client's share of all kinds of operations.
     pub(super) fn do_everything(&mut self) -> anyhow::Result<()> {
         let (share, shares) = (self.account.client as usize, super::CLIENTS as usize);
-        let mut lists = self.dice.everything().into_iter().skip(share).step_by(shares);
+        let mut lists = self.dice.everything();
+        if self.programs.has_waits(self.account.namespace) {
+            lists.push(vec![Op::Sleep(500), Op::Promise(500)]);
+        }
+        let mut lists = lists.into_iter().skip(share).step_by(shares);
         lists.try_for_each(|ops| self.carry_out(ops, End::Succeed))
     }
 
@@ -156,6 +163,9 @@ impl<'a> Client<'a> {
             .map_or_else(|error| error.cursor, |returned| Some(returned.cursor));
         self.stage.note_answer();
         self.programs.count("answered");
+        if ops.iter().any(|op| matches!(op, Op::Sleep(_) | Op::Promise(_))) {
+            self.programs.count("answered after a wait");
+        }
         Ok(answer)
     }
 

@@ -37,6 +37,19 @@ impl Dice {
         self.list(|dice| dice.op(0))
     }
 
+    /// Puts a wait among the operations, one time in three.
+    pub(super) fn add_wait(&mut self, ops: &mut Vec<Op>) {
+        // One wait in eight is long enough for the log to be trimmed meanwhile.
+        let ms_max = if self.one_in(8) { 4000 } else { 400 };
+        let ms = u16::try_from(self.0.below(ms_max)).unwrap_or(0);
+        let wait = match self.0.below(6) {
+            0 => Op::Sleep(ms),
+            1 => Op::Promise(ms),
+            _ => return,
+        };
+        ops.insert(self.0.index(ops.len() + 1), wait);
+    }
+
     /// Operations that only read.
     pub(super) fn reads(&mut self) -> Vec<Op> {
         self.list(|dice| Op::Access((dice.object(0..KEYS), Action::Read)))
@@ -89,6 +102,7 @@ impl Dice {
             // A crash also ends the other calls in the worker.
             56 => Op::Crash,
             57..60 => Op::NamedEffect,
+            60 if self.one_in(2) => Op::RetryLater,
             _ => Op::Access(self.access(0..KEYS)),
         }
     }

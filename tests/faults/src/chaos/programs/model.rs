@@ -28,6 +28,7 @@ impl Model {
                 Op::Call(ops) => self.run(ops),
                 Op::Parallel(lists) => self.access(&lists.concat()),
                 Op::Fence | Op::Spawn | Op::Now | Op::Retry | Op::Crash => continue,
+                Op::RetryLater | Op::Sleep(_) | Op::Promise(_) => continue,
                 Op::Random | Op::Uuid | Op::SideEffect | Op::NamedEffect => continue,
             });
         }

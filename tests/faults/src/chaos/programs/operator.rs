@@ -45,7 +45,11 @@ impl<'a> Operator<'a> {
     /// Deploys a new version of the functions. It differs from the others in some bytes after the program.
     pub(super) fn deploy(&self, namespace: &str) -> anyhow::Result<()> {
         let version = self.stage.now().as_nanos().to_le_bytes();
-        let binary = [&self.programs.functions[..], &version].concat();
+        let mut binary = [&self.programs.functions[..], &version].concat();
+        if !self.programs.has_waits(namespace) {
+            binary[self.programs.waits_at] = b'0';
+        }
+
         let query = DeployQuery { namespace: Some(namespace.to_owned()), ..DeployQuery::default() };
         self.stage.gateways.ask(&Request::deploy(binary, &query)).context("not deployed")?;
         self.programs.count("deployments");
