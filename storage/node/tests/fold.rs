@@ -488,6 +488,7 @@ fn a_result_can_be_read_until_it_expires_and_is_copied_until_every_member_has_fo
 
     // No member has said that it has folded anything.
     let mut member = Peer::dial(WireRole::Storage, 2, &mut node);
+    member.epoch = 1;
     for _ in 0..4 {
         sequencer.fold_all(&mut node);
         assert!(is_copied(&mut member, &mut node, Kind::Result));
