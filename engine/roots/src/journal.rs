@@ -29,6 +29,9 @@ pub(crate) use recorder::{Recorder, Replay};
 /// The most bytes of all journals of a tree.
 pub(crate) const JOURNALS_MAX_BYTES: usize = 4 * 1024 * 1024;
 
+/// The room with which a journal begins. It is enough for most functions.
+const JOURNAL_FIRST_BYTES: usize = 512;
+
 /// The kinds of operations that have entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
@@ -168,6 +171,9 @@ impl Journal {
         };
 
         let before = self.bytes.len();
+        if before == 0 {
+            self.bytes.reserve(JOURNAL_FIRST_BYTES);
+        }
         let mut out = Writer(&mut self.bytes);
         out.u8(asked.kind as u8).u64(asked.names);
         match answer {

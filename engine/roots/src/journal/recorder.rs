@@ -70,7 +70,7 @@ impl Recorder {
     pub(crate) fn ask(&mut self, asked: Option<Asked>, is_other_version: bool) -> Replay {
         let has_entry = |asked: &Asked| asked.kind != Kind::Join || self.is_in_transaction();
         (self.asked, self.ahead_after) = (asked.filter(has_entry), None);
-        let Some(asked) = self.asked else { return Replay::New };
+        let Some(asked) = self.asked.filter(|_| !self.ahead.is_empty()) else { return Replay::New };
 
         let mut entries = self.ahead.clone();
         while let Ok((recorded, _, rest)) = first_entry(&entries) {
