@@ -2,9 +2,10 @@
 
 use halfmoon::App;
 use halfmoon_roots::command::{Invoke, Invoked};
+use halfmoon_roots::manifest::Protocol;
 use halfmoon_wire::SeqNum;
 
-use super::inherited::{heir, invoke_with_wrong_input};
+use super::inherited::{app, foreign_init, heir, invoke_with_wrong_input};
 use super::{Gate, TestEngine, keyed, returned};
 
 #[test]
@@ -31,6 +32,27 @@ fn a_request_with_another_input_is_refused_while_the_root_with_its_key_still_run
 
     gate.open();
     assert_eq!(returned(&heir.answer(right)), Some(&b"right"[..]));
+}
+
+#[test]
+fn an_expired_call_does_not_refuse_a_caller_that_knows_the_later_one() {
+    let mut engine = TestEngine::new(app(&Gate::new_open()));
+    engine.result("f", "key", b"old");
+    engine.trim();
+    while engine.end_of_log() < 30 {
+        engine.result("f", &engine.end_of_log().to_string(), b"");
+    }
+
+    // The engine is cut off. Meanwhile, the key expires, and another engine begins the later call.
+    engine.world.sequencer().holds_tails = true;
+    let first = engine.invoke(keyed("f", "key", b"in"));
+    engine.rounds(500);
+    foreign_init(Protocol::Auto).put_into_log_of(&engine);
+    let second = engine.invoke(keyed("f", "key", b"in"));
+    engine.world.sequencer().answer_tails();
+
+    assert_eq!(returned(&engine.answer(second)), Some(&b"in"[..]));
+    assert_eq!(returned(&engine.answer(first)), Some(&b"in"[..]));
 }
 
 #[test]

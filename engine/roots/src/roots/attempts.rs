@@ -3,6 +3,7 @@
 //! Each function here that returns [`Next`] handles one possible outcome of an attempt, and says what follows
 //! from it.
 
+use std::pin::pin;
 use std::rc::Rc;
 
 use halfmoon_channel::limits::TEXT_MAX_BYTES;
@@ -41,6 +42,9 @@ use crate::value::Value;
 /// How long callers wait until the appends of a failed attempt are answered, in ns. After that, they are told
 /// that the root goes on. This is longer than it takes to find a new sequencer.
 const SETTLE_WITHIN_NS: u64 = 2_000_000_000;
+
+/// How often the end of the log is asked for before a request is refused, while further callers join it.
+const LOOKS_AT_KEY_MAX: usize = 4;
 
 /// The most bytes of a journal in the first attempt of a function that does not wait.
 const FIRST_JOURNAL_MAX_BYTES: usize = 16 * 1024;
@@ -307,7 +311,8 @@ async fn run(
         trace: None,
     };
 
-    let ran = session::run(engine, &root.tree, plan, attempt);
+    // The future is large. Pinned here, it is not copied.
+    let ran = pin!(session::run(engine, &root.tree, plan, attempt));
     let must_end = first_of(wait_for_forced_cancel(engine, root), wait_until_pressed(root));
     match first_of(ran, must_end).await {
         Either::Left(ran) => ran,
@@ -500,13 +505,33 @@ async fn after_stop(engine: &Rc<Engine>, root: &Root, stop: Halt) -> Next {
         Stop::RootGone | Stop::SnapshotTooOld => after_trim(engine, root).await,
         Stop::Ops(error) if error.is_trimmed() => after_trim(engine, root).await,
         Stop::Fault(fault) => Next::After(Setback::Fault(describe_fault(root, &fault))),
-        Stop::KeyReused => {
-            root.answer(&Invoked::KeyReused);
-            Next::Done
-        }
+        Stop::KeyReused => Box::pin(after_other_request(engine, root)).await,
         Stop::Refused(refused) => Next::After(Setback::failed(refused)),
         Stop::Ops(error) => after_error(&error),
     }
+}
+
+/// Decides what follows if an attempt has found that its key belongs to another request. That may be out of
+/// date for a caller that has joined since: the key may have expired, and the caller may know of a later call
+/// with this very request. So the end of the log is looked at once more.
+async fn after_other_request(engine: &Rc<Engine>, root: &Root) -> Next {
+    for _ in 0..LOOKS_AT_KEY_MAX {
+        let callers = root.waiters.borrow().len();
+        if let Err(error) = engine.log.catch_up().await {
+            return Next::After(Setback::Outage(error.to_string()));
+        }
+        if root.waiters.borrow().len() <= callers {
+            break;
+        }
+    }
+
+    let ops = EngineOps::new(Rc::clone(engine), Rc::clone(&root.tree));
+    let beginning = root::beginning(&ops, root.id).await.ok().flatten();
+    if beginning.is_some_and(|beginning| !root.is_other_request(&beginning.init)) {
+        return Next::After(Setback::StartOver);
+    }
+    root.answer(&Invoked::KeyReused);
+    Next::Done
 }
 
 /// Decides what follows after an error of the log or the state store.
