@@ -35,7 +35,7 @@ use keys::LogKeys;
 use leftovers::Leftovers;
 use pages::Pages;
 pub(crate) use requests::{cancel, resolve, resume};
-pub(crate) use show::{counts, list, status};
+pub(crate) use show::{counts, list, status, total};
 pub(crate) use wakers::serve;
 
 /// What an engine knows of the sleepers.

@@ -125,9 +125,6 @@ pub fn describe(engine: &Engine) -> Status {
         trouble: root.trouble(engine.executor.now_ns()),
     });
 
-    let suspended = sleepers::counts(engine);
-    let asleep = suspended.waiting + suspended.retrying + suspended.parked;
-
     Status {
         node: engine.me.engine.0,
         incarnation: engine.me.incarnation.0,
@@ -140,10 +137,10 @@ pub fn describe(engine: &Engine) -> Status {
         log: log(engine),
         unanswered_appends: engine.log.unanswered() as u64,
         unfinished_roots: roots.len() as u64,
-        unfinished_roots_of_cluster: engine.intents.borrow().len() as u64 + asleep,
+        unfinished_roots_of_cluster: engine.intents.borrow().len() as u64 + sleepers::total(engine),
         takeovers: engine.takeovers.borrow().show(),
         roots: listed.collect(),
-        suspended: Some(suspended),
+        suspended: Some(sleepers::counts(engine)),
         stopping: engine.stopping.get(),
         ..Status::default()
     }

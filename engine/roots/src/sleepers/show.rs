@@ -82,6 +82,14 @@ pub(crate) fn counts(engine: &Engine) -> Suspended {
     }
 }
 
+/// The number of all suspended roots. It is not 0 while they are being counted, because clients take that to
+/// mean that all calls have ended.
+pub(crate) fn total(engine: &Engine) -> u64 {
+    let Suspended { waiting, retrying, parked, counted, .. } = counts(engine);
+    let is_counting = !counted && keys::can_be_listed(engine);
+    (waiting + retrying + parked).max(is_counting.into())
+}
+
 /// The suspended roots that pass a filter: one more than its limit, if there are that many. Parked roots are
 /// chosen first, and within a function those that are due first.
 pub(crate) async fn list(engine: &Rc<Engine>, filter: &Filter) -> Result<Vec<ListedRoot>, Halt> {
