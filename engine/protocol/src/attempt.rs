@@ -304,12 +304,6 @@ impl<O: Ops> Attempt<O> {
         &self.carried
     }
 
-    /// Whether this instance takes part in a transaction now, its own or that of a caller.
-    #[must_use]
-    pub const fn is_in_transaction(&self) -> bool {
-        self.transaction.is_some()
-    }
-
     /// Set if an operator has resumed the root with a later version of its function. The root then runs the
     /// version that was deployed at this position.
     ///
