@@ -16,7 +16,7 @@ use crate::limits::{
     STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES,
 };
 
-/// Counts the bytes of values that were deleted, or replaced by short ones.
+/// Counts the bytes of values that were deleted, or replaced by short ones, and those of deleted notes.
 pub(super) struct GarbageCounter {
     /// The bytes of such values since the last merge.
     bytes: u64,
@@ -49,6 +49,11 @@ impl GarbageCounter {
         key: &[u8],
         new: Option<&[u8]>,
     ) -> fjall::Result<()> {
+        // A note has only a key. Its deletion has that key once more.
+        if new.is_none() && Kind::NOTES.iter().any(|kind| kind.matches(key)) {
+            self.bytes += 2 * key.len() as u64;
+        }
+
         let is_value = [Kind::Cell, Kind::Base, Kind::Result, Kind::Value, Kind::Binary]
             .iter()
             .any(|kind| kind.matches(key));
@@ -154,7 +159,44 @@ fn delete_old_files(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<(
         std::thread::sleep(CHECK_EVERY);
     }
 
-    let oldest_needed = readers.get_seqno_safe_to_gc();
-    keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), oldest_needed)?;
+    // All readers began after the change that the database calls safe. If nothing was written since the
+    // merge, that change is the merge itself.
+    let oldest_reader = readers.get_seqno_safe_to_gc() + 1;
+    keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), oldest_reader)?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use fjall::Readable as _;
+
+    use super::*;
+
+    fn table_files(keyspace: &Keyspace) -> usize {
+        std::fs::read_dir(keyspace.path().join("tables")).unwrap().count()
+    }
+
+    #[test]
+    fn a_merge_of_an_idle_store_leaves_no_old_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let embedded = Embedded::open(dir.path()).unwrap();
+        embedded.values.insert("b", "value").unwrap();
+
+        merge(&embedded, &embedded.values).unwrap();
+        assert_eq!(table_files(&embedded.values), 1);
+    }
+
+    #[test]
+    fn a_reader_keeps_the_files_that_a_merge_replaces() {
+        let dir = tempfile::tempdir().unwrap();
+        let embedded = Embedded::open(dir.path()).unwrap();
+        embedded.values.insert("b", "old").unwrap();
+        embedded.values.rotate_memtable_and_wait().unwrap();
+
+        let reader = embedded.database.snapshot();
+        embedded.values.major_compact().unwrap();
+        delete_old_files(&embedded, &embedded.values).unwrap();
+        assert_eq!(table_files(&embedded.values), 2);
+        assert_eq!(reader.get(&embedded.values, "b").unwrap().unwrap(), "old");
+    }
 }
