@@ -11,7 +11,7 @@ mod tokens;
 
 use std::path::PathBuf;
 
-pub(crate) use backup::{Backup, Restore};
+pub(crate) use backup::{Backup, Restore, Wake};
 pub(crate) use cert::{Cert, CertIssue, CertNew, CertRevoke, CertShow};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 pub(crate) use doctor::Doctor;
@@ -76,6 +76,8 @@ pub(crate) enum Command {
     Invocations(Invocations),
     /// List the functions that can be called.
     Functions(Target),
+    /// List the functions that run by themselves, with their next and their last run.
+    Schedules(Target),
     /// Show how tables are logged, or switch a table to another protocol.
     #[command(subcommand)]
     Table(Table),
@@ -101,6 +103,9 @@ pub(crate) enum Command {
     /// each storage node, with --node, --data-dir and --meta, and then start the nodes. If the command is
     /// interrupted, run it again.
     Restore(Restore),
+    /// Let the calls and schedules of a cluster go on that was restored with --paused.
+    #[command(subcommand)]
+    Wake(Wake),
     /// Check what a cluster has on its disks: logs, replicas, steps, state.
     ///
     /// Exit code 0: everything is sound. 1: there is a flaw that no crash explains, or something could not be
@@ -158,6 +163,9 @@ impl Command {
         }
         if let Self::Protect(protect) = self {
             return Some(&mut protect.cluster);
+        }
+        if let Self::Wake(Wake::On(cluster)) = self {
+            return Some(cluster);
         }
         None
     }
@@ -372,6 +380,11 @@ pub(crate) struct Invoke {
     /// Return at once with an id. `halfmoon invocations show ID` shows the result.
     #[arg(long = "async")]
     pub(crate) asynchronous: bool,
+
+    /// Begin at this time, such as 2027-01-31T09:00:00+01:00, or after this long, such as 90m. This implies
+    /// --async.
+    #[arg(long, value_name = "TIME")]
+    pub(crate) at: Option<String>,
 
     /// Seconds to wait for the result, 600 at most. The call goes on after that.
     #[arg(long, default_value_t = 30)]

@@ -50,6 +50,8 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Invoke(options) => invoke::run(&options),
         Command::Invocations(options) => invocations::run(&options),
         Command::Functions(target) => status::functions(&target),
+        Command::Schedules(target) => status::schedules(&target),
+        Command::Wake(options) => restore::wake(&options),
         Command::Table(options) => table::run(&options),
         Command::Status(target) => status::status(&target),
         Command::Node(options) => node::run(&options),

@@ -334,7 +334,9 @@ impl Command {
         match self {
             Self::Deploy(deploy) => Some(&mut deploy.target),
             Self::Invoke(invoke) => Some(&mut invoke.target),
-            Self::Functions(target) | Self::Status(target) => Some(target),
+            Self::Functions(target) | Self::Schedules(target) | Self::Status(target) => {
+                Some(target)
+            }
             Self::Invocations(invocations) => Some(invocations.target_mut()),
             Self::Table(table) => Some(table.target_mut()),
             Self::Demo(_)
@@ -344,6 +346,7 @@ impl Command {
             | Self::Verify(_)
             | Self::Backup(_)
             | Self::Restore(_)
+            | Self::Wake(_)
             | Self::Bench(_)
             | Self::Doctor(_)
             | Self::Generate(_)

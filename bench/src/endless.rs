@@ -7,6 +7,7 @@ mod compare;
 mod figures;
 mod functions;
 mod load;
+mod sleepers;
 mod trend;
 
 use std::sync::Arc;
@@ -123,17 +124,8 @@ async fn run_load(
     options: Options,
     say: &dyn Fn(&Sample),
 ) -> anyhow::Result<Outcome> {
-    let (gateways, usage, binary) = (own.gateways(), own.supervisor.usage(), own_binary()?);
-    wait_until_up(&gateways, UP_WITHIN).await?;
-    for (namespace, protocol) in
-        [(NAMESPACE, Protocol::HalfmoonRead), (CARTS_NAMESPACE, Protocol::HalfmoonWrite)]
-    {
-        let (namespace, protocol) = (Some(namespace.to_owned()), Some(protocol));
-        let query = DeployQuery { namespace, protocol, ..DeployQuery::default() };
-        gateways.deploy(&query, binary.clone()).await?;
-    }
-    drop(binary);
-
+    let (gateways, usage) = (own.gateways(), own.supervisor.usage());
+    deploy(&gateways).await?;
     load::fill(&gateways, options.clients).await?;
 
     let clients = Clients::start(&gateways, options.clients);
@@ -166,6 +158,19 @@ async fn run_load(
         kills,
         live_bytes: functions::live_bytes(),
     })
+}
+
+async fn deploy(gateways: &Gateways) -> anyhow::Result<()> {
+    let binary = own_binary()?;
+    wait_until_up(gateways, UP_WITHIN).await?;
+    for (namespace, protocol) in
+        [(NAMESPACE, Protocol::HalfmoonRead), (CARTS_NAMESPACE, Protocol::HalfmoonWrite)]
+    {
+        let (namespace, protocol) = (Some(namespace.to_owned()), Some(protocol));
+        let query = DeployQuery { namespace, protocol, ..DeployQuery::default() };
+        gateways.deploy(&query, binary.clone()).await?;
+    }
+    Ok(())
 }
 
 /// Kills one process after the other, if the options say so. Returns the number of kills.

@@ -4,6 +4,7 @@
 pub(crate) mod functions;
 pub mod log;
 pub mod registers;
+pub(crate) mod schedule;
 pub(crate) mod stores;
 pub(crate) mod waits;
 

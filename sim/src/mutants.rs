@@ -35,6 +35,10 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::LetterToSleeper,
     ProtocolRule::ResolveUnconditional,
     ProtocolRule::UnmarkUnconditional,
+    ProtocolRule::OrphanWritesEnd,
+    ProtocolRule::ChildEndsWithoutMark,
+    ProtocolRule::ScheduleUnconditional,
+    ProtocolRule::ScheduleByEngineClock,
 ];
 
 /// The bugs that the simulator seldom or never finds. `cargo xtask mutants` plants them, and the tests in the

@@ -57,7 +57,18 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     pub(crate) members: Vec<u32>,
 
+    /// For a trial: leave unfinished calls, sleeping calls and schedules alone until `halfmoon wake on`, so
+    /// that they have no effects outside. New calls run.
+    #[arg(long)]
+    pub(crate) paused: bool,
+
     /// Print one JSON object at the end, instead of progress messages.
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Wake {
+    /// End the pause. Engines notice that within a second.
+    On(MetaTarget),
 }

@@ -23,7 +23,8 @@ pub(crate) enum InvocationsCommand {
     /// Cancel invocations. Their effects so far are not undone.
     ///
     /// An invocation that is parked, or waits for its next attempt, ends at once. A running one ends at its
-    /// next step. A function that waits is told at a wait instead, and can undo what it has done.
+    /// next step. A function that waits is told at a wait instead, and can undo what it has done. One that
+    /// has failed is taken off the list.
     Cancel(InvocationsCancel),
     /// Make the next attempt now, for invocations that are parked or retrying.
     ///
@@ -53,8 +54,9 @@ impl Invocations {
 
 #[derive(Debug, Args)]
 pub(crate) struct InvocationsList {
-    /// Only invocations in these states: running, waiting, retrying, parked, failed, cancelled. Engines
-    /// remember the latest failed and cancelled ones [default: running,waiting,retrying,parked].
+    /// Only invocations in these states: running, waiting, retrying, parked, failed, cancelled. One
+    /// that failed while nobody waited is listed until it is retried or cancelled. Of the other failed and
+    /// cancelled ones, engines remember the latest [default: running,waiting,retrying,parked].
     #[arg(long, value_delimiter = ',', value_name = "STATES")]
     pub(crate) state: Vec<String>,
 

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use halfmoon_api::invocations::{Invocation, Output, Progress};
@@ -17,6 +17,9 @@ use crate::commands::print;
 
 /// The exit code if the function has not ended. The function goes on, and its result can be asked for later.
 const STILL_RUNNING: u8 = 75;
+
+/// A longer time of `--at` counts as this one, which can still be written as a date. Engines refuse both.
+const PAUSE_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 3600);
 
 /// What `--json` prints.
 #[derive(Serialize)]
@@ -76,7 +79,7 @@ fn print_running(options: &Invoke, invocation: &Invocation) -> anyhow::Result<Ex
         let more = format!("`halfmoon invocations show {id}` tells how it goes on");
         writeln!(std::io::stderr(), "halfmoon: {trouble}; {more}").ok();
     }
-    Ok(if options.asynchronous { ExitCode::SUCCESS } else { STILL_RUNNING.into() })
+    Ok(if is_asynchronous(options) { ExitCode::SUCCESS } else { STILL_RUNNING.into() })
 }
 
 fn call(options: &Invoke, input: &[u8]) -> anyhow::Result<Outcome> {
@@ -87,13 +90,26 @@ fn call(options: &Invoke, input: &[u8]) -> anyhow::Result<Outcome> {
         input.len()
     );
 
-    let new = if options.asynchronous { Request::start } else { Request::invoke };
+    let new = if is_asynchronous(options) { Request::start } else { Request::invoke };
     let mut request =
         new(&options.function, input.to_vec()).deadline(Duration::from_secs(options.timeout));
     if let Some(key) = &options.key {
         request = request.key(key);
     }
+    if let Some(time) = &options.at {
+        let from_now = humantime::parse_duration(time)
+            .ok()
+            .and_then(|pause| SystemTime::now().checked_add(pause.min(PAUSE_MAX)));
+        request = match from_now {
+            Some(time) => request.start_at(&humantime::format_rfc3339(time).to_string()),
+            None => request.start_at(time),
+        };
+    }
     send(&options.target, &request)
+}
+
+const fn is_asynchronous(options: &Invoke) -> bool {
+    options.asynchronous || options.at.is_some()
 }
 
 /// Removes the line end from a single line of text, so that `echo visits` gives the same input as the

@@ -5,12 +5,14 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use halfmoon_backup::Manifest;
-use halfmoon_backup::restore::{NewCluster, restore};
+use halfmoon_backup::restore::{NewCluster, Unfinished, restore};
 use halfmoon_cluster::{Layout, private};
+use halfmoon_meta::pause;
 use halfmoon_wire::NodeId;
 
-use crate::cli::Restore;
+use crate::cli::{Restore, Wake};
 use crate::commands::backup::{ProgressLines, as_json, describe, open};
+use crate::commands::node::open_metadata;
 use crate::commands::print;
 
 /// What one run of the command does.
@@ -33,20 +35,57 @@ pub(crate) fn run(options: &Restore) -> anyhow::Result<ExitCode> {
     let mut lines = ProgressLines::new(!options.json);
     lines.print(&format!("{place}: {}", describe(manifest)));
     let store = halfmoon_meta::open(&meta)?;
-    let NewCluster { info, has_filled_any } =
-        restore(&backup, &*store, &members, &directories, |bytes| {
+    let NewCluster { info, has_filled_any, unfinished } =
+        restore(&backup, &*store, &members, &directories, options.paused, |bytes| {
             lines.progress("restored", bytes)
         })?;
 
+    let is_paused = pause::is_paused(&*store)?;
     let id = format!("{:032x}", info.id());
     if options.json {
         let mut result = as_json(manifest, &place);
         result["restored"] = id.into();
         result["filled"] = has_filled_any.into();
+        result["paused"] = is_paused.into();
+        if let Some(Unfinished { calls, schedules }) = unfinished {
+            result["unfinished_calls"] = calls.into();
+            result["schedules"] = schedules.into();
+        }
         print(&result.to_string());
     } else {
+        if let Some(line) =
+            unfinished.and_then(|unfinished| describe_unfinished(unfinished, is_paused))
+        {
+            print(&line);
+        }
         print(&format!("the new cluster is {id}; next: {next_step}"));
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Says what goes on by itself in the new cluster, if anything does.
+fn describe_unfinished(
+    Unfinished { calls, schedules }: Unfinished,
+    is_paused: bool,
+) -> Option<String> {
+    let when = if is_paused {
+        "after `halfmoon wake on`"
+    } else {
+        "once the cluster runs; for a trial, restore with --paused"
+    };
+    (calls + schedules > 0)
+        .then(|| format!("unfinished calls: {calls}, schedules: {schedules}. They go on {when}"))
+}
+
+/// `halfmoon wake on`: ends the pause of a cluster that was restored with `--paused`.
+pub(crate) fn wake(Wake::On(cluster): &Wake) -> anyhow::Result<ExitCode> {
+    let meta = open_metadata(cluster)?;
+    halfmoon_meta::cluster::read(&*meta)?;
+    print(if pause::end(&*meta)? {
+        "calls and schedules go on"
+    } else {
+        "the cluster is not paused"
+    });
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use halfmoon_api::Request;
-use halfmoon_api::functions::{Function, Functions};
+use halfmoon_api::functions::{Function, Functions, Schedule, Schedules};
 use halfmoon_api::status::{Lane, Log, Status, Suspended, Transports};
 use halfmoon_cluster::output::print;
 use halfmoon_cluster::supervisor::{self, DownNode};
@@ -34,6 +34,28 @@ fn describe_functions(list: &Functions) -> Vec<String> {
         format!("{name:<32} {:<16} {read_only}", version.get(..12).unwrap_or(version))
     };
     list.functions.iter().map(describe).collect()
+}
+
+pub(crate) fn schedules(target: &Target) -> anyhow::Result<ExitCode> {
+    print_answer(target, Request::schedules().timeout(STATUS_TIMEOUT), describe_schedules)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn describe_schedules(list: &Schedules) -> Vec<String> {
+    if list.schedules.is_empty() {
+        return vec!["no function has a schedule".to_owned()];
+    }
+
+    let describe = |Schedule { function, cron, zone, next, last, is_running }: &Schedule| {
+        let next = next.as_deref().unwrap_or("not planned yet");
+        let last = match last {
+            Some(id) if *is_running => format!(", once {id} has ended"),
+            Some(id) => format!("; last: {id}"),
+            None => String::new(),
+        };
+        format!("{function:<32} {cron:?} in {zone}; next: {next}{last}")
+    };
+    list.schedules.iter().map(describe).collect()
 }
 
 /// Prints the status of an engine. For a cluster on this machine, also prints the lanes of all nodes, and the
@@ -149,7 +171,7 @@ fn describe(status: &Status) -> Vec<String> {
         status.unfinished_roots, status.unfinished_roots_of_cluster
     ));
 
-    lines.extend(status.suspended.as_ref().and_then(describe_suspended));
+    lines.extend(status.suspended.as_ref().into_iter().flat_map(describe_suspended));
 
     for root in &status.roots {
         let trouble = match (&root.parked, &root.trouble) {
@@ -169,17 +191,26 @@ fn describe(status: &Status) -> Vec<String> {
     lines
 }
 
-/// Describes the suspended invocations, if there are any.
-fn describe_suspended(suspended: &Suspended) -> Option<String> {
-    let Suspended { waiting, retrying, parked, counted, backlog_ms } = *suspended;
+/// Describes the suspended invocations and the failed ones, if there are any.
+fn describe_suspended(suspended: &Suspended) -> Vec<String> {
+    let Suspended { waiting, retrying, parked, failed, paused, counted, backlog_ms } = *suspended;
     let mut line = format!("suspended: {waiting} waiting, {retrying} retrying, {parked} parked");
     if !counted {
         line.push_str(", counted so far");
     }
-    if backlog_ms >= 1000 {
+    if backlog_ms >= 1000 && !paused {
         line = format!("{line}; wakes are {} s late", backlog_ms / 1000);
     }
-    (waiting + retrying + parked > 0).then_some(line)
+
+    let lines = [
+        paused
+            .then(|| "paused: restored calls and schedules wait for `halfmoon wake on`".to_owned()),
+        (waiting + retrying + parked > 0).then_some(line),
+        (failed > 0).then(|| {
+            format!("{failed} failed while nobody waited: `halfmoon invocations --state failed`")
+        }),
+    ];
+    lines.into_iter().flatten().collect()
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::backup::{backup, restore};
 use crate::support::{Dev, Scratch, block_on, example, get, halfmoon, post, text};
 use crate::tables::{set_protocol, until_protocol_is};
 use crate::waiting::until;
@@ -83,6 +84,46 @@ fn orders_survive_a_switch_a_new_version_and_kills_while_they_wait() {
         assert_eq!(resolve("paid").await, 200);
         assert_eq!(resolve("paid").await, 200);
         assert_eq!(resolve("declined").await, 409);
+        assert!(dev.stop());
+    });
+}
+
+#[test]
+fn a_cluster_that_is_restored_paused_wakes_nothing_until_it_is_told_to() {
+    let scratch = Scratch::new();
+    let (data, backups, trial) =
+        (scratch.path("data"), scratch.path("backups"), scratch.path("trial"));
+    block_on(async {
+        let dev = Dev::start_with(&data, &["--engines", "2"]);
+        dev.deploy(&example("order"));
+        let paid = order(&dev, "1A").await;
+        dev.deploy(&example("unruly"));
+        let far = json(&dev, &["invoke", "free_seat", "1A", "--at", "10years"]);
+        until_state(&dev, far["id"].as_str().unwrap(), "waiting").await;
+        backup(&backups, &data);
+        dev.kill_everything();
+
+        let said = text(&restore(&backups, &trial, &["--paused"]).stdout);
+        assert!(said.contains("unfinished calls: 2, schedules: 0. They go on after"), "{said}");
+        let dev = Dev::start_with(&trial, &["--engines", "2"]);
+        run(&dev, &["table", "resolve", "payments", "1A", "paid"]);
+        let due = json(&dev, &["invoke", "seat", "1A", "--at", "2001-02-03T04:05:06+07:00"]);
+        let due = due["id"].as_str().unwrap();
+        until_state(&dev, due, "waiting").await;
+        assert!(run(&dev, &["status"]).contains("paused: "));
+        assert_eq!(run(&dev, &["invoke", "seat", "1A"]).trim(), "held");
+
+        assert!(halfmoon(&["wake", "on", "--data-dir", trial.to_str().unwrap()]).status.success());
+        until_state(&dev, &paid, "finished").await;
+        until_state(&dev, due, "finished").await;
+        assert_eq!(run(&dev, &["invoke", "seat", "1A"]).trim(), "sold");
+
+        let wrong = [("halfmoon-start-at", "tomorrow")];
+        assert_eq!(
+            post(dev.engines[0], "/v1/functions/seat/start", &wrong, "1A").await.unwrap().status,
+            400
+        );
+        assert_eq!(run(&dev, &["schedules"]).trim(), "no function has a schedule");
         assert!(dev.stop());
     });
 }

@@ -13,7 +13,7 @@ use halfmoon_verify::Report;
 use serde_json::json;
 
 use super::figures::{Figure, Space, Verdict, figures, space};
-use super::{Options, Outcome, Sample, compare, run_load, sum_of_counters};
+use super::{Options, Outcome, Sample, compare, run_load, sleepers, sum_of_counters};
 use crate::cluster::{
     Local, OwnCluster, Shape, log_files_hint, run_until_interrupted, verify, with_directory,
 };
@@ -44,6 +44,12 @@ pub struct Arguments {
     /// node is killed.
     #[arg(long, value_name = "PAIRS", value_parser = clap::value_parser!(u32).range(1..=100))]
     compare: Option<u32>,
+
+    /// Only let this many calls sleep, and measure what they cost and how they are woken. The run fails if
+    /// one wakes early, twice or never.
+    #[arg(long, value_name = "CALLS", conflicts_with_all = ["compare", "minutes"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
+    sleepers: Option<u32>,
 
     /// Clients at once. Each sends the next call when it has the answer to the last one.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=4096))]
@@ -79,6 +85,9 @@ impl RunResults {
 pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     if let Some(pairs) = options.compare {
         return compare::run(options, pairs, common);
+    }
+    if let Some(count) = options.sleepers {
+        return sleepers::run(options, count, common);
     }
 
     let results = with_directory(options.local.data_dir.as_ref(), |directory| {

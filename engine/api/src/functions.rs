@@ -115,3 +115,32 @@ pub struct Function {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
 }
+
+/// The schedules that the caller may see.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Schedules {
+    /// The schedules.
+    pub schedules: Vec<Schedule>,
+}
+
+/// A function that runs by itself.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Schedule {
+    /// The function's name.
+    pub function: String,
+    /// The cron expression.
+    pub cron: String,
+    /// The time zone.
+    pub zone: String,
+    /// The time of the next run, by RFC 3339, once an engine has planned it. It is in the past if the run is
+    /// late.
+    pub next: Option<String>,
+    /// The id of the last run.
+    pub last: Option<String>,
+    /// Whether the last run has not ended. The next one waits for that.
+    pub is_running: bool,
+}

@@ -4,6 +4,8 @@
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// In a request: how long the engine waits for the end of the call before it answers, in ms.
 pub const DEADLINE_MS: &str = "halfmoon-deadline-ms";
+/// In a request: the function does not begin before this time, which is written by RFC 3339.
+pub const START_AT: &str = "halfmoon-start-at";
 /// In a request: `sequential` or `linearizable`.
 pub const CONSISTENCY: &str = "halfmoon-consistency";
 /// In a request: the client's place in a distributed trace.

@@ -20,6 +20,8 @@ pub const RETRY: &str = "/v1/invocations/{id}/retry";
 pub const DEPLOY: &str = "/v1/deploy";
 /// `GET`: lists the deployed functions.
 pub const FUNCTIONS: &str = "/v1/functions";
+/// `GET`: lists the schedules.
+pub const SCHEDULES: &str = "/v1/schedules";
 /// `GET`: lists the declared tables.
 pub const TABLES: &str = "/v1/tables";
 /// `POST`: decides how a table is logged.

@@ -94,6 +94,10 @@ pub struct Suspended {
     pub retrying: u64,
     /// The number of those that are parked.
     pub parked: u64,
+    /// The number of invocations that failed while nobody waited, and that nobody has dealt with.
+    pub failed: u64,
+    /// Whether the cluster was restored with `--paused`, and still waits for `halfmoon wake on`.
+    pub paused: bool,
     /// Whether the numbers are complete. An engine counts for a while after its start.
     pub counted: bool,
     /// For how long the most overdue one should have been woken, in ms.

@@ -17,7 +17,7 @@ mod pace;
 mod quorum;
 mod read;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::pin::pin;
@@ -68,6 +68,15 @@ pub struct KeyPage {
 pub struct RangePage {
     /// The keys, in order. There may be none, although the range goes on.
     pub keys: Vec<Vec<u8>>,
+    /// The part ends before this key.
+    pub end: Vec<u8>,
+}
+
+/// The cells in the first part of a range of keys, as a quorum of nodes has them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CellsPage {
+    /// The keys for which some node has a value, each with whether all nodes of the quorum have one.
+    pub keys: BTreeMap<Vec<u8>, bool>,
     /// The part ends before this key.
     pub end: Vec<u8>,
 }
@@ -249,7 +258,11 @@ impl State {
     ) -> Result<KeyPage, StateError> {
         let bases = listed == ListedKeys::Bases;
         let request = StateRequest::List { after: object(table, after)?, bases };
-        self.read_until(deadline_ns, self.list_by_quorum(request)).await
+        let pick = |reply| {
+            let Reply::Keys { items, is_last } = reply else { return None };
+            Some(KeyPage { keys: items.into_iter().map(|(key, _)| key).collect(), is_last })
+        };
+        self.read_until(deadline_ns, self.list_by_quorum(request, pick)).await.map(merged)
     }
 
     /// Lists the first objects in a range of keys whose bases say that they exist. The answer comes from a
@@ -266,14 +279,30 @@ impl State {
     ) -> Result<RangePage, StateError> {
         let (from, end) = (object(table, range.start)?, range.end);
         let request = StateRequest::ListRange { from, end, min_folded };
-        let read = self.one_answer(request, None, |reply| {
-            let Reply::Keys { items, is_last } = reply else { return None };
-            let last = items.last().filter(|_| !is_last);
-            let end = last.map_or_else(|| end.to_vec(), |(key, _)| [key, &[0][..]].concat());
-            let keys = items.into_iter().filter_map(|(key, exists)| exists.then_some(key));
-            Some(RangePage { keys: keys.collect(), end })
-        });
-        self.read_until(deadline_ns, read).await
+        self.read_until(deadline_ns, self.one_answer(request, None, |reply| range_page(reply, end)))
+            .await
+    }
+
+    /// Lists the first objects in a range of keys that have a value in their cell. The list shows every write
+    /// that was acknowledged before the call.
+    ///
+    /// # Errors
+    /// See [`StateError`]; never `Unknown`.
+    pub async fn cells_in(
+        &self,
+        table: &str,
+        range: Range<&[u8]>,
+        deadline_ns: u64,
+    ) -> Result<CellsPage, StateError> {
+        let request = StateRequest::ListCells { from: object(table, range.start)?, end: range.end };
+        let pages = self.list_by_quorum(request, |reply| range_page(reply, range.end));
+        let pages = self.read_until(deadline_ns, pages).await?;
+
+        let end = pages.iter().map(|page| &page.end[..]).min().unwrap_or(range.end).to_vec();
+        let is_on_all = |key| pages.iter().all(|page| page.keys.binary_search(key).is_ok());
+        let keys = pages.iter().flat_map(|page| &page.keys).filter(|key| **key < end);
+        let keys = keys.map(|key| (key.clone(), is_on_all(key) || broken!(ScanTrustsOneNode)));
+        Ok(CellsPage { keys: keys.collect(), end })
     }
 
     /// What is kept of a root whose records are trimmed: an encoded
@@ -377,13 +406,13 @@ impl State {
         }
     }
 
-    /// Merges the lists of a quorum of nodes. An acknowledged write is on a quorum, so at least one of these
-    /// nodes has it.
-    async fn list_by_quorum(&self, request: StateRequest<'_>) -> Result<KeyPage, StateError> {
-        let pick = |reply| {
-            let Reply::Keys { items, is_last } = reply else { return None };
-            Some(KeyPage { keys: items.into_iter().map(|(key, _)| key).collect(), is_last })
-        };
+    /// The lists of a quorum of nodes. An acknowledged write is on a quorum, so at least one of these nodes
+    /// has it.
+    async fn list_by_quorum<T>(
+        &self,
+        request: StateRequest<'_>,
+        pick: impl Fn(Reply) -> Option<T> + Copy,
+    ) -> Result<Vec<T>, StateError> {
         loop {
             let nodes = self.nodes_to_ask().await?;
             let quorum = quorum_of(nodes.len());
@@ -391,7 +420,7 @@ impl State {
             while let Some((_, page)) = read.next(quorum - pages.len(), pick).await? {
                 pages.push(page);
                 if pages.len() == quorum {
-                    return Ok(merged(pages));
+                    return Ok(pages);
                 }
             }
         }
@@ -664,6 +693,15 @@ async fn add_ranks(
 #[expect(clippy::option_option, reason = "a reply without a cell is an answer, too")]
 fn pick_cell(reply: Reply) -> Option<Option<ReadCell>> {
     if let Reply::Cell(cell) = reply { Some(cell) } else { None }
+}
+
+/// The objects that exist according to a node's list of a range. `end` is the end of the range.
+fn range_page(reply: Reply, end: &[u8]) -> Option<RangePage> {
+    let Reply::Keys { items, is_last } = reply else { return None };
+    let last = items.last().filter(|_| !is_last);
+    let end = last.map_or_else(|| end.to_vec(), |(key, _)| [key, &[0][..]].concat());
+    let keys = items.into_iter().filter_map(|(key, exists)| exists.then_some(key));
+    Some(RangePage { keys: keys.collect(), end })
 }
 
 /// Merges pages of several nodes. A page is *unfinished* if its node has more keys, which are still unknown.

@@ -5,6 +5,7 @@
 
 mod bell;
 mod error;
+mod pause;
 mod publication;
 mod start;
 
@@ -28,6 +29,7 @@ use crate::workers::{Expose, Workers};
 
 use bell::WatchedBell;
 pub use error::RunError;
+use pause::PauseWatch;
 use publication::Publication;
 
 /// The longest sleep. An idle engine notices a request to stop after this time at the latest.
@@ -106,6 +108,8 @@ struct Node {
     publication: Publication,
     /// Finds out whether another process has this engine's number.
     successor: SuccessorWatch,
+    /// Set while the cluster is paused.
+    pause: Option<PauseWatch>,
 }
 
 /// Exposes memory to the other nodes, over their lanes.
@@ -141,6 +145,10 @@ impl Node {
 
             self.run_turn()?;
             self.check_membership()?;
+            if self.pause.take_if(|pause| pause.has_ended()).is_some() {
+                tracing::info!("the pause has ended: calls and schedules go on");
+                self.engine.end_pause();
+            }
         }
     }
 

@@ -12,9 +12,11 @@ mod greedy;
 mod inherited;
 mod keys;
 mod large_values;
+mod launches;
 mod named_effects;
 mod neighbours;
 mod outages;
+mod scans;
 mod seeds;
 mod status;
 mod stops;
@@ -290,7 +292,11 @@ impl TestEngine {
             scratch: Scratch::new(memory, region),
             metrics,
             random: Arc::new(RandomSource::seeded([7; 32])),
-            clock_ns: Box::new(|| 0),
+            // The clock orders the writes of unlogged tables.
+            clock_ns: Box::new(|| {
+                static TICKS: AtomicU64 = AtomicU64::new(0);
+                TICKS.fetch_add(1, Ordering::Relaxed)
+            }),
             spans: None,
         });
         let arenas = Arenas::default();
@@ -475,6 +481,7 @@ fn keyed(function: &str, key: &str, input: &[u8]) -> Invoke {
         cursor: SeqNum::ZERO,
         wait: Wait::Result,
         caller: Default::default(),
+        start_at_ns: None,
     }
 }
 

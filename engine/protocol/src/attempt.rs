@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 use halfmoon_wire::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_wire::wait::Carried;
-use halfmoon_wire::{InstanceId, SeqNum, WriteRank, tag};
+use halfmoon_wire::{SeqNum, WriteRank, tag};
 
 use crate::call::{BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
 use crate::checkpoint::{Answers, LastCheckpoint};
@@ -24,8 +24,8 @@ use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::marker::LastMarker;
 use crate::ops::Value;
-use crate::payload::{Body, Init, Stored};
-use crate::root::{Identity, Request};
+use crate::payload::{Body, Launch, Stored};
+use crate::root::Identity;
 use crate::step_log::StepLog;
 use crate::transaction::{Commit, Frame, Open, Run, Writes};
 use crate::{
@@ -205,6 +205,7 @@ impl<O: Ops> Attempt<O> {
             read_only: envelope.read_only,
             trace: None,
             seed: envelope.seed,
+            launch: Launch::Plain,
         };
 
         let input = Input { value: envelope.input, fingerprint: 0 };
@@ -477,59 +478,6 @@ impl<O: Ops> Attempt<O> {
         Ok(call)
     }
 
-    /// Begins a *detached* call: a function runs as a root of its own, and this instance does not wait for
-    /// it. Returns the id of that root.
-    ///
-    /// The Init of the new root is in a step of this instance. So an engine finds the root among the
-    /// unfinished ones, and starts it with [`root::start`] and no request. Under [`Mode::Unlogged`] nothing
-    /// is recorded, so the driver has to start the root with `request`.
-    pub async fn call_detached(
-        &mut self,
-        request: Request<O::Value>,
-    ) -> ProtocolResult<InstanceId, O> {
-        self.check_may_log()?;
-        self.check_may_have_effects()?;
-        self.before_step().await?;
-
-        let callee = ids::callee(self.identity.run, self.identity.instance, self.calls);
-        self.calls += 1;
-        if self.identity.mode == Mode::Unlogged {
-            return Ok(callee);
-        }
-
-        if self.is_before_checkpoint()
-            && let Some(step) = self.replay().await?
-        {
-            let Body::Detached(init) = step.body else {
-                return self.nondeterministic(&step.body, "the start of a detached root");
-            };
-            return Ok(init.root);
-        }
-
-        let run = ids::detached_run(callee);
-        let input = self.keep_input(callee, run, &request.input).await?;
-        let init = Init {
-            root: callee,
-            cursor: None,
-            function: request.function,
-            version: request.version,
-            input,
-            fingerprint: request.input.fingerprint,
-            mode: request.mode,
-            read_only: request.read_only,
-            keeps_result: true,
-            trace: request.trace,
-            seed: self.identity.seed.map(|above| ids::detached_seed(above, callee)),
-        };
-
-        let step = self.step(async |_, _| Ok(Body::Detached(init.clone()))).await?;
-        if !matches!(&step.body, Body::Detached(init) if init.root == callee) {
-            return self.nondeterministic(&step.body, "the start of a detached root");
-        }
-
-        Ok(callee)
-    }
-
     /// Begins a side effect: an action outside the tables, whose result is recorded. If the result is
     /// recorded already, this returns it. Otherwise, the Init is durable when this returns. `name`
     /// is the name that the function gives to the effect.
@@ -713,7 +661,7 @@ impl<O: Ops> Attempt<O> {
 
     /// The object with this key in this table. Refused if the name or the key is too long, or if this attempt
     /// may not use the table now.
-    fn object(&self, table: &TableSpec, key: &[u8]) -> ProtocolResult<Object, O> {
+    pub(crate) fn object(&self, table: &TableSpec, key: &[u8]) -> ProtocolResult<Object, O> {
         if table.name.len() > TABLE_NAME_MAX_BYTES || key.len() > KEY_MAX_BYTES {
             return Err(Refused::NameTooLong.into());
         }
@@ -733,11 +681,11 @@ impl<O: Ops> Attempt<O> {
         Ok(Object { table: table.name.clone(), key: key.to_vec() })
     }
 
-    fn check_may_have_effects(&self) -> Result<(), Refused> {
+    pub(crate) fn check_may_have_effects(&self) -> Result<(), Refused> {
         if self.identity.read_only { Err(Refused::ReadOnly) } else { Ok(()) }
     }
 
-    fn check_may_log(&self) -> Result<(), Refused> {
+    pub(crate) fn check_may_log(&self) -> Result<(), Refused> {
         if self.transaction.is_some() { Err(Refused::InTransaction) } else { Ok(()) }
     }
 }

@@ -169,7 +169,12 @@ impl StepAudit {
                 self.check_init(&entry, init, record, &mut flaw);
             }
         }
-        self.check_entry(&entry, record, &mut flaw);
+
+        let is_scheduled =
+            matches!(entry.body, Body::Start { .. }) && entry.instance == InstanceId(0);
+        if !is_scheduled {
+            self.check_entry(&entry, record, &mut flaw);
+        }
     }
 
     /// Counts of what the audit has read so far.

@@ -128,6 +128,14 @@ pub enum Broken {
     ResolveUnconditional,
     /// A mark is deleted although it was written again since it was read.
     UnmarkUnconditional,
+    /// A child writes its end for a parent that has ended.
+    OrphanWritesEnd,
+    /// A child writes its end without a mark, so its parent is not woken.
+    ChildEndsWithoutMark,
+    /// The run of a schedule is started although the plan has changed since it was read.
+    ScheduleUnconditional,
+    /// The run of a schedule is started when the engine's clock says so.
+    ScheduleByEngineClock,
     /// A stored value is deleted while the record that will name it is still on its way to the log.
     OrphanDeletedAtOnce,
     /// A late write brings a deleted value back, because the tombstone is collected.

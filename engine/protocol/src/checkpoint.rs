@@ -522,11 +522,15 @@ impl<O: Ops> Attempt<O> {
         match &mut body {
             Body::Write { value, .. } => *value = None,
             Body::Commit { writes, .. } => writes.clear(),
-            Body::Detached(init) => init.input = Stored::Inline(Vec::new()),
+            Body::Detached(init) | Body::Start { init, .. } => {
+                init.input = Stored::Inline(Vec::new())
+            }
             Body::Read { object, value: Some(value) } => {
                 *value = Stored::Inline(self.load(object, value).await?.to_vec());
             }
-            Body::SideEffect { result, .. } | Body::CallDone { result, .. } => {
+            Body::SideEffect { result, .. }
+            | Body::CallDone { result, .. }
+            | Body::Page { page: result, .. } => {
                 *result = Stored::Inline(self.load(&own, result).await?.to_vec());
             }
             Body::Init

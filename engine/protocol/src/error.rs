@@ -150,7 +150,9 @@ pub enum Refused {
     #[error("calls are outstanding")]
     CallsOutstanding,
     /// A callee wants to wait, or a function whose tree is not logged by Halfmoon's protocols.
-    #[error("only a root can wait, and not in a namespace that is logged by boki or not at all")]
+    #[error(
+        "only a root can wait, and nothing waits in a namespace that is logged by boki or not at all"
+    )]
     CannotWait,
 }
 

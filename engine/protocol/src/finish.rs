@@ -9,12 +9,16 @@
 //! - F4. If no client has got the reply, the result is kept, so that a client can ask for it later. A root
 //!   without an Init gets one for this purpose.
 
-use halfmoon_wire::{Condition, tag};
+use halfmoon_wire::wait::Cancellation;
+use halfmoon_wire::{Condition, SeqNum, tag};
 
 use crate::call::{Ended, Outcome, Status};
+use crate::change::{self, Writes};
+use crate::failure::Failure;
 use crate::init::InitState;
 use crate::ops::{Append, AppendOutcome};
-use crate::payload::Body;
+use crate::payload::{Body, Launch};
+use crate::step_log::tags_of;
 use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Refused, Stop, ids};
 
 /// An instance that has ended. The driver replies with the outcome, and then appends the Finish in the
@@ -34,6 +38,8 @@ pub struct Finish<O: Ops> {
     repeats_init: bool,
     /// Whether the caller gets the outcome only once the Finish is in the log.
     is_awaited: bool,
+    /// Set if the root is to be listed as failed.
+    failure: Option<Box<Failure>>,
 }
 
 /// Ends an instance.
@@ -85,8 +91,13 @@ pub(crate) async fn finish<O: Ops>(
     };
 
     let is_awaited = attempt.identity.mode == Mode::Boki;
-    let mut finish =
-        needs_finish.then_some(Finish { attempt, ended, repeats_init: false, is_awaited });
+    let mut finish = needs_finish.then_some(Finish {
+        attempt,
+        ended,
+        repeats_init: false,
+        is_awaited,
+        failure: None,
+    });
     if is_awaited && let Some(mut finish) = finish.take() {
         finish.append().await?;
     }
@@ -105,6 +116,29 @@ impl<O: Ops> Finish<O> {
         }
     }
 
+    /// Has this root listed as failed, because no client has got its error. Returns false if somebody knows
+    /// of it anyway: a parent, or the person who has cancelled it.
+    pub fn list_as(&mut self, failure: Failure) -> bool {
+        let Attempt { identity, carried, .. } = &self.attempt;
+        let is_known = matches!(identity.launch, Launch::ChildOf(_))
+            || carried.cancellation == Cancellation::Told;
+        // A seed shows that all nodes can read a Finish with writes.
+        self.failure = (!is_known && identity.seed.is_some()).then(|| Box::new(failure));
+        !is_known
+    }
+
+    /// Whether the Finish lists the root as failed.
+    #[must_use]
+    pub const fn is_listed(&self) -> bool {
+        self.failure.is_some()
+    }
+
+    /// The initial cursor of the root.
+    #[must_use]
+    pub const fn horizon(&self) -> SeqNum {
+        self.attempt.identity.horizon
+    }
+
     /// Appends the Finish. If the log has the Finish of another attempt already, this succeeds.
     ///
     /// After a failure of the log or the store, call this again. The caller or the client has the result by
@@ -114,7 +148,7 @@ impl<O: Ops> Finish<O> {
     /// [`Stop::RunLost`]: another run has the Init, so this root has nothing to finish. The other errors are
     /// those of an operation.
     pub async fn append(&mut self) -> ProtocolResult<(), O> {
-        let Self { attempt, ended, repeats_init, is_awaited } = self;
+        let Self { attempt, ended, repeats_init, is_awaited, failure } = self;
         attempt.take_init_answer().await?;
         if attempt.is_root() && matches!(attempt.init, InitState::Unknown) {
             // The root has left no trace in the log.
@@ -133,7 +167,7 @@ impl<O: Ops> Finish<O> {
                 None => {}
             }
 
-            let append = attempt.finish_append(ended, *repeats_init).await?;
+            let append = attempt.finish_append(ended, *repeats_init, failure.as_deref()).await?;
             let appended = match is_awaited {
                 true => attempt.ops.append(append).await,
                 false => attempt.ops.append_later(append).await,
@@ -147,6 +181,8 @@ impl<O: Ops> Finish<O> {
                 AppendOutcome::Gap { condition: 0 } => {
                     return Err(Fault::Gap { place: attempt.log.next }.into());
                 }
+                // An object that the Finish writes has changed.
+                AppendOutcome::Conflict { condition: 2, .. } => {}
                 // The log has no Init of this run. The run has lost, or was finished and trimmed.
                 AppendOutcome::Conflict { .. } | AppendOutcome::Gap { .. } => {
                     return Err(Stop::RunLost);
@@ -163,6 +199,7 @@ impl<O: Ops> Attempt<O> {
         &self,
         ended: &Ended<O::Value>,
         repeats_init: bool,
+        failure: Option<&Failure>,
     ) -> ProtocolResult<Append, O> {
         let is_alone = self.outstanding.is_empty() || ended.status == Status::Cancelled;
         assert_rule!(is_alone, "F2: a Finish follows the ends of all callees");
@@ -185,19 +222,28 @@ impl<O: Ops> Attempt<O> {
             tags.push(tag::intent());
         }
 
-        let mut entry = self.entry(Body::Finish { status: ended.status, result, point });
+        let mut conditions = vec![
+            Condition::Length { tag: tag::step(identity.instance), length: self.log.next },
+            Condition::Length { tag: tag::init(identity.run), length: 1 },
+        ];
+
+        let at = self.ops.applied();
+        let writes = match (identity.launch, failure) {
+            (Launch::ChildOf(parent), _) => {
+                Box::pin(self.writes_for_parent(parent, ended, at)).await?
+            }
+            (_, Some(failure)) => Box::pin(self.writes_of_failure(failure, at)).await?,
+            (_, None) => Writes::new(),
+        };
+        if let Some((object, _)) = writes.first() {
+            conditions.push(change::unchanged(object, at));
+            tags.extend(tags_of(&writes));
+        }
+
+        let mut entry = self.entry(Body::Finish { status: ended.status, result, point, writes });
         if repeats_init {
             entry.init = Some(self.init_for_run(identity.run, identity.horizon).await?);
         }
-
-        Ok(Append {
-            tags,
-            conditions: vec![
-                Condition::Length { tag: tag::step(identity.instance), length: self.log.next },
-                Condition::Length { tag: tag::init(identity.run), length: 1 },
-            ],
-            horizon: identity.horizon,
-            payload: entry.encode(),
-        })
+        Ok(Append { tags, conditions, horizon: identity.horizon, payload: entry.encode() })
     }
 }

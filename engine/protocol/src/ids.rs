@@ -16,22 +16,28 @@ impl Hasher {
         Self(blake3::Hasher::new_derive_key(purpose))
     }
 
-    fn u64(mut self, part: u64) -> Self {
+    fn u64(&mut self, part: u64) -> &mut Self {
         self.0.update(&part.to_le_bytes());
         self
     }
 
-    fn u128(mut self, part: u128) -> Self {
+    fn u128(&mut self, part: u128) -> &mut Self {
         self.0.update(&part.to_le_bytes());
         self
     }
 
-    fn bytes(mut self, part: &[u8]) -> Self {
+    /// The hash of a step of an instance, to which further parts can be added.
+    fn step(&mut self, run: RunId, instance: InstanceId, step: u64) -> &mut Self {
+        let run = if broken!(ValueIdWithoutRun) { RunId(0) } else { run };
+        self.u128(run.0).u128(instance.0).u64(step)
+    }
+
+    fn bytes(&mut self, part: &[u8]) -> &mut Self {
         self.0.update(&(part.len() as u64).to_le_bytes()).update(part);
         self
     }
 
-    fn id(self) -> u128 {
+    fn id(&self) -> u128 {
         let hash = self.0.finalize();
         hash.as_bytes().iter().take(16).rev().fold(0, |id, byte| id << 8 | u128::from(*byte))
     }
@@ -58,12 +64,13 @@ pub fn run(
     fingerprint: u128,
     seed: Option<Seed>,
 ) -> RunId {
-    let hasher = Hasher::new("halfmoon run").u128(root.0).u64(cursor.0);
+    let mut hasher = Hasher::new("halfmoon run");
+    hasher.u128(root.0).u64(cursor.0);
     if broken!(RunWithoutInput) {
         return RunId(hasher.id());
     }
 
-    let hasher = hasher.bytes(function.as_bytes()).bytes(version).u128(fingerprint);
+    hasher.bytes(function.as_bytes()).bytes(version).u128(fingerprint);
     match seed.filter(|_| !broken!(RunWithoutSeed)) {
         Some(Seed { secret, began_ns, .. }) => RunId(hasher.u128(secret).u64(began_ns).id()),
         None => RunId(hasher.id()),
@@ -125,20 +132,15 @@ pub fn restart(failed: InstanceId, seed: Option<Seed>) -> InstanceId {
 /// The id of a callee. `call` is the number of the call among those that `caller` has begun.
 #[must_use]
 pub fn callee(run: RunId, caller: InstanceId, call: u32) -> InstanceId {
-    let hasher = Hasher::new("halfmoon callee").u128(run.0).u128(caller.0);
+    let mut hasher = Hasher::new("halfmoon callee");
+    hasher.u128(run.0).u128(caller.0);
     InstanceId(hasher.u64(u64::from(call)).id())
-}
-
-/// The hash of a step of an instance, to which further parts can be added.
-fn of_step(purpose: &str, run: RunId, instance: InstanceId, step: u64) -> Hasher {
-    let run = if broken!(ValueIdWithoutRun) { RunId(0) } else { run };
-    Hasher::new(purpose).u128(run.0).u128(instance.0).u64(step)
 }
 
 /// The id of the value that a step writes.
 #[must_use]
 pub fn value_id(run: RunId, instance: InstanceId, step: u64) -> ValueId {
-    ValueId(of_step("halfmoon version", run, instance, step).id())
+    ValueId(Hasher::new("halfmoon version").step(run, instance, step).id())
 }
 
 /// The id of the value that a transaction writes to `object`, if its body ran at `cursor`.
@@ -151,8 +153,9 @@ pub fn transaction_value_id(
     cursor: SeqNum,
 ) -> ValueId {
     let cursor = if broken!(TransactionValueIdWithoutCursor) { SeqNum::ZERO } else { cursor };
-    let hasher = of_step("halfmoon transaction", run, instance, step);
-    let hasher = hasher.bytes(object.table.as_bytes()).bytes(&object.key);
+    let mut hasher = Hasher::new("halfmoon transaction");
+    hasher.step(run, instance, step);
+    hasher.bytes(object.table.as_bytes()).bytes(&object.key);
     ValueId(hasher.u64(cursor.0).id())
 }
 
@@ -161,11 +164,11 @@ pub fn transaction_value_id(
 /// write something else when it is attempted again. Then two values have the same rank.
 #[must_use]
 pub fn cell_value_id(rank: WriteRank, fingerprint: u128) -> ValueId {
-    let hasher = Hasher::new("halfmoon cell");
+    let mut hasher = Hasher::new("halfmoon cell");
     if broken!(CellValueIdWithoutCell) {
         return ValueId(hasher.id());
     }
-    let hasher = hasher.u64(rank.cursor.0).u64(u64::from(rank.counter)).u128(rank.instance.0);
+    hasher.u64(rank.cursor.0).u64(u64::from(rank.counter)).u128(rank.instance.0);
     ValueId(hasher.u128(fingerprint).id())
 }
 
@@ -174,7 +177,7 @@ pub fn cell_value_id(rank: WriteRank, fingerprint: u128) -> ValueId {
 #[must_use]
 pub fn unique_value_id(run: RunId, instance: InstanceId, step: u64, nonce: u128) -> ValueId {
     let nonce = if broken!(SideEffectValueIdWithoutNonce) { 0 } else { nonce };
-    ValueId(of_step("halfmoon nonce", run, instance, step).u128(nonce).id())
+    ValueId(Hasher::new("halfmoon nonce").step(run, instance, step).u128(nonce).id())
 }
 
 /// The id of a large input. It needs no other parts, because the run depends on the input's fingerprint.
@@ -186,9 +189,10 @@ pub fn input_value_id(run: RunId) -> ValueId {
 /// The random bytes of draw number `index` of an instance. `seed` is that of its root.
 #[must_use]
 pub(crate) fn draw(seed: Option<Seed>, instance: InstanceId, index: u64) -> [u8; 32] {
-    let mut hasher = Hasher::new("halfmoon draw").u128(instance.0).u64(index);
+    let mut hasher = Hasher::new("halfmoon draw");
+    hasher.u128(instance.0).u64(index);
     if let Some(seed) = seed {
-        hasher = hasher.u128(seed.secret);
+        hasher.u128(seed.secret);
     }
     *hasher.0.finalize().as_bytes()
 }

@@ -183,6 +183,7 @@ impl<O: Ops> Attempt<O> {
             keeps_result: self.keeps_result,
             trace: identity.trace,
             seed: identity.seed,
+            launch: identity.launch,
         }
     }
 

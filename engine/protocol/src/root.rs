@@ -10,7 +10,7 @@ use crate::checkpoint::LastCheckpoint;
 use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
-use crate::payload::{Body, Entry, Init, Seed, Stored, Trace};
+use crate::payload::{Body, Entry, Init, Launch, Seed, Stored, Trace};
 use crate::step_log::{collision, parse};
 use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids, kept_root, step_log};
 
@@ -31,6 +31,8 @@ pub struct Request<V> {
     pub read_only: bool,
     /// The root's place in a trace, if it is traced.
     pub trace: Option<Trace>,
+    /// What is special about the root's start.
+    pub launch: Launch,
 }
 
 /// What a request asks for. Two requests with the same idempotency key must agree on this.
@@ -105,6 +107,8 @@ pub struct Identity {
     pub trace: Option<Trace>,
     /// The root's seed.
     pub seed: Option<Seed>,
+    /// What is special about the start of a root. In a callee, nothing is.
+    pub launch: Launch,
 }
 
 /// How a root began.
@@ -402,6 +406,7 @@ fn attempt_of_new_run<O: Ops>(
         read_only: request.read_only,
         trace: request.trace,
         seed,
+        launch: request.launch,
     };
 
     let mut attempt = Attempt::new(ops, identity, request.input, Point { cursor, counter: 0 });
@@ -437,6 +442,7 @@ async fn attempt_of_logged_run<O: Ops>(
         read_only: init.read_only,
         trace: init.trace,
         seed: init.seed,
+        launch: init.launch,
     };
 
     let input = Input { value, fingerprint: init.fingerprint };
@@ -536,7 +542,7 @@ pub(crate) async fn end_in_steps<O: Ops>(
 ) -> ProtocolResult<Option<Ended<O::Value>>, O> {
     let Some(last) = steps.last() else { return Ok(None) };
     let entry = parse(last)?;
-    let Body::Finish { status, result, mut point } = entry.body else { return Ok(None) };
+    let Body::Finish { status, result, mut point, .. } = entry.body else { return Ok(None) };
     if entry.instance != instance {
         return Err(collision(instance, entry.instance, last.seq));
     }

@@ -112,7 +112,7 @@ impl<O: Ops> Attempt<O> {
     /// Replays the next step, if it is recorded. A Finish at its place ends the attempt with `Stop::Ended`.
     pub(crate) async fn replay(&mut self) -> ProtocolResult<Option<Step>, O> {
         let Some((seq, entry)) = self.peek()? else { return Ok(None) };
-        if let Body::Finish { status, result, point } = entry.body {
+        if let Body::Finish { status, result, point, .. } = entry.body {
             let result = self.load(&Object::of_instance(self.identity.instance), &result).await?;
             return Err(Stop::Ended(Box::new(Ended { status, result, point })));
         }
@@ -373,13 +373,14 @@ pub(crate) fn tags_of(writes: &[(Object, Option<Stored>)]) -> impl Iterator<Item
 }
 
 /// Adds the tags that depend on a step's body, and removes duplicates from `tags`.
-fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
+pub(crate) fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
     match body {
         Body::Write { object, .. } => tags.push(tag::object(&object.table, &object.key)),
-        Body::Commit { writes, .. } => tags.extend(tags_of(writes)),
+        Body::Commit { writes, .. } | Body::Change { writes } => tags.extend(tags_of(writes)),
         Body::Suspend { writes } => tags.extend(tags_of(writes).chain([tag::intent()])),
-        Body::Detached(init) => {
+        Body::Detached(init) | Body::Start { init, .. } => {
             tags.extend([tag::step(init.root), tag::init(ids::run_of(init)), tag::intent()]);
+            tags.extend(tags_of(body.listed_writes()));
         }
         Body::Init
         | Body::Read { .. }
@@ -399,8 +400,8 @@ fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
         | Body::Marker { .. }
         | Body::Import { .. }
         | Body::Waited(_)
+        | Body::Page { .. }
         | Body::Ask
-        | Body::Change { .. }
         | Body::Rival => {}
     }
 

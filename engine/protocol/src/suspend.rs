@@ -18,13 +18,15 @@
 //!   functions and tables as they were declared when it first began.
 //! - Y6. A request to cancel a root is appended only while the root is not suspended. Otherwise, it would be
 //!   trimmed unseen. A suspended root gets the request with its Wake.
+//! - Y7. The first run of a delayed start does nothing but suspend the root. So the function begins after a
+//!   Wake, which the sequencer refuses before its time.
 
 use halfmoon_wire::wait::{self, Cancellation, Carried, Failures, Image, Rest};
 use halfmoon_wire::{Condition, InstanceId, NodeId, RunId, SeqNum, tag};
 
 use crate::checkpoint::history_of_wake;
 use crate::ops::{Append, AppendOutcome, Value as _, Written};
-use crate::payload::{Body, Entry, Init, Stored, Woken};
+use crate::payload::{Body, Entry, Init, Launch, Stored, Woken};
 use crate::step_log::{Logged, store, tags_of};
 use crate::{
     Attempt, Fault, INPUT_INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Stop, halfmoon_read, ids,
@@ -126,10 +128,10 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// Suspends a root whose attempts have failed ([`Stop::Asleep`]). Call this on a new attempt. It returns
+    /// Suspends a root whose function does not run ([`Stop::Asleep`]). Call this on a new attempt. It returns
     /// if the root stays awake, because some attempt may have gone further than `reached`. A root that is set
     /// aside never runs again, so it needs no journals, and no `reached`.
-    pub async fn suspend_failed(
+    pub async fn suspend_idle(
         mut self,
         rest: Rest,
         suspension: Suspension,
@@ -152,6 +154,13 @@ impl<O: Ops> Attempt<O> {
         let at = self.ops.applied();
         self.read_inbox().await?;
         self.suspend(rest, suspension, at, conditions).await
+    }
+
+    /// Suspends a root whose start is delayed until `at_ns` (Y7). Returns if that has met a conflict.
+    pub async fn delay(mut self, at_ns: u64, suspension: Suspension) -> ProtocolResult<(), O> {
+        self.ensure_init().await?;
+        let reached = self.reached(true);
+        self.suspend_idle(Rest::Delayed { at_ns }, suspension, reached).await
     }
 
     /// Appends a Suspend with these further conditions. The attempt has read its inbox up to `at`. Returns
@@ -196,8 +205,14 @@ impl<O: Ops> Attempt<O> {
         let chosen_version = root::chosen_version(self).await?;
         needs.extend(chosen_version);
 
+        let mut init = self.init_with(horizon, Stored::Inline(self.input.value.to_vec()));
+        // A delayed start runs what is deployed when it is woken.
+        if let Rest::Delayed { .. } = rest {
+            (init.launch, needs) = (Launch::Plain, Vec::new());
+        }
+
         Ok(Image {
-            init: self.init_with(horizon, Stored::Inline(self.input.value.to_vec())),
+            init,
             run: self.identity.run,
             engine,
             declared_at: self.declared_at(),
@@ -217,7 +232,16 @@ pub async fn find<O: Ops>(
     root: InstanceId,
     at: SeqNum,
 ) -> ProtocolResult<Option<Asleep>, O> {
-    let written = halfmoon_read::last_written(ops, &wait::image(root), at).await?;
+    read_image(ops, &wait::image(root), at).await
+}
+
+/// Reads the image that is the value of an object at the position `at`.
+pub(crate) async fn read_image<O: Ops>(
+    ops: &O,
+    object: &Object,
+    at: SeqNum,
+) -> ProtocolResult<Option<Asleep>, O> {
+    let written = halfmoon_read::last_written(ops, object, at).await?;
     let Some(Written { seq, value: Some(value) }) = written else { return Ok(None) };
     let image = Image::decode(&value.to_vec()).map_err(|source| Fault::Corrupt { seq, source })?;
     Ok(Some(Asleep { image, since: seq, seen_at: at }))

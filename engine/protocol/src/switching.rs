@@ -308,7 +308,7 @@ pub(crate) async fn read<O: Ops>(
 }
 
 /// The newest value of an object, as a cell. If it is in the log alone, it is put into the cell first (X3).
-async fn newest<O: Ops>(
+pub(crate) async fn newest<O: Ops>(
     ops: &O,
     object: &Object,
     protocol: Protocol,

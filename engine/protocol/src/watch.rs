@@ -6,14 +6,15 @@
 //! - V2. An engine wakes each watcher that was suspended before the mark. Only then does it delete the mark,
 //!   on the condition that the mark was not written again.
 
-use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, ValueId, wait};
+use halfmoon_wire::{SeqNum, ValueId, wait};
 
-use crate::ops::{Append, AppendOutcome, Written};
-use crate::payload::{Body, Entry, Stored};
-use crate::step_log::{store, tags_of};
+use crate::change::{self, Writes};
+use crate::ops::Written;
+use crate::payload::{Body, Stored};
+use crate::step_log::store;
 use crate::{
-    Attempt, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Refused, Stop, TXN_WRITES_MAX,
-    halfmoon_read, ids, transaction,
+    Attempt, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, halfmoon_read,
+    ids, transaction,
 };
 
 /// The number that the commit of a plain write has. No transaction has it.
@@ -104,7 +105,7 @@ pub async fn unmark<O: Ops>(ops: &O, mark: &Object, at: SeqNum) -> ProtocolResul
     change(ops, vec![(mark.clone(), None)], unchanged, at).await.map(drop)
 }
 
-fn with_mark(object: Object, value: Option<Stored>) -> Vec<(Object, Option<Stored>)> {
+pub(crate) fn with_mark(object: Object, value: Option<Stored>) -> Writes {
     let mark = (wait::mark(&object), Some(Stored::Inline(Vec::new())));
     vec![(object, value), mark]
 }
@@ -113,19 +114,10 @@ fn with_mark(object: Object, value: Option<Stored>) -> Vec<(Object, Option<Store
 /// their position.
 async fn change<O: Ops>(
     ops: &O,
-    writes: Vec<(Object, Option<Stored>)>,
+    writes: Writes,
     unchanged: Option<&Object>,
     at: SeqNum,
 ) -> ProtocolResult<Option<SeqNum>, O> {
-    let condition =
-        unchanged.map(|object| Condition::NothingAfter { tag: object.tag(), after: at });
-    let (tags, conditions) = (tags_of(&writes).collect(), condition.into_iter().collect());
-    let body = Body::Change { writes };
-    let payload = Entry { instance: InstanceId(0), run: RunId(0), init: None, body }.encode();
-
-    match ops.append(Append { tags, conditions, horizon: at, payload }).await.map_err(Stop::Ops)? {
-        AppendOutcome::Appended(seq) => Ok(Some(seq)),
-        AppendOutcome::Conflict { .. } => Ok(None),
-        AppendOutcome::Gap { .. } | AppendOutcome::RootGone => Err(Stop::RootGone),
-    }
+    let conditions = unchanged.map(|object| change::unchanged(object, at)).into_iter().collect();
+    change::append(ops, Body::Change { writes }, conditions, at).await
 }

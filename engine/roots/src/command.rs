@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
-use halfmoon_api::functions::Functions;
+use halfmoon_api::functions::{Functions, Schedules};
 pub use halfmoon_api::invocations::{ListedInvocation as ListedRoot, State};
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
@@ -62,6 +62,8 @@ pub struct Invoke {
     pub consistency: Consistency,
     /// The root sees the log at least up to this position.
     pub cursor: SeqNum,
+    /// The function does not begin before this time, in ns since 1970.
+    pub start_at_ns: Option<u64>,
     /// When to answer.
     pub wait: Wait,
     /// What the request says of its caller's trace.
@@ -152,6 +154,8 @@ pub enum Invoked {
         /// Where the log ends.
         tail: SeqNum,
     },
+    /// The start cannot be delayed, because of the namespace's protocol, or because some node is too old.
+    CannotDelay,
     /// There is no such function. The field has the names of similar ones.
     Unknown(Vec<String>),
     /// The engine has no room. The text says why.
@@ -391,6 +395,8 @@ pub enum Command {
     Deploy(Box<DeployBinary>, oneshot::Sender<Deployed>),
     /// List the functions in their current versions.
     ListFunctions(oneshot::Sender<Functions>),
+    /// List the schedules. The error says why that is not possible now.
+    ListSchedules(oneshot::Sender<Result<Schedules, String>>),
     /// List the declared tables.
     ListTables(oneshot::Sender<Tables>),
     /// Describe the engine: log, roots, workers, lanes.

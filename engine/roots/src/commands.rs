@@ -2,6 +2,7 @@
 //! about one root. Such a root may have failed and been started again. Each restart makes a new root, and the
 //! command applies to the *newest root* of the invocation.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use halfmoon_api::status::Status;
@@ -15,6 +16,7 @@ use crate::engine::{Engine, client_end};
 use crate::listing;
 use crate::ops::EngineOps;
 use crate::roots::{self, Newest};
+use crate::schedules;
 use crate::sleepers::{self, Look};
 use crate::status;
 use crate::switching;
@@ -74,6 +76,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         }
         Command::ListFunctions(reply) => {
             reply.send(status::functions(engine)).ok();
+        }
+        Command::ListSchedules(reply) => {
+            answer_later(engine, reply, async move { schedules::list(&own).await });
         }
         Command::ListTables(reply) => {
             reply.send(status::tables(engine)).ok();
@@ -154,7 +159,11 @@ pub(crate) async fn status_of_root(engine: &Rc<Engine>, id: InstanceId) -> RootS
         }
         // The log has steps of the root and no Finish, so it is running.
         Ok(None) | Err(Stop::Fault(_)) if is_logged => unfinished_status(engine, id),
-        Ok(None) => remembered(engine, id, true).unwrap_or(RootStatus::Unknown),
+        Ok(None) => match sleepers::find_failure(engine, id).await {
+            Ok(Some(image)) => sleepers::status(engine, &image),
+            Ok(None) => remembered(engine, id, true).unwrap_or(RootStatus::Unknown),
+            Err(stop) => RootStatus::Unavailable(stop.to_string()),
+        },
         Err(stop) => RootStatus::Unavailable(stop.to_string()),
     }
 }
@@ -168,10 +177,14 @@ async fn function_of(engine: &Rc<Engine>, id: InstanceId) -> Option<String> {
     }
 
     let ops = EngineOps::new(Rc::clone(engine), Rc::new(Tree::default()));
-    match root::beginning(&ops, id).await.ok()? {
-        Some(beginning) => Some(beginning.init.function),
-        None => Some(Look::new(engine).find(id).await.ok()??.image.init.function),
+    if let Some(beginning) = root::beginning(&ops, id).await.ok()? {
+        return Some(beginning.init.function);
     }
+    let image = match Look::new(engine).find(id).await.ok()? {
+        Some(asleep) => asleep.image,
+        None => sleepers::find_failure(engine, id).await.ok()??,
+    };
+    Some(image.init.function)
 }
 
 /// The state of a root that is unfinished in the log, and that has no task here.
@@ -209,12 +222,20 @@ async fn resume(engine: &Rc<Engine>, id: InstanceId, choice: Option<Choice>) -> 
 }
 
 /// Logs a request to cancel the newest root of the invocation `id`, if that root exists and has not ended.
-async fn cancel(engine: &Rc<Engine>, id: InstanceId, force: bool) -> Cancelled {
-    let Newest { id, status, .. } = roots::newest_root(engine, id).await;
+/// An invocation that has ended is no longer listed as failed.
+async fn cancel(engine: &Rc<Engine>, asked: InstanceId, force: bool) -> Cancelled {
+    let Newest { id, status, .. } = roots::newest_root(engine, asked).await;
     match status {
         RootStatus::Unknown => return Cancelled::Unknown,
         RootStatus::Unavailable(why) => return Cancelled::Unavailable(why),
-        ended @ RootStatus::Ended { .. } => return Cancelled::Ended(ended),
+        ended @ RootStatus::Ended { .. } => {
+            for id in BTreeSet::from([asked, id]) {
+                if let Err(stop) = sleepers::dismiss_failure(engine, id).await {
+                    return Cancelled::Unavailable(stop.to_string());
+                }
+            }
+            return Cancelled::Ended(ended);
+        }
         RootStatus::Running { .. }
         | RootStatus::Waiting { .. }
         | RootStatus::Retrying(_)

@@ -22,7 +22,8 @@ use crate::ids::RandomSource;
 use crate::metrics::Metrics;
 use crate::names::FunctionName;
 use crate::registry::Registry;
-use crate::roots::{self, EndedRoots, Origin, RestTable, Root, Unsuccessful, Whereabouts};
+use crate::roots::{self, EndedRoots, Origin, RestTable, Root, Surplus, Unsuccessful, Whereabouts};
+use crate::scans::Scans;
 use crate::scratch::Scratch;
 use crate::seats::{Seat, Seats};
 use crate::sleepers::{self, Sleepers};
@@ -69,6 +70,8 @@ pub struct Engine {
     pub(crate) intents: RefCell<Intents>,
     /// Changes of how tables are logged.
     pub(crate) switches: Switches,
+    /// The keys of the tables that are scanned.
+    pub(crate) scans: Scans,
     /// The queues of the transactions that want to change the same objects.
     pub(crate) reservations: Rc<RefCell<Reservations>>,
 
@@ -95,6 +98,10 @@ pub struct Engine {
     /// Roots that this engine has to run and that wait for a seat, by their function. They were inherited,
     /// or started by a step of this engine, or their rest is over.
     to_take_up: RefCell<BTreeMap<FunctionName, VecDeque<InstanceId>>>,
+    /// How the queued roots are suspended if they are too many.
+    pub(crate) surplus: Surplus,
+    /// Set while the cluster is paused: the inherited roots, which are left alone until then.
+    paused: RefCell<Option<Vec<InstanceId>>>,
     /// The suspended roots of the cluster.
     pub(crate) sleepers: Sleepers,
     /// The latest roots that have ended, with their results.
@@ -172,13 +179,24 @@ impl Engine {
             ended_roots: RefCell::default(),
             unsuccessful: RefCell::default(),
             to_take_up: RefCell::default(),
+            surplus: Surplus::default(),
+            paused: RefCell::default(),
             sleepers: Sleepers::default(),
+            scans: Scans::default(),
         });
 
         // An earlier incarnation may have counted, too.
-        let Metrics { parked, suspended_waiting, suspended_retrying, suspended_parked, .. } =
-            &*engine.metrics;
-        for gauge in [parked, suspended_waiting, suspended_retrying, suspended_parked] {
+        let Metrics {
+            parked,
+            suspended_waiting,
+            suspended_retrying,
+            suspended_parked,
+            failed_unnoticed,
+            ..
+        } = &*engine.metrics;
+        for gauge in
+            [parked, suspended_waiting, suspended_retrying, suspended_parked, failed_unnoticed]
+        {
             gauge.store(0, Ordering::Relaxed);
         }
 
@@ -187,6 +205,7 @@ impl Engine {
         engine.executor.spawn_reserved(tail_lease::run(Rc::clone(&engine))).map(drop).ok();
         engine.executor.spawn_reserved(switching::run(Rc::clone(&engine))).map(drop).ok();
         engine.executor.spawn_reserved(roots::serve_resting(Rc::clone(&engine))).map(drop).ok();
+        engine.executor.spawn_reserved(crate::schedules::serve(Rc::clone(&engine))).map(drop).ok();
         engine.executor.spawn(crate::walls::raise_after_upgrade(Rc::clone(&engine))).map(drop).ok();
         engine
     }
@@ -242,6 +261,31 @@ impl Engine {
     #[must_use]
     pub fn is_draining(&self) -> bool {
         self.stopping.get()
+    }
+
+    /// Pauses this engine: it wakes no root, follows no schedule, and leaves inherited roots alone. Call this
+    /// before the first turn. Requests of clients are carried out as always.
+    pub fn pause(&self) {
+        self.paused.borrow_mut().get_or_insert_default();
+    }
+
+    /// Ends the pause.
+    pub fn end_pause(&self) {
+        for root in self.paused.take().unwrap_or_default() {
+            self.take_up_inherited(root);
+        }
+        self.sleepers.changed.notify();
+    }
+
+    /// Whether the engine is paused.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.paused.borrow().is_some()
+    }
+
+    /// The time of the sequencer's clock, if this engine may wake roots and start scheduled ones now.
+    pub(crate) fn time_to_wake_ns(&self) -> Option<u64> {
+        self.log.sequencer_time_ns().filter(|_| !self.is_draining() && !self.is_paused())
     }
 
     /// The number of roots here that have not ended.
@@ -300,6 +344,7 @@ impl Engine {
             RecordKind::Evict => self.apply_evict(record),
             RecordKind::Data => {
                 self.apply_to_reservations(record);
+                self.scans.apply(record);
                 let (registry, intent, loads) = (tag::registry(), tag::intent(), tag::loads());
                 let waits = tag::waits();
                 for pos in record.tags() {
@@ -337,8 +382,8 @@ impl Engine {
                 self.intents.borrow_mut().note_checkpoint(root, unfinished);
                 self.note_init(root, owner, record);
             }
-            Ok(Intent::Finish(root) | Intent::Suspend(root)) => {
-                self.sleepers.note_end_of_run(root);
+            Ok(end @ (Intent::Finish(root) | Intent::Suspend(root))) => {
+                self.sleepers.note_end_of_run(root, matches!(end, Intent::Finish(_)));
                 self.intents.borrow_mut().note_finish(root);
                 let took_ns = self.takeovers.borrow_mut().ends(root, self.executor.now_ns());
                 self.update_takeover_metrics(took_ns);
@@ -413,9 +458,9 @@ impl Engine {
             let now_ns = self.executor.now_ns();
             let took_ns = self.takeovers.borrow_mut().begins(evict, record.seq(), &moved, now_ns);
             self.update_takeover_metrics(took_ns);
-            for root in moved {
-                let function = self.requested(root).map(|known| known.function);
-                self.take_up_later(root, FunctionName::or_unknown(function.as_deref()));
+            match &mut *self.paused.borrow_mut() {
+                Some(left_alone) => left_alone.extend(moved),
+                None => moved.into_iter().for_each(|root| self.take_up_inherited(root)),
             }
         }
 
@@ -432,6 +477,11 @@ impl Engine {
         if let Some(took_ns) = took_ns {
             self.metrics.taken_over(Duration::from_nanos(took_ns));
         }
+    }
+
+    fn take_up_inherited(&self, root: InstanceId) {
+        let function = self.requested(root).map(|known| known.function);
+        self.take_up_later(root, FunctionName::or_unknown(function.as_deref()));
     }
 
     /// Queues a root that this engine is to run. No task here runs it yet.
@@ -461,6 +511,9 @@ impl Engine {
                     self.to_take_up.borrow_mut().entry(function).or_default().push_front(id);
                     return;
                 }
+            }
+            if let Some(queue) = self.to_take_up.borrow_mut().get_mut(&function) {
+                self.surplus.suspend(self, &function, queue);
             }
         }
         self.to_take_up.borrow_mut().retain(|_, waiting| !waiting.is_empty());

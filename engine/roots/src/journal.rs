@@ -10,7 +10,7 @@
 //! - J2. Of a transaction, the journal has only the run of the body that has counted.
 //! - J3. The entry of a call only says that it was begun. Its result, or else its own journal, is kept beside
 //!   the caller's ([`Journals`]). So it does not matter when the caller joins it. A call in a transaction is
-//!   an ordinary entry with its result.
+//!   an ordinary entry with its result, and the start of a child is one with the child's id.
 
 mod kept;
 mod recorder;
@@ -47,6 +47,7 @@ pub(crate) enum Kind {
     SideEffect,
     Fence,
     Wait,
+    Cancel,
 }
 
 /// An operation, as far as a journal tells it from others.
@@ -85,7 +86,7 @@ struct Journal {
 }
 
 impl Kind {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Read,
         Self::Now,
         Self::Write,
@@ -97,6 +98,7 @@ impl Kind {
         Self::SideEffect,
         Self::Fence,
         Self::Wait,
+        Self::Cancel,
     ];
 
     /// The kind in words, for errors.
@@ -113,6 +115,7 @@ impl Kind {
             Self::SideEffect => "a side effect",
             Self::Fence => "a fence",
             Self::Wait => "a wait",
+            Self::Cancel => "a request to cancel a child",
         }
     }
 
@@ -130,6 +133,7 @@ impl Asked {
             |table: &str, key| hash(Some(table.as_bytes())).rotate_left(1) ^ hash(Some(key));
         let (kind, names) = match operation {
             Operation::Read { table, key } => (Kind::Read, of_object(table, key)),
+            Operation::Scan { table, prefix, .. } => (Kind::Read, !of_object(table, prefix)),
             Operation::Write { table, key, .. } => (Kind::Write, of_object(table, key)),
             Operation::TxnBegin => (Kind::Begin, 0),
             Operation::TxnCommit | Operation::TxnAbort => (Kind::End, 0),
@@ -137,7 +141,10 @@ impl Asked {
                 (Kind::Call, hash(Some(function.as_bytes())))
             }
             Operation::Join { .. } => (Kind::Join, 0),
-            Operation::Spawn { function, .. } => (Kind::Spawn, hash(Some(function.as_bytes()))),
+            Operation::CancelChild { .. } => (Kind::Cancel, 0),
+            Operation::Spawn { function, .. } | Operation::SpawnAt { function, .. } => {
+                (Kind::Spawn, hash(Some(function.as_bytes())))
+            }
             Operation::SideEffectBegin => (Kind::SideEffect, 0),
             Operation::NamedEffectBegin { name } => (Kind::SideEffect, hash(Some(name))),
             Operation::SideEffectDone { .. } => (Kind::SideEffect, hash(effect_name)),

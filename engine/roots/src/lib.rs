@@ -46,6 +46,8 @@ pub mod operation;
 mod ops;
 pub mod registry;
 mod roots;
+mod scans;
+pub mod schedules;
 mod scratch;
 mod seats;
 mod session;
@@ -54,6 +56,7 @@ mod sleepers;
 mod status;
 mod switching;
 pub mod sync;
+mod table_keys;
 mod tail_lease;
 mod takeovers;
 #[cfg(any(test, feature = "testing"))]

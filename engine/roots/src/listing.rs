@@ -43,7 +43,8 @@ pub(crate) fn list_with(
 
     let ended = unsuccessful.listed(engine.me.engine.0, now_ns);
     // A root may have been woken while the list was made.
-    suspended.retain(|root| root.id.parse().is_ok_and(|id| intents.find(id).is_none()));
+    let is_awake = |root: &ListedRoot| root.id.parse().is_ok_and(|id| intents.find(id).is_some());
+    suspended.retain(|root| root.state == State::Failed || !is_awake(root));
 
     let all = here.chain(queued).chain(ended).chain(suspended);
     let mut listed: Vec<ListedRoot> = all.filter(|root| passes(filter, root)).collect();
@@ -112,7 +113,10 @@ fn describe_queued(engine: &Engine, id: InstanceId) -> ListedRoot {
         function: engine.requested(id).map(|known| known.function),
         age_ms: age_in_log_ms(engine, id).unwrap_or(0),
         attempts: 0,
-        error: Some("waits until others have ended".to_owned()),
+        error: Some(match engine.is_paused() {
+            true => "waits for `halfmoon wake on`".to_owned(),
+            false => "waits until others have ended".to_owned(),
+        }),
         next_in_ms: None,
         ends_in_ms: None,
         engine: engine.me.engine.0,

@@ -70,6 +70,9 @@ pub struct FunctionSpec {
     /// Whether the function may wait. It then runs only as a root.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waits: bool,
+    /// When the function runs by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<Schedule>,
     /// The longest time of one attempt, in ms.
     #[serde(default = "timeout_default", deserialize_with = "null_is_default_timeout")]
     pub timeout_ms: u64,
@@ -92,6 +95,15 @@ pub struct FunctionSpec {
         skip_serializing_if = "is_process"
     )]
     pub runs_as: RunsAs,
+}
+
+/// The times at which a function runs by itself.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Schedule {
+    /// A cron expression.
+    pub cron: String,
+    /// The name of the time zone in which the expression counts.
+    pub zone: String,
 }
 
 /// A table, as a binary declares it.
@@ -220,10 +232,10 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Whether a function waits, or a table is watched.
+    /// Whether a function waits or has a schedule, or a table is watched.
     #[must_use]
     pub fn has_waits(&self) -> bool {
-        self.functions.iter().any(|function| function.waits)
+        self.functions.iter().any(|function| function.waits || function.schedule.is_some())
             || self.tables.iter().any(|table| table.watched)
     }
 

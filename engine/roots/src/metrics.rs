@@ -22,6 +22,7 @@ halfmoon_transport::define_metrics! {
     suspended_waiting: gauge "Suspended roots of the whole cluster whose functions wait.";
     suspended_retrying: gauge "Suspended roots of the whole cluster that wait for their next attempt.";
     suspended_parked: gauge "Suspended roots of the whole cluster that are parked.";
+    failed_unnoticed: gauge "Roots of the cluster that failed while nobody waited, and are still listed.";
     suspensions_total: counter "Roots that this engine has suspended.";
     wakes_total: counter "Suspended roots that this engine has woken.";
     wake_backlog_seconds: gauge "For how long the most overdue root should have been woken.";

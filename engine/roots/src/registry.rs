@@ -27,6 +27,7 @@ use crate::manifest::{
     Deploy, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Version,
 };
 use crate::names::{self, BadName, FunctionName};
+use crate::schedules::Calendar;
 use crate::walls::Reach;
 
 /// The most functions of a cluster. A deployment beyond that is refused.
@@ -128,12 +129,20 @@ pub enum DeployError {
     },
     /// The namespace's protocol allows no waits.
     #[error(
-        "no function can wait in a namespace that is logged by {protocol}. Deploy into another namespace, \
-         with another protocol"
+        "no function can wait or have a schedule in a namespace that is logged by {protocol}. Deploy into \
+         another namespace, with another protocol"
     )]
     CannotWait {
         /// The protocol of the namespace.
         protocol: &'static str,
+    },
+    /// A schedule cannot be followed.
+    #[error("the schedule of the function {function:?}: {why}")]
+    Schedule {
+        /// The name of the function.
+        function: String,
+        /// What is wrong with the schedule.
+        why: String,
     },
     /// The cluster would have too many functions or tables.
     #[error("the cluster holds as many {what} as it may: {limit}")]
@@ -197,6 +206,12 @@ impl Registry {
         {
             return Err(DeployError::CannotWait { protocol: deploy.protocol.name() });
         }
+        for function in &deploy.manifest.functions {
+            if let Some(Err(why)) = function.schedule.as_ref().map(Calendar::parse) {
+                return Err(DeployError::Schedule { function: function.name.clone(), why });
+            }
+        }
+
         for table in &deploy.manifest.tables {
             let full = names::table(&deploy.namespace, &table.name);
             if table.watched && self.declared(&full).is_some_and(|declared| !declared.watched) {
@@ -440,6 +455,15 @@ impl Registry {
     /// Every function in its current version, by name.
     pub fn functions(&self) -> impl Iterator<Item = &Function> {
         self.functions.values().filter_map(|versions| versions.last()).map(|(_, function)| function)
+    }
+
+    /// The functions that have a schedule, or had one in an earlier version.
+    pub(crate) fn ever_scheduled(&self) -> impl Iterator<Item = &FunctionName> {
+        let is_scheduled = |(_, function): &(SeqNum, Function)| function.spec.schedule.is_some();
+        self.functions
+            .iter()
+            .filter(move |(_, all)| all.iter().any(is_scheduled))
+            .map(|(name, _)| name)
     }
 
     /// The binaries that functions have now.

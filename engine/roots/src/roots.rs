@@ -9,6 +9,7 @@ mod limits;
 mod rest;
 mod restart;
 mod root;
+mod surplus;
 mod suspension;
 mod task;
 mod unsuccessful;
@@ -28,6 +29,7 @@ pub(crate) use rest::{RestTable, resume, serve as serve_resting};
 pub(crate) use restart::{Newest, newest_root, restart};
 use root::{KeyUse, requested};
 pub(crate) use root::{Origin, Root, Whereabouts};
+pub(crate) use surplus::Surplus;
 pub(crate) use suspension::relieve_log;
 pub(crate) use unsuccessful::Unsuccessful;
 

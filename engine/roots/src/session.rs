@@ -4,6 +4,7 @@
 
 mod answers;
 mod calls;
+mod detached;
 mod operations;
 mod unjoined;
 mod waits;

@@ -4,8 +4,11 @@
 //! An engine's memory does not grow with their number. It has the table's keys that the log still has
 //! (`keys`), one page of each queue (`pages`), and counts (`census`).
 
+mod budgets;
 mod callers;
 mod census;
+mod children;
+mod failures;
 mod keys;
 mod leftovers;
 mod pages;
@@ -29,9 +32,13 @@ use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::ops::EngineOps;
 use crate::session::Halt;
 use crate::sync::Notify;
+use crate::table_keys::TableKeys;
+use budgets::Budgets;
 pub(crate) use callers::{Callers, keep_caller};
 use census::Census;
-use keys::LogKeys;
+pub(crate) use children::{cancel_child, forget_children};
+pub(crate) use failures::{dismiss_failure, find_failure};
+pub(crate) use keys::can_be_listed;
 use leftovers::Leftovers;
 use pages::Pages;
 pub(crate) use requests::{cancel, resolve, resume};
@@ -41,18 +48,19 @@ pub(crate) use wakers::serve;
 /// What an engine knows of the sleepers.
 #[derive(Default)]
 pub(crate) struct Sleepers {
-    keys: RefCell<LogKeys>,
+    keys: TableKeys,
     pages: RefCell<Pages>,
+    budgets: RefCell<Budgets>,
     census: RefCell<Census>,
     pub(crate) callers: RefCell<Callers>,
     pub(crate) leftovers: RefCell<Leftovers>,
     /// Tells the task that wakes roots that there may be something to do.
-    changed: Notify,
+    pub(crate) changed: Notify,
 }
 
 /// A look at the wait table, as it is at the end of the applied log. It holds the log from there on.
 pub(crate) struct Look {
-    ops: EngineOps,
+    pub(crate) ops: EngineOps,
     held: Horizon,
 }
 
@@ -64,18 +72,24 @@ impl Sleepers {
 
         for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE) {
             let (key, exists) = (&object.key[..], value.is_some());
-            if !matches!(key.first(), Some(&(wait::DUE | wait::MARK | wait::WATCH))) {
+            if !matches!(key.first(), Some(&(wait::CHILD | wait::DUE | wait::MARK | wait::WATCH))) {
                 continue;
             }
-            self.keys.borrow_mut().note(key, exists, record.seq());
+            self.keys.note(key, exists, record.seq());
             self.pages.borrow_mut().note(key, exists, is_own, record.time_ns());
             self.census.borrow_mut().note(engine, key, exists);
+            if exists && let Some(due) = wait::Due::parse(key) {
+                self.budgets.borrow_mut().note_end_of_run(due.root, Some(due.queue.state));
+            }
         }
         self.changed.notify();
     }
 
     /// Notes that a root has ended, or was suspended. Its callers here may have to be told.
-    pub(crate) fn note_end_of_run(&self, root: InstanceId) {
+    pub(crate) fn note_end_of_run(&self, root: InstanceId, has_finished: bool) {
+        if has_finished {
+            self.budgets.borrow_mut().note_end_of_run(root, None);
+        }
         if self.callers.borrow_mut().note_end_of_run(root) {
             self.changed.notify();
         }
@@ -88,7 +102,7 @@ impl Look {
         Self { ops, held: engine.hold(engine.log.applied()) }
     }
 
-    fn at(&self) -> SeqNum {
+    pub(crate) fn at(&self) -> SeqNum {
         self.held.get()
     }
 

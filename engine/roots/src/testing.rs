@@ -106,6 +106,7 @@ impl TestEngine {
             cursor: SeqNum::ZERO,
             wait: Wait::Result,
             caller: Default::default(),
+            start_at_ns: None,
         }
     }
 }

@@ -37,6 +37,8 @@ pub(crate) struct Tree {
     held_since_ns: Cell<u64>,
     /// What the root has to do because it holds a log that fills up.
     pub(crate) pressure: Cell<Pressure>,
+    /// Whether the root has started a child, in this run or an earlier one.
+    pub(crate) has_children: Cell<bool>,
     /// The answers that the functions have got.
     pub(crate) journals: Rc<RefCell<Journals>>,
     waits: Rc<Waits>,

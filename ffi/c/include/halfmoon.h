@@ -97,6 +97,9 @@ typedef struct hm_txn hm_txn;
 /* A value that came from the engine. Free it with hm_value_free. */
 typedef struct hm_value hm_value;
 
+/* Some keys of a table: see hm_scan. */
+typedef struct hm_page hm_page;
+
 /* A call that was begun. Join it with hm_join. */
 typedef struct hm_pending hm_pending;
 
@@ -113,6 +116,8 @@ typedef struct hm_until {
     size_t key_len;
     /* The value that the function has seen. Null: there was no such object, as for a promise. */
     const hm_value *seen;
+    /* If not null: the condition is instead that this call, whose function is declared to wait, has ended. */
+    const hm_pending *ended;
 } hm_until;
 
 /* A function. To succeed, it sets its result with hm_return, and returns HM_OK. To fail, it sets
@@ -145,9 +150,13 @@ int32_t hm_app_table(hm_app *app, const char *name, int32_t protocol, bool relax
 /* Adds a watched table: functions can wait on its objects. It is transactional, too. */
 int32_t hm_app_watched_table(hm_app *app, const char *name);
 
-/* Says whether functions may wait. Others can spawn such a function, but not call it. This applies
+/* Says whether functions may wait. Only such functions can call each other. This applies
  * to functions that are added after this call. The default is false. */
 int32_t hm_app_waits(hm_app *app, bool waits);
+
+/* Lets the function that is added next run by itself, at the times of a cron expression such as
+ * "30 2 * * *", in a time zone such as "Europe/Berlin". Its input is the planned time, by RFC 3339. */
+int32_t hm_app_schedule(hm_app *app, const char *cron, const char *zone);
 
 /* Sets for how long a function is attempted again while its attempts fail. The pause between two
  * attempts grows with the number of failures. After `time_ms`, the instance is parked with its
@@ -249,6 +258,24 @@ int32_t hm_join(hm_ctx *ctx, hm_pending *pending, hm_value **out);
  * 16 bytes. `out` may be null. */
 int32_t hm_spawn(hm_ctx *ctx, const char *function, const uint8_t *input, size_t input_len,
     uint8_t *out);
+
+/* Starts a function as hm_spawn does, but not before the time `at_ns`, in ns since 1970. It runs the
+ * version that is deployed then. */
+int32_t hm_spawn_at(hm_ctx *ctx, uint64_t at_ns, const char *function, const uint8_t *input,
+    size_t input_len, uint8_t *out);
+
+/* Lists keys that begin with a prefix, in the order of their bytes. `page` points to null for the first
+ * page, and gets that page. If it points to a page, that one is freed, and the next one takes its place.
+ * After the last page, this returns HM_ABSENT and leaves null. A page has up to 1,000 keys, and may be
+ * empty. Each costs one record of the log. */
+int32_t hm_scan(hm_ctx *ctx, const char *table, const uint8_t *prefix, size_t prefix_len,
+    hm_page **page);
+
+/* The key of a page with this index, and its length. Null: the page has no further key. */
+const uint8_t *hm_page_key(const hm_page *page, size_t index, size_t *len);
+
+/* Frees the page of a scan that is not carried on to its end. Null is fine. */
+void hm_page_free(hm_page *page);
 
 /* Gives the time that is `ms` milliseconds from now, in ns since 1970, for a deadline. It is the
  * same in every attempt. */

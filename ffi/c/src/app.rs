@@ -51,6 +51,8 @@ pub struct hm_app {
     thread_safe: bool,
     /// Whether a function may wait. This applies to functions that are added from now on.
     waits: bool,
+    /// The cron expression and the time zone for the next function.
+    schedule: Option<(String, String)>,
 }
 
 /// The settings of a function. Zero lets the engine choose.
@@ -87,6 +89,7 @@ pub extern "C" fn hm_app_new() -> *mut hm_app {
         retry_for: None,
         thread_safe: false,
         waits: false,
+        schedule: None,
     }))
 }
 
@@ -144,13 +147,30 @@ pub unsafe extern "C" fn hm_app_watched_table(app: *mut hm_app, name: *const c_c
     HM_OK
 }
 
-/// Says whether functions may wait. Others can spawn such a function, but not call it. This applies
+/// Says whether functions may wait. Only such functions can call each other. This applies
 /// to functions that are added after this call. The default is false.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_waits(app: *mut hm_app, waits: bool) -> i32 {
     // SAFETY: as in `hm_app_table`.
     let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
     app.waits = waits;
+    HM_OK
+}
+
+/// Lets the function that is added next run by itself, at the times of a cron expression such as
+/// "30 2 * * *", in a time zone such as "Europe/Berlin". Its input is the planned time, by RFC 3339.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_schedule(
+    app: *mut hm_app,
+    cron: *const c_char,
+    zone: *const c_char,
+) -> i32 {
+    // SAFETY: as in `hm_app_table`.
+    let (Some(app), Some(cron), Some(zone)) = (unsafe { (app.as_mut(), text(cron), text(zone)) })
+    else {
+        return HM_INVALID;
+    };
+    app.schedule = Some((cron.to_owned(), zone.to_owned()));
     HM_OK
 }
 
@@ -222,6 +242,9 @@ pub unsafe extern "C" fn hm_app_function(
     }
     if app.waits {
         added = added.waits();
+    }
+    if let Some((cron, zone)) = app.schedule.take() {
+        added = added.schedule(&cron, &zone);
     }
     if options.read_only {
         added = added.read_only();

@@ -37,6 +37,9 @@ pub struct hm_txn<'a, 'b> {
 /// A value that came from the engine. Free it with hm_value_free.
 pub struct hm_value(Value);
 
+/// Some keys of a table: see hm_scan.
+pub struct hm_page(halfmoon::Page);
+
 /// A call that was begun. Join it with hm_join.
 pub struct hm_pending(Pending);
 
@@ -55,6 +58,8 @@ pub struct hm_until {
     pub key_len: usize,
     /// The value that the function has seen. Null: there was no such object, as for a promise.
     pub seen: *const hm_value,
+    /// If not null: the condition is instead that this call, whose function is declared to wait, has ended.
+    pub ended: *const hm_pending,
 }
 
 /// The body of a transaction. HM_OK commits, any other status drops its writes. It may run again.
@@ -524,12 +529,92 @@ pub unsafe extern "C" fn hm_spawn(
     let (function, input) = (parse!(text(function)), parse!(bytes(input, input_len)));
     context!(ctx).run(
         |ctx| ctx.spawn(function, input),
-        |id| {
-            // SAFETY: by the header's rules `out` is null or has room for 16 bytes. Null is fine.
-            let _: bool = unsafe { write_to(out.cast::<[u8; 16]>(), id.to_le_bytes()) };
+        // SAFETY: by the header's rules `out` is null or has room for 16 bytes.
+        |id| unsafe { deliver_id(id, out) },
+    )
+}
+
+/// Starts a function as hm_spawn does, but not before the time `at_ns`, in ns since 1970. It runs the
+/// version that is deployed then.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_spawn_at(
+    ctx: *mut hm_ctx<'_>,
+    at_ns: u64,
+    function: *const c_char,
+    input: *const u8,
+    input_len: usize,
+    out: *mut u8,
+) -> i32 {
+    let (function, input) = (parse!(text(function)), parse!(bytes(input, input_len)));
+    context!(ctx).run(
+        |ctx| ctx.spawn_at(SystemTime::UNIX_EPOCH + Duration::from_nanos(at_ns), function, input),
+        // SAFETY: by the header's rules `out` is null or has room for 16 bytes.
+        |id| unsafe { deliver_id(id, out) },
+    )
+}
+
+/// Writes the id of an instance to `out`, unless that is null.
+///
+/// # Safety
+/// `out` is null, or has room for 16 bytes.
+unsafe fn deliver_id(id: u128, out: *mut u8) -> i32 {
+    // SAFETY: as the caller promises.
+    let _: bool = unsafe { write_to(out.cast::<[u8; 16]>(), id.to_le_bytes()) };
+    HM_OK
+}
+
+/// Lists keys that begin with a prefix, in the order of their bytes. `page` points to null for the first
+/// page, and gets that page. If it points to a page, that one is freed, and the next one takes its place.
+/// After the last page, this returns HM_ABSENT and leaves null. A page has up to 1,000 keys, and may be
+/// empty. Each costs one record of the log.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_scan(
+    ctx: *mut hm_ctx<'_>,
+    table: *const c_char,
+    prefix: *const u8,
+    prefix_len: usize,
+    page: *mut *mut hm_page,
+) -> i32 {
+    let (table, prefix) = (parse!(text(table)), parse!(bytes(prefix, prefix_len)));
+    // SAFETY: by the header's rules `page` is null or may be read and written.
+    let Some(page) = (unsafe { page.as_mut() }) else { return HM_INVALID };
+    let last = std::mem::replace(page, std::ptr::null_mut());
+    // SAFETY: by the header's rules a page came from this function, and was not freed.
+    let after = match (!last.is_null()).then(|| unsafe { Box::from_raw(last) }.0.next) {
+        Some(None) => return HM_ABSENT,
+        after => after.flatten(),
+    };
+
+    context!(ctx).run(
+        |ctx| ctx.scan(table, prefix, after.as_deref()),
+        |next| {
+            *page = Box::into_raw(Box::new(hm_page(next)));
             HM_OK
         },
     )
+}
+
+/// The key of a page with this index, and its length. Null: the page has no further key.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_page_key(
+    page: *const hm_page,
+    index: usize,
+    len: *mut usize,
+) -> *const u8 {
+    // SAFETY: by the header's rules `page` is null or was not freed.
+    let key = unsafe { page.as_ref() }.and_then(|page| page.0.keys.get(index));
+    // SAFETY: by the header's rules `len` is null or may be written.
+    let _: bool = unsafe { write_to(len, key.map_or(0, Vec::len)) };
+    key.map_or(std::ptr::null(), Vec::as_ptr)
+}
+
+/// Frees the page of a scan that is not carried on to its end. Null is fine.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_page_free(page: *mut hm_page) {
+    if !page.is_null() {
+        // SAFETY: by the header's rules `page` came from `hm_scan` and is not used again.
+        drop(unsafe { Box::from_raw(page) });
+    }
 }
 
 /// Gives the time that is `ms` milliseconds from now, in ns since 1970, for a deadline. It is the
@@ -573,6 +658,11 @@ pub unsafe extern "C" fn hm_wait(
     for number in 0..count {
         // SAFETY: by the header's rules `conditions` points to `count` conditions.
         let until = unsafe { conditions.wrapping_add(number).read() };
+        // SAFETY: by the header's rules `ended` is null or was not joined.
+        if let Some(call) = unsafe { until.ended.as_ref() } {
+            all.push(Until::ended(&call.0));
+            continue;
+        }
         let (table, key) = (parse!(text(until.table)), parse!(bytes(until.key, until.key_len)));
         // SAFETY: by the header's rules `seen` is null or was not freed.
         let seen = unsafe { until.seen.as_ref() };

@@ -94,7 +94,8 @@ fn a_c_function_sleeps_waits_for_a_promise_and_is_undone() {
 
     let described = Command::new(&program).env("HALFMOON_DESCRIBE", "1").output().unwrap();
     let manifest = String::from_utf8(described.stdout).unwrap();
-    assert_eq!(manifest.matches("\"waits\":true").count(), 1, "{manifest}");
+    assert_eq!(manifest.matches("\"waits\":true").count(), 2, "{manifest}");
+    assert_eq!(manifest.matches("Europe/Berlin").count(), 1, "{manifest}");
     assert!(manifest.contains("\"watched\":true"), "{manifest}");
 
     let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
@@ -108,6 +109,20 @@ fn a_c_function_sleeps_waits_for_a_promise_and_is_undone() {
     assert!(matches!(engine.result(cancelled), Some(Ended::Failed(_))));
     assert_eq!(engine.result(waiting), Some(&returned("undone")));
     assert_eq!(engine.invoke("pay", b"paid").unwrap(), returned("too late"));
+}
+
+#[test]
+fn a_c_function_starts_another_later_waits_for_a_child_and_scans() {
+    let folder = tempfile::tempdir().unwrap();
+    let program = compile("tests/waits.c", folder.path());
+    let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
+    engine.declare_waits(
+        ["order".to_owned(), "nightly".to_owned()].into(),
+        ["promises".to_owned()].into(),
+    );
+
+    assert_eq!(engine.invoke("nightly", b"").unwrap(), returned("p"));
+    assert_eq!(engine.object("promises", b"p"), Some(&b"paid"[..]));
 }
 
 #[test]

@@ -35,11 +35,45 @@ static int32_t order(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *
     return status;
 }
 
+/* Has the promise resolved in 36 hours, and waits for an order. Returns the keys of all promises. */
+static int32_t nightly(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *user) {
+    (void)input, (void)input_len, (void)user;
+    uint64_t at_ns = 0;
+    size_t index = 0, len = 0;
+    hm_pending *child = NULL;
+    hm_value *value = NULL;
+    hm_page *page = NULL;
+
+    int32_t status = hm_after(ctx, DAY_MS + DAY_MS / 2, &at_ns);
+    if (status != HM_OK ||
+        (status = hm_spawn_at(ctx, at_ns, "pay", (const uint8_t *)"paid", 4, NULL)) != HM_OK ||
+        (status = hm_call_async(ctx, "order", NULL, 0, &child)) != HM_OK) {
+        return status;
+    }
+
+    hm_until ended = {.ended = child};
+    int32_t waited = hm_wait(ctx, &ended, 1, 0, &index, &value);
+    if ((status = hm_join(ctx, child, &value)) != HM_OK || waited != HM_OK) {
+        return status;
+    }
+    hm_value_free(value);
+
+    while ((status = hm_scan(ctx, "promises", NULL, 0, &page)) == HM_OK) {
+        const uint8_t *key = hm_page_key(page, 0, &len);
+        if (key != NULL && hm_page_key(page, 1, NULL) == NULL) {
+            hm_return(ctx, key, len);
+        }
+    }
+    return status == HM_ABSENT ? HM_OK : status;
+}
+
 int main(void) {
     hm_app *app = hm_app_new();
     if (hm_app_watched_table(app, "promises") != HM_OK ||
         hm_app_function(app, "pay", pay, NULL, NULL) != HM_OK || hm_app_waits(app, true) != HM_OK ||
-        hm_app_function(app, "order", order, NULL, NULL) != HM_OK) {
+        hm_app_function(app, "order", order, NULL, NULL) != HM_OK ||
+        hm_app_schedule(app, "30 2 * * *", "Europe/Berlin") != HM_OK ||
+        hm_app_function(app, "nightly", nightly, NULL, NULL) != HM_OK) {
         return EXIT_FAILURE;
     }
     return hm_serve(app);

@@ -41,7 +41,8 @@ pub enum OperationOf<Name, Key, Value> {
     TxnCommit,
     /// Drops the transaction's writes. → `Committed`, if what the body has read was valid, or `Conflict`.
     TxnAbort,
-    /// Calls a function and waits. → `Value` or `CalleeFailed`.
+    /// Calls a function and waits. → `Value` or `CalleeFailed`. A function that is declared to wait becomes a
+    /// [child](halfmoon_wire::wait::child) instead. → `Instance`.
     Call {
         /// The function's name.
         function: Name,
@@ -49,7 +50,7 @@ pub enum OperationOf<Name, Key, Value> {
         input: Value,
     },
     /// Begins a call. The id of this request identifies the call in a later `Join`. → `Done`, once the engine
-    /// has the input.
+    /// has the input, or `Instance` for a child.
     CallBegin {
         /// The function's name.
         function: Name,
@@ -94,6 +95,29 @@ pub enum OperationOf<Name, Key, Value> {
         /// An encoded [`Request`](halfmoon_wire::wait::Request).
         request: Value,
     },
+    /// Starts a function as `Spawn` does, but not before a time. → `Instance`.
+    SpawnAt {
+        /// The function's name.
+        function: Name,
+        /// The function's input.
+        input: Value,
+        /// The time, in ns since 1970.
+        at_ns: u64,
+    },
+    /// Cancels a child at its next wait. → `Done`.
+    CancelChild {
+        /// The child's id.
+        child: u128,
+    },
+    /// Lists keys. → `Value`, with an encoded [`Page`](halfmoon_wire::scan::Page).
+    Scan {
+        /// The table.
+        table: Name,
+        /// The bytes with which the keys begin.
+        prefix: Key,
+        /// The key after which the page begins.
+        after: Option<Value>,
+    },
 }
 
 /// The outcome of an operation.
@@ -136,10 +160,11 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
     /// The operation's value, input or result, if it has one.
     pub fn value_mut(&mut self) -> Option<&mut Value> {
         match self {
-            Self::Write { value, .. } => value.as_mut(),
+            Self::Write { value, .. } | Self::Scan { after: value, .. } => value.as_mut(),
             Self::Call { input, .. }
             | Self::CallBegin { input, .. }
-            | Self::Spawn { input, .. } => Some(input),
+            | Self::Spawn { input, .. }
+            | Self::SpawnAt { input, .. } => Some(input),
             Self::SideEffectDone { result } => Some(result),
             Self::Wait { request } => Some(request),
             Self::Read { .. }
@@ -147,6 +172,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::TxnCommit
             | Self::TxnAbort
             | Self::Join { .. }
+            | Self::CancelChild { .. }
             | Self::SideEffectBegin
             | Self::NamedEffectBegin { .. }
             | Self::Fence
@@ -193,6 +219,15 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             Self::Now => OperationOf::Now,
             Self::Random => OperationOf::Random,
             Self::Wait { request } => OperationOf::Wait { request: to_value(request) },
+            Self::SpawnAt { function, input, at_ns } => {
+                OperationOf::SpawnAt { function: to_name(function), input: to_value(input), at_ns }
+            }
+            Self::CancelChild { child } => OperationOf::CancelChild { child },
+            Self::Scan { table, prefix, after } => OperationOf::Scan {
+                table: to_name(table),
+                prefix: to_key(prefix),
+                after: after.map(to_value),
+            },
         }
     }
 }
@@ -205,13 +240,7 @@ impl<'a> Operation<'a> {
                 to.table(table)?;
                 return to.key(key);
             }
-            Self::Write { table, key, value } => {
-                to.0.u8(2);
-                to.table(table)?;
-                to.key(key)?;
-                to.0.u8(u8::from(value.is_some()));
-                return value.map_or(Ok(()), |value| to.data(value));
-            }
+            Self::Write { table, key, value } => return encode_object(to, 2, table, key, value),
             Self::TxnBegin => to.0.u8(3),
             Self::TxnCommit => to.0.u8(4),
             Self::TxnAbort => to.0.u8(5),
@@ -234,6 +263,14 @@ impl<'a> Operation<'a> {
             Self::Wait { request } => {
                 to.0.u8(16);
                 return to.data(request);
+            }
+            Self::SpawnAt { function, input, at_ns } => {
+                to.call(17, function, input)?;
+                to.0.u64(at_ns)
+            }
+            Self::CancelChild { child } => to.0.u8(18).u128(child),
+            Self::Scan { table, prefix, after } => {
+                return encode_object(to, 19, table, prefix, after);
             }
         };
         Ok(())
@@ -261,9 +298,35 @@ impl<'a> Operation<'a> {
             14 => Self::Random,
             15 => Self::NamedEffectBegin { name: from.key()? },
             16 => Self::Wait { request: from.data()? },
+            17 => Self::SpawnAt {
+                function: from.function()?,
+                input: from.data()?,
+                at_ns: from.0.u64()?,
+            },
+            18 => Self::CancelChild { child: from.0.u128()? },
+            19 => {
+                let (table, prefix) = (from.table()?, from.key()?);
+                let after = if from.0.flag()? { Some(from.data()?) } else { None };
+                Self::Scan { table, prefix, after }
+            }
             other => return from.invalid_value(other),
         })
     }
+}
+
+/// Encodes an operation of this kind that has a table, a key, and perhaps a value.
+fn encode_object(
+    to: &mut Encoder<'_>,
+    kind: u8,
+    table: &str,
+    key: &[u8],
+    value: Option<Data<'_>>,
+) -> EncodeResult {
+    to.0.u8(kind);
+    to.table(table)?;
+    to.key(key)?;
+    to.0.u8(u8::from(value.is_some()));
+    value.map_or(Ok(()), |value| to.data(value))
 }
 
 impl<Value, Text> OutcomeOf<Value, Text> {

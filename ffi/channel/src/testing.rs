@@ -131,6 +131,8 @@ pub struct FakeEngine {
     passed_ns: u64,
     may_wait: Option<MayWait>,
     sleepers: Vec<Sleeper>,
+    /// The instances whose start is delayed, each with its time, in ns since 1970.
+    delayed: Vec<(u64, Instance)>,
     /// The instances that are cancelled, each with whether its function was told.
     cancelled: BTreeMap<u128, bool>,
     /// How the instances have ended that were started or spawned.
@@ -201,6 +203,7 @@ impl FakeEngine {
             passed_ns: 0,
             may_wait: None,
             sleepers: Vec::new(),
+            delayed: Vec::new(),
             cancelled: BTreeMap::new(),
             results: BTreeMap::new(),
         })

@@ -149,6 +149,8 @@ pub struct Function {
     pub(crate) runs_as: RunsAs,
     pub(crate) read_only: bool,
     pub(crate) waits: bool,
+    /// A cron expression, and its time zone.
+    pub(crate) schedule: Option<(String, String)>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) max_attempts: Option<u32>,
     pub(crate) retry_for: Option<Duration>,
@@ -182,6 +184,7 @@ impl Function {
             runs_as,
             read_only: false,
             waits: false,
+            schedule: None,
             timeout: None,
             max_attempts: None,
             retry_for: None,
@@ -205,11 +208,20 @@ impl Function {
     }
 
     /// Declares that the function may wait ([`Ctx::sleep`], [`Ctx::wait`], [`Ctx::promise`]). Other functions
-    /// can spawn it, but not call it. A request to cancel it arrives at a wait, as
-    /// [`Error::Cancelled`](crate::Error::Cancelled). The time of a wait does not count towards the timeout.
+    /// can spawn it. Only those that wait themselves can call it. A request to cancel it arrives at a wait,
+    /// as [`Error::Cancelled`](crate::Error::Cancelled). The time of a wait does not count towards the
+    /// timeout.
     #[must_use]
     pub fn waits(self) -> Self {
         Self { waits: true, ..self }
+    }
+
+    /// Lets the function run by itself, at the times of a cron expression such as `30 2 * * *`, in a time
+    /// zone such as `Europe/Berlin`. Its input is the planned time, as text by RFC 3339. No run starts before
+    /// the last one has ended, and times that were missed become one run.
+    #[must_use]
+    pub fn schedule(self, cron: &str, zone: &str) -> Self {
+        Self { schedule: Some((cron.to_owned(), zone.to_owned())), ..self }
     }
 
     /// Sets the time that one attempt may take, in whole milliseconds and at least one. After that, the

@@ -71,6 +71,7 @@ pub use ctx::AsyncCtx;
 pub use ctx::Ctx;
 pub use error::{Error, Result};
 pub use halfmoon_channel::limits;
+pub use halfmoon_channel::scan::Page;
 pub use halfmoon_channel::{AllocError, Draft, EndReason, Level, Refusal};
 #[cfg(feature = "json")]
 pub use json::json;

@@ -12,7 +12,7 @@ use crate::app::{App, Function, Order, Prefer, Table};
 
 impl App {
     /// The manifest. `null` means that the engine chooses. A function that waits also has `"waits":true`, and
-    /// a watched table `"watched":true`.
+    /// a watched table `"watched":true`. A schedule is `"schedule":{"cron":"30 2 * * *","zone":"UTC"}`.
     ///
     /// ```json
     /// {"sdk":"rust 0.2.0","layout":2,
@@ -45,9 +45,12 @@ fn function(function: &Function) -> String {
     let ms = |time: Option<Duration>| {
         time.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1))
     };
+    let schedule = function.schedule.as_ref().map(|(cron, zone)| {
+        format!(",\"schedule\":{{\"cron\":{},\"zone\":{}}}", text(cron), text(zone))
+    });
     format!(
         "{{\"name\":{},\"read_only\":{},\"timeout_ms\":{},\"max_attempts\":{},\
-         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}}}",
+         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}}}",
         text(&function.name),
         function.read_only,
         number(ms(function.timeout)),
@@ -56,6 +59,7 @@ fn function(function: &Function) -> String {
         number(function.concurrency.map(|invocations| u64::from(invocations.max(1)))),
         text(function.runs_as.name()),
         if function.waits { ",\"waits\":true" } else { "" },
+        schedule.unwrap_or_default(),
     )
 }
 

@@ -14,8 +14,10 @@
 )]
 
 pub(crate) mod calls;
+mod children;
 mod objects;
 pub(crate) mod outside;
+mod scans;
 pub(crate) mod transactions;
 pub(crate) mod waits;
 
@@ -35,6 +37,10 @@ pub(crate) struct Ops {
     pub(crate) time_limit: Option<Duration>,
     /// The ids of calls that were begun and not joined yet, the oldest first.
     begun_calls: Vec<u64>,
+    /// Whether the function is declared to wait, so that a callee may become a child.
+    pub(crate) waits: bool,
+    /// The children that were started and not joined yet, the oldest first.
+    children: Vec<children::Child>,
     /// The name that the function has given to its next side effect.
     effect_name: Option<Vec<u8>>,
     /// The calls to make if the function fails, in the order in which they were noted.
@@ -49,6 +55,8 @@ impl Ops {
             attempt: 0,
             time_limit: None,
             begun_calls: Vec::new(),
+            waits: false,
+            children: Vec::new(),
             effect_name: None,
             undos: Vec::new(),
         }
@@ -60,6 +68,7 @@ impl Ops {
         self.attempt = attempt;
         self.time_limit = (time_limit_ms != 0).then(|| Duration::from_millis(time_limit_ms));
         self.begun_calls.clear();
+        self.children.clear();
         self.effect_name = None;
         self.undos.clear();
     }
@@ -72,6 +81,17 @@ impl Ops {
             }
         }
         self.link.settle().await
+    }
+
+    /// Refuses an operation that the engine does not know yet.
+    fn check_engine_knows(&self, what: &str) -> Result<()> {
+        if self.link.knows_waits() {
+            return Ok(());
+        }
+        Err(Error::Refused {
+            code: Refusal::NotAllowed,
+            text: format!("this engine is too old for {what}"),
+        })
     }
 
     /// Waits for the answer to an operation without a result.

@@ -173,6 +173,7 @@ fn attempt(
         return Ok(ops);
     };
 
+    ops.waits = function.waits;
     if function.runs_as == RunsAs::Thread {
         // The engine always chooses the lowest free slot. So all threads with lower slots are busy, too.
         let used = ops.link.slot().number() + 1;
@@ -213,6 +214,11 @@ pub(crate) async fn conclude(
     outcome: RunOutcome,
 ) -> Result<Option<String>, WorkerError> {
     settle(ops).await?;
+    let outcome = match outcome {
+        Ok(returned) if ops.waits => Ok(Box::pin(ops.join_children(returned)).await),
+        other => other,
+    };
+
     match outcome {
         Ok(Err(error)) if !error.is_of_attempt() => {
             let error = ops.undo_all().await.err().unwrap_or(error);

@@ -162,8 +162,10 @@ async fn attempt(app: Rc<App>, port: Port, invocation: Invocation) {
     let mailbox = Rc::clone(&port.mailbox);
     let mut ops = Ops::new(Link::new(AnyPort::Task(port)));
     ops.begin(instance, attempt, time_limit_ms);
+    let function = app.find(&name);
+    ops.waits = function.is_some_and(|function| function.waits);
 
-    let outcome = match app.find(&name).map(|function| &function.handler) {
+    let outcome = match function.map(|function| &function.handler) {
         Some(Handler::Async(handler)) => {
             let mut ctx = AsyncCtx { ops };
             let outcome = run(&**handler, &mut ctx, &input, &mailbox).await;

@@ -11,14 +11,18 @@ fn returned(bytes: &[u8]) -> Ended {
     Ended::Returned(bytes.to_vec())
 }
 
-/// An engine with this function, which may wait. The function `note` appends its input to an object.
 fn engine_with(function: Function) -> std::io::Result<FakeEngine> {
+    harness(&app_with(function))
+}
+
+/// An app with this function, which may wait. The function `note` appends its input to an object.
+fn app_with(function: Function) -> App {
     let note = |ctx: &mut Ctx, input: &[u8]| {
         let before = ctx.read("t", "notes")?.map(|notes| notes.to_vec()).unwrap_or_default();
         ctx.write("t", "notes", [&before, input].concat()).map(|()| Vec::new())
     };
     let app = App::new().table("t").table(Table::new("w").watched());
-    harness(&app.function_with(function.waits()).function("note", note))
+    app.function_with(function.waits()).function("note", note)
 }
 
 /// Notes `r` if it is not paid within three days. If it fails, it notes `2`, and then `1`.
@@ -101,4 +105,78 @@ fn a_wait_with_too_many_conditions_is_refused() {
         panic!("the wait is not refused")
     };
     assert!(String::from_utf8_lossy(&error).contains("at most 16"));
+}
+
+/// Sleeps for as many days as its input has bytes, and notes its input if it is cancelled.
+fn nap(ctx: &mut Ctx, input: &[u8]) -> Result<Vec<u8>> {
+    ctx.undo("note", input);
+    ctx.sleep(DAY * u32::try_from(input.len()).map_err(Error::app)?).map(|()| input.to_vec())
+}
+
+/// An engine with this function, which may call `nap`.
+fn engine_with_children(function: Function) -> std::io::Result<FakeEngine> {
+    harness(&app_with(function).function_with(Function::new("nap", nap).waits()))
+}
+
+#[test]
+fn a_parent_goes_on_with_the_child_that_ends_first_and_ends_after_all_of_them() {
+    let parent = async |ctx: &mut AsyncCtx, _: &[u8]| {
+        let mut calls =
+            vec![ctx.begin_call("nap", "slow").await?, ctx.begin_call("nap", "q").await?];
+        let conditions: Vec<_> = calls.iter().map(Until::ended).collect();
+        let (first, _) = ctx.wait(&conditions, None).await?.ok_or("no deadline was given")?;
+
+        let result = ctx.join(calls.remove(first)).await?;
+        ctx.write("t", "first", &result).await?;
+        Ok(ctx.call("nap", "x").await?.to_vec())
+    };
+    let mut engine = engine_with_children(Function::new_async("f", parent)).unwrap();
+    let call = engine.start("f", b"").unwrap();
+
+    engine.advance(3 * DAY).unwrap();
+    assert_eq!((engine.object("t", b"first"), engine.result(call)), (Some(&b"q"[..]), None));
+    engine.advance(2 * DAY).unwrap();
+    assert_eq!(engine.result(call), Some(&returned(b"x")));
+}
+
+#[test]
+fn a_parent_that_fails_cancels_its_children_before_it_undoes_its_own_work() {
+    let parent = |ctx: &mut Ctx, _: &[u8]| {
+        ctx.undo("note", "parent");
+        let _unjoined = ctx.begin_call("nap", "child, ")?;
+        Err(Error::app("it fails"))
+    };
+    let mut engine = engine_with_children(Function::new("f", parent)).unwrap();
+    assert_eq!(engine.invoke("f", b"").unwrap(), Ended::Failed(b"it fails".to_vec()));
+    assert_eq!(engine.object("t", b"notes"), Some(&b"child, parent"[..]));
+}
+
+#[test]
+fn a_delayed_start_begins_at_its_time() {
+    let function = Function::new("f", |ctx, _| {
+        let time = ctx.after(2 * DAY)?;
+        ctx.spawn_at(time, "note", "late").map(|_| Vec::new())
+    });
+    let mut engine = engine_with(function).unwrap();
+    engine.invoke("f", b"").unwrap();
+
+    engine.advance(DAY).unwrap();
+    assert_eq!(engine.object("t", b"notes"), None);
+    engine.advance(DAY).unwrap();
+    assert_eq!(engine.object("t", b"notes"), Some(&b"late"[..]));
+}
+
+#[test]
+fn a_scan_goes_on_from_page_to_page() {
+    let function = Function::new_async("f", async |ctx: &mut AsyncCtx, _: &[u8]| {
+        let first = ctx.scan("t", "k", None).await?;
+        let second = ctx.scan("t", "k", first.next.as_deref()).await?;
+        Ok(format!("{} {} {:?}", first.keys.len(), second.keys.len(), second.next).into_bytes())
+    });
+    let mut engine = engine_with(function).unwrap();
+    for number in 0..1500 {
+        engine.set_object("t", format!("k{number}").as_bytes(), b"");
+        engine.set_object("t", format!("other{number}").as_bytes(), b"");
+    }
+    assert_eq!(engine.invoke("f", b"").unwrap(), returned(b"1000 500 None"));
 }

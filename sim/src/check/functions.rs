@@ -23,6 +23,7 @@ use halfmoon_wire::payload::{self, Body, Stored};
 use halfmoon_wire::{InstanceId, RecordKind, RecordRef, SeqNum, tag};
 
 use super::Judge;
+use super::schedule::ScheduleLedger;
 use super::waits::{Finding, WaitLedger};
 use crate::shared::Shared;
 
@@ -60,7 +61,8 @@ pub(crate) enum Task {
         counter: u8,
     },
     Order,
-    Listener,
+    /// The program fails if it finds anything wrong.
+    ChecksItself,
 }
 
 /// All requests to functions, and the replies.
@@ -80,6 +82,7 @@ pub(crate) struct Ledger {
     /// How long results are kept, in ns.
     keep_results_ns: u64,
     waits: WaitLedger,
+    schedule: ScheduleLedger,
 }
 
 /// The objects that all roots share.
@@ -129,7 +132,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Vec<i64> {
 impl Task {
     /// Whether the root is likely to be suspended.
     pub(crate) const fn is_patient(self) -> bool {
-        matches!(self, Self::Sleeper { .. } | Self::Order | Self::Listener)
+        matches!(self, Self::Sleeper { .. } | Self::Order | Self::ChecksItself)
     }
 
     /// For a `Delegate`, returns the root that it has started, and the task of that root. `reply` is the
@@ -153,6 +156,7 @@ impl Ledger {
             time_ns: 0,
             keep_results_ns,
             waits: WaitLedger::default(),
+            schedule: ScheduleLedger::default(),
         }
     }
 
@@ -181,13 +185,17 @@ impl Ledger {
         self.roots.get(&id).is_some_and(|root| root.task.is_patient())
     }
 
-    /// The number of runs in the log that have not ended, and of keys in the wait table.
+    /// The number of runs in the log that have not ended, of keys in the wait table, and of schedules.
     pub(crate) fn unfinished(&self) -> usize {
-        self.unfinished + self.waits.keys()
+        self.unfinished + self.waits.keys() + usize::from(self.schedule.is_deployed())
     }
 
     pub(crate) const fn waits(&self) -> &WaitLedger {
         &self.waits
+    }
+
+    pub(crate) const fn schedule(&self) -> &ScheduleLedger {
+        &self.schedule
     }
 
     /// How many times an idempotency key was used again after its result was no longer kept.
@@ -205,6 +213,7 @@ impl Ledger {
     pub(crate) fn judge_record(&mut self, record: &RecordRef<'_>) {
         let before_ns = self.time_ns;
         self.time_ns = before_ns.max(record.time_ns());
+        self.schedule.note_deployment(record);
         let Ok(entry) = payload::Entry::decode(record.payload()) else { return };
         if record.kind() != RecordKind::Data {
             return;
@@ -218,7 +227,7 @@ impl Ledger {
             }
         }
 
-        let found = self.waits.judge(record, &entry);
+        let found = self.waits.judge(record, &entry).and(self.schedule.judge(record, &entry));
         self.report_finding(found);
         if is_intent && let Body::Finish { result, point, .. } = &entry.body {
             let reply = if let Stored::Inline(bytes) = result { decode(bytes) } else { vec![] };
@@ -383,7 +392,7 @@ impl Ledger {
                     self.report(READS_OWN_WRITE, format!("{root} finds {value} in its promise"));
                 }
             }
-            (Task::Listener, [_, ..])
+            (Task::ChecksItself, [_, ..])
             | (Task::Transfer { .. } | Task::Delegate { .. }, [_, _])
             | (Task::Increment { .. }, [_]) => {}
             _ => self.report(ONE_REPLY, format!("{root} is told {reply:?}, which makes no sense")),

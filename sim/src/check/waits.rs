@@ -5,17 +5,21 @@
 //! - No wait times out before its deadline, or after its promise was resolved.
 //! - A promise keeps its first value.
 //! - A root that somebody has asked to cancel does not begin to wait, and is told only once.
+//! - No root fails unless that is planned. One that fails unnoticed is listed.
 //!
 //! The run does not end before the wait table is empty. So a wake that is lost shows as a run without an end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use halfmoon_wire::payload::{Body, Entry, Stored, Waited};
+use halfmoon_wire::payload::{Body, Entry, Status, Stored, Waited};
 use halfmoon_wire::wait::{self, Due, State};
 use halfmoon_wire::{InstanceId, RecordRef};
 
 /// The watched table of promises. The key of a root's promise is the root's id.
 pub(crate) const PROMISES: &str = "promises";
+
+/// The error of the only roots that are meant to fail.
+pub(crate) const AS_PLANNED: &str = "it fails as planned";
 
 // The rules, in the words in which a violation is reported.
 const IN_TURN: &str = "a root is suspended and woken in turn";
@@ -23,6 +27,7 @@ const AS_LOGGED: &str = "a function is told the outcomes that the log has";
 const NOT_EARLY: &str = "no timer fires early";
 const PROMISE_WINS: &str = "no wait times out after its promise was resolved";
 const FIRST_VALUE: &str = "a promise keeps its first value";
+const FAILS_AS_PLANNED: &str = "only roots fail that are meant to, and those are listed";
 const CANCEL_TOLD: &str = "a request to cancel is told once, at the next wait";
 
 /// A broken rule, and what was found.
@@ -97,6 +102,12 @@ impl WaitLedger {
         self.keys.len()
     }
 
+    /// The roots that are listed as failed.
+    pub(crate) fn failed(&self) -> impl Iterator<Item = InstanceId> {
+        let all = self.keys.iter().filter_map(|key| Due::parse(key));
+        all.filter(|due| due.queue.state == State::Failed).map(|due| due.root)
+    }
+
     /// How often roots were suspended at waits, and how often after failed attempts.
     pub(crate) fn suspensions(&self) -> (u64, u64) {
         let of = |state| self.suspensions.get(&state).copied().unwrap_or(0);
@@ -127,6 +138,15 @@ impl WaitLedger {
                 return Err((CANCEL_TOLD, format!("{id} is told again")));
             }
             root.waits.push(Logged { outcome, time_ns: record.time_ns(), was_resolved });
+        } else if let Body::Finish { status: Status::Failed, result, .. } = &entry.body {
+            let error = if let Stored::Inline(error) = result {
+                String::from_utf8_lossy(error)
+            } else {
+                "".into()
+            };
+            if error != AS_PLANNED || rest != Some(State::Failed) {
+                return Err((FAILS_AS_PLANNED, format!("{id} fails, and is {rest:?}: {error}")));
+            }
         } else if let Some(state) = rest {
             *self.suspensions.entry(state).or_default() += 1;
             let root = self.roots.entry(id).or_default();

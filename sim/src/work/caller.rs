@@ -13,6 +13,7 @@ use halfmoon_client::Executor;
 use halfmoon_roots::operation::{Message, Operation};
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::payload::Waited;
+use halfmoon_wire::scan::Page;
 use halfmoon_wire::wait::Request;
 
 /// One invocation, as its program sees it. The program asks for operations. The worker sends them to the
@@ -170,7 +171,54 @@ impl Caller {
     /// Starts a root that no caller waits for. Returns its id.
     pub(super) async fn spawn(&self, function: &str, input: &[u8]) -> ProgramResult<u128> {
         let (function, input) = (function.to_owned(), input.to_vec().into());
-        match self.ask(Operation::Spawn { function, input }).await? {
+        self.ask_for_root(Operation::Spawn { function, input }).await
+    }
+
+    /// Starts a root that does not begin before a time.
+    pub(super) async fn spawn_at(
+        &self,
+        at_ns: u64,
+        function: &str,
+        input: &[u8],
+    ) -> ProgramResult<u128> {
+        let (function, input) = (function.to_owned(), input.to_vec().into());
+        self.ask_for_root(Operation::SpawnAt { function, input, at_ns }).await
+    }
+
+    /// Calls a function that is declared to wait. Returns the id of the child.
+    pub(super) async fn start_child(&self, function: &str, input: &[u8]) -> ProgramResult<u128> {
+        let (function, input) = (function.to_owned(), input.to_vec().into());
+        self.ask_for_root(Operation::Call { function, input }).await
+    }
+
+    pub(super) async fn cancel_child(&self, child: u128) -> ProgramResult<()> {
+        self.ask_without_result(Operation::CancelChild { child }).await
+    }
+
+    /// All keys of a table that begin with `prefix`.
+    pub(super) async fn scan(&self, table: &str, prefix: &[u8]) -> ProgramResult<Vec<Vec<u8>>> {
+        let (mut keys, mut after) = (Vec::new(), None::<Vec<u8>>);
+        loop {
+            let (table, prefix) = (table.to_owned(), prefix.to_vec());
+            let page = match self
+                .ask(Operation::Scan { table, prefix, after: after.map(Into::into) })
+                .await?
+            {
+                Answer::Value(page) => {
+                    Page::decode(&page).map_err(|error| Stopped::Failed(error.to_string()))?
+                }
+                other => return Err(unexpected(other)),
+            };
+            keys.extend(page.keys);
+            after = page.next;
+            if after.is_none() {
+                return Ok(keys);
+            }
+        }
+    }
+
+    async fn ask_for_root(&self, operation: Operation) -> ProgramResult<u128> {
+        match self.ask(operation).await? {
             Answer::Instance(id) => Ok(id),
             other => Err(unexpected(other)),
         }

@@ -367,6 +367,7 @@ impl Client {
             cursor: if sees_own { self.cursor } else { SeqNum::ZERO },
             wait: Wait::Result,
             caller: Default::default(),
+            start_at_ns: None,
         }
     }
 
@@ -393,6 +394,7 @@ impl Client {
             Invoked::KeyReused
             | Invoked::KnownAs(_)
             | Invoked::Parked { .. }
+            | Invoked::CannotDelay
             | Invoked::BeyondTail { .. } => {
                 self.work.report(NO_FAULT, format!("{root} is answered {outcome:?}"));
             }
@@ -456,7 +458,9 @@ impl Client {
     /// Deploys the programs. A random salt makes the binaries differ from those of every other process.
     async fn deploy(mut self) {
         let salt = format!("{:x}", self.random.draw());
-        for application in programs::applications(&salt) {
+        for application in
+            programs::applications(&salt).into_iter().chain([programs::beating(true, &salt)])
+        {
             loop {
                 let deploy = Box::new(application.clone());
                 let deployed: Option<Deployed> =

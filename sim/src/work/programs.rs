@@ -53,6 +53,12 @@ pub(super) enum Program {
     Order { ms: u8 },
     /// Follows the writes that another root makes to a watched object.
     Listener { pause: u8 },
+    /// Scans objects of its own, before and after a sleep of this many ms.
+    Lister { table: u8, ms: u8 },
+    /// Waits `ms` for a child that sleeps for `child_ms`.
+    Parent { child_ms: u8, ms: u8 },
+    /// Has another root started after this many ms.
+    Postpone { ms: u8 },
     /// Reads all counters and accounts without a transaction.
     ReadShared,
     /// Reads the object of a workflow.
@@ -80,6 +86,9 @@ impl Program {
             Self::Sleeper { .. } => (DEFAULT_NAMESPACE, "sleeper"),
             Self::Order { .. } => (DEFAULT_NAMESPACE, "order"),
             Self::Listener { .. } => (DEFAULT_NAMESPACE, "listener"),
+            Self::Lister { .. } => (DEFAULT_NAMESPACE, "lister"),
+            Self::Parent { .. } => (DEFAULT_NAMESPACE, "parent"),
+            Self::Postpone { .. } => (DEFAULT_NAMESPACE, "postpone"),
             Self::ReadShared => (DEFAULT_NAMESPACE, "read-shared"),
             Self::ReadObject { table: 2, .. } => (BOKI, "read-object"),
             Self::ReadObject { .. } => (DEFAULT_NAMESPACE, "read-object"),
@@ -96,7 +105,9 @@ impl Program {
             | Self::Delegate { counter } => vec![counter],
             Self::Workflow { first, second, table } => vec![first, second, table],
             Self::Sleeper { counter, table, ms, .. } => vec![counter, table, ms],
-            Self::Order { ms } => vec![ms],
+            Self::Order { ms } | Self::Postpone { ms } => vec![ms],
+            Self::Lister { table, ms } => vec![table, ms],
+            Self::Parent { child_ms, ms } => vec![child_ms, ms],
             Self::Listener { pause } => vec![pause],
             Self::ReadObject { workflow, table } => object_input(workflow, table),
         }
@@ -138,6 +149,11 @@ pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
         {"name":"add-one"},
         {"name":"order","waits":true},
         {"name":"listener","waits":true},
+        {"name":"lister","waits":true},
+        {"name":"parent","waits":true},
+        {"name":"child","waits":true},
+        {"name":"postpone"},
+        {"name":"later"},
         {"name":"tick"}],"tables":[
         {"name":"promises","transactional":true,"watched":true},
         {"name":"signals","transactional":true,"watched":true}]}"#;
@@ -151,6 +167,14 @@ pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
         application(BOKI, Protocol::Boki, &boki_manifest, salt),
         application(DEFAULT_NAMESPACE, Protocol::Auto, waiting_manifest, &format!("{salt}, waits")),
     ]
+}
+
+/// The application with the function `beat`, which runs every second if it `is_scheduled`.
+pub(super) fn beating(is_scheduled: bool, salt: &str) -> DeployBinary {
+    let schedule = if is_scheduled { r#"{"cron":"* * * * * *","zone":"UTC"}"# } else { "null" };
+    let manifest =
+        format!(r#"{{"functions":[{{"name":"beat","waits":true,"schedule":{schedule}}}]}}"#);
+    application(DEFAULT_NAMESPACE, Protocol::Auto, &manifest, &format!("{salt}, {schedule}"))
 }
 
 fn application(namespace: &str, protocol: Protocol, manifest: &str, salt: &str) -> DeployBinary {
@@ -227,6 +251,12 @@ pub(super) async fn run(
         ("order", [ms]) => waits::order(&caller, *ms).await?,
         ("listener", [pause]) => waits::listener(&caller, *pause).await?,
         ("tick", [pause, key @ ..]) => waits::tick(&caller, *pause, key).await?,
+        ("lister", [table, ms]) => waits::lister(&caller, *table, *ms).await?,
+        ("parent", [child_ms, ms]) => waits::parent(&caller, *child_ms, *ms).await?,
+        ("child", [ms]) => waits::child(&caller, *ms).await?,
+        ("postpone", [ms]) => waits::postpone(&caller, *ms).await?,
+        ("later", [ms, at @ ..]) => waits::later(&caller, *ms, at).await?,
+        ("beat", _) => waits::beat(&caller).await?,
         ("read-shared", []) => read_shared(&caller).await?,
         ("read-object", [table, key @ ..]) => {
             vec![decode_number(caller.read(&own_table(*table), key).await?.as_deref(), 0)]

@@ -2,11 +2,11 @@
 //! with the program's waits, so that [`crate::check::waits`] can compare them with the log.
 
 use halfmoon_wire::payload::Waited;
-use halfmoon_wire::wait::{Request, Until, digest};
+use halfmoon_wire::wait::{Request, Until, child, digest};
 
 use super::caller::{Caller, Stopped};
 use super::programs::{Reply, decode_number, encode_number, object_input, own_table, sized_value};
-use crate::check::waits::{PROMISES, Told};
+use crate::check::waits::{AS_PLANNED, PROMISES, Told};
 use crate::time::MILLI;
 
 /// The watched table whose objects are written more than once.
@@ -130,4 +130,84 @@ pub(super) async fn tick(caller: &Caller, pause: u8, key: &[u8]) -> ProgramResul
         caller.write(SIGNALS, key, encode_number(number)).await?;
     }
     Ok(Vec::new())
+}
+
+/// Writes three objects of its own, and deletes one. A scan has to find the other two, before a sleep and
+/// after it. The table may be switched and trimmed meanwhile.
+pub(super) async fn lister(caller: &Caller, table: u8, ms: u8) -> ProgramResult<Reply> {
+    let (table, mut waits) = (own_table(table), Waits::of(caller));
+    let prefix = [&b"listed"[..], &caller.instance().0.to_le_bytes()].concat();
+    let [first, deleted, last] = [&b""[..], b"\0", b"\xff"].map(|end| [&prefix, end].concat());
+
+    for key in [&last, &deleted, &first] {
+        caller.write(&table, key, Vec::new()).await?;
+    }
+    caller.delete(&table, &deleted).await?;
+
+    let expected = [first, last];
+    let before = caller.scan(&table, &prefix).await?;
+    waits.for_promise(ms).await?;
+    let after = caller.scan(&table, &prefix).await?;
+    if before != expected || after != expected {
+        return Err(Stopped::Failed(format!(
+            "scans of {table} find {before:?}, and then {after:?}"
+        )));
+    }
+    Ok(waits.end(Vec::new()))
+}
+
+/// Starts a child, and waits `ms` for it. If that is too short, it cancels the child and waits without a
+/// deadline, or ends before the child.
+pub(super) async fn parent(caller: &Caller, child_ms: u8, ms: u8) -> ProgramResult<Reply> {
+    let id = caller.start_child("child", &[child_ms]).await?;
+    let (key, mut waits) = (id.to_be_bytes(), Waits::of(caller));
+    let has_ended = Until { table: child::TABLE, key: &key, seen: digest(Some(child::RUNNING)) };
+
+    if waits.wait(Some(has_ended), ms).await? == Waited::TimedOut {
+        if ms.is_multiple_of(2) {
+            return Ok(waits.end(Vec::new()));
+        }
+        caller.cancel_child(id).await?;
+        waits.wait(Some(has_ended), 0).await?;
+    }
+
+    let end = caller.read(child::TABLE, &key).await?;
+    match end.as_deref().and_then(child::parse_end) {
+        Some(Ok(reply)) if decode_number(Some(reply), -1) == i64::from(child_ms) => {
+            Ok(waits.end(Vec::new()))
+        }
+        other => Err(Stopped::Failed(format!("the child of {child_ms} ms ends with {other:?}"))),
+    }
+}
+
+/// Waits for this long, unless it is cancelled, and returns that number.
+pub(super) async fn child(caller: &Caller, ms: u8) -> ProgramResult<Reply> {
+    let mut waits = Waits::of(caller);
+    waits.for_promise(ms).await?;
+    Ok(waits.end(vec![ms.into()]))
+}
+
+/// Has `later` started after this many ms.
+pub(super) async fn postpone(caller: &Caller, ms: u8) -> ProgramResult<Reply> {
+    let at_ns = caller.fresh_now().await? + u64::from(ms) * MILLI;
+    caller.spawn_at(at_ns, "later", &[&[ms][..], &at_ns.to_le_bytes()].concat()).await?;
+    Ok(vec![0])
+}
+
+/// Checks that it has not begun before its time. One call in two then fails, and nobody waits for it.
+pub(super) async fn later(caller: &Caller, ms: u8, at: &[u8]) -> ProgramResult<Reply> {
+    let (now_ns, at_ns) = (caller.now().await?, decode_number(Some(at), 0).cast_unsigned());
+    if now_ns < at_ns {
+        return Err(Stopped::Failed(format!("a start for {at_ns} begins at {now_ns}")));
+    }
+    if ms.is_multiple_of(2) { Ok(Vec::new()) } else { Err(Stopped::Failed(AS_PLANNED.to_owned())) }
+}
+
+/// Runs every second. Some runs sleep for longer than that.
+pub(super) async fn beat(caller: &Caller) -> ProgramResult<Reply> {
+    let mut waits = Waits::of(caller);
+    for _ in 0..caller.instance().0 % 2 * 5 {
+        waits.wait(None, u8::MAX).await?;
+    }
+    Ok(waits.end(Vec::new()))
 }

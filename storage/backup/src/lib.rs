@@ -22,6 +22,7 @@ pub mod restore;
 pub mod save;
 mod target;
 mod time;
+mod unfinished;
 
 pub use error::BackupError;
 pub use manifest::Manifest;

@@ -7,13 +7,15 @@
 use std::path::PathBuf;
 
 use halfmoon_meta::restored::{self, Origin};
-use halfmoon_meta::{ClusterError, ClusterInfo, MetaStore};
+use halfmoon_meta::{ClusterError, ClusterInfo, MetaStore, pause};
 use halfmoon_storage::{DirectoryFiller, FilledDirectory, LogBeginning, Restoration, RoleConfig};
 use halfmoon_wire::{Epoch, EpochStart, Incarnation, NodeId, SeqNum};
 
 use crate::check::{Content, read_checked};
 use crate::manifest::Manifest;
 use crate::parts::Entry;
+use crate::unfinished::Counter;
+pub use crate::unfinished::Unfinished;
 use crate::{Backup, BackupError};
 
 /// A cluster that was founded from a backup.
@@ -22,10 +24,13 @@ pub struct NewCluster {
     pub info: ClusterInfo,
     /// Whether this call of [`restore`] has completed at least one directory.
     pub has_filled_any: bool,
+    /// What goes on in the cluster. `None` if this call did not have to read the backup.
+    pub unfinished: Option<Unfinished>,
 }
 
 /// Founds a cluster whose storage nodes are `members`, and fills the directories of some or all of them.
-/// `progress` is called with the number of bytes that were read so far.
+/// With `is_paused`, the cluster is [paused](pause). `progress` is called with the number of bytes that were
+/// read so far.
 ///
 /// The function can be called again, on this machine or on another one. It then does only the work that is
 /// left.
@@ -37,6 +42,7 @@ pub fn restore(
     meta: &dyn MetaStore,
     members: &[NodeId],
     directories: &[(NodeId, PathBuf)],
+    is_paused: bool,
     progress: impl FnMut(u64),
 ) -> Result<NewCluster, BackupError> {
     let manifest = &backup.manifest;
@@ -44,6 +50,9 @@ pub fn restore(
         return Err(no_member(*node, members));
     }
     let info = restored::create(meta, &manifest.origin(), members)?;
+    if is_paused {
+        pause::begin(meta)?;
+    }
 
     let mut unfilled = Vec::new();
     let mut filled = Vec::new();
@@ -65,7 +74,7 @@ pub fn restore(
         }
     }
 
-    fill(backup, &mut unfilled, progress)?;
+    let unfinished = fill(backup, &mut unfilled, progress)?;
     for (node, filler) in unfilled {
         filled.push((node, filler.finish(SeqNum(manifest.folded))?));
     }
@@ -74,7 +83,7 @@ pub fn restore(
     for (node, complete) in filled {
         publish(meta, node, complete)?;
     }
-    Ok(NewCluster { info, has_filled_any })
+    Ok(NewCluster { info, has_filled_any, unfinished })
 }
 
 /// The error for a node that is not among `members`.
@@ -88,12 +97,14 @@ fn fill(
     backup: &Backup,
     directories: &mut [(NodeId, Box<DirectoryFiller>)],
     progress: impl FnMut(u64),
-) -> Result<(), BackupError> {
+) -> Result<Option<Unfinished>, BackupError> {
     if directories.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
 
+    let mut counter = Counter::new(SeqNum(backup.manifest.folded));
     read_checked(backup, progress, |content| {
+        counter.add(&content);
         for (_, directory) in &mut *directories {
             match &content {
                 Content::Records(records) => directory.add_records(records)?,
@@ -101,7 +112,8 @@ fn fill(
             }
         }
         Ok(())
-    })
+    })?;
+    Ok(Some(counter.finish()))
 }
 
 /// Lets the node start with its filled directory. From then on, no other directory can be filled for this
@@ -160,10 +172,11 @@ mod tests {
         let target = Target::open(directory.path().to_str().unwrap()).unwrap();
         let backup = Backup { manifest: Manifest::without_files(), target };
         let founders = [NodeId(1), NodeId(2), NodeId(3)];
-        restore(&backup, &meta, &founders, &[], |_| {}).unwrap();
+        restore(&backup, &meta, &founders, &[], false, |_| {}).unwrap();
 
         let directories = [(NodeId(4), directory.path().join("storage-4"))];
-        let error = restore(&backup, &meta, &[NodeId(4)], &directories, |_| {}).err().unwrap();
+        let error =
+            restore(&backup, &meta, &[NodeId(4)], &directories, false, |_| {}).err().unwrap();
         assert_eq!(error.to_string(), no_member(NodeId(4), &founders).to_string());
     }
 }

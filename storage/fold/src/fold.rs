@@ -160,7 +160,7 @@ impl Contents {
             self.roots.insert(init.root, root);
         }
 
-        if let Body::Finish { status, result, point } = entry.body {
+        if let Body::Finish { status, result, point, .. } = entry.body {
             let root = self.roots.entry(entry.instance).or_default();
             root.end = Some(End { status, result, point, kept_until_ns });
             root.ended_at = seq;

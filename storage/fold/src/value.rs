@@ -124,6 +124,7 @@ mod tests {
             keeps_result: true,
             trace: None,
             seed: None,
+            launch: Default::default(),
         };
         let result = Stored::Inline(Vec::new());
         let end =

@@ -218,12 +218,18 @@ fn init(root: u128, input: Stored) -> Init {
         keeps_result: true,
         trace: None,
         seed: None,
+        launch: Default::default(),
     }
 }
 
 fn finish(seq: u64, root: u128, result: Stored) -> Vec<u8> {
     let point = Point { cursor: SeqNum(seq), counter: 0 };
-    entry(seq, root, None, Body::Finish { status: Status::Returned, result, point })
+    entry(
+        seq,
+        root,
+        None,
+        Body::Finish { status: Status::Returned, result, point, writes: Vec::new() },
+    )
 }
 
 /// A record that deploys `binary`. After it, no function uses the binaries in `unused`.

@@ -32,6 +32,7 @@ mod error;
 mod etcd;
 mod file;
 pub mod nodes;
+pub mod pause;
 pub mod restored;
 mod store;
 mod typed;

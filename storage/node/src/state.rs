@@ -483,6 +483,7 @@ impl<F: Clone> State<F> {
             }
             StateRequest::List { after, bases } => self.list_objects(id, after, bases, lanes),
             StateRequest::ListRange { from, end, .. } => self.list_range(id, from, end, lanes),
+            StateRequest::ListCells { from, end } => self.list_cells(id, from, end, lanes),
             // The role handles requests for views and comparisons, because they depend on the log.
             StateRequest::View { .. }
             | StateRequest::Compare { .. }

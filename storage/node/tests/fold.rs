@@ -467,10 +467,11 @@ fn a_result_can_be_read_until_it_expires_and_is_copied_until_every_member_has_fo
         keeps_result: true,
         trace: None,
         seed: None,
+        launch: Default::default(),
     };
 
     let (status, value) = (Status::Returned, Stored::Inline(vec![2]));
-    let finish = Body::Finish { status, result: value.clone(), point };
+    let finish = Body::Finish { status, result: value.clone(), point, writes: Vec::new() };
     for (init, body) in [(Some(init), Body::Init), (None, finish)] {
         let entry = Entry { instance, run, init, body };
         sequencer.order(RecordKind::Data, &[tag::intent()], &entry.encode());

@@ -1,7 +1,7 @@
 //! The functions that carry out a [`Program`].
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Order, Protocol, Result, Txn, Value};
 use halfmoon_programs::{
@@ -12,6 +12,9 @@ use halfmoon_programs::{
 const BOOKS: &str = "books";
 /// The key of the counter that all transactions of a namespace change.
 const TRANSACTIONS: &str = "transactions";
+
+/// The key of the counter of scheduled runs that should not have happened.
+const WRONG_RUNS: &str = "wrong runs";
 
 /// The watched table.
 const PROMISES: &str = "promises";
@@ -100,6 +103,36 @@ fn sleep(ctx: &mut Ctx, ms: u16) -> Result<()> {
     Ok(())
 }
 
+/// Sleeps, and then carries out the operations of a client.
+fn carry_out_later(ctx: &mut Ctx, (ms, client, ops): (u16, u32, Vec<Op>)) -> Result<Report> {
+    sleep(ctx, ms)?;
+    carry_out(ctx, (client, ops))
+}
+
+/// Sleeps, unless it is cancelled, and then counts a message as received.
+fn receive_later(ctx: &mut Ctx, (client, ms): (u32, u16)) -> Result<()> {
+    match sleep(ctx, ms) {
+        Ok(()) | Err(Error::Cancelled) => receive(ctx, client),
+        Err(error) => Err(error),
+    }
+}
+
+/// Counts a message as received, unless it has begun before its time.
+fn receive_at(ctx: &mut Ctx, (client, time): (u32, SystemTime)) -> Result<()> {
+    if ctx.now()? < time { Ok(()) } else { receive(ctx, client) }
+}
+
+/// Runs by a schedule, and checks its planned time against the clock, and against that of the last run.
+fn beat(ctx: &mut Ctx, planned: &[u8]) -> Result<Vec<u8>> {
+    let time = humantime::parse_rfc3339(&String::from_utf8_lossy(planned)).map_err(Error::app);
+    let is_new = ctx.read(BOOKS, "beat")?.is_none_or(|last| *last < *planned);
+    let now = ctx.now()?;
+    if !is_new || !time.is_ok_and(|time| time <= now) {
+        count(ctx, WRONG_RUNS)?;
+    }
+    ctx.write(BOOKS, "beat", planned).map(|()| Vec::new())
+}
+
 /// Reads the counters of a client.
 fn books(ctx: &mut Ctx, client: u32) -> Result<Books> {
     let last: Report = ctx.read_json(BOOKS, format!("turn/{client}"))?.unwrap_or_default();
@@ -109,6 +142,7 @@ fn books(ctx: &mut Ctx, client: u32) -> Result<Books> {
         sent: counter(&format!("sent/{client}"))?,
         received: counter(&format!("received/{client}"))?,
         transactions: counter(TRANSACTIONS)?,
+        wrong_runs: counter(WRONG_RUNS)?,
     })
 }
 
@@ -179,8 +213,36 @@ impl Run {
             Op::Retry | Op::RetryLater | Op::Crash => {}
             Op::Sleep(ms) => sleep(ctx, ms)?,
             Op::Promise(ms) => await_promise(ctx, ms)?,
+            Op::Scan(table) => self.scan(ctx, table)?,
+            Op::Child(ms, ops) => {
+                self.add(ctx.call_json("carry_out_later", &(ms, self.client, ops))?)
+            }
+            Op::Unjoined(ms) => {
+                count(ctx, &format!("sent/{}", self.client))?;
+                drop(ctx.begin_call("receive_later", serde_json::to_vec(&(self.client, ms))?)?);
+            }
+            Op::SpawnAt(ms) => {
+                count(ctx, &format!("sent/{}", self.client))?;
+                let time = ctx.after(Duration::from_millis(ms.into()))?;
+                ctx.spawn_at(time, "receive_at", serde_json::to_vec(&(self.client, time))?)?;
+            }
         }
         Ok(())
+    }
+
+    fn scan(&mut self, ctx: &mut Ctx, table: Table) -> Result<()> {
+        let (prefix, mut after) = (format!("{}/", self.client), None);
+        loop {
+            let page = ctx.scan(table.name(), &prefix, after.as_deref())?;
+            for key in page.keys.iter().filter(|_| table != Table::Unlogged) {
+                let number = serde_json::from_slice(&key[prefix.len()..])?;
+                self.report.values.push(Some(Stamp(number, 0)));
+            }
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
     }
 
     fn access(&mut self, ctx: &mut Ctx, (object, action): Access) -> Result<()> {
@@ -293,6 +355,10 @@ fn main() {
     let app = app
         .table(halfmoon::Table::new(PROMISES).watched())
         .function_with(run.waits())
+        .function_with(Function::new("carry_out_later", halfmoon::json(carry_out_later)).waits())
+        .function_with(Function::new("receive_later", halfmoon::json(receive_later)).waits())
+        .function("receive_at", halfmoon::json(receive_at))
+        .function_with(Function::new("beat", beat).schedule("*/3 * * * * *", "UTC"))
         .function_with(Function::new("keep_promise", halfmoon::json(keep_promise)).waits());
     halfmoon::serve(app)
 }

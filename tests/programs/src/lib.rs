@@ -155,6 +155,15 @@ pub enum Op {
     Sleep(u16),
     /// Spawns a function that resolves a promise after this many ms, and waits for that. Only `run` can.
     Promise(u16),
+    /// Lists the client's keys in a table. Each counts as a read of a stamp with the key as its id.
+    Scan(Table),
+    /// Has a child sleep for this many ms, and then carry out these operations. Only `run` can.
+    Child(u16, Vec<Self>),
+    /// Is like [`Op::Spawn`], with a child that sleeps for this many ms, and that is not joined. It counts
+    /// the message even if it is cancelled. Only `run` can.
+    Unjoined(u16),
+    /// Is like [`Op::Spawn`], with a start after this many ms.
+    SpawnAt(u16),
     /// In one attempt of two, ends the worker process.
     Crash,
 }
@@ -214,4 +223,6 @@ pub struct Books {
     pub received: u64,
     /// The number of transactions of all clients in the namespace.
     pub transactions: u64,
+    /// The number of scheduled runs in the namespace that began early, or for a time that had a run.
+    pub wrong_runs: u64,
 }

@@ -202,6 +202,14 @@ rules! {
     UnmarkBeforeWake,
     /// A list of the wait table leaves out the writes that are not folded yet.
     ListOnlyBases,
+    /// The first scan of a table does not look at the records from before it.
+    ScanOnlyNewRecords,
+    /// A scan takes a cell for a key although another node of the quorum has its tombstone.
+    ScanTrustsOneNode,
+    /// A parent ends without deleting the objects of its children.
+    ChildrenNotForgotten,
+    /// A schedule starts a run while its last one is suspended.
+    RunsOverlap,
     /// A failed root is suspended with the journal of its last attempt, although an earlier one got further.
     JournalOfLastAttempt,
     /// A failed root is suspended although a write is missing from its journal, and may have taken effect.

@@ -17,6 +17,7 @@ mod message;
 pub mod payload;
 mod record;
 pub mod registry;
+pub mod scan;
 mod state;
 pub mod tag;
 pub mod transition;

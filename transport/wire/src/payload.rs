@@ -60,6 +60,10 @@ const RESULT_FORGOTTEN: u8 = 2;
 const TRACED: u8 = 4;
 /// A flag of an Init: it ends with a seed.
 const SEEDED: u8 = 8;
+/// A flag of an Init: after the seed comes the time of a delayed start.
+const DELAYED: u8 = 16;
+/// A flag of an Init: after the seed comes the root's parent.
+const CHILD: u8 = 32;
 
 /// The kind of a record, for counts of appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -100,6 +104,8 @@ pub fn kind(payload: &[u8]) -> Option<Kind> {
         | Body::SideEffect { .. }
         | Body::Select { .. }
         | Body::Detached(_)
+        | Body::Start { .. }
+        | Body::Page { .. }
         | Body::CallIntent { .. }
         | Body::CallDone { .. }
         | Body::Waited(_)
@@ -199,6 +205,18 @@ pub struct Seed {
     pub has_key: bool,
 }
 
+/// What is special about the start of a root. Since version [`WAITING`](crate::version::WAITING).
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Launch {
+    /// Nothing is.
+    #[default]
+    Plain,
+    /// The root is suspended before its function begins, until this time, in ns since 1970.
+    Delayed(u64),
+    /// The root is a *child* of this root, which waits for its end.
+    ChildOf(InstanceId),
+}
+
 /// An Init: the part of a record that begins a root.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Init {
@@ -224,6 +242,8 @@ pub struct Init {
     pub trace: Option<Trace>,
     /// The root's seed. `None`: the root began before all nodes knew seeds.
     pub seed: Option<Seed>,
+    /// What is special about the root's start.
+    pub launch: Launch,
 }
 
 /// The payload of one record.
@@ -264,8 +284,8 @@ pub struct End {
 }
 
 /// What a record says. The record is a step, unless this is `Init`, `Finish`, `Cancel`, `Resume`,
-/// `Checkpoint`, `Import`, or one of those after `Waited`. A field `call` is the number that the caller has
-/// given to one of its calls.
+/// `Checkpoint`, `Import`, or one of those from `Suspend` on. A field `call` is the number that the caller
+/// has given to one of its calls.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "each variant's comment tells of its fields")]
 pub enum Body {
@@ -300,8 +320,9 @@ pub enum Body {
     CallDone { call: u32, status: Status, result: Stored, point: Point },
     /// Under [`Mode::Boki`], the start of a callee.
     Begin,
-    /// The end of the instance.
-    Finish { status: Status, result: Stored, point: Point },
+    /// The end of the instance. A root whose end has to outlive its records writes it into the
+    /// [wait table](crate::wait).
+    Finish { status: Status, result: Stored, point: Point, writes: Vec<(Object, Option<Stored>)> },
     /// A request to cancel the root `instance`.
     Cancel,
     /// A choice of the function version for further attempts of the root `instance`. If `current` is true,
@@ -325,6 +346,11 @@ pub enum Body {
     Import { object: Object, value: Option<Stored> },
     /// The outcome of a wait.
     Waited(Waited),
+    /// An encoded [`Page`](crate::scan::Page) of a scan. `asked` is a hash of the table and the range.
+    Page { asked: u64, page: Stored },
+    /// The Init of a detached root, with writes to the [wait table](crate::wait). The root is a child, or the
+    /// run of a schedule. In that case, the record belongs to no instance.
+    Start { init: Init, writes: Vec<(Object, Option<Stored>)> },
     /// The end of a run, at the place of the root's next step. The record writes the root's objects in the
     /// [wait table](crate::wait).
     Suspend { writes: Vec<(Object, Option<Stored>)> },
@@ -401,12 +427,22 @@ impl Init {
         if self.seed.is_some() {
             flags |= SEEDED;
         }
+        flags |= match self.launch {
+            Launch::Plain => 0,
+            Launch::Delayed(_) => DELAYED,
+            Launch::ChildOf(_) => CHILD,
+        };
         out.u128(self.fingerprint).u8(self.mode as u8).u8(flags);
         if let Some(Trace { id, span }) = self.trace {
             out.u128(id).u64(span);
         }
         if let Some(Seed { secret, began_ns, has_key }) = self.seed {
             out.u128(secret).u64(began_ns).u8(u8::from(has_key));
+        }
+        match self.launch {
+            Launch::Plain => {}
+            Launch::Delayed(at_ns) => drop(out.u64(at_ns)),
+            Launch::ChildOf(parent) => drop(out.u128(parent.0)),
         }
     }
 
@@ -428,12 +464,10 @@ impl Init {
             keeps_result: true,
             trace: None,
             seed: None,
+            launch: Launch::Plain,
         };
 
         let flags = reader.u8()?;
-        if flags > READ_ONLY | RESULT_FORGOTTEN | TRACED | SEEDED {
-            return Err(reader.invalid_value(u64::from(flags)));
-        }
         init.read_only = flags & READ_ONLY != 0;
         init.keeps_result = flags & RESULT_FORGOTTEN == 0;
         if flags & TRACED != 0 {
@@ -443,6 +477,12 @@ impl Init {
             let (secret, began_ns) = (reader.u128()?, reader.u64()?);
             init.seed = Some(Seed { secret, began_ns, has_key: reader.flag()? });
         }
+        init.launch = match flags & !(READ_ONLY | RESULT_FORGOTTEN | TRACED | SEEDED) {
+            0 => Launch::Plain,
+            DELAYED => Launch::Delayed(reader.u64()?),
+            CHILD => Launch::ChildOf(reader.instance()?),
+            _ => return Err(reader.invalid_value(u64::from(flags))),
+        };
         Ok(init)
     }
 }
@@ -568,6 +608,7 @@ impl Entry {
         } else if let Body::SideEffect { result, .. }
         | Body::CallDone { result, .. }
         | Body::Finish { result, .. }
+        | Body::Page { page: result, .. }
         | Body::Checkpoint { history: result, .. } = &self.body
         {
             take_large(&own, result);
@@ -590,6 +631,8 @@ impl Body {
         if let Self::Commit { writes, .. }
         | Self::Suspend { writes }
         | Self::Change { writes }
+        | Self::Start { writes, .. }
+        | Self::Finish { writes, .. }
         | Self::Checkpoint { woken: Some(Woken { writes, .. }), .. } = self
         {
             writes
@@ -605,7 +648,7 @@ impl Body {
 
     /// The Init of the detached root that this record starts, if it starts one.
     pub const fn detached(&self) -> Option<&Init> {
-        if let Self::Detached(init) = self { Some(init) } else { None }
+        if let Self::Detached(init) | Self::Start { init, .. } = self { Some(init) } else { None }
     }
 
     /// The kind of the record, in words, for errors.
@@ -631,6 +674,8 @@ impl Body {
             Self::Marker { .. } => "a marker before a call",
             Self::Import { .. } => "an import",
             Self::Waited(_) => "a wait",
+            Self::Page { .. } => "a scan",
+            Self::Start { .. } => "the start of a child",
             Self::Suspend { .. } => "a suspension",
             Self::Ask => "a request to cancel at a wait",
             Self::Change { .. } => "a change from outside",
@@ -659,7 +704,12 @@ impl Body {
                 put_end(out.u8(12).u32(*call), *status, result, *point);
             }
             Self::Begin => drop(out.u8(13)),
-            Self::Finish { status, result, point } => put_end(out.u8(14), *status, result, *point),
+            Self::Finish { status, result, point, writes } => {
+                put_end(out.u8(if writes.is_empty() { 14 } else { 29 }), *status, result, *point);
+                if !writes.is_empty() {
+                    put_writes(out, writes);
+                }
+            }
             Self::Cancel => drop(out.u8(15)),
             Self::Resume { current } => drop(out.u8(16).u8(u8::from(*current))),
             Self::Checkpoint { began, resume_seq, history, woken } => {
@@ -679,6 +729,11 @@ impl Body {
             Self::Ask => drop(out.u8(24)),
             Self::Change { writes } => put_writes(out.u8(25), writes),
             Self::Rival => drop(out.u8(26)),
+            Self::Page { asked, page } => page.encode(out.u8(27).u64(*asked)),
+            Self::Start { init, writes } => {
+                init.encode(out.u8(28));
+                put_writes(out, writes);
+            }
         }
     }
 
@@ -707,9 +762,13 @@ impl Body {
                 Self::CallDone { call, status, result, point }
             }
             13 => Self::Begin,
-            14 => {
+            kind @ (14 | 29) => {
                 let (status, result, point) = take_end(reader)?;
-                Self::Finish { status, result, point }
+                let writes = if kind == 14 { Vec::new() } else { take_writes(reader)? };
+                if writes.is_empty() != (kind == 14) {
+                    return Err(reader.invalid_value(0));
+                }
+                Self::Finish { status, result, point, writes }
             }
             15 => Self::Cancel,
             16 => Self::Resume { current: reader.flag()? },
@@ -735,6 +794,8 @@ impl Body {
             24 => Self::Ask,
             25 => Self::Change { writes: take_writes(reader)? },
             26 => Self::Rival,
+            27 => Self::Page { asked: reader.u64()?, page: Stored::decode(reader)? },
+            28 => Self::Start { init: Init::decode(reader)?, writes: take_writes(reader)? },
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }

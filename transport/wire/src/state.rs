@@ -5,6 +5,7 @@ use crate::limits::{
     BINARY_PIECE_BYTES, KEY_MAX_BYTES, MESSAGE_MAX_BYTES, SCAN_ITEMS_MAX, SCAN_PAGE_BYTES,
     STORED_KEY_MAX_BYTES, STORED_VALUE_MAX_BYTES, TABLE_NAME_MAX_BYTES,
 };
+use crate::scan;
 use crate::{
     DecodeError, Epoch, EpochStart, InstanceId, Reader, SeqNum, ValueId, WriteRank, Writer,
 };
@@ -181,6 +182,14 @@ pub enum StateRequest<'a> {
         end: &'a [u8],
         /// The node answers only if it has folded the log up to here.
         min_folded: SeqNum,
+    },
+    /// Lists the objects in a range of keys that have a cell. The answer is like that to
+    /// [`ListRange`](Self::ListRange), and has every write that the node has accepted before.
+    ListCells {
+        /// The table, and the first key of the range.
+        from: ObjectKey<'a>,
+        /// The range ends before this key.
+        end: &'a [u8],
     },
     /// Asks the node to keep a *view* of its state: a copy as of one moment. The node takes the view once its
     /// log has reached `from`, or a little later if the log does not grow. After that, a [`Self::Scan`] on
@@ -477,10 +486,7 @@ impl<'a> StateRequest<'a> {
                 out.u8(9).u128(root.0).seq(min_folded);
                 put_landing(out, landing);
             }
-            Self::GetRank { object } => {
-                out.u8(7);
-                object.encode(out);
-            }
+            Self::GetRank { object } => object.encode(out.u8(7)),
             Self::PutBinary { hash, total, offset, at, bytes } => {
                 out.u8(5).raw(&hash).u64(total).u64(offset).seq(at).bytes(bytes);
             }
@@ -504,6 +510,10 @@ impl<'a> StateRequest<'a> {
             Self::ListRange { from, end, min_folded } => {
                 from.encode(out.u8(17));
                 out.bytes(end).seq(min_folded);
+            }
+            Self::ListCells { from, end } => {
+                from.encode(out.u8(18));
+                out.bytes(end);
             }
         }
     }
@@ -575,9 +585,10 @@ impl<'a> StateRequest<'a> {
             12 => Self::List { after: object, bases: reader.flag()? },
             17 => Self::ListRange {
                 from: object,
-                end: reader.bytes(KEY_MAX_BYTES)?,
+                end: reader.bytes(scan::END_MAX_BYTES)?,
                 min_folded: reader.seq()?,
             },
+            18 => Self::ListCells { from: object, end: reader.bytes(scan::END_MAX_BYTES)? },
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }

@@ -3,15 +3,19 @@
 //!
 //! ```text
 //! a | root                                    the root's image
+//! c | root | child                            a child of the root, and how it has ended
 //! d | state | function | time | root | engine when to wake the root, and which engine has suspended it
+//! f | root                                    the image of a root that has failed unnoticed
 //! m | object                                  a mark: roots that watch the object may have missed a write
 //! n | position | root                         the root may run what was deployed at this position
+//! s | name of a function                      the next run of the function's schedule
 //! w | object | root                           the root watches the object
 //! ```
 //!
 //! Functions and objects are hashes of their names. Integers are big-endian, so the keys sort by them. Only
-//! the image has a value.
+//! images, children and schedules have values.
 
+pub mod child;
 mod image;
 mod request;
 
@@ -25,15 +29,20 @@ pub use request::{CONDITIONS_MAX, Request, Until, digest};
 /// The name of the table. No name of a user's table has a dot.
 pub const TABLE: &str = "halfmoon.wait";
 
+/// The first byte of the key of each child.
+pub const CHILD: u8 = b'c';
 /// The first byte of each key that says when to wake a root.
 pub const DUE: u8 = b'd';
 /// The first byte of each mark.
 pub const MARK: u8 = b'm';
 /// The first byte of each key that keeps deployed binaries.
 pub const NEED: u8 = b'n';
+/// The first byte of the key of each schedule.
+pub const SCHEDULE: u8 = b's';
 /// The first byte of each key by which a root watches an object.
 pub const WATCH: u8 = b'w';
 const IMAGE: u8 = b'a';
+const FAILURE: u8 = b'f';
 
 /// Why a root is suspended, in one word.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -45,6 +54,8 @@ pub enum State {
     Retrying = 1,
     /// The root waits for a person.
     Parked = 2,
+    /// The root has ended with an error, and nobody waited for it. It is listed until a person deals with it.
+    Failed = 3,
 }
 
 /// The roots of one function in one state. Their keys lie together, in the order of their times.
@@ -71,7 +82,7 @@ pub struct Due {
 
 impl State {
     /// All states, in the order of their keys.
-    pub const ALL: [Self; 3] = [Self::Waiting, Self::Retrying, Self::Parked];
+    pub const ALL: [Self; 4] = [Self::Waiting, Self::Retrying, Self::Parked, Self::Failed];
 }
 
 impl Queue {
@@ -126,6 +137,19 @@ pub fn object(key: Vec<u8>) -> Object {
 #[must_use]
 pub fn image(root: InstanceId) -> Object {
     object([&[IMAGE][..], &root.0.to_be_bytes()].concat())
+}
+
+/// The object whose value is the image of a root in the state [`State::Failed`]. A later call with the same
+/// idempotency key may be suspended meanwhile, so this is not [`image`].
+#[must_use]
+pub fn failure(root: InstanceId) -> Object {
+    object([&[FAILURE][..], &root.0.to_be_bytes()].concat())
+}
+
+/// The object that says when the schedule of the function with this full name runs next.
+#[must_use]
+pub fn schedule(function: &str) -> Object {
+    object([&[SCHEDULE][..], function.as_bytes()].concat())
 }
 
 /// The mark of a watched object.

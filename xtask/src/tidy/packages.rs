@@ -81,7 +81,7 @@ const PACKAGES: &[Package] = &[
     package("halfmoon-c", Unsafe { files: 3 }, &["halfmoon", "halfmoon-channel"]),
     node("halfmoon-sequencer", &["halfmoon-order"]),
     node("halfmoon-storage", &["halfmoon-log", "halfmoon-fold", "halfmoon-files"]),
-    node("halfmoon-backup", &["halfmoon-storage", "halfmoon-files"]),
+    node("halfmoon-backup", &["halfmoon-fold", "halfmoon-storage", "halfmoon-files"]),
     node("halfmoon-verify", &["halfmoon-order", "halfmoon-protocol", "halfmoon-storage"]),
     node("halfmoon-client", &["halfmoon-index"]),
     package(

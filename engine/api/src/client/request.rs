@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Error, NotSent};
-use crate::functions::{DeployQuery, Deployment, Functions};
+use crate::functions::{DeployQuery, Deployment, Functions, Schedules};
 use crate::http::{self, Call, Reply};
 use crate::invocations::{CancelQuery, Invocation, Invocations, ListQuery, ResumeQuery};
 use crate::status::{Health, Status};
@@ -135,6 +135,11 @@ impl Request<Outcome> {
             .timeout(deadline.saturating_add(DEADLINE_MARGIN))
     }
 
+    /// Lets the function begin no earlier than this time, which is written by RFC 3339.
+    pub fn start_at(self, time: &str) -> Self {
+        self.header(header::START_AT, time)
+    }
+
     /// Lets the call see everything that an earlier call with this cursor saw or wrote.
     pub fn cursor(self, cursor: u64) -> Self {
         self.header(header::CURSOR, cursor)
@@ -190,6 +195,13 @@ impl Request<Functions> {
     /// Lists the deployed functions.
     pub fn functions() -> Self {
         Self::new(Method::GET, path::FUNCTIONS.to_owned(), json)
+    }
+}
+
+impl Request<Schedules> {
+    /// Lists the schedules.
+    pub fn schedules() -> Self {
+        Self::new(Method::GET, path::SCHEDULES.to_owned(), json)
     }
 }
 

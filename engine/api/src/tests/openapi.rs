@@ -13,7 +13,7 @@ use crate::ErrorCode::{
     ResolvedOtherwise, TableRefused, TooLarge, Unauthorized, Unavailable, Unknown, UnknownFunction,
     UnknownInvocation, UnknownTable, UnsupportedEncoding,
 };
-use crate::functions::{DeployQuery, Deployment, Functions};
+use crate::functions::{DeployQuery, Deployment, Functions, Schedules};
 use crate::invocations::{CancelQuery, FlatInvocation, Invocations, ListQuery, ResumeQuery};
 use crate::status::{Health, Status};
 use crate::tables::{ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
@@ -167,6 +167,11 @@ impl Operation<'_> {
                 header::DEADLINE_MS,
                 "How long to wait; 30000 by default, 600000 at most.",
                 &number,
+            )
+            .header(
+                header::START_AT,
+                "The function does not begin before this time.",
+                &json!({ "type": "string", "format": "date-time" }),
             )
             .header(header::CONSISTENCY, "Which writes the call is sure to see.", &consistency)
             .header(
@@ -345,6 +350,10 @@ fn add_deployments(document: &mut Document) {
     document
         .request(("get", path::FUNCTIONS), "functions", "deploy", "List the deployed functions")
         .answer::<Functions>(200, "The functions.")
+        .add();
+    document
+        .request(("get", path::SCHEDULES), "schedules", "deploy", "List the schedules")
+        .answer::<Schedules>(200, "The schedules.")
         .add();
     document
         .request(("get", path::TABLES), "tables", "deploy", "List the declared tables")

@@ -173,7 +173,7 @@ impl SharedLog {
         let entries = self.entries(tag::step(root));
         for (_, entry) in entries.filter(|(seq, _)| seq.0 > self.forgotten) {
             init = init.or_else(|| entry.init_of(root).cloned());
-            if let payload::Body::Finish { status, result, point } = entry.body {
+            if let payload::Body::Finish { status, result, point, .. } = entry.body {
                 end = Some(payload::End { status, result, point, kept_until_ns: u64::MAX });
             }
         }

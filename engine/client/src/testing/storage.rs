@@ -244,9 +244,11 @@ impl Storage {
                 self.answer(lane, token, StateReply::Done);
             }
             StateRequest::ForgetCell { object: key, rank } => {
-                let is_here = self.store.cells.get(&object(key)) == Some(&(rank, None));
-                assert!(is_here, "every member has the tombstone");
-                self.store.cells.remove(&object(key));
+                let found = self.store.cells.get(&object(key)).map(|cell| cell.0);
+                assert!(found >= Some(rank), "every member has the tombstone, or a newer write");
+                if found == Some(rank) {
+                    self.store.cells.remove(&object(key));
+                }
                 self.answer(lane, token, StateReply::Done);
             }
             StateRequest::GetRank { object: key } => {
@@ -288,6 +290,9 @@ impl Storage {
                 self.answer(lane, token, StateReply::Binary { total, bytes });
             }
             StateRequest::List { after, bases } => self.list(lane, token, after, bases),
+            StateRequest::ListCells { from, end } => {
+                self.list_range(lane, token, (from, end), self.cells())
+            }
             _ => self.answer_from_folded(lane, token, request),
         }
     }
@@ -301,6 +306,37 @@ impl Storage {
         let later = all.iter().filter(|(table, key)| table == after.table && **key > *after.key);
         let mut items: Vec<_> =
             later.map(|(_, key)| StoredItem { key, total: 0, bytes: &[] }).collect();
+
+        let end = items.len() <= LISTED_MAX;
+        items.truncate(LISTED_MAX);
+        self.answer(lane, token, StateReply::Page { items, end, folded: SeqNum::ZERO });
+    }
+
+    /// All cells, each with whether it has a value.
+    fn cells(&self) -> Vec<(Object, bool)> {
+        self.store
+            .cells
+            .iter()
+            .map(|(object, (_, value))| (object.clone(), value.is_some()))
+            .collect()
+    }
+
+    /// Answers with those of these objects that are in a range, each with whether it exists.
+    fn list_range(
+        &mut self,
+        lane: LaneId,
+        token: u64,
+        (from, end): (ObjectKey<'_>, &[u8]),
+        all: Vec<(Object, bool)>,
+    ) {
+        assert!(!self.log.borrow().has_old_node, "an old node does not know this request");
+        let mut items = Vec::new();
+        for ((table, key), exists) in &all {
+            if table == from.table && (from.key..end).contains(&&key[..]) {
+                let bytes = &[1][..usize::from(*exists)];
+                items.push(StoredItem { key, total: u32::from(*exists), bytes });
+            }
+        }
 
         let end = items.len() <= LISTED_MAX;
         items.truncate(LISTED_MAX);
@@ -351,21 +387,12 @@ impl Storage {
                 });
             }
             StateRequest::ListRange { from, end, .. } => {
-                assert!(!self.log.borrow().has_old_node, "an old node does not know this request");
-                let all = self.log.borrow().objects_with_base();
-                let wanted = |(table, key): &&Object| {
-                    table == from.table && (from.key..end).contains(&&key[..])
+                let exists = |(table, key): &Object| {
+                    matches!(self.log.borrow().base(ObjectKey { table, key }), Some((_, Some(_))))
                 };
-                let mut items = Vec::new();
-                for (_, key) in all.iter().filter(wanted) {
-                    let base = self.log.borrow().base(ObjectKey { key, ..from });
-                    let total = u32::from(matches!(base, Some((_, Some(_)))));
-                    items.push(StoredItem { key, total, bytes: &[1][..total as usize] });
-                }
-
-                let end = items.len() <= LISTED_MAX;
-                items.truncate(LISTED_MAX);
-                self.answer(lane, token, StateReply::Page { items, end, folded: SeqNum::ZERO });
+                let all = self.log.borrow().objects_with_base();
+                let all = all.iter().map(|object| (object.clone(), exists(object))).collect();
+                self.list_range(lane, token, (from, end), all);
             }
             StateRequest::GetResult { root, landing, .. } => {
                 let kept_root =

@@ -137,6 +137,11 @@ pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
                 .hint("send a cursor from an answer of this cluster, or none")
                 .into_response()
         }
+        Invoked::CannotDelay => {
+            let why = "no start is delayed in a namespace that is logged by boki or not at all, or before \
+                       all nodes speak lane version 7";
+            Problem::bad_request(why).into_response()
+        }
         Invoked::Unknown(similar) => unknown_function(&similar).into_response(),
         Invoked::Overloaded(why) => Problem::new(ErrorCode::Overloaded, why)
             .hint("slow down, or add engines")

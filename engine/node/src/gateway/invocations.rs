@@ -13,7 +13,7 @@ use std::time::Duration;
 use axum::Extension;
 use axum::extract::rejection::{ExtensionRejection, QueryRejection};
 use axum::extract::{FromRequestParts, Query, State};
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
@@ -76,6 +76,11 @@ async fn post_to(
 fn relay(id: InstanceId, reply: Reply) -> Response {
     let json = HeaderValue::from_static("application/json");
     let mut response = (reply.status, [(CONTENT_TYPE, json)], reply.body).into_response();
+    for name in [RETRY_AFTER, answer::CURSOR] {
+        if let Some(value) = reply.headers.get(&name) {
+            response.headers_mut().insert(name, value.clone());
+        }
+    }
     answer::set_header(response.headers_mut(), answer::INSTANCE, &id.to_string());
     response
 }

@@ -12,6 +12,7 @@ use halfmoon_api::header;
 use halfmoon_roots::command::{Command, Consistency, Invoke, Invoked, Wait};
 use halfmoon_roots::metrics::count;
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
+use halfmoon_roots::schedules::parse_time;
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -28,6 +29,7 @@ const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 const DEADLINE_MAX: Duration = Duration::from_secs(600);
 
 const DEADLINE_MS: HeaderName = HeaderName::from_static(header::DEADLINE_MS);
+const START_AT: HeaderName = HeaderName::from_static(header::START_AT);
 const CONSISTENCY: HeaderName = HeaderName::from_static(header::CONSISTENCY);
 
 /// Runs a function, and answers with its result.
@@ -142,6 +144,11 @@ async fn parse(
         None => Consistency::Sequential,
         Some(word) => parse_consistency(&word)?,
     };
+    let start_at_ns = headers::word(headers, &START_AT)?.map(|time| parse_time(&time)).transpose();
+    let start_at_ns = start_at_ns.map_err(|why| {
+        Problem::bad_request(format!("{START_AT}: {why}"))
+            .hint("such as 2027-01-31T09:00:00+01:00, or with Z for UTC")
+    })?;
     let trace = headers::trace_of(headers);
 
     // The id of a call with a key is derived from the key, so that all engines give it the same id.
@@ -162,6 +169,7 @@ async fn parse(
         input,
         consistency,
         cursor,
+        start_at_ns,
         wait,
         caller: trace,
     };

@@ -63,6 +63,7 @@ pub(super) struct Peer {
 /// The answer of another engine.
 pub(super) struct Reply {
     pub(super) status: StatusCode,
+    pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
 }
 
@@ -240,12 +241,11 @@ async fn send_over(
     let broke = |error: hyper::Error| PeerError::NoAnswer(format!("the connection broke: {error}"));
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broke)?;
     let reply = async {
-        let response = sender.send_request(request).await.map_err(broke)?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), ANSWER_MAX_BYTES).collect().await;
+        let (head, body) = sender.send_request(request).await.map_err(broke)?.into_parts();
+        let body = Limited::new(body, ANSWER_MAX_BYTES).collect().await;
         let body =
             body.map_err(|error| PeerError::NoAnswer(format!("its answer broke off: {error}")))?;
-        Ok(Reply { status, body: body.to_bytes() })
+        Ok(Reply { status: head.status, headers: head.headers, body: body.to_bytes() })
     };
 
     let mut reply = std::pin::pin!(reply);

@@ -47,7 +47,7 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 17] = [
+pub(super) const ROUTES: [Route; 18] = [
     route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
     route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
     route(POST, path::RESOLVE, InNamespace(Right::Resolve), || post(tables::resolve)),
@@ -58,6 +58,7 @@ pub(super) const ROUTES: [Route; 17] = [
     route(POST, path::RETRY, InNamespace(Right::Admin), || post(invocations::retry)),
     route(POST, path::DEPLOY, InNamespace(Right::Deploy), || post(deploy::deploy)),
     route(GET, path::FUNCTIONS, InNamespace(Right::Deploy), || get(functions)),
+    route(GET, path::SCHEDULES, InNamespace(Right::Deploy), || get(schedules)),
     route(GET, path::TABLES, InNamespace(Right::Deploy), || get(all_tables)),
     route(POST, path::TABLE, InNamespace(Right::Deploy), || post(tables::set)),
     route(GET, path::STATUS, Everywhere(Right::Admin), || get(status)),
@@ -139,6 +140,17 @@ async fn functions(
 ) -> Result<Response, Problem> {
     let mut list = ask_for_list(&context, Command::ListFunctions).await?;
     list.functions.retain(|function| caller.may_see(&function.name));
+    Ok(answer::document(StatusCode::OK, &list))
+}
+
+/// Lists the schedules that the caller may see.
+async fn schedules(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Response, Problem> {
+    let mut list =
+        ask_for_list(&context, Command::ListSchedules).await?.map_err(Problem::unavailable)?;
+    list.schedules.retain(|schedule| caller.may_see(&schedule.function));
     Ok(answer::document(StatusCode::OK, &list))
 }
 

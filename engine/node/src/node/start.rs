@@ -9,7 +9,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use halfmoon_channel::Doorbell;
 use halfmoon_client::{Driver, MetaDirectory, Options};
-use halfmoon_meta::{Durability, MetaStore, NodeEntry, cluster, nodes};
+use halfmoon_meta::{ClusterError, Durability, MetaStore, NodeEntry, cluster, nodes, pause};
 use halfmoon_protocol::intents::Owner;
 use halfmoon_rdma::wire;
 use halfmoon_reactor::{Reactor, SharedReactor};
@@ -24,6 +24,7 @@ use halfmoon_wire::{Incarnation, Role};
 
 use super::bell::WatchedBell;
 use super::error::{RunError, system};
+use super::pause::PauseWatch;
 use super::publication::Publication;
 use super::{Lanes, Node, WORK_MAX, nanos};
 use crate::binaries::Binaries;
@@ -117,6 +118,8 @@ impl Node {
         let successor = SuccessorWatch::new(Arc::clone(&config.meta), config.node, incarnation)
             .map_err(system("start a thread"))?;
 
+        let pause = pause_if_restored_so(&config, &engine)?;
+
         Ok(Self {
             config,
             reactor,
@@ -130,8 +133,21 @@ impl Node {
             began,
             publication,
             successor,
+            pause,
         })
     }
+}
+
+/// Pauses the engine if the cluster is paused.
+fn pause_if_restored_so(config: &Config, engine: &Engine) -> Result<Option<PauseWatch>, RunError> {
+    if !pause::is_paused(&*config.meta).map_err(ClusterError::from)? {
+        return Ok(None);
+    }
+    tracing::warn!(
+        "the cluster is paused: restored calls and schedules wait for `halfmoon wake on`"
+    );
+    engine.pause();
+    PauseWatch::new(Arc::clone(&config.meta)).map(Some).map_err(system("start a thread"))
 }
 
 /// Makes the engine's side of the lanes to other nodes.

@@ -17,10 +17,10 @@ use tokio::sync::oneshot;
 use super::{BINARY, Gate, TestEngine, assert_parked, keyed, returned};
 use crate::pool::PoolConfig;
 
-const HEIR: (NodeId, Incarnation) = (NodeId(10), Incarnation(1));
+pub(super) const HEIR: (NodeId, Incarnation) = (NodeId(10), Incarnation(1));
 
 /// An app with this function as `f`, and its tables. The function `mark` writes the object `k`.
-fn app_with(function: Function) -> App {
+pub(super) fn app_with(function: Function) -> App {
     let app = App::new().table("t").table(Table::new("promises").watched());
     app.function_with(function)
         .function("mark", |ctx, input| ctx.write("t", "k", input).map(|()| Vec::new()))
@@ -37,7 +37,7 @@ fn order() -> App {
 
 impl TestEngine {
     /// An engine in a cluster whose nodes all know suspended roots.
-    fn with_waits(app: App) -> Self {
+    pub(super) fn with_waits(app: App) -> Self {
         let mut world = World::new();
         world.set_version(WAITING);
         let mut engine =
@@ -48,7 +48,7 @@ impl TestEngine {
     }
 
     /// Starts `f`, and does not wait for its result.
-    fn start(&mut self) -> InstanceId {
+    pub(super) fn start(&mut self) -> InstanceId {
         let request = Invoke { wait: Wait::Accepted, ..keyed("f", "key", b"in") };
         let id = request.id;
         assert_eq!(self.call(request), Invoked::Accepted);
@@ -56,20 +56,20 @@ impl TestEngine {
     }
 
     /// Waits until the engine has no root, and trims the whole log.
-    fn trim_once_suspended(&mut self) {
+    pub(super) fn trim_once_suspended(&mut self) {
         self.until("the suspension", |engine| engine.inner.unfinished() == 0);
         let end = self.end_of_log();
         self.world.log.borrow_mut().trim(end + 1);
         self.until("the trimmed log", |engine| engine.inner.log().start().0 == end);
     }
 
-    fn end_of(&mut self, id: InstanceId) -> Ended {
+    pub(super) fn end_of(&mut self, id: InstanceId) -> Ended {
         self.until("its end", |engine| matches!(engine.status(id), RootStatus::Ended { .. }));
         let RootStatus::Ended { ended, .. } = self.status(id) else { panic!("it has ended") };
         ended
     }
 
-    fn resolve(&mut self, table: &str, value: &[u8]) -> Resolved {
+    pub(super) fn resolve(&mut self, table: &str, value: &[u8]) -> Resolved {
         let (table, key) = (format!("default/{table}"), b"p".to_vec());
         let (reply, answer) = oneshot::channel();
         let request = Resolve { table, key, value: value.to_vec() };
@@ -78,14 +78,14 @@ impl TestEngine {
     }
 
     /// The records of functions in the log.
-    fn entries(&self) -> Vec<Entry> {
+    pub(super) fn entries(&self) -> Vec<Entry> {
         let log = self.world.log.borrow();
         let records = log.records.iter().map(|record| RecordRef::parse(&record.bytes).unwrap());
         records.filter_map(|record| Entry::decode(record.payload()).ok()).collect()
     }
 
     /// Makes the log three quarters full, and more.
-    fn fill_log(&mut self) {
+    pub(super) fn fill_log(&mut self) {
         for number in 0..20 {
             self.result("mark", &number.to_string(), b"filler");
         }

@@ -240,7 +240,12 @@ fn a_request_to_cancel_does_not_get_into_the_log_after_the_end_of_its_call() {
     // Another attempt has ended the call. The engine has not applied that yet.
     engine.commit_up_to(engine.end_of_log());
     let (result, point) = (halfmoon_wire::payload::Stored::Inline(Vec::new()), Default::default());
-    let body = Body::Finish { status: halfmoon_wire::payload::Status::Returned, result, point };
+    let body = Body::Finish {
+        status: halfmoon_wire::payload::Status::Returned,
+        result,
+        point,
+        writes: Vec::new(),
+    };
     let finish = Entry { instance: id, run: RunId(0), init: None, body }.encode();
     let (kind, tags) = (halfmoon_wire::RecordKind::Data, [tag::step(id), tag::intent()]);
     engine.world.log.borrow_mut().put(kind, Default::default(), &tags, &finish);

@@ -28,6 +28,7 @@ fn init() -> Init {
         keeps_result: false,
         trace: None,
         seed: None,
+        launch: Default::default(),
     }
 }
 
@@ -50,7 +51,7 @@ fn step(instance: InstanceId, place: u64, body: Body) -> TaggedEntry {
 /// The end of the root.
 fn end(place: u64) -> TaggedEntry {
     let (result, point) = (Stored::Inline(vec![1]), Point::default());
-    step(ROOT, place, Body::Finish { status: Status::Returned, result, point })
+    step(ROOT, place, Body::Finish { status: Status::Returned, result, point, writes: Vec::new() })
 }
 
 /// The flaws of a log, and its counts.

@@ -155,6 +155,7 @@ impl RootSession<'_> {
             keyed: spec.keyed,
             read_only: false,
             trace: None,
+            launch: Default::default(),
         })
     }
 
@@ -419,6 +420,7 @@ impl Session<'_> {
                     keyed: false,
                     read_only: false,
                     trace: None,
+                    launch: Default::default(),
                 };
                 attempt.call_detached(request).await.map(drop)
             }

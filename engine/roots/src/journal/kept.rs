@@ -105,6 +105,11 @@ impl Journals {
         Ok(())
     }
 
+    /// Whether an attempt of the run was prepared here, and no function of it has begun.
+    pub(crate) const fn are_untouched(&self) -> bool {
+        self.run.is_some() && self.root.is_none() && self.running == 0
+    }
+
     /// The id and the journal with which an instance was suspended.
     pub(super) fn woken(&self, slot: Slot) -> Option<&Unended> {
         if let Some(Kept::Unended(unended)) = self.woken.get(&slot) { Some(unended) } else { None }

@@ -9,8 +9,9 @@ use std::rc::Rc;
 use halfmoon_channel::limits::TEXT_MAX_BYTES;
 use halfmoon_client::LogError;
 use halfmoon_protocol::call::{self, Input, Status};
+use halfmoon_protocol::failure::Failure;
 use halfmoon_protocol::finish::{Ending, Finish};
-use halfmoon_protocol::payload::Init;
+use halfmoon_protocol::payload::{Init, Launch};
 use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
 use halfmoon_protocol::{Attempt, Fault, Mode, Stop};
 use halfmoon_wire::{SeqNum, broken, tag, wait};
@@ -22,7 +23,7 @@ use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
 use super::suspension::{HOLDS_LOG, hand_over_callers, wait_until_pressed};
 use super::task::circumstances;
-use super::{Origin, Root, note_init};
+use super::{Origin, Root, note_init, surplus};
 use crate::command::{Consistency, Ended, Invoke, Invoked};
 use crate::engine::{Engine, client_end};
 use crate::host::{self, AcquireError};
@@ -33,10 +34,11 @@ use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::ops::{EngineOps, OpsError};
 use crate::registry::Function;
 use crate::session::{self, AttemptLost, Halt, Plan};
-use crate::sleepers::Look;
+use crate::sleepers::{self, Look};
 use crate::sync::{Either, first_of};
 use crate::tail_lease;
 use crate::trace;
+use crate::tree::Pressure;
 use crate::value::Value;
 
 /// How long callers wait until the appends of a failed attempt are answered, in ns. After that, they are told
@@ -86,6 +88,11 @@ pub(super) async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<(), Invo
     let function = find_function(engine, root, &invoke.function).await?;
 
     let mode = engine.registry.borrow().mode(function.name.namespace());
+    if invoke.start_at_ns.is_some() && (mode != Mode::Halfmoon || !sleepers::can_be_listed(engine))
+    {
+        return Err(Invoked::CannotDelay);
+    }
+
     let request = Request {
         function: function.name.to_string(),
         version: function.version.0,
@@ -94,6 +101,7 @@ pub(super) async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<(), Invo
         keyed: invoke.keyed,
         read_only: function.spec.read_only,
         trace: span.as_ref().and_then(trace::Open::place),
+        launch: invoke.start_at_ns.map_or(Launch::Plain, Launch::Delayed),
     };
     root.origin.replace(Origin::Request(Box::new(request)));
     root.span.set(span.map(Box::new));
@@ -166,7 +174,7 @@ pub(super) async fn attempt(engine: &Rc<Engine>, root: &Rc<Root>) -> Next {
 pub(super) async fn end_cancelled(engine: &Rc<Engine>, root: &Rc<Root>) -> Next {
     settle(engine, root).await;
     let next = match start(engine, root).await {
-        Ok(attempt) => match attempt.cancel_without_running().await {
+        Ok(attempt) => match Box::pin(attempt.cancel_without_running()).await {
             Ok(ending) => end(engine, root, ending).await,
             Err(stop) => after_stop(engine, root, stop).await,
         },
@@ -256,17 +264,32 @@ async fn end(engine: &Rc<Engine>, root: &Rc<Root>, ending: Ending<EngineOps>) ->
     let is_answered = reply(engine, root, &outcome.ended, Source::Attempt);
     let Some(mut finish) = finish else { return Next::Done };
     if !is_answered {
-        warn_if_failed(root, &outcome.ended);
+        list_if_failed(engine, root, &outcome.ended, &mut finish);
         finish.keep_result();
+    }
+
+    // A root that is cancelled may not have run, and then does not know of its children.
+    if outcome.ended.status == Status::Cancelled && sleepers::can_be_listed(engine) {
+        root.tree.has_children.set(true);
     }
     log_end(engine, root, finish, is_answered).await
 }
 
-/// Logs the error of a function whose caller does not wait, because nobody else learns of it.
-fn warn_if_failed(root: &Root, end: &call::Ended<Value>) {
-    if end.status == Status::Failed {
-        let (function, error) = (root.function_name(), end.result.bytes());
-        let error = String::from_utf8_lossy(&error[..error.len().min(TEXT_MAX_BYTES)]);
+/// Logs and lists the error of a function whose caller does not wait, because nobody else learns of it.
+fn list_if_failed(
+    engine: &Engine,
+    root: &Root,
+    end: &call::Ended<Value>,
+    finish: &mut Finish<EngineOps>,
+) {
+    if end.status != Status::Failed || engine.sleepers.callers.borrow().wait_for(root.id) {
+        return;
+    }
+
+    let (function, error) = (root.function_name(), end.result.bytes());
+    let error = String::from_utf8_lossy(&error[..error.len().min(TEXT_MAX_BYTES)]);
+    let (attempts, engine) = (root.attempts.get(), engine.me.engine);
+    if finish.list_as(Failure { engine, attempts, error: error.to_string() }) {
         tracing::warn!(root = %root.id, %function, ?error, "a call has failed, and nobody waits for it");
     }
 }
@@ -297,8 +320,17 @@ async fn run(
         }
     }
 
+    if let Launch::Delayed(at_ns) = attempt.identity().launch {
+        let suspension = sleepers::suspension(engine, &attempt, wait::Failures::default());
+        return Err(start_over(Box::pin(attempt.delay(at_ns, suspension)).await));
+    }
+
     let slot =
         begin_journals(engine, root, &attempt, &function).await.map_err(AttemptLost::Stop)?;
+    if root.tree.pressure.get() == Pressure::Leave && surplus::has_not_begun(engine, root) {
+        return Err(start_over(Box::pin(surplus::give_way(engine, root, *attempt)).await));
+    }
+
     let plan = Plan {
         function,
         slot,
@@ -318,8 +350,17 @@ async fn run(
         Either::Left(ran) => ran,
         // The session is dropped, which ends its worker.
         Either::Right(Either::Left(())) => Err(AttemptLost::Stop(Stop::Cancelled)),
+        Either::Right(Either::Right(())) if surplus::has_not_begun(engine, root) => {
+            Err(start_over(Ok(())))
+        }
         Either::Right(Either::Right(())) => Err(AttemptLost::Failed(HOLDS_LOG.to_owned())),
     }
+}
+
+/// The end of an attempt that has tried to suspend its root. If that has not stopped it, the root starts
+/// over.
+fn start_over(suspended: Result<(), Halt>) -> AttemptLost {
+    AttemptLost::Stop(suspended.err().unwrap_or(Stop::RunLost))
 }
 
 /// Prepares the journals of a root's tree for an attempt. Returns the root's slot, unless the root can never
@@ -463,7 +504,7 @@ async fn log_end(
 ) -> Next {
     let mut outages = 0;
     let appended = loop {
-        match finish.append().await {
+        match append_finish(engine, root, &mut finish).await {
             Err(Stop::Ops(error))
                 if error.is_outage() && (!is_answered || has_init(engine, root)) =>
             {
@@ -490,6 +531,24 @@ async fn log_end(
             after_stop(engine, root, stop).await
         }
     }
+}
+
+/// Appends the Finish of a root, after deleting the objects of its children (H3 in the protocols).
+async fn append_finish(
+    engine: &Rc<Engine>,
+    root: &Root,
+    finish: &mut Finish<EngineOps>,
+) -> Result<(), Halt> {
+    if root.tree.has_children.get() && !broken!(ChildrenNotForgotten) {
+        Box::pin(sleepers::forget_children(engine, root.id, finish.horizon())).await?;
+    }
+    finish.append().await?;
+
+    // The wait table lists the root from now on.
+    if finish.is_listed() {
+        engine.unsuccessful.borrow_mut().forget(root.id);
+    }
+    Ok(())
 }
 
 /// Decides what follows if the protocols have stopped an attempt.

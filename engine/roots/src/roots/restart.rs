@@ -22,6 +22,7 @@ use crate::engine::Engine;
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::ops::EngineOps;
 use crate::session::Halt;
+use crate::sleepers;
 
 /// How often one invocation can be started again. This is limited, because each question about the invocation
 /// goes through all of its roots.
@@ -66,9 +67,18 @@ pub(crate) async fn newest_root(engine: &Rc<Engine>, mut id: InstanceId) -> Newe
     }
 }
 
+/// How a root began, if the log or the state store still says so, or if the root is listed as failed.
+async fn beginning(engine: &Rc<Engine>, id: InstanceId) -> Result<Option<Beginning>, Halt> {
+    if let Some(beginning) = root::beginning(&ops_of(engine), id).await? {
+        return Ok(Some(beginning));
+    }
+    let failure = sleepers::find_failure(engine, id).await?;
+    Ok(failure.map(|image| Beginning { init: image.init, position: image.declared_at }))
+}
+
 /// The root that was started in the place of `id`, if there is one.
 async fn restarted_as(engine: &Rc<Engine>, id: InstanceId) -> Result<Option<InstanceId>, Halt> {
-    let beginning = root::beginning(&ops_of(engine), id).await?;
+    let beginning = beginning(engine, id).await?;
     started_after(engine, id, beginning.as_ref()).await
 }
 
@@ -103,6 +113,27 @@ fn is_of_earlier_call(restart: &Beginning, root: &Beginning) -> bool {
 
 /// Starts the newest root of an invocation once more, if it failed or was cancelled.
 pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
+    let restarted = start_again(engine, id).await;
+    if let Restarted::Started(Invoked::Accepted | Invoked::Running | Invoked::Ended { .. }) =
+        restarted
+        && let Err(stop) = dismiss_earlier(engine, id).await
+    {
+        tracing::info!(root = %id, %stop, "an invocation that was started again is still listed as failed");
+    }
+    restarted
+}
+
+/// Takes those roots of an invocation off the list of failed ones that were started again.
+async fn dismiss_earlier(engine: &Rc<Engine>, mut id: InstanceId) -> Result<(), Halt> {
+    for _ in 0..RESTARTS_MAX {
+        let Some(next) = restarted_as(engine, id).await? else { break };
+        sleepers::dismiss_failure(engine, id).await?;
+        id = next;
+    }
+    Ok(())
+}
+
+async fn start_again(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
     let Newest { id: newest, status, restarts } = newest_root(engine, id).await;
 
     // If the invocation was started again before, this may be the same request, sent twice. So the answer
@@ -157,7 +188,7 @@ pub(crate) async fn restart(engine: &Rc<Engine>, id: InstanceId) -> Restarted {
 
 /// The request that starts `id` once more. `None`: that is not possible.
 async fn request_for_restart(engine: &Rc<Engine>, id: InstanceId) -> Result<Option<Invoke>, Halt> {
-    let Some(beginning) = root::beginning(&ops_of(engine), id).await? else { return Ok(None) };
+    let Some(beginning) = beginning(engine, id).await? else { return Ok(None) };
     let next = ids::restart(id, beginning.init.seed);
     let of_next = root::beginning(&ops_of(engine), next).await?;
     if of_next.is_some_and(|of_next| is_of_earlier_call(&of_next, &beginning)) {
@@ -184,6 +215,7 @@ async fn same_request(
         cursor: SeqNum::ZERO,
         wait: Wait::Accepted,
         caller: Default::default(),
+        start_at_ns: None,
     }))
 }
 

@@ -18,7 +18,7 @@ use halfmoon_wire::{SeqNum, broken};
 
 use super::attempts::settle;
 use super::rest::{holds_for_long, is_long_rest, raise_horizon};
-use super::{Root, Whereabouts};
+use super::{Root, Whereabouts, surplus};
 use crate::command::{Invoked, Wait};
 use crate::engine::Engine;
 use crate::metrics::count;
@@ -43,20 +43,27 @@ pub(super) const HOLDS_LOG: &str =
 pub(crate) fn relieve_log(engine: &Engine) {
     let places = engine.log.places();
     let pressure = match places.taken.saturating_mul(4).checked_div(places.max) {
-        None | Some(0..2) => return,
+        None | Some(0..2) => Pressure::None,
         Some(2) => Pressure::Checkpoint,
         Some(3..) => Pressure::Leave,
     };
+    engine.surplus.is_pressed.set(pressure > Pressure::None);
+    if pressure == Pressure::None {
+        return;
+    }
 
     let (start, now_ns) = (engine.log.start().0, engine.executor.now_ns());
     let middle = SeqNum(start + engine.log.applied().0.saturating_sub(start) / 2);
     for root in engine.roots.borrow().values().filter(|root| root.horizon.get() <= middle) {
         let tree = &root.tree;
-        let is_to_blame = now_ns.saturating_sub(tree.held_since_ns()) >= HELD_MIN_NS
-            && tree.longest_wait_ns(now_ns) < OUTAGE_AFTER_NS
+        // A root that waits for its first worker loses nothing if it leaves at once.
+        let is_queued = !root.is_resting() && surplus::has_not_begun(engine, root);
+        let pressure = if is_queued { Pressure::Leave } else { pressure };
+        let is_to_blame = tree.longest_wait_ns(now_ns) < OUTAGE_AFTER_NS
             && tree.present_reservation_wait_ns(now_ns) == 0;
+        let is_old = now_ns.saturating_sub(tree.held_since_ns()) >= HELD_MIN_NS;
         let is_news = tree.pressure.get() < pressure || pressure == Pressure::Leave;
-        if !is_to_blame || !is_news {
+        if !(is_old && is_news && (is_queued || is_to_blame)) {
             continue;
         }
 
@@ -179,7 +186,7 @@ async fn try_suspend(engine: &Rc<Engine>, root: &Rc<Root>, allowed: Journals) ->
     let start = Start { root: root.id, cursor: SeqNum::ZERO, seed: None, request: None };
     let Started::Run(attempt) = root::start(ops, start).await? else { return Ok(()) };
     let suspension = Suspension { journals, ..sleepers::suspension(engine, &attempt, failures) };
-    Box::pin(attempt.suspend_failed(rest, suspension, reached)).await
+    Box::pin(attempt.suspend_idle(rest, suspension, reached)).await
 }
 
 /// What a root rests for, by the sequencer's clock. `None`: it does not rest, or some node knows no Suspend.

@@ -111,7 +111,14 @@ impl Session {
             Some((_, Some(Asked { kind: Kind::Write, .. }))) if broken!(ReplayWritesAgain) => {
                 Ok(false)
             }
-            Some((Replay::Entry(entry), _)) => Ok(self.reply_recorded(id, &entry)?),
+            Some((Replay::Entry(entry), Some(asked))) => {
+                if asked.kind == Kind::Call
+                    && matches!(Recorder::answer_in(&entry), Some(Recorded::Instance(_)))
+                {
+                    self.tree.has_children.set(true);
+                }
+                Ok(self.reply_recorded(id, &entry)?)
+            }
             Some((Replay::Differs { number, recorded }, Some(asked))) => {
                 let now = match asked.kind == recorded {
                     true => "one with other names",
@@ -169,9 +176,12 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         Operation::TxnCommit
         | Operation::TxnAbort
         | Operation::Spawn { .. }
+        | Operation::SpawnAt { .. }
         | Operation::SideEffectDone { .. }
         | Operation::Wait { .. } => true,
         Operation::Read { .. }
+        | Operation::Scan { .. }
+        | Operation::CancelChild { .. }
         | Operation::TxnBegin
         | Operation::Call { .. }
         | Operation::CallBegin { .. }

@@ -9,15 +9,13 @@ use halfmoon_protocol::attempt::Callee;
 use halfmoon_protocol::call::{BeginCall, Ended, Envelope, Input, Outcome, Status};
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::ops::Value as _;
-use halfmoon_protocol::root::Request;
-use halfmoon_protocol::{Attempt, Mode, Stop};
+use halfmoon_protocol::{Attempt, Stop};
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
 
 use super::unjoined::Unjoined;
 use super::{AttemptLost, Plan, Session, Unanswered, run, wait_and_send_init};
 use crate::engine::Engine;
 use crate::host::{AcquireError, DEPTH_MAX, Refused, ValueAnswer, WorkerLost, fewer_invocations};
-use crate::ids::fingerprint;
 use crate::journal::{CallResult, Recorded, Slot};
 use crate::metrics::count;
 use crate::names::FunctionName;
@@ -102,7 +100,7 @@ impl Session {
 
     /// The callee as this attempt sees it: see [`Plan::declared_at`]. Returns `None` if there is no such
     /// function, or if it is out of reach; the function is told so.
-    fn callee(&self, id: u64, function: &str) -> Result<Option<Function>, WorkerLost> {
+    pub(super) fn callee(&self, id: u64, function: &str) -> Result<Option<Function>, WorkerLost> {
         let Plan { function: caller, declared_at, .. } = &self.plan;
         let home = caller.name.namespace();
         let Ok(name) = FunctionName::parse(function, home) else {
@@ -128,7 +126,7 @@ impl Session {
         }
     }
 
-    /// Begins a call. Returns `None` if the call is refused; the function is told so.
+    /// Begins a call. Returns `None` if the call is refused, or starts a child; the function is told so.
     async fn begin_call(
         &mut self,
         id: u64,
@@ -143,10 +141,7 @@ impl Session {
 
         let Some(callee) = self.callee(id, function)? else { return Ok(None) };
         if callee.spec.waits {
-            let text =
-                format!("{function} is declared to wait, so it runs only as a root: spawn it");
-            self.refuse(id, Refusal::NotAllowed, cut_text(&text))?;
-            return Ok(None);
+            return Box::pin(self.start_child(id, &callee, input)).await.map(|()| None);
         }
 
         // Another attempt would nest its calls just as deeply. So the attempt goes on, and the function gets
@@ -191,7 +186,7 @@ impl Session {
     }
 
     /// Refuses an input that is too long. Returns whether it did.
-    fn refuses_input(&self, id: u64, input: &Value) -> Result<bool, WorkerLost> {
+    pub(super) fn refuses_input(&self, id: u64, input: &Value) -> Result<bool, WorkerLost> {
         // An earlier release may attempt a tree without a seed, too, and it takes any value as an input. All
         // attempts have to get the same answer.
         let len = input.len_bytes();
@@ -317,40 +312,6 @@ impl Session {
             Ok(outcome) => outcome.map_err(Unanswered::Attempt),
             Err(aborted) => Err(Unanswered::Attempt(AttemptLost::Failed(aborted.to_string()))),
         }
-    }
-
-    /// Starts a function that no caller waits for.
-    pub(super) async fn spawn(
-        &mut self,
-        id: u64,
-        function: &str,
-        input: Value,
-    ) -> Result<(), Unanswered> {
-        let Some(callee) = self.callee(id, function)? else { return Ok(()) };
-
-        if self.refuses_input(id, &input)? {
-            return Ok(());
-        }
-
-        let bytes = input.bytes();
-        let mode = self.attempt.identity().mode;
-        let request = Request {
-            function: callee.name.to_string(),
-            version: callee.version.0,
-            input: Input { fingerprint: fingerprint(&bytes), value: Value::Bytes(bytes) },
-            mode,
-            keyed: false,
-            read_only: callee.spec.read_only,
-            trace: self.plan.trace,
-        };
-
-        let root = self.attempt.call_detached(request.clone()).await?;
-        if mode == Mode::Unlogged {
-            // Nothing is in the log, so no other engine starts the root.
-            self.tree.note_effect();
-            self.engine.start_unlogged(root, request);
-        }
-        Ok(self.worker.reply(id, &Answer::Instance(root.0))?)
     }
 
     fn refuse_unknown(&self, id: u64, function: &str) -> Result<(), WorkerLost> {

@@ -1,11 +1,15 @@
 //! Carries out the operations that a function asks for, and answers them. The protocols decide what is
 //! logged.
 
+use std::borrow::Cow;
+
 use halfmoon_channel::{Outcome as Answer, Refusal};
 use halfmoon_protocol::attempt::{BeginTransaction, SideEffect};
 use halfmoon_protocol::ops::Value as _;
+use halfmoon_protocol::payload::Launch;
 use halfmoon_protocol::transaction::Commit;
 use halfmoon_protocol::{INLINE_MAX_BYTES, Protocol, Stop, TableSpec};
+use halfmoon_wire::wait::child;
 use halfmoon_wire::{broken, tag};
 
 use super::calls::cut_text;
@@ -15,6 +19,7 @@ use crate::journal::Recorded;
 use crate::metrics::count;
 use crate::operation::Operation;
 use crate::ops::OpsError;
+use crate::scans;
 use crate::switching::WaitKind;
 use crate::value::Value;
 
@@ -47,7 +52,16 @@ impl Session {
             Operation::Call { function, input } => self.call(id, &function, input).await,
             Operation::CallBegin { function, input } => self.call_later(id, &function, input).await,
             Operation::Join { call } => self.join_begun(id, call).await,
-            Operation::Spawn { function, input } => self.spawn(id, &function, input).await,
+            Operation::Spawn { function, input } => {
+                self.spawn(id, &function, input, Launch::Plain).await
+            }
+            Operation::SpawnAt { function, input, at_ns } => {
+                self.spawn(id, &function, input, Launch::Delayed(at_ns)).await
+            }
+            Operation::CancelChild { child } => Box::pin(self.cancel_child(id, child)).await,
+            Operation::Scan { table, prefix, after } => {
+                Box::pin(self.scan(id, &table, &prefix, after)).await
+            }
             Operation::SideEffectBegin => self.begin_side_effect(id, None).await,
             Operation::NamedEffectBegin { name } => self.begin_side_effect(id, Some(name)).await,
             Operation::SideEffectDone { result } => self.record_side_effect(id, &result).await,
@@ -69,13 +83,15 @@ impl Session {
 
     async fn read(&mut self, id: u64, table: &str, key: &[u8]) -> Result<(), Unanswered> {
         count(&self.engine.metrics.reads_total);
-        let Some(spec) = self.table(table) else { return Ok(self.refuse_undeclared(id, table)?) };
+        let Some((spec, key)) = self.readable(table, key) else {
+            return Ok(self.refuse_undeclared(id, table)?);
+        };
 
         // If the function has no room for the value, it may free some buffers and read again. The attempt
         // then goes back to here, so that the two reads count as one.
         let progress_before = self.attempt.progress();
         let began_ns = self.engine.executor.now_ns();
-        let has_room = match self.attempt.read(&spec, key).await {
+        let has_room = match self.attempt.read(&spec, &key).await {
             Ok(Some(value)) => {
                 self.measure_read(&spec, value.len_bytes(), began_ns);
                 self.worker.reply_value(id, &value, ValueAnswer::Value)?
@@ -96,6 +112,36 @@ impl Session {
             self.attempt.go_back(progress_before);
         }
         Ok(())
+    }
+
+    async fn scan(
+        &mut self,
+        id: u64,
+        table: &str,
+        prefix: &[u8],
+        after: Option<Value>,
+    ) -> Result<(), Unanswered> {
+        let Some(spec) = self.table(table) else { return Ok(self.refuse_undeclared(id, table)?) };
+        self.check_lane_version()?;
+
+        let after = after.map(|after| after.bytes());
+        let (engine, tree, after) = (&self.engine, &self.tree, after.as_deref());
+        let look = async || {
+            let _under_way = tree.begin_operation(engine.executor.now_ns());
+            scans::page(engine, &spec, prefix, after).await
+        };
+
+        // As after a read, the function may make room for the page, and ask again.
+        let progress_before = self.attempt.progress();
+        let page = self.attempt.scan(&spec, (prefix, after), look).await;
+        let has_room = match &page {
+            Ok(page) => self.worker.reply_value(id, page, ValueAnswer::Value)?,
+            Err(stop) => !matches!(stop, Stop::Ops(OpsError::ArenaFull)),
+        };
+        if !has_room {
+            self.attempt.go_back(progress_before);
+        }
+        Ok(page.map(drop)?)
     }
 
     async fn write(
@@ -145,6 +191,21 @@ impl Session {
             self.attempt.began()
         };
         registry.table_for(namespace, table, self.plan.declared_at, began)
+    }
+
+    /// The table and the key of an object that the function may read or watch. That may be one of its
+    /// children.
+    pub(super) fn readable<'a>(
+        &self,
+        table: &str,
+        key: &'a [u8],
+    ) -> Option<(TableSpec, Cow<'a, [u8]>)> {
+        if table != child::TABLE {
+            return Some((self.table(table)?, Cow::Borrowed(key)));
+        }
+        let object = child::object(self.attempt.identity().root, key);
+        let spec = TableSpec::new(&object.table, Protocol::HalfmoonRead);
+        Some((TableSpec { transactional: true, watched: true, ..spec }, Cow::Owned(object.key)))
     }
 
     /// Refuses a table that is not declared. If such a table could be used, its first use would give it a

@@ -5,6 +5,7 @@ use halfmoon_protocol::payload::Waited;
 use halfmoon_protocol::suspend::Suspension;
 use halfmoon_protocol::wait::Wait;
 use halfmoon_protocol::{Object, Stop};
+use halfmoon_wire::limits::KEY_MAX_BYTES;
 use halfmoon_wire::wait::{Failures, Request, Until};
 
 use super::calls::cut_text;
@@ -46,8 +47,13 @@ impl Session {
         Ok(self.reply_waited(id, waited?)?)
     }
 
+    /// Ends the attempt as an outage unless all nodes can read the records of waits, children and scans.
+    pub(super) fn check_lane_version(&self) -> Result<(), Unanswered> {
+        self.sequencer_time_ns().map(drop)
+    }
+
     fn sequencer_time_ns(&self) -> Result<u64, Unanswered> {
-        let why = "no function waits until all nodes speak lane version 7";
+        let why = "no function waits or scans until all nodes speak lane version 7";
         let outage = || Unanswered::Attempt(AttemptLost::Outage(why.to_owned()));
         self.engine.log.sequencer_time_ns().ok_or_else(outage)
     }
@@ -68,8 +74,8 @@ impl Session {
 
         let mut conditions = Vec::new();
         for Until { table, key, seen } in request.conditions {
-            match self.table(table) {
-                Some(spec) if spec.watched => {
+            match self.readable(table, key) {
+                Some((spec, key)) if spec.watched && key.len() <= KEY_MAX_BYTES => {
                     conditions.push((Object { table: spec.name, key: key.to_vec() }, seen));
                 }
                 Some(_) => {

@@ -37,6 +37,13 @@ impl Callers {
         has_callers
     }
 
+    /// Whether a client waits for the end of a root.
+    pub(crate) fn wait_for(&self, root: InstanceId) -> bool {
+        self.by_root
+            .get(&root)
+            .is_some_and(|callers| callers.iter().any(|caller| !caller.is_closed()))
+    }
+
     /// Forgets the clients that do not wait any more.
     pub(super) fn prune(&mut self) {
         self.by_root.retain(|_, callers| {

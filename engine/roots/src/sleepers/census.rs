@@ -58,6 +58,7 @@ fn add(engine: &Engine, key: &[u8], has_come: bool) {
         State::Waiting => count(&metrics.suspended_waiting),
         State::Retrying => count(&metrics.suspended_retrying),
         State::Parked => count(&metrics.suspended_parked),
+        State::Failed => count(&metrics.failed_unnoticed),
     }
     if due.queue.state == State::Parked && due.engine == engine.me.engine {
         count(&metrics.parked);

@@ -72,7 +72,7 @@ impl Topic {
     /// The topic of a key. `None`: no engine acts on it by itself.
     pub(super) fn of(key: &[u8]) -> Option<Self> {
         match Due::parse(key) {
-            Some(Due { queue, .. }) => (queue.state != State::Parked).then_some(Self::Times(queue)),
+            Some(Due { queue, .. }) => (queue.state < State::Parked).then_some(Self::Times(queue)),
             None => key.starts_with(&[wait::MARK]).then_some(Self::Marks),
         }
     }

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use halfmoon_protocol::payload::Init;
+use halfmoon_protocol::payload::{Init, Launch};
 use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_protocol::suspend::{Reason, Woke};
 use halfmoon_protocol::{Object, Stop, watch};
@@ -44,6 +44,7 @@ async fn try_cancel(
     force: bool,
 ) -> Result<Option<Cancel>, Halt> {
     let how_for = |init: Option<&Init>| match init {
+        Some(Init { launch: Launch::Delayed(_), .. }) => Cancel::AtOnce,
         Some(init) if !force && waits(engine, init) => Cancel::AtWait,
         Some(_) | None => Cancel::AtOnce,
     };
@@ -55,7 +56,7 @@ async fn try_cancel(
         return Ok(root::cancel(&look.ops, id, how, look.at()).await?.then_some(how));
     };
 
-    let can_run = asleep.image.rest != Rest::SetAside;
+    let can_run = !matches!(asleep.image.rest, Rest::SetAside | Rest::Delayed { .. });
     let how = how_for(can_run.then_some(&asleep.image.init));
     let reason = if how == Cancel::AtWait { Reason::Asked } else { Reason::Cancelled };
     Ok((look.wake(engine, asleep, reason).await? == Woke::Yes).then_some(how))
@@ -89,7 +90,10 @@ async fn try_resume(
     let Some(asleep) = look.find(id).await? else { return Ok(Resumed::NotHere) };
     let image = &asleep.image;
     match image.rest {
-        Rest::Waiting { .. } => return Ok(Resumed::Runs),
+        Rest::Waiting { .. } | Rest::Delayed { .. } | Rest::Queued { .. } => {
+            return Ok(Resumed::Runs);
+        }
+        Rest::Failed => return Ok(Resumed::NotHere),
         Rest::SetAside => return Ok(Resumed::SetAside),
         Rest::Retrying { .. } | Rest::Parked => {}
     }

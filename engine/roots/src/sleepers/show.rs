@@ -5,13 +5,14 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
 use halfmoon_api::status::Suspended;
-use halfmoon_protocol::Stop;
+use halfmoon_protocol::{Stop, failure};
+use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
 
 use super::Look;
 use super::keys::{self, end_of};
 use super::pages::Topic;
-use crate::command::{Filter, ListedRoot, Retry, RootStatus, State};
+use crate::command::{Ended, Filter, ListedRoot, Retry, RootStatus, State};
 use crate::engine::Engine;
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::roots::Limits;
@@ -40,6 +41,17 @@ pub(crate) fn status(engine: &Engine, image: &Image) -> RootStatus {
             };
             RootStatus::Waiting { function, what, next_in_ms: deadline_ns.map(ms_until) }
         }
+        Rest::Delayed { at_ns } => {
+            let what = "waits for its start".to_owned();
+            RootStatus::Waiting { function, what, next_in_ms: Some(ms_until(*at_ns)) }
+        }
+        Rest::Queued { .. } => {
+            let what = "waits until others of its function have ended".to_owned();
+            RootStatus::Waiting { function, what, next_in_ms: None }
+        }
+        Rest::Failed => {
+            RootStatus::Ended { ended: Ended::Failed(error), cursor: image.declared_at }
+        }
         Rest::Retrying { at_ns } => {
             let end_ns = limits(engine, &function).end_ns(failures.first_ns);
             let (next_in_ms, ends_in_ms) = (Some(ms_until(*at_ns)), end_ns.map(ms_until));
@@ -61,6 +73,9 @@ fn limits(engine: &Engine, function: &str) -> Limits {
 }
 
 fn describe_object(object: &halfmoon_protocol::Object) -> String {
+    if let Some(child) = object.key.last_chunk().filter(|_| object.table == wait::TABLE) {
+        return format!("its child {}", InstanceId(u128::from_be_bytes(*child)));
+    }
     let shown = &object.key[..object.key.len().min(KEY_SHOWN_MAX)];
     format!("{:?} in {}", String::from_utf8_lossy(shown), object.table)
 }
@@ -76,6 +91,8 @@ pub(crate) fn counts(engine: &Engine) -> Suspended {
         waiting: metrics.suspended_waiting.load(Ordering::Relaxed),
         retrying: metrics.suspended_retrying.load(Ordering::Relaxed),
         parked: metrics.suspended_parked.load(Ordering::Relaxed),
+        failed: metrics.failed_unnoticed.load(Ordering::Relaxed),
+        paused: engine.is_paused(),
         counted: engine.sleepers.census.borrow().is_complete(),
         backlog_ms: engine.log.sequencer_time_ns().unwrap_or(0).saturating_sub(first_ns)
             / 1_000_000,
@@ -94,7 +111,9 @@ pub(crate) fn total(engine: &Engine) -> u64 {
 /// chosen first, and within a function those that are due first.
 pub(crate) async fn list(engine: &Rc<Engine>, filter: &Filter) -> Result<Vec<ListedRoot>, Halt> {
     let mut chosen = Vec::new();
-    for state in wait::State::ALL.into_iter().rev() {
+    for state in
+        [wait::State::Parked, wait::State::Failed, wait::State::Retrying, wait::State::Waiting]
+    {
         if filter.states.contains(&listed_state(state)) && keys::can_be_listed(engine) {
             choose(engine, filter, state, &mut chosen).await?;
         }
@@ -104,7 +123,13 @@ pub(crate) async fn list(engine: &Rc<Engine>, filter: &Filter) -> Result<Vec<Lis
     let mut listed = Vec::new();
     for some in chosen.chunks(IMAGES_AT_ONCE) {
         let look = Look::new(engine);
-        for found in join_all(some.iter().map(|due| look.find(due.root))).await {
+        let find = async |due: &Due| match due.queue.state {
+            wait::State::Failed => failure::find(&look.ops, due.root, look.at()).await,
+            wait::State::Waiting | wait::State::Retrying | wait::State::Parked => {
+                look.find(due.root).await
+            }
+        };
+        for found in join_all(some.iter().map(find)).await {
             listed.extend(found?.map(|asleep| describe(engine, &asleep.image)));
         }
     }
@@ -149,6 +174,7 @@ const fn listed_state(state: wait::State) -> State {
         wait::State::Waiting => State::Waiting,
         wait::State::Retrying => State::Retrying,
         wait::State::Parked => State::Parked,
+        wait::State::Failed => State::Failed,
     }
 }
 

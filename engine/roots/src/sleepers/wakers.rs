@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use halfmoon_protocol::suspend::{self, Reason, Woke};
 use halfmoon_protocol::{Stop, watch};
-use halfmoon_wire::wait::{self, Due, Queue, State};
+use halfmoon_wire::wait::{self, Due, Image, Queue, Rest, State};
 use halfmoon_wire::{InstanceId, SeqNum, broken};
 
 use super::keys::{can_be_listed, end_of, list, list_patiently};
@@ -50,7 +50,8 @@ pub(crate) async fn serve(engine: Rc<Engine>) {
     loop {
         if executor.now_ns() >= tidy_ns {
             tidy_ns = executor.now_ns() + LOOK_EVERY_NS;
-            sleepers.keys.borrow_mut().trim(engine.log.start());
+            sleepers.keys.trim(engine.log.start());
+            engine.scans.tidy(&engine);
             sleepers.callers.borrow_mut().prune();
             sleepers.leftovers.borrow_mut().stop_cancelled(&engine);
             roots::relieve_log(&engine);
@@ -91,10 +92,9 @@ async fn survey(engine: Rc<Engine>) {
 /// Starts a task for each key whose time has come, as far as there is room. Returns the time until there may
 /// be more to do, in ns.
 fn act_on_pages(engine: &Rc<Engine>, names: &mut Names) -> u64 {
-    let Some(now_ns) = engine.log.sequencer_time_ns().filter(|_| !engine.is_draining()) else {
-        return u64::MAX;
-    };
+    let Some(now_ns) = engine.time_to_wake_ns() else { return u64::MAX };
     let (mut pause_ns, mut late_ns) = (u64::MAX, 0);
+    let mut budgets = engine.sleepers.budgets.borrow_mut();
 
     for (topic, page) in &mut engine.sleepers.pages.borrow_mut().all {
         if let Some((from, end)) = page.begin_fill()
@@ -102,17 +102,18 @@ fn act_on_pages(engine: &Rc<Engine>, names: &mut Names) -> u64 {
         {
             page.fill(&from, None, engine.me.engine);
         }
-        late_ns = late_ns.max(page.first_ns().map_or(0, |first| now_ns.saturating_sub(first)));
+        if !matches!(topic, Topic::Times(queue) if budgets.holds_back(*queue)) {
+            late_ns = late_ns.max(page.first_ns().map_or(0, |first| now_ns.saturating_sub(first)));
+        }
 
-        let room = match topic {
-            Topic::Times(queue) => room_in(engine, *queue, names).min(UNDER_WAY_MAX),
-            Topic::Marks => UNDER_WAY_MAX,
+        let (room, allowance) = match *topic {
+            Topic::Times(queue) => {
+                (room_in(engine, queue, names), budgets.allowance(queue, engine.executor.now_ns()))
+            }
+            Topic::Marks => (usize::MAX, usize::MAX),
         };
-        let ripe = page.take_ripe(
-            now_ns,
-            room.saturating_sub(page.under_way),
-            engine.random.draw() as usize,
-        );
+        let max = room.min(UNDER_WAY_MAX).saturating_sub(page.under_way).min(allowance);
+        let ripe = page.take_ripe(now_ns, max, engine.random.draw() as usize);
         pause_ns = pause_ns.min(match ripe.next_ns {
             Some(next_ns) if next_ns > now_ns => next_ns - now_ns,
             Some(_) => SOON_NS,
@@ -120,6 +121,9 @@ fn act_on_pages(engine: &Rc<Engine>, names: &mut Names) -> u64 {
         });
 
         for key in ripe.keys {
+            if let Some(due) = Due::parse(&key) {
+                budgets.spend(due);
+            }
             if engine.executor.spawn(act(Rc::clone(engine), *topic, key.clone())).is_err() {
                 page.finish(&key, |_| now_ns + LOOK_EVERY_NS);
             }
@@ -228,13 +232,27 @@ impl Look {
     pub(super) async fn wake(
         &self,
         engine: &Engine,
-        asleep: suspend::Asleep,
+        mut asleep: suspend::Asleep,
         reason: Reason,
     ) -> Result<Woke, Halt> {
+        if let Rest::Delayed { .. } = asleep.image.rest {
+            take_deployed_version(engine, &mut asleep.image, self.at());
+        }
+
         let woke = Box::pin(suspend::wake(&self.ops, asleep, reason)).await?;
         if woke == Woke::Yes {
             count(&engine.metrics.wakes_total);
         }
         Ok(woke)
+    }
+}
+
+/// Lets a root whose function has not begun run what is deployed at the position `at`.
+fn take_deployed_version(engine: &Engine, image: &mut Image, at: SeqNum) {
+    let registry = engine.registry.borrow();
+    let name = FunctionName::parse(&image.init.function, DEFAULT_NAMESPACE).ok();
+    if let Some(function) = name.and_then(|name| registry.function(&name, at)) {
+        (image.init.version, image.init.read_only) = (function.version.0, function.spec.read_only);
+        (image.declared_at, image.chosen_version) = (at, None);
     }
 }

@@ -398,7 +398,12 @@ fn the_end_of_a_call_whose_key_has_expired_answers_no_later_call() {
     // Of the earlier call, only the Finish is left. Its Init is trimmed, and its kept result is deleted.
     let id = InstanceId(u128::MAX);
     let (status, point) = (Status::Returned, Point { cursor: SeqNum(1), counter: 0 });
-    let body = Body::Finish { status, result: Stored::Inline(b"earlier".to_vec()), point };
+    let body = Body::Finish {
+        status,
+        result: Stored::Inline(b"earlier".to_vec()),
+        point,
+        writes: Vec::new(),
+    };
     let finish = Entry { instance: id, run: RunId(1), init: None, body }.encode();
     let prepare = |log: &mut SharedLog| {
         log.open();

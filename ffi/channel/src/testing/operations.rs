@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use halfmoon_wire::scan;
+use halfmoon_wire::wait::child;
+
 use super::{Attempt, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run, Worker};
 use crate::engine::{ChannelError, SendError};
 use crate::limits::TXN_WRITES_MAX;
@@ -108,6 +111,15 @@ impl FakeEngine {
                 attempt.transaction = None;
                 OwnedOutcome::Committed
             }
+            OwnedOperation::Scan { table, prefix, after } => {
+                self.scan(attempt, &table, &prefix, after.as_deref())
+            }
+            OwnedOperation::Call { function, input }
+            | OwnedOperation::CallBegin { function, input }
+                if self.is_declared_to_wait(&function) =>
+            {
+                self.start_child(attempt, function, input)
+            }
             OwnedOperation::Call { function, input } => self.call(function, input)?,
             OwnedOperation::CallBegin { function, input } => {
                 OwnedOutcome::Begun(Box::new(self.call(function, input)?))
@@ -117,6 +129,13 @@ impl FakeEngine {
                 let id = self.next_instance();
                 self.spawned.push(Instance { id, function, input });
                 OwnedOutcome::Instance(id)
+            }
+            OwnedOperation::SpawnAt { function, input, at_ns } => {
+                self.spawn_at(function, input, at_ns)
+            }
+            OwnedOperation::CancelChild { child } => {
+                self.cancelled.entry(child).or_insert(false);
+                OwnedOutcome::Done
             }
             OwnedOperation::SideEffectBegin | OwnedOperation::NamedEffectBegin { .. } => {
                 OwnedOutcome::Go
@@ -143,7 +162,8 @@ impl FakeEngine {
     fn refuse_undeclared(&self, table: &str) -> Option<OwnedOutcome> {
         let is_declared = self.tables.as_ref().is_none_or(|tables| tables.contains(table));
         let text = format!("no table {table} is declared");
-        (!is_declared).then_some(OwnedOutcome::Refused(Refusal::UnknownTable, text))
+        (!is_declared && table != child::TABLE)
+            .then_some(OwnedOutcome::Refused(Refusal::UnknownTable, text))
     }
 
     fn read(&self, attempt: &Attempt<'_>, object: &Object) -> OwnedOutcome {
@@ -154,6 +174,30 @@ impl FakeEngine {
         let own_write = attempt.transaction.as_ref().and_then(|writes| writes.get(object));
         let value = own_write.map_or_else(|| self.objects.get(object), Option::as_ref);
         value.map_or(OwnedOutcome::Absent, |value| OwnedOutcome::Value(value.clone()))
+    }
+
+    fn scan(
+        &self,
+        attempt: &Attempt<'_>,
+        table: &str,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+    ) -> OwnedOutcome {
+        if let Some(refused) = self.refuse_undeclared(table) {
+            return refused;
+        }
+        if attempt.transaction.is_some() {
+            return OwnedOutcome::Refused(
+                Refusal::NotAllowed,
+                "a transaction cannot scan".to_owned(),
+            );
+        }
+
+        let range = scan::range(prefix, after);
+        let objects =
+            self.objects.range((table.to_owned(), range.start)..).map(|(object, _)| object);
+        let objects = objects.take_while(|(found, key)| found == table && *key < range.end);
+        OwnedOutcome::Value(scan::Page::of(objects.map(|(_, key)| key.clone()), None).encode())
     }
 
     fn write(

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use halfmoon_wire::wait::{Request, Until, digest};
+use halfmoon_wire::payload::Status;
+use halfmoon_wire::wait::{Request, Until, child, digest};
 
 use super::{
-    Attempt, Ended, FakeEngine, FakeError, Instance, Journal, OwnedOutcome, Run, TIME_AT_START_NS,
+    Attempt, Ended, FakeEngine, FakeError, Instance, Journal, Object, OwnedOutcome, Run,
+    TIME_AT_START_NS,
 };
 use crate::message::{EndReason, Refusal};
 
@@ -63,8 +65,11 @@ impl FakeEngine {
         self.run_all()
     }
 
-    /// Cancels an instance that waits. Its function is told so, and goes on.
+    /// Cancels an instance that waits. Its function is told so, and goes on. A delayed start never begins.
     pub fn cancel(&mut self, id: u128) -> Result<(), FakeError> {
+        if self.delayed.extract_if(.., |(_, instance)| instance.id == id).count() > 0 {
+            self.end(id, Ended::Failed(b"the call was cancelled".to_vec()));
+        }
         self.cancelled.entry(id).or_insert(false);
         self.run_all()
     }
@@ -77,7 +82,8 @@ impl FakeEngine {
     pub(super) fn first_deadline_ns(&self) -> Option<u64> {
         let requests =
             self.sleepers.iter().filter_map(|sleeper| Request::decode(&sleeper.request).ok());
-        requests.filter_map(|request| request.deadline_ns).min()
+        let starts = self.delayed.iter().map(|(at_ns, _)| *at_ns);
+        requests.filter_map(|request| request.deadline_ns).chain(starts).min()
     }
 
     /// Moves the clock on to a time, and runs what can go on then.
@@ -89,6 +95,10 @@ impl FakeEngine {
     /// Runs the instances that were spawned, and those whose waits are over, until there are none.
     fn run_all(&mut self) -> Result<(), FakeError> {
         loop {
+            let now_ns = self.now_ns();
+            let begun = self.delayed.extract_if(.., |(at_ns, _)| *at_ns <= now_ns);
+            self.spawned.extend(begun.map(|(_, instance)| instance));
+
             let is_due = |sleeper: &Sleeper| {
                 self.outcome_of(sleeper.instance.id, &sleeper.request).is_some()
             };
@@ -103,10 +113,55 @@ impl FakeEngine {
             };
 
             match self.run(&instance, &mut journal, true)? {
-                Run::Ended(ended) => drop(self.results.insert(instance.id, ended)),
+                Run::Ended(ended) => self.end(instance.id, ended),
                 Run::Waits(request) => self.sleepers.push(Sleeper { instance, journal, request }),
             }
         }
+    }
+
+    /// Notes how a root has ended, also for its parent if it is a child.
+    fn end(&mut self, id: u128, ended: Ended) {
+        if let Some(object) = self.objects.get_mut(&child_object(id)) {
+            *object = match &ended {
+                Ended::Returned(result) => child::encode_end(Status::Returned, result),
+                Ended::Failed(error) => child::encode_end(Status::Failed, error),
+            };
+        }
+        self.results.insert(id, ended);
+    }
+
+    pub(super) fn spawn_at(
+        &mut self,
+        function: String,
+        input: Vec<u8>,
+        at_ns: u64,
+    ) -> OwnedOutcome {
+        let id = self.next_instance();
+        self.delayed.push((at_ns, Instance { id, function, input }));
+        OwnedOutcome::Instance(id)
+    }
+
+    pub(super) fn is_declared_to_wait(&self, function: &str) -> bool {
+        self.may_wait.as_ref().is_some_and(|may_wait| may_wait.functions.contains(function))
+    }
+
+    /// Answers the call of a function that waits.
+    pub(super) fn start_child(
+        &mut self,
+        attempt: &Attempt<'_>,
+        function: String,
+        input: Vec<u8>,
+    ) -> OwnedOutcome {
+        if let Err(why) = self.check_wait(attempt, &Request::default().encode()) {
+            return OwnedOutcome::Refused(
+                Refusal::NotAllowed,
+                format!("{function} waits, and {why}"),
+            );
+        }
+        let id = self.next_instance();
+        self.objects.insert(child_object(id), child::RUNNING.to_vec());
+        self.spawned.push(Instance { id, function, input });
+        OwnedOutcome::Instance(id)
     }
 
     /// Carries out a wait. If it has no outcome yet, the attempt ends.
@@ -136,7 +191,11 @@ impl FakeEngine {
         if !functions.contains(&attempt.instance.function) {
             return Err("this function is not declared to wait".to_owned());
         }
-        match request.conditions.iter().find(|until| !tables.contains(until.table)) {
+        match request
+            .conditions
+            .iter()
+            .find(|until| !tables.contains(until.table) && until.table != child::TABLE)
+        {
             Some(until) => Err(format!("table {:?} is not watched", until.table)),
             None => Ok(()),
         }
@@ -158,4 +217,8 @@ impl FakeEngine {
             None => (deadline_ns? <= self.now_ns()).then_some(OwnedOutcome::Absent),
         }
     }
+}
+
+fn child_object(id: u128) -> Object {
+    (child::TABLE.to_owned(), id.to_be_bytes().to_vec())
 }

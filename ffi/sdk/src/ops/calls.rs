@@ -1,8 +1,12 @@
 //! Calls of other functions.
 
+use std::time::SystemTime;
+
 use halfmoon_channel::limits::INPUT_MAX_BYTES;
 use halfmoon_channel::{Answer, Operation, TooLong};
 
+use super::children::Child;
+use super::waits::time_ns;
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
 use crate::AsyncCtx;
@@ -16,6 +20,8 @@ use crate::{Ctx, Error, Result, Value};
 pub struct Pending {
     pub(crate) id: u64,
     pub(crate) function: String,
+    /// Set if the callee is declared to wait.
+    pub(crate) child: Option<Child>,
 }
 
 /// How a function is called.
@@ -27,6 +33,8 @@ enum CallKind {
     Begin,
     /// The caller goes on, and never takes the result.
     Spawn,
+    /// As `Spawn`, but the callee does not begin before this time, in ns since 1970.
+    SpawnAt(u64),
 }
 
 impl Ops {
@@ -41,6 +49,7 @@ impl Ops {
             CallKind::Wait => Operation::Call { function, input },
             CallKind::Begin => Operation::CallBegin { function, input },
             CallKind::Spawn => Operation::Spawn { function, input },
+            CallKind::SpawnAt(at_ns) => Operation::SpawnAt { function, input, at_ns },
         };
         self.link.send_payload(payload, call).await
     }
@@ -52,8 +61,18 @@ impl Ops {
 
     async fn begin_call(&mut self, function: &str, input: &[u8]) -> Result<Pending> {
         let id = self.send_call(CallKind::Begin, function, input).await?;
-        self.begun_calls.push(id);
-        Ok(Pending { id, function: function.to_owned() })
+        let mut pending = Pending { id, function: function.to_owned(), child: None };
+
+        // Only the answer says whether the callee is a child. Other functions take it when they join the
+        // call.
+        if self.waits
+            && let Answer::Instance(child) = self.link.answer(id).await?
+        {
+            pending.child = Some(self.note_child(child));
+        } else {
+            self.begun_calls.push(id);
+        }
+        Ok(pending)
     }
 
     async fn join(&mut self, pending: Pending) -> Result<Value> {
@@ -79,14 +98,20 @@ impl Ops {
         Ok(results)
     }
 
-    /// Sends the join of a call. [`Self::finish_join`] waits for its answer.
+    /// Sends the join of a call, unless it is a child. [`Self::finish_join`] waits for its answer.
     async fn send_join(&mut self, pending: &Pending) -> Result<u64> {
+        if pending.child.is_some() {
+            return Ok(pending.id);
+        }
         self.begun_calls.retain(|id| *id != pending.id);
         self.link.send(&Operation::Join { call: pending.id }).await
     }
 
     async fn finish_join(&mut self, pending: &Pending, join: u64) -> Result<Value> {
-        let begun = self.wait_until_done(pending.id).await;
+        if let Some(child) = pending.child {
+            return Box::pin(self.join_child(&pending.function, child)).await;
+        }
+        let begun = if self.waits { Ok(()) } else { self.wait_until_done(pending.id).await };
         let result = self.callee_result(&pending.function, join).await;
         // If the call could not begin, that error says more than the one of the join.
         begun.and(result)
@@ -99,12 +124,21 @@ impl Ops {
             Answer::CalleeFailed(error) => {
                 Err(Error::Callee { function: function.to_owned(), error: error.to_vec() })
             }
+            Answer::Instance(child) => {
+                let child = self.note_child(child);
+                Box::pin(self.join_child(function, child)).await
+            }
             other => Err(unexpected("a call", &other)),
         }
     }
 
-    async fn spawn(&mut self, function: &str, input: &[u8]) -> Result<u128> {
-        let id = self.send_call(CallKind::Spawn, function, input).await?;
+    async fn spawn_at(&mut self, time: SystemTime, function: &str, input: &[u8]) -> Result<u128> {
+        self.check_engine_knows("delayed starts")?;
+        self.spawn(CallKind::SpawnAt(time_ns(time)), function, input).await
+    }
+
+    async fn spawn(&mut self, kind: CallKind, function: &str, input: &[u8]) -> Result<u128> {
+        let id = self.send_call(kind, function, input).await?;
         match self.link.answer(id).await? {
             Answer::Instance(instance) => Ok(instance),
             other => Err(unexpected("a spawn", &other)),
@@ -144,7 +178,18 @@ impl Ctx {
 
     /// Starts a function exactly once, without waiting for its end. Returns the id of its instance.
     pub fn spawn(&mut self, function: &str, input: impl AsRef<[u8]>) -> Result<u128> {
-        ready(self.ops.spawn(function, input.as_ref()))
+        ready(self.ops.spawn(CallKind::Spawn, function, input.as_ref()))
+    }
+
+    /// Starts a function as [`Ctx::spawn`] does, but not before `time`. It runs the version that is deployed
+    /// then. Any function may do this.
+    pub fn spawn_at(
+        &mut self,
+        time: SystemTime,
+        function: &str,
+        input: impl AsRef<[u8]>,
+    ) -> Result<u128> {
+        ready(self.ops.spawn_at(time, function, input.as_ref()))
     }
 }
 
@@ -176,6 +221,16 @@ impl AsyncCtx {
 
     /// Starts a function exactly once, without waiting for its end. Returns the id of its instance.
     pub async fn spawn(&mut self, function: &str, input: impl AsRef<[u8]>) -> Result<u128> {
-        self.ops.spawn(function, input.as_ref()).await
+        self.ops.spawn(CallKind::Spawn, function, input.as_ref()).await
+    }
+
+    /// Starts a function exactly once, but not before `time`.
+    pub async fn spawn_at(
+        &mut self,
+        time: SystemTime,
+        function: &str,
+        input: impl AsRef<[u8]>,
+    ) -> Result<u128> {
+        self.ops.spawn_at(time, function, input.as_ref()).await
     }
 }

@@ -4,21 +4,21 @@
 use std::time::{Duration, SystemTime};
 
 use halfmoon_channel::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES};
-use halfmoon_channel::wait::{self, CONDITIONS_MAX, digest};
+use halfmoon_channel::wait::{self, CONDITIONS_MAX, child, digest};
 use halfmoon_channel::{Answer, Level, Operation, Refusal, TooLong};
 
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
 use crate::AsyncCtx;
 use crate::link::ready;
-use crate::{Ctx, Error, Result, Value};
+use crate::{Ctx, Error, Pending, Result, Value};
 
 /// A condition of [`Ctx::wait`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Until<'a>(wait::Until<'a>);
 
 /// What has ended a wait before its deadline: the index of the condition, and the new value of its object.
-/// The value is `None` if the object was deleted.
+/// The value is `None` if the object was deleted, or if a call has ended.
 pub type Changed = (usize, Option<Value>);
 
 /// A call that makes up for something, if the function fails.
@@ -42,10 +42,19 @@ impl<'a> Until<'a> {
     pub fn exists(table: &'a str, key: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         Self::changed(table, key, None)
     }
+
+    /// A call has ended. Its function must be declared to wait. [`Ctx::join`] then has its result at once.
+    pub fn ended(call: &'a Pending) -> Self {
+        Self::child_ended(call.child.as_ref().map_or(&[], |child| child))
+    }
+
+    pub(super) fn child_ended(child: &'a [u8]) -> Self {
+        Self::changed(child::TABLE, child, Some(child::RUNNING))
+    }
 }
 
 /// A time in ns since 1970. An earlier time counts as 1970, and one after the year 2554 as that year.
-fn time_ns(time: SystemTime) -> u64 {
+pub(super) fn time_ns(time: SystemTime) -> u64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -86,11 +95,18 @@ impl Ops {
         conditions: &[Until<'_>],
         deadline: Option<SystemTime>,
     ) -> Result<Option<Changed>> {
-        if !self.link.knows_waits() {
-            let text = "this engine is too old for functions that wait".to_owned();
-            return Err(Error::Refused { code: Refusal::NotAllowed, text });
-        }
+        let changed = self.wait_for_change(conditions, deadline).await?;
+        let is_object = |index: usize| conditions[index].0.table != child::TABLE;
+        Ok(changed.map(|(index, value)| (index, value.filter(|_| is_object(index)))))
+    }
 
+    /// Waits, and reads the object that has changed.
+    pub(super) async fn wait_for_change(
+        &mut self,
+        conditions: &[Until<'_>],
+        deadline: Option<SystemTime>,
+    ) -> Result<Option<Changed>> {
+        self.check_engine_knows("functions that wait")?;
         let request = encode_request(conditions, deadline)?;
         loop {
             let Some(index) = self.ask_wait(&request).await? else { return Ok(None) };

@@ -9,7 +9,7 @@ use crate::check::functions::Task;
 use crate::check::waits::PROMISES;
 use crate::random::Random;
 use crate::time::MILLI;
-use crate::work::programs::{BANK, Program, encode_number};
+use crate::work::programs::{self, BANK, Program, encode_number};
 
 /// The longest pause before a client turns to the next order, in ns.
 const NUDGE_WITHIN_NS: u64 = 40 * MILLI;
@@ -19,13 +19,19 @@ const ONE_VALUE: &str = "a promise has the value that was acknowledged";
 /// Draws a root that is likely to be suspended.
 pub(super) fn draw_patient(random: &mut Random) -> (Program, Task) {
     let mut below = |end: u64| u8::try_from(random.below(end)).unwrap_or(0);
-    match below(8) {
+    match below(14) {
         kind @ 0..4 => {
             let (counter, table, ms) = (below(BANK.counters.into()), below(2), 1 + below(250));
             (Program::Sleeper { counter, table, ms, is_flaky: kind < 2 }, Task::Sleeper { counter })
         }
         4 | 5 => (Program::Order { ms: below(30) * below(2) }, Task::Order),
-        _ => (Program::Listener { pause: below(256) >> below(6) }, Task::Listener),
+        6 | 7 => (Program::Listener { pause: below(256) >> below(6) }, Task::ChecksItself),
+        8..11 => (
+            Program::Lister { table: below(2), ms: 1 + (below(255) >> below(6)) },
+            Task::ChecksItself,
+        ),
+        11 | 12 => (Program::Parent { child_ms: 1 + below(60), ms: below(40) }, Task::ChecksItself),
+        _ => (Program::Postpone { ms: below(256) >> below(6) }, Task::ChecksItself),
     }
 }
 
@@ -36,6 +42,8 @@ impl Client {
         loop {
             let pause_ns = self.random.skewed(MILLI / 10..=NUDGE_WITHIN_NS);
             self.engine.executor().sleep(pause_ns).await;
+
+            self.tidy_up().await;
 
             let nudged = || self.work.nudged.borrow();
             let mut orders: Vec<_> = self.work.ledger.borrow().running(Task::Order).collect();
@@ -49,6 +57,19 @@ impl Client {
             if is_acknowledged {
                 self.work.nudged.borrow_mut().insert((order, run));
             }
+        }
+    }
+
+    /// Takes a root off the list of failed ones. Once clients begin nothing new, it also ends the schedule.
+    async fn tidy_up(&mut self) {
+        let failed: Vec<_> = self.work.ledger.borrow().waits().failed().collect();
+        if let Some(&root) = self.random.pick(&failed) {
+            self.ask(|reply| Command::Cancel(root, reply)).await;
+        }
+
+        if self.work.is_stopped.get() && self.work.ledger.borrow().schedule().is_deployed() {
+            let application = Box::new(programs::beating(false, "at the end"));
+            self.ask(|reply| Command::Deploy(application, reply)).await;
         }
     }
 

@@ -84,6 +84,7 @@ pub(super) fn parse_put(
         | StateRequest::Scan { .. }
         | StateRequest::List { .. }
         | StateRequest::ListRange { .. }
+        | StateRequest::ListCells { .. }
         | StateRequest::Compare { .. }
         | StateRequest::View { .. } => unreachable!("this function is only called for writes"),
     };

@@ -156,6 +156,21 @@ impl<F: Clone> State<F> {
         self.queue_scan(Pending { id, wanted: Wanted::ObjectKeys(wanted) }, lanes);
     }
 
+    /// Handles the request to list the cells of a table from the object `from` on, and before the key `end`.
+    pub(super) fn list_cells(
+        &mut self,
+        id: RequestId,
+        from: ObjectKey<'_>,
+        end: &[u8],
+        lanes: &mut Lanes,
+    ) {
+        let cell_of = |key| key::cell(ObjectKey { key, ..from });
+        let selection = Selection::Cells { from: cell_of(from.key), end: cell_of(end) };
+        let wanted =
+            WantedKeys { selection, prefix: cell_of(&[]).len(), needed: self.last_accepted() };
+        self.queue_scan(Pending { id, wanted: Wanted::ObjectKeys(wanted) }, lanes);
+    }
+
     /// Lets a request for a page wait until the database has all entries that it needs.
     pub(super) fn queue_scan(&mut self, pending: Pending, lanes: &mut Lanes) {
         if self.scans.waiting.len() >= SCANS_MAX {

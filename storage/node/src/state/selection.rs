@@ -42,6 +42,13 @@ pub enum Selection {
         /// The range ends before this key.
         end: Key,
     },
+    /// The keys of the cells in a range, with values like those of [`Selection::Bases`].
+    Cells {
+        /// The first key of the range.
+        from: Key,
+        /// The range ends before this key.
+        end: Key,
+    },
     /// The outline.
     Outline {
         /// The page begins after this key.
@@ -80,8 +87,18 @@ impl Selection {
                     let stored = store.get(&key)?;
                     let base = stored.as_ref().and_then(|stored| Base::parse(stored.as_ref()).ok());
                     let exists = base.is_some_and(|base| base.value != BaseValue::Deleted);
-                    Ok((key, if exists { Arc::from([1]) } else { Arc::from([]) }))
+                    Ok((key, existence(exists)))
                 }))
+            }
+            Self::Cells { from, end } => {
+                // The values count towards the size of the page, because they have to be read.
+                let pairs =
+                    keys_in(store, from.to_vec(), end.to_vec()).map(|key| read_pair(store, key?));
+                let mut page = Page::take(pairs.filter_map(Result::transpose))?;
+                for (_, cell) in &mut page.items {
+                    *cell = existence(parse_cell(cell).is_some_and(|(_, has_value)| has_value));
+                }
+                Ok(page)
             }
             Self::Outline { after } => {
                 // The values of cells count towards the size of the page, because they have to be read.
@@ -106,6 +123,11 @@ impl Selection {
             }
         }
     }
+}
+
+/// The value of a key in a list, which only says whether the object exists.
+fn existence(exists: bool) -> Arc<[u8]> {
+    Arc::from(&[1][..usize::from(exists)])
 }
 
 /// Reads an entry if another member has missed it. `known` is what its outline has for the key.

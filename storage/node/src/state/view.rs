@@ -70,6 +70,7 @@ impl Views {
             | StateRequest::Scan { .. }
             | StateRequest::List { .. }
             | StateRequest::ListRange { .. }
+            | StateRequest::ListCells { .. }
             | StateRequest::Compare { .. }
             | StateRequest::View { .. } => return,
         };

@@ -3,8 +3,8 @@
 use halfmoon_fuzz::{Case, Fuzzer, repair_record};
 
 use super::{
-    Body, End, Entry, Init, Intent, KeptRoot, Kind, Mode, Object, Point, Seed, Status, Stored,
-    Trace, Waited, Woken, intent, kind,
+    Body, End, Entry, Init, Intent, KeptRoot, Kind, Launch, Mode, Object, Point, Seed, Status,
+    Stored, Trace, Waited, Woken, intent, kind,
 };
 use crate::loads::{self, Load};
 use crate::registry::{self, Deployment};
@@ -32,6 +32,7 @@ fn init(root: u128) -> Init {
         keeps_result: root == 1,
         trace: (root == 1).then_some(Trace { id: 11, span: 12 }),
         seed: (root == 1).then_some(Seed { secret: 13, began_ns: 14, has_key: true }),
+        launch: Launch::Plain,
     }
 }
 
@@ -58,7 +59,7 @@ fn bodies() -> Vec<Body> {
         Body::CallIntent { call: 1 },
         Body::CallDone { call: 1, status: Status::Failed, result: small(), point },
         Body::Begin,
-        Body::Finish { status: Status::Cancelled, result: large(), point },
+        Body::Finish { status: Status::Cancelled, result: large(), point, writes: Vec::new() },
         Body::Cancel,
         Body::Resume { current: true },
         Body::Checkpoint {
@@ -81,8 +82,15 @@ fn bodies() -> Vec<Body> {
             woken: Some(Woken { declared_at: SeqNum(2), writes: writes.clone() }),
         },
         Body::Ask,
-        Body::Change { writes },
+        Body::Change { writes: writes.clone() },
         Body::Rival,
+        Body::Page { asked: 6, page: large() },
+        Body::Detached(Init { launch: Launch::Delayed(7), ..init(2) }),
+        Body::Start {
+            init: Init { launch: Launch::ChildOf(InstanceId(1)), ..init(2) },
+            writes: writes.clone(),
+        },
+        Body::Finish { status: Status::Failed, result: small(), point, writes },
     ]
 }
 
@@ -159,7 +167,7 @@ fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
 
     let point = Point::default();
     let result = Stored::Inline(vec![]);
-    let finish = Body::Finish { status: Status::Returned, result, point };
+    let finish = Body::Finish { status: Status::Returned, result, point, writes: Vec::new() };
     assert_eq!(read(entry(None, finish)), Intent::Finish(InstanceId(1)));
 
     let history = Stored::Inline(vec![]);

@@ -52,6 +52,18 @@ pub enum Rest {
     /// The root has held the log for too long, and its journals may lack something that it has done. So it
     /// cannot go on. A person has to cancel it.
     SetAside,
+    /// The function has not begun, because the root's start is delayed.
+    Delayed {
+        /// The time of the start.
+        at_ns: u64,
+    },
+    /// The root waits for its turn, behind many others of its function.
+    Queued {
+        /// The time at which the root was suspended.
+        since_ns: u64,
+    },
+    /// The root has ended. This is only in the image of a [failure](super::failure).
+    Failed,
 }
 
 /// What a root carries from one run to the next, besides the history of a checkpoint.
@@ -99,9 +111,15 @@ impl Image {
             Rest::Waiting { deadline_ns, .. } => (State::Waiting, deadline_ns),
             Rest::Retrying { at_ns } => (State::Retrying, Some(at_ns)),
             Rest::Parked | Rest::SetAside => (State::Parked, None),
+            Rest::Delayed { at_ns } | Rest::Queued { since_ns: at_ns } => {
+                (State::Waiting, Some(at_ns))
+            }
+            Rest::Failed => (State::Failed, None),
         };
+        // A later failure under the same idempotency key has the same key here.
+        let engine = if state == State::Failed { NodeId(0) } else { self.engine };
         let queue = Queue::of(state, &self.init.function);
-        Due { queue, at_ns: at_ns.unwrap_or(u64::MAX), root: self.init.root, engine: self.engine }
+        Due { queue, at_ns: at_ns.unwrap_or(u64::MAX), root: self.init.root, engine }
     }
 
     /// The objects that the root watches.
@@ -175,6 +193,9 @@ impl Rest {
             Self::Retrying { at_ns } => drop(out.u8(1).u64(*at_ns)),
             Self::Parked => drop(out.u8(2)),
             Self::SetAside => drop(out.u8(3)),
+            Self::Delayed { at_ns } => drop(out.u8(4).u64(*at_ns)),
+            Self::Queued { since_ns } => drop(out.u8(5).u64(*since_ns)),
+            Self::Failed => drop(out.u8(6)),
         }
     }
 
@@ -188,6 +209,9 @@ impl Rest {
             1 => Self::Retrying { at_ns: reader.u64()? },
             2 => Self::Parked,
             3 => Self::SetAside,
+            4 => Self::Delayed { at_ns: reader.u64()? },
+            5 => Self::Queued { since_ns: reader.u64()? },
+            6 => Self::Failed,
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }

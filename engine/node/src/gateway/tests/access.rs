@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use halfmoon_api::functions::{Function, Functions};
+use halfmoon_api::functions::{Function, Functions, Schedule, Schedules};
 use halfmoon_api::tables::{Table, Tables};
 use halfmoon_meta::{FileStore, MetaStore};
 use halfmoon_roots::command::Listing;
@@ -126,6 +126,9 @@ fn answer_for_shop(command: Command) {
     } else if let Command::ListFunctions(reply) = command {
         let functions = ["shop.f", "f", "billing.f"].map(function).into();
         reply.send(Functions { functions }).unwrap();
+    } else if let Command::ListSchedules(reply) = command {
+        let schedule = Schedule { function: "shop.f".to_owned(), ..Schedule::default() };
+        reply.send(Ok(Schedules { schedules: vec![schedule] })).unwrap();
     } else if let Command::ListTables(reply) = command {
         reply.send(Tables { tables: ["shop/t", "billing/t"].map(table).into() }).unwrap();
     } else {

@@ -57,7 +57,11 @@ impl Auditor<'_> {
     fn audit(&self, answered: u64) -> anyhow::Result<(Books, u64)> {
         let client = self.account.client;
         let books: Books = self.call("books", &client)?;
-        let Books { turn, sent, received, .. } = books;
+        let Books { turn, sent, received, wrong_runs, .. } = books;
+        anyhow::ensure!(
+            wrong_runs == 0,
+            "{wrong_runs} scheduled runs were early, or repeated a time"
+        );
         anyhow::ensure!(turn >= answered, "program {answered} is lost: the last one is {turn}");
         anyhow::ensure!(sent == received, "{sent} calls were spawned, and {received} have run");
 

@@ -37,14 +37,23 @@ impl Dice {
         self.list(|dice| dice.op(0))
     }
 
-    /// Puts a wait among the operations, one time in three.
+    /// Puts operations among the others that a release without waits lacks: often a scan, and a wait one time
+    /// in two.
     pub(super) fn add_wait(&mut self, ops: &mut Vec<Op>) {
         // One wait in eight is long enough for the log to be trimmed meanwhile.
         let ms_max = if self.one_in(8) { 4000 } else { 400 };
         let ms = u16::try_from(self.0.below(ms_max)).unwrap_or(0);
-        let wait = match self.0.below(6) {
-            0 => Op::Sleep(ms),
-            1 => Op::Promise(ms),
+        if self.one_in(2) {
+            let scan = Op::Scan(self.object(0..KEYS).0);
+            ops.insert(self.0.index(ops.len() + 1), scan);
+        }
+
+        let wait = match self.0.below(14) {
+            0 | 1 => Op::Sleep(ms),
+            2 | 3 => Op::Promise(ms),
+            4 => Op::Child(ms, self.list(|dice| dice.op(1))),
+            5 => Op::Unjoined(ms),
+            6 => Op::SpawnAt(ms),
             _ => return,
         };
         ops.insert(self.0.index(ops.len() + 1), wait);

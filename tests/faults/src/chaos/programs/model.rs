@@ -25,10 +25,21 @@ impl Model {
                     self.transactions += 1;
                     self.access(accesses)
                 }
-                Op::Call(ops) => self.run(ops),
+                Op::Call(ops) | Op::Child(_, ops) => self.run(ops),
+                Op::Scan(table) => {
+                    let objects = self
+                        .objects
+                        .keys()
+                        .filter(|object| object.0 == *table && *table != Table::Unlogged);
+                    objects.map(|object| Some(Stamp(object.1.into(), 0))).collect()
+                }
                 Op::Parallel(lists) => self.access(&lists.concat()),
                 Op::Fence | Op::Spawn | Op::Now | Op::Retry | Op::Crash => continue,
-                Op::RetryLater | Op::Sleep(_) | Op::Promise(_) => continue,
+                Op::RetryLater
+                | Op::Sleep(_)
+                | Op::Promise(_)
+                | Op::Unjoined(_)
+                | Op::SpawnAt(_) => continue,
                 Op::Random | Op::Uuid | Op::SideEffect | Op::NamedEffect => continue,
             });
         }

@@ -1,0 +1,71 @@
+//! Scans. The driver finds the keys of a page, and the page is logged here.
+//!
+//! - N1. A page is one step. Cells have no older versions, so attempts would otherwise get different pages.
+//! - N2. A scan of a `halfmoon-read` table makes the fence that a read would make.
+
+use halfmoon_wire::wait::digest;
+use halfmoon_wire::{Writer, scan};
+
+use crate::payload::Body;
+use crate::{
+    Attempt, Object, Ops, Protocol, ProtocolResult, Switching, TableSpec, fence, ids, switching,
+};
+
+impl<O: Ops> Attempt<O> {
+    /// Returns an encoded page of the keys that begin with `prefix`, after the key `after`. `look` finds the
+    /// page, unless another attempt has logged one.
+    pub async fn scan(
+        &mut self,
+        table: &TableSpec,
+        (prefix, after): (&[u8], Option<&[u8]>),
+        look: impl AsyncFn() -> ProtocolResult<scan::Page, O>,
+    ) -> ProtocolResult<O::Value, O> {
+        self.check_may_log()?;
+        self.object(table, prefix)?;
+        self.object(table, after.unwrap_or_default())?;
+        if table.effective() == Protocol::Unlogged {
+            return Ok(self.ops.inline(&look().await?.encode()));
+        }
+
+        if table.effective() == Protocol::HalfmoonRead && table.switching.is_none() {
+            fence::before_read(self, table.order).await?; // N2
+        }
+        self.before_step().await?;
+
+        let asked = hash_of(&table.name, prefix, after);
+        let (run, instance) = (self.identity.run, self.identity.instance);
+        let own = Object::of_instance(instance);
+        let step = self.step(async |attempt, place| {
+            let page = attempt.ops.inline(&look().await?.encode());
+            let id = ids::unique_value_id(run, instance, place, attempt.ops.nonce());
+            Ok(Body::Page { asked, page: attempt.store_value(&own, id, &page).await? })
+        });
+
+        let body = step.await?.body;
+        let Body::Page { asked: recorded, page } = &body else {
+            return self.nondeterministic(&body, "a scan");
+        };
+        if *recorded != asked {
+            return self.nondeterministic(&body, "a scan of other keys");
+        }
+        self.load(&own, page).await
+    }
+}
+
+fn hash_of(table: &str, prefix: &[u8], after: Option<&[u8]>) -> u64 {
+    let mut names = Vec::new();
+    Writer(&mut names).text(table).bytes(prefix).u128(digest(after));
+    digest(Some(&names)) as u64
+}
+
+/// Whether an object exists now, in a table whose cells count. This is for the keys about which the lists of
+/// a scan disagree.
+pub async fn exists<O: Ops>(ops: &O, table: &TableSpec, key: &[u8]) -> ProtocolResult<bool, O> {
+    let object = Object { table: table.name.clone(), key: key.to_vec() };
+    let (protocol, switching) = match table.switching {
+        Some(switching) => (table.effective(), switching),
+        None => (Protocol::HalfmoonWrite, Switching::Over),
+    };
+    let cell = switching::newest(ops, &object, protocol, switching).await?;
+    Ok(cell.is_some_and(|cell| cell.value.is_some()))
+}

@@ -1,0 +1,189 @@
+//! Finds the keys for a page of a scan, in the places that the table's protocol uses.
+//!
+//! - Under `halfmoon-read`, a page is the table at one position of the log. For that, the engine *follows*
+//!   the table: it keeps the keys that the log writes, in order. It does so only while the table is scanned.
+//! - In cells, a key counts if all nodes of a quorum have a value for it. If only some have, it is read.
+//! - During a switch, a key counts if both places have it. If only one has, it is read.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use halfmoon_client::{CellsPage, RangePage};
+use halfmoon_protocol::{Protocol, Stop, Switching, TableSpec};
+use halfmoon_wire::payload::Entry;
+use halfmoon_wire::scan::{self, Page};
+use halfmoon_wire::{RecordRef, SeqNum, broken};
+
+use crate::engine::Engine;
+use crate::ops::{EngineOps, OpsError};
+use crate::session::Halt;
+use crate::sync::give_way;
+use crate::table_keys::{LIST_WITHIN_NS, TableKeys};
+
+/// How long an engine follows a table after its last scan, in ns.
+const FOLLOWED_FOR_NS: u64 = 60_000_000_000;
+/// The most earlier records that are read at once. Each has at most 256 KiB.
+const RECORDS_AT_ONCE: usize = 64;
+/// The most objects that are read for one page.
+const READS_MAX: usize = 32;
+
+/// The tables that an engine follows, by their full names.
+#[derive(Default)]
+pub(crate) struct Scans(RefCell<BTreeMap<String, Rc<Followed>>>);
+
+struct Followed {
+    keys: TableKeys,
+    /// The writes up to this position are still to be read.
+    unread: Cell<SeqNum>,
+    /// When the table was last scanned, in ns.
+    scanned_ns: Cell<u64>,
+}
+
+impl Scans {
+    /// Notes what an applied record writes.
+    pub(crate) fn apply(&self, record: RecordRef<'_>) {
+        let tables = self.0.borrow();
+        if tables.is_empty() {
+            return;
+        }
+        let Ok(entry) = Entry::decode(record.payload()) else { return };
+        for (object, value) in entry.writes() {
+            if let Some(followed) = tables.get(&object.table) {
+                followed.keys.note(&object.key, value.is_some(), record.seq());
+            }
+        }
+    }
+
+    /// Forgets the writes that are trimmed, and the tables that nobody scans. Call this now and then.
+    pub(crate) fn tidy(&self, engine: &Engine) {
+        self.0.borrow_mut().retain(|_, followed| {
+            followed.keys.trim(engine.log.start());
+            let is_recent = engine.executor.now_ns() < followed.scanned_ns.get() + FOLLOWED_FOR_NS;
+            is_recent || Rc::strong_count(followed) > 1
+        });
+    }
+
+    fn follow(&self, engine: &Engine, table: &str) -> Rc<Followed> {
+        let mut tables = self.0.borrow_mut();
+        let followed = tables.entry(table.to_owned()).or_insert_with(|| {
+            let unread =
+                if broken!(ScanOnlyNewRecords) { SeqNum::ZERO } else { engine.log.applied() };
+            Rc::new(Followed {
+                keys: TableKeys::default(),
+                unread: Cell::new(unread),
+                scanned_ns: Cell::new(0),
+            })
+        });
+        followed.scanned_ns.set(engine.executor.now_ns());
+        Rc::clone(followed)
+    }
+}
+
+impl Followed {
+    /// Reads the records from before the table was followed, the latest first. Several scans may do this at
+    /// once, and each goes on where another has stopped.
+    async fn read_earlier(&self, engine: &Engine, table: &str) -> Result<(), OpsError> {
+        loop {
+            let (start, unread) = (engine.log.start(), self.unread.get());
+            if unread <= start {
+                self.keys.trim(start);
+                return Ok(());
+            }
+
+            let seqs = || (start.0 + 1..=unread.0).rev().take(RECORDS_AT_ONCE).map(SeqNum);
+            let deadline_ns = engine.executor.now_ns() + LIST_WITHIN_NS;
+            let records = join_all(seqs().map(|seq| engine.log.record(seq, deadline_ns))).await;
+            for (seq, record) in seqs().zip(records).filter(|(seq, _)| *seq == self.unread.get()) {
+                match record.map_err(OpsError::from) {
+                    Ok(record) => self.note_earlier(table, record.view()),
+                    // The state store has this write, and all before it.
+                    Err(error) if error.is_trimmed() => {
+                        self.keys.trim(seq);
+                        self.unread.set(SeqNum::ZERO);
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            give_way().await;
+        }
+    }
+
+    fn note_earlier(&self, table: &str, record: RecordRef<'_>) {
+        self.unread.set(record.seq().prev());
+        let Ok(entry) = Entry::decode(record.payload()) else { return };
+        for (object, value) in entry.writes().filter(|(object, _)| object.table == table) {
+            self.keys.note_earlier(&object.key, value.is_some(), record.seq());
+        }
+    }
+}
+
+/// Finds the first page of the keys that begin with `prefix`, after the key `after`.
+pub(crate) async fn page(
+    engine: &Rc<Engine>,
+    table: &TableSpec,
+    prefix: &[u8],
+    after: Option<&[u8]>,
+) -> Result<Page, Halt> {
+    let range = scan::range(prefix, after);
+    if range.is_empty() {
+        return Ok(Page::default());
+    }
+    let found = list(engine, table, &range.start[..]..&range.end[..]).await.map_err(Stop::Ops)?;
+
+    // Unless a list has reached the end of the range, it ends just behind the last key that it has looked at.
+    let mut next = (found.end != range.end).then(|| found.end[..found.end.len() - 1].to_vec());
+    let (ops, mut keys, mut reads) =
+        (EngineOps::new(Rc::clone(engine), Rc::default()), Vec::new(), 0);
+    for (key, is_sure) in found.keys {
+        if is_sure || halfmoon_protocol::scan::exists(&ops, table, &key).await? {
+            keys.push(key.clone());
+        }
+        reads += usize::from(!is_sure);
+        if reads == READS_MAX {
+            next = Some(key);
+            break;
+        }
+    }
+    Ok(Page::of(keys, next))
+}
+
+/// The first keys in a range that may exist, each with whether that is sure.
+async fn list(
+    engine: &Engine,
+    table: &TableSpec,
+    range: Range<&[u8]>,
+) -> Result<CellsPage, OpsError> {
+    let is_switching = matches!(table.switching, Some(Switching::Since(_)));
+    if table.effective() == Protocol::HalfmoonRead && !is_switching {
+        let RangePage { keys, end } = list_log(engine, &table.name, range).await?;
+        return Ok(CellsPage { keys: keys.into_iter().map(|key| (key, true)).collect(), end });
+    }
+
+    let deadline_ns = engine.executor.now_ns() + LIST_WITHIN_NS;
+    let mut found = engine.state.cells_in(&table.name, range.clone(), deadline_ns).await?;
+    if is_switching {
+        let in_log = list_log(engine, &table.name, range.start..&found.end[..]).await?;
+        found.keys.split_off(&in_log.end);
+        for (key, is_sure) in &mut found.keys {
+            *is_sure &= in_log.keys.binary_search(key).is_ok();
+        }
+        for key in in_log.keys {
+            found.keys.entry(key).or_insert(false);
+        }
+        found.end = in_log.end;
+    }
+    Ok(found)
+}
+
+async fn list_log(
+    engine: &Engine,
+    table: &str,
+    range: Range<&[u8]>,
+) -> Result<RangePage, OpsError> {
+    let followed = engine.scans.follow(engine, table);
+    followed.read_earlier(engine, table).await?;
+    followed.keys.list(engine, table, range).await
+}

@@ -1,0 +1,178 @@
+//! The times of a schedule, from its cron expression and its time zone. The zones are built into the program.
+
+use croner::parser::{CronParser, FixedTimeRule, Year};
+use croner::{Cron, JobType};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+
+use crate::manifest::Schedule;
+
+/// The fields of a cron expression, each with a value that fits all values of the others.
+const FIELDS: [(&str, &str); 6] = [
+    ("second", "0"),
+    ("minute", "*"),
+    ("hour", "*"),
+    ("day", "*"),
+    ("month", "*"),
+    ("weekday", "*"),
+];
+
+/// The beginning of 2026, in ns since 1970. A schedule must have a time after that.
+const SOME_TIME_NS: u64 = 1_767_225_600_000_000_000;
+
+/// A schedule that was parsed.
+#[derive(Clone, Debug)]
+pub(crate) struct Calendar {
+    cron: Cron,
+    zone: TimeZone,
+}
+
+/// A time of a schedule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Time {
+    /// The time, in ns since 1970.
+    pub(super) at_ns: u64,
+    /// How far the zone's clocks are ahead of UTC then, in seconds.
+    pub(super) offset_s: i32,
+}
+
+impl Calendar {
+    /// The error says what is wrong, and where.
+    pub(crate) fn parse(Schedule { cron, zone }: &Schedule) -> Result<Self, String> {
+        let zone = TimeZone::get(zone.trim()).map_err(|_unknown| {
+            format!("there is no time zone {zone:?}; their names are like Europe/Berlin, or UTC")
+        })?;
+        let parsed = parse_cron(cron).map_err(|error| match wrong_field(cron) {
+            Some((name, text)) => format!("in {cron:?}, the {name} {text:?} is wrong: {error}"),
+            None => format!("{cron:?} is no cron expression, such as \"30 2 * * *\": {error}"),
+        })?;
+
+        let calendar = Self { cron: parsed, zone };
+        match calendar.next(SOME_TIME_NS, None) {
+            Some(_) => Ok(calendar),
+            None => Err(format!("no time fits {cron:?}")),
+        }
+    }
+
+    /// The first time after `now_ns`. A fixed time of the day also comes after the time `last` on the zone's
+    /// clocks. So no time runs twice if engines disagree about the zone.
+    pub(super) fn next(&self, now_ns: u64, last: Option<Time>) -> Option<Time> {
+        let now =
+            Timestamp::from_nanosecond(now_ns.into()).ok()?.to_zoned_datetime(self.zone.clone());
+        let last = last.filter(|_| self.cron.determine_job_type() == JobType::FixedTime);
+
+        let mut times = self.cron.iter_after(now).map_while(|time| {
+            let at_ns = u64::try_from(time.timestamp().as_nanosecond()).ok()?;
+            Some(Time { at_ns, offset_s: time.offset().seconds() })
+        });
+        times.find(|time| {
+            time.at_ns > now_ns && last.is_none_or(|last| time.local_s() > last.local_s())
+        })
+    }
+}
+
+impl Time {
+    /// What the zone's clocks show, in seconds since 1970.
+    fn local_s(self) -> i64 {
+        (self.at_ns / 1_000_000_000).cast_signed() + i64::from(self.offset_s)
+    }
+
+    /// The time by RFC 3339, as the zone's clocks show it.
+    pub(super) fn text(self) -> String {
+        let time = Timestamp::from_nanosecond(self.at_ns.into()).unwrap_or_default();
+        let offset = jiff::tz::Offset::from_seconds(self.offset_s).unwrap_or(jiff::tz::Offset::UTC);
+        time.display_with_offset(offset).to_string()
+    }
+}
+
+/// Parses a time by RFC 3339, and returns it in ns since 1970. A time before 1970 counts as that year.
+pub fn parse_time(text: &str) -> Result<u64, String> {
+    let time: Timestamp = text.parse().map_err(|error| format!("{text:?} is no time: {error}"))?;
+    let time_ns = u64::try_from(time.as_nanosecond().max(0)).ok().filter(|ns| *ns < u64::MAX);
+    time_ns.ok_or_else(|| format!("{text:?} is after the year 2553"))
+}
+
+fn parse_cron(text: &str) -> Result<Cron, croner::errors::CronError> {
+    let parser = CronParser::builder().year(Year::Disallowed).sloppy_ranges(true);
+    parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(text)
+}
+
+/// The name and the text of the first field that is wrong by itself.
+fn wrong_field(cron: &str) -> Option<(&'static str, &str)> {
+    let texts: Vec<&str> = cron.split_whitespace().collect();
+    let first = FIELDS.len().checked_sub(texts.len()).filter(|left_out| *left_out <= 1)?;
+
+    (first..).zip(texts).find_map(|(index, text)| {
+        let mut alone = FIELDS.map(|(_, any)| any);
+        alone[index] = text;
+        parse_cron(&alone.join(" ")).is_err().then_some((FIELDS[index].0, text))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(cron: &str, zone: &str) -> Result<Calendar, String> {
+        Calendar::parse(&Schedule { cron: cron.to_owned(), zone: zone.to_owned() })
+    }
+
+    /// The first times of a schedule in Berlin, after the time `from`.
+    fn times<const N: usize>(cron: &str, from: &str) -> [String; N] {
+        let calendar = parse(cron, "europe/berlin").unwrap();
+        let first = calendar.next(parse_time(from).unwrap(), None);
+        let mut all = std::iter::successors(first, |last| calendar.next(last.at_ns, Some(*last)));
+        std::array::from_fn(|_| all.next().unwrap().text())
+    }
+
+    #[test]
+    fn a_fixed_time_that_clocks_skip_runs_after_the_gap() {
+        let expected = ["2027-03-28T03:00:00+02:00", "2027-03-29T02:30:00+02:00"];
+        assert_eq!(times("30 2 * * *", "2027-03-27T12:00:00.5Z"), expected);
+    }
+
+    #[test]
+    fn in_an_hour_that_clocks_repeat_only_intervals_run_again() {
+        let fixed = ["2027-10-31T02:30:00+02:00", "2027-11-01T02:30:00+01:00"];
+        assert_eq!(times("30 2 * * *", "2027-10-30T12:00:00Z"), fixed);
+
+        let hourly = ["2027-10-31T02:30:00+02:00", "2027-10-31T02:30:00+01:00"];
+        assert_eq!(times("30 * * * *", "2027-10-31T00:00:00Z"), hourly);
+    }
+
+    #[test]
+    fn a_time_does_not_run_again_on_an_engine_with_other_data_of_the_zone() {
+        let now_ns = parse_time("2027-01-01T00:00:00Z").unwrap();
+        let last = parse("30 2 * * *", "Europe/Berlin").unwrap().next(now_ns, None).unwrap();
+        let next = parse("30 2 * * *", "UTC").unwrap().next(last.at_ns, Some(last)).unwrap();
+        assert_eq!(next.text(), "2027-01-02T02:30:00+00:00");
+    }
+
+    #[test]
+    fn the_usual_ways_to_write_a_schedule_work() {
+        for cron in [
+            " 0  9 * * mon-FRI\r\n",
+            "@daily",
+            "*/5 * * * * *",
+            "0/15 * * * *",
+            "0 0 29 feb *",
+            "0 0 * * 7",
+        ] {
+            parse(cron, "UTC").unwrap();
+        }
+    }
+
+    #[test]
+    fn a_wrong_schedule_is_refused_with_the_place() {
+        for (cron, zone, words) in [
+            ("30 25 * * *", "UTC", "the hour \"25\" is wrong"),
+            ("0 30 2 * * someday", "UTC", "the weekday \"someday\" is wrong"),
+            ("30 2 * *", "UTC", "is no cron expression"),
+            ("0 0 30 2 *", "UTC", "no time fits"),
+            ("30 2 * * *", "Europe/Berlim", "no time zone \"Europe/Berlim\""),
+        ] {
+            let why = parse(cron, zone).unwrap_err();
+            assert!(why.contains(words), "{why}");
+        }
+    }
+}

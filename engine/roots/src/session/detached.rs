@@ -1,0 +1,99 @@
+//! The roots that a function starts: those that it spawns, and its children.
+
+use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_protocol::Mode;
+use halfmoon_protocol::call::Input;
+use halfmoon_protocol::payload::Launch;
+use halfmoon_protocol::root::Request;
+use halfmoon_wire::InstanceId;
+
+use super::calls::cut_text;
+use super::{AttemptLost, Session, Unanswered};
+use crate::ids::fingerprint;
+use crate::journal::Recorder;
+use crate::registry::Function;
+use crate::sleepers;
+use crate::value::Value;
+
+impl Session {
+    /// Starts a function that no caller waits for.
+    pub(super) async fn spawn(
+        &mut self,
+        id: u64,
+        function: &str,
+        input: Value,
+        launch: Launch,
+    ) -> Result<(), Unanswered> {
+        match self.callee(id, function)? {
+            Some(callee) => self.start_root(id, &callee, input, launch).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Answers the call of a function that waits: it becomes a child, and the caller gets its id.
+    pub(super) async fn start_child(
+        &mut self,
+        id: u64,
+        callee: &Function,
+        input: Value,
+    ) -> Result<(), Unanswered> {
+        if !self.plan.function.spec.waits {
+            let text = format!(
+                "{} is declared to wait, so its caller has to be declared so, too; or spawn it",
+                callee.name
+            );
+            return Ok(self.refuse(id, Refusal::NotAllowed, cut_text(&text))?);
+        }
+
+        self.tree.has_children.set(true);
+        self.worker.journal(Recorder::begin_effect);
+        let parent = self.attempt.identity().root;
+        self.start_root(id, callee, input, Launch::ChildOf(parent)).await
+    }
+
+    async fn start_root(
+        &mut self,
+        id: u64,
+        callee: &Function,
+        input: Value,
+        launch: Launch,
+    ) -> Result<(), Unanswered> {
+        if self.refuses_input(id, &input)? {
+            return Ok(());
+        }
+        if launch != Launch::Plain {
+            self.check_lane_version()?;
+        }
+
+        let bytes = input.bytes();
+        let mode = self.attempt.identity().mode;
+        let request = Request {
+            function: callee.name.to_string(),
+            version: callee.version.0,
+            input: Input { fingerprint: fingerprint(&bytes), value: Value::Bytes(bytes) },
+            mode,
+            keyed: false,
+            read_only: callee.spec.read_only,
+            trace: self.plan.trace,
+            launch,
+        };
+
+        let root = self.attempt.call_detached(request.clone()).await?;
+        if mode == Mode::Unlogged {
+            // Nothing is in the log, so no other engine starts the root.
+            self.tree.note_effect();
+            self.engine.start_unlogged(root, request);
+        }
+        Ok(self.worker.reply(id, &Answer::Instance(root.0))?)
+    }
+
+    /// Cancels a child at its next wait. That is no step, because it does no harm to repeat it.
+    pub(super) async fn cancel_child(&self, id: u64, child: u128) -> Result<(), Unanswered> {
+        let _under_way = self.tree.begin_operation(self.engine.executor.now_ns());
+        let parent = self.attempt.identity().root;
+        match sleepers::cancel_child(&self.engine, parent, InstanceId(child)).await {
+            Ok(()) => Ok(self.worker.reply(id, &Answer::Done)?),
+            Err(why) => Err(Unanswered::Attempt(AttemptLost::Outage(why))),
+        }
+    }
+}
