@@ -47,7 +47,7 @@ const ELSEWHERE: &[Rule] = &[
     // `transport/tls/src/lanes.rs` and `transport/tcp/src/tls.rs`. Simulated nodes have no certificates.
     Rule::OtherClusterTrusted,
     Rule::OtherNodeTrusted,
-    // `storage/meta/tests/cluster.rs`. All simulated nodes speak the same versions.
+    // `storage/meta/tests/stores/cluster.rs`. All simulated nodes speak the same versions.
     Rule::VersionFalls,
     // `sequencer/core/src/leases.rs`
     Rule::SeveralHeirsTooEarly,
@@ -65,7 +65,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::EndOfEarlierRootKept,
     // `storage/core/tests/replica.rs`
     Rule::UnknownRecordsKept,
-    // `storage/node/tests/fold.rs`
+    // `storage/node/tests/node/fold.rs`
     Rule::TombstoneDeletedDuringRefill,
     Rule::BaseNewerThanCursor,
     Rule::TombstoneDeletedEarly,
@@ -74,7 +74,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::ResultDeletedEarly,
     // `storage/node/src/state/tests.rs`
     Rule::CopyFoldedTooFar,
-    // `storage/node/tests/view.rs` and `storage/backup/src/cut.rs`. The simulator makes no backups.
+    // `storage/node/tests/node/view.rs` and `storage/backup/src/cut.rs`. The simulator makes no backups.
     Rule::ViewMissesWrites,
     Rule::ViewHasLaterWrites,
     Rule::CutBeyondViews,

@@ -1,6 +1,6 @@
 //! A cluster whose metadata is in etcd, during and after an outage of etcd.
 
-#[path = "../../storage/meta/tests/support/etcd.rs"]
+#[path = "../../storage/meta/tests/stores/etcd.rs"]
 mod etcd;
 
 use std::collections::BTreeMap;

@@ -1,7 +1,5 @@
 //! Tests of the typed values in the metadata store: the cluster and its members, nodes, disks and versions.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use std::net::SocketAddr;
 
 use halfmoon_meta::cluster::{self, PENDING_SETS_MAX};

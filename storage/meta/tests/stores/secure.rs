@@ -1,19 +1,15 @@
 //! Tests with a real etcd that requires certificates, or users with passwords.
 
-#![expect(clippy::unwrap_used, reason = "tests and their helpers")]
-
-#[path = "support/etcd.rs"]
-mod etcd;
-
 use std::path::Path;
 use std::time::Duration;
 
-use etcd::Etcd;
 use halfmoon_meta::{Access, EtcdStore, Expected, MetaStore as _};
 use halfmoon_tls::{Authority, CertificateRequest, Certificates, Name};
 use serde_json::{Value, json};
 use ureq::Agent;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
+
+use crate::etcd::Etcd;
 
 /// Creates a certificate authority in a directory, and a certificate that it has signed.
 fn create_certificate(directory: &Path) {

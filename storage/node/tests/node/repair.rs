@@ -1,8 +1,5 @@
 //! Tests how a node repairs a damaged state store, from its state log or from other members, and what it
 //! answers in the meantime.
-#![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
-
-mod support;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -12,7 +9,8 @@ use halfmoon_meta::{FileStore, cluster};
 use halfmoon_storage::{Inspection, NodeError};
 use halfmoon_wire::*;
 use proptest::prelude::*;
-use support::*;
+
+use crate::support::*;
 
 /// The length of a long value: several pages of a journal, and long enough to be kept apart from its key.
 const LONG_BYTES: usize = 300 << 10;

@@ -1,5 +1,4 @@
 //! Lanes over TCP and Unix sockets: messages, one-sided writes of all sizes, and peers that break the rules.
-#![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
 
 use std::io::{Read, Write};
 use std::sync::Arc;

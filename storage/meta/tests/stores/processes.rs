@@ -1,7 +1,5 @@
 //! Tests of a store that several processes use. The test binary starts itself again as the other processes.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests")]
-
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -32,7 +30,7 @@ fn child_takes_epochs() {
 /// Starts a process that takes this many epochs, and prints each.
 fn start_child(directory: &Path, times: u64) -> Child {
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "child_takes_epochs", "--ignored", "--nocapture"])
+        .args(["--exact", "processes::child_takes_epochs", "--ignored", "--nocapture"])
         .env(DIRECTORY, directory)
         .env(TIMES, times.to_string())
         .stdout(Stdio::piped())

@@ -1,13 +1,5 @@
 //! Runs storage nodes, sequencers and engines in one thread, over TCP, with disks that fail on demand.
-#![allow(
-    dead_code,
-    missing_docs,
-    unreachable_pub,
-    clippy::unwrap_used,
-    clippy::unwrap_in_result,
-    clippy::wildcard_enum_match_arm,
-    reason = "helpers of tests; each file uses a part"
-)]
+#![allow(unreachable_pub, clippy::unwrap_in_result, reason = "helpers of tests")]
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

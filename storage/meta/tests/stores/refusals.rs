@@ -1,8 +1,6 @@
 //! Tests with members of etcd that refuse, hang, or answer like another release. Each member is a small HTTP
 //! server that the test runs.
 
-#![expect(clippy::unwrap_used, reason = "tests and their helpers")]
-
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;

@@ -1,13 +1,11 @@
 //! Tests that a node recovers by itself if it is killed at any flush of its first start.
-#![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
-
-mod support;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use halfmoon_wire::*;
-use support::*;
+
+use crate::support::*;
 
 /// The environment variable with the directory in which a child process of the test starts its node.
 const CHILD_DIR: &str = "HALFMOON_TEST_FIRST_START";
@@ -38,7 +36,7 @@ fn start_and_kill(dir: &Path, flush: u32) -> bool {
     strace.args(["-f", "-o", "/dev/null", "-e", &format!("trace={flushes}"), "-e", &inject]);
     strace
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", "first_start"])
+        .args(["--exact", "first_start::first_start"])
         .env(CHILD_DIR, dir);
     let status = strace.stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap();
     !status.success()

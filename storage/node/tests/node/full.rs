@@ -1,7 +1,4 @@
 //! Tests a storage node on a full disk.
-#![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
-
-mod support;
 
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
@@ -9,7 +6,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use halfmoon_wire::payload::{Object, Stored};
-use support::*;
+
+use crate::support::*;
 
 /// The environment variable with the directory of a small file system. It is set while the test runs there.
 const DISK: &str = "HALFMOON_TEST_DISK";
@@ -26,7 +24,8 @@ fn run_on_small_disk(test: &str, size: &str) {
         if can_mount.is_ok_and(|status| status.success()) {
             let mut command = Command::new("unshare");
             command.args(namespaces).args(["sh", "-ec", &mount, "sh"]).env(DISK, dir.path());
-            command.arg(std::env::current_exe().unwrap()).args(["--exact", test, "--nocapture"]);
+            command.arg(std::env::current_exe().unwrap());
+            command.args(["--exact", &format!("full::{test}"), "--nocapture"]);
             assert!(command.status().unwrap().success());
             return;
         }

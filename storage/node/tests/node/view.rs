@@ -1,14 +1,12 @@
 //! Tests the views that a running node keeps for backups. A view is the state as it was at one moment.
-#![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use halfmoon_storage::MergedViews;
 use halfmoon_wire::*;
-use support::*;
+
+use crate::support::*;
 
 const OBSERVER: u32 = 900;
 

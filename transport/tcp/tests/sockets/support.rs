@@ -1,6 +1,5 @@
 //! Certificates for tests, from an authority of the test's own.
-#![allow(dead_code, unreachable_pub, reason = "each test uses a part")]
-#![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
+#![allow(unreachable_pub, reason = "helpers of tests")]
 
 use std::path::PathBuf;
 use std::time::Duration;

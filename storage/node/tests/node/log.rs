@@ -1,8 +1,5 @@
 //! Tests the log of a running storage node: streams, seals, watermarks, reads, nodes that lag behind, and
 //! failing disks.
-#![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
-
-mod support;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -10,7 +7,8 @@ use std::os::unix::fs::FileExt;
 use halfmoon_storage::limits::STAGINGS_MAX;
 use halfmoon_storage::{NodeError, RoleConfig};
 use halfmoon_wire::*;
-use support::*;
+
+use crate::support::*;
 
 #[test]
 fn acknowledged_records_are_there_after_the_node_was_killed() {

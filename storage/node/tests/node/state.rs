@@ -1,8 +1,5 @@
 //! Tests the state store through a running node: cells, stored values, binaries, large values, restarts, and
 //! bad requests.
-#![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +8,8 @@ use halfmoon_transport::{Memory, RemoteSpan, Source, memory};
 use halfmoon_wire::limits::BINARY_PIECE_BYTES;
 use halfmoon_wire::*;
 use proptest::prelude::*;
-use support::*;
+
+use crate::support::*;
 
 fn object(key: &[u8]) -> ObjectKey<'_> {
     ObjectKey { table: "default/rooms", key }

@@ -1,7 +1,4 @@
 //! Tests that a node can use a directory of release 0.1.0, and folds and trims all of its log.
-#![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,7 +7,8 @@ use std::process::Command;
 use halfmoon_storage::{Inspection, RoleConfig};
 use halfmoon_wire::payload::{Body, Entry, KeptRoot, Object, Stored};
 use halfmoon_wire::*;
-use support::*;
+
+use crate::support::*;
 
 /// A cluster of release 0.1.0, as a crash has left it.
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/cluster/formats/1.tar.xz");

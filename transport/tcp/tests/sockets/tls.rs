@@ -1,7 +1,4 @@
 //! Which peers may have a lane with a node that has certificates.
-#![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
-
-mod support;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,7 +9,8 @@ use halfmoon_tcp::Tcp;
 use halfmoon_tls::Certificates;
 use halfmoon_transport::{DownReason, Endpoint, EndpointOptions, Event, LaneId};
 use halfmoon_wire::{Hello, Incarnation, NodeId, Role};
-use support::Pki;
+
+use crate::support::Pki;
 
 /// A node, and what has happened on its lanes.
 struct Node {

@@ -1,7 +1,4 @@
 //! Tests crashes at any point of a fold or a trim.
-#![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,7 +6,8 @@ use std::process::Command;
 
 use halfmoon_wire::payload::{Object, Stored};
 use halfmoon_wire::*;
-use support::*;
+
+use crate::support::*;
 
 /// The acknowledged value of each object. `None` stands for a deleted one.
 type Values = BTreeMap<u8, Option<Vec<u8>>>;

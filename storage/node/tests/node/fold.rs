@@ -1,7 +1,4 @@
 //! Tests garbage collection on a running node: what it folds, answers, trims and deletes.
-#![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
-
-mod support;
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +11,8 @@ use halfmoon_storage::limits::{
 use halfmoon_storage::{NodeError, RoleConfig, Snapshot, Unready};
 use halfmoon_wire::payload::{Body, Entry, Init, KeptRoot, Mode, Object, Point, Status, Stored};
 use halfmoon_wire::*;
-use support::*;
+
+use crate::support::*;
 
 /// The answer to a request for the base of an object.
 #[derive(Clone, PartialEq, Debug)]

@@ -1,8 +1,5 @@
 //! The TCP transport keeps the contract of transports: over TCP and over Unix sockets, with io_uring and with
 //! `poll`, without and with TLS.
-#![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
-
-mod support;
 
 use std::time::Duration;
 
@@ -10,7 +7,8 @@ use halfmoon_reactor::{Backend, Options, Reactor};
 use halfmoon_tcp::{Tcp, UnixSockets};
 use halfmoon_transport::conformance::{ADDRESS, Site};
 use halfmoon_transport::{Carrier, NoRdma};
-use support::Pki;
+
+use crate::support::Pki;
 
 /// Returns a function that makes the endpoints of a test. With `pki`, they use TLS, and all of them have the
 /// same certificate.

@@ -1,7 +1,4 @@
 //! Tests how a new member copies the state: from several sources, during writes, and again after a crash.
-#![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,7 +7,8 @@ use halfmoon_meta::{FileStore, cluster};
 use halfmoon_wire::limits::{BINARY_PIECE_BYTES, SCAN_PAGE_BYTES};
 use halfmoon_wire::*;
 use proptest::prelude::*;
-use support::*;
+
+use crate::support::*;
 
 /// The members after node 4 has replaced node 3.
 const NEW_MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(4)];

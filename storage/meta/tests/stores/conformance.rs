@@ -1,11 +1,6 @@
 //! Tests the contract of a metadata store with each implementation: a directory, and a real etcd where one is
 //! installed.
 
-#![expect(clippy::unwrap_used, reason = "tests and their helpers")]
-
-#[path = "support/etcd.rs"]
-mod etcd;
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -15,7 +10,7 @@ use halfmoon_meta::{
 };
 use halfmoon_wire::NodeId;
 
-use etcd::{Etcd, free_port};
+use crate::etcd::{Etcd, free_port};
 
 /// Opens a store. Stores with the same name have the same contents.
 type Open<'a> = &'a dyn Fn(&str) -> Arc<dyn MetaStore>;

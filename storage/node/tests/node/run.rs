@@ -1,5 +1,4 @@
 //! Tests whole nodes: how they start, wait as spares, publish their addresses, and end.
-#![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
 
 use std::fs::File;
 use std::net::TcpListener;
