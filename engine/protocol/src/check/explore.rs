@@ -137,6 +137,7 @@ pub(crate) fn explore(scenario: &Rc<Scenario>, limit: usize) -> Report {
             stage.make_move(taken.chosen);
             last = Some(taken);
         }
+        stage.free();
 
         // Backtrack to the last fork with an untried move.
         loop {

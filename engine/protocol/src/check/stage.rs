@@ -250,6 +250,12 @@ impl Stage {
         drop(task);
     }
 
+    /// Frees the stage. Its tasks refer to it, so it would otherwise stay in memory.
+    pub(crate) fn free(self) {
+        let strands = std::mem::take(&mut self.0.borrow_mut().strands);
+        drop(strands);
+    }
+
     /// Polls strands until all of them wait.
     fn run(&self) {
         loop {

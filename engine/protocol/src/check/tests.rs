@@ -6,6 +6,10 @@ use super::explore::explore;
 use super::takeover;
 use super::{mutants, scenarios};
 
+/// An exploration spends much of its time on small allocations.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The most states that are explored for one program. A program with more fails its test.
 const STATES_MAX: usize = 600_000;
 
