@@ -355,6 +355,11 @@ impl<T: Transport, D: Disk> Role<T, D> {
     pub fn mark(&mut self) {
         self.core.mark();
     }
+
+    /// Ends an orderly shutdown. Until the deadline, the node does what makes its next start quick.
+    pub(crate) fn close(mut self, deadline: Instant) {
+        self.core.state.close(deadline);
+    }
 }
 
 impl<D: Disk> Core<D> {

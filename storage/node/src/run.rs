@@ -199,13 +199,15 @@ fn serve(
     }
 
     drop(scrubber);
-    finish(&mut role, &reactor, &config.traffic)?;
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    finish(&mut role, &reactor, &config.traffic, deadline)?;
     // A failure here does no harm. The address then stays published, and a peer that dials it finds no
     // process.
     if let Err(error) = nodes::withdraw(meta, &entry) {
         tracing::warn!(%error, "the address stays published");
     }
 
+    role.close(deadline);
     tracing::info!(%node, "storage node has stopped");
     Ok(())
 }
@@ -233,8 +235,8 @@ fn finish(
     role: &mut Role<Wire, ReactorDisk>,
     reactor: &SharedReactor,
     traffic: &TrafficGauge,
+    deadline: Instant,
 ) -> Result<(), NodeError> {
-    let deadline = Instant::now() + STOP_TIMEOUT;
     let flush = |role: &mut Role<Wire, ReactorDisk>| {
         while !role.is_idle() && Instant::now() < deadline {
             turn(role, reactor, traffic)?;

@@ -22,6 +22,7 @@ mod writing;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 use halfmoon_fold::key;
 use halfmoon_log::Log;
@@ -247,6 +248,11 @@ impl<F: Clone> State<F> {
     /// The position up to which the log is folded, durably.
     pub(crate) fn durably_folded(&self) -> SeqNum {
         if broken!(FoldedBeforeDurable) { self.folded } else { self.durably_folded }
+    }
+
+    /// Closes the database ([`KeyValue::close`]).
+    pub(crate) fn close(&mut self, deadline: Instant) {
+        self.database.close(deadline);
     }
 
     /// The last accepted entry of the state log.

@@ -2,6 +2,7 @@
 //! database.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use halfmoon_fold::{Key, Task, TaskResult};
 use halfmoon_wire::SeqNum;
@@ -61,6 +62,9 @@ pub trait KeyValue {
 
     /// Returns the next event.
     fn next(&mut self) -> Option<KeyValueEvent>;
+
+    /// Uses the time until the deadline to make the next start quick. The database does nothing afterwards.
+    fn close(&mut self, _deadline: Instant) {}
 }
 
 /// An event of a [`KeyValue`].

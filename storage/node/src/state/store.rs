@@ -5,6 +5,7 @@
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
 //! durably.
 
+mod close;
 mod contents;
 mod embedded;
 mod files;
@@ -20,6 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use halfmoon_fold::Task;
 use halfmoon_transport::Wake;
@@ -49,6 +51,8 @@ pub(crate) struct Store {
     threads: Vec<JoinHandle<()>>,
     files: StoreFiles,
     view: DatabaseView,
+    /// `None` once the database is closed.
+    embedded: Option<Embedded>,
 }
 
 /// The name of a file that marks the store as damaged. The node begins a new store at its next start.
@@ -94,12 +98,15 @@ impl Store {
                 }
             })?
         };
-        let long_reader = spawn("store-read-long", move || {
-            let mut verified_binaries = BTreeMap::new();
-            for task in long_read_tasks {
-                report(&event_sender, &*wake, embedded.read(task, &mut verified_binaries));
-            }
-        })?;
+        let long_reader = {
+            let embedded = embedded.clone();
+            spawn("store-read-long", move || {
+                let mut verified_binaries = BTreeMap::new();
+                for task in long_read_tasks {
+                    report(&event_sender, &*wake, embedded.read(task, &mut verified_binaries));
+                }
+            })?
+        };
 
         Ok(Self {
             synced,
@@ -111,6 +118,7 @@ impl Store {
             threads: vec![writer, merger, reader, long_reader],
             files,
             view,
+            embedded: Some(embedded),
         })
     }
 
@@ -138,6 +146,21 @@ impl Store {
         if let Some(reads) = if is_value { &self.reads } else { &self.long_reads } {
             reads.send(task).ok();
         }
+    }
+
+    /// Waits until the threads have done their tasks, and have ended.
+    fn end_threads(&mut self) {
+        // Without senders, the threads end.
+        self.writes = None;
+        self.reads = None;
+        self.long_reads = None;
+        // Files and views keep the database open.
+        self.files = StoreFiles(Vec::new());
+        for thread in self.threads.drain(..) {
+            // If the thread panicked, there is nowhere left to report that.
+            thread.join().ok();
+        }
+        self.view.drop_view();
     }
 }
 
@@ -222,21 +245,18 @@ impl KeyValue for Store {
     fn next(&mut self) -> Option<KeyValueEvent> {
         self.events.try_recv().ok()
     }
+
+    fn close(&mut self, deadline: Instant) {
+        self.end_threads();
+        if let Some(Err(error)) = self.embedded.take().map(|embedded| embedded.close(deadline)) {
+            tracing::warn!(%error, "the state store keeps its journals, so the next start takes longer");
+        }
+    }
 }
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // Without senders, the threads end.
-        self.writes = None;
-        self.reads = None;
-        self.long_reads = None;
-        // Files and views keep the database open.
-        self.files = StoreFiles(Vec::new());
-        self.view.drop_view();
-        for thread in self.threads.drain(..) {
-            // If the thread panicked, there is nowhere left to report that.
-            thread.join().ok();
-        }
+        self.end_threads();
     }
 }
 

@@ -5,9 +5,11 @@ use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use fjall::{
-    Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, LsmError, PersistMode,
+    AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, LsmError,
+    PersistMode,
 };
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Key, Outcome, StoreContents, Task, TaskResult, Writes};
@@ -73,6 +75,10 @@ pub(super) struct Embedded {
 /// `!`.
 pub(super) const SYNCED_KEY: &[u8; 7] = b"!synced";
 
+/// How often a thread checks whether the database has written its newest table, or whether readers have
+/// ended.
+pub(super) const CHECK_EVERY: Duration = Duration::from_millis(10);
+
 impl Embedded {
     /// Repairs the journals of the database in `path`, and opens it.
     pub(super) fn open(path: &Path) -> Result<Self, NodeError> {
@@ -134,6 +140,25 @@ impl Embedded {
                 return self.database.persist(PersistMode::SyncAll).map_err(self.failed());
             }
         }
+    }
+
+    /// Has the writes that a keyspace holds in memory written to a table file. Returns `false` if that was
+    /// not done while `may_wait` held.
+    pub(super) fn flush(
+        &self,
+        keyspace: &Keyspace,
+        may_wait: impl Fn() -> bool,
+    ) -> fjall::Result<bool> {
+        keyspace.rotate_memtable()?;
+        while keyspace.tree.sealed_memtable_count() > 0 {
+            if !may_wait() {
+                return Ok(false);
+            }
+            // This fails if the thread that writes the table has failed.
+            self.database.persist(PersistMode::Buffer)?;
+            std::thread::sleep(CHECK_EVERY);
+        }
+        Ok(true)
     }
 
     /// The keyspace that has this key.

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::embedded::{SYNCED_KEY, is_unreadable};
+use crate::data_dir::sync_dir;
 use crate::state::key_value::Synced;
 
 /// What the sound part of a store's journals says.
@@ -85,6 +86,21 @@ pub(super) fn repair(store: &Path) -> io::Result<Journals> {
 /// Returns the number of the journal that the database writes to.
 pub(super) fn newest(store: &Path) -> io::Result<u64> {
     Ok(list(store)?.last().map_or(0, |(number, _)| *number))
+}
+
+/// Begins a new journal, and deletes all others. The database must be closed, and its table files must have
+/// all its writes.
+pub(super) fn replace_with_empty(store: &Path) -> io::Result<()> {
+    let old = list(store)?;
+    File::create_new(store.join(format!("{}.jnl", newest(store)? + 1)))?.sync_all()?;
+    sync_dir(store)?;
+
+    // A sync note counts in full only if no journal up to its own is left. So they go in order, durably.
+    for (_, path) in old {
+        fs::remove_file(path)?;
+        sync_dir(store)?;
+    }
+    Ok(())
 }
 
 /// Lists the journals with their numbers, the oldest first.

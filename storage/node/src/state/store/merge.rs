@@ -6,12 +6,12 @@
 //! merge once there are many.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use fjall::{AbstractTree as _, Keyspace, PersistMode};
+use fjall::{AbstractTree as _, Keyspace};
 use halfmoon_fold::key::Kind;
 
-use super::embedded::Embedded;
+use super::embedded::{CHECK_EVERY, Embedded};
 use crate::limits::{
     STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES,
 };
@@ -27,9 +27,6 @@ pub(super) struct GarbageCounter {
 /// A new value of at most this length counts as short. Longer ones bring the database closer to its next
 /// merge by themselves.
 const SHORT_MAX_BYTES: usize = 64;
-
-/// How often a merge checks whether the database has written its newest table, or whether readers have ended.
-const CHECK_EVERY: Duration = Duration::from_millis(10);
 
 /// The most checks whether the readers of old files have ended. The checks take at least a second in all.
 const READER_CHECKS_MAX: usize = 100;
@@ -111,12 +108,7 @@ pub(super) fn run(embedded: &Embedded, requests: Receiver<()>) {
 /// this must not take long.
 fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
     // Have the deletions that are still in memory written to a table.
-    keyspace.rotate_memtable()?;
-    while keyspace.tree.sealed_memtable_count() > 0 {
-        // This fails if the thread that writes the table has failed.
-        embedded.database.persist(PersistMode::Buffer)?;
-        std::thread::sleep(CHECK_EVERY);
-    }
+    embedded.flush(keyspace, || true)?;
 
     let version = keyspace.tree.current_version();
     let bytes: u64 = version.iter_levels().map(|level| level.size()).sum();
