@@ -202,7 +202,7 @@ fn outcome_text(invocation: &Invocation) -> &'static str {
     match end {
         Ok(_) => "had ended",
         Err(error) if error.code == ErrorCode::Cancelled => "cancelled",
-        Err(_) => "had ended with an error",
+        Err(_) => "has ended with an error",
     }
 }
 

@@ -77,7 +77,7 @@ pub(super) fn run(options: &Arguments, count: u32, common: &Common) -> anyhow::R
     if options.json {
         print(&serde_json::to_string(&results)?);
     } else {
-        show(&results);
+        show_verdict(&results);
     }
     Ok(exit_code(results.steady.is_exact() && results.all_at_once.is_exact()))
 }
@@ -88,6 +88,11 @@ async fn measure(
     common: &Common,
     state: &Path,
 ) -> anyhow::Result<Results> {
+    let say = |line: String| {
+        if !options.json {
+            print(&line);
+        }
+    };
     let start = || OwnCluster::start(state, SHAPE, &options.local.settings, common);
     let own = start()?;
     let gateways = own.gateways();
@@ -105,6 +110,7 @@ async fn measure(
     let began = Instant::now();
     make(&gateways, options.clients, sleepers.clone()).await?;
     let made_per_s = f64::from(count) / began.elapsed().as_secs_f64();
+    say(format!("{count} sleepers, made at {made_per_s:.0} a second"));
 
     let steady = batch(
         "steady",
@@ -115,7 +121,11 @@ async fn measure(
     make(&gateways, options.clients, steady.clone()).await?;
     sleep_until(steady.first + STEADY_STEP * STEADY_CALLS).await;
     let log_records = wait_until_left(&gateways, count.into()).await?.log.records;
-    let engine_mib = [base_mib, engine_mib(&own)];
+    let full_mib = engine_mib(&own);
+    say(format!("the log has {log_records} records"));
+    say(format!(
+        "memory of the largest engine: {base_mib} MiB without them, {full_mib} MiB with them"
+    ));
     own.supervisor.stop();
     // This holds the lock of the cluster's directory, too.
     drop(gateways);
@@ -125,6 +135,15 @@ async fn measure(
     gateways.invoke(&Request::invoke(&format!("{NAMESPACE}.tally"), "\"any\""), UP_WITHIN).await?;
     let (first_answer_s, measured_in_time) =
         (began.elapsed().as_secs_f64(), SystemTime::now() < sleepers.first);
+    say(format!("first answer {first_answer_s:.2} s after a new start"));
+
+    let so_far = woken(&gateways, &steady).await?;
+    say(format!(
+        "at {:.0} wakes a second: late by {:.1} ms (p50), {:.1} ms (p99)",
+        STEADY_STEP.as_secs_f64().recip(),
+        so_far.late_p50_ms,
+        so_far.late_p99_ms
+    ));
 
     sleep_until(sleepers.first).await;
     wait_until_left(&gateways, 0).await?;
@@ -134,7 +153,7 @@ async fn measure(
     Ok(Results {
         sleepers: count,
         made_per_s,
-        engine_mib,
+        engine_mib: [base_mib, full_mib],
         log_records,
         first_answer_s,
         steady,
@@ -249,28 +268,8 @@ impl Woken {
     }
 }
 
-fn show(results: &Results) {
-    let Results {
-        sleepers,
-        made_per_s,
-        engine_mib: [base, full],
-        log_records,
-        first_answer_s,
-        steady,
-        all_at_once,
-        ..
-    } = results;
-    print(&format!(
-        "{sleepers} sleepers, made at {made_per_s:.0} a second; the log has {log_records} records"
-    ));
-    print(&format!("memory of the largest engine: {base} MiB without them, {full} MiB with them"));
-    print(&format!("first answer {first_answer_s:.2} s after a new start"));
-    print(&format!(
-        "at {:.0} wakes a second: late by {:.1} ms (p50), {:.1} ms (p99)",
-        STEADY_STEP.as_secs_f64().recip(),
-        steady.late_p50_ms,
-        steady.late_p99_ms
-    ));
+fn show_verdict(results: &Results) {
+    let Results { sleepers, steady, all_at_once, .. } = results;
     print(&format!(
         "all due at once: {:.0} wakes a second",
         f64::from(*sleepers) * 1000.0 / all_at_once.late_max_ms
