@@ -3,9 +3,8 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 
-use crate::run::{announce, cargo, outside_package, succeeds, target};
+use crate::run::{cargo, succeeds, target};
 
 /// The programs that checks run with optimizations, as cargo arguments. They are built together. If each
 /// were built alone, most packages would get different features each time, and would be rebuilt.
@@ -66,34 +65,11 @@ pub(crate) fn faults() -> anyhow::Result<PathBuf> {
 /// Builds the programs with the profile `checks`, and with RDMA if this machine has its headers. Returns
 /// their folder.
 pub fn released() -> anyhow::Result<PathBuf> {
-    anyhow::ensure!(succeeds(add_release_arguments(&mut cargo()))?, "the programs do not build");
+    let mut command = cargo();
+    command.args(["build", "--quiet", "--profile=checks"]).args(RELEASED);
+    command.args(has_headers().then_some("--features=halfmoon-cli/rdma"));
+    anyhow::ensure!(succeeds(&mut command)?, "the programs do not build");
     Ok(target().join("checks"))
-}
-
-/// A build that runs in the background during other checks. It is killed when this is dropped.
-pub(crate) struct Background(Child);
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        // The build may have ended.
-        self.0.kill().ok();
-        self.0.wait().ok();
-    }
-}
-
-/// Starts the build of [`released`] at the lowest priority, so that it does not slow other checks down. A
-/// later call of [`released`] waits for this build to end.
-pub(crate) fn release_in_background() -> anyhow::Result<Background> {
-    let mut command = outside_package("nice");
-    command.arg("-n19").arg(cargo().get_program());
-    announce(add_release_arguments(&mut command));
-    Ok(Background(command.stdin(Stdio::null()).spawn()?))
-}
-
-/// Adds the arguments of the release build to a command that runs cargo.
-fn add_release_arguments(cargo: &mut Command) -> &mut Command {
-    cargo.args(["build", "--quiet", "--profile=checks"]).args(RELEASED);
-    cargo.args(has_headers().then_some("--features=halfmoon-cli/rdma"))
 }
 
 /// Whether this machine has the headers for a build with RDMA.

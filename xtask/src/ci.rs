@@ -2,11 +2,14 @@
 
 use std::process::Command;
 
-use crate::run::{self, Tally, cargo, succeeds};
+use crate::run::{self, Tally, cargo, side_by_side, succeeds};
 use crate::{build, cost, hosts, sim, test, tidy};
 
 /// How long the benchmark `endless` runs.
 const ENDLESS_MINUTES: &str = "3";
+
+/// The nice value of a process that runs only if no other one wants to.
+const LOWEST_PRIORITY: i32 = 19;
 
 /// The name of every test that plants bugs.
 const PLANTED: &str = "each_planted_bug_is_found";
@@ -20,20 +23,13 @@ pub(crate) struct Arguments {
 
 /// Runs everything, the quick checks first. Returns whether everything passed.
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    // The hosts and the optimized programs take minutes, so they are made in the background.
+    // The hosts take minutes, so they are made in the background.
     hosts::prepare_in_background();
-    let _build = build::release_in_background()?;
 
     let mut tally = Tally::default();
     tally.check("cargo fmt", || succeeds(cargo().args(["fmt", "--all", "--check"])))?;
     tally.stage("tidy", tidy::run)?;
-    tally.stage("ansible-lint", hosts::lint)?;
-    tally.check("clippy", clippy)?;
-    tally.check("documentation", documentation)?;
-    tally.add(test::run(&test::Arguments::default())?);
-    tally.check("halfmoon bench endless", endless)?;
-    tally.check("sim", sim::short)?;
-    tally.stage("cost", cost::run)?;
+    tally.add(side_by_side(tests, in_idle_time)?);
 
     tally.print_details();
     let skips_fail = arguments.no_skips && !tally.skipped.is_empty();
@@ -44,14 +40,37 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     Ok(tally.failed.is_empty() && !skips_fail)
 }
 
-fn clippy() -> anyhow::Result<bool> {
-    succeeds(cargo().args(["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]))
+fn tests() -> anyhow::Result<Tally> {
+    let mut tally = test::run(&test::Arguments::default())?;
+    tally.check("halfmoon bench endless", endless)?;
+    Ok(tally)
 }
 
-fn documentation() -> anyhow::Result<bool> {
+/// Runs the checks that only compute. They get the processors whenever the tests wait.
+fn in_idle_time() -> anyhow::Result<Tally> {
+    // On Linux, this holds only for this thread, and for the processes that it starts.
+    rustix::process::setpriority_process(None, LOWEST_PRIORITY)?;
+
+    let mut tally = Tally::default();
+    tally.stage("in idle time: clippy", || {
+        lint("clippy", &["--all-targets", "--", "-D", "warnings"])
+    })?;
+    tally.stage("in idle time: documentation", || lint("doc", &["--no-deps"]))?;
+    tally.stage("in idle time: ansible-lint", hosts::lint)?;
+    tally.check("in idle time: sim", sim::short)?;
+    tally.stage("in idle time: cost", cost::run)?;
+    Ok(tally)
+}
+
+/// Runs a command of cargo that must have no warning. Its messages are part of the result, so that they are
+/// not lost among those of the tests.
+fn lint(name: &str, options: &[&str]) -> anyhow::Result<Tally> {
     let mut command = cargo();
-    command.args(["doc", "--workspace", "--no-deps", "--quiet"]).env("RUSTDOCFLAGS", "-Dwarnings");
-    succeeds(&mut command)
+    command.args([name, "--workspace", "--quiet"]).args(options);
+    // Cargo locks its folder, and the builds of the tests must not wait for this one.
+    command.env("CARGO_TARGET_DIR", run::target().join("lints")).env("RUSTDOCFLAGS", "-Dwarnings");
+    run::announce(&command);
+    Ok(Tally::judged(name, run::must_run(&mut command)))
 }
 
 /// Runs the benchmark `endless` for a short time. It fails if disks or memory grow, if a call is lost or

@@ -111,6 +111,19 @@ pub fn main(command: impl FnOnce() -> anyhow::Result<bool>) -> ExitCode {
     }
 }
 
+/// Runs two series of checks at the same time. `second` gets a thread of its own.
+pub(crate) fn side_by_side(
+    first: impl FnOnce() -> anyhow::Result<Tally>,
+    second: impl FnOnce() -> anyhow::Result<Tally> + Send,
+) -> anyhow::Result<Tally> {
+    std::thread::scope(|scope| {
+        let second = scope.spawn(second);
+        let mut tally = first()?;
+        tally.add(second.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+        Ok(tally)
+    })
+}
+
 /// The folder of the workspace.
 pub fn root() -> &'static Path {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));

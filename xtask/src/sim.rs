@@ -10,13 +10,6 @@ use crate::run::{announce, cargo};
 /// The number of seeds in `ci`.
 const CI_SEEDS: u64 = 300;
 
-/// An environment variable that makes glibc map each large allocation separately, such as the ring of a lane.
-/// Such memory comes zeroed from the kernel, so glibc need not clear it. The unused part of a ring is then
-/// never touched.
-const MMAP_THRESHOLD_VARIABLE: &str = "MALLOC_MMAP_THRESHOLD_";
-/// The size from which an allocation counts as large.
-const MMAP_THRESHOLD_BYTES: &str = "131072";
-
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     /// How many seeds to run [default: 1 with --seed, otherwise 200]
@@ -83,7 +76,6 @@ fn mutants() -> anyhow::Result<bool> {
 pub(crate) fn short() -> anyhow::Result<bool> {
     let mut command = Command::new(build::released()?.join("halfmoon-sim"));
     command.args(["--seeds".to_owned(), CI_SEEDS.to_string(), "--jobs".to_owned(), "2".to_owned()]);
-    command.env(MMAP_THRESHOLD_VARIABLE, MMAP_THRESHOLD_BYTES);
     announce(&command);
     succeeds(&mut command)
 }
@@ -91,7 +83,7 @@ pub(crate) fn short() -> anyhow::Result<bool> {
 fn simulator(features: &[&str]) -> Command {
     let mut command = cargo();
     command.args(["run", "--release", "--quiet", "--package", "halfmoon-sim"]);
-    command.args(features).arg("--").env(MMAP_THRESHOLD_VARIABLE, MMAP_THRESHOLD_BYTES);
+    command.args(features).arg("--");
     command
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
-use crate::run::{Output, Tally, cargo, has, target, tee};
+use crate::run::{Output, Tally, cargo, has, side_by_side, target, tee};
 use crate::{build, faults, run};
 
 /// If a test finds that it cannot run here, it appends a line `name: why` to the file that this variable
@@ -55,28 +55,22 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     }
     if runs_all_layers {
         // A mount namespace that is made meanwhile would keep the volumes of this layer mounted.
-        tally.stage("power", || faults::layer("power"))?;
-        tally.add(faults_and_hosts()?);
+        tally.add(layers(&["power"])?);
+        // The playbooks run beside the layers that mostly wait.
+        tally.add(side_by_side(|| layers(&["chaos", "monitoring"]), || layers(&["hosts"]))?);
         // The emulated machine needs all processors.
-        tally.stage("rdma", || faults::layer("rdma"))?;
+        tally.add(layers(&["rdma"])?);
     }
     Ok(tally)
 }
 
-/// Runs the playbooks beside the layers that mostly wait.
-fn faults_and_hosts() -> anyhow::Result<Tally> {
-    std::thread::scope(|scope| {
-        let hosts = scope.spawn(|| {
-            let mut tally = Tally::default();
-            tally.stage("hosts, beside the two before", || faults::layer("hosts")).map(|()| tally)
-        });
-
-        let mut tally = Tally::default();
-        tally.stage("chaos", || faults::layer("chaos"))?;
-        tally.stage("monitoring", || faults::layer("monitoring"))?;
-        tally.add(hosts.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
-        Ok(tally)
-    })
+/// Runs layers of `tests/faults`, one after the other.
+fn layers(names: &[&'static str]) -> anyhow::Result<Tally> {
+    let mut tally = Tally::default();
+    for name in names {
+        tally.stage(name, || faults::layer(name))?;
+    }
+    Ok(tally)
 }
 
 fn packages(arguments: &Arguments) -> Vec<String> {
