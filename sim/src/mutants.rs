@@ -93,6 +93,8 @@ const ELSEWHERE: &[Rule] = &[
     // `engine/roots/src/journal/tests.rs`
     Rule::JournalOfLastAttempt,
     Rule::JournalLacksWrite,
+    // `engine/roots/src/sleepers/budgets.rs`
+    Rule::FailureRewarded,
     // `engine/node/src/tests/suspended.rs`
     Rule::HeirSuspends,
     Rule::RivalUnannounced,

@@ -210,6 +210,8 @@ rules! {
     ChildrenNotForgotten,
     /// A schedule starts a run while its last one is suspended.
     RunsOverlap,
+    /// A woken root earns tokens of its function's retry budget although it has failed again.
+    FailureRewarded,
     /// A failed root is suspended with the journal of its last attempt, although an earlier one got further.
     JournalOfLastAttempt,
     /// A failed root is suspended although a write is missing from its journal, and may have taken effect.

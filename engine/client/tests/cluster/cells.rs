@@ -6,6 +6,7 @@ use std::sync::Arc;
 use halfmoon_client::testing::World;
 use halfmoon_client::{Cell, LentMemory, StateError, Value};
 use halfmoon_transport::{HeapMemory, Memory, memory};
+use halfmoon_wire::broken::{self, Broken};
 
 use super::{bytes, key, rank};
 
@@ -53,6 +54,28 @@ fn a_deleted_cell_is_forgotten_only_once_every_member_has_the_tombstone() {
     world.until("the end of the tombstones", |world| (0..3).all(|node| is_gone(world, node)));
     world.rounds(100);
     assert!((0..3).all(|node| is_gone(&mut world, node)));
+}
+
+#[test]
+fn a_list_is_not_sure_of_a_key_whose_deletion_a_node_has_missed() {
+    let mut world = World::new();
+    world.ready();
+    world.node(0).store.cells.insert(key(), (rank(3), Some(b"deleted".to_vec())));
+    world.node(1).store.cells.insert(key(), (rank(4), None));
+    world.node(2).mute = true;
+
+    let (state, deadline) = (world.driver.state(), world.deadline(60_000));
+    let page = world.run(async move { state.cells_in("t", &b"a"[..]..b"z", deadline).await });
+    assert_eq!(page.unwrap().keys, [(b"k".to_vec(), false)].into());
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    broken::set(Some(Broken::ScanTrustsOneNode));
+    let test = a_list_is_not_sure_of_a_key_whose_deletion_a_node_has_missed;
+    let passed = std::panic::catch_unwind(test).is_ok();
+    broken::set(None);
+    assert!(!passed);
 }
 
 #[test]

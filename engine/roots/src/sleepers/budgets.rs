@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::{Due, Queue, State};
+use halfmoon_wire::{InstanceId, broken};
 
 /// The time in which a budget gets one token by itself, in ns.
 const TOKEN_EVERY_NS: u64 = 62_500_000;
@@ -63,7 +63,7 @@ impl Budgets {
     /// Notes that a root has finished, or was suspended in the state `asleep`.
     pub(super) fn note_end_of_run(&mut self, root: InstanceId, asleep: Option<State>) {
         if let Some(queue) = self.tried.remove(&root)
-            && asleep != Some(State::Retrying)
+            && (asleep != Some(State::Retrying) || broken!(FailureRewarded))
             && let Some(budget) = self.all.get_mut(&queue)
         {
             budget.tokens = (budget.tokens + REWARD).min(TOKENS_MAX);
@@ -74,6 +74,7 @@ impl Budgets {
 #[cfg(test)]
 mod tests {
     use halfmoon_wire::NodeId;
+    use halfmoon_wire::broken::Broken;
 
     use super::*;
 
@@ -104,5 +105,14 @@ mod tests {
         let recovering = ends.map(|asleep| round(&mut budgets, queue, 3 * SECOND_NS, asleep));
         assert_eq!(recovering, [16, 32, 64, 128, 256, 512, TOKENS_MAX, TOKENS_MAX]);
         assert!(!budgets.holds_back(queue) && budgets.tried.is_empty());
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        broken::set(Some(Broken::FailureRewarded));
+        let test = roots_that_keep_failing_are_woken_slowly_and_ever_faster_once_they_get_further;
+        let passed = std::panic::catch_unwind(test).is_ok();
+        broken::set(None);
+        assert!(!passed);
     }
 }
