@@ -21,7 +21,7 @@ const SESSIONS: &str = "endless_sessions";
 const WAKES: &str = "endless_wakes";
 
 /// The most pages that one call of `list_wakes` reads.
-const PAGES_MAX: usize = 50;
+const PAGES_MAX: usize = 4;
 
 /// The number of customers.
 pub(super) const CUSTOMERS: u64 = 16_384;
