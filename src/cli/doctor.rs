@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use halfmoon_cluster::paths;
+use halfmoon_cluster::settings::Transport;
 
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
@@ -22,4 +23,9 @@ pub(crate) struct Doctor {
     /// has it.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) listen: Option<IpAddr>,
+
+    /// The transport of the nodes. With `tcp`, no adapter is a problem.
+    #[arg(long, value_enum, ignore_case = true, default_value_t = Transport::Auto,
+        env = "HALFMOON_TRANSPORT")]
+    pub(crate) transport: Transport,
 }

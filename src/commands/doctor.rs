@@ -60,6 +60,14 @@ impl Finding {
         Self { check, grade: Grade::Problem, found: found.into(), change: Some(change.into()) }
     }
 
+    /// Makes a problem a note, unless it concerns something that nodes use.
+    fn if_used(self, is_used: bool) -> Self {
+        match self.grade {
+            Grade::Problem if !is_used => Self { grade: Grade::Note, ..self },
+            Grade::Ok | Grade::Note | Grade::Problem => self,
+        }
+    }
+
     fn lines(&self) -> Vec<String> {
         let grade = match self.grade {
             Grade::Ok => "ok",
@@ -75,9 +83,10 @@ impl Finding {
 pub(crate) fn run(options: &Doctor) -> anyhow::Result<ExitCode> {
     let files = Files::new(Path::new("/"));
     let devices = rdma::devices(&files);
-    let mut findings = rdma::findings(&devices, &rdma::library(), options.listen);
+    let (listen, transport) = (options.listen, options.transport);
+    let mut findings = rdma::findings(&devices, &rdma::library(), listen, transport);
     findings.extend(rdma::congestion(&files, &devices));
-    findings.extend(host::findings(&files, rdma::has_hardware(&devices)));
+    findings.extend(host::findings(&files, rdma::is_expected(&devices, transport)));
     findings.push(host::io_uring());
     let directory = existing_directory(Layout::new(options.data_dir.clone())?.root());
     findings.extend(disk::findings(&files, &directory));

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use halfmoon_cluster::settings::Transport;
+
 use super::Finding;
 use super::files::Files;
 
@@ -35,7 +37,7 @@ pub(super) struct Port {
     pub(super) device: String,
     number: String,
     driver: Option<String>,
-    pub(super) is_hardware: bool,
+    is_hardware: bool,
     state: String,
     rate: String,
     link_layer: String,
@@ -59,9 +61,13 @@ pub(super) fn library() -> OpenedDevices {
     halfmoon_rdma::devices()
 }
 
-/// Whether there is a hardware adapter. With `--transport auto`, lanes do not use software adapters.
-pub(super) fn has_hardware(ports: &[Port]) -> bool {
-    ports.iter().any(|port| port.is_hardware)
+/// Whether nodes with this transport are expected to use RDMA. With `auto`, they use no software adapter.
+pub(super) fn is_expected(ports: &[Port], transport: Transport) -> bool {
+    match transport {
+        Transport::Tcp => false,
+        Transport::Auto => ports.iter().any(|port| port.is_hardware && port.is_usable()),
+        Transport::Rdma => !ports.is_empty(),
+    }
 }
 
 /// Lists all ports of all adapters.
@@ -139,6 +145,16 @@ impl Port {
         self.interface.as_ref().map_or("INTERFACE", |interface| &interface.name)
     }
 
+    /// The state of the port. The kernel writes, for example, `4: ACTIVE`.
+    fn state(&self) -> &str {
+        self.state.split_once(": ").map_or(self.state.as_str(), |(_, name)| name)
+    }
+
+    /// Whether lanes can go over this port.
+    fn is_usable(&self) -> bool {
+        self.link_layer == "Ethernet" && self.state() == "ACTIVE" && !self.addresses.is_empty()
+    }
+
     fn finding(&self) -> Finding {
         let kind = if self.is_hardware { "hardware" } else { "software" };
         let driver = self.driver.as_deref().unwrap_or("driver unknown");
@@ -149,8 +165,7 @@ impl Port {
             return Finding::note("rdma device", found, "use an adapter in Ethernet mode");
         }
 
-        // The kernel writes, for example, `4: ACTIVE`.
-        let state = self.state.split_once(": ").map_or(self.state.as_str(), |(_, name)| name);
+        let state = self.state();
         if state != "ACTIVE" {
             let change = format!("ip link set {interface} up; then look at cable and switch");
             return self.fault(format!("{port} is {state}"), change);
@@ -203,18 +218,29 @@ pub(super) fn findings(
     ports: &[Port],
     opened: &OpenedDevices,
     listen: Option<IpAddr>,
+    transport: Transport,
 ) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = ports.iter().map(Port::finding).collect();
+    // Adapters often have a second port without a cable.
+    let is_used = |port: &Port| match listen {
+        _ if transport == Transport::Tcp => false,
+        Some(address) => port.addresses.contains(&address),
+        None => port.is_usable() || !ports.iter().any(Port::is_usable),
+    };
+    let is_expected = is_expected(ports, transport);
+
+    let mut findings: Vec<Finding> =
+        ports.iter().map(|port| port.finding().if_used(is_used(port))).collect();
     if ports.is_empty() {
         let change = "nothing, or load the adapter's driver; `rdma link` shows what there is";
         findings.push(Finding::note("rdma device", "none: lanes go over TCP", change));
     }
 
-    findings.push(library_finding(ports, opened));
-    findings.extend(ports.iter().filter_map(Port::mtu_finding));
+    findings.push(library_finding(ports, opened).if_used(is_expected));
+    findings
+        .extend(ports.iter().filter_map(|port| Some(port.mtu_finding()?.if_used(is_used(port)))));
     findings.extend(ports.iter().filter_map(write_order));
     if let Some(address) = listen {
-        findings.push(listen_finding(ports, address));
+        findings.push(listen_finding(ports, address).if_used(is_expected));
     }
     findings
 }
@@ -234,7 +260,8 @@ fn listen_finding(ports: &[Port], listen: IpAddr) -> Finding {
 fn library_finding(ports: &[Port], opened: &OpenedDevices) -> Finding {
     match opened {
         Ok(names) => {
-            let devices = ports.iter().map(|port| port.device.as_str());
+            let usable = ports.iter().filter(|port| port.is_usable());
+            let devices = usable.map(|port| port.device.as_str());
             let missing: Vec<&str> =
                 devices.filter(|device| !names.iter().any(|name| name == device)).collect();
             if missing.is_empty() {
@@ -246,7 +273,7 @@ fn library_finding(ports: &[Port], opened: &OpenedDevices) -> Finding {
                           writable for the user that runs nodes";
             Finding::problem("rdma library", found, change)
         }
-        Err(why) if has_hardware(ports) => {
+        Err(why) if !ports.is_empty() => {
             let change =
                 "cargo build --release --features rdma; apt install libibverbs1 ibverbs-providers";
             Finding::problem("rdma library", why.as_str(), change)

@@ -48,7 +48,7 @@ fn grades(findings: &[Finding], check: &str) -> Vec<Grade> {
 fn a_hardware_adapter_is_described_with_its_usable_address_and_packet_size() {
     let (_root, files) = machine(&MLX5);
     let ports = devices(&files);
-    let found = findings(&ports, &opened(&["mlx5_0"]), Some([10, 9, 0, 1].into()));
+    let found = findings(&ports, &opened(&["mlx5_0"]), Some([10, 9, 0, 1].into()), Transport::Auto);
     assert_eq!(grades(&found, "rdma device"), [Grade::Ok]);
     assert!(found[0].found.ends_with("on ens1f0np0: RoCE v2 at 10.9.0.1"), "{}", found[0].found);
     assert_eq!(grades(&found, "rdma library"), [Grade::Ok]);
@@ -64,10 +64,10 @@ fn a_hardware_adapter_is_described_with_its_usable_address_and_packet_size() {
 fn a_listen_address_without_adapter_and_a_library_without_devices_are_problems() {
     let (_root, files) = machine(&MLX5);
     let ports = devices(&files);
-    let found = findings(&ports, &opened(&[]), Some([127, 0, 0, 1].into()));
+    let found = findings(&ports, &opened(&[]), Some([127, 0, 0, 1].into()), Transport::Auto);
     assert_eq!(grades(&found, "rdma library"), [Grade::Problem]);
     assert_eq!(grades(&found, "listen"), [Grade::Problem]);
-    let found = findings(&ports, &Err("this build has no RDMA".to_owned()), None);
+    let found = findings(&ports, &Err("this build has no RDMA".to_owned()), None, Transport::Auto);
     assert_eq!(grades(&found, "rdma library"), [Grade::Problem]);
 }
 
@@ -75,8 +75,8 @@ fn a_listen_address_without_adapter_and_a_library_without_devices_are_problems()
 fn a_software_adapter_causes_no_problems() {
     let (_root, files) = machine(&RXE);
     let ports = devices(&files);
-    assert!(!has_hardware(&ports));
-    let found = findings(&ports, &Err("this build has no RDMA".to_owned()), None);
+    assert!(!is_expected(&ports, Transport::Auto));
+    let found = findings(&ports, &Err("this build has no RDMA".to_owned()), None, Transport::Auto);
     assert_eq!(grades(&found, "rdma device"), [Grade::Note]);
     assert_eq!(grades(&found, "rdma library"), [Grade::Note]);
     assert_eq!(grades(&found, "mtu"), [Grade::Ok]);
@@ -94,16 +94,46 @@ fn the_finding_says_if_a_port_is_down_uses_infiniband_or_has_no_address() {
         let (root, files) = machine(&MLX5);
         let ports = root.path().join("sys/class/infiniband/mlx5_0/ports/1");
         std::fs::write(ports.join(file), content).unwrap();
-        let found = findings(&devices(&files), &opened(&["mlx5_0"]), None);
+        let found = findings(&devices(&files), &opened(&["mlx5_0"]), None, Transport::Auto);
         assert_eq!(grades(&found, "rdma device"), [grade], "{file}");
         assert!(found[0].found.contains(expected), "{}", found[0].found);
     }
 }
 
 #[test]
+fn ports_that_nodes_do_not_use_are_no_problem() {
+    let problems = |files: &[(&str, &str)], listen: [u8; 4], transport| {
+        let (_root, files) = machine(files);
+        let found =
+            findings(&devices(&files), &opened(&["mlx5_0"]), Some(listen.into()), transport);
+        found.iter().filter(|found| found.grade == Grade::Problem).count()
+    };
+    let other = |link_layer, state| {
+        [
+            ("sys/class/infiniband/other/device/vendor", "0x15b3\n"),
+            ("sys/class/infiniband/other/ports/1/link_layer", link_layer),
+            ("sys/class/infiniband/other/ports/1/state", state),
+        ]
+    };
+
+    let (unplugged, infiniband, efa) = (
+        other("Ethernet", "1: DOWN"),
+        other("InfiniBand", "4: ACTIVE"),
+        other("Unknown", "4: ACTIVE"),
+    );
+    for other in [unplugged, infiniband, efa] {
+        assert_eq!(problems(&other, [10, 9, 0, 1], Transport::Auto), 0, "{other:?}");
+        assert_eq!(problems(&other, [10, 9, 0, 1], Transport::Rdma), 1, "{other:?}");
+        assert_eq!(problems(&[&MLX5[..], &other].concat(), [10, 9, 0, 1], Transport::Rdma), 0);
+    }
+    assert_eq!(problems(&MLX5, [10, 0, 0, 1], Transport::Auto), 1);
+    assert_eq!(problems(&MLX5, [10, 0, 0, 1], Transport::Tcp), 0);
+}
+
+#[test]
 fn missing_devices_and_garbled_files_still_give_findings() {
     let (_root, files) = machine(&[]);
-    let found = findings(&devices(&files), &opened(&[]), None);
+    let found = findings(&devices(&files), &opened(&[]), None, Transport::Auto);
     assert_eq!(grades(&found, "rdma device"), [Grade::Note]);
 
     let broken: Vec<(&str, &str)> =
@@ -111,7 +141,7 @@ fn missing_devices_and_garbled_files_still_give_findings() {
     let (_root, files) = machine(&broken);
     let ports = devices(&files);
     assert_eq!(ports.len(), 1);
-    assert!(!findings(&ports, &opened(&[]), None).is_empty());
+    assert!(!findings(&ports, &opened(&[]), None, Transport::Auto).is_empty());
     assert_eq!(congestion(&files, &ports).len(), 1);
 }
 
