@@ -22,10 +22,14 @@ const RELEASED: &[&str] = &[
 pub(crate) const PROGRAM_UNDER_TEST: &str = "PROGRAM_UNDER_TEST";
 
 /// The headers for a build with RDMA, and their packages.
-pub const HEADERS: &[(&str, &str)] = &[
+const HEADERS: &[(&str, &str)] = &[
     ("/usr/include/infiniband/verbs.h", "libibverbs-dev"),
     ("/usr/include/rdma/rdma_cma.h", "librdmacm-dev"),
 ];
+
+/// The newest libclang with which `rdma-sys` builds. Its `bindgen` cannot name the anonymous unions of later
+/// ones.
+const LIBCLANG_MAX: u32 = 15;
 
 /// Builds `halfmoon` with optimizations, and returns its path.
 pub fn program() -> anyhow::Result<PathBuf> {
@@ -62,17 +66,37 @@ pub(crate) fn faults() -> anyhow::Result<PathBuf> {
     Ok(target().join("debug/halfmoon-faults"))
 }
 
-/// Builds the programs with the profile `checks`, and with RDMA if this machine has its headers. Returns
+/// Builds the programs with the profile `checks`, and with RDMA if this machine can do that. Returns
 /// their folder.
 pub fn released() -> anyhow::Result<PathBuf> {
     let mut command = cargo();
     command.args(["build", "--quiet", "--profile=checks"]).args(RELEASED);
-    command.args(has_headers().then_some("--features=halfmoon-cli/rdma"));
+    command.args(lack_for_rdma().is_none().then_some("--features=halfmoon-cli/rdma"));
     anyhow::ensure!(succeeds(&mut command)?, "the programs do not build");
     Ok(target().join("checks"))
 }
 
-/// Whether this machine has the headers for a build with RDMA.
-fn has_headers() -> bool {
-    HEADERS.iter().all(|(file, _)| Path::new(file).exists())
+/// Says what this machine lacks for a build with RDMA.
+#[must_use]
+pub fn lack_for_rdma() -> Option<String> {
+    if let Some((file, package)) = HEADERS.iter().find(|(file, _)| !Path::new(file).exists()) {
+        return Some(format!("{file} is missing (package {package})"));
+    }
+    if std::env::var_os("LIBCLANG_PATH").is_some() {
+        return None;
+    }
+
+    // Without that variable, the build takes the newest libclang.
+    let folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
+    let with_library = folders.filter(|folder| folder.path().join("lib/libclang.so.1").exists());
+    let version =
+        |folder: fs::DirEntry| folder.file_name().to_str()?.strip_prefix("llvm-")?.parse().ok();
+    match with_library.filter_map(version).max() {
+        None => Some("libclang is missing (package libclang-dev)".to_owned()),
+        Some(..=LIBCLANG_MAX) => None,
+        Some(newest) => Some(format!(
+            "rdma-sys needs libclang {LIBCLANG_MAX} or older, as in Debian 12, and not {newest} \
+             (LIBCLANG_PATH names another one)"
+        )),
+    }
 }

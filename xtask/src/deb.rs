@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::Context as _;
 
-use crate::build::HEADERS;
+use crate::build::lack_for_rdma;
 use crate::run::{cargo, has, must_run, root, succeeds, target};
 
 /// Programs that are needed, and the packages that have them on Debian.
@@ -27,24 +27,41 @@ pub(crate) struct Arguments {
     /// commit, or the present time if something is not committed]
     #[arg(long)]
     version: Option<String>,
+    /// Build a program that has only TCP. That needs no headers, and no libclang
+    #[arg(long)]
+    without_rdma: bool,
+    /// Build nothing, and make only the package `halfmoon`, with this program
+    #[arg(long, conflicts_with = "without_rdma")]
+    program: Option<PathBuf>,
 }
 
 /// Builds the programs and packs them. Prints the names of the packages.
 pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
-    if let Some((what, package)) = missing() {
-        anyhow::bail!("{what} is missing (package {package})");
+    if let Some((program, package)) = PROGRAMS.iter().find(|(program, _)| !has(program)) {
+        anyhow::bail!("{program} is missing (package {package})");
     }
 
+    let version = arguments.version.clone().map_or_else(version_of_source, Ok)?;
+    let folder = target().join("deb");
+    if let Some(program) = &arguments.program {
+        let program = fs::canonicalize(program).with_context(|| program.display().to_string())?;
+        println!("{}", Packages::new(&folder, version)?.pack_program(&program)?.display());
+        return Ok(true);
+    }
+
+    if let Some(lack) = lack_for_rdma().filter(|_| !arguments.without_rdma) {
+        anyhow::bail!("{lack}; --without-rdma makes packages without it");
+    }
     let mut build = cargo();
     build.args(["build", "--profile=dist", "--quiet", "--package", "halfmoon-cli"]);
-    build.args(["--package", "halfmoon-c", "--features", "halfmoon-cli/rdma"]);
+    build.args(["--package", "halfmoon-c"]);
+    build.args((!arguments.without_rdma).then_some("--features=halfmoon-cli/rdma"));
     if !succeeds(&mut build)? {
         return Ok(false);
     }
 
     let built = target().join("dist");
-    let version = arguments.version.clone().map_or_else(version_of_source, Ok)?;
-    let packages = Packages::new(&target().join("deb"), version)?;
+    let packages = Packages::new(&folder, version)?;
     let program = packages.pack_program(&built.join("halfmoon"))?;
     let library = packages.pack_library(&built.join("libhalfmoon_c.a"))?;
     let archive = packages.pack_archive()?;
@@ -52,12 +69,6 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
         println!("{}", file.display());
     }
     Ok(true)
-}
-
-/// A program or header that this machine lacks, and the package that has it.
-fn missing() -> Option<(&'static str, &'static str)> {
-    let program = PROGRAMS.iter().find(|(program, _)| !has(program));
-    program.or_else(|| HEADERS.iter().find(|(file, _)| !Path::new(file).exists())).copied()
 }
 
 /// Makes packages of one version.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use crate::build::HEADERS;
+use crate::build::lack_for_rdma;
 use crate::run::{Tally, cargo, has, target};
 pub(crate) use cluster::program;
 pub(crate) use image::Image;
@@ -126,9 +126,10 @@ fn with_machine(
 /// Returns a message that names the first program or file that this machine lacks, and its package.
 pub(crate) fn missing() -> Option<String> {
     let program = PROGRAMS.iter().find(|(program, _)| !has(program));
-    let mut files = FILES.iter().chain(HEADERS);
-    let missing = program.or_else(|| files.find(|(file, _)| !Path::new(file).exists()));
-    missing.map(|(name, package)| format!("{name} is missing (package {package})"))
+    let missing = program.or_else(|| FILES.iter().find(|(file, _)| !Path::new(file).exists()));
+    missing
+        .map(|(name, package)| format!("{name} is missing (package {package})"))
+        .or_else(lack_for_rdma)
 }
 
 /// Builds the tests of the transport with verbs. Returns their programs.
