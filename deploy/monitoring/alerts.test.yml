@@ -312,3 +312,16 @@ tests:
           - { labels: 'ALERTS{alertname="HalfmoonCertificateExpires",alertstate="firing",severity="warning",instance="e1",job="halfmoon"}', value: 1 }
           - { labels: 'ALERTS{alertname="HalfmoonCertificateExpires",alertstate="firing",severity="warning",instance="e2",job="halfmoon"}', value: 1 }
           - { labels: 'ALERTS{alertname="HalfmoonCertificateExpires",alertstate="firing",severity="critical",instance="e2",job="halfmoon"}', value: 1 }
+
+  - name: the newest backup becomes two days old, and another cluster has never had one
+    interval: 15s
+    input_series:
+      # The clock of a test begins at 0.
+      - { series: 'halfmoon_backup_timestamp_seconds{job="halfmoon",cluster="a",instance="q1"}', values: '-172500x100' }
+      - { series: 'halfmoon_backup_timestamp_seconds{job="halfmoon",cluster="b",instance="q2"}', values: '0x100' }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 4m }
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 6m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="HalfmoonBackupOld",alertstate="firing",severity="warning",cluster="a"}', value: 1 }

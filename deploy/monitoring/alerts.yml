@@ -224,3 +224,11 @@ groups:
         annotations:
           summary: The certificate of the node at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           help: docs/operating/alerts.md#halfmooncertificateexpires
+
+      - alert: HalfmoonBackupOld
+        # The metric is 0 in a cluster that has never had a backup.
+        expr: time() - max by (cluster) (halfmoon_backup_timestamp_seconds != 0) > 2 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: The newest backup is {{ $value | humanizeDuration }} old.
+          help: docs/operating/alerts.md#halfmoonbackupold

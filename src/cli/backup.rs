@@ -22,6 +22,12 @@ pub(crate) struct Backup {
     #[arg(long)]
     pub(crate) check: bool,
 
+    /// Once the backup is whole, delete the oldest backups of the cluster in TARGET, so that this many are
+    /// left. A backup that was renamed does not count, and stays.
+    #[arg(long, value_name = "COUNT", conflicts_with = "check",
+        value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) keep: Option<u32>,
+
     /// The most MiB per second to read from the cluster.
     #[arg(long, default_value_t = 64, value_name = "MIB",
         value_parser = clap::value_parser!(u32).range(1..))]

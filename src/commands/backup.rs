@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use halfmoon_backup::save::{Progress, save};
 use halfmoon_backup::{Manifest, Target, check, utc};
 use halfmoon_cluster::output::complain;
@@ -42,6 +43,12 @@ pub(crate) fn run(options: &cli::Backup) -> anyhow::Result<ExitCode> {
         print(&format!("{place} {what}: {}", describe(manifest)));
     }
 
+    if let Some(keep) = options.keep {
+        let deleted = target.prune(&backup, keep as usize);
+        for place in deleted.context("the backup is whole, but old ones are not all deleted")? {
+            lines.print(&format!("{place} is deleted"));
+        }
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -262,7 +262,14 @@ fn serve(mut stream: TcpStream, objects: &Objects) -> std::io::Result<()> {
                 objects.insert(path.to_owned(), body);
                 ("200 OK", Vec::new())
             }
-            (_, true) => ("200 OK", list_directories(&objects, path, query).into_bytes()),
+            ("POST", _) if query.starts_with("delete") => {
+                let body = text(&body);
+                let key = body.split_once("<Key>").unwrap().1.split_once("</Key>").unwrap().0;
+                objects.remove(&format!("{path}/{key}"));
+                let deleted = format!("<Deleted><Key>{key}</Key></Deleted>");
+                ("200 OK", format!("<DeleteResult>{deleted}</DeleteResult>").into_bytes())
+            }
+            (_, true) => ("200 OK", list(&objects, path, query).into_bytes()),
             _ => match objects.get(path) {
                 Some(object) => ("200 OK", object.clone()),
                 None => ("404 Not Found", b"<Error><Code>NoSuchKey</Code></Error>".to_vec()),
@@ -275,15 +282,20 @@ fn serve(mut stream: TcpStream, objects: &Objects) -> std::io::Result<()> {
     }
 }
 
-/// The answer to a request for the directories below a prefix.
-fn list_directories(objects: &BTreeMap<String, Vec<u8>>, bucket: &str, query: &str) -> String {
+/// The answer to a request for the directories and objects directly below a prefix.
+fn list(objects: &BTreeMap<String, Vec<u8>>, bucket: &str, query: &str) -> String {
     let prefix = query.split('&').find_map(|part| part.strip_prefix("prefix=")).unwrap_or("");
     let prefix = prefix.replace("%2F", "/");
     let root = format!("{}/{prefix}", bucket.trim_end_matches('/'));
-    let below = objects.keys().filter_map(|key| key.strip_prefix(&root)?.split_once('/'));
-    let directories: BTreeSet<&str> = below.map(|(directory, _)| directory).collect();
+    let below = objects.keys().filter_map(|key| key.strip_prefix(&root));
+    let directories: BTreeSet<&str> =
+        below.clone().filter_map(|name| Some(name.split_once('/')?.0)).collect();
 
     let mut list = String::new();
+    for name in below.filter(|name| !name.contains('/')) {
+        let more = "<Size>1</Size><LastModified>1970-01-01T00:00:00Z</LastModified>";
+        list += &format!("<Contents><Key>{prefix}{name}</Key>{more}</Contents>");
+    }
     for directory in directories {
         list += &format!("<CommonPrefixes><Prefix>{prefix}{directory}/</Prefix></CommonPrefixes>");
     }
@@ -320,10 +332,12 @@ fn a_backup_can_be_in_a_bucket() {
     let dev = Dev::start_with(&data, &SMALL_SEGMENTS);
     dev.deploy(&example("each_kind"));
     let (target, data) = ("s3://bucket/halfmoon/prod", data.to_str().unwrap());
-    for stage in ["first", "second"] {
+    for stage in ["pruned", "first", "second"] {
         block_on(store(&dev, stage, |count| count == 3));
-        let message = expect_success(&with_bucket(&["backup", target, "--data-dir", data]));
+        let arguments = ["backup", target, "--data-dir", data, "--keep", "2"];
+        let message = expect_success(&with_bucket(&arguments));
         assert!(message.contains("is whole") && message.contains(target), "{message}");
+        assert_eq!(message.contains("is deleted"), stage == "second", "{message}");
     }
     assert!(dev.stop());
 
@@ -334,6 +348,7 @@ fn a_backup_can_be_in_a_bucket() {
     // Both backups are renamed. The name of the newer one sorts first, and has characters that keys avoid.
     let mut stored = objects.lock().unwrap();
     let directory = |key: &String| key.rsplit_once('/').unwrap().0.to_owned();
+    assert_eq!(stored.keys().map(directory).collect::<BTreeSet<_>>().len(), 2);
     let newer = stored.keys().map(directory).max().unwrap();
     for (key, object) in std::mem::take(&mut *stored) {
         let name = if directory(&key) == newer { "0~new" } else { "old" };

@@ -1,5 +1,6 @@
 //! What a node tells about itself: log lines, metrics and traces.
 
+pub(crate) mod backup;
 pub mod lanes;
 pub mod logging;
 pub(crate) mod monitor;

@@ -120,6 +120,19 @@ impl Bucket {
         })
     }
 
+    /// Lists the objects directly below a prefix.
+    pub(crate) fn objects(&self, at: &Path, on_retry: OnRetry<'_>) -> Result<Vec<Path>, Failure> {
+        self.ask(on_retry, async || {
+            let objects = self.store.list_with_delimiter(Some(at)).await?.objects;
+            Ok(objects.into_iter().map(|object| object.location).collect())
+        })
+    }
+
+    /// Deletes an object, if it is there.
+    pub(crate) fn delete(&self, at: &Path, on_retry: OnRetry<'_>) -> Result<(), Failure> {
+        self.ask(on_retry, async || self.store.delete(at).await)
+    }
+
     /// Sends a request until it succeeds, its failure is not a temporary one, or it has failed for too long.
     /// That time counts from the first failure, because a slow line may have taken long before it.
     fn ask<T>(

@@ -18,12 +18,12 @@ const LOST_AND_FOUND: &str = "lost+found";
 
 /// The subdirectories of a place.
 #[derive(Default)]
-struct Contents {
+pub(crate) struct Contents {
     /// The backups that have a manifest.
-    whole: Vec<Backup>,
+    pub(crate) whole: Vec<Backup>,
     /// The other subdirectories. Each has the error with which its manifest was read, or `None` if it has no
     /// manifest.
-    others: Vec<(Target, Option<BackupError>)>,
+    pub(crate) others: Vec<(Target, Option<BackupError>)>,
 }
 
 impl Target {
@@ -76,7 +76,7 @@ impl Target {
     }
 
     /// Reads the manifests of all subdirectories.
-    fn contents(&self) -> Result<Contents, BackupError> {
+    pub(crate) fn contents(&self) -> Result<Contents, BackupError> {
         let mut contents = Contents::default();
         for directories in self.subdirectories()?.chunks(MANIFESTS_AT_ONCE) {
             for (target, manifest) in directories.iter().cloned().zip(manifests(directories)) {
@@ -174,7 +174,7 @@ fn manifests(directories: &[Target]) -> Vec<Result<Option<Manifest>, BackupError
 
 /// The key by which newer backups come later. The time in a log never goes back, even if clocks do. It may
 /// stand still, and then the position decides.
-const fn age(backup: &Backup) -> (u64, u64) {
+pub(crate) const fn age(backup: &Backup) -> (u64, u64) {
     (backup.manifest.cut_ns, backup.manifest.cut)
 }
 

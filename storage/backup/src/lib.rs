@@ -18,6 +18,7 @@ pub mod limits;
 mod manifest;
 mod nodes;
 mod parts;
+mod prune;
 pub mod restore;
 pub mod save;
 mod target;

@@ -62,3 +62,5 @@ pub const ROLE_RETRY_MAX: Duration = Duration::from_secs(3);
 pub const STORE_PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The longest such pause.
 pub const STORE_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// When old backups are deleted, an interrupted one stays until it is this much older than the newest one.
+pub const INTERRUPTED_KEPT: Duration = Duration::from_secs(7 * 86_400);

@@ -9,7 +9,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use halfmoon_meta::{ClusterInfo, MetaStore, cluster, nodes as meta_nodes};
+use halfmoon_meta::{ClusterInfo, MetaStore, backups, cluster, nodes as meta_nodes};
 use halfmoon_storage::MergedViews;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::limits::MESSAGE_MAX_BYTES;
@@ -114,6 +114,9 @@ pub fn save(
             Err(error) => return Err(error),
             Ok(manifest) => {
                 target.write(crate::manifest::NAME, manifest.to_bytes())?;
+                if let Err(error) = backups::note(meta, now.as_secs()) {
+                    target.warn(&format!("the cluster's metrics do not show this backup: {error}"));
+                }
                 return Ok(Backup { manifest, target });
             }
         }

@@ -210,6 +210,40 @@ impl Target {
         Ok(found)
     }
 
+    /// Lists the names of the files. For a directory of the file system, subdirectories are among them.
+    pub(crate) fn files(&self) -> Result<Vec<String>, BackupError> {
+        match &self.place {
+            Place::Directory(path) => {
+                let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+                let names = fs::read_dir(path)
+                    .and_then(|entries| entries.map(|entry| entry.map(name)).collect());
+                names.map_err(|error| self.io_error("list", "", &error))
+            }
+            Place::Bucket { bucket, key, .. } => {
+                let keys = self.ask("list", "", |on_retry| bucket.objects(key, on_retry))?;
+                Ok(keys.iter().filter_map(Key::filename).map(str::to_owned).collect())
+            }
+        }
+    }
+
+    /// Deletes a file, durably.
+    pub(crate) fn delete(&self, name: &str) -> Result<(), BackupError> {
+        match &self.place {
+            Place::Directory(path) => fs::remove_file(path.join(name))
+                .and_then(|()| File::open(path)?.sync_all())
+                .map_err(|error| self.io_error("delete", name, &error)),
+            Place::Bucket { bucket, key, .. } => self
+                .ask("delete", name, |on_retry| bucket.delete(&key.clone().join(name), on_retry)),
+        }
+    }
+
+    /// Deletes this directory, unless it has files. In a bucket, a directory goes with its last file.
+    pub(crate) fn delete_if_empty(&self) {
+        if let Some(path) = self.path() {
+            fs::remove_dir(path).ok();
+        }
+    }
+
     /// Makes a request to a bucket, which carries out an action on a file.
     fn ask<T>(
         &self,

@@ -13,6 +13,7 @@
 //!
 //! | module | key | value |
 //! |---|---|---|
+//! | [`backups`] | `backup` | when the newest backup began |
 //! | [`cluster`] | `cluster` | [`ClusterInfo`]: identity, durability, members, last epoch |
 //! | [`disks`] | `disks/<node>` | the directory that a storage node has served from |
 //! | [`nodes`] | `incarnations/<node>` | the last incarnation that was given out for the node |
@@ -26,6 +27,7 @@ use std::net::{IpAddr, ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
+pub mod backups;
 pub mod cluster;
 pub mod disks;
 mod error;

@@ -24,6 +24,7 @@ use crate::node::watched_store::WatchedStore;
 use crate::node::{certificate, child_messages, exposure, notify, reach, stop, version};
 use crate::output::{complain, print};
 use crate::private;
+use crate::telemetry::backup::BackupMetric;
 use crate::telemetry::lanes::{self, LanesFile};
 use crate::telemetry::logging;
 use crate::telemetry::monitor::{self, Monitor};
@@ -313,6 +314,7 @@ fn run_sequencer(
     meta: Arc<dyn MetaStore>,
     stop: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
+    let backup = options.http.map(|_| BackupMetric::start(Arc::clone(&meta))).transpose()?;
     let listen = options.listen.to_string();
     let mut config = halfmoon_sequencer::Config::new(meta, options.node, listen);
     options.settings.set_up_sequencer(&mut config);
@@ -322,8 +324,10 @@ fn run_sequencer(
     config.traffic = options.health.traffic();
 
     let (metrics, members) = (Arc::clone(&config.metrics), Arc::clone(&config.members));
-    let _monitor =
-        resources.serve(options, move || metrics.to_prometheus() + &members.to_prometheus())?;
+    let _monitor = resources.serve(options, move || {
+        let backup = backup.as_ref().map(BackupMetric::to_prometheus).unwrap_or_default();
+        metrics.to_prometheus() + &members.to_prometheus() + &backup
+    })?;
     Ok(halfmoon_sequencer::run(config, stop)?)
 }
 

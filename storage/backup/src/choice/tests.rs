@@ -188,3 +188,31 @@ fn a_backup_does_not_hide_a_newer_one_inside_it() {
     place.add(&at(30), 30);
     assert!(place.error().contains(&at(30)));
 }
+
+#[test]
+fn only_the_oldest_backups_of_the_cluster_are_pruned_and_only_their_own_files() {
+    const DAY: u64 = 86_400;
+    let place = Place::new();
+    place.add("before-upgrade", 1);
+    place.add_of("another", &at(2), 2, 2);
+    fs::write(place.add(&at(3), 3).join("notes"), "mine").unwrap();
+    fs::write(place.add(&at(4), 4).join(manifest::NAME), "damaged").unwrap();
+    place.add(&at(5), 5);
+    // The clock of the machine that made this backup was ahead.
+    place.add(&at(99 * DAY), 6);
+    for interrupted in [7, 9 * DAY] {
+        fs::remove_file(place.add(&at(interrupted), interrupted).join(manifest::NAME)).unwrap();
+    }
+    place.add(&at(8), 8);
+    place.add(&at(10 * DAY), 10 * DAY);
+
+    let new = place.target.below(&at(10 * DAY)).newest().unwrap();
+    let address = |second| place.target.described(&at(second));
+    assert_eq!(place.target.prune(&new, 2).unwrap(), [3, 5, 99 * DAY, 7].map(address));
+    assert_eq!(place.target.prune(&new, 1).unwrap(), [address(8)]);
+
+    let left: Vec<_> = place.target.subdirectories().unwrap().iter().map(Target::name).collect();
+    assert_eq!(left[..5], [2, 3, 4, 9 * DAY, 10 * DAY].map(at));
+    assert_eq!(left[5..], ["before-upgrade"]);
+    assert_eq!(place.target.below(&at(3)).files().unwrap(), ["notes"]);
+}
