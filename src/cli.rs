@@ -150,7 +150,8 @@ impl Command {
     pub(crate) fn is_on_one_machine(&self) -> bool {
         let is_demo = matches!(self, Self::Demo(demo) if demo.cluster.is_none());
         let is_child = matches!(self, Self::Run(run) if run.one_machine);
-        is_demo || is_child || matches!(self, Self::Dev(_) | Self::Bench(_))
+        let is_bench = matches!(self, Self::Bench(bench) if !bench.uses_running_cluster());
+        is_demo || is_child || is_bench || matches!(self, Self::Dev(_))
     }
 
     /// The options that name the cluster, for the commands that work on its metadata store directly.

@@ -2,15 +2,18 @@
 
 use std::fmt::Debug;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::Args;
+use halfmoon_cluster::Cluster;
 use halfmoon_cluster::options::Common;
 use halfmoon_cluster::settings::NodeSettings;
 
 use crate::benchmark::{Benchmark, Results};
-use crate::calls::FunctionBenchmark;
+use crate::calls::{FunctionBenchmark, Running};
+use crate::report::page::Provenance;
 use crate::report::{Report, local_provenance, publish, say};
 use crate::{failover, functions, log, ops, overhead, peers, recovery, scale, switching, travel};
 
@@ -26,11 +29,22 @@ pub struct Arguments {
     report: Report,
 
     #[command(flatten)]
+    pub(crate) running: Running,
+
+    #[command(flatten)]
     settings: NodeSettings,
 }
 
+/// A cluster that runs already, if one is to be measured.
+type Given = Option<Arc<dyn Cluster>>;
+
 /// Runs a benchmark with its own options, and with the settings of `bench all`.
-type Run = fn(&[&str], &Arguments, &Common) -> anyhow::Result<Results>;
+enum Run {
+    /// The benchmark starts what it measures.
+    Local(fn(&[&str], &Arguments, &Common) -> anyhow::Result<Results>),
+    /// The benchmark calls functions, so it can also measure a cluster that runs already.
+    Calls(fn(&[&str], &Arguments, &Common, Given) -> anyhow::Result<Results>),
+}
 
 /// One of the benchmarks that `bench all` runs.
 struct Part {
@@ -46,64 +60,68 @@ const PARTS: [Part; 10] = [
     Part {
         name: "log",
         quick_options: "--seconds 1",
-        run: |own_options, all, common| {
+        run: Run::Local(|own_options, all, common| {
             let mut arguments: log::Arguments = parse_options(own_options)?;
             arguments.local.settings = all.settings.clone();
             log::results(&arguments, common)
-        },
+        }),
     },
     Part {
         name: "functions",
         quick_options: "--rounds 2 --seconds 1",
-        run: call_functions::<functions::Options>,
+        run: Run::Calls(call_functions::<functions::Options>),
     },
-    Part { name: "ops", quick_options: "--rounds 20", run: call_functions::<ops::Options> },
+    Part {
+        name: "ops",
+        quick_options: "--rounds 20",
+        run: Run::Calls(call_functions::<ops::Options>),
+    },
     Part {
         name: "overhead",
         quick_options: "--rounds 1 --seconds 1",
-        run: call_functions::<overhead::Options>,
+        run: Run::Calls(call_functions::<overhead::Options>),
     },
     Part {
         name: "switching",
         quick_options: "--flips 2 --reads 20,80 --rounds 1 --seconds 1",
-        run: call_functions::<switching::Options>,
+        run: Run::Calls(call_functions::<switching::Options>),
     },
     Part {
         name: "travel",
         quick_options: "--rounds 1 --seconds 1 --load 20,40,60,80,100",
-        run: call_functions::<travel::Options>,
+        run: Run::Calls(call_functions::<travel::Options>),
     },
     Part {
         name: "recovery",
         quick_options: "--rounds 1",
-        run: call_functions::<recovery::Options>,
+        run: Run::Calls(call_functions::<recovery::Options>),
     },
     Part {
         name: "failover",
         quick_options: "--runs 3",
-        run: |own_options, all, common| {
+        run: Run::Local(|own_options, all, common| {
             let mut arguments: failover::Arguments = parse_options(own_options)?;
             arguments.local.settings = all.settings.clone();
             failover::results(&arguments, common)
-        },
+        }),
     },
     Part {
         name: "peers",
         quick_options: "--rounds 2 --seconds 1",
-        run: |own_options, all, common| {
+        run: Run::Local(|own_options, all, common| {
             let mut arguments: peers::Arguments = parse_options(own_options)?;
             arguments.settings = all.settings.clone();
             peers::results(&arguments, common)
-        },
+        }),
     },
     Part {
         name: "scale",
         quick_options: "--seconds 1",
-        run: |own_options, all, common| {
+        run: Run::Local(|own_options, all, common| {
             let mut arguments: scale::Arguments = parse_options(own_options)?;
             arguments.local.settings = all.settings.clone();
             scale::results(&arguments, common)
-        },
+        }),
     },
 ];
 
@@ -112,10 +130,14 @@ fn call_functions<B: Benchmark + Args + Debug>(
     own_options: &[&str],
     all: &Arguments,
     common: &Common,
+    cluster: Given,
 ) -> anyhow::Result<Results> {
     let mut benchmark: FunctionBenchmark<B> = parse_options(own_options)?;
     benchmark.local.settings = all.settings.clone();
-    Ok(benchmark.results(common)?.0)
+    match cluster {
+        Some(cluster) => benchmark.measure(cluster),
+        None => Ok(benchmark.results(common)?.0),
+    }
 }
 
 /// Parses the options of a benchmark, as if they were given on the command line.
@@ -126,21 +148,40 @@ fn parse_options<A: Args>(options: &[&str]) -> anyhow::Result<A> {
 
 pub(crate) fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     let begin = Instant::now();
-    let mut all = Vec::new();
+    let measured =
+        arguments.running.measure(|cluster| run_parts(arguments, common, Some(&cluster)))?;
+    let (all, provenance) = match measured {
+        Some(measured) => measured,
+        None => (run_parts(arguments, common, None)?, local_provenance(String::new())),
+    };
 
-    for (index, part) in PARTS.iter().enumerate() {
-        say(format!("{} of {}: bench {}", index + 1, PARTS.len(), part.name));
+    let load = format!("{:.0} s in all", begin.elapsed().as_secs_f64());
+    publish("Halfmoon, measured", &all, &Provenance { load, ..provenance }, &arguments.report)
+}
+
+/// Runs the benchmarks, one after the other. If a cluster is given, only those run that can measure it.
+fn run_parts(
+    arguments: &Arguments,
+    common: &Common,
+    cluster: Option<&Arc<dyn Cluster>>,
+) -> anyhow::Result<Vec<Results>> {
+    let can_run = |part: &&Part| cluster.is_none() || matches!(part.run, Run::Calls(_));
+    let parts: Vec<&Part> = PARTS.iter().filter(can_run).collect();
+
+    let mut all = Vec::new();
+    for (index, part) in parts.iter().enumerate() {
+        say(format!("{} of {}: bench {}", index + 1, parts.len(), part.name));
         let own_options: Vec<&str> = match arguments.quick {
             true => part.quick_options.split(' ').collect(),
             false => Vec::new(),
         };
-        let results = (part.run)(&own_options, arguments, common)
-            .with_context(|| format!("bench {}", part.name))?;
-        all.push(results);
+        let results = match part.run {
+            Run::Local(run) => run(&own_options, arguments, common),
+            Run::Calls(run) => run(&own_options, arguments, common, cluster.cloned()),
+        };
+        all.push(results.with_context(|| format!("bench {}", part.name))?);
     }
-
-    let took = format!("{:.0} s in all", begin.elapsed().as_secs_f64());
-    publish("Halfmoon, measured", &all, &local_provenance(took), &arguments.report)
+    Ok(all)
 }
 
 #[cfg(test)]

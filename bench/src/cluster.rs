@@ -1,5 +1,6 @@
 //! The cluster that a benchmark or the demo runs on. Most start one of their own.
 
+mod paths;
 mod remote;
 
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use halfmoon_meta::Durability;
 use halfmoon_reactor::Polling;
 use halfmoon_verify::Report;
 use halfmoon_wire::NodeId;
+pub(crate) use paths::Paths;
 pub(crate) use remote::Remote;
 
 use crate::log_client::LogClient;

@@ -17,6 +17,8 @@ use crate::{
 pub enum Bench {
     /// Run the benchmarks log, functions, ops, overhead, switching, travel, recovery, failover, peers and
     /// scale, and write one report for all of them.
+    ///
+    /// With --cluster, only those run that call functions.
     All(all::Arguments),
     /// Compare the reports of two runs.
     Compare(compare::Arguments),
@@ -72,6 +74,29 @@ pub enum Bench {
 }
 
 impl Bench {
+    /// Whether the benchmark measures a cluster that runs already.
+    #[must_use]
+    pub const fn uses_running_cluster(&self) -> bool {
+        let running = match self {
+            Self::All(arguments) => &arguments.running,
+            Self::Functions(benchmark) => &benchmark.running,
+            Self::Ops(benchmark) => &benchmark.running,
+            Self::Overhead(benchmark) => &benchmark.running,
+            Self::Switching(benchmark) => &benchmark.running,
+            Self::Travel(benchmark) => &benchmark.running,
+            Self::Recovery(benchmark) => &benchmark.running,
+            Self::Compare(_)
+            | Self::Log(_)
+            | Self::Failover(_)
+            | Self::Contention(_)
+            | Self::Endless(_)
+            | Self::Peers(_)
+            | Self::Scale(_)
+            | Self::Transport(_) => return false,
+        };
+        running.cluster.is_some()
+    }
+
     /// Runs the benchmark, and prints its results.
     pub fn run(&self, common: &Common) -> anyhow::Result<ExitCode> {
         let before = ProcessorTime::now();

@@ -7,8 +7,10 @@ use std::fmt::Debug;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::SystemTime;
 
 use anyhow::Context as _;
+use chrono::{DateTime, Utc};
 use halfmoon_cluster::output::print;
 use halfmoon_cluster::{paths, private};
 use page::{Provenance, page};
@@ -54,6 +56,7 @@ pub(crate) fn machine() -> String {
 pub(crate) fn local_provenance(load: String) -> Provenance {
     Provenance {
         version: format!("halfmoon {}", env!("CARGO_PKG_VERSION")),
+        date: DateTime::<Utc>::from(SystemTime::now()).format("%Y-%m-%d %H:%M UTC").to_string(),
         host: format!("{}, all roles on it", machine()),
         transport: "of this machine".to_owned(),
         carried: None,
@@ -105,7 +108,8 @@ pub(crate) fn publish(
             print(results.table.text().trim_end());
             results.summary.iter().for_each(|line| print(line));
         }
-        print(&format!("durability: {}; {}", provenance.durability, provenance.host));
+        let Provenance { durability, host, transport, .. } = provenance;
+        print(&format!("durability: {durability}; {host}; transport {transport}"));
         if let Some(output) = &report.output {
             print(&format!("report: {}", output.join("report.html").display()));
         }

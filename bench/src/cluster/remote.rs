@@ -8,7 +8,7 @@ use halfmoon_api::Credentials;
 use halfmoon_cluster::http::Server;
 use halfmoon_cluster::output::quorum_text;
 use halfmoon_cluster::partition::CutDirection;
-use halfmoon_cluster::{Cluster, Joining, LaneTraffic, Part, cluster_nodes};
+use halfmoon_cluster::{Cluster, Joining, LaneTraffic, Part, Polled, cluster_nodes};
 use halfmoon_meta::{MetaStore, NodeEntry, cluster, nodes};
 use halfmoon_wire::{NodeId, Role};
 
@@ -17,8 +17,14 @@ pub(crate) struct Remote {
     meta: Arc<dyn MetaStore>,
     /// The engines that answered at the start.
     engines: Vec<NodeId>,
+    /// Where nodes listen. A request to the metadata store takes longer than a call, so no call waits for
+    /// one.
+    entries: Polled<Arc<[NodeEntry]>>,
     credentials: Credentials,
 }
+
+/// How often the metadata store is asked where nodes listen.
+const LOOK_UP_EVERY: Duration = Duration::from_millis(500);
 
 impl Remote {
     /// Finds the engines of the cluster with this metadata.
@@ -38,7 +44,18 @@ impl Remote {
             !engines.is_empty(),
             "no engine runs in this cluster; `halfmoon node list --meta META` lists its nodes"
         );
-        Ok(Self { meta, engines, credentials })
+        Self::new(meta, engines, credentials)
+    }
+
+    fn new(
+        meta: Arc<dyn MetaStore>,
+        engines: Vec<NodeId>,
+        credentials: Credentials,
+    ) -> anyhow::Result<Self> {
+        let store = Arc::clone(&meta);
+        let look_up = move || nodes::list(&*store).map(Arc::from);
+        let entries = Polled::start(look_up()?, LOOK_UP_EVERY, look_up)?;
+        Ok(Self { meta, engines, entries, credentials })
     }
 
     /// The names of the engines, for people.
@@ -64,8 +81,10 @@ impl Remote {
         engine: usize,
         address: impl FnOnce(&NodeEntry) -> Option<SocketAddr>,
     ) -> Option<Server> {
-        let entry = nodes::find(&*self.meta, Role::Engine, *self.engines.get(engine)?).ok()??;
-        halfmoon_cluster::engine_server(&self.credentials, &entry, address(&entry)?).ok()
+        let (node, entries) = (*self.engines.get(engine)?, self.entries.get());
+        let entry =
+            entries.iter().find(|entry| (entry.role(), entry.node()) == (Role::Engine, node))?;
+        halfmoon_cluster::engine_server(&self.credentials, entry, address(entry)?).ok()
     }
 }
 
@@ -168,7 +187,7 @@ mod tests {
         let members = [1, 2, 3, 4, 5].map(NodeId);
         cluster::create(&*meta, 7, halfmoon_meta::Durability::Flush, &members).unwrap();
 
-        let remote = Remote { meta, engines: Vec::new(), credentials: Credentials::default() };
+        let remote = Remote::new(meta, Vec::new(), Credentials::default()).unwrap();
         assert_eq!(remote.durability().unwrap(), "flush: three of five before an acknowledgement");
     }
 
@@ -180,8 +199,7 @@ mod tests {
         cluster::create(&*meta, 7, halfmoon_meta::Durability::Flush, &STORAGE).unwrap();
         assert!(Remote::open(&address, Credentials::default()).is_err());
 
-        let (engines, credentials) = (vec![NodeId(21)], Credentials::default());
-        let remote = Remote { meta, engines, credentials };
+        let remote = Remote::new(meta, vec![NodeId(21)], Credentials::default()).unwrap();
         assert_eq!(remote.engines(), 1);
         assert!(remote.gateway(0).is_none() && remote.gateway(1).is_none());
         assert!(remote.kill(Part::Engine(0)).is_err() && !remote.kill_process(1));

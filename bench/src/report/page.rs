@@ -33,6 +33,8 @@ pub struct Table {
 pub struct Provenance {
     /// The version of the program.
     pub version: String,
+    /// When the figures were measured, in UTC.
+    pub date: String,
     /// The kernel and the processors.
     pub host: String,
     /// How records and values travelled.
@@ -157,11 +159,11 @@ pub fn page(title: &str, benchmarks: &[Results], provenance: &Provenance) -> Str
 impl Provenance {
     /// The last line of a page.
     pub(crate) fn html(&self) -> String {
-        let Self { version, host, transport, carried, durability, load } = self;
+        let Self { version, date, host, transport, carried, durability, load } = self;
         let carried =
             carried.map_or_else(String::new, |carried| format!(" · {}", carried.described()));
         let text = format!(
-            "{version} · {host} · transport {transport}{carried} · durability {durability} · {load}"
+            "{version} · {date} · {host} · transport {transport}{carried} · durability {durability} · {load}"
         );
         escape(&text)
     }

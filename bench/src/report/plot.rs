@@ -72,6 +72,9 @@ const QUANTILES: [Quantile; 9] = [
     Quantile { share: 0.999, name: "p99.9" },
 ];
 
+/// A quantile above the median is drawn only if this many calls were slower.
+const CALLS_BEYOND_MIN: f64 = 10.0;
+
 /// The width of a plot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Width {
@@ -522,10 +525,15 @@ pub(crate) fn distribution<'a>(
 
     let mut lines = Vec::new();
     for (name, latency_us) in loads {
-        let points = places.into_iter().zip(&QUANTILES).map(|(place, quantile)| {
+        let calls = latency_us.len() as f64;
+        let is_carried =
+            |share: f64| share <= 0.5 || (calls * (1.0 - share)).round() >= CALLS_BEYOND_MIN;
+        let carried =
+            places.into_iter().zip(&QUANTILES).filter(|(_, quantile)| is_carried(quantile.share));
+        let points = carried.map(|(place, quantile)| {
             Point::new(place, latency_us.value_at_quantile(quantile.share) as f64 / 1e3)
         });
-        lines.push(Line::new(name, points));
+        lines.push(Line::new(format!("{name} ({} calls)", format_number(calls)), points));
     }
 
     Plot {
@@ -652,6 +660,16 @@ pub(crate) mod tests {
                 assert!(svg.contains("a &lt; b"), "{svg}");
                 assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");
             }
+        }
+    }
+
+    #[test]
+    fn a_distribution_ends_at_the_last_quantile_that_its_calls_carry() {
+        for (calls, quantiles) in [(15, 4), (999, 8), (10_000, 9)] {
+            let mut latency_us = Histogram::new(3).unwrap();
+            latency_us.record_n(700, calls).unwrap();
+            let svg = distribution("", [("load".to_owned(), &latency_us)]);
+            assert_eq!(svg.matches("<circle").count(), quantiles, "{calls}");
         }
     }
 
