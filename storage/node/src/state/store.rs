@@ -1,5 +1,6 @@
-//! Runs the embedded database (fjall, an LSM tree) for the state store, on four threads: one writes, one
-//! reads short values, one does the reads that may take long, and one merges table files.
+//! Runs the embedded database (fjall, an LSM tree) for the state store, on five threads: one writes, one
+//! reads short values, one does the reads that may take long, one merges table files, and one sends new files
+//! to the disk.
 //!
 //! The writing thread does not flush each write, because the state log makes writes durable. A segment of
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
@@ -13,6 +14,7 @@ mod journals;
 mod merge;
 mod separate;
 mod view;
+mod writeback;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -46,6 +48,8 @@ pub(crate) struct Store {
     reads: Option<Sender<ReadTask>>,
     /// Tasks for the thread that reads long values, binaries and pages.
     long_reads: Option<Sender<ReadTask>>,
+    /// The thread that sends files to the disk ends when this is dropped.
+    writeback: Option<Sender<()>>,
     cells_place: CellsPlace,
     events: Receiver<KeyValueEvent>,
     threads: Vec<JoinHandle<()>>,
@@ -73,6 +77,11 @@ impl Store {
         let merger = {
             let embedded = embedded.clone();
             spawn("store-merge", move || merge::run(&embedded, merge_requests))?
+        };
+        let (writeback, stop) = channel();
+        let sender = {
+            let keyspaces = [embedded.cells.clone(), embedded.values.clone()];
+            spawn("store-writeback", move || writeback::run(&keyspaces, &stop))?
         };
         let writer = {
             let (mut embedded, wake) = (embedded.clone(), wake.clone());
@@ -113,9 +122,10 @@ impl Store {
             writes: Some(writes),
             reads: Some(reads),
             long_reads: Some(long_reads),
+            writeback: Some(writeback),
             cells_place,
             events,
-            threads: vec![writer, merger, reader, long_reader],
+            threads: vec![writer, merger, reader, long_reader, sender],
             files,
             view,
             embedded: Some(embedded),
@@ -154,6 +164,7 @@ impl Store {
         self.writes = None;
         self.reads = None;
         self.long_reads = None;
+        self.writeback = None;
         // Files and views keep the database open.
         self.files = StoreFiles(Vec::new());
         for thread in self.threads.drain(..) {
