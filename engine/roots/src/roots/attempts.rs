@@ -288,8 +288,9 @@ fn list_if_failed(
 
     let (function, error) = (root.function_name(), end.result.bytes());
     let error = String::from_utf8_lossy(&error[..error.len().min(TEXT_MAX_BYTES)]);
-    let (attempts, engine) = (root.attempts.get(), engine.me.engine);
-    if finish.list_as(Failure { engine, attempts, error: error.to_string() }) {
+    let attempts = root.attempts.get();
+    let failure = Failure { engine: engine.me.engine, attempts, error: error.to_string() };
+    if finish.list_as(failure, sleepers::can_be_listed(engine)) {
         tracing::warn!(root = %root.id, %function, ?error, "a call has failed, and nobody waits for it");
     }
 }
