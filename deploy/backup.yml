@@ -4,15 +4,13 @@
 - name: Make a backup
   hosts: storage[0]
   become: true
-  environment: "{{ halfmoon_environment | combine(backup_environment | default({})) }}"
   gather_facts: false
   roles: [halfmoon]
   tasks:
     - name: Copy the data of the cluster
-      ansible.builtin.command:
-        argv: [/usr/bin/halfmoon, backup, "{{ backup_target }}", --json, "--meta={{ halfmoon_meta }}"]
-      register: backup_made
-      changed_when: true
+      ansible.builtin.include_role: {name: backup, tasks_from: run}
+      vars:
+        backup_arguments: [backup, "{{ backup_target }}"]
 
     - name: Show the description of the backup
-      ansible.builtin.debug: {msg: "{{ backup_made.stdout | from_json }}"}
+      ansible.builtin.debug: {msg: "{{ backup_ran.stdout | from_json }}"}

@@ -89,3 +89,6 @@
       loop: "{{ replace_listed.stdout | from_json | halfmoon_without_host(replace_ids) }}"
       vars:
         replace_ids: "{{ groups.halfmoon | map('extract', hostvars, 'host_id') | map('int') }}"
+
+- name: Finish the cluster
+  ansible.builtin.import_playbook: finish.yml

@@ -7,6 +7,9 @@
   gather_facts: false
   roles: [halfmoon]
   tasks:
+    - name: Check the authority
+      ansible.builtin.import_role: {name: preflight, tasks_from: authority}
+
     # Certificates are made and kept on the machine where Ansible runs. `halfmoon cert issue` keeps a
     # certificate that needs no renewal, so the old ones are removed there first.
     - name: Remove the administrator's certificate from this machine
@@ -34,7 +37,7 @@
           openssl x509 -noout -serial -in '/etc/halfmoon/tls/{{ item.key }}/cert.pem' &&
           openssl s_client -connect '{{ halfmoon_host }}:{{ item.value }}' < /dev/null 2> /dev/null
           | openssl x509 -noout -serial
-      loop: "{{ rotate_ports | dict2items | selectattr('key', 'in', halfmoon_roles) }}"
+      loop: "{{ halfmoon_http_ports | dict2items | selectattr('key', 'in', halfmoon_roles) }}"
       loop_control: {label: "{{ item.key }}"}
       register: rotate_serials
       until: rotate_serials.stdout_lines | length == 2 and rotate_serials.stdout_lines | unique | length == 1
@@ -42,11 +45,6 @@
       delay: 1
       changed_when: false
       when: not ansible_check_mode
-      vars:
-        rotate_ports:
-          storage: "{{ halfmoon_storage_metrics_port }}"
-          sequencer: "{{ halfmoon_sequencer_metrics_port }}"
-          engine: "{{ halfmoon_engine_port }}"
 
 - name: Replace the certificates of the metadata store, one member after the other
   hosts: etcd

@@ -30,14 +30,13 @@
   tasks:
     - name: Restart etcd if its settings have changed
       ansible.builtin.include_role: {name: etcd, tasks_from: restart}
-      when: etcd_settings is changed and etcd_member.stat.exists
+      when: etcd_settings is changed and etcd_member.stat.exists and not ansible_check_mode
 
 # This play restores data only if `backup_source` is set, as restore.yml requires.
 - name: Restore the data of a backup
   hosts: storage
   become: true
   any_errors_fatal: true
-  environment: "{{ halfmoon_environment | combine(backup_environment | default({})) }}"
   gather_facts: false
   roles: [halfmoon]
   tasks:
@@ -52,18 +51,14 @@
             {path: /var/lib/halfmoon/storage, state: directory, owner: halfmoon-storage, group: halfmoon, mode: "0700"}
 
         - name: Fill the directory from the backup
-          ansible.builtin.command:
-            argv:
-              - /usr/bin/halfmoon
+          ansible.builtin.include_role: {name: backup, tasks_from: run}
+          vars:
+            backup_arguments:
               - restore
               - "{{ backup_source }}"
-              - --json
               - "--node={{ halfmoon_numbers.storage }}"
               - --data-dir=/var/lib/halfmoon/storage
-              - "--meta={{ halfmoon_meta }}"
               - "--members={{ groups.storage[:3] | map('extract', hostvars, 'host_id') | join(',') }}"
-          register: restored
-          changed_when: (restored.stdout | from_json).filled
 
         # Root has filled the directory, because the user of the node may not be able to read the backup.
         - name: Make the storage node the owner of its files
@@ -94,3 +89,6 @@
 
 - name: Run the nodes
   ansible.builtin.import_playbook: nodes.yml
+
+- name: Finish the cluster
+  ansible.builtin.import_playbook: finish.yml

@@ -33,13 +33,7 @@
   hosts: halfmoon
   become: true
   gather_facts: false
+  roles: [halfmoon]
   tasks:
-    - name: Remove the package
-      ansible.builtin.apt: {name: halfmoon, state: absent}
-
-    - name: Remove settings, certificates and tokens
-      ansible.builtin.file: {path: /etc/halfmoon, state: absent}
-
-    - name: Delete the data
-      ansible.builtin.file: {path: /var/lib/halfmoon, state: absent}
-      when: delete_data | default(false) | bool
+    - name: Remove the program
+      ansible.builtin.import_role: {name: program, tasks_from: remove}

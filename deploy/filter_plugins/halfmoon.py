@@ -1,4 +1,6 @@
-"""Filters for the playbooks. Each takes the answer of `halfmoon node list --json`."""
+"""Filters for the playbooks. A `cluster` is the answer of `halfmoon node list --json`."""
+
+import re
 
 # A storage node that works may be this many records behind the others for a moment.
 BEHIND_MAX = 10_000
@@ -35,8 +37,26 @@ def without_host(cluster, host_ids):
     return sorted(number for number in silent if number % 100 not in host_ids)
 
 
+def certificates(text: str) -> list[str]:
+    """The certificates in the text of a PEM file. Equal ones have equal texts, whatever their line ends."""
+    bodies = re.findall("-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", text, re.DOTALL)
+    lines = ("\n".join(body.split()) for body in bodies)
+    return [f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n" for body in lines]
+
+
+def with_port(host: str, port: int) -> str:
+    """A name or address with a port. An IPv6 address gets brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 class FilterModule:
     """Names the filters for Ansible."""
 
     def filters(self):
-        return {"halfmoon_is_back": is_back, "halfmoon_not_up": not_up, "halfmoon_without_host": without_host}
+        return {
+            "halfmoon_certificates": certificates,
+            "halfmoon_is_back": is_back,
+            "halfmoon_not_up": not_up,
+            "halfmoon_with_port": with_port,
+            "halfmoon_without_host": without_host,
+        }

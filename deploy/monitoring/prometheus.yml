@@ -1,4 +1,4 @@
-# An example for a cluster on three machines, each with a storage node, a sequencer and an engine.
+# The settings of a Prometheus that watches the nodes in targets.yml.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -20,21 +20,9 @@ scrape_configs:
     scheme: https
     tls_config: { ca_file: ca.pem }
     authorization: { credentials_file: prometheus.token }
-    static_configs:
-      - targets:
-          # Storage nodes and sequencers, at the address of their `--http`.
-          - 10.0.0.1:7111
-          - 10.0.0.1:7110
-          - 10.0.0.2:7111
-          - 10.0.0.2:7110
-          - 10.0.0.3:7111
-          - 10.0.0.3:7110
-          # Engines.
-          - 10.0.0.1:8080
-          - 10.0.0.2:8080
-          - 10.0.0.3:8080
-        # Tells clusters apart, if this Prometheus watches several.
-        labels: { cluster: main }
+    # Prometheus reads this file again when it changes.
+    file_sd_configs:
+      - files: [targets.yml]
 
   # There is no job for etcd. Its metrics need a certificate, with which Prometheus could also change the
   # metadata. `halfmoon_metadata_answers` shows whether etcd answers.

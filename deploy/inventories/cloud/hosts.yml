@@ -2,7 +2,7 @@
 # engine: add as many of these as you need.
 #
 # `address`: the private address, which all other hosts reach.
-# `ansible_host`: the public address, for SSH.
+# `ansible_host`: the public address or name. Open port 22 there for SSH, and port 8080 for callers.
 # `host_id`: a number of your choice from 1 to 99. Never use it again for another host.
 halfmoon:
   hosts:

@@ -3,6 +3,7 @@
 //! The hosts are containers of systemd-nspawn on one bridge. Everything runs in namespaces of its own, which
 //! disappear with the run, however it ends.
 
+mod day_two;
 mod guard;
 mod later;
 mod machines;
@@ -32,8 +33,8 @@ pub(crate) struct Arguments {
 
 #[derive(Clone, Default, clap::Args)]
 struct Options {
-    /// Also upgrade the cluster, replace certificates and a host, bring everything back from a backup, and
-    /// more, most of it under load
+    /// Also reboot the hosts, upgrade the cluster, replace certificates and a host, bring everything back
+    /// from a backup, and more, most of it under load
     #[arg(long)]
     all: bool,
     /// Make a cluster of one emulated host with Soft-RoCE instead, whose nodes have to use RDMA. This takes

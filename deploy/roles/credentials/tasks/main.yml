@@ -36,7 +36,7 @@
       - issue
       - "{{ halfmoon_pki }}"
       - "{{ item }}-{{ halfmoon_numbers[item] }}"
-      - "--host={{ ([address, inventory_hostname] + (halfmoon_names if item == 'engine' else [])) | unique | join(',') }}"
+      - "--host={{ ([address, inventory_hostname] + (halfmoon_names + [halfmoon_public_name] if item == 'engine' else [])) | unique | join(',') }}"
       - --json
   loop: "{{ halfmoon_holders }}"
   register: credentials_made

@@ -11,10 +11,10 @@ etcd_environment:
 # Whether this member joins an etcd cluster that is already running.
 etcd_joins: false
 
-# All members, as etcd names them: name=URL. `regex_replace` puts an IPv6 address in brackets.
+# All members, as etcd names them: name=URL.
 etcd_peers: >-
   {%- set peers = [] -%}
   {%- for host in groups.etcd -%}
-  {%- set _ = peers.append(host ~ '=' ~ etcd_scheme ~ '://' ~ hostvars[host].address | regex_replace('^(.*:.*)$', '[\1]') ~ ':2380') -%}
+  {%- set _ = peers.append(host ~ '=' ~ etcd_scheme ~ '://' ~ hostvars[host].address | halfmoon_with_port(2380)) -%}
   {%- endfor -%}
   {{ peers }}

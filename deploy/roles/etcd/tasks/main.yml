@@ -3,6 +3,7 @@
     name: [etcd-server, etcd-client]
     update_cache: true
     cache_valid_time: 86400
+    lock_timeout: "{{ halfmoon_apt_wait_s }}"
     # Otherwise, Debian would start etcd at once, as a cluster of its own.
     policy_rc_d: 101
   when: preflight_installed.stdout is not search('etcd-server=\S+=installed')

@@ -26,8 +26,8 @@ halfmoon_tokens:
   caller: [invoke]
   prometheus: [metrics]
 
-# The names by which callers reach engines. They go into the engines' certificates, besides the host's name
-# and address.
+# The names by which callers reach engines. They go into the engines' certificates, besides the host's name,
+# its address and its `ansible_host`.
 halfmoon_names: []
 
 # Settings of all nodes, and of the nodes of one role. `halfmoon config` names them.
@@ -39,6 +39,15 @@ halfmoon_rdma: false
 
 # Checks of `halfmoon doctor` whose problems are accepted, such as [flush].
 halfmoon_accepted_problems: []
+
+# When backups are made, as a time of systemd, such as `daily` or `*-*-* 03,15:00`. Empty: never. They go to
+# `backup_target`, and the newest `backup_keep` of them are kept.
+backup_schedule: ""
+backup_keep: 7
+
+# The arguments of `halfmoon bench` in bench.yml, and where on this machine its report goes.
+bench_arguments: [all, --quick]
+bench_report: "{{ lookup('ansible.builtin.env', 'PWD') }}/halfmoon-report"
 
 halfmoon_sequencer_port: 7100
 halfmoon_storage_port: 7101
@@ -53,6 +62,9 @@ halfmoon_meta: >-
 
 # How long a node may take to start, in seconds. An engine first reads the log.
 halfmoon_start_s: 600
+
+# How long a package manager that is busy is waited for, in seconds. New machines often install updates first.
+halfmoon_apt_wait_s: 600
 
 # The roles of a host's nodes. A host may also have only a member of the metadata store.
 halfmoon_roles: "{{ ['storage', 'sequencer', 'engine'] | intersect(group_names) }}"
@@ -75,6 +87,18 @@ halfmoon_numbers:
 
 # The host's address as it is written before a port: an IPv6 address gets brackets.
 halfmoon_host: "{{ address | regex_replace('^(.*:.*)$', '[\\1]') }}"
+
+# The name or address by which the machine that runs Ansible knows the host.
+halfmoon_public_name: "{{ hostvars[inventory_hostname].ansible_host | default(inventory_hostname) }}"
+
+# The port at which each role answers HTTP.
+halfmoon_http_ports:
+  storage: "{{ halfmoon_storage_metrics_port }}"
+  sequencer: "{{ halfmoon_sequencer_metrics_port }}"
+  engine: "{{ halfmoon_engine_port }}"
+
+# The name of a token that has all rights.
+halfmoon_admin_token: "{{ halfmoon_tokens | dict2items | selectattr('value', 'contains', 'admin') | map(attribute='key') | first | default('') }}"
 
 # The version of the package, and the version that a host had before this run.
 halfmoon_version: "{{ (halfmoon_package | basename).split('_')[1] | default('') }}"

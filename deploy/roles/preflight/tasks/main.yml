@@ -116,6 +116,9 @@
       halfmoon_authentication is {{ halfmoon_authentication | lower }}, but the cluster was founded
       {{ 'without' if halfmoon_authentication else 'with' }} authentication. Playbooks cannot change this.
 
+- name: Check the authority
+  ansible.builtin.import_tasks: authority.yml
+
 - name: Find out what is installed
   ansible.builtin.command:
     argv: [dpkg-query, --show, "--showformat=${Package}=${Version}=${db:Status-Status} ", halfmoon, etcd-server]
@@ -132,6 +135,28 @@
     fail_msg: >-
       {{ inventory_hostname }} has halfmoon {{ halfmoon_installed }}, and halfmoon_package is
       {{ halfmoon_version }}. To change the release, run upgrade.yml.
+
+- name: Check the release of etcd
+  ansible.builtin.assert:
+    quiet: true
+    that: (preflight_etcd is version('3.4', '>=') if preflight_etcd else preflight_has_etcd)
+    fail_msg: >-
+      The etcd of {{ inventory_hostname }} ({{ ansible_facts.distribution }} {{ ansible_facts.distribution_version }})
+      is older than 3.4. Hosts in the group etcd need Debian 12 or Ubuntu 24.04, or later. Or name an etcd that you
+      have with halfmoon_meta.
+  when: "'etcd' in group_names"
+  vars:
+    preflight_etcd: >-
+      {{ preflight_installed.stdout | regex_search('etcd-server=([0-9.]+)\S*=installed', '\1') | default([''], true) | first }}
+    preflight_first_releases: {Debian: 12, Ubuntu: 24}
+    preflight_has_etcd: "{{ ansible_facts.distribution_major_version | int(99) >= preflight_first_releases.get(ansible_facts.distribution, 0) }}"
+
+- name: Check the schedule of backups
+  ansible.builtin.assert:
+    quiet: true
+    that: backup_schedule | length == 0 or (backup_target is defined and backup_keep | int >= 1)
+    fail_msg: "backup_schedule needs a backup_target, and a backup_keep of 1 or more."
+  run_once: true
 
 - name: Listen on the ports of nodes for a moment
   halfmoon_ports:

@@ -1,10 +1,21 @@
 - name: Copy the package
   ansible.builtin.import_tasks: copy.yml
 
+# The mark stays until the host has passed its check. So the next run does not accept a host that was refused.
+- name: Mark the host as not checked
+  ansible.builtin.file: {path: /var/lib/halfmoon-unchecked, state: touch, mode: "0644"}
+  when: halfmoon_installed != halfmoon_version and not ansible_check_mode
+
 - name: Install the package, and restart nothing
   ansible.builtin.apt:
     deb: "/var/cache/apt/archives/{{ halfmoon_package | basename }}"
     allow_downgrade: true
+    lock_timeout: "{{ halfmoon_apt_wait_s }}"
+  register: program_installed
+  # The module gives the file to dpkg, which does not wait for its lock.
+  until: program_installed is succeeded or (program_installed.msg ~ program_installed.stderr | default('')) is not search(' lock')
+  retries: "{{ halfmoon_apt_wait_s | int // 3 }}"
+  delay: 3
   when: halfmoon_installed != halfmoon_version and not ansible_check_mode
 
 - name: Install the libraries for RDMA
@@ -12,7 +23,12 @@
     name: [libibverbs1, ibverbs-providers]
     update_cache: true
     cache_valid_time: 86400
+    lock_timeout: "{{ halfmoon_apt_wait_s }}"
   when: halfmoon_rdma
+
+- name: Look for the mark
+  ansible.builtin.stat: {path: /var/lib/halfmoon-unchecked}
+  register: program_mark
 
 - name: Look for problems of the host, as its services would see them
   ansible.builtin.command:
@@ -27,6 +43,7 @@
       - --property=StateDirectoryMode=0700
       - --property=LimitMEMLOCK=infinity
       - --property=LimitNOFILE=65536
+      - "--setenv=HALFMOON_TRANSPORT={{ program_settings.transport | default('auto') }}"
       - /usr/bin/halfmoon
       - doctor
       - --json
@@ -36,9 +53,10 @@
   changed_when: false
   # The next task checks the findings.
   failed_when: program_doctor.stdout is not search('findings')
-  when: halfmoon_roles and halfmoon_installed != halfmoon_version and not ansible_check_mode
+  when: halfmoon_roles | length > 0 and program_mark.stat.exists and not ansible_check_mode
   vars:
     program_role: "{{ halfmoon_roles | first }}"
+    program_settings: "{{ halfmoon_settings | combine(halfmoon_role_settings[program_role] | default({})) }}"
 
 - name: Refuse a host with problems
   ansible.builtin.assert:
@@ -56,3 +74,7 @@
       {%- set _ = problems.append(found.check ~ ': ' ~ found.found ~ ' (change: ' ~ found.change ~ ')') -%}
       {%- endfor -%}
       {{ problems }}
+
+- name: Remove the mark
+  ansible.builtin.file: {path: /var/lib/halfmoon-unchecked, state: absent}
+  when: program_mark.stat.exists

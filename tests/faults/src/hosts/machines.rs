@@ -37,6 +37,9 @@ shift
 exec "$@"
 "#;
 
+/// Runs the command of a container again whenever the container asks for a reboot.
+const REBOOTS: &str = r#"while "$@"; [ $? = 133 ]; do :; done"#;
+
 /// All hosts. Host N has the name `hostN` and the address 10.0.0.N, as in the example inventory.
 pub(super) struct Machines {
     /// Where the hosts' files are.
@@ -145,6 +148,7 @@ impl Machines {
         make_groups(&self.name, &group)?;
 
         let mut command = Command::new("sh");
+        command.args(["-c", REBOOTS, "sh", "sh"]);
         // The container gets its network from its process, so that its `/sys` shows the same network.
         command.args([
             "-c",

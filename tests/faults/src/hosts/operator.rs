@@ -13,6 +13,7 @@ use anyhow::Context as _;
 use halfmoon_api::status::Status;
 
 use super::machines::address;
+use super::run::HOSTS;
 use crate::process::ProcessTree;
 use crate::run::{must_run, root};
 
@@ -31,6 +32,8 @@ const NODES: usize = 9;
 const LANES_MAX: Duration = Duration::from_secs(300);
 /// How long Prometheus may take to reach all nodes.
 const PROMETHEUS_MAX: Duration = Duration::from_secs(30);
+/// How long a call may be without an answer while the cluster is changed.
+const CALL_MAX: Duration = Duration::from_secs(30);
 /// The pause between two checks of a condition.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 /// Where Prometheus listens. No other program is in this network.
@@ -169,19 +172,71 @@ impl<'a> Operator<'a> {
         &self,
         change: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let is_over = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            let load = scope.spawn(|| {
-                while !is_over.load(Ordering::Acquire) {
-                    self.short_demo()?;
+        beside(change, || self.short_demo())
+    }
+
+    /// Counts with one call after the other, while `change` changes the cluster. A call is sent again until
+    /// it has an answer. Each has to count once.
+    pub(super) fn while_counting<T>(
+        &self,
+        counter: &str,
+        token: &Path,
+        authority: &Path,
+        change: impl FnOnce() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let servers = HOSTS.map(|number| format!("https://{}:8080", address(number))).join(",");
+        let count = |number: u32| {
+            let mut call = Command::new(self.program);
+            call.env_clear().args(["invoke", "count", counter, "--server", &servers]);
+            call.arg(format!("--key={counter}-{number}"))
+                .arg(format!("--token=@{}", token.display()));
+            call.arg("--ca").arg(authority);
+
+            let began = Instant::now();
+            loop {
+                let output = call.output()?;
+                let text =
+                    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+                if output.status.success() {
+                    anyhow::ensure!(
+                        text.trim() == number.to_string(),
+                        "call {number} counted {text}"
+                    );
+                    return Ok(began.elapsed());
                 }
-                anyhow::Ok(())
-            });
-            let result = change();
-            is_over.store(true, Ordering::Release);
-            load.join().map_err(|_| anyhow::anyhow!("the load panicked"))??;
-            result
-        })
+                anyhow::ensure!(began.elapsed() < CALL_MAX, "call {number}: {text}");
+                std::thread::sleep(POLL_EVERY);
+            }
+        };
+
+        let (mut calls, mut longest) = (0, Duration::ZERO);
+        let result = beside(change, || {
+            calls += 1;
+            longest = longest.max(count(calls)?);
+            std::thread::sleep(POLL_EVERY);
+            Ok(())
+        });
+        println!("  {calls} calls counted once each; the longest took {longest:.1?}");
+        result
+    }
+
+    /// Checks that commands reach the engines and etcd with nothing but the file that the playbooks write.
+    pub(super) fn check_settings_file(&self) -> anyhow::Result<()> {
+        for arguments in [&["functions"][..], &["node", "list"]] {
+            let mut command = Command::new(self.program);
+            command.env_clear().env("HALFMOON_CONFIG", self.credentials("halfmoon.toml"));
+            must_run(command.args(arguments))?;
+        }
+        let settings = fs::read_to_string(self.credentials("halfmoon.toml"))?;
+        anyhow::ensure!(settings.contains("server = \"https://"), "no engine is named: {settings}");
+        Ok(())
+    }
+
+    /// Moves the directory with the certificates and tokens away. Returns where it is now.
+    pub(super) fn lose_credentials(&self) -> anyhow::Result<PathBuf> {
+        let lost = self.folder.join("lost.pki");
+        fs::rename(self.folder.join(CREDENTIALS), &lost)?;
+        Ok(lost)
     }
 
     /// Checks that commands without a token, or without a certificate, are refused.
@@ -232,12 +287,12 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    /// Runs Prometheus with its example settings, which are for the example inventory. Checks that it reaches
-    /// all nodes.
+    /// Runs Prometheus with its example settings, and the targets that the playbooks have written. Checks
+    /// that it reaches all nodes.
     pub(super) fn check_prometheus(&self) -> anyhow::Result<()> {
         let folder = self.folder.join("prometheus");
         must_run(Command::new("cp").arg("-r").arg(root().join("deploy/monitoring")).arg(&folder))?;
-        for file in ["ca.pem", "prometheus.token"] {
+        for file in ["ca.pem", "prometheus.token", "targets.yml"] {
             fs::copy(self.credentials(file), folder.join(file))?;
         }
         let settings = folder.join("prometheus.yml");
@@ -287,4 +342,24 @@ impl<'a> Operator<'a> {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o755))?;
         Ok(file)
     }
+}
+
+/// Calls `load` again and again, for as long as `change` runs.
+fn beside<T>(
+    change: impl FnOnce() -> anyhow::Result<T>,
+    mut load: impl FnMut() -> anyhow::Result<()> + Send,
+) -> anyhow::Result<T> {
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let load = scope.spawn(|| {
+            while !is_over.load(Ordering::Acquire) {
+                load()?;
+            }
+            anyhow::Ok(())
+        });
+        let result = change();
+        is_over.store(true, Ordering::Release);
+        load.join().map_err(|_| anyhow::anyhow!("the load panicked"))??;
+        result
+    })
 }

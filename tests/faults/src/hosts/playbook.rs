@@ -33,6 +33,13 @@ pub(super) struct PlaybookResult {
     pub(super) output: String,
 }
 
+impl PlaybookResult {
+    /// Whether the playbook has stopped for this reason, before it changed anything.
+    pub(super) fn is_refusal(&self, why: &str) -> bool {
+        !self.is_ok && self.output.contains(why) && self.changes == 0
+    }
+}
+
 impl Playbooks {
     /// Copies the playbooks and their example inventory into `folder`, so that edits in the source tree do
     /// not affect the run.
@@ -68,6 +75,12 @@ impl Playbooks {
         }
         text += &format!("halfmoon_package: {}\n", package.display());
         Ok(fs::write(file, text)?)
+    }
+
+    /// Adds lines to the variables of the inventory.
+    pub(super) fn add_variables(&self, lines: &str) -> anyhow::Result<()> {
+        let file = self.folder.join("inventory").join(VARIABLES);
+        Ok(File::options().append(true).open(file)?.write_all(lines.as_bytes())?)
     }
 
     /// Replaces a host of the inventory by a new one. Host N has the name `hostN`, the address 10.0.0.N and
@@ -138,6 +151,13 @@ impl Playbooks {
 
         let is_ok = child.wait()?.success();
         Ok(PlaybookResult { is_ok, changes: count_changes(&lines), output: lines.join("\n") })
+    }
+
+    /// Runs a playbook that has to stop for this reason, before it changes anything.
+    pub(super) fn must_refuse(&self, playbook: &str, why: &str) -> anyhow::Result<()> {
+        let result = self.play(playbook, &[])?;
+        anyhow::ensure!(result.is_refusal(why), "not refused with `{why}`: {}", result.output);
+        Ok(())
     }
 
     /// Runs a playbook that has to succeed. If it fails, shows the end of its output.

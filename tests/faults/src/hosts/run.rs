@@ -1,15 +1,17 @@
 //! One run of `hosts`: what an operator does with three hosts, step by step.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use serde_json::json;
 
-use super::later;
 use super::machines::Machines;
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
+use super::{day_two, later};
 use crate::rdma::Image;
 
 /// The hosts of the example inventory.
@@ -99,7 +101,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     });
 
     let Arguments { name, folder, base, .. } = arguments;
-    std::fs::create_dir_all(folder)?;
+    fs::create_dir_all(folder)?;
     let mut machines = Machines::new(folder, base, name)?;
     let mut steps = Steps::default();
     let result = take_steps(arguments, &mut machines, &mut steps);
@@ -139,19 +141,28 @@ fn take_steps(
     steps.take("three hosts boot", || machines.boot(&HOSTS))?;
     steps.take("mistakes are refused", || check_mistakes(machines, &playbooks))?;
     steps.take("site.yml --check", || playbooks.must_play("site.yml", &["--check"]))?;
+    if next.is_some() {
+        steps.take("a refused host stays refused", || check_refused_host(machines, &playbooks))?;
+    }
     steps.take("site.yml", || playbooks.must_play("site.yml", &[]))?;
+    steps.take("commands work with the file of settings", || operator.check_settings_file())?;
+    steps.take("site.yml stops without the authority", || {
+        let elsewhere = operator.lose_credentials()?;
+        playbooks.must_refuse("site.yml", "run replace-authority.yml")?;
+        Ok(fs::rename(elsewhere, operator.credentials(""))?)
+    })?;
     steps.take("site.yml again changes nothing", || check_unchanged(&playbooks))?;
     steps.take("no other port is open, and units are confined", || check_exposure(machines))?;
     steps.take("the demo runs from outside", || operator.short_demo())?;
     steps.take("nodes talk over TCP", || operator.wait_for_lanes("tcp", "rdma"))?;
+    steps.take("bench.yml fetches a report", || check_benchmark(&playbooks, folder))?;
     steps.take("a missing token or certificate is refused", || operator.check_refusals())?;
     steps.take("functions cannot read the files of nodes", || operator.check_sandbox(prying))?;
     steps.take("Prometheus reaches all nodes", || operator.check_prometheus())?;
 
-    match next {
-        Some(next) => later::run_all(arguments, next, machines, &playbooks, &operator, steps),
-        None => Ok(()),
-    }
+    let Some(next) = next else { return Ok(()) };
+    day_two::run_all(arguments, machines, &playbooks, &operator, steps)?;
+    later::run_all(arguments, next, machines, &playbooks, &operator, steps)
 }
 
 /// Takes the steps for a cluster on one host that has a device for RDMA.
@@ -193,20 +204,52 @@ pub(super) fn check_unchanged(playbooks: &Playbooks) -> anyhow::Result<()> {
 /// Checks that `site.yml` refuses two mistakes that would do harm later: two hosts with the same `host_id`,
 /// and a port that another program uses.
 fn check_mistakes(machines: &Machines, playbooks: &Playbooks) -> anyhow::Result<()> {
-    let expect_refusal = |why: &str| {
-        let result = playbooks.play("site.yml", &[])?;
-        let is_refused = !result.is_ok && result.output.contains(why) && result.changes == 0;
-        anyhow::ensure!(is_refused, "not refused with `{why}`: {}", result.output);
-        anyhow::Ok(())
-    };
-
     playbooks.edit(playbook::HOSTS, &[("host_id: 3", "host_id: 2")])?;
-    expect_refusal("host3 has the same host_id as host2")?;
+    playbooks.must_refuse("site.yml", "host3 has the same host_id as host2")?;
     playbooks.edit(playbook::HOSTS, &[("10.0.0.3, host_id: 2", "10.0.0.3, host_id: 3")])?;
 
     machines.run_on(HOSTS[0], "systemd-run --unit=other python3 -m http.server 7101")?;
-    expect_refusal("Port 7101 is in use by python3")?;
+    playbooks.must_refuse("site.yml", "Port 7101 is in use by python3")?;
     machines.run_on(HOSTS[0], "systemctl stop other").map(drop)
+}
+
+/// Checks that `site.yml` waits for a busy package manager, and that it refuses a host with its data in
+/// memory twice.
+fn check_refused_host(machines: &Machines, playbooks: &Playbooks) -> anyhow::Result<()> {
+    fs::write(machines.shared().join("busy.py"), BUSY_PACKAGE_MANAGER)?;
+    machines.run_on(HOSTS[0], "systemd-run python3 /srv/busy.py")?;
+    machines.run_on(HOSTS[0], "mount --mkdir -t tmpfs none /var/lib/halfmoon")?;
+    for _ in 0..2 {
+        let result = playbooks.play("site.yml", &[])?;
+        anyhow::ensure!(
+            !result.is_ok && result.output.contains("is in memory"),
+            "{}",
+            result.output
+        );
+    }
+    machines.run_on(HOSTS[0], "umount /var/lib/halfmoon").map(drop)
+}
+
+/// Holds the lock of dpkg until Ansible has tried twice to install the package.
+const BUSY_PACKAGE_MANAGER: &str = r#"import fcntl, subprocess
+lock = open("/var/lib/dpkg/lock-frontend", "w")
+fcntl.lockf(lock, fcntl.LOCK_EX)
+journal = subprocess.Popen(["journalctl", "--follow"], stdout=subprocess.PIPE, text=True)
+tries = (line for line in journal.stdout if "deb=/var/cache" in line)
+next(tries), next(tries)
+"#;
+
+/// Runs a short benchmark on a host. Its report has to name the transport.
+fn check_benchmark(playbooks: &Playbooks, folder: &Path) -> anyhow::Result<()> {
+    let report = folder.join("report");
+    let arguments = ["functions", "--clients=1", "--rounds=1", "--seconds=1"];
+    let variables = json!({ "bench_arguments": arguments, "bench_report": report });
+    playbooks.must_play("bench.yml", &["-e", &variables.to_string()])?;
+
+    let page = fs::read_to_string(report.join("report.html"))?;
+    let (_, provenance) = page.rsplit_once("<small>").context("the report has no last line")?;
+    anyhow::ensure!(provenance.contains("transport TCP, on all"), "{provenance}");
+    Ok(())
 }
 
 /// The TCP ports on which a host listens, except those on loopback addresses.

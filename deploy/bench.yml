@@ -1,0 +1,46 @@
+# Measures the running cluster from one of its hosts, and fetches the report. `bench_arguments` are those of
+# `halfmoon bench`, such as `-e '{"bench_arguments": ["functions", "--clients=1"]}'`.
+- name: Measure the cluster
+  hosts: "{{ bench_host | default('engine[0]') }}"
+  become: true
+  environment: "{{ halfmoon_environment }}"
+  gather_facts: false
+  roles: [halfmoon]
+  tasks:
+    - name: Make a directory for the run
+      ansible.builtin.tempfile: {state: directory, prefix: halfmoon-bench-}
+      register: bench_directory
+
+    - name: Run the benchmark
+      block:
+        - name: Copy the administrator's token
+          ansible.builtin.copy:
+            src: "{{ halfmoon_pki }}/{{ halfmoon_admin_token }}.token"
+            dest: "{{ bench_directory.path }}/token"
+            mode: "0600"
+          diff: false
+          when: halfmoon_authentication
+
+        - name: Measure
+          ansible.builtin.command:
+            argv: >-
+              {{ ['/usr/bin/halfmoon', 'bench'] + bench_arguments + ['--cluster=' ~ halfmoon_meta, '--output=report']
+              + (['--token=@token'] if halfmoon_authentication else []) }}
+            chdir: "{{ bench_directory.path }}"
+          register: bench_ran
+          changed_when: true
+
+        - name: List the files of the report
+          ansible.builtin.find: {paths: "{{ bench_directory.path }}/report"}
+          register: bench_files
+
+        - name: Fetch them
+          ansible.builtin.fetch: {src: "{{ item }}", dest: "{{ bench_report }}/", flat: true}
+          loop: "{{ bench_files.files | map(attribute='path') | list }}"
+
+        - name: Show the figures
+          ansible.builtin.debug:
+            msg: "{{ bench_ran.stdout_lines[:-1] + ['report: ' ~ bench_report ~ '/report.html'] }}"
+      always:
+        - name: Remove the directory
+          ansible.builtin.file: {path: "{{ bench_directory.path }}", state: absent}

@@ -1,0 +1,1 @@
+backup_is_scheduled_here: "{{ backup_schedule | length > 0 and inventory_hostname == groups.storage | first }}"

@@ -1,0 +1,14 @@
+- name: End scheduled backups
+  ansible.builtin.include_role: {name: backup}
+  vars: {backup_is_scheduled_here: false}
+
+- name: Remove the package
+  ansible.builtin.apt: {name: halfmoon, state: absent, lock_timeout: "{{ halfmoon_apt_wait_s }}"}
+
+- name: Remove settings, certificates and tokens
+  ansible.builtin.file: {path: "{{ item }}", state: absent}
+  loop: [/etc/halfmoon, /var/lib/halfmoon-unchecked]
+
+- name: Delete the data
+  ansible.builtin.file: {path: /var/lib/halfmoon, state: absent}
+  when: delete_data | default(false) | bool
