@@ -10,7 +10,9 @@ halfmoon=$(realpath "$1") functions=$(realpath "$2") file=$(realpath "$3")
 
 cluster=$(mktemp -d)
 trap 'rm -rf "$cluster"' EXIT
+# A result gets its time of expiry when it is folded, so it is kept for ten years from the start.
 setsid "$halfmoon" dev --data-dir "$cluster/data" --port 0 --segment-mib 1 --standbys 0 --engines 1 \
+    --keep-results-s 315360000 \
     >"$cluster/out" 2>"$cluster/log" &
 group=$!
 until grep -qs '^next:' "$cluster/out"; do
