@@ -1,6 +1,9 @@
 # Takes a running host out of the cluster. Name it with `-e removed_host=NAME`, while it is still in the
 # inventory. Afterwards, delete it from the inventory, and run site.yml. For a host that is gone, or that has
 # a member of etcd, see replace-node.yml.
+#
+# If the host holds data, a spare takes its place. If the cluster has more than `halfmoon_members` members, it
+# goes on with one fewer instead.
 - name: Let the cluster do without the host
   hosts: "{{ removed_host | default('halfmoon') }}"
   become: true
@@ -22,6 +25,7 @@
     - name: Remember whether the host has a member, and which spares there are
       ansible.builtin.set_fact:
         remove_is_member: "{{ host_id | int in (remove_listed.stdout | from_json).members }}"
+        remove_shrinks: "{{ (remove_listed.stdout | from_json).members | length > halfmoon_members | int }}"
         remove_spares: "{{ (remove_listed.stdout | from_json).nodes | selectattr('state', 'eq', 'spare') | map(attribute='node') | list }}"
 
     - name: Check that the cluster can do without the host
@@ -33,15 +37,23 @@
           why: "{{ inventory_hostname }} has a member of etcd. Replace the host, with replace-node.yml."
         - holds: "{{ groups.sequencer == [inventory_hostname] or groups.engine == [inventory_hostname] }}"
           why: "{{ inventory_hostname }} has the only sequencer or the only engine. Add another one first."
-        - holds: "{{ remove_is_member and remove_spares | length == 0 }}"
-          why: "{{ inventory_hostname }} holds data, and there is no spare. Add a host to the group storage first."
+        - holds: "{{ remove_is_member and not remove_shrinks and remove_spares | length == 0 }}"
+          why: >-
+            {{ inventory_hostname }} holds data, and there is no spare. Add a host to the group storage first, or
+            lower halfmoon_members.
       loop_control: {label: ""}
 
     - name: Let a spare take the data
       ansible.builtin.command:
         argv: [/usr/bin/halfmoon, node, replace, "{{ host_id }}", "{{ remove_spares | first }}", "--meta={{ halfmoon_meta }}"]
       changed_when: true
-      when: remove_is_member
+      when: remove_is_member and not remove_shrinks
+
+    - name: Go on with one member fewer
+      ansible.builtin.command:
+        argv: [/usr/bin/halfmoon, node, remove, "{{ host_id }}", "--meta={{ halfmoon_meta }}"]
+      changed_when: true
+      when: remove_is_member and remove_shrinks
 
     - name: Wait until no recovery needs the host's data
       ansible.builtin.command:

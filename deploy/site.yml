@@ -41,7 +41,7 @@
   roles: [halfmoon]
   tasks:
     - name: Restore the data of the storage node
-      when: backup_source is defined and inventory_hostname in groups.storage[:3] and not ansible_check_mode
+      when: backup_source is defined and inventory_hostname in halfmoon_founders and not ansible_check_mode
       block:
         - name: Make the directory for the data of all nodes
           ansible.builtin.file: {path: /var/lib/halfmoon, state: directory, mode: "0755"}
@@ -58,7 +58,7 @@
               - "{{ backup_source }}"
               - "--node={{ halfmoon_numbers.storage }}"
               - --data-dir=/var/lib/halfmoon/storage
-              - "--members={{ groups.storage[:3] | map('extract', hostvars, 'host_id') | join(',') }}"
+              - "--members={{ halfmoon_founders | map('extract', hostvars, 'host_id') | join(',') }}"
 
         # Root has filled the directory, because the user of the node may not be able to read the backup.
         - name: Make the storage node the owner of its files
@@ -79,7 +79,7 @@
           - found
           - --json
           - "--meta={{ halfmoon_meta }}"
-          - "--members={{ groups.storage[:3] | map('extract', hostvars, 'host_id') | join(',') }}"
+          - "--members={{ halfmoon_founders | map('extract', hostvars, 'host_id') | join(',') }}"
           # With authentication, no option is needed here. But an argument must not be empty, so
           # `--durability=flush` fills the place. It only repeats the default.
           - "{{ '--durability=flush' if halfmoon_authentication else '--without-authentication' }}"
@@ -89,6 +89,30 @@
 
 - name: Run the nodes
   ansible.builtin.import_playbook: nodes.yml
+
+- name: Add members, if the inventory asks for more
+  hosts: storage[0]
+  become: true
+  environment: "{{ halfmoon_environment }}"
+  gather_facts: false
+  roles: [halfmoon]
+  tasks:
+    - name: Make members of spares
+      when: not ansible_check_mode
+      block:
+        - name: Ask the cluster for its members
+          ansible.builtin.command:
+            argv: [/usr/bin/halfmoon, node, list, --json, "--meta={{ halfmoon_meta }}"]
+          register: members_listed
+          changed_when: false
+
+        - name: Add a member, and wait until it has copied all of the state
+          ansible.builtin.command:
+            argv: [/usr/bin/halfmoon, node, add, "{{ item }}", --json, "--meta={{ halfmoon_meta }}"]
+          changed_when: true
+          loop: "{{ members_listed.stdout | default('{}') | from_json | halfmoon_to_add(members_ids, halfmoon_members | int) }}"
+          vars:
+            members_ids: "{{ groups.storage | map('extract', hostvars, 'host_id') | map('int') | list }}"
 
 - name: Finish the cluster
   ansible.builtin.import_playbook: finish.yml

@@ -23,7 +23,7 @@ pub(crate) use halfmoon_cluster::settings::NodeSettings;
 pub(crate) use invocations::{
     InvocationIds, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, VersionName,
 };
-pub(crate) use node::{MetaTarget, Node, NodeForget, NodeList, NodeReplace};
+pub(crate) use node::{MemberChange, MetaTarget, Node, NodeForget};
 pub(crate) use table::{Table, TableSet, TableShow};
 pub(crate) use tokens::{TokenAdd, TokenList, Tokens};
 
@@ -83,7 +83,7 @@ pub(crate) enum Command {
     Table(Table),
     /// Show what the cluster's nodes are doing.
     Status(Target),
-    /// List the cluster's nodes, replace a storage node, or forget a node that is gone.
+    /// List the cluster's nodes, add, remove or replace a storage node, or forget a node that is gone.
     #[command(subcommand)]
     Node(Node),
     /// Make, list and remove the tokens that requests to engines need.
@@ -148,7 +148,7 @@ impl Command {
 
     /// Whether the command runs nodes of a cluster that is on this machine only.
     pub(crate) fn is_on_one_machine(&self) -> bool {
-        let is_demo = matches!(self, Self::Demo(demo) if demo.cluster.is_none());
+        let is_demo = matches!(self, Self::Demo(demo) if !demo.uses_running_cluster());
         let is_child = matches!(self, Self::Run(run) if run.one_machine);
         let is_bench = matches!(self, Self::Bench(bench) if !bench.uses_running_cluster());
         is_demo || is_child || is_bench || matches!(self, Self::Dev(_))
@@ -157,7 +157,7 @@ impl Command {
     /// The options that name the cluster, for the commands that work on its metadata store directly.
     pub(crate) fn meta_target_mut(&mut self) -> Option<&mut MetaTarget> {
         if let Self::Node(node) = self {
-            return Some(node.meta_target_mut());
+            return node.meta_target_mut();
         }
         if let Self::Backup(backup) = self {
             return Some(&mut backup.cluster);

@@ -54,7 +54,7 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Wake(options) => restore::wake(&options),
         Command::Table(options) => table::run(&options),
         Command::Status(target) => status::status(&target),
-        Command::Node(options) => node::run(&options),
+        Command::Node(options) => node::run(&options, origins),
         Command::Token(options) => tokens::run(&options),
         Command::Config(options) => config::run(&options, &common, origins),
         Command::Backup(options) => backup::run(&options),

@@ -271,6 +271,9 @@ fn settings() -> clap::Command {
 /// variable, so other arguments stay as they are, even if they have the name of a setting.
 fn with_defaults(command: clap::Command, values: &Values) -> clap::Command {
     let prepared = command.mut_args(|mut arg| {
+        if arg.get_id() == halfmoon_bench::CLUSTER_OPTION {
+            return arg.default_missing_value(cluster_of_settings(values).unwrap_or_default());
+        }
         let Some(name) = arg.get_env().map(OsStr::to_owned) else { return arg };
         let mut default = values.get(arg.get_id().as_str()).map(OsString::from);
 
@@ -288,6 +291,23 @@ fn with_defaults(command: clap::Command, values: &Values) -> clap::Command {
         }
     });
     prepared.mut_subcommands(|subcommand| with_defaults(subcommand, values))
+}
+
+/// The cluster that `--cluster` means without a value: the setting `server` or `meta`, whichever has the
+/// stronger source. Engines are given as URLs there.
+fn cluster_of_settings(values: &Values) -> Option<String> {
+    let as_urls = |servers: String| {
+        let scheme = |server: &str| if server.contains("://") { "" } else { "http://" };
+        let urls = servers.split(',').map(|server| format!("{}{}", scheme(server), server.trim()));
+        urls.collect::<Vec<_>>().join(",")
+    };
+    let from_variable = |name: &str| variable(name.as_ref())?.into_string().ok();
+
+    let from_variables =
+        from_variable("HALFMOON_SERVER").map(as_urls).or_else(|| from_variable("HALFMOON_META"));
+    from_variables
+        .or_else(|| values.get("server").cloned().map(as_urls))
+        .or_else(|| values.get("meta").cloned())
 }
 
 /// Returns the value of a setting's environment variable.
@@ -334,9 +354,10 @@ impl Command {
         match self {
             Self::Deploy(deploy) => Some(&mut deploy.target),
             Self::Invoke(invoke) => Some(&mut invoke.target),
-            Self::Functions(target) | Self::Schedules(target) | Self::Status(target) => {
-                Some(target)
-            }
+            Self::Functions(target)
+            | Self::Schedules(target)
+            | Self::Status(target)
+            | Self::Node(crate::cli::Node::List(target)) => Some(target),
             Self::Invocations(invocations) => Some(invocations.target_mut()),
             Self::Table(table) => Some(table.target_mut()),
             Self::Demo(_)

@@ -12,7 +12,7 @@ use halfmoon_cluster::options::Common;
 use halfmoon_cluster::settings::NodeSettings;
 
 use crate::benchmark::{Benchmark, Results};
-use crate::calls::{FunctionBenchmark, Running};
+use crate::calls::{self, FunctionBenchmark, Running};
 use crate::report::page::Provenance;
 use crate::report::{Report, local_provenance, publish, say};
 use crate::{failover, functions, log, ops, overhead, peers, recovery, scale, switching, travel};
@@ -42,8 +42,8 @@ type Given = Option<Arc<dyn Cluster>>;
 enum Run {
     /// The benchmark starts what it measures.
     Local(fn(&[&str], &Arguments, &Common) -> anyhow::Result<Results>),
-    /// The benchmark calls functions, so it can also measure a cluster that runs already.
-    Calls(fn(&[&str], &Arguments, &Common, Given) -> anyhow::Result<Results>),
+    /// The benchmark can also measure a cluster that runs already.
+    Anywhere(fn(&[&str], &Arguments, &Common, Given) -> anyhow::Result<Results>),
 }
 
 /// One of the benchmarks that `bench all` runs.
@@ -60,41 +60,44 @@ const PARTS: [Part; 10] = [
     Part {
         name: "log",
         quick_options: "--seconds 1",
-        run: Run::Local(|own_options, all, common| {
+        run: Run::Anywhere(|own_options, all, common, cluster| {
             let mut arguments: log::Arguments = parse_options(own_options)?;
             arguments.local.settings = all.settings.clone();
-            log::results(&arguments, common)
+            match cluster {
+                Some(cluster) => log::results_of(&arguments, cluster),
+                None => log::results(&arguments, common),
+            }
         }),
     },
     Part {
         name: "functions",
         quick_options: "--rounds 2 --seconds 1",
-        run: Run::Calls(call_functions::<functions::Options>),
+        run: Run::Anywhere(call_functions::<functions::Options>),
     },
     Part {
         name: "ops",
         quick_options: "--rounds 20",
-        run: Run::Calls(call_functions::<ops::Options>),
+        run: Run::Anywhere(call_functions::<ops::Options>),
     },
     Part {
         name: "overhead",
         quick_options: "--rounds 1 --seconds 1",
-        run: Run::Calls(call_functions::<overhead::Options>),
+        run: Run::Anywhere(call_functions::<overhead::Options>),
     },
     Part {
         name: "switching",
         quick_options: "--flips 2 --reads 20,80 --rounds 1 --seconds 1",
-        run: Run::Calls(call_functions::<switching::Options>),
+        run: Run::Anywhere(call_functions::<switching::Options>),
     },
     Part {
         name: "travel",
         quick_options: "--rounds 1 --seconds 1 --load 20,40,60,80,100",
-        run: Run::Calls(call_functions::<travel::Options>),
+        run: Run::Anywhere(call_functions::<travel::Options>),
     },
     Part {
         name: "recovery",
         quick_options: "--rounds 1",
-        run: Run::Calls(call_functions::<recovery::Options>),
+        run: Run::Anywhere(call_functions::<recovery::Options>),
     },
     Part {
         name: "failover",
@@ -135,7 +138,7 @@ fn call_functions<B: Benchmark + Args + Debug>(
     let mut benchmark: FunctionBenchmark<B> = parse_options(own_options)?;
     benchmark.local.settings = all.settings.clone();
     match cluster {
-        Some(cluster) => benchmark.measure(cluster),
+        Some(cluster) => calls::measure(&benchmark.options, cluster),
         None => Ok(benchmark.results(common)?.0),
     }
 }
@@ -165,7 +168,7 @@ fn run_parts(
     common: &Common,
     cluster: Option<&Arc<dyn Cluster>>,
 ) -> anyhow::Result<Vec<Results>> {
-    let can_run = |part: &&Part| cluster.is_none() || matches!(part.run, Run::Calls(_));
+    let can_run = |part: &&Part| cluster.is_none() || matches!(part.run, Run::Anywhere(_));
     let parts: Vec<&Part> = PARTS.iter().filter(can_run).collect();
 
     let mut all = Vec::new();
@@ -177,7 +180,7 @@ fn run_parts(
         };
         let results = match part.run {
             Run::Local(run) => run(&own_options, arguments, common),
-            Run::Calls(run) => run(&own_options, arguments, common, cluster.cloned()),
+            Run::Anywhere(run) => run(&own_options, arguments, common, cluster.cloned()),
         };
         all.push(results.with_context(|| format!("bench {}", part.name))?);
     }

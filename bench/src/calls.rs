@@ -7,21 +7,27 @@ use std::sync::Arc;
 use clap::Args;
 use halfmoon_cluster::options::{Common, Trust};
 use halfmoon_cluster::{Cluster, Gateways, paths, wait_until_up};
+use halfmoon_meta::machine;
 
 use crate::benchmark::{Benchmark, Results};
-use crate::cluster::{Local, Paths, Remote, Shape, UP_WITHIN, run_until_interrupted};
+use crate::cluster::{Local, Remote, Shape, Survey, UP_WITHIN, run_until_interrupted};
 use crate::report::page::Provenance;
-use crate::report::{Report, local_provenance, machine, options_text, publish, say};
+use crate::report::{Report, local_provenance, options_text, publish, say};
 
 /// The number of engines in a cluster that the command starts.
 const ENGINES: u32 = 2;
 
+/// The id of the option `--cluster`. Without a value, the option gets one from the settings.
+pub const CLUSTER_OPTION: &str = "running_cluster";
+
 /// The options that name a cluster which runs already.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Running {
-    /// Use a cluster that runs already, whose metadata is here: a directory, or
-    /// `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]` [default: start one on this machine].
-    #[arg(long, value_name = "META", value_parser = paths::meta())]
+    /// Use a cluster that runs already. Name its engines as `https://HOST:PORT[,https://HOST:PORT…]`, or its
+    /// metadata: a directory, or `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`. Without a value, it is the cluster
+    /// of the setting `server` or `meta` [default: start one on this machine].
+    #[arg(id = CLUSTER_OPTION, long = "cluster", value_name = "CLUSTER", num_args = 0..=1,
+        value_parser = paths::meta())]
     pub(crate) cluster: Option<String>,
 
     #[command(flatten)]
@@ -34,15 +40,15 @@ impl Running {
         &self,
         measure: impl FnOnce(Arc<dyn Cluster>) -> anyhow::Result<R>,
     ) -> anyhow::Result<Option<(R, Provenance)>> {
-        let Some(meta) = &self.cluster else { return Ok(None) };
-        let cluster = Remote::open(meta, self.trust.credentials()?)?;
-        let (engines, durability) = (cluster.names(), cluster.durability()?);
+        let Some(address) = &self.cluster else { return Ok(None) };
+        let (cluster, listed) = Remote::open(address, self.trust.credentials()?)?;
+        let engines = cluster.names();
         let cluster: Arc<dyn Cluster> = Arc::new(cluster);
 
-        let mut paths = Paths::default();
+        let mut survey = Survey::new(listed);
         let mut look = || {
             run_until_interrupted(async {
-                paths.look(&Gateways::new(Arc::clone(&cluster))).await;
+                survey.look(&Gateways::new(Arc::clone(&cluster))).await;
                 Ok(())
             })
         };
@@ -50,13 +56,14 @@ impl Running {
         let result = measure(Arc::clone(&cluster))?;
         look()?;
 
-        let (sequencers, clients) = (paths.sequencers(), machine());
+        let (sequencers, clients) = (survey.sequencers(), machine::describe());
         let provenance = Provenance {
             host: format!(
                 "the engines {engines}; the active sequencer {sequencers}; clients on {clients}"
             ),
-            transport: paths.transports(),
-            durability,
+            transport: survey.transports(),
+            durability: survey.durability(),
+            cluster: survey.tables(),
             ..local_provenance("in turn".to_owned())
         };
         Ok(Some((result, provenance)))
@@ -65,7 +72,7 @@ impl Running {
 
 /// A benchmark that calls functions, on a new cluster or on one that runs already.
 #[derive(Debug, Args)]
-#[command(mut_arg("cluster", |cluster| cluster.conflicts_with("data_dir")))]
+#[command(mut_arg(CLUSTER_OPTION, |cluster| cluster.conflicts_with("data_dir")))]
 pub struct FunctionBenchmark<Options: Args> {
     #[command(flatten)]
     pub(crate) options: Options,
@@ -89,24 +96,27 @@ impl<B: Benchmark + Args + Debug> FunctionBenchmark<B> {
 
     /// Runs the benchmark.
     pub(crate) fn results(&self, common: &Common) -> anyhow::Result<(Results, Provenance)> {
-        if let Some(measured) = self.running.measure(|cluster| self.measure(cluster))? {
+        if let Some(measured) = self.running.measure(|cluster| measure(&self.options, cluster))? {
             return Ok(measured);
         }
 
         self.local.with_cluster(Shape::new(ENGINES, 0), common, |own| {
-            let results = self.measure(own.supervisor.cluster())?;
+            let results = measure(&self.options, own.supervisor.cluster())?;
             let carried = own.supervisor.cluster().lane_traffic();
             Ok((results, Provenance { carried, ..local_provenance("in turn".to_owned()) }))
         })
     }
+}
 
-    /// Waits until the cluster is up, and runs the benchmark.
-    pub(crate) fn measure(&self, cluster: Arc<dyn Cluster>) -> anyhow::Result<Results> {
-        let gateways = Arc::new(Gateways::new(cluster));
-        let figures = run_until_interrupted(async {
-            wait_until_up(&gateways, UP_WITHIN).await?;
-            self.options.run(gateways, &say).await
-        })?;
-        Ok(Results::new(B::NAME, options_text(&self.options), &figures))
-    }
+/// Waits until the cluster is up, and runs the benchmark.
+pub(crate) fn measure<B: Benchmark + Debug>(
+    benchmark: &B,
+    cluster: Arc<dyn Cluster>,
+) -> anyhow::Result<Results> {
+    let gateways = Arc::new(Gateways::new(cluster));
+    let figures = run_until_interrupted(async {
+        wait_until_up(&gateways, UP_WITHIN).await?;
+        benchmark.run(gateways, &say).await
+    })?;
+    Ok(Results::new(B::NAME, options_text(benchmark), &figures))
 }

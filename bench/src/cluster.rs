@@ -1,7 +1,7 @@
 //! The cluster that a benchmark or the demo runs on. Most start one of their own.
 
-mod paths;
 mod remote;
+mod survey;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use halfmoon_meta::Durability;
 use halfmoon_reactor::Polling;
 use halfmoon_verify::Report;
 use halfmoon_wire::NodeId;
-pub(crate) use paths::Paths;
 pub(crate) use remote::Remote;
+pub(crate) use survey::Survey;
 
 use crate::log_client::LogClient;
 

@@ -18,7 +18,7 @@ pub enum Bench {
     /// Run the benchmarks log, functions, ops, overhead, switching, travel, recovery, failover, peers and
     /// scale, and write one report for all of them.
     ///
-    /// With --cluster, only those run that call functions.
+    /// With --cluster, only log and those that call functions run.
     All(all::Arguments),
     /// Compare the reports of two runs.
     Compare(compare::Arguments),
@@ -79,6 +79,7 @@ impl Bench {
     pub const fn uses_running_cluster(&self) -> bool {
         let running = match self {
             Self::All(arguments) => &arguments.running,
+            Self::Log(arguments) => &arguments.running,
             Self::Functions(benchmark) => &benchmark.running,
             Self::Ops(benchmark) => &benchmark.running,
             Self::Overhead(benchmark) => &benchmark.running,
@@ -86,7 +87,6 @@ impl Bench {
             Self::Travel(benchmark) => &benchmark.running,
             Self::Recovery(benchmark) => &benchmark.running,
             Self::Compare(_)
-            | Self::Log(_)
             | Self::Failover(_)
             | Self::Contention(_)
             | Self::Endless(_)

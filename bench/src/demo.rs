@@ -5,32 +5,36 @@
 //! An audit checks all changes, including those of the mix.
 
 mod command;
+mod page;
 mod requests;
 mod results;
+mod time_line;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use halfmoon_api::Request;
 use halfmoon_cluster::Gateways;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::apps::Application;
 use crate::apps::audit::{ClientAnswer, Findings};
 use crate::benchmark::own_binary;
 use crate::faults::{Faults, Plan, carry_out};
-use crate::load::Calls;
+use crate::load::{Calls, quantile_ms};
+use crate::report::page::digits;
 use crate::takeover::Watch;
 pub use command::{Arguments, run};
 pub(crate) use requests::{
     ChangingClient, SharedAnswers, audit, deploy, fresh_seed, populate, send_mix_request,
 };
 use requests::{MeasuredMix, measure_mix};
+use time_line::TimeLine;
 
 /// A protocol of the demo and the benchmarks. Each has a namespace of its own.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Protocol {
     /// Reads append nothing.
@@ -90,6 +94,8 @@ pub struct Outcome {
     pub takeovers_ms: Vec<f64>,
     /// The findings of the audit.
     pub findings: Findings,
+    /// When the faults happened, and when changes were confirmed meanwhile.
+    time_line: TimeLine,
     /// The answers to all changes, including those of the mix.
     answers: SharedAnswers,
 }
@@ -108,6 +114,17 @@ impl Protocol {
             Self::Boki => "boki",
             Self::Unlogged => "unlogged",
             Self::Auto => "auto",
+        }
+    }
+
+    /// What the protocol logs, in a few words.
+    const fn what_is_logged(self) -> &'static str {
+        match self {
+            Self::HalfmoonRead => "logs writes",
+            Self::HalfmoonWrite => "logs reads",
+            Self::Boki => "logs both",
+            Self::Unlogged => "logs nothing",
+            Self::Auto => "logs one of both",
         }
     }
 
@@ -178,11 +195,11 @@ async fn measure_latencies(
             let MeasuredMix { calls, appends } =
                 measure_mix(gateways, *protocol, options, options.slice, answers).await;
             say(format!(
-                "mix, slice {slice} of {}: {:<14} p50 {:>6} µs, p99 {:>6} µs, {} failed",
+                "mix, slice {slice} of {}: {:<14} p50 {:>6} ms, p99 {:>6} ms, {} failed",
                 options.slices,
                 protocol.name(),
-                calls.latency_us.value_at_quantile(0.5),
-                calls.latency_us.value_at_quantile(0.99),
+                digits(quantile_ms(&calls.latency_us, 0.5)),
+                digits(quantile_ms(&calls.latency_us, 0.99)),
                 calls.failed,
             ));
 
@@ -211,6 +228,7 @@ impl Outcome {
             faults: Faults::default(),
             takeovers_ms: Vec::new(),
             findings: Findings::default(),
+            time_line: TimeLine::default(),
             answers: SharedAnswers::default(),
         }
     }
@@ -245,6 +263,7 @@ async fn change_during_faults(
     let answers = outcome.answers.clone();
     let answers_to_mix = answers.len();
 
+    let began = Instant::now();
     let faults_go_on = Arc::new(AtomicBool::new(true));
     let mut clients = tokio::task::JoinSet::new();
     let seed = fresh_seed();
@@ -281,8 +300,10 @@ async fn change_during_faults(
     outcome.takeovers_ms = watch.ended_ms().await;
 
     faults_go_on.store(false, Ordering::Release);
-    while clients.join_next().await.is_some() {}
-    outcome.faults = faults?;
+    let confirmed_at = clients.join_all().await.concat();
+    let (faults, events) = faults?;
+    outcome.faults = faults;
+    outcome.time_line = TimeLine::new(began, &events, &confirmed_at);
 
     let answers = answers.take();
     let acknowledged = answers.values().filter(|answer| matches!(answer, ClientAnswer::Done(_)));

@@ -9,7 +9,7 @@
 //! ticks.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use halfmoon_api::Request;
@@ -65,11 +65,38 @@ pub struct Faults {
     pub replaced: u32,
 }
 
+/// One fault, and when it began.
+#[derive(Clone, Copy, Debug)]
+pub struct Event {
+    /// The time at which the fault began.
+    pub at: Instant,
+    /// What has happened.
+    pub fault: Fault,
+}
+
+/// What has happened to a process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fault {
+    /// A worker was killed.
+    WorkerKilled,
+    /// A node was killed.
+    Killed(Role),
+    /// A node was stopped for a while.
+    Stopped(Role),
+    /// A node was cut off for a while.
+    CutOff(Role),
+    /// A storage node has lost its disk.
+    DiskLost,
+}
+
 /// A role whose nodes suffer faults.
-#[derive(Clone, Copy)]
-enum Role {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// An engine.
     Engine,
+    /// A member.
     Storage,
+    /// The active sequencer.
     Sequencer,
 }
 
@@ -184,7 +211,8 @@ impl Faults {
 }
 
 /// Carries out the plan. `changes` has the names of the functions that change something. `progress` is called
-/// with all faults so far. `watch` is told about each node before it is killed, stopped or cut off.
+/// with all faults so far. `watch` is told about each node before it is killed, stopped or cut off. Returns
+/// the numbers of the faults, and each of them.
 ///
 /// # Errors
 /// A storage node could not be replaced.
@@ -194,17 +222,25 @@ pub async fn carry_out(
     changes: Vec<String>,
     progress: impl Fn(&Faults) + Send,
     watch: &mut Watch,
-) -> anyhow::Result<Faults> {
+) -> anyhow::Result<(Faults, Vec<Event>)> {
     let cluster = Arc::clone(gateways.cluster());
     let ticks = plan.workers.max(1);
     let mut done = Faults::default();
     let mut cuts_tried = 0;
+    let mut events = Vec::new();
+    // Notes a fault if it has happened, and returns how many have: one or none.
+    let mut note = |at, fault, has_happened: bool| {
+        events.extend(has_happened.then_some(Event { at, fault }));
+        u32::from(has_happened)
+    };
 
     for tick in 0..ticks {
         tokio::time::sleep(plan.pause).await;
         if plan.workers > 0 {
             let target = if tick.is_multiple_of(2) { Target::InChange } else { Target::Any };
-            kill_worker(&gateways, &changes, target, tick as usize, &mut done).await;
+            let was_in_change = kill_worker(&gateways, &changes, target, tick as usize).await;
+            done.workers += note(Instant::now(), Fault::WorkerKilled, was_in_change.is_some());
+            done.aimed += u32::from(was_in_change == Some(true));
             progress(&done);
         }
 
@@ -217,7 +253,7 @@ pub async fn carry_out(
             if is_due(tick + earlier, ticks, plan.kills.of(role), *killed) {
                 let part = role.part(*killed, &*cluster);
                 watch.dies(part).await;
-                *killed += u32::from(kill(&*cluster, part));
+                *killed += note(Instant::now(), Fault::Killed(role), kill(&*cluster, part));
             }
         }
 
@@ -226,7 +262,11 @@ pub async fn carry_out(
             if is_due(tick + STOPS_EARLIER, ticks, plan.stops.of(role), *stopped) {
                 let part = role.part(FIRST_STOPPED + *stopped, &*cluster);
                 watch.dies(part).await;
-                *stopped += u32::from(stop(&cluster, part, role.time_away()).await);
+                *stopped += note(
+                    Instant::now(),
+                    Fault::Stopped(role),
+                    stop(&cluster, part, role.time_away()).await,
+                );
             }
         }
 
@@ -238,18 +278,22 @@ pub async fn carry_out(
                 watch.dies(part).await;
                 let direction = CutDirection::by_turn(cuts_tried);
                 cuts_tried += 1;
-                *cut_off += u32::from(cut(&cluster, part, direction, role.time_away()).await);
+                *cut_off += note(
+                    Instant::now(),
+                    Fault::CutOff(role),
+                    cut(&cluster, part, direction, role.time_away()).await,
+                );
             }
         }
 
         if is_due(tick, ticks, plan.replacements, done.replaced) {
             let index = (FIRST_REPLACED + done.replaced) as usize % STORAGE_NODES;
+            done.replaced += note(Instant::now(), Fault::DiskLost, true);
             replace(&*cluster, index).await?;
-            done.replaced += 1;
         }
         progress(&done);
     }
-    Ok(done)
+    Ok((done, events))
 }
 
 /// Whether another fault is due in this tick, if `done` of the `wanted` faults have happened. The faults are
@@ -365,15 +409,14 @@ enum Target {
     Any,
 }
 
-/// Kills a worker, and counts it in `done`. The engines are searched for a suitable worker in turn, beginning
-/// with `first_engine`.
+/// Kills a worker. The engines are searched for a suitable one in turn, beginning with `first_engine`.
+/// Returns whether the worker was in a change, or `None` if none was killed.
 async fn kill_worker(
     gateways: &Gateways,
     changes: &[String],
     target: Target,
     first_engine: usize,
-    done: &mut Faults,
-) {
+) -> Option<bool> {
     let is_in_change = |worker: &&Worker| {
         worker.function.as_ref().is_some_and(|function| changes.contains(function))
     };
@@ -395,14 +438,13 @@ async fn kill_worker(
             if let Some(worker) = victim
                 && gateways.cluster().kill_process(worker.pid)
             {
-                done.workers += 1;
-                done.aimed += u32::from(is_in_change(&worker));
-                return;
+                return Some(is_in_change(&worker));
             }
         }
         tokio::time::sleep(WORKER_POLL_EVERY).await;
     }
     tracing::warn!("no worker was found to kill");
+    None
 }
 
 /// Kills any worker. Returns `false` if there is none.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::apps::work::{Deployed, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
-use crate::demo::Protocol;
+use crate::demo::{Protocol, fresh_seed};
 use crate::load::{Calls, closed_loop};
 use crate::random::random_from;
 use crate::report::page::{Table, digits};
@@ -18,18 +18,16 @@ use crate::rounds::{
     self, COLUMNS, Interval, Load, Medians, Repeats, Rounds, first_failure, merged,
 };
 
-/// All kinds of work that are measured.
-pub(crate) const WORK: [Work; 3] = [
-    Work { name: "nothing", function: "nothing", appends: 0, input: |_| Value::Null },
+/// The kinds of work that this benchmark measures.
+const WORK: [Work; 3] = [
+    Work::NOTHING,
     Work {
         name: "1 read, 1 write",
         function: "read_and_write",
         appends: 1,
         input: |seed| json!(seed),
     },
-    // There is one append more than there are steps: before the first step, the call waits for its Init
-    // record.
-    Work { name: "10 recorded steps", function: "steps", appends: 11, input: |_| json!(10) },
+    Work::STEPS,
 ];
 
 /// The work that a call does.
@@ -41,7 +39,23 @@ pub(crate) struct Work {
     /// The number of appends that a call waits for, one after the other.
     pub(crate) appends: u32,
     /// Returns the input of a call with this seed.
-    input: fn(u64) -> Value,
+    pub(crate) input: fn(u64) -> Value,
+}
+
+impl Work {
+    pub(crate) const NOTHING: Self =
+        Self { name: "nothing", function: "nothing", appends: 0, input: |_| Value::Null };
+    /// There is one append more than there are steps: before the first step, the call waits for its Init
+    /// record.
+    pub(crate) const STEPS: Self =
+        Self { name: "10 recorded steps", function: "steps", appends: 11, input: |_| json!(10) };
+}
+
+/// Whether each call has an idempotency key of its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Keys {
+    With,
+    Without,
 }
 
 impl Serialize for Work {
@@ -91,7 +105,7 @@ impl Benchmark for Options {
         // Warm up without measuring, because engines start workers only when they are needed.
         let most_clients = self.clients.iter().copied().max().unwrap_or(1);
         for work in WORK {
-            load(&deployed, work, most_clients, Duration::from_secs(1), 0).await;
+            load(&deployed, work, Keys::Without, most_clients, Duration::from_secs(1), 0).await;
         }
 
         let mut loads = Vec::new();
@@ -105,7 +119,10 @@ impl Benchmark for Options {
         for round in 1..=self.repeats.rounds {
             for rounds in &mut loads {
                 let Kind { work, clients } = rounds.kind;
-                rounds.add(load(&deployed, work, clients, self.repeats.lasting(), round).await);
+                rounds.add(
+                    load(&deployed, work, Keys::Without, clients, self.repeats.lasting(), round)
+                        .await,
+                );
             }
             say(format!("round {round} of {}", self.repeats.rounds));
         }
@@ -118,16 +135,21 @@ impl Benchmark for Options {
 pub(crate) async fn load(
     deployed: &Arc<Deployed>,
     work: Work,
+    keys: Keys,
     clients: u32,
     lasting: Duration,
     round: u32,
 ) -> Calls {
-    let deployed = Arc::clone(deployed);
+    let (deployed, load_id) = (Arc::clone(deployed), fresh_seed());
     let call = move |client: u32, number: u64| {
         let deployed = Arc::clone(&deployed);
         let call_id = u64::from(round) << 48 | u64::from(client) << 32 | number;
         let input = (work.input)(random_from(deployed.seed ^ call_id));
-        async move { deployed.call(Protocol::HalfmoonRead, work.function, &input).await.map(drop) }
+        let mut call = Protocol::HalfmoonRead.call(work.function, &input);
+        if keys == Keys::With {
+            call = call.key(&format!("{load_id:x}-{call_id:x}"));
+        }
+        async move { deployed.send(call).await.map(drop) }
     };
     closed_loop(clients, lasting, call).await
 }

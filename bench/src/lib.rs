@@ -42,6 +42,7 @@ pub mod takeover;
 pub mod transport;
 pub mod travel;
 
+pub use calls::CLUSTER_OPTION;
 pub use command::Bench;
 
 /// The functions that are built into the `halfmoon` command: those of the demo and of the benchmarks.

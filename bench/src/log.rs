@@ -5,6 +5,7 @@
 //! this network and this disk. See [`crate::floors`].
 
 mod command;
+mod running;
 
 use serde::Serialize;
 
@@ -15,7 +16,7 @@ use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Bar, Bars, Line, Plot, Point, Width};
 use crate::rounds::Interval;
 pub use command::Arguments;
-pub(crate) use command::{results, run};
+pub(crate) use command::{results, results_of, run};
 
 /// The names of the benchmark.
 const NAME: Name = Name { command: "log", title: "Durable appends" };

@@ -1,7 +1,9 @@
 //! The benchmark `overhead`: what each protocol costs, from functions that mostly write to functions that
 //! mostly read. The *store* is where the values are kept: the cluster's own state store, or a slow external
-//! store. A pause in each operation simulates the external store.
+//! store. A pause in each operation simulates the external store. `paper` has the layout of the Halfmoon
+//! paper.
 
+mod paper;
 mod published;
 
 use std::sync::Arc;
@@ -21,13 +23,17 @@ use crate::rounds::{self, COLUMNS, Interval, Repeats, Rounds, first_failure};
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
+    /// Where the values are, and what is appended for them.
+    #[arg(long, value_enum, default_value_t = Layout::Own, conflicts_with = "store_us")]
+    pub layout: Layout,
+
     /// Percentage of operations that are reads; may be given several times.
     #[arg(long, value_delimiter = ',', default_values_t = [10, 30, 50, 70, 90],
         value_parser = clap::value_parser!(u32).range(0..=100))]
     pub reads: Vec<u32>,
 
     /// Delay in microseconds that is added to each read and write, as with a slow external store; may be
-    /// given several times. The published figures are from a store that takes about 2500.
+    /// given several times.
     #[arg(long, value_name = "MICROSECONDS", value_delimiter = ',', default_values_t = [0, 2500],
         value_parser = clap::value_parser!(u64).range(0..=1_000_000))]
     pub store_us: Vec<u64>,
@@ -45,8 +51,26 @@ pub struct Options {
     pub repeats: Repeats,
 }
 
+/// Where the values are, and what is appended for them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Layout {
+    /// The cluster's own tables.
+    Own,
+    /// As in the Halfmoon paper: an external store, for which a pause stands, and two appends for a logged
+    /// write.
+    Paper,
+}
+
 /// The results: one for each store, each share of reads and each protocol.
-pub type Measured = rounds::Measured<Kind>;
+#[derive(Debug, Serialize)]
+pub struct Measured {
+    loads: Vec<Load>,
+    /// What only the layout of the paper has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    paper: Option<paper::Figures>,
+    #[serde(skip)]
+    latencies: Vec<Interval>,
+}
 
 type Load = rounds::Load<Kind>;
 
@@ -72,6 +96,10 @@ impl Benchmark for Options {
         gateways: Arc<Gateways>,
         say: &(dyn Fn(String) + Send + Sync),
     ) -> anyhow::Result<Measured> {
+        if self.layout == Layout::Paper {
+            return paper::run(self, gateways, say).await;
+        }
+
         let deployed = Deployed::new(gateways, &Protocol::FIXED, Values::RELAXED, say).await?;
         let mut loads = Vec::new();
         for store_us in self.store_us.iter().copied() {
@@ -97,7 +125,7 @@ impl Benchmark for Options {
             }
             say(format!("round {round} of {}", self.repeats.rounds));
         }
-        Ok(Measured::new(&loads))
+        Ok(Measured::new(&loads, None))
     }
 }
 
@@ -121,6 +149,11 @@ impl Options {
 }
 
 impl Measured {
+    fn new(all: &[Rounds<Kind>], paper: Option<paper::Figures>) -> Self {
+        let rounds::Measured { loads, latencies } = rounds::Measured::new(all);
+        Self { loads, paper, latencies }
+    }
+
     /// The added latency of each store that was measured, in µs.
     fn stores(&self) -> Vec<u64> {
         let mut stores: Vec<u64> = self.loads.iter().map(|load| load.kind.store_us).collect();
@@ -140,13 +173,11 @@ impl Measured {
         points
     }
 
-    /// The highest latency with a slow store, measured here or published. The y axis of every plot with a
-    /// slow store goes up to this latency, so that the plots can be compared.
-    fn highest_with_slow_store(&self) -> f64 {
-        let with_slow_store = self.loads.iter().filter(|load| load.kind.store_us > 0);
-        let measured = with_slow_store.map(|load| load.medians.p50_range_ms[1]);
-        let published = published::LATENCIES.iter().flat_map(|latencies| latencies.p50_ms);
-        measured.chain(published).fold(0.0, f64::max)
+    /// The median latencies of all protocols, as lines of a plot.
+    fn lines(&self, store_us: u64) -> Vec<Line> {
+        Protocol::FIXED
+            .map(|protocol| Line::new(protocol.name(), self.latencies_of(store_us, protocol)))
+            .into()
     }
 
     /// What the figures say about one store.
@@ -200,10 +231,10 @@ fn crossing(first: &[Point], second: &[Point]) -> Option<f64> {
     None
 }
 
-/// Plots latencies by the share of reads. The y axis goes up to at least `highest_ms`.
-fn plot(title: &str, lines: Vec<Line>, width: Width, highest_ms: f64) -> String {
+/// Plots latencies by the share of reads.
+fn plot(title: &str, lines: Vec<Line>, width: Width) -> String {
     let x = Axis::linear("reads, in % of all operations");
-    let y = Axis { extends_to: highest_ms, ..Axis::linear("median latency of a call, ms") };
+    let y = Axis::linear("median latency of a call, ms");
     Plot { title, x, y, lines, width }.svg()
 }
 
@@ -220,31 +251,24 @@ impl Figures for Measured {
     }
 
     fn plots(&self) -> String {
-        let mut plots = String::new();
-        for store_us in self.stores() {
-            let lines = Protocol::FIXED
-                .map(|protocol| Line::new(protocol.name(), self.latencies_of(store_us, protocol)));
-            let (width, highest_ms) = match store_us {
-                0 => (Width::Full, 0.0),
-                _ => (Width::Half, self.highest_with_slow_store()),
-            };
-            plots += &plot(&describe_store(store_us), lines.into(), width, highest_ms);
+        if let Some(paper) = &self.paper {
+            return paper.plots(self);
         }
-
-        if self.stores().iter().any(|store_us| *store_us > 0) {
-            let lines = published::LATENCIES
-                .map(|latencies| Line::new(latencies.protocol.name(), latencies.points()));
-            let highest_ms = self.highest_with_slow_store();
-            plots += &plot(published::TITLE, lines.into(), Width::Half, highest_ms);
-        }
-        plots
+        let stores = self.stores();
+        let width = if stores.len() == 1 { Width::Full } else { Width::Half };
+        stores
+            .into_iter()
+            .map(|store_us| plot(&describe_store(store_us), self.lines(store_us), width))
+            .collect()
     }
 
     fn summary(&self) -> Vec<String> {
-        let mut lines = Vec::new();
-        for store_us in self.stores() {
-            lines.extend(self.summary_of(store_us));
-        }
+        let mut lines = match &self.paper {
+            Some(paper) => paper.summary(),
+            None => {
+                self.stores().into_iter().flat_map(|store_us| self.summary_of(store_us)).collect()
+            }
+        };
         lines.extend(first_failure(self.loads.iter().map(|load| &load.medians)));
         lines
     }

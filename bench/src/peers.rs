@@ -15,6 +15,7 @@ use anyhow::Context as _;
 use halfmoon_cluster::settings::NodeSettings;
 use halfmoon_cluster::{Gateways, wait_until_up};
 use serde::{Serialize, Serializer};
+use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::sync::Mutex;
 
@@ -23,7 +24,7 @@ use crate::benchmark::{Figures, Name};
 use crate::cluster::UP_WITHIN;
 use crate::demo::{Protocol, fresh_seed};
 use crate::floors::floors;
-use crate::functions::{self, WORK, Work};
+use crate::functions::{self, Keys, Work};
 use crate::load::{Calls, closed_loop};
 use crate::log_client::LogClient;
 use crate::random::random_from;
@@ -42,6 +43,20 @@ const HALFMOON: &str = "Halfmoon";
 /// An extra load of many small records. Only Halfmoon gets it.
 const SMALL_RECORDS: Kind =
     Kind { work: Request::Append { bytes: 256 }, clients: 128, system: HALFMOON };
+
+/// The kinds of calls. Each call has an idempotency key, so both systems keep its result durably.
+const WORK: [Work; 5] = [
+    Work { appends: 1, ..Work::NOTHING },
+    Work { name: "1 update", function: "update", appends: 1, input: |seed| json!(seed) },
+    Work::STEPS,
+    Work { name: "10 writes", function: "ten_writes", appends: 10, input: |seed| json!(seed) },
+    Work {
+        name: "10 reads, 10 writes",
+        function: "ten_reads_and_writes",
+        appends: 10,
+        input: |seed| json!(seed),
+    },
+];
 
 /// How long each load lasts in the warm-up round, whose results are discarded.
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -79,7 +94,7 @@ pub enum Peer {
     Etcd,
     /// Messages of a `JetStream` stream in a file.
     Nats,
-    /// Handlers that run in Node.js.
+    /// Handlers in Rust, or else in Node.js.
     Restate,
 }
 
@@ -101,6 +116,9 @@ pub struct Measured {
     pub floor_ms: Option<f64>,
     /// Systems that were not measured, and why.
     pub missing: Vec<String>,
+    /// The language of Restate's handlers, if it was measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restate_handlers: Option<&'static str>,
     #[serde(skip)]
     latencies: Vec<Interval>,
 }
@@ -161,7 +179,8 @@ impl Peer {
             Self::Etcd => "apt install etcd-server",
             Self::Nats => "go install github.com/nats-io/nats-server/v2@latest",
             Self::Restate => {
-                "npm install --ignore-scripts @restatedev/restate-server @restatedev/restate-sdk"
+                "npm install --ignore-scripts @restatedev/restate-server && cargo install --path \
+                 bench/restate"
             }
         }
     }
@@ -262,7 +281,8 @@ pub fn calls(
         let Request::Call(work) = load.work else {
             anyhow::bail!("the benchmark of calls cannot append records")
         };
-        let calls = functions::load(&deployed, work, load.clients, round.lasting, round.number);
+        let calls =
+            functions::load(&deployed, work, Keys::With, load.clients, round.lasting, round.number);
         Ok(runtime.block_on(calls))
     })?;
 
@@ -351,7 +371,9 @@ fn measure(
     }
 
     let rounds::Measured { loads, latencies } = rounds::Measured::new(&all);
-    Ok(Measured { loads, floor_ms: None, missing, latencies })
+    let has_restate = running.iter().any(|server| server.peer == Peer::Restate);
+    let restate_handlers = has_restate.then(restate::language);
+    Ok(Measured { loads, floor_ms: None, missing, restate_handlers, latencies })
 }
 
 /// Runs a load on another system. Each client has a connection of its own.
@@ -389,36 +411,19 @@ impl Measured {
         self.loads.extend(other.loads);
         self.floor_ms = self.floor_ms.or(other.floor_ms);
         self.missing.extend(other.missing);
+        self.restate_handlers = self.restate_handlers.or(other.restate_handlers);
         self.latencies.extend(other.latencies);
         self
     }
 
-    /// The floor of a load with one client: the least time in ms that a request can take on this machine. The
-    /// floor of a call is the latency of an empty call plus the floors of its appends. An empty call has no
-    /// floor.
+    /// The floor of a load with one client: the least time in ms that the appends of a request can take on
+    /// this machine.
     fn floor_of(&self, load: Kind) -> Option<f64> {
-        let append_ms = self.floor_ms?;
-        if load.clients != 1 {
-            return None;
-        }
-        match load.work {
-            Request::Append { .. } => Some(append_ms),
-            Request::Call(work) if work.appends == 0 => None,
-            Request::Call(work) => {
-                Some(self.empty_call_ms()? + f64::from(work.appends) * append_ms)
-            }
-        }
-    }
-
-    /// The median latency of Halfmoon's empty calls, one at a time.
-    fn empty_call_ms(&self) -> Option<f64> {
-        for Load { kind, medians } in &self.loads {
-            let is_empty_call = matches!(kind.work, Request::Call(work) if work.appends == 0);
-            if is_empty_call && kind.clients == 1 && kind.system == HALFMOON {
-                return Some(medians.p50_ms);
-            }
-        }
-        None
+        let appends = match load.work {
+            Request::Append { .. } => 1,
+            Request::Call(work) => work.appends,
+        };
+        self.floor_ms.filter(|_| load.clients == 1).map(|append_ms| f64::from(appends) * append_ms)
     }
 
     /// Groups the loads that are compared with each other. The loads in a group differ only in the system.
@@ -528,7 +533,7 @@ impl Figures for Measured {
                 && let Some(floor_ms) = self.floor_of(*kind)
             {
                 lines.push(format!(
-                    "{}, one at a time, takes {} times the floor: an empty call and its appends, {} ms.",
+                    "{}, one at a time, takes {} times the floor of its appends, {} ms.",
                     kind.work.name(),
                     digits(medians.p50_ms / floor_ms),
                     digits(floor_ms)
@@ -536,6 +541,12 @@ impl Figures for Measured {
             }
         }
 
+        lines.extend(self.restate_handlers.map(|language| {
+            format!(
+                "Each call has an idempotency key. Halfmoon's functions are async Rust, and Restate's \
+                 handlers run in {language}."
+            )
+        }));
         lines.extend(self.missing.iter().cloned());
         lines.extend(first_failure(self.loads.iter().map(|load| &load.medians)));
         lines
@@ -562,6 +573,7 @@ mod tests {
             p50_ms,
             p50_range_ms: [p50_ms; 2],
             p99_ms: p50_ms,
+            calls: 1,
             failed: 0,
             failure: None,
         };
@@ -569,19 +581,17 @@ mod tests {
     }
 
     #[test]
-    fn the_floor_of_a_call_is_an_empty_call_and_its_appends() {
-        let [nothing, read_and_write, ten_steps] = WORK.map(Request::Call);
+    fn the_floor_of_a_call_is_that_of_its_appends() {
+        let [_, update, ten_steps, ..] = WORK.map(Request::Call);
         let loads = vec![
             load(Request::Append { bytes: 1024 }, 1, 0.4),
-            load(nothing, 1, 0.2),
-            load(read_and_write, 1, 0.7),
+            load(update, 1, 0.7),
             load(ten_steps, 1, 5.0),
             load(ten_steps, 64, 9.0),
         ];
         let measured = Measured { loads, floor_ms: Some(0.25), ..Measured::default() };
         let floors: Vec<_> =
             measured.loads.iter().map(|load| measured.floor_of(load.kind)).collect();
-        let of_ten_steps = 0.2 + 11.0 * 0.25;
-        assert_eq!(floors, [Some(0.25), None, Some(0.45), Some(of_ten_steps), None]);
+        assert_eq!(floors, [Some(0.25), Some(0.25), Some(2.75), None]);
     }
 }

@@ -13,6 +13,7 @@ use anyhow::Context as _;
 use chrono::{DateTime, Utc};
 use halfmoon_cluster::output::print;
 use halfmoon_cluster::{paths, private};
+use halfmoon_meta::machine;
 use page::{Provenance, page};
 use serde_json::json;
 
@@ -27,12 +28,12 @@ pub(crate) const JSON: &str = "report.json";
 pub(crate) struct Report {
     /// Print one JSON object.
     #[arg(long)]
-    json: bool,
+    pub(crate) json: bool,
 
     /// Write a report into this directory: a page with plots, the figures as CSV and JSON, and all latencies
     /// as an HdrHistogram log.
     #[arg(long, value_name = "DIRECTORY", value_parser = paths::path())]
-    output: Option<PathBuf>,
+    pub(crate) output: Option<PathBuf>,
 }
 
 /// Prints a line of progress, or a warning, on standard error.
@@ -45,21 +46,15 @@ pub(crate) const fn exit_code(has_passed: bool) -> ExitCode {
     if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Describes this machine for a report.
-pub(crate) fn machine() -> String {
-    let cpus = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    format!("Linux {} with {cpus} processors", kernel.trim())
-}
-
 /// Says for a report how figures were measured on a cluster on this machine. `load` describes the load.
 pub(crate) fn local_provenance(load: String) -> Provenance {
     Provenance {
         version: format!("halfmoon {}", env!("CARGO_PKG_VERSION")),
         date: DateTime::<Utc>::from(SystemTime::now()).format("%Y-%m-%d %H:%M UTC").to_string(),
-        host: format!("{}, all roles on it", machine()),
+        host: format!("{}, all roles on it", machine::describe()),
         transport: "of this machine".to_owned(),
         carried: None,
+        cluster: Vec::new(),
         durability: "flush: two of three before an acknowledgement".to_owned(),
         load,
     }
@@ -108,7 +103,8 @@ pub(crate) fn publish(
             print(results.table.text().trim_end());
             results.summary.iter().for_each(|line| print(line));
         }
-        let Provenance { durability, host, transport, .. } = provenance;
+        let Provenance { durability, host, transport, cluster, .. } = provenance;
+        cluster.iter().for_each(|table| print(&format!("\n{}", table.text().trim_end())));
         print(&format!("durability: {durability}; {host}; transport {transport}"));
         if let Some(output) = &report.output {
             print(&format!("report: {}", output.join("report.html").display()));

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::load::{Calls, quantile_ms};
 use crate::report::page::digits;
-use crate::report::plot::Point;
+use crate::report::plot::{Point, is_carried};
 
 /// How often and for how long loads are measured.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -48,6 +48,8 @@ pub struct Medians {
     pub p50_range_ms: [f64; 2],
     /// The latency that 99 of 100 calls do not exceed.
     pub p99_ms: f64,
+    /// The number of calls that succeeded, in all rounds.
+    pub calls: u64,
     /// The number of calls that failed, in all rounds.
     pub failed: u64,
     /// The error of the first failed call.
@@ -76,7 +78,8 @@ pub struct Load<Kind> {
 }
 
 /// The names of the columns that [`Medians::cells`] fills.
-pub(crate) const COLUMNS: [&str; 6] = ["calls/s", "range", "p50 ms", "range", "p99 ms", "failed"];
+pub(crate) const COLUMNS: [&str; 7] =
+    ["calls/s", "range", "p50 ms", "range", "p99 ms", "failed", "calls"];
 
 /// A load, and its calls in each round so far.
 pub(crate) struct Rounds<Kind> {
@@ -130,6 +133,7 @@ impl<Kind> Rounds<Kind> {
             p50_ms: median(self.quantiles_ms(0.5)),
             p50_range_ms: range(self.quantiles_ms(0.5)),
             p99_ms: median(self.quantiles_ms(0.99)),
+            calls: self.calls.iter().map(Calls::succeeded).sum(),
             failed: self.calls.iter().map(|calls| calls.failed).sum(),
             failure: self.calls.iter().find_map(|calls| calls.failure.clone()),
         }
@@ -175,15 +179,16 @@ impl Medians {
     }
 
     /// The texts for a row of a table.
-    pub(crate) fn cells(&self) -> [String; 6] {
+    pub(crate) fn cells(&self) -> [String; 7] {
         let range = |[low, high]: [f64; 2]| format!("{}–{}", digits(low), digits(high));
         [
             digits(self.rate_per_s),
             range(self.rate_range_per_s),
             digits(self.p50_ms),
             range(self.p50_range_ms),
-            digits(self.p99_ms),
+            if is_carried(0.99, self.calls) { digits(self.p99_ms) } else { String::new() },
             self.failed.to_string(),
+            self.calls.to_string(),
         ]
     }
 }

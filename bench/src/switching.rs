@@ -4,7 +4,7 @@
 //! *switches* the table to the other protocol while functions use it. In `choice.rs`, the load is steady, and
 //! the table is compared with tables that keep their protocol.
 
-mod admin;
+pub(crate) mod admin;
 mod choice;
 mod flips;
 

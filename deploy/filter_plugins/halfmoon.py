@@ -1,6 +1,7 @@
 """Filters for the playbooks. A `cluster` is the answer of `halfmoon node list --json`."""
 
 import re
+from typing import Any
 
 # A storage node that works may be this many records behind the others for a moment.
 BEHIND_MAX = 10_000
@@ -37,6 +38,16 @@ def without_host(cluster, host_ids):
     return sorted(number for number in silent if number % 100 not in host_ids)
 
 
+def to_add(cluster: dict[str, Any], host_ids: list[int], wanted: int) -> list[int]:
+    """The nodes that `node add` is run for: the members that still copy, and the spares that are missing."""
+    states = {node["node"]: node["state"] for node in cluster.get("nodes", []) if node["role"] == "storage"}
+    missing = max(0, wanted - len(cluster.get("members", [])))
+    spares = [number for number in host_ids if states.get(number) == "spare"][:missing]
+    # An earlier run may have been interrupted. The next member can be added once the last one is whole.
+    copying = [number for number, state in states.items() if state == "copying"]
+    return copying + spares if spares else []
+
+
 def certificates(text: str) -> list[str]:
     """The certificates in the text of a PEM file. Equal ones have equal texts, whatever their line ends."""
     bodies = re.findall("-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", text, re.DOTALL)
@@ -57,6 +68,7 @@ class FilterModule:
             "halfmoon_certificates": certificates,
             "halfmoon_is_back": is_back,
             "halfmoon_not_up": not_up,
+            "halfmoon_to_add": to_add,
             "halfmoon_with_port": with_port,
             "halfmoon_without_host": without_host,
         }

@@ -49,6 +49,13 @@ const ELSEWHERE: &[Rule] = &[
     Rule::OtherNodeTrusted,
     // `storage/meta/tests/stores/cluster.rs`. All simulated nodes speak the same versions.
     Rule::VersionFalls,
+    // `storage/meta/src/cluster/members/model.rs`
+    Rule::RemovedWithoutRefill,
+    Rule::ResizedUnsettled,
+    Rule::EarlierRefillCounts,
+    Rule::RefilledFromTooFew,
+    Rule::UsualSourcesAfterRemoval,
+    Rule::RefillsEndEarly,
     // `sequencer/core/src/leases.rs`
     Rule::SeveralHeirsTooEarly,
     // `sequencer/core/src/takeover/tests.rs`

@@ -1,7 +1,7 @@
 //! The plan of a run: how many machines there are, how bad the network and the disks are, what fails, and how
 //! often.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use halfmoon_sequencer::{LEASE_MS_DEFAULT, SUSPECT_MS_DEFAULT};
 
@@ -105,13 +105,15 @@ const TAKEOVERS: [(Fault, u64); 4] =
 /// The most storage nodes that are replaced in one run. This is the usual number of members.
 const REPLACEMENTS_MAX: usize = 3;
 
+/// The numbers of members in a run in which members are added and removed.
+pub(crate) const SIZES: RangeInclusive<usize> = 3..=5;
+
 /// The plan of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// What the clients do.
     pub scenario: Scenario,
-    /// The number of members: storage nodes that hold the log. It never changes, because a new member
-    /// replaces an old one.
+    /// The number of members at the start: storage nodes that hold the log.
     pub members: usize,
     /// The number of sequencers.
     pub sequencers: usize,
@@ -142,6 +144,8 @@ pub struct Plan {
     pub has_one_cut: bool,
     /// The number of storage nodes that are replaced, one after another.
     pub replacements: usize,
+    /// Whether most of those changes add or remove a member instead.
+    pub resizes: bool,
     /// How often the active sequencer reads the metadata store, in ns.
     pub meta_poll_ns: u64,
     /// An engine's lease, in ms. In this time, the engine tells the sequencer three times how much of the log
@@ -235,11 +239,11 @@ impl Plan {
 
         // A single member cannot be replaced.
         let mut random = Random::new(seed, Concern::Plan, salt + 100);
-        if random.chance(350_000) && plan.members > 1 {
-            plan.with_replacements(&mut random)
-        } else {
-            plan
+        if !random.chance(350_000) || plan.members == 1 {
+            return plan;
         }
+        let plan = plan.with_replacements(&mut random);
+        if random.chance(250_000) { plan.with_resizes() } else { plan }
     }
 
     /// Changes the plan, so that results expire while things fail, and clients often use their keys again.
@@ -353,6 +357,25 @@ impl Plan {
         }
     }
 
+    /// Changes the plan, so that members are added and removed. The run is long enough for their refills, and
+    /// less happens in a second.
+    fn with_resizes(self) -> Self {
+        Self {
+            resizes: true,
+            replacements: 4,
+            meta_poll_ns: 20 * MILLI,
+            faults_ns: 2500 * MILLI,
+            every_ns: self.every_ns.max(150 * MILLI),
+            think_ns: self.think_ns.max(25 * MILLI),
+            ..self
+        }
+    }
+
+    /// The lowest number of members that the run may have.
+    pub(crate) const fn fewest_members(&self) -> usize {
+        if self.resizes { *SIZES.start() } else { self.members }
+    }
+
     /// Draws the scenario and the plan of a run from its seed.
     #[must_use]
     pub fn of(seed: u64) -> Self {
@@ -397,6 +420,7 @@ impl Plan {
             has_one_cut: false,
             asked_later_chance: 100_000,
             replacements: 0,
+            resizes: false,
             meta_poll_ns: SECOND,
             lease_ms: [60, 150, 600][random.index(3)],
             suspect_ms: [50, 100, 300][random.index(3)],

@@ -54,8 +54,9 @@ impl Report {
         .ok();
         writeln!(
             text,
-            "records {}, epochs {}, evictions {}, storage nodes replaced {}, roots with a reply {}",
-            total.records, total.epochs, total.log.evictions, total.replaced, total.instances
+            "records {}, epochs {}, evictions {}, storage nodes replaced {}, added or removed {}, roots \
+             with a reply {}",
+            total.records, total.epochs, total.log.evictions, total.replaced, total.resized, total.instances
         )
         .ok();
         writeln!(
@@ -112,6 +113,7 @@ impl Report {
             "epochs": total.epochs,
             "evictions": total.log.evictions,
             "storage_nodes_replaced": total.replaced,
+            "storage_nodes_added_or_removed": total.resized,
             "trims": total.log.trims,
             "trims_in_trouble": total.trims_during_faults,
             "trimmed_records": total.log.trimmed,

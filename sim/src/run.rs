@@ -50,9 +50,10 @@ mod tests {
     #[test]
     fn plans_have_every_size_slow_answers_lasting_cuts_and_expiring_keys() {
         let is_slow: fn(&Plan) -> bool = |plan| plan.net.between_zones_ns >= 100 * MILLI;
-        let kinds: [fn(&Plan) -> bool; 5] = [
+        let kinds: [fn(&Plan) -> bool; 6] = [
             |plan| plan.members == 1,
             |plan| plan.members == 5,
+            |plan| plan.resizes,
             is_slow,
             |plan| plan.has_one_cut,
             |plan| plan.collect.keep_results_ns < 10 * MILLI,
@@ -60,7 +61,9 @@ mod tests {
         for (index, is_of_kind) in kinds.into_iter().enumerate() {
             let plans = (1..1000).map(|seed| (seed, Plan::of_scenario(Scenario::Functions, seed)));
             let (seed, plan) = plans.into_iter().find(|(_, plan)| is_of_kind(plan)).unwrap();
+            let resizes = plan.resizes;
             let outcome = run_plan(seed, plan);
+            assert_eq!(outcome.counts.resized > 0, resizes, "kind {index}, seed {seed}");
             assert_eq!(outcome.violation, None, "kind {index}, seed {seed}");
             assert!(outcome.counts.instances > 0, "kind {index}, seed {seed}");
         }

@@ -20,7 +20,7 @@ pub fn now_ns() -> u64 {
 /// The time, the machines that want to be woken, and what storage nodes have folded.
 #[derive(Debug, Default)]
 pub struct Shared {
-    /// The number of members.
+    /// The lowest number of members in the run.
     members: usize,
     now: Cell<u64>,
     wakes: RefCell<Vec<Wake>>,

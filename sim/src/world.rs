@@ -71,6 +71,8 @@ pub struct Counts {
     pub epochs: u64,
     /// Storage nodes that were replaced.
     pub replaced: u64,
+    /// Members that were added, or removed.
+    pub resized: u64,
     /// How many times the log was trimmed during the phase with faults.
     pub trims_during_faults: u64,
     /// Stored values that storage nodes have deleted.
@@ -114,6 +116,7 @@ impl Counts {
         self.instances += other.instances;
         self.epochs += other.epochs;
         self.replaced += other.replaced;
+        self.resized += other.resized;
         self.trims_during_faults += other.trims_during_faults;
         self.deleted_values += other.deleted_values;
         self.deleted_binaries += other.deleted_binaries;
@@ -172,7 +175,7 @@ enum Event {
     Fault,
     /// A fault that has begun goes on, or ends.
     FaultStep(FaultStep),
-    /// A storage node is replaced, if that is possible now.
+    /// A member is replaced, added or removed, if that is possible now.
     Replace,
 }
 
@@ -242,7 +245,7 @@ enum Traced {
 
 impl World {
     pub(crate) fn new(seed: u64, plan: Plan) -> Self {
-        let shared = Rc::new(Shared::with_members(plan.members));
+        let shared = Rc::new(Shared::with_members(plan.fewest_members()));
         let judge = Judge::default();
         let net = Net::new(seed, plan.net.clone());
         let env = Env::new(seed, shared.clone(), net, judge.clone());

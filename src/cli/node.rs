@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use halfmoon_cluster::paths;
 
-use super::Trust;
+use super::{Target, Trust};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Node {
@@ -13,10 +13,25 @@ pub(crate) enum Node {
     ///
     /// STATE is `up`; `down` (it does not answer within 2 s); `copying` (a new member that is still copying
     /// the state); `spare` (ready to become a member); `leaving` (replaced, but recoveries or the new member
-    /// may still need it: leave it running); `left` (replaced, and its data is no longer needed). LOG END is
-    /// the last position of the log that the node has. WATERMARK is the position up to which it has flushed
-    /// the epoch's log.
-    List(NodeList),
+    /// may still need it: leave it running); `left` (replaced or removed, and its data is no longer needed).
+    /// LOG END is the last position of the log that the node has. WATERMARK is the position up to which it
+    /// has flushed the epoch's log.
+    ///
+    /// With --server, an engine makes the list, which needs a token with the right `admin`. If `server` is
+    /// only a setting, and no engine makes the list, the command reads the metadata itself.
+    List(Target),
+    /// Make a spare storage node a further member.
+    ///
+    /// Five members survive the loss of two, and three that of one. Members are added one at a time. NEW has
+    /// to run already, as for `halfmoon node replace`, whose exit codes this command has. It waits until NEW
+    /// has copied the state. Calls go on meanwhile.
+    Add(NodeAdd),
+    /// Go on with one member fewer.
+    ///
+    /// Members are removed one at a time. The command waits until the others have everything that OLD had,
+    /// and until the next one can be removed. Then stop OLD, which never becomes a member again. The exit
+    /// codes are those of `halfmoon node replace`.
+    Remove(NodeRemove),
     /// Put a new storage node in the place of another.
     ///
     /// NEW has to run already, with an empty data directory, under a number that no storage node of
@@ -47,24 +62,34 @@ pub(crate) enum Node {
 }
 
 impl Node {
-    /// The options that name the cluster.
-    pub(crate) fn meta_target_mut(&mut self) -> &mut MetaTarget {
+    /// The options that name the cluster, for the commands that need its metadata store.
+    pub(crate) fn meta_target_mut(&mut self) -> Option<&mut MetaTarget> {
         match self {
-            Self::List(list) => &mut list.cluster,
-            Self::Replace(replace) => &mut replace.cluster,
-            Self::Forget(forget) => &mut forget.cluster,
+            Self::List(_) => None,
+            Self::Add(NodeAdd { change, .. })
+            | Self::Remove(NodeRemove { change, .. })
+            | Self::Replace(NodeReplace { change, .. }) => Some(&mut change.cluster),
+            Self::Forget(forget) => Some(&mut forget.cluster),
         }
     }
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct NodeList {
-    #[command(flatten)]
-    pub(crate) cluster: MetaTarget,
+pub(crate) struct NodeAdd {
+    /// The storage node that becomes a member.
+    pub(crate) new: u32,
 
-    /// Print one JSON object.
-    #[arg(long)]
-    pub(crate) json: bool,
+    #[command(flatten)]
+    pub(crate) change: MemberChange,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NodeRemove {
+    /// The member to remove.
+    pub(crate) old: u32,
+
+    #[command(flatten)]
+    pub(crate) change: MemberChange,
 }
 
 #[derive(Debug, Args)]
@@ -75,6 +100,13 @@ pub(crate) struct NodeReplace {
     /// The storage node that takes its place.
     pub(crate) new: u32,
 
+    #[command(flatten)]
+    pub(crate) change: MemberChange,
+}
+
+/// The options of all commands that change the members.
+#[derive(Debug, Args)]
+pub(crate) struct MemberChange {
     #[command(flatten)]
     pub(crate) cluster: MetaTarget,
 

@@ -112,7 +112,7 @@ async fn serve(
     }
 
     // The durability is that of the founded cluster, whatever the options say now.
-    let quorum = quorum_text(&founded.members);
+    let quorum = quorum_text(founded.members.nodes().len());
     let durability = match founded.durability {
         halfmoon_meta::Durability::Flush => {
             format!("flushed on {quorum} disks before it is acknowledged")

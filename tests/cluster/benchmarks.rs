@@ -2,7 +2,9 @@
 
 use std::process::Command;
 
-use crate::support::{HALFMOON, Scratch, text};
+use serde_json::Value;
+
+use crate::support::{Dev, HALFMOON, Scratch, text};
 
 /// Runs a benchmark in a directory, and returns its standard output.
 fn bench(scratch: &Scratch, arguments: &[&str]) -> String {
@@ -32,6 +34,43 @@ fn a_benchmark_leaves_a_report_that_can_be_compared() {
     assert!(output.starts_with("0 of "), "{output}");
     let files = std::fs::read_dir(scratch.path(".")).unwrap().count();
     assert_eq!(files, 1, "only the report is left");
+}
+
+#[test]
+fn a_running_cluster_is_measured_through_its_engines_alone() {
+    let scratch = Scratch::new();
+    let dev = Dev::start_with(&scratch.path("data"), &["--transport", "tcp"]);
+    let settings = format!("server = \"{}, {}\"", dev.engines[0], dev.engines[1]);
+    std::fs::write(scratch.path("settings.toml"), settings).unwrap();
+
+    let output =
+        bench(&scratch, &["log", "--config=settings.toml", "--cluster", "--seconds=1", "--json"]);
+    let report: Value = serde_json::from_str(&output).unwrap();
+    let engines = report["benchmarks"][0]["figures"]["engines"].as_array().unwrap();
+    assert!(
+        engines.len() == 2 && engines.iter().all(|engine| engine["floor_ms"].is_f64()),
+        "{output}"
+    );
+    // Each engine has a lane to both sequencers and to three members, and so has the sequencer to those.
+    assert_eq!(report["provenance"]["transport"], "TCP, on all 13 lanes");
+    assert!(dev.stop());
+}
+
+#[test]
+fn the_layout_of_the_paper_appends_what_each_protocol_logs() {
+    let scratch = Scratch::new();
+    let options = "overhead --layout=paper --reads=0,100 --rounds=1 --seconds=1 --rate=10 --json";
+    let output = bench(&scratch, &options.split(' ').collect::<Vec<_>>());
+    let report: Value = serde_json::from_str(&output).unwrap();
+
+    // The bytes of a call under halfmoon-read, halfmoon-write and boki.
+    let bytes = |share: usize| -> [f64; 3] {
+        let stored = &report["benchmarks"][0]["figures"]["paper"]["shares"][share]["stored_bytes"];
+        serde_json::from_value(stored.clone()).unwrap()
+    };
+    let ([read, write, boki], only_reads) = (bytes(0), bytes(1));
+    assert!(write < boki && boki < read, "{output}");
+    assert!(only_reads[0] < 2560.0 && only_reads[1] > 2560.0, "{output}");
 }
 
 #[test]

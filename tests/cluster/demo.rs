@@ -17,7 +17,11 @@ fn the_demo_runs_under_each_protocol_and_loses_nothing() {
     }
     let verdict = &result["verdict"];
     assert!(verdict["lost"] == 0 && verdict["doubled"] == 0, "{verdict}");
-    assert!(report.join("report.html").exists());
+    let page = std::fs::read_to_string(report.join("report.html")).unwrap();
+    assert!(
+        page.contains("With a log: 0 lost, 0 doubled") && page.contains("sequencer<"),
+        "{page}"
+    );
 }
 
 /// Runs the demo of an application under a protocol, while one node of each role is killed. Checks that

@@ -5,6 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use halfmoon_api::nodes::{NodeRole, Nodes};
 use halfmoon_meta::{ClusterInfo, FileStore, MemberSet, cluster};
 use halfmoon_wire::{NodeId, Role};
 use rustix::process::{Signal, kill_process};
@@ -105,7 +106,7 @@ fn a_storage_node_that_lost_its_disk_is_replaced_under_load() {
         until("a new spare", async || states(&data) == replaced).await;
     });
 
-    dev.until_logged("storage 2 was replaced and ends");
+    dev.until_logged("storage 2 is no longer a member and ends");
     assert!(dev.stop());
     let output = halfmoon(&["verify", "--data-dir", data.to_str().unwrap()]);
     assert!(output.status.success(), "{}", text(&output.stdout));
@@ -116,6 +117,43 @@ fn a_storage_node_that_lost_its_disk_is_replaced_under_load() {
     block_on(check(&dev, &acknowledged));
     assert_eq!(states(&data).values().filter(|state| *state == "up").count(), 3);
     assert!(!data.join("storage-2").exists(), "the replaced node was not started");
+    assert!(dev.stop());
+}
+
+#[test]
+fn three_members_become_five_and_then_three_others_under_load() {
+    let scratch = Scratch::new();
+    let data = scratch.path("data");
+    let dev = Dev::start_with(&data, &["--spares", "2"]);
+    dev.deploy(HALFMOON);
+    let acknowledged = Acknowledged::default();
+    let change = async |words: [&'static str; 2], expected: &str| {
+        let (code, message) = node(&data, &[words[0], words[1], "--no-wait"]);
+        assert_eq!(code, Some(0), "{message}");
+        send(&dev, &words.concat(), &acknowledged).await;
+        let (code, message) = node(&data, &words);
+        assert!(code == Some(0) && message.contains(expected), "{message}");
+    };
+
+    block_on(async {
+        until("spares", async || are_all(&data, &[4, 5], "spare")).await;
+        send(&dev, "before", &acknowledged).await;
+        change(["add", "4"], "4 is whole; the members are 1, 2, 3, 4").await;
+        change(["add", "5"], "5 is whole; the members are 1, 2, 3, 4, 5").await;
+
+        // Five members do without two. Then neither of the other three can go.
+        lose_disk(&data, 1);
+        lose_disk(&data, 2);
+        send(&dev, "without", &acknowledged).await;
+        let (code, message) = node(&data, &["remove", "5"]);
+        assert!(code == Some(1) && message.contains("these are down: 1, 2"), "{message}");
+
+        change(["remove", "1"], "1 is not needed any more; the members are 2, 3, 4, 5").await;
+        change(["remove", "2"], "2 is not needed any more; the members are 3, 4, 5").await;
+        lose_disk(&data, 3);
+        send(&dev, "after", &acknowledged).await;
+        check(&dev, &acknowledged).await;
+    });
     assert!(dev.stop());
 }
 
@@ -225,6 +263,16 @@ fn every_node_is_listed_with_its_state() {
     assert_eq!(storage["epoch_promised"], listed["epoch"]);
     assert!(storage["watermark"].as_u64().unwrap() > 0, "{storage}");
 
+    // An engine has the same list, for those who reach nothing else.
+    let server = dev.engines[0].to_string();
+    let of_engine = halfmoon(&["node", "list", "--json", "--server", &server]);
+    let of_engine: Nodes = serde_json::from_slice(&of_engine.stdout).unwrap();
+    assert_eq!((&of_engine.members[..], of_engine.nodes.len()), (&[1, 2, 3][..], nodes.len()));
+    for node in of_engine.nodes.iter().filter(|node| node.role != NodeRole::Engine) {
+        assert!(node.round_trip_us.is_some() && node.machine.is_some(), "{node:?}");
+        assert_eq!(node.flush_us.is_some(), node.role == NodeRole::Storage, "{node:?}");
+    }
+
     // A node that hangs counts as down, although its system still accepts connections.
     let pid = process(u32::try_from(storage["pid"].as_u64().unwrap()).unwrap());
     kill_process(pid, Signal::STOP).unwrap();
@@ -234,4 +282,8 @@ fn every_node_is_listed_with_its_state() {
     assert!(dev.stop());
     // The nodes are listed even if none runs.
     assert!(are_all(&data, &[1, 2, 3], "down"));
+    let both =
+        [("HALFMOON_SERVER", server.as_str()), ("HALFMOON_DATA_DIR", data.to_str().unwrap())];
+    let listed = Command::new(HALFMOON).args(["node", "list"]).envs(both).output().unwrap();
+    assert!(text(&listed.stdout).contains("members 1, 2, 3"), "{}", text(&listed.stderr));
 }

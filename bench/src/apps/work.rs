@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use halfmoon::{App, AsyncCtx, Ctx, Order, Result, Table, json as handler, json_async};
-use halfmoon_api::Returned;
+use halfmoon_api::{Outcome, Request, Returned};
 use halfmoon_cluster::{Gateways, returned};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -19,10 +19,12 @@ use crate::random::random_from;
 const VALUES: &str = "bench_values";
 /// The table of values with `Order::Relaxed`: others may see writes to different values in another order.
 pub(crate) const RELAXED: &str = "bench_relaxed";
+/// The table of values that transactions change.
+const UPDATED: &str = "bench_updated";
 /// The number of values in a table.
 const VALUE_COUNT: u64 = 2000;
 /// The usual size of a value.
-const VALUE_BYTES: usize = 256;
+pub(crate) const VALUE_BYTES: usize = 256;
 /// The number of values that one call of `fill` writes.
 const VALUES_PER_FILL: u64 = 200;
 /// How long one call of `fill` may take.
@@ -49,6 +51,32 @@ pub(crate) struct ReadsAndWrites {
     /// How much longer each operation takes, in µs, as if the values were in a store outside the cluster.
     pub(crate) store_us: u64,
     pub(crate) values: Values,
+}
+
+/// The input of `external`: reads and writes of an external store, with the appends that the paper's version
+/// of a protocol makes around them. Each request to the store is a pause of `work.store_us`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct External {
+    pub(crate) work: ReadsAndWrites,
+    pub(crate) protocol: Protocol,
+}
+
+/// The result of `external`: how long each of its appends and pauses has taken, in µs.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ExternalTimes {
+    pub(crate) appends_us: Vec<f64>,
+    pub(crate) pauses_us: Vec<f64>,
+}
+
+/// One part of an operation on an external store.
+#[derive(Clone, Copy)]
+enum Part {
+    /// The request to the store.
+    Store,
+    /// The log is searched for the newest version of the value.
+    LookUp,
+    /// A record is appended that has this many bytes of the function.
+    Append(usize),
 }
 
 /// The input of `fill`: the values that the call writes.
@@ -103,6 +131,18 @@ impl Operation {
     }
 }
 
+impl ReadsAndWrites {
+    /// Whether the operation with this number is a read.
+    fn is_read(&self, number: u32) -> bool {
+        // The reads are spread evenly over a cycle of 100 operations. Each call begins at a random place in
+        // the cycle. So all calls have nearly the same number of reads, and loads can be compared after a
+        // short time.
+        let operation = random_from(self.seed) % 100 + u64::from(number);
+        let reads_before = |operation: u64| operation * u64::from(self.reads_percent) / 100;
+        reads_before(operation + 1) > reads_before(operation)
+    }
+}
+
 impl Values {
     /// The values that most benchmarks use.
     pub(crate) const USUAL: Self = Self { is_relaxed: false, bytes: VALUE_BYTES };
@@ -118,10 +158,15 @@ impl Values {
 pub(crate) fn add_to(app: App) -> App {
     app.table(Table::new(VALUES))
         .table(Table::new(RELAXED).order(Order::Relaxed))
+        .table(Table::new(UPDATED).transactional())
         .async_function("nothing", async |_: &mut AsyncCtx, _: &[u8]| Ok(Vec::new()))
         .async_function("read_and_write", json_async(read_and_write))
         .async_function("steps", json_async(steps))
+        .async_function("update", json_async(update))
+        .async_function("ten_writes", json_async(ten_writes))
+        .async_function("ten_reads_and_writes", json_async(ten_reads_and_writes))
         .function("mix", handler(mix))
+        .function("external", handler(external))
         .function("timed", handler(timed))
         .function("fragile", handler(fragile))
         .function("fill", handler(fill))
@@ -141,25 +186,74 @@ async fn read_and_write(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
 /// Does a sequence of reads and writes, with the given share of reads.
 fn mix(ctx: &mut Ctx, work: ReadsAndWrites) -> Result<()> {
     let table = work.values.table();
-    // The reads are spread evenly over a cycle of 100 operations. Each call begins at a random place in the
-    // cycle. So all calls have nearly the same number of reads, and loads can be compared after a short time.
-    let first = random_from(work.seed) % 100;
-    let reads_before = |operation: u64| operation * u64::from(work.reads_percent) / 100;
-    let is_read = |number: u32| {
-        let operation = first + u64::from(number);
-        reads_before(operation + 1) > reads_before(operation)
-    };
-
     for number in 0..work.operations {
         // The pause stands for one request to an external store. Each operation would make one such request,
         // whatever the protocol.
         std::thread::sleep(Duration::from_micros(work.store_us));
         let random = random_from(work.seed ^ u64::from(number));
-        if is_read(number) {
+        if work.is_read(number) {
             ctx.read(table, key(random))?;
         } else {
             ctx.write(table, key(random), vec![7; work.values.bytes])?;
         }
+    }
+    Ok(())
+}
+
+/// Does reads and writes as the paper's system does, with the real log, and pauses in place of the store.
+fn external(ctx: &mut Ctx, External { work, protocol }: External) -> Result<ExternalTimes> {
+    use Part::{Append, LookUp, Store};
+
+    let mut times = ExternalTimes::default();
+    for number in 0..work.operations {
+        // A logged read has its value in the record. A write has only its beginning and its end there.
+        let parts: &[Part] = match (protocol, work.is_read(number)) {
+            (Protocol::Boki | Protocol::HalfmoonWrite, true) => &[Store, Append(work.values.bytes)],
+            (Protocol::Boki | Protocol::HalfmoonRead, false) => &[Append(0), Store, Append(0)],
+            (Protocol::HalfmoonRead, true) => &[LookUp, Store],
+            (Protocol::HalfmoonWrite | Protocol::Unlogged | Protocol::Auto, _) => &[Store],
+        };
+
+        for part in parts {
+            let begin = Instant::now();
+            let took_us = || begin.elapsed().as_secs_f64() * 1e6;
+            match *part {
+                Store => {
+                    std::thread::sleep(Duration::from_micros(work.store_us));
+                    times.pauses_us.push(took_us());
+                }
+                LookUp => drop(
+                    ctx.read(work.values.table(), key(random_from(work.seed ^ u64::from(number))))?,
+                ),
+                Append(bytes) => {
+                    ctx.side_effect(|| vec![7; bytes])?;
+                    times.appends_us.push(took_us());
+                }
+            }
+        }
+    }
+    Ok(times)
+}
+
+/// Changes a value in one transaction.
+async fn update(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
+    ctx.update(UPDATED, key(random_from(seed)), |_| vec![7; VALUE_BYTES]).await.map(drop)
+}
+
+/// Writes ten values, one after the other.
+async fn ten_writes(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
+    for number in 0..10 {
+        ctx.write(VALUES, key(random_from(seed ^ number)), [7; VALUE_BYTES]).await?;
+    }
+    Ok(())
+}
+
+/// Reads a value and then writes it, ten times.
+async fn ten_reads_and_writes(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
+    for number in 0..10 {
+        let key = key(random_from(seed ^ number));
+        ctx.read(VALUES, &key).await?;
+        ctx.write(VALUES, &key, [7; VALUE_BYTES]).await?;
     }
     Ok(())
 }
@@ -263,8 +357,13 @@ impl Deployed {
         function: &str,
         input: &Value,
     ) -> anyhow::Result<Returned> {
-        let outcome = self.gateways.ask(&protocol.call(function, input).timeout(CALL_WITHIN)).await;
-        returned(outcome.with_context(|| function.to_owned())?)
+        self.send(protocol.call(function, input)).await
+    }
+
+    /// Sends a call once.
+    pub(crate) async fn send(&self, call: Request<Outcome>) -> anyhow::Result<Returned> {
+        let call = call.timeout(CALL_WITHIN);
+        returned(self.gateways.ask(&call).await.with_context(|| format!("{call:?}"))?)
     }
 }
 

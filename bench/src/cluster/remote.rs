@@ -4,75 +4,78 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use halfmoon_api::Credentials;
-use halfmoon_cluster::http::Server;
-use halfmoon_cluster::output::quorum_text;
+use halfmoon_api::nodes::{NodeRole, Nodes};
+use halfmoon_api::{Credentials, Error, Request};
+use halfmoon_cluster::cluster_nodes::{self, ANSWER_WITHIN};
+use halfmoon_cluster::http::{Client, Server};
 use halfmoon_cluster::partition::CutDirection;
-use halfmoon_cluster::{Cluster, Joining, LaneTraffic, Part, Polled, cluster_nodes};
-use halfmoon_meta::{MetaStore, NodeEntry, cluster, nodes};
+use halfmoon_cluster::{Cluster, Joining, LaneTraffic, Part, Polled};
+use halfmoon_meta::{NodeEntry, nodes};
 use halfmoon_wire::{NodeId, Role};
 
-/// A cluster that this command did not start.
-pub(crate) struct Remote {
-    meta: Arc<dyn MetaStore>,
-    /// The engines that answered at the start.
-    engines: Vec<NodeId>,
-    /// Where nodes listen. A request to the metadata store takes longer than a call, so no call waits for
-    /// one.
-    entries: Polled<Arc<[NodeEntry]>>,
-    credentials: Credentials,
+use super::run_until_interrupted;
+
+/// A cluster that this command did not start. Only the engines that answered at the start are used.
+pub(crate) enum Remote {
+    /// The metadata store says where the engines listen.
+    Published {
+        engines: Vec<NodeId>,
+        /// A request to the metadata store takes longer than a call, so no call waits for one.
+        entries: Polled<Arc<[NodeEntry]>>,
+        credentials: Credentials,
+    },
+    /// The user has named the engines.
+    Named(Vec<Server>),
 }
 
 /// How often the metadata store is asked where nodes listen.
 const LOOK_UP_EVERY: Duration = Duration::from_millis(500);
 
 impl Remote {
-    /// Finds the engines of the cluster with this metadata.
-    pub(crate) fn open(meta: &str, credentials: Credentials) -> anyhow::Result<Self> {
-        let meta = halfmoon_meta::open_existing(meta)?;
-        let mut engines = cluster_nodes::list(&meta)?.nodes;
-        engines.retain(|node| node.role == Role::Engine && node.entry.is_some());
+    /// Finds the engines of a cluster. `address` has their URLs, or says where the metadata is. In the second
+    /// case, this also returns the list of the nodes.
+    pub(crate) fn open(
+        address: &str,
+        credentials: Credentials,
+    ) -> anyhow::Result<(Self, Option<Nodes>)> {
+        anyhow::ensure!(
+            !address.is_empty(),
+            "--cluster names no cluster, and the settings have neither `server` nor `meta`"
+        );
+        let scheme = address.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
+        if matches!(scheme.as_deref(), Some("http" | "https")) {
+            let servers = credentials.servers(address)?;
+            return Ok((Self::Named(run_until_interrupted(answering(servers))?), None));
+        }
+
+        let meta = halfmoon_meta::open_existing(address)?;
+        let listed = cluster_nodes::list(&meta)?.document();
+        let mut engines: Vec<_> =
+            listed.nodes.iter().filter(|node| node.role == NodeRole::Engine).collect();
 
         // If some engines are down, the others do their work. If no engine answers, all of them may be
         // starting.
         if engines.iter().any(|engine| engine.answers) {
             engines.retain(|engine| engine.answers);
         }
-
-        let engines: Vec<NodeId> = engines.iter().map(|engine| engine.node).collect();
+        let engines: Vec<NodeId> = engines.iter().map(|engine| NodeId(engine.node)).collect();
         anyhow::ensure!(
             !engines.is_empty(),
             "no engine runs in this cluster; `halfmoon node list --meta META` lists its nodes"
         );
-        Self::new(meta, engines, credentials)
-    }
 
-    fn new(
-        meta: Arc<dyn MetaStore>,
-        engines: Vec<NodeId>,
-        credentials: Credentials,
-    ) -> anyhow::Result<Self> {
-        let store = Arc::clone(&meta);
-        let look_up = move || nodes::list(&*store).map(Arc::from);
+        let look_up = move || nodes::list(&*meta).map(Arc::from);
         let entries = Polled::start(look_up()?, LOOK_UP_EVERY, look_up)?;
-        Ok(Self { meta, engines, entries, credentials })
+        Ok((Self::Published { engines, entries, credentials }, Some(listed)))
     }
 
     /// The names of the engines, for people.
     pub(crate) fn names(&self) -> String {
-        self.engines.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
-    }
-
-    /// Describes what an acknowledgement means in the cluster.
-    pub(crate) fn durability(&self) -> anyhow::Result<String> {
-        let info = cluster::read(&*self.meta)?;
-        let quorum = quorum_text(&info.members);
-        Ok(match info.durability {
-            halfmoon_meta::Durability::Flush => {
-                format!("flush: {quorum} before an acknowledgement")
-            }
-            halfmoon_meta::Durability::MemoryQuorum => format!("memory of {quorum}"),
-        })
+        let names: Vec<String> = match self {
+            Self::Published { engines, .. } => engines.iter().map(NodeId::to_string).collect(),
+            Self::Named(servers) => servers.iter().map(|server| server.host.clone()).collect(),
+        };
+        names.join(", ")
     }
 
     /// Returns the HTTP server of the engine with this index. `address` picks one of the engine's addresses.
@@ -81,10 +84,31 @@ impl Remote {
         engine: usize,
         address: impl FnOnce(&NodeEntry) -> Option<SocketAddr>,
     ) -> Option<Server> {
-        let (node, entries) = (*self.engines.get(engine)?, self.entries.get());
+        let (engines, entries, credentials) = match self {
+            Self::Named(servers) => return servers.get(engine).cloned(),
+            Self::Published { engines, entries, credentials } => (engines, entries, credentials),
+        };
+        let (node, entries) = (*engines.get(engine)?, entries.get());
         let entry =
             entries.iter().find(|entry| (entry.role(), entry.node()) == (Role::Engine, node))?;
-        halfmoon_cluster::engine_server(&self.credentials, entry, address(entry)?).ok()
+        halfmoon_cluster::engine_server(credentials, entry, address(entry)?).ok()
+    }
+}
+
+/// The servers that answer at all. If none does, the error is that of the last one.
+async fn answering(servers: Vec<Server>) -> anyhow::Result<Vec<Server>> {
+    let (mut answering, mut last_error) = (Vec::new(), None);
+    for server in servers {
+        match Client::new(server.clone()).ask(&Request::health().timeout(ANSWER_WITHIN)).await {
+            Ok(_) | Err(Error::Answered(_)) => answering.push(server),
+            Err(error) => last_error = Some(error),
+        }
+    }
+    match last_error {
+        Some(error) if answering.is_empty() => {
+            Err(anyhow::Error::new(error).context("no engine answers"))
+        }
+        Some(_) | None => Ok(answering),
     }
 }
 
@@ -95,7 +119,10 @@ fn not_ours<R>() -> anyhow::Result<R> {
 
 impl Cluster for Remote {
     fn engines(&self) -> usize {
-        self.engines.len()
+        match self {
+            Self::Published { engines, .. } => engines.len(),
+            Self::Named(servers) => servers.len(),
+        }
     }
 
     fn gateway(&self, engine: usize) -> Option<Server> {
@@ -132,8 +159,8 @@ impl Cluster for Remote {
         not_ours()
     }
 
-    fn joining(&self, node: u32) -> anyhow::Result<Joining> {
-        Ok(Joining::of(&cluster::read(&*self.meta)?, NodeId(node)))
+    fn joining(&self, _node: u32) -> anyhow::Result<Joining> {
+        not_ours()
     }
 
     fn lane_traffic(&self) -> Option<LaneTraffic> {
@@ -152,6 +179,7 @@ mod tests {
 
     use super::*;
     use halfmoon_cluster::layout::STORAGE;
+    use halfmoon_meta::cluster;
     use halfmoon_wire::Incarnation;
 
     #[test]
@@ -168,27 +196,16 @@ mod tests {
             nodes::publish(&*meta, &entry).unwrap();
         }
         drop(down);
-        let engines = || Remote::open(&address, Credentials::default()).unwrap().engines;
+        let engines = || Remote::open(&address, Credentials::default()).unwrap().0.names();
 
         let answer = std::thread::spawn(move || {
             let (mut stream, _) = up.accept().unwrap();
             let _request = stream.read(&mut [0; 1024]).unwrap();
             stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").unwrap();
         });
-        assert_eq!(engines(), [NodeId(21)]);
+        assert_eq!(engines(), "21");
         answer.join().unwrap();
-        assert_eq!(engines(), [NodeId(21), NodeId(22)]);
-    }
-
-    #[test]
-    fn the_durability_names_the_quorum_of_the_members() {
-        let folder = tempfile::tempdir().unwrap();
-        let meta = halfmoon_meta::open(&folder.path().join("meta").display().to_string()).unwrap();
-        let members = [1, 2, 3, 4, 5].map(NodeId);
-        cluster::create(&*meta, 7, halfmoon_meta::Durability::Flush, &members).unwrap();
-
-        let remote = Remote::new(meta, Vec::new(), Credentials::default()).unwrap();
-        assert_eq!(remote.durability().unwrap(), "flush: three of five before an acknowledgement");
+        assert_eq!(engines(), "21, 22");
     }
 
     #[test]
@@ -199,9 +216,9 @@ mod tests {
         cluster::create(&*meta, 7, halfmoon_meta::Durability::Flush, &STORAGE).unwrap();
         assert!(Remote::open(&address, Credentials::default()).is_err());
 
-        let remote = Remote::new(meta, vec![NodeId(21)], Credentials::default()).unwrap();
+        let remote = Remote::Named(Credentials::default().servers("127.0.0.1:1").unwrap());
         assert_eq!(remote.engines(), 1);
-        assert!(remote.gateway(0).is_none() && remote.gateway(1).is_none());
+        assert!(remote.gateway(0).is_some() && remote.gateway(1).is_none());
         assert!(remote.kill(Part::Engine(0)).is_err() && !remote.kill_process(1));
     }
 }

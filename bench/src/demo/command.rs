@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use halfmoon_cluster::options::{Common, Trust};
+use halfmoon_cluster::options::Common;
 use halfmoon_cluster::output::print;
 use halfmoon_cluster::settings::{NodeSettings, Transport};
 use halfmoon_cluster::{Gateways, LaneTraffic, paths, private, wait_until_up};
@@ -16,7 +16,8 @@ use halfmoon_verify::Report;
 use serde_json::json;
 
 use super::{Options, Outcome, Protocol, results, run_protocols};
-use crate::cluster::{OwnCluster, Remote, Shape, UP_WITHIN, run_until_interrupted, verify};
+use crate::calls::{CLUSTER_OPTION, Running};
+use crate::cluster::{OwnCluster, Shape, UP_WITHIN, run_until_interrupted, verify};
 use crate::faults::{Nodes, Plan};
 use crate::report::page::Provenance;
 use crate::report::{exit_code, local_provenance};
@@ -28,6 +29,9 @@ const BASELINES: &str = "under boki and unlogged, which have no transactions, ob
 
 /// The options of the command.
 #[derive(Debug, clap::Args)]
+#[command(mut_arg(CLUSTER_OPTION, |cluster| {
+    cluster.conflicts_with_all(["chaos", "segment_mib", "transport"])
+}))]
 pub struct Arguments {
     /// The application: travel reservations, movie reviews, short messages, or the accounts of a bank.
     #[arg(long, default_value = "travel", ignore_case = true,
@@ -77,15 +81,8 @@ pub struct Arguments {
     #[arg(long)]
     chaos: bool,
 
-    /// Use the existing cluster whose metadata is here: a directory, or
-    /// `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`. The command kills none of its nodes, as they may be on other
-    /// machines. You can do that yourself.
-    #[arg(long, value_name = "META", value_parser = paths::meta(),
-        conflicts_with_all = ["chaos", "segment_mib", "transport"])]
-    pub cluster: Option<String>,
-
     #[command(flatten)]
-    trust: Trust,
+    running: Running,
 
     /// Only these protocols [default: all four].
     #[arg(long, value_delimiter = ',')]
@@ -95,16 +92,36 @@ pub struct Arguments {
     settings: NodeSettings,
 }
 
+impl Arguments {
+    /// Whether the demo uses a cluster that runs already.
+    #[must_use]
+    pub const fn uses_running_cluster(&self) -> bool {
+        self.running.cluster.is_some()
+    }
+}
+
 /// Runs the demo, and prints its results.
 pub fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
-    if let Some(meta) = &arguments.cluster {
-        return run_on_existing_cluster(meta, arguments);
-    }
-
     let options = options(arguments)?;
     let begin = Instant::now();
     let json = arguments.json;
     let say = move |line: String| print_progress(begin, json, &line);
+
+    let on_running_cluster = |cluster| {
+        say("the demo kills no node of this cluster; you can do that yourself".into());
+        say(BASELINES.into());
+        let gateways = Arc::new(Gateways::new(cluster));
+        let options = Options { faults: Plan::default(), ..options.clone() };
+        run_until_interrupted(async {
+            wait_until_up(&gateways, UP_WITHIN).await?;
+            run_protocols(&gateways, &options, &say).await
+        })
+    };
+    if let Some((outcomes, of_cluster)) = arguments.running.measure(on_running_cluster)? {
+        let provenance = Provenance { load: load_text(&options), ..of_cluster };
+        return conclude_on_running_cluster(arguments, &options, &outcomes, &provenance, begin);
+    }
+
     say("starting 2 sequencers (one stands by), 3 storage nodes and 2 engines as processes of this \
          machine"
         .into());
@@ -142,7 +159,9 @@ pub fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     }
     let outcomes = outcomes?
         .with_context(|| format!("the logs of all nodes are in {}/*.log", state.display()))?;
-    let provenance = provenance(&options, arguments, traffic);
+    let transport = transport_text(arguments.settings.transport, relays).into();
+    let provenance =
+        Provenance { transport, carried: traffic, ..local_provenance(load_text(&options)) };
     let page = results::write(&arguments.output, options.app.title(), &outcomes, &provenance)?;
 
     let disks = match arguments.chaos {
@@ -169,42 +188,22 @@ pub fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     Ok(exit_code(passes))
 }
 
-/// Runs the demo on an existing cluster.
-fn run_on_existing_cluster(meta: &str, arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    let mut options = options(arguments)?;
-    options.faults = Plan::default();
-    let (begin, json) = (Instant::now(), arguments.json);
-    let say = move |line: String| print_progress(begin, json, &line);
-
-    let cluster = Remote::open(meta, arguments.trust.credentials()?)?;
-    say(format!("the cluster at {meta} has the engines {}", cluster.names()));
-    let durability = cluster.durability()?;
-    say(BASELINES.into());
-
-    let gateways = Arc::new(Gateways::new(Arc::new(cluster)));
-    let outcomes = run_until_interrupted(async {
-        wait_until_up(&gateways, UP_WITHIN).await?;
-        run_protocols(&gateways, &options, &say).await
-    })?;
-
-    let provenance = Provenance {
-        host: "the cluster's own, not known here".into(),
-        transport: "as its nodes are set".into(),
-        durability,
-        ..provenance(&options, arguments, None)
-    };
-
+/// Writes the report, and prints the results of a demo on a cluster that runs already.
+fn conclude_on_running_cluster(
+    arguments: &Arguments,
+    options: &Options,
+    outcomes: &[Outcome],
+    provenance: &Provenance,
+    begin: Instant,
+) -> anyhow::Result<ExitCode> {
     private::by_default();
-    std::fs::create_dir_all(&arguments.output)?;
-    let page = results::write(&arguments.output, options.app.title(), &outcomes, &provenance)?;
-    if json {
-        print(&results::json(&outcomes, &provenance).to_string());
+    let page = results::write(&arguments.output, options.app.title(), outcomes, provenance)?;
+    if arguments.json {
+        print(&results::json(outcomes, provenance).to_string());
     } else {
-        print_conclusion(&outcomes, None, None, &page.display().to_string(), begin);
+        print_conclusion(outcomes, None, None, &page.display().to_string(), begin);
     }
-
-    let passes = results::verdict(&outcomes).passes();
-    Ok(exit_code(passes))
+    Ok(exit_code(results::verdict(outcomes).passes()))
 }
 
 /// Prints the last lines: the table, the damage without logging, the place of the report, and the verdict.
@@ -353,17 +352,11 @@ const fn transport_text(transport: Transport, through_relays: bool) -> &'static 
     }
 }
 
-fn provenance(
-    options: &Options,
-    arguments: &Arguments,
-    traffic: Option<LaneTraffic>,
-) -> Provenance {
-    let load = format!(
+fn load_text(options: &Options) -> String {
+    format!(
         "mix at {} requests/s in slices of {} s, alternating; audited changes at {}/s",
         options.rate_per_s,
         options.slice.as_secs(),
         options.changes_per_s
-    );
-    let transport = transport_text(arguments.settings.transport, uses_relays(arguments)).into();
-    Provenance { transport, carried: traffic, ..local_provenance(load) }
+    )
 }

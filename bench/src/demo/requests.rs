@@ -194,16 +194,22 @@ pub(crate) struct ChangingClient {
 }
 
 impl ChangingClient {
-    pub(crate) async fn run(self) {
+    /// Sends the changes. Returns the times at which changes were confirmed.
+    pub(crate) async fn run(self) -> Vec<std::time::Instant> {
+        let mut confirmed_at = Vec::new();
         let mut index = 0;
         while index < self.changes_min || self.keeps_sending.load(Ordering::Acquire) {
             let start = tokio::time::Instant::now();
             let id = format!("r{:x}-{}-{index}", self.seed, self.number);
             let answer = self.send(&id, index).await;
+            if matches!(answer, ClientAnswer::Done(_)) {
+                confirmed_at.push(std::time::Instant::now());
+            }
             self.answers.add(id, answer);
             tokio::time::sleep_until(start + self.interval).await;
             index += 1;
         }
+        confirmed_at
     }
 
     async fn send(&self, id: &str, index: u32) -> ClientAnswer<Value> {

@@ -1,5 +1,5 @@
-//! The results of the demo: a table for the terminal, a JSON object, an HTML page with plots, and a CSV file
-//! with every slice of time.
+//! The results of the demo: the verdict, a table for the terminal, a JSON object, and the files of the
+//! report.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::demo::Outcome;
+use super::{Outcome, page, time_line};
 use crate::faults::{Faults, Nodes};
-use crate::report::page::{Provenance, STYLE};
-use crate::report::plot::distribution;
+use crate::load::quantile_ms;
+use crate::report::page::{Provenance, digits};
 
 /// The total damage under all protocols that log. For comparison, also the damage under `unlogged`.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
@@ -139,7 +139,7 @@ pub(super) fn other_faults(outcomes: &[Outcome]) -> Vec<String> {
 /// The table for the terminal. It has the kills by role: workers, engines, storage nodes and sequencers.
 pub(super) fn table(outcomes: &[Outcome]) -> String {
     let mut text = String::from(
-        "protocol        p50 µs   p99 µs  appends/req confirmed  effects  kills w/e/s/q   lost  doubled\n",
+        "protocol        p50 ms   p99 ms  appends/req confirmed  effects  kills w/e/s/q   lost  doubled\n",
     );
     for outcome in outcomes {
         let latency_us = outcome.latency().latency_us;
@@ -152,8 +152,8 @@ pub(super) fn table(outcomes: &[Outcome]) -> String {
             text,
             "{:<14} {:>7} {:>8} {:>12.2} {:>9} {:>8} {:>14} {:>6} {:>8}",
             outcome.protocol.name(),
-            latency_us.value_at_quantile(0.5),
-            latency_us.value_at_quantile(0.99),
+            digits(quantile_ms(&latency_us, 0.5)),
+            digits(quantile_ms(&latency_us, 0.99)),
             outcome.appends_per_request(),
             outcome.acknowledged,
             outcome.findings.effects,
@@ -166,7 +166,7 @@ pub(super) fn table(outcomes: &[Outcome]) -> String {
     text
 }
 
-/// Writes `report.html`, `slices.csv` and `report.json` into `directory`. Returns the path of `report.html`.
+/// Writes the files of the report into `directory`. Returns the path of `report.html`.
 pub(super) fn write(
     directory: &Path,
     title: &str,
@@ -175,7 +175,8 @@ pub(super) fn write(
 ) -> std::io::Result<PathBuf> {
     std::fs::create_dir_all(directory)?;
     let page = directory.join("report.html");
-    std::fs::write(&page, html(title, outcomes, provenance))?;
+    std::fs::write(&page, page::html(title, outcomes, provenance))?;
+    std::fs::write(directory.join("time-line.svg"), time_line::svg(outcomes))?;
     std::fs::write(directory.join("slices.csv"), csv(outcomes))?;
     let json = json(outcomes, provenance).to_string();
     std::fs::write(directory.join("report.json"), json)?;
@@ -204,57 +205,4 @@ fn csv(outcomes: &[Outcome]) -> String {
         }
     }
     text
-}
-
-/// The page with the table of all protocols, their other faults, and the latencies as a plot.
-fn html(title: &str, outcomes: &[Outcome], provenance: &Provenance) -> String {
-    let verdict = verdict(outcomes);
-    let class = if verdict.passes() { "good" } else { "bad" };
-    let rows: String = outcomes.iter().map(html_row).collect();
-
-    let damage = verdict.unlogged_damage.map_or(String::new(), |damage| {
-        format!("<p>Without logging, the same kills left <b>{damage}</b> damaged effects.</p>")
-    });
-    let other_faults: String =
-        other_faults(outcomes).iter().map(|line| format!("<p>{line}</p>")).collect();
-
-    let latencies: Vec<_> = outcomes.iter().map(|outcome| outcome.latency().latency_us).collect();
-    let names = outcomes.iter().map(|outcome| outcome.protocol.name().to_owned());
-    let plot = distribution("Latency of the mix, from the scheduled start", names.zip(&latencies));
-
-    format!(
-        "<!doctype html><html lang=en><meta charset=utf-8><title>Halfmoon demo</title>\
-         <style>{STYLE}</style><h1>{title}, under each protocol</h1>\
-         <p class={class}><b>lost {}, doubled {}</b>, contradicted {} under the protocols that \
-         log.</p>{damage}<table><tr><th>protocol<th>p50 µs<th>p99 µs<th>appends / request\
-         <th>confirmed<th>effects<th>kills: workers / engines / storage / sequencers<th>lost<th>doubled</tr>\
-         {rows}</table>{other_faults}{plot}\
-         <p><small>{}</small></p></html>\n",
-        verdict.lost,
-        verdict.doubled,
-        verdict.contradicted,
-        provenance.html(),
-    )
-}
-
-/// The row of a protocol in the table of the page.
-fn html_row(outcome: &Outcome) -> String {
-    let latency_us = outcome.latency().latency_us;
-    let kills = &outcome.faults.kills;
-    format!(
-        "<tr><td>{}</td><td>{}</td><td>{}</td><td>{:.2}</td><td>{}</td><td>{}</td>\
-         <td>{} / {} / {} / {}</td><td>{}</td><td>{}</td></tr>\n",
-        outcome.protocol.name(),
-        latency_us.value_at_quantile(0.5),
-        latency_us.value_at_quantile(0.99),
-        outcome.appends_per_request(),
-        outcome.acknowledged,
-        outcome.findings.effects,
-        outcome.faults.workers,
-        kills.engines,
-        kills.storage,
-        kills.sequencers,
-        outcome.findings.lost,
-        outcome.findings.doubled,
-    )
 }

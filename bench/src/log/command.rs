@@ -3,19 +3,23 @@
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use halfmoon_cluster::Cluster;
 use halfmoon_cluster::options::{Common, Durability, STANDBYS};
 use halfmoon_cluster::output::print;
 use halfmoon_cluster::settings::NodeSettings;
 use serde_json::json;
 
-use super::{Measured, Measurement, NAME, Single};
+use super::{Measured, Measurement, NAME, Single, running};
 use crate::benchmark::Results;
+use crate::calls::{self, CLUSTER_OPTION, Running};
 use crate::cluster::{Local, OwnCluster, Shape, log_files_hint, with_directory};
 use crate::floors::{Floors, floors};
 use crate::log_client::IDLE_EVERY;
+use crate::report::{Report, local_provenance, publish};
 use crate::rounds::Interval;
 
 /// The size of records, in bytes, for appends one at a time.
@@ -24,11 +28,16 @@ const SIZE_BYTES: usize = 256;
 const HEADLINE_DEPTH: usize = 128;
 
 /// The options of the command.
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, clap::Args)]
+#[command(mut_arg(CLUSTER_OPTION, |cluster| {
+    cluster.conflicts_with_all(["data_dir", "size", "depth", "standbys"])
+}))]
 pub struct Arguments {
-    /// Print one JSON object.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    report: Report,
+
+    #[command(flatten)]
+    pub(crate) running: Running,
 
     /// Seconds per measurement.
     #[arg(long, default_value_t = 3)]
@@ -70,34 +79,52 @@ impl FloorPair {
 }
 
 pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
-    let measured = with_directory(options.local.data_dir.as_ref(), |directory| {
-        measure(options, common, directory)
-    })?;
-    if options.json {
-        print(&as_json(options, &measured).to_string());
-        return Ok(ExitCode::SUCCESS);
+    let report = &options.report;
+    if let Some((results, provenance)) =
+        options.running.measure(|cluster| results_of(options, cluster))?
+    {
+        return publish(NAME.title, &[results], &provenance, report);
     }
-    show(options, &measured);
+    if report.output.is_some() {
+        let provenance = local_provenance("one load after the other".to_owned());
+        return publish(NAME.title, &[results(options, common)?], &provenance, report);
+    }
+
+    let say: fn(&str) = if report.json { |_| {} } else { print };
+    let measured = with_directory(options.local.data_dir.as_ref(), |directory| {
+        measure(options, common, directory, say)
+    })?;
+    if report.json {
+        print(&as_json(options, &measured).to_string());
+    } else {
+        show(options, &measured);
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs the benchmark for the report of `bench all`.
+/// Runs the benchmark for a report.
 pub(crate) fn results(options: &Arguments, common: &Common) -> anyhow::Result<Results> {
     let figures = with_directory(options.local.data_dir.as_ref(), |directory| {
-        // `json` turns off the progress lines, which would otherwise be mixed with the results.
-        measure(&Arguments { json: true, ..options.clone() }, common, directory)
+        measure(options, common, directory, |_| {})
     })?;
     let load = format!("seconds: {}, standbys: {}", options.seconds, options.standbys);
     Ok(Results::new(NAME, load, &figures))
 }
 
-fn measure(options: &Arguments, common: &Common, directory: &Path) -> anyhow::Result<Measured> {
-    let say = |text: &str| {
-        if !options.json {
-            print(text);
-        }
-    };
+/// Runs the benchmark on a cluster that runs already.
+pub(crate) fn results_of(
+    options: &Arguments,
+    cluster: Arc<dyn Cluster>,
+) -> anyhow::Result<Results> {
+    calls::measure(&running::Options { seconds: options.seconds }, cluster)
+}
 
+fn measure(
+    options: &Arguments,
+    common: &Common,
+    directory: &Path,
+    say: fn(&str),
+) -> anyhow::Result<Measured> {
     say("measuring the floors D and F …");
     let before = FloorPair::measure(directory, &options.local.settings)?;
 

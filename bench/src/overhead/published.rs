@@ -33,3 +33,13 @@ impl Latencies {
         all.map(|(reads_percent, ms)| Point::new(reads_percent, ms)).collect()
     }
 }
+
+/// The share of reads from which on `halfmoon-read` is faster, in %: its range over the four rates of the
+/// experiments.
+pub(super) const CROSSING: &str = "63 to 76";
+/// By how many % the better protocol is faster than Boki, according to the paper's abstract.
+pub(super) const BELOW_BOKI: &str = "20 to 40";
+/// How many times less that protocol adds to a call without a log, according to the abstract.
+pub(super) const LESS_OVERHEAD: &str = "1.5 to 4.0";
+/// How many times less storage it needs, by the files `log_gc_*.txt` of the experiments.
+pub(super) const LESS_STORAGE: &str = "1.1 to 3.4";

@@ -67,7 +67,7 @@ impl Connection {
                     .await?;
                 anyhow::ensure!(!answer.contains("\"error\""), "{answer}");
             }
-            Self::Restate(mut socket) => return socket.post("/bench/nothing", "null").await,
+            Self::Restate(mut socket) => return socket.post("/bench/nothing", "0").await,
             Self::Redis(_) | Self::Etcd(_) => {}
         }
         Self::open(peer, address).await?.append(b"first").await
@@ -110,12 +110,14 @@ impl Connection {
         let Self::Restate(socket) = self else {
             anyhow::bail!("this system does not run functions")
         };
-        let path = match function {
-            "nothing" => "/bench/nothing".to_owned(),
-            "read_and_write" => format!("/values/{}/readAndWrite", seed % OBJECTS),
-            _ => format!("/steps/{seed:x}/run"),
+        let key = format!("idempotency-key: {seed:x}\r\n");
+        let (path, headers) = match function {
+            "nothing" => ("/bench/nothing".to_owned(), key),
+            // The name of a workflow is its key.
+            "steps" => (format!("/steps/{seed:x}/run"), String::new()),
+            _ => (format!("/values/{}/{function}", seed % OBJECTS), key),
         };
-        socket.post(&path, "null").await
+        socket.post_with(&path, &headers, "0").await
     }
 
     /// Appends a record, and waits until the system says that it is durable.
@@ -178,9 +180,14 @@ impl Socket {
 
     /// Sends JSON over HTTP, and waits for the answer. Fails unless its status is 2xx.
     pub(super) async fn post(&mut self, path: &str, body: &str) -> anyhow::Result<()> {
+        self.post_with(path, "", body).await
+    }
+
+    /// Like [`Self::post`]. `headers` has further lines of the request, with their ends.
+    async fn post_with(&mut self, path: &str, headers: &str, body: &str) -> anyhow::Result<()> {
         let length = body.len();
         let request = format!(
-            "POST {path} HTTP/1.1\r\nhost: bench\r\ncontent-type: application/json\r\n\
+            "POST {path} HTTP/1.1\r\nhost: bench\r\ncontent-type: application/json\r\n{headers}\
              content-length: {length}\r\n\r\n{body}"
         );
         self.0.write_all(request.as_bytes()).await?;

@@ -1,4 +1,4 @@
-// Handlers for Restate that do the same work as the functions of this benchmark.
+// Handlers for Restate that do the same work as those in `bench/restate`, for machines that lack those.
 import * as restate from "@restatedev/restate-sdk";
 
 const VALUE = "7".repeat(256);
@@ -11,9 +11,20 @@ const bench = restate.service({
 const values = restate.object({
   name: "values",
   handlers: {
-    readAndWrite: async (ctx) => {
+    update: async (ctx) => {
       await ctx.get("value");
       ctx.set("value", VALUE);
+    },
+    ten_writes: async (ctx) => {
+      for (let key = 0; key < 10; key++) {
+        ctx.set(`${key}`, VALUE);
+      }
+    },
+    ten_reads_and_writes: async (ctx) => {
+      for (let key = 0; key < 10; key++) {
+        await ctx.get(`${key}`);
+        ctx.set(`${key}`, VALUE);
+      }
     },
   },
 });

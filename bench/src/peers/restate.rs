@@ -14,21 +14,53 @@ use serde_json::json;
 use super::connection::{Address, Socket};
 use super::server::find_program;
 
-const HANDLERS: &str = include_str!("restate.mjs");
+/// The program of the package `bench/restate`.
+const RUST_HANDLERS: &str = "halfmoon-restate-handlers";
+const NODE_HANDLERS: &str = include_str!("restate.mjs");
 /// The oldest version of Node.js that runs Restate's library for handlers.
 const NODE_VERSION_MIN: u32 = 22;
-/// Starts the handlers with Node.js (`$1`), and then executes the server (`$2`). The handlers end with the
-/// server.
+/// Starts the handlers (from `$2` on), and then executes the server (`$1`). The handlers end with the server.
 const SCRIPT: &str = r#"
 PATH="$PATH:/usr/sbin:/sbin" ip link set lo up || exit 1
-setpriv --pdeathsig KILL "$1" handlers.mjs &
-exec "$2" --node-name bench --base-dir data --bind-ip 127.0.0.1 --advertised-host 127.0.0.1 --log-filter warn
+server=$1
+shift
+setpriv --pdeathsig KILL "$@" &
+exec "$server" --node-name bench --base-dir data --bind-ip 127.0.0.1 --advertised-host 127.0.0.1 \
+    --log-filter warn
 "#;
+
+/// The language of the handlers that are used.
+pub(super) fn language() -> &'static str {
+    if find_program(RUST_HANDLERS).is_some() { "Rust" } else { "Node.js" }
+}
 
 /// The command that starts the server in this directory.
 pub(super) fn command(directory: &Path) -> anyhow::Result<Command> {
     let modules = modules().context("it is not installed")?;
-    let node = find_program("node").context("Node.js is not installed")?;
+    let handlers = match find_program(RUST_HANDLERS) {
+        Some(program) => vec![program],
+        None => {
+            node_handlers(&modules, directory).context("its handlers in Rust are not installed")?
+        }
+    };
+
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL", "unshare", "--net"]);
+    if !rustix::process::geteuid().is_root() {
+        command.arg("--map-root-user");
+    }
+    command.args(["sh", "-c", SCRIPT, "restate"]).arg(server(&modules)).args(handlers);
+    command.current_dir(directory).env("RESTATE_DISABLE_TELEMETRY", "true");
+    Ok(command)
+}
+
+/// Writes the handlers for Node.js into the directory. Returns the words that run them.
+fn node_handlers(modules: &Path, directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    anyhow::ensure!(
+        modules.join("@restatedev/restate-sdk").is_dir(),
+        "nor is its library for Node.js"
+    );
+    let node = find_program("node").context("nor is Node.js")?;
 
     let version = Command::new(&node).arg("--version").output()?.stdout;
     let version = String::from_utf8_lossy(&version).trim().to_owned();
@@ -37,20 +69,12 @@ pub(super) fn command(directory: &Path) -> anyhow::Result<Command> {
     let is_new_enough = major.is_some_and(|major: u32| major >= NODE_VERSION_MIN);
     anyhow::ensure!(
         is_new_enough,
-        "its handlers need Node.js {NODE_VERSION_MIN} or later, and this is {version}"
+        "the others need Node.js {NODE_VERSION_MIN} or later, and this is {version}"
     );
 
-    std::fs::write(directory.join("handlers.mjs"), HANDLERS)?;
-    symlink(&modules, directory.join("node_modules"))?;
-
-    let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL", "unshare", "--net"]);
-    if !rustix::process::geteuid().is_root() {
-        command.arg("--map-root-user");
-    }
-    command.args(["sh", "-c", SCRIPT, "restate"]).arg(node).arg(server(&modules));
-    command.current_dir(directory).env("RESTATE_DISABLE_TELEMETRY", "true");
-    Ok(command)
+    std::fs::write(directory.join("handlers.mjs"), NODE_HANDLERS)?;
+    symlink(modules, directory.join("node_modules"))?;
+    Ok(vec![node, "handlers.mjs".into()])
 }
 
 /// The address where the server takes calls.
@@ -66,8 +90,8 @@ pub(super) async fn register(directory: &Path) -> anyhow::Result<()> {
     Socket::connect(&admin).await?.post("/deployments", &handlers).await
 }
 
-/// The directory in which npm has installed the server and the library for handlers. It is `node_modules` in
-/// the working directory, or `../lib/node_modules` relative to a directory in `PATH`.
+/// The directory in which npm has installed the server. It is `node_modules` in the working directory, or
+/// `../lib/node_modules` relative to a directory in `PATH`.
 fn modules() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut candidates = vec![std::env::current_dir().ok()?.join("node_modules")];
@@ -75,10 +99,7 @@ fn modules() -> Option<PathBuf> {
         candidates.push(programs.join("../lib/node_modules"));
     }
 
-    let has_both = |modules: &PathBuf| {
-        server(modules).is_file() && modules.join("@restatedev/restate-sdk").is_dir()
-    };
-    candidates.into_iter().find(has_both)
+    candidates.into_iter().find(|modules| server(modules).is_file())
 }
 
 /// The server's program among the modules.

@@ -41,6 +41,9 @@ pub struct Provenance {
     pub transport: String,
     /// The traffic of each transport, if it is known.
     pub carried: Option<LaneTraffic>,
+    /// The nodes of a cluster that runs elsewhere, and the ways between them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cluster: Vec<Table>,
     /// What an acknowledgement means.
     pub durability: String,
     /// The load, and how long it lasted.
@@ -95,7 +98,7 @@ impl Table {
         text
     }
 
-    fn html(&self) -> String {
+    pub(crate) fn html(&self) -> String {
         let mut html = "<table>".to_owned();
         html += &self.html_row("th", &self.columns);
         for row in &self.rows {
@@ -153,19 +156,24 @@ pub fn page(title: &str, benchmarks: &[Results], provenance: &Provenance) -> Str
         let (table, load) = (table.html(), escape(load));
         page += &format!("<h3>{title}</h3>{table}<p><small>{load}</small></p>");
     }
-    page + &format!("<p><small>{}</small></p></html>\n", provenance.html())
+    page + &provenance.html() + "</html>\n"
 }
 
 impl Provenance {
-    /// The last line of a page.
+    /// The end of a page.
     pub(crate) fn html(&self) -> String {
-        let Self { version, date, host, transport, carried, durability, load } = self;
+        let Self { version, date, host, transport, carried, cluster, durability, load } = self;
+        // The traffic only says something if it shows how much of it used RDMA.
+        let carried = carried.filter(|carried| carried.rdma_bytes > 0);
         let carried =
             carried.map_or_else(String::new, |carried| format!(" · {}", carried.described()));
         let text = format!(
             "{version} · {date} · {host} · transport {transport}{carried} · durability {durability} · {load}"
         );
-        escape(&text)
+
+        let heading = if cluster.is_empty() { "" } else { "<h2 id='cluster'>The cluster</h2>" };
+        let tables: Vec<String> = cluster.iter().map(Table::html).collect();
+        format!("{heading}{}<p><small>{}</small></p>", tables.join("<p></p>"), escape(&text))
     }
 }
 

@@ -510,6 +510,12 @@ impl Bars<'_> {
     }
 }
 
+/// Whether this many calls are enough to show a quantile of their latencies.
+#[expect(clippy::cast_precision_loss, reason = "a number of calls, far below 2^53")]
+pub(crate) fn is_carried(share: f64, calls: u64) -> bool {
+    share <= 0.5 || (calls as f64 * (1.0 - share)).round() >= CALLS_BEYOND_MIN
+}
+
 /// Plots the latency distributions of several loads. Each load comes with its name.
 #[expect(clippy::cast_precision_loss, reason = "latencies in µs, far below 2^53")]
 pub(crate) fn distribution<'a>(
@@ -525,15 +531,15 @@ pub(crate) fn distribution<'a>(
 
     let mut lines = Vec::new();
     for (name, latency_us) in loads {
-        let calls = latency_us.len() as f64;
-        let is_carried =
-            |share: f64| share <= 0.5 || (calls * (1.0 - share)).round() >= CALLS_BEYOND_MIN;
-        let carried =
-            places.into_iter().zip(&QUANTILES).filter(|(_, quantile)| is_carried(quantile.share));
+        let calls = latency_us.len();
+        let carried = places
+            .into_iter()
+            .zip(&QUANTILES)
+            .filter(|(_, quantile)| is_carried(quantile.share, calls));
         let points = carried.map(|(place, quantile)| {
             Point::new(place, latency_us.value_at_quantile(quantile.share) as f64 / 1e3)
         });
-        lines.push(Line::new(format!("{name} ({} calls)", format_number(calls)), points));
+        lines.push(Line::new(format!("{name} ({} calls)", format_number(calls as f64)), points));
     }
 
     Plot {
@@ -605,7 +611,7 @@ fn round_down(value: f64) -> f64 {
 }
 
 /// Formats a number with thousands separators, and without trailing zeros: `0.214`, `4.52`, `35,700`.
-fn format_number(value: f64) -> String {
+pub(crate) fn format_number(value: f64) -> String {
     let text = digits(value);
     let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
     let fraction = fraction.trim_end_matches('0');

@@ -77,7 +77,7 @@ pub(super) async fn table(gateways: &Gateways, protocol: Protocol) -> anyhow::Re
 }
 
 /// The bytes of all records that the engine has applied since it started.
-pub(super) async fn log_bytes(gateways: &Gateways) -> anyhow::Result<u64> {
+pub(crate) async fn log_bytes(gateways: &Gateways) -> anyhow::Result<u64> {
     let text = ask(gateways, Request::metrics()).await.context("no metrics")?;
     let value = text.lines().find_map(|line| line.strip_prefix(LOG_BYTES));
     let value = value.with_context(|| format!("the engine has no metric {LOG_BYTES}"))?;

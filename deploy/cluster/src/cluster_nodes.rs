@@ -1,8 +1,10 @@
 //! Lists the nodes of a cluster: what the metadata store says about each, and whether the node answers.
 
+mod document;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use halfmoon_api::status::PeerRole;
@@ -10,9 +12,9 @@ use halfmoon_api::{Credentials, Error, Request, path};
 use halfmoon_meta::versions::{self, Program};
 use halfmoon_meta::{ClusterInfo, MemberSet, MetaStore, NodeEntry, cluster, disks, nodes};
 use halfmoon_tcp::greet::{Greeter, Next, Reply};
+use halfmoon_wire::version::PACE;
 use halfmoon_wire::{Hello, Incarnation, Message, NodeId, NodeStatus, Role};
 use hyper::Method;
-use serde::Serialize;
 
 use crate::engine_server;
 use crate::http::{Call, Client, Server};
@@ -22,9 +24,11 @@ pub const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The node number with which this command greets nodes. No real node has it.
 const GREETER: NodeId = NodeId(u32::MAX);
 
+/// How many round trips to a node are timed.
+const ROUND_TRIPS: usize = 5;
+
 /// What part a node plays in the cluster, and whether it answers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum State {
     /// The node answers, and has everything that it should have.
     Up,
@@ -36,7 +40,7 @@ pub enum State {
     Spare,
     /// The node is no longer a member, but recoveries or the new member may still need it.
     Leaving,
-    /// The node was replaced, and its data is not needed any more.
+    /// The node is no longer a member, and its data is not needed any more.
     Left,
 }
 
@@ -57,8 +61,21 @@ pub struct KnownNode {
     pub answers: bool,
     /// The status that a storage node reports.
     pub status: Option<NodeStatus>,
+    /// What was measured of a sequencer or storage node.
+    pub pace: Option<Pace>,
     /// Why the node does not answer, if a person has to do something about it.
     pub trouble: Option<String>,
+}
+
+/// The way to a node, and to its disk.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Pace {
+    /// The shortest round trip from this machine.
+    round_trip: Duration,
+    /// The median time of the latest writes to the log. It is zero if there has been none.
+    flush: Duration,
+    /// The transport on which a storage node gets records. It is empty if there is none.
+    transport: String,
 }
 
 /// The cluster and its nodes, by role and number.
@@ -72,7 +89,7 @@ pub struct ClusterNodes {
 /// The role and the number of a node. Nodes of different roles may have the same number.
 type NodeKey = (Role, NodeId);
 
-/// Asks all nodes at once. This takes as long as the slowest answer, and at most [`ANSWER_WITHIN`].
+/// Asks all nodes. Each question goes to all at once, and waits for at most [`ANSWER_WITHIN`].
 pub fn list(meta: &Arc<dyn MetaStore>) -> anyhow::Result<ClusterNodes> {
     let info = cluster::read(&**meta)?;
     let published = versions::list(&**meta)?;
@@ -80,6 +97,18 @@ pub fn list(meta: &Arc<dyn MetaStore>) -> anyhow::Result<ClusterNodes> {
     let nodes_with_disk: BTreeSet<NodeId> = disks::list(&**meta)?.into_iter().collect();
     let answers = greet(info.id(), &entries)?;
     let engines = answering_engines(&entries)?;
+
+    // A spare tells no pace.
+    let tells_pace = |(entry, program): &&(NodeEntry, Program)| {
+        let (role, node) = (entry.role(), entry.node());
+        let is_at_work = role == Role::Sequencer || info.is_needed(node);
+        is_at_work
+            && program.versions.newest() >= PACE
+            && answers.statuses.contains_key(&(role, node))
+    };
+    let paced: Vec<&NodeEntry> =
+        published.iter().filter(tells_pace).map(|(entry, _)| entry).collect();
+    let mut paces = measure_paces(info.id(), &paced)?;
 
     // Storage nodes are listed even if they have not published an entry.
     let mut known: BTreeMap<NodeKey, Option<(NodeEntry, Program)>> = BTreeMap::new();
@@ -108,6 +137,7 @@ pub fn list(meta: &Arc<dyn MetaStore>) -> anyhow::Result<ClusterNodes> {
             state,
             answers: is_answering,
             status: greeting.flatten(),
+            pace: paces.remove(&(role, node)),
             trouble: answers.troubles.get(&(role, node)).cloned(),
         });
     }
@@ -173,10 +203,9 @@ fn greet(cluster: u128, entries: &[NodeEntry]) -> anyhow::Result<Answers> {
     let peers: Vec<&NodeEntry> =
         entries.iter().filter(|entry| entry.role() != Role::Engine).collect();
     let addresses: Vec<String> = peers.iter().map(|entry| entry.address.to_string()).collect();
-    let hello = Hello { cluster, role: Role::Observer, node: GREETER, incarnation: Incarnation(0) };
 
     let mut statuses = BTreeMap::new();
-    let mut greeter = Greeter::new(&hello.to_bytes())?;
+    let mut greeter = greeter(cluster)?;
     greeter.greet(&addresses, ANSWER_WITHIN, |index, heard| {
         let (role, node) = (peers[index].role(), peers[index].node());
         match heard {
@@ -208,6 +237,40 @@ fn greet(cluster: u128, entries: &[NodeEntry]) -> anyhow::Result<Answers> {
         }
     }
     Ok(Answers { statuses, troubles })
+}
+
+fn greeter(cluster: u128) -> anyhow::Result<Greeter> {
+    let hello = Hello { cluster, role: Role::Observer, node: GREETER, incarnation: Incarnation(0) };
+    Ok(Greeter::new(&hello.to_bytes())?)
+}
+
+/// Asks these nodes for their pace a few times, and times their answers.
+fn measure_paces(cluster: u128, peers: &[&NodeEntry]) -> anyhow::Result<BTreeMap<NodeKey, Pace>> {
+    let addresses: Vec<String> = peers.iter().map(|entry| entry.address.to_string()).collect();
+    let mut asked: Vec<Vec<Instant>> = vec![Vec::new(); peers.len()];
+    let mut paces: BTreeMap<NodeKey, Pace> = BTreeMap::new();
+
+    greeter(cluster)?.greet(&addresses, ANSWER_WITHIN, |index, heard| {
+        if let Reply::Message(bytes) = heard {
+            let (Ok(Message::Pace { flush_ns, transport }), Some(asked_at)) =
+                (Message::parse(bytes), asked[index].last())
+            else {
+                return Next::Wait;
+            };
+            let key = (peers[index].role(), peers[index].node());
+            let shortest = paces.get(&key).map_or(Duration::MAX, |pace| pace.round_trip);
+            let (round_trip, flush) =
+                (shortest.min(asked_at.elapsed()), Duration::from_nanos(flush_ns));
+            paces.insert(key, Pace { round_trip, flush, transport: transport.to_owned() });
+        }
+
+        if asked[index].len() == ROUND_TRIPS {
+            return Next::Done;
+        }
+        asked[index].push(Instant::now());
+        Next::Ask(Message::AskPace.to_bytes())
+    })?;
+    Ok(paces)
 }
 
 /// Asks all engines at once. Returns those that answer.

@@ -2,7 +2,6 @@
 
 use std::io::Write as _;
 
-use halfmoon_meta::MemberSet;
 use tracing::Level;
 
 use crate::telemetry::logging;
@@ -19,7 +18,7 @@ pub fn complain(error: &anyhow::Error) {
 }
 
 /// An error, followed by its causes. Some errors name their cause themselves, and it is not repeated then.
-fn with_causes(error: &anyhow::Error) -> String {
+pub fn with_causes(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {
         if !text.contains(&format!(": {cause}")) {
@@ -30,11 +29,11 @@ fn with_causes(error: &anyhow::Error) -> String {
 }
 
 /// Says how many of the members are a quorum, such as "two of three".
-pub fn quorum_text(members: &MemberSet) -> String {
+pub fn quorum_text(members: usize) -> String {
     const WORDS: [&str; 8] = ["none", "one", "two", "three", "four", "five", "six", "seven"];
     let word =
         |count: usize| WORDS.get(count).map_or_else(|| count.to_string(), |&word| word.to_owned());
-    format!("{} of {}", word(members.quorum()), word(members.nodes().len()))
+    format!("{} of {}", word(members / 2 + 1), word(members))
 }
 
 #[cfg(test)]

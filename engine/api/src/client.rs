@@ -31,7 +31,7 @@ impl Client {
     /// If engines have an address for administration, their other address takes only calls, and questions
     /// about a call.
     pub fn new(servers: &str, credentials: &Credentials) -> Result<Self, SetupError> {
-        Ok(Self::of_servers(servers::parse_servers(servers, credentials)?))
+        Ok(Self::of_servers(credentials.servers(servers)?))
     }
 
     /// Makes a client for servers whose addresses are known.

@@ -30,6 +30,7 @@ pub mod header;
 #[doc(hidden)]
 pub mod http;
 pub mod invocations;
+pub mod nodes;
 pub mod path;
 mod problem;
 pub mod status;

@@ -30,6 +30,8 @@ pub const TABLE: &str = "/v1/tables/{name}";
 pub const RESOLVE: &str = "/v1/tables/{name}/resolve";
 /// `GET`: shows what an engine does.
 pub const STATUS: &str = "/v1/status";
+/// `GET`: lists the nodes of the cluster.
+pub const NODES: &str = "/v1/nodes";
 /// `GET`: the description of this API.
 pub const OPENAPI: &str = "/v1/openapi.json";
 /// `GET`: counters for Prometheus.

@@ -13,6 +13,7 @@ use halfmoon_tls::Certificates;
 use halfmoon_transport::TrafficGauge;
 use halfmoon_wire::{NodeId, Versions};
 
+use crate::gateway::NodeLister;
 use crate::gateway::tokens::Tokens;
 use crate::pool::PoolConfig;
 
@@ -57,6 +58,8 @@ pub struct Config {
     pub traffic: Arc<TrafficGauge>,
     /// Prints further metrics, which the engine shows with its own.
     pub more_metrics: OfHost,
+    /// Lists the nodes of the cluster, for clients that ask.
+    pub nodes: NodeLister,
     /// Where the spans of traced invocations go, if there is a collector for them.
     pub spans: Option<Arc<Spans>>,
 }
@@ -89,6 +92,7 @@ impl Config {
             transport: Choice::default(),
             traffic: Arc::default(),
             more_metrics: Arc::new(String::new),
+            nodes: NodeLister::default(),
             spans: None,
         }
     }

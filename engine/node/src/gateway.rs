@@ -19,6 +19,7 @@ mod headers;
 mod input;
 mod invocations;
 mod invoke;
+mod nodes;
 mod peers;
 mod routes;
 pub mod secure;
@@ -41,6 +42,7 @@ use tokio::sync::watch;
 
 pub use access::{AccessDenied, Caller};
 pub use deploy::{ManifestReader, ReadManifestError};
+pub use nodes::NodeLister;
 pub use peers::Peers;
 
 use self::bodies::BodyMemory;
@@ -72,6 +74,8 @@ pub struct Context {
     pub manifest_reader: Arc<dyn ManifestReader>,
     /// The other engines.
     pub peers: Peers,
+    /// Lists all nodes.
+    pub nodes: NodeLister,
     /// The tokens that requests need. `None` means that they need none.
     pub tokens: Option<Arc<Tokens>>,
     /// The certificates for HTTPS. `None` means that HTTP is not encrypted.

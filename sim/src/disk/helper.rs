@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use halfmoon_log::SegmentId;
 use halfmoon_storage::{Helper, HelperEvent, LogKind, NodeError, Segment};
-use halfmoon_wire::NodeId;
+use halfmoon_wire::{Epoch, NodeId};
 
 use super::{Drive, DriveState};
 use crate::time::MICRO;
@@ -23,6 +23,9 @@ pub trait Registry {
 
     /// Notes that the helper's node has lost some of the state. Returns whether that worked.
     fn mark_lost(&self) -> bool;
+
+    /// Notes that the helper's node has ended a refill that began in this epoch. Returns whether that worked.
+    fn mark_refilled(&self, began_in: Epoch) -> bool;
 }
 
 /// Duration of a chore, in ns.
@@ -55,6 +58,8 @@ enum Task {
     MarkAllState,
     /// Writes the marker that the embedded database is given up.
     GiveUpState,
+    /// Tells the metadata store of a refill that began in this epoch.
+    MarkRefilled(Epoch),
 }
 
 /// The helper of one process of a node.
@@ -120,6 +125,8 @@ impl Helper<usize> for SimHelper {
                     let in_metadata_store = self.registry.mark_copied();
                     return Some(HelperEvent::StateRecorded { in_metadata_store });
                 }
+                Task::MarkRefilled(began_in) if self.registry.mark_refilled(began_in) => {}
+                Task::MarkRefilled(_) => return Some(HelperEvent::RefillUnrecorded),
                 Task::GiveUpState => {
                     let is_noted = self.registry.mark_lost();
                     inner.is_given_up |= is_noted;
@@ -141,6 +148,10 @@ impl Helper<usize> for SimHelper {
         self.start(Task::MarkAllState)
     }
 
+    fn record_refill(&mut self, began_in: Epoch) -> Result<(), NodeError> {
+        self.start(Task::MarkRefilled(began_in))
+    }
+
     fn give_up_state(&mut self) -> Result<(), NodeError> {
         self.start(Task::GiveUpState)
     }
@@ -158,7 +169,7 @@ impl DriveState {
                 Task::Prepare(which, id) => drop(self.prepare(which, id)),
                 Task::Recycle(which, id) => self.recycle(which, id),
                 // These have left nothing on the disk.
-                Task::Find(_) | Task::GiveUpState => {}
+                Task::Find(_) | Task::GiveUpState | Task::MarkRefilled(_) => {}
                 // The marker is written before the metadata store is told.
                 Task::MarkAllState => (self.has_all_state, self.has_lost_state) = (true, false),
             }

@@ -10,7 +10,7 @@ use halfmoon_fold::DeletedCounts;
 use halfmoon_meta::{ClusterError, NodeEntry, cluster, disks, nodes};
 use halfmoon_storage::{Metrics, NodeError, Role, RoleConfig};
 use halfmoon_transport::{Endpoint, EndpointOptions};
-use halfmoon_wire::{Hello, NodeId, Role as WireRole, SeqNum};
+use halfmoon_wire::{Epoch, Hello, NodeId, Role as WireRole, SeqNum};
 
 use super::{CLUSTER, Env, Identity, Machine, TurnResult, listen_at};
 use crate::disk::{Crash, Drive, Registry, SimDisk};
@@ -70,6 +70,10 @@ impl Registry for SimRegistry {
 
     fn mark_lost(&self) -> bool {
         cluster::mark_lost(&self.meta, self.node).is_ok()
+    }
+
+    fn mark_refilled(&self, began_in: Epoch) -> bool {
+        cluster::mark_refilled(&self.meta, self.node, began_in).is_ok()
     }
 }
 

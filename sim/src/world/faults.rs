@@ -155,7 +155,7 @@ impl World {
     }
 
     fn kill_member(&mut self, crash: Crash) {
-        let place = self.chaos.index(self.plan.members);
+        let place = self.chaos.index(self.size());
         self.kill(self.member(place), crash);
     }
 
@@ -209,13 +209,13 @@ impl World {
         // If there are several engines, all but one are left behind. A single engine is left behind, too.
         let engines = self.plan.engine_machines();
         let spared_engine = engines.start + self.chaos.index(engines.len());
-        let storage = self.chaos.index(self.plan.members);
+        let storage = self.chaos.index(self.size());
         let mut is_left_behind = vec![false; self.paces.len()];
         is_left_behind[self.plan.sequencer_machines().start + active] = true;
         is_left_behind[engines.clone()].fill(true);
         is_left_behind[spared_engine] = engines.len() == 1;
-        for next in 0..self.plan.members / 2 {
-            is_left_behind[self.member((storage + next) % self.plan.members)] =
+        for next in 0..self.size() / 2 {
+            is_left_behind[self.member((storage + next) % self.size())] =
                 self.chaos.chance(800_000);
         }
         self.cut_between(&is_left_behind);
@@ -255,16 +255,15 @@ impl World {
             return;
         }
 
-        let deaf = self.chaos.index(self.plan.members);
-        let minority = self.plan.members / 2;
+        let deaf = self.chaos.index(self.size());
+        let minority = self.size() / 2;
         for next in 0..minority {
-            self.cut_off(self.member((deaf + next) % self.plan.members));
+            self.cut_off(self.member((deaf + next) % self.size()));
         }
         let now = self.env.now();
         if self.chaos.chance(600_000) {
             // What the new sequencer writes is then on a minority alone.
-            let other = (deaf + minority + self.chaos.index(self.plan.members - minority))
-                % self.plan.members;
+            let other = (deaf + minority + self.chaos.index(self.size() - minority)) % self.size();
             let at = now + self.chaos.within(MILLI / 2..=8 * MILLI);
             self.schedule(at, Event::FaultStep(FaultStep::CutOff(self.member(other))));
         }
@@ -307,7 +306,8 @@ impl World {
     fn choose_connected(&mut self) -> (Host, Host) {
         let machines = self.paces.len();
         let chosen = self.chaos.index(self.plan.engine_machines().start);
-        let one = if chosen < self.plan.members { self.member(chosen) } else { chosen };
+        let one =
+            if chosen < self.plan.members { self.member(chosen % self.size()) } else { chosen };
         let other = (one + 1 + self.chaos.index(machines - 1)) % machines;
         (self.machine(one).host(), self.machine(other).host())
     }
@@ -351,7 +351,7 @@ impl World {
     /// Makes the disk of a member behave worse than usual for a while. `change` makes the usual profile
     /// worse.
     fn degrade_disk(&mut self, change: impl Fn(&mut DiskProfile)) {
-        let place = self.chaos.index(self.plan.members);
+        let place = self.chaos.index(self.size());
         let mut profile = self.plan.disk.clone();
         change(&mut profile);
 

@@ -43,7 +43,7 @@ impl World {
                 in_zone(zone).flat_map(pair_up).collect()
             }
             1 => {
-                let members = (0..self.plan.members).map(|place| self.member(place));
+                let members = (0..self.size()).map(|place| self.member(place));
                 let far = members.filter(|member| member % ZONES != sequencer % ZONES);
                 far.map(|member| (sequencer, member)).collect()
             }
@@ -66,7 +66,7 @@ impl World {
             let reached = self
                 .members()
                 .filter(|member| !self.env.net.is_cut(sequencer.host(), member.host()));
-            reached.count() > self.plan.members / 2
+            reached.count() > self.size() / 2
         };
         let able: Vec<_> = self.sequencers.iter().filter(has_quorum).collect();
         if !able.is_empty() && !able.into_iter().any(SequencerHost::is_active) {

@@ -1,6 +1,8 @@
 //! Replaces members one after another, each by a spare: a machine that was empty until then. A new member
 //! copies the state of the others. Around each replacement, faults are injected that leave some writes on
 //! only a few members. If the new member fails to copy such a write, the checks notice.
+//!
+//! In some runs, members are also added until there are five, and removed until there are three.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -11,7 +13,7 @@ use super::{Event, FaultStep, Traced, World};
 use crate::disk::{Crash, DiskProfile};
 use crate::host::Machine;
 use crate::host::storage::StorageHost;
-use crate::plan::Plan;
+use crate::plan::{Plan, SIZES};
 use crate::random::{Concern, Random, RareDelay};
 use crate::time::MILLI;
 
@@ -23,6 +25,12 @@ const REPLACE_AFTER_NS: RangeInclusive<u64> = MILLI..=40 * MILLI;
 
 /// Chance in a million, at every check, that a member is replaced although it still copies the state.
 const REPLACED_EARLY_CHANCE: u64 = 10_000;
+
+/// Chance in a million, at every check, that a member is replaced while the members refill their state.
+const REPLACED_DURING_REFILLS_CHANCE: u64 = 2_000;
+
+/// Chance in a million that a change adds or removes a member, in a run that has such changes.
+const RESIZED_CHANCE: u64 = 850_000;
 
 /// Chance in a million that a replaced node is lost with its disk. Otherwise, it goes on.
 const LOST_CHANCE: u64 = 600_000;
@@ -53,6 +61,17 @@ const LAG: RareDelay = RareDelay { chance: 900_000, longest_ns: 200 * MILLI };
 /// Chance in a million, at every turn, that a node loses power while it records that it has all of the state.
 const CRASH_DURING_COPY_COMPLETION_CHANCE: u64 = 200_000;
 
+/// A change of the members.
+#[derive(Clone, Copy)]
+enum Change {
+    /// A spare replaces the member in this place.
+    Replace(usize),
+    /// A spare becomes a further member.
+    Add,
+    /// The member in this place is removed.
+    Remove(usize),
+}
+
 /// The members, and the spares that may replace one of them. Each member has a *place* in the list of
 /// members, counted from 0. A new member gets the place of the one that it replaces.
 pub(super) struct Members {
@@ -60,10 +79,12 @@ pub(super) struct Members {
     machines: Vec<usize>,
     /// The machines of spares that were not used yet.
     spares: Vec<usize>,
-    /// The number of replacements that are still to be made.
+    /// The number of changes that are still to be made.
     left: usize,
-    /// The place of the member that is replaced next.
-    next: Option<usize>,
+    /// The change that is made next.
+    next: Option<Change>,
+    /// Whether the last change of their number has made the members fewer.
+    is_shrinking: bool,
     /// Whether every member has all of the state, as far as is known.
     all_have_state: bool,
     /// Chooses the members that are lost while another one copies the state.
@@ -77,6 +98,7 @@ impl Members {
             spares: Self::all_spares(plan).collect(),
             left: plan.replacements,
             next: None,
+            is_shrinking: false,
             all_have_state: true,
             losses: Random::new(seed, Concern::Crash, 1),
         }
@@ -99,6 +121,11 @@ impl World {
     /// The machine of the member in this place.
     pub(super) fn member(&self, place: usize) -> usize {
         self.members.machines[place]
+    }
+
+    /// The number of members now.
+    pub(super) const fn size(&self) -> usize {
+        self.members.machines.len()
     }
 
     /// The index of a machine's storage node in the list of all storage nodes, if the machine has one.
@@ -149,17 +176,18 @@ impl World {
     /// Takes the next step of a replacement. `info` is what the metadata store says of the cluster. Returns
     /// the range of the pause before the following step, or `None` if no replacement is left.
     fn replacement_step(&mut self, info: &ClusterInfo) -> Option<RangeInclusive<u64>> {
-        self.complete_unknown_replacement(info);
+        self.complete_unknown_change(info);
         let lacks_state = |machine: &usize| !info.has_state(self.node_of(*machine));
         let copying = self.members.machines.iter().position(lacks_state);
-        self.members.all_have_state = copying.is_none();
+        let is_refilling = !info.refilling().is_empty();
+        self.members.all_have_state = copying.is_none() && !is_refilling;
         let chosen = self.members.next.take();
 
         if let Some(copying) = copying {
             // If another member is lost, the one that copies the state has to stay.
             if self.lost_place().is_none() {
                 if self.chaos.chance(REPLACED_EARLY_CHANCE) {
-                    self.replace_at(copying);
+                    self.change_members(Change::Replace(copying));
                 } else {
                     self.maybe_lose_other_member(info, copying);
                 }
@@ -167,20 +195,44 @@ impl World {
             return Some(CHECK_AFTER_NS);
         }
 
-        if let Some(place) = chosen {
-            self.replace_at(place);
+        if let Some(change) = chosen {
+            self.change_members(change);
             return Some(CHECK_AFTER_NS);
         }
 
         if self.members.left == 0 {
-            return None;
+            return is_refilling.then_some(CHECK_AFTER_NS);
+        }
+        let may_wait = is_refilling && self.lost_place().is_none();
+        if may_wait && !self.chaos.chance(REPLACED_DURING_REFILLS_CHANCE) {
+            return Some(CHECK_AFTER_NS);
         }
 
-        let any = self.chaos.index(self.plan.members);
-        let place = self.lost_place().unwrap_or(any);
-        self.members.next = Some(place);
-        self.disturb_before_replacement(place);
+        let change = self.choose_change(is_refilling);
+        self.members.next = Some(change);
+        match change {
+            Change::Replace(place) => self.disturb_before_replacement(place),
+            Change::Add => self.disturb_before_replacement(0),
+            // Some writes are then on a bare quorum, which has the member that is removed.
+            Change::Remove(place) => {
+                (0..(self.size() - 1) / 2).for_each(|_| self.disturb_before_replacement(place));
+            }
+        }
         Some(REPLACE_AFTER_NS)
+    }
+
+    fn choose_change(&mut self, is_refilling: bool) -> Change {
+        let (size, any) = (self.size(), self.chaos.index(self.size()));
+        if let Some(lost) = self.lost_place() {
+            return Change::Replace(lost);
+        }
+        if !self.plan.resizes || is_refilling || !self.chaos.chance(RESIZED_CHANCE) {
+            return Change::Replace(any);
+        }
+
+        self.members.is_shrinking =
+            size == *SIZES.end() || (self.members.is_shrinking && size > *SIZES.start());
+        if self.members.is_shrinking { Change::Remove(any) } else { Change::Add }
     }
 
     /// May inject faults before the member in this place is replaced. Writes of that time then miss one of
@@ -191,9 +243,9 @@ impl World {
         }
 
         // Of the members that stay, a random one becomes *deaf*: it hears no engine.
-        let deaf_offset = self.chaos.index(self.plan.members - 1);
-        let staying =
-            |offset: usize| (place + 1 + offset % (self.plan.members - 1)) % self.plan.members;
+        let deaf_offset = self.chaos.index(self.size() - 1);
+        let size = self.size();
+        let staying = |offset: usize| (place + 1 + offset % (size - 1)) % size;
         let (deaf, other) = (staying(deaf_offset), staying(deaf_offset + 1));
         let deaf = self.machine(self.member(deaf)).host();
         let until = self.env.now() + self.chaos.within(CUT_FROM_ENGINES_NS);
@@ -217,27 +269,36 @@ impl World {
         }
     }
 
-    /// Replaces the member in this place by a spare.
-    fn replace_at(&mut self, place: usize) {
-        let Some(new) = self.members.spares.last().copied() else { return };
-        let old = self.member(place);
-        let mut nodes: Vec<_> = self.members.machines.iter().map(|at| self.node_of(*at)).collect();
-        nodes[place] = self.node_of(new);
+    /// Proposes a change. If the metadata store takes it, the node that leaves may be lost.
+    fn change_members(&mut self, change: Change) {
+        let mut machines = self.members.machines.clone();
+        let (place, old) = match (change, self.members.spares.last().copied()) {
+            (Change::Replace(place), Some(new)) => {
+                (place, Some(std::mem::replace(&mut machines[place], new)))
+            }
+            (Change::Add, Some(new)) => {
+                machines.push(new);
+                (machines.len() - 1, None)
+            }
+            (Change::Remove(place), _) => (place, Some(machines.remove(place))),
+            (Change::Replace(_) | Change::Add, None) => return,
+        };
+        let nodes: Vec<_> = machines.iter().map(|at| self.node_of(*at)).collect();
 
         self.members.all_have_state = false;
         let Ok(set) = cluster::propose_members(&self.env.meta, &nodes) else { return };
-        tracing::info!(members = ?set.nodes(), "a storage node is replaced");
+        tracing::info!(members = ?set.nodes(), "the members change");
         self.add_to_trace(Traced::Replacement, place);
-        self.install_member(place, new);
+        self.install_members(machines);
 
         if self.chaos.chance(LOST_CHANCE)
-            && let Some(index) = self.storage_index(old)
+            && let Some(index) = old.and_then(|old| self.storage_index(old))
         {
             self.storage[index].lose();
         }
 
         if self.has_faults() {
-            let staying = (place + 1 + self.chaos.index(self.plan.members - 1)) % self.plan.members;
+            let staying = (place + 1 + self.chaos.index(self.size() - 1)) % self.size();
             self.disturb_during_replacement(staying);
         }
     }
@@ -254,8 +315,7 @@ impl World {
     /// were only on the lost member and on the node that was replaced. The new member then has to copy them
     /// from that node.
     fn maybe_lose_other_member(&mut self, info: &ClusterInfo, copying: usize) {
-        let place =
-            (copying + 1 + self.members.losses.index(self.plan.members - 1)) % self.plan.members;
+        let place = (copying + 1 + self.members.losses.index(self.size() - 1)) % self.size();
         let Some(index) = self.storage_index(self.member(place)) else { return };
         let node = self.storage[index].node();
 
@@ -307,27 +367,34 @@ impl World {
         dies
     }
 
-    /// Completes a replacement whose outcome was unknown, if the metadata store has the new member after all.
-    fn complete_unknown_replacement(&mut self, info: &ClusterInfo) {
+    /// Completes a change whose outcome was unknown, if the metadata store has it after all.
+    fn complete_unknown_change(&mut self, info: &ClusterInfo) {
         let nodes = info.members.nodes();
-        let Some(spare) = self.members.spares.last().copied() else { return };
-        if !nodes.contains(&self.node_of(spare)) {
-            return;
-        }
+        let is_member = |machine: &usize| nodes.contains(&self.node_of(*machine));
+        let mut new = self.members.spares.last().copied().filter(is_member);
 
-        let is_replaced = |machine: &usize| !nodes.contains(&self.node_of(*machine));
-        if let Some(place) = self.members.machines.iter().position(is_replaced) {
-            self.install_member(place, spare);
+        let before = self.members.machines.iter().copied();
+        let mut machines: Vec<usize> =
+            before.filter_map(|old| if is_member(&old) { Some(old) } else { new.take() }).collect();
+        machines.extend(new);
+        if machines != self.members.machines {
+            self.install_members(machines);
         }
     }
 
-    /// Notes that a spare is now the member in this place, and starts it.
-    fn install_member(&mut self, place: usize, spare: usize) {
-        self.counts.replaced += 1;
+    /// Notes that these machines have the members now, and starts the one that was a spare.
+    fn install_members(&mut self, machines: Vec<usize>) {
+        if machines.len() == self.size() {
+            self.counts.replaced += 1;
+        } else {
+            self.counts.resized += 1;
+        }
         self.members.left = self.members.left.saturating_sub(1);
-        self.members.spares.retain(|machine| *machine != spare);
-        self.members.machines[place] = spare;
-        self.start_at(spare, self.env.now());
+
+        if let Some(spare) = self.members.spares.pop_if(|spare| machines.contains(spare)) {
+            self.start_at(spare, self.env.now());
+        }
+        self.members.machines = machines;
     }
 
     /// The id of a machine's storage node.

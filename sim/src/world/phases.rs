@@ -69,8 +69,11 @@ impl World {
         }
 
         let running = self.work.describe();
-        let copying =
-            if self.are_replacements_done() { "" } else { "; a member still copies the state" };
+        let copying = if self.are_replacements_done() {
+            ""
+        } else {
+            "; a member still copies or refills the state"
+        };
         let collected: Vec<_> = self.members().map(StorageHost::collected).collect();
         let machines = self.describe();
         let what =
@@ -109,7 +112,7 @@ impl World {
     /// The storage nodes that are members now.
     pub(super) fn members(&self) -> impl Iterator<Item = &StorageHost> {
         let indexes =
-            (0..self.plan.members).filter_map(move |place| self.storage_index(self.member(place)));
+            (0..self.size()).filter_map(move |place| self.storage_index(self.member(place)));
         indexes.map(move |index| &self.storage[index])
     }
 

@@ -51,8 +51,8 @@ fn ensure_forgettable(info: &ClusterInfo, seen: &KnownNode) -> anyhow::Result<()
     );
     anyhow::ensure!(
         !info.is_needed(node),
-        "storage {node} was replaced, but a recovery may still need it; try again once `halfmoon node \
-         list` shows it as left"
+        "storage {node} is no longer a member, but a recovery may still need it; try again once `halfmoon \
+         node list` shows it as left"
     );
     Ok(())
 }
@@ -84,6 +84,7 @@ mod tests {
                 state: State::Down,
                 answers,
                 status: None,
+                pace: None,
                 trouble: None,
             };
             let result = ensure_forgettable(&info, &seen);
@@ -94,6 +95,6 @@ mod tests {
         assert_eq!(refusal(Role::Storage, 5, false), "");
         assert!(refusal(Role::Engine, 21, true).contains("stop it first"));
         assert!(refusal(Role::Storage, 3, false).contains("is a member"));
-        assert!(refusal(Role::Storage, 2, false).contains("was replaced"));
+        assert!(refusal(Role::Storage, 2, false).contains("is no longer a member"));
     }
 }

@@ -107,6 +107,9 @@ pub enum BackupError {
         "the log was trimmed faster than it was read; make the backup again when there is less load"
     )]
     Trimmed,
+    /// The members changed while the backup began.
+    #[error("the members of the cluster keep changing; make the backup again afterwards")]
+    MembersChanged,
     /// No storage node has sent an intact copy of a record.
     #[error(
         "no storage node has sent record {position} of the log intact; check their disks with \

@@ -36,8 +36,9 @@ pub const AHEAD_MAX: u64 = 1 << 16;
 pub const LOG_ATTEMPTS_MAX: usize = 100;
 /// The pause before storage nodes are asked again for something that they did not have.
 pub const LOG_RETRY: Duration = Duration::from_millis(50);
-/// How many times a backup is tried. An attempt fails if the log is trimmed faster than it is read.
-pub const TRIMMED_ATTEMPTS_MAX: u32 = 5;
+/// How many times a backup is tried. An attempt fails if the log is trimmed faster than it is read, or if
+/// the members change at its beginning.
+pub const ATTEMPTS_MAX: u32 = 5;
 /// How many manifests are read at once. A bucket may have thousands of backups, and be far away.
 pub const MANIFESTS_AT_ONCE: usize = 16;
 /// The most directories that are named as passed over. More would hide the result of the command.

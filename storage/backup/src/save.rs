@@ -9,7 +9,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use halfmoon_meta::{ClusterInfo, MetaStore, backups, cluster, nodes as meta_nodes};
+use halfmoon_meta::{ClusterInfo, MemberSet, MetaStore, backups, cluster, nodes as meta_nodes};
 use halfmoon_storage::MergedViews;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::limits::MESSAGE_MAX_BYTES;
@@ -17,8 +17,8 @@ use halfmoon_wire::{Epoch, Message, NodeId, Records, SeqNum, StateReply, StateRe
 
 use crate::cut;
 use crate::limits::{
-    AHEAD_MAX, AHEAD_MIN, ANSWER_TIMEOUT, LOG_ATTEMPTS_MAX, LOG_RETRY, NEEDED_VIEW_TIMEOUT,
-    SILENCE_MAX, TRIMMED_ATTEMPTS_MAX, VIEWS_ATTEMPTS_MAX, VIEWS_RETRY,
+    AHEAD_MAX, AHEAD_MIN, ANSWER_TIMEOUT, ATTEMPTS_MAX, LOG_ATTEMPTS_MAX, LOG_RETRY,
+    NEEDED_VIEW_TIMEOUT, SILENCE_MAX, VIEWS_ATTEMPTS_MAX, VIEWS_RETRY,
 };
 use crate::manifest::{Manifest, Part};
 use crate::nodes::{NodeEvent, Nodes};
@@ -108,9 +108,12 @@ pub fn save(
         bytes: 0,
         max_bytes_per_second: max_bytes_per_second.max(1),
     };
-    for _ in 0..TRIMMED_ATTEMPTS_MAX {
+    let mut attempts = 1;
+    loop {
         match try_to_save(meta, &mut output) {
-            Err(BackupError::Trimmed) => {}
+            Err(BackupError::Trimmed | BackupError::MembersChanged) if attempts < ATTEMPTS_MAX => {
+                attempts += 1;
+            }
             Err(error) => return Err(error),
             Ok(manifest) => {
                 target.write(crate::manifest::NAME, manifest.to_bytes())?;
@@ -121,8 +124,6 @@ pub fn save(
             }
         }
     }
-
-    Err(BackupError::Trimmed)
 }
 
 /// Makes one attempt: writes the log and the state. Returns the manifest, which is not written yet.
@@ -130,6 +131,10 @@ fn try_to_save(meta: &dyn MetaStore, output: &mut Output<'_>) -> Result<Manifest
     let info = cluster::read(meta)?;
     let (mut nodes, missing) = Nodes::connect(meta, &info)?;
     let views = take_views(&mut nodes, &info, &missing)?;
+    // With other members, these views may be too few.
+    if cluster::read(meta)?.members.version != info.members.version {
+        return Err(BackupError::MembersChanged);
+    }
     (output.progress)(Progress::Cut { position: views.cut });
 
     let ask = |lane, epoch, from| ask_for_records(&mut nodes, lane, epoch, from);
@@ -176,7 +181,9 @@ fn take_views(
     info: &ClusterInfo,
     missing: &[String],
 ) -> Result<Views, BackupError> {
-    let needed = info.members.blocking_set_size();
+    let needed = info.sources_needed();
+    // Until a change of members is in effect, the views may be of an epoch with earlier members.
+    let quorum = info.recovery_sets().map(MemberSet::quorum).fold(0, usize::max);
     let mut refusals = Vec::new();
     // Every log has reached position 0, so the first views are taken at once.
     let mut from = SeqNum::ZERO;
@@ -190,7 +197,7 @@ fn take_views(
         if let Some(cut) = cut::choose(&views, needed) {
             let all: Vec<NodeView> = cut.views.iter().map(|index| answers.views[*index]).collect();
             let epoch = all[0].view.epoch;
-            if is_committed(nodes, info.members.quorum(), epoch, cut.position)? {
+            if is_committed(nodes, quorum, epoch, cut.position)? {
                 return Ok(Views { cut: cut.position, all, needed });
             }
             refusals.push(format!("no quorum has flushed the log up to position {}", cut.position));

@@ -17,7 +17,11 @@ use crate::{ClusterError, MetaError, MetaStore, versions};
 
 mod members;
 
-pub use members::{mark_committed, mark_copied, mark_lost, propose_members, replace_member};
+use members::Refills;
+pub use members::{
+    add_member, mark_committed, mark_copied, mark_lost, mark_refilled, propose_members,
+    refill_sources, remove_member, replace_member,
+};
 
 /// A log has at most this many members.
 pub const MEMBERS_MAX: usize = 7;
@@ -95,13 +99,6 @@ impl MemberSet {
         self.committed_in.map(Epoch)
     }
 
-    /// The number of members that together hold everything that any quorum of this set has acknowledged. See
-    /// the function [`blocking_set_size`].
-    #[must_use]
-    pub fn blocking_set_size(&self) -> usize {
-        blocking_set_size(self.nodes.len())
-    }
-
     /// Whether a quorum of this set is among the nodes that have answered.
     #[must_use]
     pub fn has_quorum(&self, answered: &[NodeId]) -> bool {
@@ -170,6 +167,10 @@ pub struct ClusterInfo {
     /// empty list is not written.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     replaced: Vec<u32>,
+    /// The refills that the removal of a member has made necessary, until enough of them are done. Releases
+    /// that do not know this field refuse records that have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    refills: Option<Refills>,
 }
 
 impl ClusterInfo {
@@ -210,12 +211,33 @@ impl ClusterInfo {
     /// on one of these nodes.
     ///
     /// These nodes and the members with the state hold everything that was acknowledged before the change.
-    /// Not all of them are needed for that: any [`blocking_set_size`] of them are enough.
+    /// Not all of them are needed for that: any [`Self::sources_needed`] of them are enough.
     ///
     /// Nodes that an earlier change replaced lack what was written since, so they are not in the list.
     #[must_use]
     pub fn replaced(&self) -> Vec<NodeId> {
         self.replaced.iter().copied().map(NodeId).collect()
+    }
+
+    /// The members whose refill the cluster waits for, because another member was removed.
+    #[must_use]
+    pub fn refilling(&self) -> Vec<NodeId> {
+        self.refills.iter().flat_map(|refills| &refills.nodes).copied().map(NodeId).collect()
+    }
+
+    /// The number of members with the state that together hold everything that was acknowledged. This is a
+    /// [blocking set](blocking_set_size), and one more until the refills after a removal are done.
+    #[must_use]
+    pub fn sources_needed(&self) -> usize {
+        let needs_more = self.refills.is_some() && !broken!(UsualSourcesAfterRemoval);
+        blocking_set_size(self.members.nodes.len()) + usize::from(needs_more)
+    }
+
+    /// Whether the last change of members is complete: it is in effect, and no member copies or refills the
+    /// state because of it.
+    #[must_use]
+    pub const fn is_settled(&self) -> bool {
+        self.members.committed_in.is_some() && self.copying.is_empty() && self.refills.is_none()
     }
 
     /// The nodes that have to keep running, with repetitions: the members, the earlier members that a
@@ -319,25 +341,31 @@ pub(crate) struct NewCluster {
     pub(crate) holder: Option<EpochHolder>,
 }
 
+impl NewCluster {
+    /// The first record of the cluster.
+    fn with_members(self, nodes: Vec<u32>) -> ClusterInfo {
+        ClusterInfo {
+            cluster: self.id,
+            durability: self.durability,
+            authentication: self.authentication,
+            lane_version: self.lane_version,
+            holder: self.holder,
+            members: MemberSet { version: FIRST_SET, nodes, committed_in: Some(0) },
+            older: Vec::new(),
+            copying: Vec::new(),
+            replaced: Vec::new(),
+            refills: None,
+        }
+    }
+}
+
 /// Founds a cluster, or returns the existing record if that has the same id.
 pub(crate) fn found(
     store: &dyn MetaStore,
     new: NewCluster,
     members: &[NodeId],
 ) -> Result<ClusterInfo, ClusterError> {
-    let nodes = sorted(members)?;
-    let info = ClusterInfo {
-        cluster: new.id,
-        durability: new.durability,
-        authentication: new.authentication,
-        lane_version: new.lane_version,
-        holder: new.holder,
-        members: MemberSet { version: FIRST_SET, nodes, committed_in: Some(0) },
-        older: Vec::new(),
-        copying: Vec::new(),
-        replaced: Vec::new(),
-    };
-
+    let info = new.with_members(sorted(members)?);
     typed::change(store, KEY, |current: Option<ClusterInfo>| match current {
         None => Ok(Change::Write(info.clone(), info.clone())),
         Some(known) if known.cluster == info.cluster => Ok(Change::Keep(known.check()?)),

@@ -155,15 +155,26 @@ pub enum ClusterError {
         /// How many there may be.
         max: usize,
     },
-    /// The number of members cannot change. A quorum of the earlier members and a quorum of the new ones must
-    /// share a node that has the state. With another number of members, they might not.
-    #[error("{to} members given: this cluster was founded with {from}, and keeps that number")]
+    /// The number of members would change by more than one, or together with a replacement.
+    #[error("{to} members given, and there are {from}: add or remove one member at a time")]
     SizeChanged {
         /// How many there are.
         from: usize,
         /// How many were given.
         to: usize,
     },
+    /// The number of members would change while members copy or refill the state.
+    #[error(
+        "the number of members cannot change while members copy or refill the state; `halfmoon node list` \
+         shows them"
+    )]
+    Unsettled,
+    /// The number of members would change, although the cluster may have nodes of an earlier release.
+    #[error(
+        "the number of members can change once all nodes run release 0.3.0 or later; `halfmoon node list` \
+         shows their releases"
+    )]
+    SizeNeedsUpgrade,
     /// Too many changes of members wait for a sequencer to put them into effect.
     #[error("{pending} changes of members are not in effect yet; start a sequencer first")]
     TooManyPending {

@@ -33,6 +33,7 @@ pub mod disks;
 mod error;
 mod etcd;
 mod file;
+pub mod machine;
 pub mod nodes;
 pub mod pause;
 pub mod restored;

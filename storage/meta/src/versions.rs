@@ -28,6 +28,8 @@ pub struct Program {
     pub versions: Versions,
     /// The release of Halfmoon. `None` if the release is too old to write a note.
     pub release: Option<String>,
+    /// The [machine](crate::machine) on which the program runs. Releases before 0.3.0 do not say.
+    pub machine: Option<String>,
 }
 
 /// The note of a node. Fields that a reader does not know are ignored, so later releases may add some.
@@ -40,6 +42,8 @@ struct Note {
     oldest: u16,
     newest: u16,
     release: String,
+    #[serde(default)]
+    machine: Option<String>,
 }
 
 /// The newest version with which a new cluster may begin.
@@ -55,7 +59,8 @@ impl Note {
 
     fn program(self) -> Program {
         let later = u8::try_from(self.newest.saturating_sub(self.oldest)).unwrap_or(u8::MAX);
-        Program { versions: Versions::from(self.oldest, later), release: Some(self.release) }
+        let versions = Versions::from(self.oldest, later);
+        Program { versions, release: Some(self.release), machine: self.machine }
     }
 }
 
@@ -74,6 +79,7 @@ pub fn publish(
         oldest: versions.oldest(),
         newest: versions.newest(),
         release: env!("CARGO_PKG_VERSION").to_owned(),
+        machine: Some(crate::machine::describe()),
     };
     typed::change(store, &key(entry.role(), entry.node()), |_: Option<Note>| {
         Ok(Change::Write(note.clone(), ()))
@@ -109,7 +115,9 @@ pub fn list(store: &dyn MetaStore) -> Result<Vec<(NodeEntry, Program)>, ClusterE
         };
         let program = match note {
             Some(note) if note.is_about(&entry) => note.program(),
-            Some(_) | None => Program { versions: Versions::from(FIRST, 0), release: None },
+            Some(_) | None => {
+                Program { versions: Versions::from(FIRST, 0), release: None, machine: None }
+            }
         };
         programs.push((entry, program));
     }

@@ -50,6 +50,9 @@ pub(crate) struct StateCopy {
     epoch: Epoch,
     /// How many nodes each key is taken from.
     sources_needed: usize,
+    /// What the metadata store has said about that number. It is higher than usual after the removal of a
+    /// member.
+    sources_min: usize,
     sources: Vec<Source>,
     /// Nodes that are asked if a source fails, in this order.
     fallback_nodes: VecDeque<NodeId>,
@@ -122,6 +125,7 @@ impl StateCopy {
             has_own_store: false,
             epoch: Epoch(0),
             sources_needed: 0,
+            sources_min: 0,
             sources: Vec::new(),
             fallback_nodes: VecDeque::new(),
             merged_upto: Arc::from([]),
@@ -139,6 +143,11 @@ impl StateCopy {
     /// Makes the readable part of this node's own old store a source, too.
     pub(crate) fn with_own_store(self) -> Self {
         Self { has_own_store: true, ..self }
+    }
+
+    /// Takes each key from at least this many sources, if there are that many other members.
+    pub(crate) fn with_sources(self, sources_min: usize) -> Self {
+        Self { sources_min, ..self }
     }
 
     /// Creates a copy that merges the views which these nodes keep for a backup. None of the nodes is still
@@ -162,8 +171,9 @@ impl StateCopy {
         }
 
         self.epoch = epoch;
-        self.sources_needed =
-            if broken!(CopiedFromOne) { 1 } else { cluster::blocking_set_size(members.len()) };
+        let usual = cluster::blocking_set_size(members.len());
+        let needed = usual.max(self.sources_min.min(members.len() - 1));
+        self.sources_needed = if broken!(CopiedFromOne) { 1 } else { needed };
         let replaced = if broken!(ReplacedForgotten) { &[] } else { &self.replaced[..] };
         let candidates: Vec<_> = members.iter().chain(replaced).copied().collect();
 

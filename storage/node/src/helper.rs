@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use halfmoon_log::SegmentId;
 use halfmoon_meta::{MetaStore, cluster, nodes};
 use halfmoon_transport::Wake;
-use halfmoon_wire::{NodeId, Role};
+use halfmoon_wire::{Epoch, NodeId, Role};
 
 use crate::NodeError;
 use crate::data_dir::{DataDir, Identity};
@@ -26,6 +26,7 @@ enum Task {
     Recycle(LogKind, SegmentId),
     Find(NodeId),
     RecordAllState,
+    RecordRefill(Epoch),
     GiveUpState,
 }
 
@@ -110,6 +111,10 @@ impl Helper<Arc<File>> for HelperThread {
         self.send_task(Task::RecordAllState)
     }
 
+    fn record_refill(&mut self, began_in: Epoch) -> Result<(), NodeError> {
+        self.send_task(Task::RecordRefill(began_in))
+    }
+
     fn give_up_state(&mut self) -> Result<(), NodeError> {
         self.send_task(Task::GiveUpState)
     }
@@ -147,6 +152,12 @@ impl HelperWork {
             Task::Recycle(log, id) => self.dir(log).recycle(id).err().map(HelperEvent::Failed),
             Task::Find(node) => Some(self.find(node)),
             Task::RecordAllState => Some(self.record_all_state()),
+            Task::RecordRefill(began_in) => {
+                let error =
+                    cluster::mark_refilled(&*self.meta, self.identity.node, began_in).err()?;
+                error.log("the metadata store cannot record yet that the state is refilled");
+                Some(HelperEvent::RefillUnrecorded)
+            }
             Task::GiveUpState => Some(self.give_up_state()),
         }
     }

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use halfmoon_log::{Batch, BatchKind, Log, SegmentId};
-use halfmoon_wire::NodeId;
+use halfmoon_wire::{Epoch, NodeId};
 
 use crate::NodeError;
 use crate::disk::Disk;
@@ -98,6 +98,10 @@ pub trait Helper<F> {
     /// store. If it is called again, it does what is still to be done. The result is
     /// [`HelperEvent::StateRecorded`].
     fn record_all_state(&mut self) -> Result<(), NodeError>;
+
+    /// Notes in the metadata store that the node has ended a refill which began in this epoch. If that fails,
+    /// the result is [`HelperEvent::RefillUnrecorded`].
+    fn record_refill(&mut self, began_in: Epoch) -> Result<(), NodeError>;
 }
 
 /// A result of a [`Helper`].
@@ -124,6 +128,8 @@ pub enum HelperEvent<F> {
         /// Whether the database is given up. Then the node has to restart.
         is_given_up: bool,
     },
+    /// The metadata store may not know of the last refill.
+    RefillUnrecorded,
     /// Something has failed, and the node has to stop.
     Failed(NodeError),
 }

@@ -23,6 +23,7 @@ pub mod limits;
 mod locks;
 mod log_writer;
 mod metrics;
+mod pace;
 mod patience;
 mod reads;
 mod refill;

@@ -15,11 +15,14 @@
 //!   value that is older than a tombstone, it got the tombstone after the request, and this member learned
 //!   after the request that all members have it. The member deletes no such tombstone before the answer is
 //!   written, or given up.
+//! - R4. An even number of members may be what is left after a removal, and the cluster then waits for their
+//!   refills. So each of these members refills in every epoch, and tells the metadata store.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use halfmoon_fold::Key;
+use halfmoon_meta::cluster;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::version::REFILLING;
 use halfmoon_wire::{
@@ -53,6 +56,8 @@ pub(crate) struct Refill {
     /// No refill begins before this time.
     rests_until: Instant,
     pass: Option<Pass>,
+    /// The epoch in which the last refill began, if that has ended and is to be reported (R4).
+    ended: Option<Epoch>,
     /// Lanes that are no longer needed.
     unused_lanes: Vec<LaneId>,
     last_token: u64,
@@ -61,6 +66,7 @@ pub(crate) struct Refill {
 /// One refill.
 #[derive(Debug)]
 struct Pass {
+    began_in: Epoch,
     /// The peers with which not all keys are compared yet. The first one is being asked.
     peers: Vec<Peer>,
     /// With how many of them all keys still have to be compared (R1).
@@ -155,6 +161,7 @@ impl Refill {
             next_at: now + REFILL_AFTER,
             rests_until: now,
             pass: None,
+            ended: None,
             unused_lanes: Vec::new(),
             last_token: FIRST_TOKEN,
         }
@@ -180,6 +187,9 @@ impl Refill {
         let others = own_index.map(|index| [&members[index + 1..], &members[..index]].concat());
         let others = others.unwrap_or_default();
 
+        if epoch != self.epoch && members.len().is_multiple_of(2) {
+            self.request(now);
+        }
         self.epoch = epoch;
         if self.others != others
             && let Some(pass) = self.pass.take()
@@ -188,6 +198,12 @@ impl Refill {
             self.request(now);
         }
         self.others = others;
+    }
+
+    /// Takes the epoch in which a refill began that has ended, if the cluster may wait for it (R4). The
+    /// caller has written all that the refill has brought.
+    pub(crate) const fn take_ended(&mut self) -> Option<Epoch> {
+        self.ended.take()
     }
 
     /// Whether the tombstones of this round of garbage collection have to stay for now (R3).
@@ -332,10 +348,10 @@ impl Refill {
         }
         self.next_at = now + REFILL_EVERY;
 
-        // This many members are left beside a quorum. With one or two members, each has every write.
-        let needed = self.others.len() / 2;
+        let needed = cluster::refill_sources(self.others.len() + 1);
         let peer = |node: &NodeId| Peer { node: *node, compared_upto: Arc::from([]) };
         self.pass = (needed > 0).then(|| Pass {
+            began_in: self.epoch,
             peers: self.others.iter().map(peer).collect(),
             needed,
             lane: None,
@@ -373,6 +389,7 @@ impl Refill {
                 "this node has got the writes to the state that it had missed");
         }
         self.rests_until = now + REFILL_REST_FACTOR * pass.busy_for;
+        self.ended = (self.others.len() + 1).is_multiple_of(2).then_some(pass.began_in);
         self.pass = None;
     }
 

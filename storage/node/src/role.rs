@@ -20,7 +20,7 @@ use halfmoon_log::limits::{SEGMENT_MAX_BYTES, SEGMENT_MIN_BYTES};
 use halfmoon_log::{Effect, Replica, WatermarkRule};
 use halfmoon_meta::{ClusterInfo, MetaStore, cluster, disks};
 use halfmoon_transport::{
-    Access, Endpoint, HeapMemory, LaneId, PeerLane, Traffic, Transport, Wake,
+    Access, Carrier, Endpoint, HeapMemory, LaneId, PeerLane, Traffic, Transport, Wake,
 };
 use halfmoon_wire::{Epoch, Message, NodeId, SeqNum};
 
@@ -34,6 +34,7 @@ use crate::lanes::Lanes;
 use crate::limits::{MARK_AFTER, MESSAGE_HEAD_BYTES, REPORT_EVERY, STAGINGS_MAX};
 use crate::log_writer::{LogWriter, TOKEN_SHIFT};
 use crate::metrics::{Metrics, add, set};
+use crate::pace::FlushTimes;
 use crate::reads::{READ_KIND, Reads};
 use crate::refill::Refill;
 use crate::reserve::Reserve;
@@ -43,6 +44,7 @@ use crate::{Durability, NodeError, RoleConfig, Unready, repair};
 use collecting::Collecting;
 use copying::Copying;
 use readiness::Readiness;
+use refilling::RefillReport;
 use room::Room;
 use viewing::Viewing;
 
@@ -60,6 +62,9 @@ struct Core<D: Disk> {
     helper: Box<dyn Helper<D::File>>,
     replica: Replica,
     log_writer: LogWriter<D::File>,
+    flush_times: FlushTimes,
+    /// The lanes on which a peer has asked for the node's pace in this turn.
+    asking_pace: Vec<LaneId>,
     reads: Reads,
     state: State<D::File>,
     lanes: Lanes,
@@ -75,6 +80,7 @@ struct Core<D: Disk> {
     fetch: Option<Fetch>,
     copying: Copying,
     refill: Refill,
+    refill_report: RefillReport,
     readiness: Readiness,
     collecting: Collecting,
     viewing: Viewing,
@@ -219,9 +225,12 @@ impl<T: Transport, D: Disk> Role<T, D> {
         let core = Core {
             contact: Contact::new(log.log.accepted().promised, now),
             refill: Refill::new(config.node, now),
+            refill_report: RefillReport::default(),
             readiness: Readiness::new(log.log.accepted().end, now),
             replica: Replica::new(watermark_rule, log.log),
             log_writer: LogWriter::new(LogKind::Log, log.segments, flushes),
+            flush_times: FlushTimes::default(),
+            asking_pace: Vec::new(),
             reads: Reads::default(),
             state: State::open(state, metrics.clone())?,
             copying: Copying::new(has_all_state, parts.lost_state),
@@ -304,6 +313,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
             endpoint.close(lane);
         }
         core.give_staging_regions(endpoint);
+        core.tell_pace(endpoint);
         core.lanes.flush(endpoint, core.replica.watermark());
         Ok(turn.more || has_more_garbage || core.has_more_to_copy())
     }
@@ -313,7 +323,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
     /// node has all of the state, the node copies it from the other members and from replaced nodes. Before
     /// this call the node answers no reads.
     pub fn learn(&mut self, info: &ClusterInfo) {
-        self.core.copying.learn(info.has_state(self.core.config.node), info.replaced());
+        self.core.copying.learn(info, self.core.config.node);
     }
 
     /// Notes that part of the state does not read back. It is then copied from other members.
@@ -476,6 +486,7 @@ impl<D: Disk> Core<D> {
                     self.finish_copy(in_metadata_store);
                 }
                 HelperEvent::StateGivenUp { is_given_up } => self.note_given_up(is_given_up)?,
+                HelperEvent::RefillUnrecorded => self.refill.request(self.now),
                 HelperEvent::PeerAddress { node, address } => {
                     self.dial_peer(node, address, endpoint);
                 }
@@ -533,6 +544,7 @@ impl<D: Disk> Core<D> {
                 )?,
                 LOG => {
                     let number = self.log_writer.finish_write(number, result, buffer)?;
+                    self.flush_times.note_done(number, self.now);
                     self.replica.completed(number);
                 }
                 _ => self.state.finish_write(number, result, buffer, &mut self.lanes)?,
@@ -556,10 +568,11 @@ impl<D: Disk> Core<D> {
     /// Begins as many writes of both logs as possible, so that one system call submits all of them. Also
     /// begins reads of the log, asks the helper for new segments, and hands trimmed ones back to it.
     fn begin_writes(&mut self) -> Result<(), NodeError> {
-        let Self { replica, log_writer, disk, helper, metrics, .. } = self;
+        let Self { replica, log_writer, flush_times, disk, helper, metrics, now, .. } = self;
         let (mut writes, mut bytes) = (0, 0);
         log_writer.begin_writes(disk, |newest_segment, out| {
             let write = replica.next_write(newest_segment, out)?;
+            flush_times.note_begun(write.number, *now);
             writes += 1;
             bytes += write.len as u64;
             Some(write)
@@ -634,6 +647,16 @@ impl<D: Disk> Core<D> {
             self.replica.log_mut().mark();
         }
         self.state.mark();
+    }
+
+    /// Answers the peers that have asked for the node's pace.
+    fn tell_pace<T: Transport>(&mut self, endpoint: &Endpoint<T>) {
+        while let Some(lane) = self.asking_pace.pop() {
+            let carrier = self.sequencer.and_then(|lane| endpoint.transport().carrier(lane));
+            let transport = carrier.map_or("", Carrier::name);
+            self.lanes
+                .send(lane, &Message::Pace { flush_ns: self.flush_times.median_ns(), transport });
+        }
     }
 
     /// Gives engines staging regions for large values, in the order in which they connected. If there is none

@@ -42,7 +42,7 @@ pub(crate) fn wait(config: &Config, stop: &AtomicBool) -> Result<bool, NodeError
     versions::publish(meta, &spare.entry, config.versions)?;
     nodes::publish(meta, &spare.entry)?;
     tracing::info!(%node, address = %spare.entry.address,
-        "a spare: `halfmoon node replace OLD {node}` makes it a member, in place of another");
+        "a spare: `halfmoon node add {node}` or `halfmoon node replace OLD {node}` makes it a member");
 
     let mut next_check = Instant::now();
     while !stop.load(Ordering::Relaxed) {

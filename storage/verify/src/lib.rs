@@ -187,7 +187,9 @@ fn check(
     }
 
     progress("comparing the replicas' state");
-    state::compare(&nodes, quorum, &named_values, &mut report);
+    // After the removal of a member, the others need some time to make up for its copy of each value.
+    let is_refilling = info.is_some_and(|info| !info.refilling().is_empty());
+    state::compare(&nodes, quorum - usize::from(is_refilling), &named_values, &mut report);
     Ok(report)
 }
 

@@ -117,6 +117,18 @@ rules! {
     CopiedFromOne,
     /// A new member copies the state from members only, and not from the node that it has replaced.
     ReplacedForgotten,
+    /// A member is removed, and those that stay do not refill their state.
+    RemovedWithoutRefill,
+    /// The number of members changes while a member copies or refills the state.
+    ResizedUnsettled,
+    /// A refill counts although it began before a member was removed.
+    EarlierRefillCounts,
+    /// With an even number of members, a refill compares with one member too few.
+    RefilledFromTooFew,
+    /// While members refill after a removal, a copy or a backup takes no more sources than usual.
+    UsualSourcesAfterRemoval,
+    /// The refills after a removal count as done while one member too many lacks one.
+    RefillsEndEarly,
     /// A node shows others its state before its embedded database has every write that the node has
     /// acknowledged.
     ScanMissesOverlay,

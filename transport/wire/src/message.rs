@@ -22,6 +22,7 @@
 //! | [`Message::State`], [`Message::StateAnswer`] | engine ⇄ storage | a function reads or writes state |
 //! | the same | storage ⇄ storage | a member copies the state |
 //! | [`Message::AskStatus`], [`Message::Status`] | any ⇄ storage | a peer asks for the node's status |
+//! | [`Message::AskPace`], [`Message::Pace`] | any ⇄ storage, sequencer | a peer measures the way to the node |
 
 use crate::limits::{HISTORY_MAX, MESSAGE_MAX_BYTES};
 use crate::{
@@ -37,6 +38,9 @@ pub struct EpochStart {
     /// The position of its opening record.
     pub first: SeqNum,
 }
+
+/// The longest name of a transport, in bytes.
+const TRANSPORT_NAME_MAX: usize = 16;
 
 /// The status of a storage node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -302,6 +306,16 @@ pub enum Message<'a> {
     AskStatus,
     /// The status of a storage node. This is for information only: it promises nothing.
     Status(NodeStatus),
+    /// Asks a storage node or a sequencer for its pace. The node answers at once, so the asker can time a
+    /// round trip.
+    AskPace,
+    /// How fast records reach the disk of a storage node. A sequencer has neither figure.
+    Pace {
+        /// The median time of the latest writes to the log, with their flushes. 0: there has been none.
+        flush_ns: u64,
+        /// The name of the transport on which the node gets records. It is empty if there is none.
+        transport: &'a str,
+    },
 }
 
 /// The last position up to which two logs are equal. Each log is given as a pair: where its epochs begin, and
@@ -485,10 +499,10 @@ impl<'a> Message<'a> {
                 request.encode(out.u8(15).u64(*token).epoch(*epoch));
             }
             Self::StateAnswer { token, reply } => reply.encode(out.u8(16).u64(*token)),
-            Self::AskStatus => {
-                out.u8(30);
-            }
+            Self::AskStatus => drop(out.u8(30)),
             Self::Status(status) => status.encode(out.u8(31)),
+            Self::AskPace => drop(out.u8(42)),
+            Self::Pace { flush_ns, transport } => drop(out.u8(43).u64(*flush_ns).text(transport)),
             Self::Welcome { .. }
             | Self::Stream { .. }
             | Self::Sealed { .. }
@@ -594,6 +608,10 @@ impl<'a> Message<'a> {
             31 => Self::Status(NodeStatus::decode(&mut reader)?),
             40 => Self::AskContact,
             41 => Self::Contact { epoch: reader.epoch()?, silence_ns: reader.u64()? },
+            42 => Self::AskPace,
+            43 => {
+                Self::Pace { flush_ns: reader.u64()?, transport: reader.text(TRANSPORT_NAME_MAX)? }
+            }
             WELCOME | STREAM | SEALED | READ_LOG | LOG_CHUNK => Self::parse_log(kind, &mut reader)?,
             other => {
                 return Err(DecodeError::Value { what: "message kind", value: u64::from(other) });

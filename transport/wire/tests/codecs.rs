@@ -146,6 +146,7 @@ fn samples() -> Vec<Message<'static>> {
             folded: SeqNum(5),
         }),
     ]);
+    samples.extend([Message::AskPace, Message::Pace { flush_ns: 90_000, transport: "rdma" }]);
     samples
 }
 

@@ -333,7 +333,7 @@ impl Shared {
                 continue;
             }
             tracing::info!(
-                "storage {} was replaced and ends; its directory is no longer needed: {}",
+                "storage {} is no longer a member and ends; its directory is no longer needed: {}",
                 node.id,
                 self.layout.node(node.kind.name(), node.id).display()
             );

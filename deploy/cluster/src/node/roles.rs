@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use halfmoon_engine::gateway::NodeLister;
 use halfmoon_engine::gateway::tokens::Tokens;
 use halfmoon_meta::{
     ClusterError, ClusterInfo, Durability, MetaError, MetaStore, NodeEntry, UntilStopped, cluster,
@@ -23,13 +24,13 @@ use crate::node::settings::{NodeSettings, Transport};
 use crate::node::watched_store::WatchedStore;
 use crate::node::{certificate, child_messages, exposure, notify, reach, stop, version};
 use crate::output::{complain, print};
-use crate::private;
 use crate::telemetry::backup::BackupMetric;
 use crate::telemetry::lanes::{self, LanesFile};
 use crate::telemetry::logging;
 use crate::telemetry::monitor::{self, Monitor};
 use crate::telemetry::process_metrics::ProcessMetrics;
 use crate::telemetry::traces::Exporter;
+use crate::{cluster_nodes, private};
 
 /// Runs one node in the foreground. The exit code shows whether a restart can help. `explain` may add to an
 /// error before it is printed.
@@ -368,7 +369,12 @@ fn run_engine(
 ) -> anyhow::Result<()> {
     let HttpResources { process_metrics, tokens } = resources;
     let http = options.http.unwrap_or(ANY);
+    let store = Arc::clone(&meta);
     let mut config = halfmoon_engine::Config::new(meta, options.node, options.data_dir, http);
+    config.nodes = NodeLister::new(move || match cluster_nodes::list(&store) {
+        Ok(nodes) => Ok(nodes.document()),
+        Err(error) => Err(format!("{error:#}")),
+    });
     options.settings.set_up_engine(&mut config);
     config.advertise = options.advertise;
     config.admin = options.admin;

@@ -30,6 +30,10 @@ halfmoon_tokens:
 # its address and its `ansible_host`.
 halfmoon_names: []
 
+# How many hosts of the group storage hold the data. The others are spares. Five survive the loss of two, and
+# three that of one. site.yml adds members until there are this many. remove-host.yml removes those beyond.
+halfmoon_members: 3
+
 # Settings of all nodes, and of the nodes of one role. `halfmoon config` names them.
 halfmoon_settings: {}
 halfmoon_role_settings: {}
@@ -77,6 +81,9 @@ halfmoon_holders: "{{ ['storage', 'sequencer', 'engine', 'etcd'] | intersect(gro
 halfmoon_environment: >-
   {{ {'HALFMOON_TLS_DIR': '/etc/halfmoon/tls/' ~ (halfmoon_roles | first | default('etcd'))}
   if halfmoon_authentication else {} }}
+
+# The storage nodes with which a new cluster begins.
+halfmoon_founders: "{{ groups.storage[:halfmoon_members | int] }}"
 
 # The number of each node of a host.
 halfmoon_numbers:

@@ -39,6 +39,17 @@
       A cluster needs 3 in storage, 2 in sequencer, 1 in engine, and 3 or 5 in etcd. For trials, 1 each will do.
   run_once: true
 
+- name: Check the number of members
+  ansible.builtin.assert:
+    quiet: true
+    that:
+      - halfmoon_members | string is match('^[1-7]$')
+      - groups.storage | length >= halfmoon_members | int or (groups.storage | length == 1 and halfmoon_members | int == 3)
+    fail_msg: >-
+      halfmoon_members is {{ halfmoon_members }}, and the group storage has {{ groups.storage | length }} hosts. It has
+      to be a number from 1 to 7, and needs that many hosts.
+  run_once: true
+
 - name: Check the host's address
   ansible.builtin.assert:
     quiet: true

@@ -98,6 +98,12 @@ impl Credentials {
         Self { authorization: None, authorities, own }
     }
 
+    /// The servers in a list as [`Client::new`](super::Client::new) takes it.
+    #[doc(hidden)]
+    pub fn servers(&self, list: &str) -> Result<Vec<Server>, SetupError> {
+        super::servers::parse_servers(list, self)
+    }
+
     /// A server that speaks HTTP.
     pub(super) fn http(&self, address: SocketAddr) -> Server {
         Server { authorization: self.authorization.clone(), ..Server::from(address) }

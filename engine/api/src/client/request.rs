@@ -12,6 +12,7 @@ use super::{Error, NotSent};
 use crate::functions::{DeployQuery, Deployment, Functions, Schedules};
 use crate::http::{self, Call, Reply};
 use crate::invocations::{CancelQuery, Invocation, Invocations, ListQuery, ResumeQuery};
+use crate::nodes::Nodes;
 use crate::status::{Health, Status};
 use crate::tables::{ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
 use crate::{header, path};
@@ -232,6 +233,13 @@ impl Request<Status> {
     /// Shows what the engine does.
     pub fn status() -> Self {
         Self::new(Method::GET, path::STATUS.to_owned(), json)
+    }
+}
+
+impl Request<Nodes> {
+    /// Lists the nodes of the cluster. The engine asks each of them.
+    pub fn nodes() -> Self {
+        Self::new(Method::GET, path::NODES.to_owned(), json)
     }
 }
 

@@ -15,6 +15,7 @@ use crate::ErrorCode::{
 };
 use crate::functions::{DeployQuery, Deployment, Functions, Schedules};
 use crate::invocations::{CancelQuery, FlatInvocation, Invocations, ListQuery, ResumeQuery};
+use crate::nodes::Nodes;
 use crate::status::{Health, Status};
 use crate::tables::{ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
 use crate::{ErrorAnswer, ErrorCode, header, path};
@@ -376,6 +377,11 @@ fn add_engine(document: &mut Document) {
     document
         .request(("get", path::STATUS), "status", "admin", "Show what this engine does")
         .answer::<Status>(200, "The status of the engine.")
+        .add();
+    document
+        .request(("get", path::NODES), "nodes", "admin", "List the nodes of the cluster")
+        .answer::<Nodes>(200, "The nodes.")
+        .errors(&[Overloaded])
         .add();
 
     let metrics = json!({ "description": "The metrics.", "content": any_content(&["text/plain"]) });

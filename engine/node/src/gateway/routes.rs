@@ -20,7 +20,7 @@ use super::answer::{self, Problem};
 use super::ask::{ask, ask_for_list};
 use super::bodies::BodyMemory;
 use super::tokens::Right;
-use super::{Context, deploy, invocations, invoke, tables};
+use super::{Context, deploy, invocations, invoke, nodes, tables};
 
 /// A request that the gateway answers.
 pub(super) struct Route {
@@ -47,7 +47,7 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 18] = [
+pub(super) const ROUTES: [Route; 19] = [
     route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
     route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
     route(POST, path::RESOLVE, InNamespace(Right::Resolve), || post(tables::resolve)),
@@ -62,6 +62,7 @@ pub(super) const ROUTES: [Route; 18] = [
     route(GET, path::TABLES, InNamespace(Right::Deploy), || get(all_tables)),
     route(POST, path::TABLE, InNamespace(Right::Deploy), || post(tables::set)),
     route(GET, path::STATUS, Everywhere(Right::Admin), || get(status)),
+    route(GET, path::NODES, Everywhere(Right::Admin), || get(nodes::list)),
     route(GET, path::METRICS, Everywhere(Right::Metrics), || get(metrics)),
     route(GET, path::OPENAPI, Nothing, || get(openapi)),
     route(GET, path::HEALTH, Nothing, || get(readiness)),

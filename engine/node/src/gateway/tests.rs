@@ -161,6 +161,7 @@ fn context(commands: Arc<Commands>, scratch: &Path) -> Context {
         scratch: scratch.to_owned(),
         manifest_reader: Arc::new(FakeManifestReader),
         peers: Peers::default(),
+        nodes: NodeLister::new(|| Ok(halfmoon_api::nodes::Nodes::default())),
         tokens: None,
         certificates: None,
     }

@@ -63,8 +63,7 @@ impl Node {
         let cluster = cluster::read(&*config.meta)?;
         let incarnation = nodes::next_incarnation(&*config.meta, config.node)?;
         let binaries = Binaries::open(&config.data_dir)?;
-        let (traffic, more) = (Arc::clone(&config.traffic), Arc::clone(&config.more_metrics));
-        let metrics = Arc::new(Metrics::of(traffic, more));
+        let metrics = Arc::new(Metrics::of(config.traffic.clone(), config.more_metrics.clone()));
         let random = Arc::new(seeded_random_source().map_err(system("read random numbers"))?);
 
         let mut driver = make_lanes(&config, &reactor, cluster.id(), incarnation)?;
@@ -105,11 +104,12 @@ impl Node {
             manifest_reader: Arc::new(SandboxedManifestReader(Arc::clone(&sandbox))),
             peers: Peers::new(Arc::clone(&config.meta), cluster.id(), config.node)
                 .with_certificates(config.certificates.clone()),
+            nodes: config.nodes.clone(),
             tokens: config.tokens.clone(),
             certificates: config.certificates.clone(),
         };
-        let wanted = Addresses { http: config.http, admin: config.admin };
-        let gateway = Gateway::start(wanted, context)?;
+        let gateway =
+            Gateway::start(Addresses { http: config.http, admin: config.admin }, context)?;
 
         let entry = node_entry(&config, incarnation, gateway.addresses());
         let publication = Publication::new(Arc::clone(&config.meta), entry, config.versions);

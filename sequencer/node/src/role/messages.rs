@@ -61,6 +61,10 @@ impl Core {
                 let Stage::Open(open) = &mut self.stage else { return Ok(()) };
                 Ok(open.tails.ask(TailAsker { lane, token }, open.order.tail())?)
             }
+            (WireRole::Observer, Message::AskPace) => {
+                self.peers.tell(lane, &Message::Pace { flush_ns: 0, transport: "" });
+                Ok(())
+            }
             (_, Message::Follow { from }) => self.follow(lane, from),
             (WireRole::Storage, message) => self.storage_message(now, lane, node, &message),
             (WireRole::Sequencer, message) => self.sequencer_message(now, lane, &message),
@@ -148,6 +152,8 @@ impl Core {
                 | Message::Durable { .. }
                 | Message::Folded { .. }
                 | Message::Confirmed { .. }
+                | Message::AskPace
+                | Message::Pace { .. }
                 | Message::Contact { .. },
                 _,
             ) => {}

@@ -296,12 +296,47 @@ fn a_quorum_of_the_members_that_a_recovery_still_asks_must_stay() {
 }
 
 #[test]
-fn the_number_of_members_cannot_change() {
+fn members_are_added_one_at_a_time_and_only_after_an_upgrade() {
     let (_directory, store) = store_with_cluster();
-    for members in [&[NODE_11, NODE_12][..], &[NODE_11, NODE_12, NODE_13, NODE_14]] {
+    let refused = cluster::add_member(&store, NODE_14);
+    assert!(matches!(refused, Err(ClusterError::SizeNeedsUpgrade)), "{refused:?}");
+
+    cluster::raise_version(&store, Epoch(0), Versions::OURS.newest()).unwrap();
+    for members in [&[NODE_11, NODE_14][..], &[NODE_11, NODE_12, NODE_13, NODE_14, NODE_15]] {
         let refused = cluster::propose_members(&store, members);
         assert!(matches!(refused, Err(ClusterError::SizeChanged { from: 3, .. })), "{refused:?}");
     }
+
+    let four = cluster::add_member(&store, NODE_14).unwrap();
+    assert_eq!(cluster::add_member(&store, NODE_14).unwrap(), four);
+    let refused = cluster::add_member(&store, NODE_15);
+    assert!(matches!(refused, Err(ClusterError::Unsettled)), "{refused:?}");
+    cluster::mark_copied(&store, NODE_14).unwrap();
+    assert_eq!(cluster::add_member(&store, NODE_15).unwrap().quorum(), 3);
+}
+
+#[test]
+fn the_next_member_is_removed_once_a_quorum_has_refilled() {
+    let (_directory, store) = new_store();
+    let five = [NODE_11, NODE_12, NODE_13, NODE_14, NODE_15];
+    cluster::create(&store, CLUSTER, Durability::Flush, &five).unwrap();
+    cluster::raise_version(&store, Epoch(0), Versions::OURS.newest()).unwrap();
+    let refused = cluster::remove_member(&store, NODE_16);
+    assert!(matches!(refused, Err(ClusterError::NotMember { node: 16, .. })), "{refused:?}");
+
+    let four = cluster::remove_member(&store, NODE_15).unwrap();
+    assert_eq!(cluster::remove_member(&store, NODE_15).unwrap(), four);
+    let info = cluster::mark_committed(&store, four.version, Epoch(1)).unwrap();
+    assert_eq!((info.refilling(), info.sources_needed()), (four.nodes(), 3));
+    assert!(!info.is_needed(NODE_15) && !info.is_settled());
+
+    for node in [NODE_11, NODE_12, NODE_13] {
+        let refused = cluster::remove_member(&store, NODE_14);
+        assert!(matches!(refused, Err(ClusterError::Unsettled)), "{refused:?}");
+        cluster::mark_refilled(&store, node, Epoch(1)).unwrap();
+    }
+    assert_eq!(cluster::remove_member(&store, NODE_14).unwrap().nodes(), five[..3]);
+    assert_eq!(cluster::read(&store).unwrap().refilling(), []);
 }
 
 #[test]

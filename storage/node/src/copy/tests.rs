@@ -421,6 +421,16 @@ fn a_peer_that_is_not_the_dialled_node_is_refused_as_a_source() {
 }
 
 #[test]
+fn a_copy_takes_one_more_source_after_the_removal_of_a_member() {
+    for (sources_min, expected) in [(2, 2), (3, 3)] {
+        let mut copy = StateCopy::repair(OWN).with_sources(sources_min);
+        let now = Instant::now();
+        copy.enter_epoch(Epoch(2), &[NodeId(1), NodeId(2), NodeId(3), OWN], now);
+        assert_eq!(std::iter::from_fn(|| copy.next_step(now)).count(), expected);
+    }
+}
+
+#[test]
 fn no_source_is_asked_in_an_epoch_in_which_the_node_is_not_a_member() {
     let mut copy = StateCopy::new(OWN, vec![]);
     let now = Instant::now();

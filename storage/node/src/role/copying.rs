@@ -8,6 +8,7 @@
 use std::time::Instant;
 
 use halfmoon_fold::{Fold, Task};
+use halfmoon_meta::ClusterInfo;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{NodeId, SeqNum, StateReply, StoredItem, broken};
 
@@ -46,6 +47,8 @@ struct StateRecord {
     is_here: bool,
     /// The nodes that were replaced and have all of it.
     replaced: Vec<NodeId>,
+    /// How many nodes together have all of it.
+    sources_needed: usize,
 }
 
 /// The stages on the way to having all of the state. A new member goes from `Unknown` to `Complete`. A member
@@ -91,8 +94,12 @@ impl Copying {
     }
 
     /// Notes what the metadata store says about the state.
-    pub(super) fn learn(&mut self, is_here: bool, replaced: Vec<NodeId>) {
-        self.record = Some(StateRecord { is_here, replaced });
+    pub(super) fn learn(&mut self, info: &ClusterInfo, own_node: NodeId) {
+        self.record = Some(StateRecord {
+            is_here: info.has_state(own_node),
+            replaced: info.replaced(),
+            sources_needed: info.sources_needed(),
+        });
     }
 
     /// The copy that is asking other nodes for their state, if there is one. It may only be a probe.
@@ -133,11 +140,13 @@ impl<D: Disk> Core<D> {
     /// before both logs have their first batches on disk.
     pub(super) fn begin_copy(&mut self) -> Result<(), NodeError> {
         let record = self.copying.record.take_if(|_| self.has_recorded_logs);
-        let Some(StateRecord { is_here: is_in_metadata, replaced }) = record else { return Ok(()) };
+        let Some(StateRecord { is_here: is_in_metadata, replaced, sources_needed }) = record else {
+            return Ok(());
+        };
 
         if let Some(LostState { old_database }) = &self.copying.lost_state {
             if !self.copying.is_copying() {
-                let mut copy = StateCopy::repair(self.config.node);
+                let mut copy = StateCopy::repair(self.config.node).with_sources(sources_needed);
                 if old_database.is_some() {
                     copy = copy.with_own_store();
                 }
@@ -159,7 +168,7 @@ impl<D: Disk> Core<D> {
                 self.helper.record_all_state()?;
             }
             (false, false) if self.copying.under_way().is_none() => {
-                let copy = StateCopy::new(self.config.node, replaced);
+                let copy = StateCopy::new(self.config.node, replaced).with_sources(sources_needed);
                 self.copying.stage = Stage::Copy(self.start_copy(copy));
                 tracing::info!(node = %self.config.node, "this node copies the state from its peers");
             }

@@ -149,6 +149,7 @@ impl<D: Disk> Core<D> {
                 let id = RequestId { lane, token };
                 self.handle_state_request(role, &PeerRequest { id, epoch, content: request });
             }
+            Message::AskPace => self.asking_pace.push(lane),
             Message::AskStatus => self.lanes.send(lane, &Message::Status(self.status())),
             Message::StateAnswer { token, reply } if role == PeerRole::Storage => {
                 self.add_copied_page(lane, token, &reply);
@@ -167,6 +168,7 @@ impl<D: Disk> Core<D> {
             | Message::Sealed { .. }
             | Message::Heartbeat { .. }
             | Message::Contact { .. }
+            | Message::Pace { .. }
             | Message::Durable { .. }
             | Message::Confirmed { .. }
             | Message::Folded { .. }
@@ -210,6 +212,7 @@ impl<D: Disk> Core<D> {
         self.collecting.enter_epoch(tail);
         self.readiness.note_welcome(tail);
         self.refill.enter_epoch(epoch, &members, self.now);
+        self.refill_report.note_welcome(tail);
         if let Some(copy) = self.copying.under_way() {
             copy.enter_epoch(epoch, &members, self.now);
         }

@@ -68,6 +68,10 @@ impl Helper<()> for FastHelper {
         Some(HelperEvent::Prepared(LogKind::StateLog, Segment { id, file: (), direct: true }))
     }
 
+    fn record_refill(&mut self, _: Epoch) -> Result<(), NodeError> {
+        unreachable!("a state store knows no peers");
+    }
+
     fn record_logs(&mut self) -> Result<(), NodeError> {
         Ok(())
     }

@@ -1,16 +1,18 @@
 //! Steps of `hosts --all` that keep a cluster running: reboots, backups on a schedule, a lost authority, and
-//! hosts that come and go.
+//! hosts and members that come and go.
 
 use std::collections::BTreeSet;
 use std::fs;
+
+use halfmoon_api::nodes::Nodes;
 
 use super::machines::{Machines, address};
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
 use super::run::{Arguments, COUNTING, HOSTS, Steps, check_unchanged, open_ports};
 
-/// A host that is added, and removed again.
-const ADDED: u8 = 9;
+/// The hosts that are added, and removed again. Each gets a member, and the first one also an engine.
+const ADDED: [u8; 2] = [9, 10];
 /// A secret of the inventory. No store is asked with it, because the backups go to a directory.
 const SECRET: &str = "dummy-secret-of-a-bucket";
 
@@ -25,26 +27,48 @@ pub(super) fn run_all(
     operator.deploy(&arguments.functions.join(COUNTING))?;
     steps.take("reboot.yml under load", || reboot(machines, playbooks, operator))?;
     steps.take("replace-authority.yml under load", || replace_authority(playbooks, operator))?;
-    steps.take("site.yml adds a host, and a schedule of backups", || {
-        machines.boot(&[ADDED])?;
-        playbooks.edit(playbook::HOSTS, &ADDITIONS)?;
-        playbooks.add_variables(&format!(
-            "backup_schedule: daily\nbackup_target: /srv/every day\nbackup_keep: 2\n\
-             backup_environment: {{AWS_SECRET_ACCESS_KEY: {SECRET}}}\n"
-        ))?;
-        playbooks.must_play("site.yml", &[]).map(drop)
+    steps.take("site.yml adds two members under load, and a schedule of backups", || {
+        add_hosts(machines, playbooks, operator)
     })?;
     steps.take("old backups go, and no secret is logged", || check_backups(machines, playbooks))?;
-    steps.take("remove-host.yml under load", || remove_host(machines, playbooks, operator))?;
+    steps.take("remove-host.yml under load", || remove_hosts(machines, playbooks, operator))?;
     steps.take("site.yml again changes nothing", || check_unchanged(playbooks))
 }
 
-/// The changes of the inventory that add the host, with an engine and a spare.
+/// The changes of the inventory that add the hosts.
 const ADDITIONS: [(&str, &str); 3] = [
-    ("  children:", "    host9: {address: 10.0.0.9, host_id: 9}\n  children:"),
-    ("host3: {}}}\n    sequencer:", "host3: {}, host9: {}}}\n    sequencer:"),
+    (
+        "  children:",
+        "    host9: {address: 10.0.0.9, host_id: 9}\n    host10: {address: 10.0.0.10, host_id: 10}\n  \
+         children:",
+    ),
+    ("host3: {}}}\n    sequencer:", "host3: {}, host9: {}, host10: {}}}\n    sequencer:"),
     ("engine: {hosts: {", "engine: {hosts: {host9: {}, "),
 ];
+
+fn members(operator: &Operator<'_>) -> anyhow::Result<Vec<u32>> {
+    Ok(serde_json::from_str::<Nodes>(&operator.run(&["node", "list", "--json"])?)?.members)
+}
+
+fn add_hosts(
+    machines: &mut Machines,
+    playbooks: &Playbooks,
+    operator: &Operator<'_>,
+) -> anyhow::Result<()> {
+    machines.boot(&ADDED)?;
+    playbooks.edit(playbook::HOSTS, &ADDITIONS)?;
+    playbooks.add_variables(&format!(
+        "halfmoon_members: 5\nbackup_schedule: daily\nbackup_target: /srv/every day\nbackup_keep: 2\n\
+         backup_environment: {{AWS_SECRET_ACCESS_KEY: {SECRET}}}\n"
+    ))?;
+
+    let (token, authority) = (operator.credentials("caller.token"), operator.credentials("ca.pem"));
+    operator
+        .while_counting("growth", &token, &authority, || playbooks.must_play("site.yml", &[]))?;
+    let members = members(operator)?;
+    anyhow::ensure!(members == [1, 2, 3, 9, 10], "the members are {members:?}");
+    Ok(())
+}
 
 fn reboot(
     machines: &Machines,
@@ -103,8 +127,8 @@ fn check_backups(machines: &Machines, playbooks: &Playbooks) -> anyhow::Result<(
     Ok(())
 }
 
-/// Removes the added host, and checks that it runs nothing and is locked out.
-fn remove_host(
+/// Removes the added hosts, and checks that they run nothing and are locked out.
+fn remove_hosts(
     machines: &mut Machines,
     playbooks: &Playbooks,
     operator: &Operator<'_>,
@@ -112,18 +136,28 @@ fn remove_host(
     let refused = playbooks.play("remove-host.yml", &["-e", "removed_host=host1"])?;
     anyhow::ensure!(refused.is_refusal("has a member of etcd"), "{}", refused.output);
 
+    let refused = playbooks.play("remove-host.yml", &["-e", "removed_host=host9"])?;
+    anyhow::ensure!(refused.is_refusal("there is no spare"), "{}", refused.output);
+
     let (token, authority) = (operator.credentials("caller.token"), operator.credentials("ca.pem"));
     operator.while_counting("removal", &token, &authority, || {
-        playbooks.must_play("remove-host.yml", &["-e", &format!("removed_host=host{ADDED}")])?;
+        playbooks.edit(playbook::VARIABLES, &[("halfmoon_members: 5", "halfmoon_members: 3")])?;
+        for number in ADDED {
+            playbooks
+                .must_play("remove-host.yml", &["-e", &format!("removed_host=host{number}")])?;
+        }
         playbooks.edit(playbook::HOSTS, &ADDITIONS.map(|(without, with)| (with, without)))?;
         playbooks.must_play("site.yml", &[])
     })?;
 
-    let open = open_ports(machines, ADDED)?;
-    anyhow::ensure!(open == BTreeSet::from([22]), "open ports: {open:?}");
-    let listed = operator.run(&["node", "list"])?;
-    anyhow::ensure!(!listed.contains(&address(ADDED).to_string()), "{listed}");
+    let (members, listed) = (members(operator)?, operator.run(&["node", "list"])?);
+    anyhow::ensure!(members == [1, 2, 3], "the members are {members:?}");
     anyhow::ensure!(!operator.is_accepted("engine-209")?, "the host's certificate is accepted");
-    machines.lose(ADDED);
+    for number in ADDED {
+        let open = open_ports(machines, number)?;
+        anyhow::ensure!(open == BTreeSet::from([22]), "open ports: {open:?}");
+        anyhow::ensure!(!listed.contains(&address(number).to_string()), "{listed}");
+        machines.lose(number);
+    }
     Ok(())
 }

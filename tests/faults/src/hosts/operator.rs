@@ -220,9 +220,11 @@ impl<'a> Operator<'a> {
         result
     }
 
-    /// Checks that commands reach the engines and etcd with nothing but the file that the playbooks write.
+    /// Checks that commands work with nothing but the file that the playbooks write.
     pub(super) fn check_settings_file(&self) -> anyhow::Result<()> {
-        for arguments in [&["functions"][..], &["node", "list"]] {
+        let server = format!("https://{}:8080", address(HOSTS[0]));
+        let bench = ["bench", "log", "--cluster", "--seconds=1"];
+        for arguments in [&["functions"][..], &["node", "list", "--server", &server], &bench] {
             let mut command = Command::new(self.program);
             command.env_clear().env("HALFMOON_CONFIG", self.credentials("halfmoon.toml"));
             must_run(command.args(arguments))?;

@@ -239,7 +239,7 @@ tries = (line for line in journal.stdout if "deb=/var/cache" in line)
 next(tries), next(tries)
 "#;
 
-/// Runs a short benchmark on a host. Its report has to name the transport.
+/// Runs a short benchmark on a host. Its report has to describe the cluster.
 fn check_benchmark(playbooks: &Playbooks, folder: &Path) -> anyhow::Result<()> {
     let report = folder.join("report");
     let arguments = ["functions", "--clients=1", "--rounds=1", "--seconds=1"];
@@ -249,6 +249,7 @@ fn check_benchmark(playbooks: &Playbooks, folder: &Path) -> anyhow::Result<()> {
     let page = fs::read_to_string(report.join("report.html"))?;
     let (_, provenance) = page.rsplit_once("<small>").context("the report has no last line")?;
     anyhow::ensure!(provenance.contains("transport TCP, on all"), "{provenance}");
+    anyhow::ensure!(page.contains("round trip") && page.contains("processors"), "{page}");
     Ok(())
 }
 

@@ -1,19 +1,20 @@
-//! `halfmoon node replace`: replaces a member by another storage node, and waits until the new member has all
-//! of the state.
+//! `halfmoon node add`, `remove` and `replace`: proposes a change of the members, and waits until it is
+//! complete.
 
+use std::fmt;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use halfmoon_api::Credentials;
-use halfmoon_cluster::cluster_nodes::{self, Lanes};
+use halfmoon_cluster::cluster_nodes::{self, ClusterNodes, Lanes, State};
 use halfmoon_cluster::{Joining, stop};
 use halfmoon_meta::{ClusterInfo, MetaStore, cluster, nodes};
-use halfmoon_wire::NodeId;
+use halfmoon_wire::{NodeId, Role};
 use serde_json::json;
 
-use super::{bytes, join_numbers, numbers, open_metadata};
-use crate::cli::NodeReplace;
+use super::{bytes, join_numbers, open_metadata};
+use crate::cli::MemberChange;
 use crate::commands::print;
 
 /// How often the stage of the change is checked.
@@ -25,14 +26,58 @@ const SLOW_AFTER: Duration = Duration::from_secs(15);
 /// The exit code if the command was interrupted, and the change goes on.
 const INTERRUPTED: u8 = 75;
 
-pub(super) fn run(options: &NodeReplace) -> anyhow::Result<ExitCode> {
+/// A change of the members.
+#[derive(Clone, Copy)]
+pub(super) enum Change {
+    Add { new: NodeId },
+    Remove { old: NodeId },
+    Replace { old: NodeId, new: NodeId },
+}
+
+impl Change {
+    const fn old(self) -> Option<NodeId> {
+        match self {
+            Self::Remove { old } | Self::Replace { old, .. } => Some(old),
+            Self::Add { .. } => None,
+        }
+    }
+
+    const fn new_member(self) -> Option<NodeId> {
+        match self {
+            Self::Add { new } | Self::Replace { new, .. } => Some(new),
+            Self::Remove { .. } => None,
+        }
+    }
+
+    /// How far the change is. After a removal, the members that stay are those that copy.
+    fn stage(self, info: &ClusterInfo) -> Joining {
+        match self.new_member() {
+            Some(new) => Joining::of(info, new),
+            None if info.members.committed_in().is_none() => Joining::Proposed,
+            None if info.is_settled() => Joining::Whole,
+            None => Joining::Copying,
+        }
+    }
+}
+
+/// The words of the command that makes the change.
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Add { new } => write!(f, "add {new}"),
+            Self::Remove { old } => write!(f, "remove {old}"),
+            Self::Replace { old, new } => write!(f, "replace {old} {new}"),
+        }
+    }
+}
+
+pub(super) fn run(change: Change, options: &MemberChange) -> anyhow::Result<ExitCode> {
     let meta = open_metadata(&options.cluster)?;
-    let (old, new) = (NodeId(options.old), NodeId(options.new));
-    propose(&meta, old, new)?;
+    propose(&meta, change)?;
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (credentials, json) = (options.trust.credentials()?, options.json);
-    let watch = Watch { meta, old, new, credentials, json, began: Instant::now() };
+    let watch = Watch { meta, change, credentials, json, began: Instant::now() };
     if options.no_wait {
         let info = cluster::read(&*watch.meta)?;
         watch.say(&watch.describe(&info));
@@ -48,11 +93,14 @@ pub(super) fn run(options: &NodeReplace) -> anyhow::Result<ExitCode> {
     watch.conclude(end)
 }
 
-/// Proposes that `new` replaces `old`. Fails if `new` is not running.
-fn propose(meta: &Arc<dyn MetaStore>, old: NodeId, new: NodeId) -> anyhow::Result<()> {
+/// Proposes the change. This only checks whether the nodes run. The metadata store refuses all other
+/// mistakes.
+fn propose(meta: &Arc<dyn MetaStore>, change: Change) -> anyhow::Result<()> {
     let members = cluster::read(&**meta)?.members.nodes();
-    // Only whether `new` runs is checked here. `replace_member` refuses all other mistakes.
-    if members.contains(&old) && !members.contains(&new) {
+    let is_to_be_made = change.old().is_none_or(|old| members.contains(&old))
+        && change.new_member().is_none_or(|new| !members.contains(&new));
+
+    if is_to_be_made && let Some(new) = change.new_member() {
         let has_used_disk = halfmoon_meta::disks::find(&**meta, new)?.is_some();
         anyhow::ensure!(
             has_used_disk || cluster_nodes::storage_status(&**meta, new)?.is_some(),
@@ -61,8 +109,38 @@ fn propose(meta: &Arc<dyn MetaStore>, old: NodeId, new: NodeId) -> anyhow::Resul
              or `halfmoon dev --spares 1`); `halfmoon node list` shows the nodes"
         );
     }
+    if is_to_be_made && !matches!(change, Change::Replace { .. }) {
+        check_quorum_stays(&cluster_nodes::list(meta)?, change.old())?;
+    }
 
-    cluster::replace_member(&**meta, old, new)?;
+    match change {
+        Change::Add { new } => cluster::add_member(&**meta, new)?,
+        Change::Remove { old } => cluster::remove_member(&**meta, old)?,
+        Change::Replace { old, new } => cluster::replace_member(&**meta, old, new)?,
+    };
+    Ok(())
+}
+
+/// Refuses to add a member, or to remove `old`, if too few of those that stay are up for the new quorum.
+/// Calls would stand still then.
+fn check_quorum_stays(cluster: &ClusterNodes, old: Option<NodeId>) -> anyhow::Result<()> {
+    let mut staying = cluster.info.members.nodes();
+    staying.retain(|node| Some(*node) != old);
+    let size = staying.len() + usize::from(old.is_none());
+    let needed = staying.len().min(size / 2 + 1);
+
+    let down = cluster
+        .nodes
+        .iter()
+        .filter(|known| known.role == Role::Storage && known.state == State::Down);
+    let down: Vec<NodeId> =
+        down.map(|known| known.node).filter(|node| staying.contains(node)).collect();
+    anyhow::ensure!(
+        staying.len() - down.len() >= needed,
+        "{size} members need {needed} of the present ones, and these are down: {}. Nothing was changed: \
+         start or replace them first",
+        join_numbers(&down)
+    );
     Ok(())
 }
 
@@ -87,11 +165,10 @@ const fn stage_order(stage: Joining) -> u8 {
     }
 }
 
-/// Follows the replacement of a member, and prints its stages.
+/// Follows a change, and prints its stages.
 struct Watch {
     meta: Arc<dyn MetaStore>,
-    old: NodeId,
-    new: NodeId,
+    change: Change,
     credentials: Credentials,
     json: bool,
     began: Instant,
@@ -115,28 +192,41 @@ impl Watch {
 
     /// Describes the stage of the change.
     fn describe(&self, info: &ClusterInfo) -> String {
-        let (old, new) = (self.old, self.new);
-        match (Joining::of(info, new), info.members.committed_in()) {
-            (Joining::Proposed, _) | (Joining::Copying, None) => format!(
-                "proposed: members {}; the active sequencer opens an epoch with them",
-                join_numbers(&info.members.nodes())
+        let members = join_numbers(&info.members.nodes());
+        let epoch = info.members.committed_in().unwrap_or_default();
+        match (self.change.stage(info), self.change) {
+            (Joining::Proposed, _) => {
+                format!(
+                    "proposed: members {members}; the active sequencer opens an epoch with them"
+                )
+            }
+            (Joining::Copying, Change::Add { new }) => {
+                format!("epoch {epoch} is open and committed with {new}; {new} copies the state")
+            }
+            (Joining::Copying, Change::Remove { old }) => format!(
+                "epoch {epoch} is open and committed without {old}; the members compare their states"
             ),
-            (Joining::Copying, Some(epoch)) => format!(
+            (Joining::Copying, Change::Replace { old, new }) => format!(
                 "epoch {epoch} is open and committed with {new} in the place of {old}; {new} copies \
                  the state"
             ),
-            (Joining::Whole, _) => format!("{new} is whole, in the place of {old}"),
+            (Joining::Whole, Change::Add { new }) => {
+                format!("{new} is whole; the members are {members}")
+            }
+            (Joining::Whole, Change::Remove { old }) => {
+                format!("{old} is not needed any more; the members are {members}")
+            }
+            (Joining::Whole, Change::Replace { old, new }) => {
+                format!("{new} is whole, in the place of {old}")
+            }
             (Joining::No, _) => {
-                format!(
-                    "{new} is not a member: the members are {}",
-                    join_numbers(&info.members.nodes())
-                )
+                format!("another change came in between: the members are {members}")
             }
         }
     }
 
-    /// Waits until the new member has all of the state and is reached by all nodes, or is no longer a member.
-    /// Prints each stage, and how much is copied.
+    /// Waits until the change is complete and all nodes reach the new member, or until that is no longer a
+    /// member. Prints each stage, and how much is copied.
     async fn follow(&self) -> anyhow::Result<Joining> {
         let mut printed_order = None;
         let mut copied_bytes = 0;
@@ -154,13 +244,14 @@ impl Watch {
                 }
             };
 
-            let stage = Joining::of(&info, self.new);
-            if stage == Joining::Whole {
-                let Reachability { unreachable_from, unknown } = self.reachability(&info).await?;
+            let (stage, new) = (self.change.stage(&info), self.change.new_member());
+            if let (Joining::Whole, Some(new)) = (stage, new) {
+                let Reachability { unreachable_from, unknown } =
+                    self.reachability(new, &info).await?;
                 if !unreachable_from.is_empty() {
                     if !has_named_unreachable {
                         has_named_unreachable = true;
-                        self.say(&self.describe_unreachable(&unreachable_from));
+                        self.say(&describe_unreachable(new, &unreachable_from));
                     }
                     continue;
                 }
@@ -188,7 +279,9 @@ impl Watch {
                     );
                 }
                 Joining::Copying if copied_asked_at.elapsed() > COPIED_EVERY => {
-                    copied_bytes = self.say_copied(copied_bytes)?;
+                    if let Some(new) = new {
+                        copied_bytes = self.say_copied(new, copied_bytes)?;
+                    }
                     copied_asked_at = Instant::now();
                 }
                 Joining::Proposed | Joining::Copying => {}
@@ -198,10 +291,10 @@ impl Watch {
 
     /// Checks whether the other nodes can connect to the new member. The new member copies the state over
     /// lanes that it dials itself, so it may have everything although no other node can connect to it.
-    async fn reachability(&self, info: &ClusterInfo) -> anyhow::Result<Reachability> {
+    async fn reachability(&self, new: NodeId, info: &ClusterInfo) -> anyhow::Result<Reachability> {
         let mut found = Reachability::default();
         // A sequencer that reaches the new member has made it promise the epoch.
-        let status = cluster_nodes::storage_status(&*self.meta, self.new)?;
+        let status = cluster_nodes::storage_status(&*self.meta, new)?;
         if let Some(holder) = &info.holder
             && status.is_none_or(|status| status.promised < holder.epoch())
         {
@@ -211,11 +304,10 @@ impl Watch {
         for entry in nodes::list(&*self.meta)? {
             let engine = entry.node();
             match cluster_nodes::storage_lanes(&entry, &self.credentials).await {
-                Lanes::To(storage) if !storage.contains(&self.new) => {
+                Lanes::To(storage) if !storage.contains(&new) => {
                     found.unreachable_from.push(format!("engine {engine}"));
                 }
                 Lanes::Refused(why) => {
-                    let new = self.new;
                     let unknown =
                         format!("engine {engine} does not say whether it reaches {new}: {why}");
                     found.unknown.get_or_insert(unknown);
@@ -227,25 +319,16 @@ impl Watch {
         Ok(found)
     }
 
-    fn describe_unreachable(&self, from: &[String]) -> String {
-        format!(
-            "{} has copied everything, but is not in use yet: {} cannot reach it. If that lasts, start it \
-             with a `--listen` or `--advertise` that all nodes reach; `halfmoon node list` shows its address",
-            self.new,
-            from.join(", ")
-        )
-    }
-
     /// Prints how much the new member has copied, if the number of bytes differs from `before`. Returns the
     /// new number.
-    fn say_copied(&self, before: u64) -> anyhow::Result<u64> {
-        let status = cluster_nodes::storage_status(&*self.meta, self.new)?;
+    fn say_copied(&self, new: NodeId, before: u64) -> anyhow::Result<u64> {
+        let status = cluster_nodes::storage_status(&*self.meta, new)?;
         let Some(now) = status.map(|status| status.copied_bytes) else {
-            self.say(&format!("{} does not answer", self.new));
+            self.say(&format!("{new} does not answer"));
             return Ok(before);
         };
         if now != before {
-            self.say(&format!("{} has copied {}", self.new, bytes(now)));
+            self.say(&format!("{new} has copied {}", bytes(now)));
         }
 
         Ok(now)
@@ -256,13 +339,13 @@ impl Watch {
         let info = cluster::read(&*self.meta)?;
         let stage = match end {
             End::Reached(stage) => stage,
-            End::NotAwaited | End::Interrupted => Joining::of(&info, self.new),
+            End::NotAwaited | End::Interrupted => self.change.stage(&info),
         };
         if end == End::Interrupted {
             self.say(&format!(
-                "interrupted: the change goes on. `halfmoon node replace {} {}` again waits for its \
-                 end, `halfmoon node list` shows how far it is",
-                self.old, self.new
+                "interrupted: the change goes on. `halfmoon node {}` again waits for its end, \
+                 `halfmoon node list` shows how far it is",
+                self.change
             ));
         }
 
@@ -284,19 +367,29 @@ impl Watch {
     }
 
     fn as_json(&self, info: &ClusterInfo, stage: &str, end: End) -> serde_json::Value {
-        let status = cluster_nodes::storage_status(&*self.meta, self.new).ok().flatten();
+        let new = self.change.new_member();
+        let status = new.and_then(|new| cluster_nodes::storage_status(&*self.meta, new).ok()?);
+        let members: Vec<u32> = info.members.nodes().iter().map(|node| node.0).collect();
         json!({
-            "old": self.old.0,
-            "new": self.new.0,
+            "old": self.change.old().map(|old| old.0),
+            "new": new.map(|new| new.0),
             "stage": stage,
             "interrupted": end == End::Interrupted,
-            "members": numbers(&info.members.nodes()),
+            "members": members,
             "members_version": info.members.version,
             "committed_in_epoch": info.members.committed_in().map(|epoch| epoch.0),
             "copied_bytes": status.map(|status| status.copied_bytes),
             "seconds": self.began.elapsed().as_secs_f64(),
         })
     }
+}
+
+fn describe_unreachable(new: NodeId, from: &[String]) -> String {
+    format!(
+        "{new} has copied everything, but is not in use yet: {} cannot reach it. If that lasts, start it \
+         with a `--listen` or `--advertise` that all nodes reach; `halfmoon node list` shows its address",
+        from.join(", ")
+    )
 }
 
 #[cfg(test)]
