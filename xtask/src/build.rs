@@ -27,10 +27,6 @@ const HEADERS: &[(&str, &str)] = &[
     ("/usr/include/rdma/rdma_cma.h", "librdmacm-dev"),
 ];
 
-/// The newest libclang with which `rdma-sys` builds. Its `bindgen` cannot name the anonymous unions of later
-/// ones.
-const LIBCLANG_MAX: u32 = 15;
-
 /// Builds `halfmoon` with optimizations, and returns its path.
 pub fn program() -> anyhow::Result<PathBuf> {
     Ok(released()?.join("halfmoon"))
@@ -86,17 +82,7 @@ pub fn lack_for_rdma() -> Option<String> {
         return None;
     }
 
-    // Without that variable, the build takes the newest libclang.
-    let folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
-    let with_library = folders.filter(|folder| folder.path().join("lib/libclang.so.1").exists());
-    let version =
-        |folder: fs::DirEntry| folder.file_name().to_str()?.strip_prefix("llvm-")?.parse().ok();
-    match with_library.filter_map(version).max() {
-        None => Some("libclang is missing (package libclang-dev)".to_owned()),
-        Some(..=LIBCLANG_MAX) => None,
-        Some(newest) => Some(format!(
-            "rdma-sys needs libclang {LIBCLANG_MAX} or older, as in Debian 12, and not {newest} \
-             (LIBCLANG_PATH names another one)"
-        )),
-    }
+    let mut folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
+    let has_library = folders.any(|folder| folder.path().join("lib/libclang.so.1").exists());
+    (!has_library).then(|| "libclang is missing (package libclang-dev)".to_owned())
 }
