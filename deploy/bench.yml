@@ -6,6 +6,10 @@
   environment: "{{ halfmoon_environment }}"
   gather_facts: false
   roles: [halfmoon]
+  vars:
+    # `bench all` also measures the transport to another host.
+    bench_other_host: "{{ groups.storage | reject('eq', inventory_hostname) | first | default('') if bench_arguments[0] == 'all' else '' }}"
+    bench_other_end: "{{ hostvars[bench_other_host].address | halfmoon_with_port(bench_port) if bench_other_host else '' }}"
   tasks:
     - name: Make a directory for the run
       ansible.builtin.tempfile: {state: directory, prefix: halfmoon-bench-}
@@ -21,11 +25,30 @@
           diff: false
           when: halfmoon_authentication
 
+        - name: Start the other end of the transport
+          ansible.builtin.command:
+            argv:
+              - systemd-run
+              - --collect
+              - --unit=halfmoon-bench
+              # With the certificate of the storage node, the lanes are encrypted as those of the cluster are.
+              - --property=User=halfmoon-storage
+              - "--setenv=HALFMOON_TLS_DIR={{ '/etc/halfmoon/tls/storage' if halfmoon_authentication else '' }}"
+              - --property=LimitMEMLOCK=infinity
+              - /usr/bin/halfmoon
+              - bench
+              - transport
+              - "--serve={{ bench_other_end }}"
+          changed_when: true
+          delegate_to: "{{ bench_other_host | default(inventory_hostname, true) }}"
+          when: bench_other_host | length > 0
+
         - name: Measure
           ansible.builtin.command:
             argv: >-
               {{ ['/usr/bin/halfmoon', 'bench'] + bench_arguments + ['--cluster=' ~ halfmoon_meta, '--output=report']
-              + (['--token=@token'] if halfmoon_authentication else []) }}
+              + (['--token=@token'] if halfmoon_authentication else [])
+              + (['--other-host=' ~ bench_other_end] if bench_other_host else []) }}
             chdir: "{{ bench_directory.path }}"
           register: bench_ran
           changed_when: true
@@ -44,3 +67,10 @@
       always:
         - name: Remove the directory
           ansible.builtin.file: {path: "{{ bench_directory.path }}", state: absent}
+
+        - name: Stop the other end, unless it has ended
+          ansible.builtin.command: systemctl kill halfmoon-bench  # noqa: command-instead-of-module
+          changed_when: false
+          failed_when: false
+          delegate_to: "{{ bench_other_host | default(inventory_hostname, true) }}"
+          when: bench_other_host | length > 0

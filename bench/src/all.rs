@@ -1,6 +1,7 @@
 //! `halfmoon bench all`: ten benchmarks in one report.
 
 use std::fmt::Debug;
+use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,7 +16,9 @@ use crate::benchmark::{Benchmark, Results};
 use crate::calls::{self, FunctionBenchmark, Running};
 use crate::report::page::Provenance;
 use crate::report::{Report, local_provenance, publish, say};
-use crate::{failover, functions, log, ops, overhead, peers, recovery, scale, switching, travel};
+use crate::{
+    failover, functions, log, ops, overhead, peers, recovery, scale, switching, transport, travel,
+};
 
 /// The options of the command.
 #[derive(Debug, Args)]
@@ -24,6 +27,10 @@ pub struct Arguments {
     /// Measure in fewer and shorter rounds, in less than ten minutes.
     #[arg(long)]
     quick: bool,
+
+    /// Also measure the transport to another machine, on which `bench transport --serve` waits.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    other_host: Option<SocketAddr>,
 
     #[command(flatten)]
     report: Report,
@@ -172,6 +179,12 @@ fn run_parts(
     let parts: Vec<&Part> = PARTS.iter().filter(can_run).collect();
 
     let mut all = Vec::new();
+    if let Some(address) = arguments.other_host {
+        say(format!("bench transport, to {address}"));
+        let quick = ["--rounds=2", "--size=64,16384"];
+        let options = if arguments.quick { &quick[..] } else { &[] };
+        all.push(transport::results(&parse_options(&[&["--json"], options].concat())?, address));
+    }
     for (index, part) in parts.iter().enumerate() {
         say(format!("{} of {}: bench {}", index + 1, parts.len(), part.name));
         let own_options: Vec<&str> = match arguments.quick {

@@ -8,6 +8,8 @@
 
 mod command;
 mod end;
+mod other_host;
+mod peer;
 pub mod perftest;
 pub mod raw;
 
@@ -20,11 +22,11 @@ use halfmoon_rdma::Choice;
 use halfmoon_reactor::{Options, Polling, Reactor};
 use halfmoon_transport::{Carrier, LocalNet, Transport};
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::rounds::median;
 pub use command::Arguments;
-pub(crate) use command::run;
+pub(crate) use command::{results, run};
 pub use end::MESSAGE_MAX_BYTES;
 use end::{End, SMALL_BYTES};
 
@@ -38,7 +40,7 @@ pub const RATE_BYTES: usize = SMALL_BYTES;
 const LARGE_WRITES: usize = 64;
 
 /// The transport of a lane.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TransportKind {
     /// The memory of one process.
@@ -298,8 +300,9 @@ mod tests {
     #[test]
     fn plain_sockets_are_measured_with_ends_that_sleep_and_with_ends_that_spin() {
         for polling in [Polling::Sleeping, Polling::Busy] {
-            let (other, address) =
-                start_other_end(move |announce| raw::serve(polling, SIZES.len(), announce));
+            let (other, address) = start_other_end(move |announce| {
+                raw::serve(polling, [127, 0, 0, 1].into(), SIZES.len(), announce)
+            });
             let mut measured = Measured::default();
             measured.add_raw(polling, &address, &plan()).unwrap();
             other.join().unwrap().unwrap();

@@ -3,9 +3,10 @@
 //! The two ends of a connection are two processes: this command, and a *peer*, which is the same program with
 //! the option `--peer`.
 
-use std::io::{BufRead as _, BufReader, Read as _};
-use std::net::{IpAddr, Ipv4Addr};
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::io::Read as _;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::ValueEnum;
@@ -14,11 +15,20 @@ use halfmoon_cluster::settings::PollingName;
 use halfmoon_reactor::Polling;
 use serde_json::{Value, json};
 
+use super::other_host::{self, OtherHost};
+use super::peer::Peer;
 use super::{Delays, Measured, Plan, RATE_BYTES, TransportKind, perftest, raw, serve};
+use crate::benchmark::Results;
+use crate::report::page::{Table, digits};
 use crate::rounds::median;
 
 /// Bytes of a MiB, for rates.
 const MIB: f64 = 1_048_576.0;
+const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+/// Between two machines, the round trips of one size in one round take about this long at most.
+const PINGS_WITHIN: Duration = Duration::from_millis(200);
+/// A p99 needs this many samples.
+const P99_SAMPLES_MIN: u64 = 1000;
 
 /// The options of the command.
 #[derive(Debug, clap::Args)]
@@ -43,6 +53,18 @@ pub struct Arguments {
     #[arg(long, value_delimiter = ',', default_values_t = [64, 1024, 16_384, 262_144, 1_048_576],
         value_parser = clap::value_parser!(u32).range(1..=1_048_576))]
     size: Vec<u32>,
+
+    /// Measure between this machine and another one, on which `--serve` waits.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    other_host: Option<SocketAddr>,
+
+    /// Wait here for one run with `--other-host`, and be its other end.
+    #[arg(long, value_name = "ADDRESS:PORT", conflicts_with = "other_host")]
+    serve: Option<SocketAddr>,
+
+    /// The address at which the other end listens.
+    #[arg(long, hide = true, default_value_t = LOCALHOST)]
+    host: IpAddr,
 
     /// Be the other end of a measurement. The command starts itself with this option.
     #[arg(long, hide = true, value_enum)]
@@ -96,6 +118,8 @@ struct Report {
     perftest: Result<perftest::Perftest, String>,
     /// Whether each end had a processor of its own.
     pinned: bool,
+    /// The round trips for each size in each round.
+    pings: usize,
 }
 
 pub(crate) fn run(options: &Arguments) -> anyhow::Result<ExitCode> {
@@ -103,11 +127,16 @@ pub(crate) fn run(options: &Arguments) -> anyhow::Result<ExitCode> {
         if let Some(processor) = options.processor {
             pin(processor);
         }
-        serve_as_peer(peer, options.polling.polling(), options.size.len())?;
+        serve_as_peer(peer, options.polling.polling(), options.size.len(), options.host)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(address) = options.serve {
+        other_host::serve(address, print)?;
         return Ok(ExitCode::SUCCESS);
     }
 
-    let report = measure(options)?;
+    let other_host = options.other_host.map(OtherHost::connect).transpose()?;
+    let report = measure(options, other_host)?;
     if options.json {
         print(&report.json(options).to_string());
     } else {
@@ -116,9 +145,36 @@ pub(crate) fn run(options: &Arguments) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Measures the transport to another machine, as a part of `bench all`. If a firewall is in the way, the
+/// report says so.
+pub(crate) fn results(options: &Arguments, address: SocketAddr) -> Results {
+    let measured = OtherHost::connect(address).and_then(|host| measure(options, Some(host)));
+    let (summary, rows, figures) = match measured {
+        Ok(report) => (report.summary(), report.table_rows(), report.json(options)),
+        Err(error) => (vec![format!("not measured: {error:#}")], Vec::new(), Value::Null),
+    };
+    let columns = ["one way p50, µs", "p99", "samples", "64 B messages/s", "1 MiB writes, MiB/s"];
+    Results {
+        name: "transport",
+        title: "Lanes between two hosts",
+        load: format!("to {}, in {} rounds", address.ip(), options.rounds),
+        summary,
+        table: Table::new(&["transport", "bytes"], &columns, rows),
+        figures,
+        plots: String::new(),
+        latencies: Vec::new(),
+        failed: 0,
+    }
+}
+
 /// Acts as the other end of one measurement. `sizes` is the number of message sizes. This process ends at the
 /// latest when its parent does.
-fn serve_as_peer(peer: PeerName, polling: Polling, sizes: usize) -> anyhow::Result<()> {
+fn serve_as_peer(
+    peer: PeerName,
+    polling: Polling,
+    sizes: usize,
+    host: IpAddr,
+) -> anyhow::Result<()> {
     // Standard input ends when the other process does.
     std::thread::spawn(|| {
         let mut rest = Vec::new();
@@ -126,9 +182,8 @@ fn serve_as_peer(peer: PeerName, polling: Polling, sizes: usize) -> anyhow::Resu
         std::process::exit(1);
     });
 
-    let host = IpAddr::V4(Ipv4Addr::LOCALHOST);
     match peer {
-        PeerName::Raw => raw::serve(polling, sizes, print),
+        PeerName::Raw => raw::serve(polling, host, sizes, print),
         PeerName::Tcp => serve(TransportKind::Tcp, polling, host, print),
         PeerName::Rdma => {
             let host = halfmoon_rdma::address().map_err(anyhow::Error::msg)?;
@@ -155,62 +210,25 @@ fn pin(processor: usize) {
     }
 }
 
-/// The process of the other end. The process is killed when this value is dropped.
-struct Peer {
-    child: Child,
-    /// The address at which the process listens.
-    address: String,
-}
-
-impl Peer {
-    fn start(
-        transport: Option<TransportKind>,
-        polling: Polling,
-        sizes: usize,
-        processor: Option<usize>,
-    ) -> anyhow::Result<Self> {
-        let name = transport.map_or("raw", TransportKind::name);
-        // The other end only needs to know how many sizes there are, so it gets a list of ones.
-        let sizes = vec!["1"; sizes].join(",");
-        let mut child = Command::new(std::env::current_exe()?)
-            .args(["bench", "transport", "--peer", name, "--polling", polling.name()])
-            .args(["--size", &sizes])
-            .args(processor.iter().flat_map(|index| ["--processor".to_owned(), index.to_string()]))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .context("cannot start the other end")?;
-
-        let mut address = String::new();
-        let output = child.stdout.take().context("the other end has no output")?;
-        BufReader::new(output).read_line(&mut address)?;
-        let peer = Self { child, address: address.trim().to_owned() };
-        anyhow::ensure!(!peer.address.is_empty(), "the other end ({name}) did not start");
-        Ok(peer)
-    }
-}
-
-impl Drop for Peer {
-    fn drop(&mut self) {
-        self.child.kill().ok();
-        self.child.wait().ok();
-    }
-}
-
-fn measure(options: &Arguments) -> anyhow::Result<Report> {
+fn measure(options: &Arguments, mut other_host: Option<OtherHost>) -> anyhow::Result<Report> {
+    let pings_max =
+        other_host.as_ref().map(|host| PINGS_WITHIN.div_duration_f64(host.round_trip) as usize);
     let plan = Plan {
         sizes: options.size.iter().map(|size| *size as usize).collect(),
-        pings: options.pings as usize,
+        pings: (options.pings as usize).min(pings_max.unwrap_or(usize::MAX)).max(1),
     };
 
     let wants = |name: MeasuredTransport| {
         options.transport.contains(&name) || options.transport.contains(&MeasuredTransport::All)
     };
-    let adapter = halfmoon_rdma::address();
+    let adapter = match other_host.as_ref().and_then(|host| host.lacks_rdma.as_ref()) {
+        Some(why) => Err(format!("on the other host: {why}")),
+        None => halfmoon_rdma::address(),
+    };
 
     // Plain sockets are always measured.
     let mut transports = vec![None];
-    if wants(MeasuredTransport::Local) {
+    if wants(MeasuredTransport::Local) && other_host.is_none() {
         transports.push(Some(TransportKind::Local));
     }
     if wants(MeasuredTransport::Tcp) {
@@ -235,7 +253,7 @@ fn measure(options: &Arguments) -> anyhow::Result<Report> {
     }
 
     let allowed = rustix::thread::sched_getaffinity(None);
-    let processors = two_processors();
+    let processors = two_processors().filter(|_| other_host.is_none());
     if let Some((own, _)) = processors {
         pin(own);
     }
@@ -245,12 +263,16 @@ fn measure(options: &Arguments) -> anyhow::Result<Report> {
             if !options.json {
                 print(&format!("round {round}: {} …", row.name()));
             }
-            row.measure(&plan, processors.map(|(_, peer_processor)| peer_processor))
-                .with_context(|| format!("measuring {}", row.name()))?;
+            row.measure(
+                &plan,
+                processors.map(|(_, peer_processor)| peer_processor),
+                other_host.as_mut(),
+            )
+            .with_context(|| format!("measuring {}", row.name()))?;
         }
     }
 
-    let pinned = processors.is_some();
+    let pinned = processors.is_some() || other_host.is_some();
     // Both programs of perftest spin, and would inherit the one processor of this thread. So the thread gets
     // all of its processors back.
     if let Ok(allowed) = allowed {
@@ -258,24 +280,39 @@ fn measure(options: &Arguments) -> anyhow::Result<Report> {
     }
 
     let perftest = adapter.and_then(|address| {
+        if other_host.is_some() {
+            return Err("it is run only within one machine".to_owned());
+        }
         let device = halfmoon_rdma::device_of(address).ok_or("no device has the address")?;
         perftest::run(&device, address)
     });
-    Ok(Report { rows, skipped, perftest, pinned })
+    Ok(Report { rows, skipped, perftest, pinned, pings: plan.pings })
 }
 
 impl Row {
-    /// Measures once, with the other end on this processor.
-    fn measure(&mut self, plan: &Plan, processor: Option<usize>) -> anyhow::Result<()> {
+    /// Measures once, with the other end on this processor, or on the other host.
+    fn measure(
+        &mut self,
+        plan: &Plan,
+        processor: Option<usize>,
+        other_host: Option<&mut OtherHost>,
+    ) -> anyhow::Result<()> {
         let Self { transport, polling, measured } = self;
         if *transport == Some(TransportKind::Local) {
             let pin_other_end = move || processor.into_iter().for_each(pin);
             return measured.add_local(*polling, plan, pin_other_end);
         }
-        let peer = Peer::start(*transport, *polling, plan.sizes.len(), processor)?;
+
+        let sizes = plan.sizes.len();
+        let (address, _own_peer) = if let Some(host) = other_host {
+            (host.start_peer(*transport, *polling, sizes)?, None)
+        } else {
+            let peer = Peer::start(*transport, *polling, sizes, LOCALHOST, processor)?;
+            (peer.address.clone(), Some(peer))
+        };
         match transport {
-            Some(transport) => measured.add(*transport, *polling, &peer.address, plan),
-            None => measured.add_raw(*polling, &peer.address, plan),
+            Some(transport) => measured.add(*transport, *polling, &address, plan),
+            None => measured.add_raw(*polling, &address, plan),
         }
     }
 
@@ -332,7 +369,7 @@ impl Report {
 
         json!({
             "rounds": options.rounds,
-            "pings": options.pings,
+            "pings": self.pings,
             "small_message_bytes": RATE_BYTES,
             "ends_on_processors_of_their_own": self.pinned,
             "rows": self.rows.iter().map(row).collect::<Vec<_>>(),
@@ -346,6 +383,39 @@ impl Report {
                 Err(why) => json!({ "skipped": why }),
             },
         })
+    }
+
+    /// What the table of `bench all` shows, and what it lacks.
+    fn summary(&self) -> Vec<String> {
+        let mut lines =
+            vec!["plain sockets are the floor; one way is half of a round trip".to_owned()];
+        lines.extend(self.skipped.iter().map(|(name, why)| format!("{name}: skipped: {why}")));
+        lines
+    }
+
+    /// The rows of that table. The first row of each transport has its rates.
+    fn table_rows(&self) -> Vec<Vec<String>> {
+        let mut rows = Vec::new();
+        for row in &self.rows {
+            let Measured { delays, rates_per_s, bandwidths_per_s } = &row.measured;
+            for (index, delays) in delays.iter().enumerate() {
+                let shown = |is_known: bool, figure: f64| {
+                    if is_known { digits(figure) } else { String::new() }
+                };
+                let (samples, has_rates) =
+                    (delays.all_ns.len(), index == 0 && row.transport.is_some());
+                rows.push(vec![
+                    row.name(),
+                    delays.bytes.to_string(),
+                    digits(delays.median_ns() / 1000.0),
+                    shown(samples >= P99_SAMPLES_MIN, us(delays.all_ns.value_at_quantile(0.99))),
+                    samples.to_string(),
+                    shown(has_rates, median(rates_per_s.iter().copied())),
+                    shown(has_rates, median(bandwidths_per_s.iter().copied()) / MIB),
+                ]);
+            }
+        }
+        rows
     }
 
     /// Describes the report for people.
@@ -443,13 +513,20 @@ mod tests {
         let plan = Plan { sizes: vec![64], pings: 3 };
         let (sender, addresses) = std::sync::mpsc::channel();
         let announce = move |address: &str| sender.send(address.to_owned()).unwrap();
-        let peer = std::thread::spawn(move || raw::serve(Polling::Sleeping, 1, announce));
+        let peer =
+            std::thread::spawn(move || raw::serve(Polling::Sleeping, LOCALHOST, 1, announce));
         rows[0].measured.add_raw(Polling::Sleeping, &addresses.recv().unwrap(), &plan).unwrap();
         peer.join().unwrap().unwrap();
-        rows[1].measure(&plan, None).unwrap();
+        rows[1].measure(&plan, None, None).unwrap();
 
         let skipped = vec![("rdma", "there is none".to_owned())];
-        let report = Report { rows, skipped, perftest: Err("no device".to_owned()), pinned: false };
+        let report = Report {
+            rows,
+            skipped,
+            perftest: Err("no device".to_owned()),
+            pinned: false,
+            pings: plan.pings,
+        };
         let delays = &report.rows[0].measured.delays[0];
         let ratios = [Polling::Sleeping, Polling::Busy]
             .map(|polling| report.ratio_to_sockets(delays, polling));

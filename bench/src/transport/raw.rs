@@ -2,7 +2,7 @@
 //! block otherwise.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::Instant;
 
 use anyhow::ensure;
@@ -18,10 +18,11 @@ use super::MESSAGE_MAX_BYTES;
 /// This process cannot listen, or a connection fails.
 pub fn serve(
     polling: Polling,
+    host: IpAddr,
     connections: usize,
     announce: impl FnOnce(&str),
 ) -> anyhow::Result<()> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let listener = TcpListener::bind((host, 0))?;
     announce(&listener.local_addr()?.to_string());
 
     for _ in 0..connections {

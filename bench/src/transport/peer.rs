@@ -1,0 +1,54 @@
+//! The other end of one measurement: the same program, with the option `--peer`.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::IpAddr;
+use std::process::{Child, Command, Stdio};
+
+use anyhow::Context as _;
+use halfmoon_reactor::Polling;
+
+use super::TransportKind;
+
+/// The process of the other end. The process is killed when this value is dropped.
+pub(super) struct Peer {
+    child: Child,
+    /// The address at which the process listens.
+    pub(super) address: String,
+}
+
+impl Peer {
+    /// Starts the process. It listens at `host`, or for RDMA on its adapter.
+    pub(super) fn start(
+        transport: Option<TransportKind>,
+        polling: Polling,
+        sizes: usize,
+        host: IpAddr,
+        processor: Option<usize>,
+    ) -> anyhow::Result<Self> {
+        let name = transport.map_or("raw", TransportKind::name);
+        // The other end only needs to know how many sizes there are, so it gets a list of ones.
+        let sizes = vec!["1"; sizes].join(",");
+        let mut child = Command::new(std::env::current_exe()?)
+            .args(["bench", "transport", "--peer", name, "--polling", polling.name()])
+            .args(["--size", &sizes, "--host", &host.to_string()])
+            .args(processor.iter().flat_map(|index| ["--processor".to_owned(), index.to_string()]))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot start the other end")?;
+
+        let mut address = String::new();
+        let output = child.stdout.take().context("the other end has no output")?;
+        BufReader::new(output).read_line(&mut address)?;
+        let peer = Self { child, address: address.trim().to_owned() };
+        anyhow::ensure!(!peer.address.is_empty(), "the other end ({name}) did not start");
+        Ok(peer)
+    }
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        self.child.kill().ok();
+        self.child.wait().ok();
+    }
+}
