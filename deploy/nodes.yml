@@ -58,3 +58,14 @@
   any_errors_fatal: true
   gather_facts: false
   roles: [halfmoon, {role: node, node_role: engine}]
+  tasks:
+    - name: Run the further engines of the host
+      ansible.builtin.include_role: {name: node}
+      vars: {node_role: engine}
+      loop: "{{ halfmoon_engine_names[1:] }}"
+      loop_control: {loop_var: node_name}
+
+    - name: Remove the engines that the host is no longer to have
+      ansible.builtin.include_role: {name: node, tasks_from: remove}
+      loop: "{{ halfmoon_engines_installed | difference(halfmoon_engine_names) }}"
+      loop_control: {loop_var: node_name}

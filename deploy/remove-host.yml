@@ -22,8 +22,9 @@
       changed_when: false
       check_mode: false
 
-    - name: Remember whether the host has a member, and which spares there are
+    - name: Remember the host's nodes, whether one is a member, and which spares there are
       ansible.builtin.set_fact:
+        remove_nodes: "{{ halfmoon_roles | union(halfmoon_engines_installed) }}"
         remove_is_member: "{{ host_id | int in (remove_listed.stdout | from_json).members }}"
         remove_shrinks: "{{ (remove_listed.stdout | from_json).members | length > halfmoon_members | int }}"
         remove_spares: "{{ (remove_listed.stdout | from_json).nodes | selectattr('state', 'eq', 'spare') | map(attribute='node') | list }}"
@@ -70,18 +71,18 @@
     # An engine stops first, because it needs the others to end its calls.
     - name: Stop the nodes
       ansible.builtin.systemd_service: {name: "halfmoon@{{ item }}", state: stopped, enabled: false}
-      loop: "{{ ['engine', 'sequencer', 'storage'] | select('in', group_names) | list }}"
+      loop: "{{ halfmoon_engines_installed + ['sequencer', 'storage'] | select('in', group_names) | list }}"
 
     - name: Let the cluster forget them
       ansible.builtin.command:
         argv: [/usr/bin/halfmoon, node, forget, "{{ halfmoon_numbers[item] }}", "--meta={{ halfmoon_meta }}"]
-      loop: "{{ halfmoon_roles }}"
+      loop: "{{ remove_nodes }}"
       changed_when: true
 
     - name: Revoke their certificates
       ansible.builtin.command:
-        argv: ["{{ halfmoon_command }}", cert, revoke, "{{ halfmoon_pki }}", "{{ item }}-{{ halfmoon_numbers[item] }}"]
-      loop: "{{ halfmoon_roles if halfmoon_authentication else [] }}"
+        argv: ["{{ halfmoon_command }}", cert, revoke, "{{ halfmoon_pki }}", "{{ item | halfmoon_holder(host_id) }}"]
+      loop: "{{ remove_nodes if halfmoon_authentication else [] }}"
       changed_when: true
       delegate_to: localhost
       become: false

@@ -19,7 +19,7 @@
       become: false
 
     - name: Remove the host's certificates from this machine
-      ansible.builtin.file: {path: "{{ halfmoon_pki }}/{{ item }}-{{ halfmoon_numbers[item] }}", state: absent}
+      ansible.builtin.file: {path: "{{ halfmoon_pki }}/{{ item | halfmoon_holder(host_id) }}", state: absent}
       loop: "{{ halfmoon_holders }}"
       delegate_to: localhost
       become: false
@@ -37,7 +37,7 @@
           openssl x509 -noout -serial -in '/etc/halfmoon/tls/{{ item.key }}/cert.pem' &&
           openssl s_client -connect '{{ halfmoon_host }}:{{ item.value }}' < /dev/null 2> /dev/null
           | openssl x509 -noout -serial
-      loop: "{{ halfmoon_http_ports | dict2items | selectattr('key', 'in', halfmoon_roles) }}"
+      loop: "{{ halfmoon_http_ports | dict2items | selectattr('key', 'in', halfmoon_nodes) }}"
       loop_control: {label: "{{ item.key }}"}
       register: rotate_serials
       until: rotate_serials.stdout_lines | length == 2 and rotate_serials.stdout_lines | unique | length == 1

@@ -84,7 +84,12 @@
           # `--durability=flush` fills the place. It only repeats the default.
           - "{{ '--durability=flush' if halfmoon_authentication else '--without-authentication' }}"
       register: founded
-      changed_when: (founded.stdout | from_json).founded
+      changed_when: founded.rc == 0 and (founded.stdout | from_json).founded
+      # A cluster that exists may have other members, if they are in the inventory: it is about to get more.
+      failed_when: founded.rc != 0 and (founded_members | length == 0 or founded_members | difference(founded_hosts) | length > 0)
+      vars:
+        founded_members: "{{ founded.stderr | regex_findall('with the storage nodes .([0-9, ]+)') | join | regex_findall('[0-9]+') }}"
+        founded_hosts: "{{ groups.storage | map('extract', hostvars, 'host_id') | map('string') | list }}"
       when: not ansible_check_mode
 
 - name: Run the nodes

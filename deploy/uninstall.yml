@@ -4,9 +4,11 @@
   hosts: engine
   become: true
   gather_facts: false
+  roles: [halfmoon]
   tasks:
-    - name: Stop the engine
-      ansible.builtin.systemd_service: {name: halfmoon@engine, state: stopped, enabled: false}
+    - name: Stop the engines of the host
+      ansible.builtin.systemd_service: {name: "halfmoon@{{ item }}", state: stopped, enabled: false}
+      loop: "{{ halfmoon_engines_installed }}"
 
 - name: Stop all other nodes
   hosts: halfmoon

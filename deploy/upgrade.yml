@@ -55,8 +55,9 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Stop the engine
-      ansible.builtin.systemd_service: {name: halfmoon@engine, state: stopped}
+    - name: Stop the engines of the host
+      ansible.builtin.systemd_service: {name: "halfmoon@{{ item }}", state: stopped}
+      loop: "{{ halfmoon_engines_installed }}"
       when: halfmoon_full_stop
 
 - name: Stop all other nodes, if all nodes have to stop

@@ -3,8 +3,50 @@
 import re
 from typing import Any
 
+from ansible.errors import AnsibleFilterError
+
 # A storage node that works may be this many records behind the others for a moment.
 BEHIND_MAX = 10_000
+# The most engines of a host. The sequencer sends every record to each engine, and each one keeps the log.
+ENGINES_MAX = 8
+# A busy engine needs a processor for its main thread, and about three for HTTP and for functions.
+PROCESSORS_PER_ENGINE = 4
+
+
+def engine_count(wanted: int | str, installed: int, processors: int | str) -> int:
+    """How many engines a host is to have. `wanted` is the variable `halfmoon_engines`."""
+    text = str(wanted).strip().lower()
+    if text == "auto":
+        return installed or min(max(int(processors) // PROCESSORS_PER_ENGINE, 1), ENGINES_MAX)
+    if not text.isdecimal() or not 1 <= int(text) <= ENGINES_MAX:
+        raise AnsibleFilterError(f"halfmoon_engines is {wanted}, and has to be auto, or 1 to {ENGINES_MAX}")
+    return int(text)
+
+
+def engine_names(count: int | str) -> list[str]:
+    """The names of this many engines of one host."""
+    return [f"engine{number}" if number > 1 else "engine" for number in range(1, int(count) + 1)]
+
+
+def engine_ports(first: int | str) -> dict[str, int]:
+    """The port of each engine that a host can have."""
+    return {name: int(first) + index for index, name in enumerate(engine_names(ENGINES_MAX))}
+
+
+def numbers(host_id: int | str) -> dict[str, int]:
+    """The number of each node that a host can have. Its last two digits are the host_id."""
+    in_order = ["storage", "sequencer", *engine_names(ENGINES_MAX)]
+    return {"etcd": int(host_id)} | {name: 100 * index + int(host_id) for index, name in enumerate(in_order)}
+
+
+def role_of(name: str) -> str:
+    """The role of the node with this name."""
+    return name.rstrip("0123456789")
+
+
+def holder(name: str, host_id: int | str) -> str:
+    """The name in the certificate of a node, such as `engine-301`."""
+    return f"{role_of(name)}-{numbers(host_id)[name]}"
 
 
 def is_back(cluster, role, number):
@@ -66,8 +108,14 @@ class FilterModule:
     def filters(self):
         return {
             "halfmoon_certificates": certificates,
+            "halfmoon_engine_count": engine_count,
+            "halfmoon_engine_names": engine_names,
+            "halfmoon_engine_ports": engine_ports,
+            "halfmoon_holder": holder,
             "halfmoon_is_back": is_back,
             "halfmoon_not_up": not_up,
+            "halfmoon_numbers": numbers,
+            "halfmoon_role": role_of,
             "halfmoon_to_add": to_add,
             "halfmoon_with_port": with_port,
             "halfmoon_without_host": without_host,

@@ -1,26 +1,29 @@
 # Calls the engines from the machine that runs Ansible, and writes the files with which people and Prometheus
 # reach the cluster.
-- name: Call the engine from this machine, by its public name and by its address
+- name: Call the engines from this machine, by the host's public name and by its address
   ansible.builtin.uri:
-    url: "{{ 'https' if halfmoon_authentication else 'http' }}://{{ item | halfmoon_with_port(halfmoon_engine_port) }}/readyz"
+    url: "{{ 'https' if halfmoon_authentication else 'http' }}://{{ item.0 | halfmoon_with_port(halfmoon_http_ports[item.1]) }}/readyz"
     ca_path: "{{ halfmoon_pki ~ '/ca.pem' if halfmoon_authentication else omit }}"
     use_proxy: false
     timeout: 5
-  loop: "{{ [halfmoon_public_name, address] | unique }}"
+  loop: "{{ [halfmoon_public_name, address] | unique | product(halfmoon_engine_names) | list }}"
   register: access_called
   # Ansible may reach the hosts through a jump host only.
   failed_when: false
   delegate_to: localhost
 
-- name: Remember where the engine has answered
+- name: Remember one URL for each engine that has answered
   ansible.builtin.set_fact:
-    access_urls: "{{ access_called.results | selectattr('status', 'eq', 200) | map(attribute='url') | map('regex_replace', '/readyz$', '') | list }}"
+    access_urls: >-
+      {{ access_called.results | selectattr('status', 'eq', 200) | groupby('item.1') | map('last') | map('first')
+      | map(attribute='url') | map('regex_replace', '/readyz$', '') | list }}
 
 - name: Write the files for commands and for Prometheus
   delegate_to: localhost
   run_once: true
   vars:
-    access_servers: "{{ ansible_play_hosts | map('extract', hostvars, 'access_urls') | select | map('first') | list }}"
+    access_servers: "{{ ansible_play_hosts | map('extract', hostvars, 'access_urls') | flatten }}"
+    access_engines: "{{ ansible_play_hosts | map('extract', hostvars, 'halfmoon_engines_here') | map('int') | sum }}"
   block:
     - name: Make the directory for these files
       ansible.builtin.file: {path: "{{ halfmoon_pki }}", state: directory, mode: "0700"}
@@ -34,6 +37,6 @@
       ansible.builtin.debug:
         msg:
           - >-
-            {{ access_servers | length }} of {{ ansible_play_hosts | length }} engines answer this machine.{{ '' if access_servers
+            {{ access_servers | length }} of {{ access_engines }} engines answer this machine.{{ '' if access_servers
             else ' Open port ' ~ halfmoon_engine_port ~ ' for it: ' ~ access_called.results[0].msg }}
           - "export HALFMOON_CONFIG={{ halfmoon_pki | realpath }}/halfmoon.toml"

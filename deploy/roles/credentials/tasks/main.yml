@@ -35,8 +35,8 @@
       - cert
       - issue
       - "{{ halfmoon_pki }}"
-      - "{{ item }}-{{ halfmoon_numbers[item] }}"
-      - "--host={{ ([address, inventory_hostname] + (halfmoon_names + [halfmoon_public_name] if item == 'engine' else [])) | unique | join(',') }}"
+      - "{{ item | halfmoon_holder(host_id) }}"
+      - "--host={{ ([address, inventory_hostname] + (halfmoon_names + [halfmoon_public_name] if item is match('engine') else [])) | unique | join(',') }}"
       - --json
   loop: "{{ halfmoon_holders }}"
   register: credentials_made
@@ -54,13 +54,13 @@
 
     - name: Copy the certificates of nodes
       ansible.builtin.copy:
-        src: "{{ halfmoon_pki }}/{{ item }}-{{ halfmoon_numbers[item] }}/"
+        src: "{{ halfmoon_pki }}/{{ item | halfmoon_holder(host_id) }}/"
         dest: "/etc/halfmoon/tls/{{ item }}"
         owner: "halfmoon-{{ item }}"
         group: halfmoon
         mode: "0600"
         directory_mode: "0700"
-      loop: "{{ halfmoon_roles }}"
+      loop: "{{ halfmoon_nodes }}"
 
     - name: Copy the hashes of tokens
       ansible.builtin.copy:

@@ -1,11 +1,10 @@
 - name: Ask etcd whether it has a leader
-  ansible.builtin.uri:
-    url: "{{ etcd_scheme }}://{{ halfmoon_host }}:2379/health"
-    ca_path: "{{ etcd_certificates ~ '/ca.pem' if halfmoon_authentication else omit }}"
-    client_cert: "{{ etcd_certificates ~ '/cert.pem' if halfmoon_authentication else omit }}"
-    client_key: "{{ etcd_certificates ~ '/key.pem' if halfmoon_authentication else omit }}"
-    return_content: true
+  halfmoon_get:
+    host: "{{ address }}"
+    port: 2379
+    path: /health
+    tls_dir: "{{ etcd_certificates if halfmoon_authentication else omit }}"
   register: etcd_health
-  until: etcd_health.status == 200 and (etcd_health.content | from_json).health | string == 'true'
+  until: etcd_health is succeeded and (etcd_health.content | from_json).health | string == 'true'
   retries: 60
   delay: 1

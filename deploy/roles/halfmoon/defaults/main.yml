@@ -34,6 +34,10 @@ halfmoon_names: []
 # three that of one. site.yml adds members until there are this many. remove-host.yml removes those beyond.
 halfmoon_members: 3
 
+# How many engines each host of the group engine has: 1 to 8. With `auto`, a new host gets one for every four
+# processors, and a host that has engines keeps their number. Each further engine takes the next port.
+halfmoon_engines: auto
+
 # Settings of all nodes, and of the nodes of one role. `halfmoon config` names them.
 halfmoon_settings: {}
 halfmoon_role_settings: {}
@@ -52,6 +56,8 @@ backup_keep: 7
 # The arguments of `halfmoon bench` in bench.yml, and where on this machine its report goes.
 bench_arguments: [all, --quick]
 bench_report: "{{ lookup('ansible.builtin.env', 'PWD') }}/halfmoon-report"
+# The port at which a second host waits, while `bench all` measures the transport to it.
+bench_port: 7102
 
 halfmoon_sequencer_port: 7100
 halfmoon_storage_port: 7101
@@ -73,8 +79,13 @@ halfmoon_apt_wait_s: 600
 # The roles of a host's nodes. A host may also have only a member of the metadata store.
 halfmoon_roles: "{{ ['storage', 'sequencer', 'engine'] | intersect(group_names) }}"
 
-# The roles for which a host has certificates.
-halfmoon_holders: "{{ ['storage', 'sequencer', 'engine', 'etcd'] | intersect(group_names) }}"
+# The names of a host's nodes. A node is named after its role. Further engines are `engine2`, `engine3` and so
+# on. The tasks of this role find out `halfmoon_engines_here`.
+halfmoon_nodes: "{{ halfmoon_roles | reject('eq', 'engine') | list + halfmoon_engine_names }}"
+halfmoon_engine_names: "{{ halfmoon_engines_here | default(1 if 'engine' in group_names else 0) | halfmoon_engine_names }}"
+
+# The names under which a host has certificates.
+halfmoon_holders: "{{ halfmoon_nodes + ['etcd'] | intersect(group_names) }}"
 
 # The environment of `halfmoon` commands on a host. It names the certificate with which they connect to the
 # cluster.
@@ -86,11 +97,7 @@ halfmoon_environment: >-
 halfmoon_founders: "{{ groups.storage[:halfmoon_members | int] }}"
 
 # The number of each node of a host.
-halfmoon_numbers:
-  etcd: "{{ host_id | int }}"
-  storage: "{{ host_id | int }}"
-  sequencer: "{{ 100 + host_id | int }}"
-  engine: "{{ 200 + host_id | int }}"
+halfmoon_numbers: "{{ host_id | halfmoon_numbers }}"
 
 # The host's address as it is written before a port: an IPv6 address gets brackets.
 halfmoon_host: "{{ address | regex_replace('^(.*:.*)$', '[\\1]') }}"
@@ -98,11 +105,10 @@ halfmoon_host: "{{ address | regex_replace('^(.*:.*)$', '[\\1]') }}"
 # The name or address by which the machine that runs Ansible knows the host.
 halfmoon_public_name: "{{ hostvars[inventory_hostname].ansible_host | default(inventory_hostname) }}"
 
-# The port at which each role answers HTTP.
-halfmoon_http_ports:
-  storage: "{{ halfmoon_storage_metrics_port }}"
-  sequencer: "{{ halfmoon_sequencer_metrics_port }}"
-  engine: "{{ halfmoon_engine_port }}"
+# The port at which each node answers HTTP.
+halfmoon_http_ports: >-
+  {{ {'storage': halfmoon_storage_metrics_port, 'sequencer': halfmoon_sequencer_metrics_port}
+  | combine(halfmoon_engine_port | halfmoon_engine_ports) }}
 
 # The name of a token that has all rights.
 halfmoon_admin_token: "{{ halfmoon_tokens | dict2items | selectattr('value', 'contains', 'admin') | map(attribute='key') | first | default('') }}"

@@ -1,51 +1,51 @@
-- name: "Write the settings of the {{ node_role }}"
+- name: "Write the settings of the {{ node_name }}"
   ansible.builtin.template:
     src: node.toml.j2
-    dest: "/etc/halfmoon/{{ node_role }}.toml"
+    dest: "/etc/halfmoon/{{ node_name }}.toml"
     mode: "0644"
     validate: /usr/bin/halfmoon config --config %s
 
 # systemd creates the directory in /run when the node starts. So a newer file has changed since that start.
-- name: "Look for a program or settings newer than the {{ node_role }}"
+- name: "Look for a program or settings newer than the {{ node_name }}"
   ansible.builtin.command:
     argv:
       - find
       - /usr/bin/halfmoon
       - /usr/lib/systemd/system/halfmoon@.service
-      - "/etc/halfmoon/{{ node_role }}.toml"
+      - "/etc/halfmoon/{{ node_name }}.toml"
       - -newercm
-      - "/run/halfmoon/{{ node_role }}"
+      - "/run/halfmoon/{{ node_name }}"
   register: node_newer
   changed_when: node_newer.rc != 0 or node_newer.stdout != ''
   # A node that does not run has no such directory.
   failed_when: false
   check_mode: false
 
-- name: "Run the {{ node_role }}"
+- name: "Run the {{ node_name }}"
   when: not ansible_check_mode
   block:
-    - name: "Start or restart the {{ node_role }}"
+    - name: "Start or restart the {{ node_name }}"
       ansible.builtin.systemd_service:
-        name: "halfmoon@{{ node_role }}"
+        name: "halfmoon@{{ node_name }}"
         enabled: true
         state: "{{ 'restarted' if node_newer.changed else 'started' }}"
       timeout: "{{ halfmoon_start_s }}"
 
-    - name: "Wait for the restarted {{ node_role }}"
+    - name: "Wait for the restarted {{ node_name }}"
       ansible.builtin.command:
         argv: [/usr/bin/halfmoon, node, list, --json, "--meta={{ halfmoon_meta }}"]
       register: node_listed
       changed_when: false
-      until: node_listed.rc == 0 and node_listed.stdout | from_json | halfmoon_is_back(node_role, halfmoon_numbers[node_role])
+      until: node_listed.rc == 0 and node_listed.stdout | from_json | halfmoon_is_back(node_role, halfmoon_numbers[node_name])
       retries: "{{ halfmoon_start_s }}"
       delay: 1
   rescue:
-    - name: "Read the log of the {{ node_role }}"
+    - name: "Read the log of the {{ node_name }}"
       ansible.builtin.command:
-        argv: [journalctl, "--unit=halfmoon@{{ node_role }}", --lines=20, --no-pager, --output=cat]
+        argv: [journalctl, "--unit=halfmoon@{{ node_name }}", --lines=20, --no-pager, --output=cat]
       register: node_log
       changed_when: false
 
     - name: Stop here, so that the other nodes run as before
       ansible.builtin.fail:
-        msg: "{{ ['The ' ~ node_role ~ ' of ' ~ inventory_hostname ~ ' does not come up. Its log ends with:'] + node_log.stdout_lines }}"
+        msg: "{{ ['The ' ~ node_name ~ ' of ' ~ inventory_hostname ~ ' does not come up. Its log ends with:'] + node_log.stdout_lines }}"

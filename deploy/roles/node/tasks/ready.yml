@@ -1,12 +1,13 @@
 # Waits until the cluster can lose this host: its own nodes serve, and all others are up.
 - name: Wait until the nodes of the host serve
-  ansible.builtin.uri:
-    url: "{{ 'https' if halfmoon_authentication else 'http' }}://{{ halfmoon_host }}:{{ halfmoon_http_ports[item] }}/readyz"
-    ca_path: "{{ '/etc/halfmoon/tls/' ~ item ~ '/ca.pem' if halfmoon_authentication else omit }}"
-    use_proxy: false
-  loop: "{{ halfmoon_roles }}"
+  halfmoon_get:
+    host: "{{ address }}"
+    port: "{{ halfmoon_http_ports[item] }}"
+    path: /readyz
+    tls_dir: "{{ '/etc/halfmoon/tls/' ~ item if halfmoon_authentication else omit }}"
+  loop: "{{ halfmoon_roles | union(halfmoon_engines_installed) }}"
   register: node_ready
-  until: node_ready.status == 200
+  until: node_ready is succeeded
   retries: "{{ halfmoon_start_s }}"
   delay: 1
 

@@ -180,7 +180,7 @@
       etcd: [2379, 2380]
       storage: ["{{ halfmoon_storage_port }}"]
       sequencer: ["{{ halfmoon_sequencer_port }}"]
-      engine: ["{{ halfmoon_engine_port }}"]
+      engine: "{{ halfmoon_engine_names | map('extract', halfmoon_http_ports) | list }}"
 
 - name: Reach these ports from every other host
   halfmoon_reach:

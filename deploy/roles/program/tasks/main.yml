@@ -18,6 +18,18 @@
   delay: 3
   when: halfmoon_installed != halfmoon_version and not ansible_check_mode
 
+# The package makes the users of the other nodes.
+- name: Make a user for each further engine
+  ansible.builtin.user:
+    name: "halfmoon-{{ item }}"
+    group: halfmoon
+    system: true
+    home: "/var/lib/halfmoon/{{ item }}"
+    create_home: false
+    shell: /usr/sbin/nologin
+  loop: "{{ halfmoon_engine_names[1:] }}"
+  when: not ansible_check_mode
+
 - name: Install the libraries for RDMA
   ansible.builtin.apt:
     name: [libibverbs1, ibverbs-providers]
