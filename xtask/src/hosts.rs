@@ -26,7 +26,7 @@ pub(crate) fn prepare_in_background() {
     if missing_requirement().is_none() {
         // An error is ignored here: the run of the hosts prepares the system again, and reports the error
         // then.
-        std::thread::spawn(|| base::prepare(&folder()).map(drop));
+        std::thread::spawn(|| base::prepare(&folder(), None).map(drop));
     }
 }
 

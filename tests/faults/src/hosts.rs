@@ -10,6 +10,7 @@ mod machines;
 mod operator;
 mod playbook;
 mod run;
+mod zones;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -41,6 +42,13 @@ struct Options {
     /// some minutes, and is not part of CI
     #[arg(long, conflicts_with = "all")]
     rdma: bool,
+    /// Begin with the inventory `cloud`: hosts have public addresses, and a round trip of this many ms
+    /// between them. This needs nftables
+    #[arg(long, value_name = "MS", conflicts_with = "rdma")]
+    zones: Option<u16>,
+    /// The release of Debian on the hosts, such as trixie [default: that of this machine]
+    #[arg(long)]
+    release: Option<String>,
     /// Install this program instead of an optimized build of the workspace
     #[arg(long)]
     program: Option<PathBuf>,
@@ -81,7 +89,7 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
         return Ok(Tally::skip("hosts", why));
     }
     let folder = folder();
-    let base = match base::prepare(&folder)? {
+    let base = match base::prepare(&folder, options.release.as_deref())? {
         Ok(base) => base,
         Err(why) => return Ok(Tally::skip("hosts", why)),
     };
@@ -93,22 +101,23 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
     };
     let build = if options.rdma { rdma::program } else { build::program };
     let program = options.program.clone().map_or_else(build, Ok)?;
-    let packages = Releases::pack(&program, &folder, options.all)?;
 
     let name = format!("halfmoon-hosts-{}", std::process::id());
     let run_folder = folder.join(&name);
     let _guard = Guard::start(&name, &run_folder)?;
+    let packages = Releases::pack(&program, &run_folder, options.all)?;
 
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
     command.arg(std::env::current_exe()?).args(["hosts", "inside", "--name", &name]);
-    command.arg("--folder").arg(run_folder).arg("--base").arg(&base.folder);
-    command.arg("--program").arg(folder.join("first/halfmoon/usr/bin/halfmoon"));
+    command.arg("--folder").arg(&run_folder).arg("--base").arg(&base.folder);
+    command.arg("--program").arg(run_folder.join("first/halfmoon/usr/bin/halfmoon"));
     command.arg("--package").arg(packages.first).arg("--functions").arg(functions()?);
     if let Some(Image { kernel, initramfs }) = image {
         command.arg("--kernel").arg(kernel).arg("--initramfs").arg(initramfs);
     }
     command.args(options.keep.then_some("--keep"));
+    command.args(options.zones.map(|ms| format!("--zones={ms}")));
     if let Some(next) = packages.next {
         command.arg("--next").arg(next);
     }

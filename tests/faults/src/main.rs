@@ -6,6 +6,7 @@
 
 mod chaos;
 mod cluster;
+mod delay;
 mod gateways;
 mod hosts;
 mod monitoring;

@@ -40,8 +40,9 @@ pub struct Base {
 }
 
 /// Returns the base system, and makes it if it is not there. The inner `Err` says why this machine cannot
-/// make one.
-pub fn prepare(folder: &Path) -> anyhow::Result<Result<Base, String>> {
+/// make one. Without a `release` of Debian, the system has that of this machine.
+pub fn prepare(folder: &Path, release: Option<&str>) -> anyhow::Result<Result<Base, String>> {
+    let folder = &folder.join(release.unwrap_or_default());
     fs::create_dir_all(folder)?;
     let base = folder.join("base");
     let script = SCRIPT.replace("USER", USER).replace("CACHED", CACHED);
@@ -64,7 +65,7 @@ pub fn prepare(folder: &Path) -> anyhow::Result<Result<Base, String>> {
         return Ok(Ok(Base { folder: base, _lock: lock }));
     }
 
-    let Some((mirror, release)) = mirror_and_release()? else {
+    let Some((mirror, own_release)) = mirror_and_release()? else {
         return Ok(Err("apt has no source of a Debian release; run `apt-get update`".to_owned()));
     };
 
@@ -80,7 +81,7 @@ pub fn prepare(folder: &Path) -> anyhow::Result<Result<Base, String>> {
     // The system need not survive a loss of power, so its files are not flushed one by one.
     make.args(["--dpkgopt=force-unsafe-io", "--skip=cleanup/apt"]);
     make.arg(format!("--customize-hook={}", finish.display()));
-    make.arg(release).arg(&base).arg(mirror);
+    make.arg(release.unwrap_or(&own_release)).arg(&base).arg(mirror);
     announce(&make);
     if let Err(error) = must_run(&mut make) {
         return Ok(Err(format!("no base system can be made: {error:#}")));

@@ -5,8 +5,6 @@
 //! is reported, and existing connections are hit as well as new ones. B still reaches A. This needs only
 //! iproute2, and no packet filter. To [delay] a direction, the entry is set to an address of this process.
 
-mod delay;
-
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -18,8 +16,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use super::plan::Node;
+use crate::delay::{self, DelayLine, delayed, direct, spell};
 use crate::run::must_run;
-use delay::{DelayLine, delayed, direct};
 
 /// The folder in which `ip` keeps the names of network namespaces. It is a file system that only this run
 /// sees.
@@ -63,7 +61,7 @@ impl Net {
         for node in nodes {
             let (name, port) = (node.to_string(), node.0);
             must_run(Command::new("ip").args(["netns", "add", &name]))?;
-            let mac_address = spell(direct(*node));
+            let mac_address = spell(direct(node.0));
             writeln!(
                 script,
                 "link add v{port} type veth peer name eth0 netns {name} address {mac_address}\n\
@@ -78,7 +76,7 @@ impl Net {
             let mut script =
                 format!("link set lo up\nlink set eth0 up\naddress add {own}/24 dev eth0\n");
             for other in nodes.iter().filter(|other| *other != node) {
-                script += &neighbour(*other, direct(*other));
+                script += &neighbour(*other, direct(other.0));
             }
             batch(Some(*node), &script)?;
         }
@@ -87,8 +85,8 @@ impl Net {
 
     /// Gives these directions their faults, each from the first node to the second one. All others work.
     pub(super) fn set_links(&mut self, links: BTreeMap<(Node, Node), Link>) -> anyhow::Result<()> {
-        let delays = links.iter().filter_map(|(direction, link)| match link {
-            Link::Slow(delay) => Some((*direction, *delay)),
+        let delays = links.iter().filter_map(|((from, to), link)| match link {
+            Link::Slow(delay) => Some(((from.0, to.0), *delay)),
             Link::Cut => None,
         });
         self.delay_line.set(delays.collect());
@@ -99,8 +97,8 @@ impl Net {
                 let link = links.get(&(*node, to));
                 if link != self.links.get(&(*node, to)) {
                     let mac_address = match link {
-                        None => direct(to),
-                        Some(Link::Slow(_)) => delayed(to),
+                        None => direct(to.0),
+                        Some(Link::Slow(_)) => delayed(to.0),
                         Some(Link::Cut) => UNUSED_MAC_ADDRESS,
                     };
                     script += &neighbour(to, mac_address);
@@ -131,11 +129,6 @@ pub(super) fn gateway(node: Node) -> SocketAddr {
 pub(super) fn address(node: Node) -> Ipv4Addr {
     let last = u8::try_from(node.id()).unwrap_or(u8::MAX);
     Ipv4Addr::new(10, 77, 0, last.saturating_add(100))
-}
-
-/// A MAC address as `ip` takes it.
-fn spell(mac_address: [u8; 6]) -> String {
-    mac_address.map(|byte| format!("{byte:02x}")).join(":")
 }
 
 /// The command that sets the MAC address to which packets for a node go.

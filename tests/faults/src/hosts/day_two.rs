@@ -4,19 +4,19 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use halfmoon_api::nodes::Nodes;
+use halfmoon_api::nodes::{NodeRole, Nodes};
 
 use super::machines::{Machines, address};
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
-use super::run::{Arguments, COUNTING, HOSTS, Steps, check_unchanged, open_ports};
+use super::run::{Arguments, COUNTING, HOSTS, NODES, Steps, check_unchanged, open_ports};
 
 /// The hosts that are added, and removed again. Each gets a member, and the first one also an engine.
 const ADDED: [u8; 2] = [9, 10];
 /// A secret of the inventory. No store is asked with it, because the backups go to a directory.
 const SECRET: &str = "dummy-secret-of-a-bucket";
 
-/// Runs the steps. They leave the three hosts that they find.
+/// Runs the steps. They leave the three hosts that they find, with a second engine on one of them.
 pub(super) fn run_all(
     arguments: &Arguments,
     machines: &mut Machines,
@@ -25,6 +25,9 @@ pub(super) fn run_all(
     steps: &mut Steps,
 ) -> anyhow::Result<()> {
     operator.deploy(&arguments.functions.join(COUNTING))?;
+    steps.take("site.yml gives a host three engines, and then two", || {
+        change_engines(machines, playbooks, operator)
+    })?;
     steps.take("reboot.yml under load", || reboot(machines, playbooks, operator))?;
     steps.take("replace-authority.yml under load", || replace_authority(playbooks, operator))?;
     steps.take("site.yml adds two members under load, and a schedule of backups", || {
@@ -48,6 +51,39 @@ const ADDITIONS: [(&str, &str); 3] = [
 
 fn members(operator: &Operator<'_>) -> anyhow::Result<Vec<u32>> {
     Ok(serde_json::from_str::<Nodes>(&operator.run(&["node", "list", "--json"])?)?.members)
+}
+
+/// Changes the number of engines on the second host. In the end, the inventory names no number again.
+fn change_engines(
+    machines: &Machines,
+    playbooks: &Playbooks,
+    operator: &Operator<'_>,
+) -> anyhow::Result<()> {
+    let (token, authority) = (operator.credentials("caller.token"), operator.credentials("ca.pem"));
+    let mut before = "host_id: 2}".to_owned();
+    for (count, expected) in [(3, &[201, 202, 203, 302, 402][..]), (2, &[201, 202, 203, 302])] {
+        let after = format!("host_id: 2, halfmoon_engines: {count}}}");
+        playbooks.edit(playbook::HOSTS, &[(&before, &after)])?;
+        before = after;
+        let counter = format!("engines-{count}");
+        operator.while_counting(&counter, &token, &authority, || {
+            playbooks.must_play("site.yml", &[])
+        })?;
+
+        let Nodes { nodes, .. } =
+            serde_json::from_str(&operator.run(&["node", "list", "--json"])?)?;
+        let engines = nodes.iter().filter(|node| node.role == NodeRole::Engine);
+        let engines: Vec<u32> = engines.map(|node| node.node).collect();
+        anyhow::ensure!(engines == expected, "the engines are {engines:?}");
+    }
+    playbooks.edit(playbook::HOSTS, &[(&before, "host_id: 2}")])?;
+
+    let open = open_ports(machines, HOSTS[1])?;
+    anyhow::ensure!(open.contains(&8081) && !open.contains(&8082), "open ports: {open:?}");
+    let second = format!("https://{}:8081", address(HOSTS[1]));
+    let count = operator.run(&["invoke", "count", "second-engine", "--server", &second])?;
+    anyhow::ensure!(count == "1", "the second engine has counted {count}");
+    operator.check_prometheus(NODES + 1)
 }
 
 fn add_hosts(

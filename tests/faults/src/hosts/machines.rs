@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use xtask::hosts::base::USER;
 
+use super::zones::Zones;
 use crate::process::ProcessTree;
 use crate::rdma::{Image, command_with_own_system};
 use crate::run::must_run;
@@ -49,20 +50,28 @@ pub(super) struct Machines {
     name: String,
     /// The process of each host. A host ends when its process is dropped.
     running: BTreeMap<u8, ProcessTree>,
+    /// `None` if the hosts are in one room.
+    pub(super) zones: Option<Zones>,
 }
 
 impl Machines {
     /// Makes the bridge that joins the hosts. This process plays the operator's machine, at 10.0.0.254.
-    pub(super) fn new(folder: &Path, base: &Path, name: &str) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        folder: &Path,
+        base: &Path,
+        name: &str,
+        round_trip_ms: Option<u16>,
+    ) -> anyhow::Result<Self> {
         fs::create_dir_all(NETNS_FOLDER)?;
         must_run(Command::new("mount").args(["-t", "tmpfs", "none", NETNS_FOLDER]))?;
         ip("link set lo up")?;
         ip("link add bridge type bridge")?;
         ip("address add 10.0.0.254/24 dev bridge")?;
         ip("link set bridge up")?;
+        let zones = round_trip_ms.map(|ms| Zones::new(folder, ms)).transpose()?;
 
         let (folder, base, name) = (folder.to_owned(), base.to_owned(), name.to_owned());
-        let machines = Self { folder, base, name, running: BTreeMap::new() };
+        let machines = Self { folder, base, name, running: BTreeMap::new(), zones };
         fs::create_dir_all(machines.shared())?;
         Ok(machines)
     }
@@ -110,7 +119,8 @@ impl Machines {
         ip(&format!("link set v{number} master bridge up"))?;
         ip(&format!("-n {name} address add {own}/24 dev eth0"))?;
         ip(&format!("-n {name} link set lo up"))?;
-        ip(&format!("-n {name} link set eth0 up"))
+        ip(&format!("-n {name} link set eth0 up"))?;
+        if self.zones.is_some() { Zones::add(number) } else { Ok(()) }
     }
 
     /// Mounts the file system of a host: an overlay on the base system, which keeps the host's changes in a
@@ -166,6 +176,9 @@ impl Machines {
         command.arg(format!("--system-call-filter={LANDLOCK_SYSCALLS}"));
         command.arg(format!("--bind={}:/srv", self.shared().display()));
         command.arg("--directory").arg(system);
+        // Without this, the systemd of Debian 13 does not start under version 1 of control groups.
+        command
+            .args(["systemd.unified_cgroup_hierarchy=0", "SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1"]);
         self.run(number, &mut command)
     }
 
@@ -235,7 +248,7 @@ pub(super) fn address(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, number)
 }
 
-fn ip(arguments: &str) -> anyhow::Result<()> {
+pub(super) fn ip(arguments: &str) -> anyhow::Result<()> {
     must_run(Command::new("ip").args(arguments.split(' ')))
         .with_context(|| format!("ip {arguments}"))
 }

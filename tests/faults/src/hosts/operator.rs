@@ -25,8 +25,6 @@ const SLOW_DEMO: &str = "--quick --rate 5";
 const LONG_DEMO: &str = "--slices 2 --seconds 60 --rate 20";
 /// A demo prints this before its first request.
 const DEMO_BEGINS: &str = "deployed and populated";
-/// The number of nodes on three hosts. There are three on each.
-const NODES: usize = 9;
 /// How long lanes may take to use RDMA. If an emulated host is too slow for a lane's first write, the lane
 /// tries RDMA again later.
 const LANES_MAX: Duration = Duration::from_secs(300);
@@ -290,10 +288,10 @@ impl<'a> Operator<'a> {
     }
 
     /// Runs Prometheus with its example settings, and the targets that the playbooks have written. Checks
-    /// that it reaches all nodes.
-    pub(super) fn check_prometheus(&self) -> anyhow::Result<()> {
+    /// that it reaches this many nodes.
+    pub(super) fn check_prometheus(&self, nodes: usize) -> anyhow::Result<()> {
         let folder = self.folder.join("prometheus");
-        must_run(Command::new("cp").arg("-r").arg(root().join("deploy/monitoring")).arg(&folder))?;
+        must_run(Command::new("cp").arg("-rT").arg(root().join("deploy/monitoring")).arg(&folder))?;
         for file in ["ca.pem", "prometheus.token", "targets.yml"] {
             fs::copy(self.credentials(file), folder.join(file))?;
         }
@@ -302,7 +300,9 @@ impl<'a> Operator<'a> {
 
         let mut command = Command::new("prometheus");
         command.current_dir(&folder).arg("--config.file=prometheus.yml");
-        command.arg("--storage.tsdb.path=data").arg(format!("--web.listen-address={PROMETHEUS}"));
+        command
+            .arg(format!("--storage.tsdb.path=data-{nodes}"))
+            .arg(format!("--web.listen-address={PROMETHEUS}"));
         let log = fs::File::create(folder.join("log"))?;
         let _process = ProcessTree::start(command.stdout(log.try_clone()?).stderr(log))?;
 
@@ -313,7 +313,7 @@ impl<'a> Operator<'a> {
         };
 
         let began = Instant::now();
-        while ask(&format!("count(up == 1) == {NODES}"))?.is_empty() {
+        while ask(&format!("count(up == 1) == {nodes}"))?.is_empty() {
             let missing = ask("up == 0")?;
             anyhow::ensure!(
                 began.elapsed() < PROMETHEUS_MAX,

@@ -64,6 +64,39 @@ impl Playbooks {
         Ok(playbooks)
     }
 
+    /// Takes the example `cloud` as the inventory, and gives its hosts the names and addresses of this run.
+    pub(super) fn use_cloud(&self) -> anyhow::Result<()> {
+        let (cloud, inventory) =
+            (self.folder.join("deploy/inventories/cloud"), self.folder.join("inventory"));
+        let own_variables = fs::read_to_string(inventory.join(VARIABLES))?;
+        for file in [HOSTS, VARIABLES] {
+            fs::copy(cloud.join(file), inventory.join(file))?;
+        }
+
+        let own = own_variables.lines().filter(|line| {
+            line.starts_with("halfmoon_command:") || line.starts_with("halfmoon_package:")
+        });
+        self.add_variables(&own.flat_map(|line| [line, "\n"]).collect::<String>())?;
+        self.add_variables("ansible_host: \"203.0.113.{{ host_id }}\"\n")?;
+        self.edit(VARIABLES, &[("  transport: tcp", "  transport: tcp\n  segment_mib: 4")])?;
+        self.edit(
+            HOSTS,
+            &[
+                ("ansible_host: 203.0.113.1, address: 10.0.1.10", "address: 10.0.0.1"),
+                ("ansible_host: 203.0.113.2, address: 10.0.2.10", "address: 10.0.0.2"),
+                ("ansible_host: 203.0.113.3, address: 10.0.3.10", "address: 10.0.0.3"),
+                (
+                    "ansible_host: 203.0.113.4, address: 10.0.1.11, host_id: 4",
+                    "address: 10.0.0.11, host_id: 11",
+                ),
+                ("zone-a", "host1"),
+                ("zone-b", "host2"),
+                ("zone-c", "host3"),
+                ("worker:", "host11:"),
+            ],
+        )
+    }
+
     /// Makes the playbooks install this package from now on.
     pub(super) fn use_package(&self, package: &Path) -> anyhow::Result<()> {
         let file = self.folder.join("inventory").join(VARIABLES);

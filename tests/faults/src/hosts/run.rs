@@ -11,13 +11,18 @@ use serde_json::json;
 use super::machines::Machines;
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
+use super::zones::Zones;
 use super::{day_two, later};
 use crate::rdma::Image;
 
 /// The hosts of the example inventory.
 pub(super) const HOSTS: [u8; 3] = [1, 2, 3];
+/// The number of nodes on these hosts. There are three on each.
+pub(super) const NODES: usize = 9;
 /// The hosts that are never replaced. The operator asks their etcd.
 const KEPT: [u8; 2] = [1, 2];
+/// The fourth host of the inventory `cloud`. It has only an engine.
+const WORKER: u8 = 11;
 /// The only host of a cluster over RDMA.
 const EMULATED: u8 = 1;
 /// The ports that are open on a host of this inventory: SSH, etcd, the nodes, and their metrics.
@@ -59,6 +64,9 @@ pub(super) struct Arguments {
     /// Make a cluster of one emulated host instead, which starts from this
     #[command(flatten)]
     image: Option<Image>,
+    /// The round trip between hosts, in ms
+    #[arg(long)]
+    zones: Option<u16>,
     /// Keep the hosts until the input ends
     #[arg(long)]
     keep: bool,
@@ -102,7 +110,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
 
     let Arguments { name, folder, base, .. } = arguments;
     fs::create_dir_all(folder)?;
-    let mut machines = Machines::new(folder, base, name)?;
+    let mut machines = Machines::new(folder, base, name, arguments.zones)?;
     let mut steps = Steps::default();
     let result = take_steps(arguments, &mut machines, &mut steps);
 
@@ -112,7 +120,8 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     }
     if arguments.keep {
         loop {
-            std::thread::park();
+            machines.zones.iter().for_each(Zones::read_round_trip);
+            std::thread::sleep(Duration::from_secs(1));
         }
     }
     Ok(result.is_ok())
@@ -139,6 +148,11 @@ fn take_steps(
     }
 
     steps.take("three hosts boot", || machines.boot(&HOSTS))?;
+    let is_cloud = arguments.zones.is_some();
+    if is_cloud {
+        playbooks.use_cloud()?;
+        steps.take("a fourth host boots", || machines.boot(&[WORKER]))?;
+    }
     steps.take("mistakes are refused", || check_mistakes(machines, &playbooks))?;
     steps.take("site.yml --check", || playbooks.must_play("site.yml", &["--check"]))?;
     if next.is_some() {
@@ -155,13 +169,38 @@ fn take_steps(
     steps.take("no other port is open, and units are confined", || check_exposure(machines))?;
     steps.take("the demo runs from outside", || operator.short_demo())?;
     steps.take("nodes talk over TCP", || operator.wait_for_lanes("tcp", "rdma"))?;
-    steps.take("bench.yml fetches a report", || check_benchmark(&playbooks, folder))?;
+    steps.take("bench.yml fetches a report", || {
+        check_benchmark(
+            &playbooks,
+            folder,
+            &["functions", "--clients=1", "--rounds=1", "--seconds=1"],
+        )
+        .map(drop)
+    })?;
     steps.take("a missing token or certificate is refused", || operator.check_refusals())?;
     steps.take("functions cannot read the files of nodes", || operator.check_sandbox(prying))?;
-    steps.take("Prometheus reaches all nodes", || operator.check_prometheus())?;
+    steps.take("Prometheus reaches all nodes", || {
+        operator.check_prometheus(NODES + usize::from(is_cloud))
+    })?;
 
     let Some(next) = next else { return Ok(()) };
+    if is_cloud {
+        steps.take("remove-host.yml removes the fourth host", || {
+            playbooks.must_play("remove-host.yml", &["-e", "removed_host=host11"])?;
+            machines.lose(WORKER);
+            let line = "    host11: {address: 10.0.0.11, host_id: 11}\n";
+            playbooks.edit(playbook::HOSTS, &[(line, ""), (", host11: {}", "")])
+        })?;
+    }
     day_two::run_all(arguments, machines, &playbooks, &operator, steps)?;
+    steps.take("bench.yml runs all benchmarks", || {
+        let page = check_benchmark(&playbooks, folder, &["all", "--quick"])?;
+        anyhow::ensure!(
+            page.contains("tcp, adaptive"),
+            "the transport between hosts is missing: {page}"
+        );
+        Ok(())
+    })?;
     later::run_all(arguments, next, machines, &playbooks, &operator, steps)
 }
 
@@ -239,10 +278,13 @@ tries = (line for line in journal.stdout if "deb=/var/cache" in line)
 next(tries), next(tries)
 "#;
 
-/// Runs a short benchmark on a host. Its report has to describe the cluster.
-fn check_benchmark(playbooks: &Playbooks, folder: &Path) -> anyhow::Result<()> {
+/// Runs a benchmark on a host, and returns its report. That has to describe the cluster.
+fn check_benchmark(
+    playbooks: &Playbooks,
+    folder: &Path,
+    arguments: &[&str],
+) -> anyhow::Result<String> {
     let report = folder.join("report");
-    let arguments = ["functions", "--clients=1", "--rounds=1", "--seconds=1"];
     let variables = json!({ "bench_arguments": arguments, "bench_report": report });
     playbooks.must_play("bench.yml", &["-e", &variables.to_string()])?;
 
@@ -250,7 +292,7 @@ fn check_benchmark(playbooks: &Playbooks, folder: &Path) -> anyhow::Result<()> {
     let (_, provenance) = page.rsplit_once("<small>").context("the report has no last line")?;
     anyhow::ensure!(provenance.contains("transport TCP, on all"), "{provenance}");
     anyhow::ensure!(page.contains("round trip") && page.contains("processors"), "{page}");
-    Ok(())
+    Ok(page)
 }
 
 /// The TCP ports on which a host listens, except those on loopback addresses.

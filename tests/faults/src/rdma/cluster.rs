@@ -2,7 +2,8 @@
 //!
 //! - The demo runs, with its kills and its audit.
 //! - The demo runs while the device is removed. The cluster has to continue over TCP.
-//! - Functions write and read large values, which must not be copied on the way.
+//! - Functions write and read large values, which must not be copied on the way. Then the report of a
+//!   benchmark has to name RDMA, and TCP once the device is removed.
 
 use std::fs;
 use std::path::PathBuf;
@@ -165,6 +166,14 @@ fn judge_values(lines: &[String]) -> Result<(), String> {
             return Err(format!("{label}: {bytes}"));
         }
     }
+    for expected in [
+        "report with-device: transport RDMA, on all",
+        "report without-device: transport TCP, on all",
+    ] {
+        if !lines.iter().any(|line| line == expected) {
+            return Err(format!("no line says: {expected}"));
+        }
+    }
     check_only_rdma(lines)
 }
 
@@ -199,7 +208,9 @@ mod tests {
                  bytes copied by the engine on the way out: {outwards}\n\
                  bytes copied by the transport before the last value: 3145728\n\
                  bytes copied by the transport with the last value: {last}\n\
-                 between nodes: 9 bytes over RDMA, 0 bytes over TCP"
+                 between nodes: 9 bytes over RDMA, 0 bytes over TCP\n\
+                 report with-device: transport RDMA, on all\n\
+                 report without-device: transport TCP, on all"
             )))
         };
         assert_eq!(judge([1, 0, 0, 0]), Ok(()));

@@ -30,6 +30,16 @@ echo "bytes copied by the transport before the last value: $before"
 echo "bytes copied by the transport with the last value: $(($(metric lane_bytes_copied_total) - before))"
 echo "between nodes: $(metric lane_bytes_rdma_total) bytes over RDMA, $(metric lane_bytes_tcp_total) bytes over TCP"
 
+# The report of a benchmark names the transport that the lanes have, also after a fallback.
+reported() {
+    /mnt/halfmoon bench log --cluster http://127.0.0.1:8080 --seconds 1 --output "/srv/$1" >/dev/null
+    echo "report $1: $(grep -o 'transport [A-Z]*, on all' "/srv/$1/report.html")"
+}
+reported with-device
+timeout 60 rdma link delete rxe0
+until /mnt/halfmoon invoke store 1; do sleep 1; done
+reported without-device
+
 kill $dev
 wait $dev
 status=$?

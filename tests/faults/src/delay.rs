@@ -11,10 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use tappers::{Interface, Tap};
 
-use crate::chaos::plan::Node;
-
 /// The name of the TAP device.
-pub(super) const DEVICE: &str = "delay";
+pub(crate) const DEVICE: &str = "delay";
 /// The most bytes of a packet, with its Ethernet header.
 const PACKET_MAX: usize = 2048;
 /// The most packets that wait for the thread that holds them back. Beyond that, the device drops packets.
@@ -24,27 +22,32 @@ const WAITING_MAX: usize = 4096;
 type Mac = [u8; 6];
 
 /// The MAC address of a node.
-pub(super) fn direct(node: Node) -> Mac {
-    [2, 0, 0, 0, 0, u8::try_from(node.0).unwrap_or(u8::MAX)]
+pub(crate) fn direct(node: usize) -> Mac {
+    [2, 0, 0, 0, 0, u8::try_from(node).unwrap_or(u8::MAX)]
 }
 
 /// The MAC address at which packets for a node are delayed.
-pub(super) fn delayed(node: Node) -> Mac {
+pub(crate) fn delayed(node: usize) -> Mac {
     let mut mac = direct(node);
     mac[4] = 1;
     mac
 }
 
+/// A MAC address as `ip` takes it.
+pub(crate) fn spell(mac_address: Mac) -> String {
+    mac_address.map(|byte| format!("{byte:02x}")).join(":")
+}
+
 /// How long packets take from the first node to the second one.
-pub(super) type Delays = BTreeMap<(Node, Node), Duration>;
+pub(crate) type Delays = BTreeMap<(usize, usize), Duration>;
 
 /// The TAP device. Its threads run until this process ends.
-pub(super) struct DelayLine {
+pub(crate) struct DelayLine {
     delays: Arc<Mutex<Delays>>,
 }
 
 impl DelayLine {
-    pub(super) fn start() -> anyhow::Result<Self> {
+    pub(crate) fn start() -> anyhow::Result<Self> {
         let tap = Interface::new(DEVICE).and_then(Tap::new_named);
         let tap = Arc::new(tap.context("cannot make a TAP device")?);
         let delays = Arc::new(Mutex::new(Delays::new()));
@@ -56,7 +59,7 @@ impl DelayLine {
         Ok(Self { delays })
     }
 
-    pub(super) fn set(&self, delays: Delays) {
+    pub(crate) fn set(&self, delays: Delays) {
         *self.delays.lock().unwrap_or_else(PoisonError::into_inner) = delays;
     }
 }
@@ -65,7 +68,7 @@ impl DelayLine {
 fn take(tap: &Tap, delays: &Mutex<Delays>, due: &SyncSender<(Instant, Vec<u8>)>) {
     let mut buffer = [0; PACKET_MAX];
     while let Ok(len) = tap.recv(&mut buffer) {
-        let (to, from) = (Node(buffer[5].into()), Node(buffer[11].into()));
+        let (to, from) = (usize::from(buffer[5]), usize::from(buffer[11]));
         // The bridge also sends its broadcasts here.
         if buffer[..6] != delayed(to) {
             continue;
