@@ -58,6 +58,18 @@ fn parse<In: DeserializeOwned>(input: &[u8]) -> Result<In> {
     serde_json::from_slice(text).map_err(|why| Error::Form { wanted, why: why.to_string() })
 }
 
+/// Parses the value of an object. The error names the object.
+pub(crate) fn parse_stored<T: DeserializeOwned>(
+    value: Option<Value>,
+    table: &str,
+    key: &[u8],
+) -> Result<Option<T>> {
+    value.map(|value| serde_json::from_slice(&value)).transpose().map_err(|why| Error::Form {
+        wanted: "JSON value of this type",
+        why: format!("table {table}, key {:?}: {why}", String::from_utf8_lossy(key)),
+    })
+}
+
 fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
     Ok(serde_json::to_vec(value)?)
 }
@@ -87,7 +99,7 @@ impl Ctx {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        self.read(table, key)?.map(|value| value.json()).transpose()
+        parse_stored(self.read(table, &key)?, table, key.as_ref())
     }
 
     /// Reads an object as it is now, like [`Ctx::read_latest`].
@@ -96,7 +108,7 @@ impl Ctx {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        self.read_latest(table, key)?.map(|value| value.json()).transpose()
+        parse_stored(self.read_latest(table, &key)?, table, key.as_ref())
     }
 
     /// Writes an object.
@@ -134,6 +146,11 @@ impl Ctx {
         self.call(function, encode(input)?)?.json()
     }
 
+    /// Starts a function without waiting for it, like [`Ctx::spawn`].
+    pub fn spawn_json(&mut self, function: &str, input: &impl Serialize) -> Result<u128> {
+        self.spawn(function, encode(input)?)
+    }
+
     /// Records the result of `effect`, like [`Ctx::side_effect`].
     pub fn side_effect_json<T: Serialize + DeserializeOwned>(
         &mut self,
@@ -165,7 +182,7 @@ impl Txn<'_> {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        self.read(table, key)?.map(|value| value.json()).transpose()
+        parse_stored(self.read(table, &key)?, table, key.as_ref())
     }
 
     /// Writes an object when the transaction commits.
@@ -188,7 +205,7 @@ impl AsyncCtx {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        self.read(table, key).await?.map(|value| value.json()).transpose()
+        parse_stored(self.read(table, &key).await?, table, key.as_ref())
     }
 
     /// Reads an object as it is now, like [`AsyncCtx::read_latest`].
@@ -197,7 +214,7 @@ impl AsyncCtx {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        self.read_latest(table, key).await?.map(|value| value.json()).transpose()
+        parse_stored(self.read_latest(table, &key).await?, table, key.as_ref())
     }
 
     /// Writes an object.
@@ -235,6 +252,11 @@ impl AsyncCtx {
         self.call(function, encode(input)?).await?.json()
     }
 
+    /// Starts a function without waiting for it, like [`AsyncCtx::spawn`].
+    pub async fn spawn_json(&mut self, function: &str, input: &impl Serialize) -> Result<u128> {
+        self.spawn(function, encode(input)?).await
+    }
+
     /// Records the result of `effect`, like [`AsyncCtx::side_effect`].
     pub async fn side_effect_json<T: Serialize + DeserializeOwned>(
         &mut self,
@@ -267,7 +289,7 @@ impl AsyncTxn<'_> {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        self.read(table, key).await?.map(|value| value.json()).transpose()
+        parse_stored(self.read(table, &key).await?, table, key.as_ref())
     }
 
     /// Writes an object when the transaction commits.

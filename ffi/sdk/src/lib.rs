@@ -1,19 +1,17 @@
 //! Write exactly-once stateful functions in Rust.
 //!
 //! ```no_run
-//! use halfmoon::{App, Ctx, Table};
+//! use halfmoon::{App, Ctx, JsonTable, Table};
 //!
-//! fn count(ctx: &mut Ctx, input: &[u8]) -> halfmoon::Result<Vec<u8>> {
-//!     let new = ctx.update("visits", input, |old| {
-//!         let count = old.and_then(|old| old.try_into().ok()).map_or(0, u64::from_le_bytes);
-//!         (count + 1).to_le_bytes().to_vec()
-//!     })?;
-//!     Ok(new)
+//! const VISITS: JsonTable<u64> = JsonTable::new("visits");
+//!
+//! fn count(ctx: &mut Ctx, page: String) -> halfmoon::Result<u64> {
+//!     ctx.change(VISITS, page, |old| old.unwrap_or(0) + 1)
 //! }
 //!
 //! fn main() {
-//!     let app = App::new().table(Table::new("visits").transactional()).function("count", count);
-//!     halfmoon::serve(app)
+//!     let app = App::new().table(Table::from(VISITS).transactional());
+//!     halfmoon::serve(app.function("count", halfmoon::json(count)))
 //! }
 //! ```
 //! `halfmoon deploy ./program` asks the program for its functions and tables, and hands the program to the
@@ -55,6 +53,8 @@ mod ctx;
 mod error;
 #[cfg(feature = "json")]
 mod json;
+#[cfg(feature = "json")]
+mod json_table;
 mod link;
 mod manifest;
 mod ops;
@@ -77,6 +77,8 @@ pub use halfmoon_channel::{AllocError, Draft, EndReason, Level, Refusal};
 pub use json::json;
 #[cfg(all(feature = "json", feature = "async"))]
 pub use json::json_async;
+#[cfg(feature = "json")]
+pub use json_table::JsonTable;
 pub use ops::calls::Pending;
 pub use ops::outside::Uuid;
 #[cfg(feature = "async")]
