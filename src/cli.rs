@@ -6,6 +6,7 @@ mod doctor;
 mod generate;
 mod invocations;
 mod node;
+mod releases;
 mod table;
 mod tokens;
 
@@ -24,6 +25,7 @@ pub(crate) use invocations::{
     InvocationIds, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, VersionName,
 };
 pub(crate) use node::{MemberChange, MetaTarget, Node, NodeForget};
+pub(crate) use releases::{Deploy, New, Rollback, Undeploy};
 pub(crate) use table::{Table, TableSet, TableShow};
 pub(crate) use tokens::{TokenAdd, TokenList, Tokens};
 
@@ -68,8 +70,16 @@ pub(crate) enum Command {
     /// Make certificates for nodes and users.
     #[command(subcommand)]
     Cert(Cert),
+    /// Make a project with a function and a test.
+    New(New),
     /// Deploy the functions of a native binary.
     Deploy(Deploy),
+    /// List the versions that functions have, and those that are kept for a rollback.
+    Versions(Target),
+    /// Go back to an earlier version of a program, and remove the functions that it lacks.
+    Rollback(Rollback),
+    /// Remove functions. Calls that have begun go on, and tables stay.
+    Undeploy(Undeploy),
     /// Call a function and print its result.
     Invoke(Invoke),
     /// List invocations that run, fail or are parked; show, cancel, resume and retry them.
@@ -141,6 +151,7 @@ impl Command {
                 | Self::Config(_)
                 | Self::Doctor(_)
                 | Self::Generate(_)
+                | Self::New(_)
                 | Self::Token(_)
                 | Self::Verify(_)
         )
@@ -334,29 +345,6 @@ pub(crate) struct Target {
     /// Print JSON.
     #[arg(long)]
     pub(crate) json: bool,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Deploy {
-    /// The native executable, linked with the SDK.
-    pub(crate) binary: PathBuf,
-
-    #[command(flatten)]
-    pub(crate) target: Target,
-
-    /// Functions are called as NAMESPACE.function, and tables belong to the namespace.
-    #[arg(long)]
-    pub(crate) namespace: Option<String>,
-
-    /// Protocol of every table that does not choose its own: auto, halfmoon-read, halfmoon-write,
-    /// boki or unlogged.
-    #[arg(long)]
-    pub(crate) protocol: Option<String>,
-
-    /// Deploy tables that are declared transactional as plain ones. This is for boki and unlogged, which have
-    /// no transactions. A function that begins a transaction on such a table is refused.
-    #[arg(long)]
-    pub(crate) without_transactions: bool,
 }
 
 #[derive(Debug, Args)]

@@ -10,6 +10,7 @@ mod found;
 mod generate;
 mod invocations;
 mod invoke;
+mod new;
 mod node;
 mod protect;
 mod restore;
@@ -46,7 +47,11 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Found(options) => found::run(&options),
         Command::Protect(options) => protect::run(&options),
         Command::Cert(options) => cert::run(&options),
+        Command::New(options) => new::run(&options),
         Command::Deploy(options) => deploy::run(&options),
+        Command::Versions(target) => deploy::versions(&target),
+        Command::Rollback(options) => deploy::rollback(&options),
+        Command::Undeploy(options) => deploy::undeploy(&options),
         Command::Invoke(options) => invoke::run(&options),
         Command::Invocations(options) => invocations::run(&options),
         Command::Functions(target) => status::functions(&target),

@@ -28,6 +28,11 @@ use sources::Source;
 /// run.
 const PATHS: [&str; 6] = ["data_dir", "meta", "metrics_dir", "tls_dir", "tokens", "ca"];
 
+/// The settings that are lists. The file may have an array for them.
+const LISTS: [&str; 3] = ["sandbox_read", "sandbox_write", "server"];
+/// The ends of names that are units.
+const UNITS: [(&str, &str); 3] = [("_s", "seconds"), ("_ms", "milliseconds"), ("_mib", "MiB")];
+
 /// The settings in a file, by name.
 type Values = BTreeMap<String, String>;
 
@@ -189,7 +194,8 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
 
 /// Reads the settings from a file's text. Each value is checked in the same way as its flag.
 fn parse_file(text: &str, path: &Path) -> anyhow::Result<Values> {
-    let table: BTreeMap<String, Spanned<Value>> = toml::from_str(text)?;
+    let table: BTreeMap<String, Spanned<Value>> =
+        toml::from_str(text).map_err(|error| explain_syntax(text, &error))?;
     let settings = settings();
     let known: Vec<&str> = settings.get_arguments().map(|arg| arg.get_id().as_str()).collect();
     let mut values = Values::new();
@@ -208,6 +214,15 @@ fn parse_file(text: &str, path: &Path) -> anyhow::Result<Values> {
             Value::Integer(number) => number.to_string(),
             Value::Boolean(value) => value.to_string(),
             Value::Float(number) if number.fract() == 0.0 => format!("{number:.0}"),
+            Value::Array(items) if LISTS.contains(&name.as_str()) => {
+                let items: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
+                let items = items.filter(|items| items.iter().all(|item| !item.contains(',')));
+                items
+                    .with_context(|| {
+                        format!("line {line}: `{key}` has to list texts without commas")
+                    })?
+                    .join(",")
+            }
             other @ (Value::Float(_) | Value::Datetime(_) | Value::Array(_) | Value::Table(_)) => {
                 bail!(
                     "line {line}: `{key}` is {}, and has to be a text or a number",
@@ -226,7 +241,11 @@ fn parse_file(text: &str, path: &Path) -> anyhow::Result<Values> {
             let error = error.to_string();
             let why =
                 error.trim_start_matches("error: ").split("\n\nFor more").next().unwrap_or("");
-            bail!("line {line}: {}", why.split_whitespace().collect::<Vec<_>>().join(" "));
+            let unit = UNITS.iter().find(|(suffix, _)| name.ends_with(suffix));
+            let unit =
+                unit.map(|(_, unit)| format!("; `{name}` is a number of {unit}, without a unit"));
+            let unit = unit.filter(|_| text.parse::<i64>().is_err()).unwrap_or_default();
+            bail!("line {line}: {}{unit}", why.split_whitespace().collect::<Vec<_>>().join(" "));
         }
 
         let text = match text.strip_prefix('@') {
@@ -240,6 +259,32 @@ fn parse_file(text: &str, path: &Path) -> anyhow::Result<Values> {
     }
 
     Ok(values)
+}
+
+/// Names the usual causes of an error in the syntax: a character that looks like a space or a quote, and a
+/// text without quotes.
+fn explain_syntax(text: &str, error: &toml::de::Error) -> anyhow::Error {
+    let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
+    let number = before.matches('\n').count() + 1;
+    let line = text.lines().nth(number - 1).unwrap_or_default();
+
+    let deceives = |letter: &char| {
+        !letter.is_ascii() && letter.is_whitespace() || "“”„‘’\u{200b}".contains(*letter)
+    };
+    if let Some(letter) = line.chars().find(deceives) {
+        let code = u32::from(letter);
+        return anyhow!(
+            "line {number} has the character U+{code:04X}; write a plain space or quote instead"
+        );
+    }
+
+    let (key, value) = line.split_once('=').unwrap_or_default();
+    let value = value.split('#').next().unwrap_or_default().trim();
+    let is_toml = format!("value = {value}").parse::<toml::Table>().is_ok();
+    if !is_toml && !value.is_empty() && !value.contains(['"', '\'', '[', '{']) {
+        return anyhow!("line {number}: put the text in quotes: {} = {value:?}", key.trim());
+    }
+    error.clone().into()
 }
 
 /// Resolves a relative path, beginning at the directory of the file.
@@ -354,7 +399,10 @@ impl Command {
         match self {
             Self::Deploy(deploy) => Some(&mut deploy.target),
             Self::Invoke(invoke) => Some(&mut invoke.target),
+            Self::Rollback(rollback) => Some(&mut rollback.target),
+            Self::Undeploy(undeploy) => Some(&mut undeploy.target),
             Self::Functions(target)
+            | Self::Versions(target)
             | Self::Schedules(target)
             | Self::Status(target)
             | Self::Node(crate::cli::Node::List(target)) => Some(target),
@@ -371,6 +419,7 @@ impl Command {
             | Self::Bench(_)
             | Self::Doctor(_)
             | Self::Generate(_)
+            | Self::New(_)
             | Self::Run(_)
             | Self::Node(_)
             | Self::Cert(_)
@@ -443,6 +492,7 @@ mod tests {
                 .map(|(name, value)| (name.to_owned(), value.to_owned())),
         );
         assert_eq!(parse(text).unwrap(), expected);
+        assert_eq!(parse(r#"server = ["a:1", "b:2"]"#).unwrap()["server"], "a:1,b:2");
 
         // Each has a byte-order mark, as some editors write it.
         let utf8 = [&[0xef, 0xbb, 0xbf], text.as_bytes()].concat();
@@ -471,6 +521,11 @@ mod tests {
             ("port = [1]", &["line 2", "array"]),
             ("Server = \"h:2\"", &["`server` is there twice"]),
             ("port = ", &["line 2"]),
+            ("durability = flush", &["line 2", "durability = \"flush\""]),
+            ("port\u{a0}= 1", &["line 2", "U+00A0"]),
+            ("keep_results_s = \"3d\"", &["line 2", "a number of seconds"]),
+            ("segment_mib = \"64MiB\"", &["line 2", "a number of MiB"]),
+            ("sandbox_read = [1]", &["line 2", "texts"]),
         ] {
             let error = parse(&format!("server = \"h:1\"\n{wrong}\n")).unwrap_err();
             for part in parts {

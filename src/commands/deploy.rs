@@ -1,13 +1,13 @@
-//! `halfmoon deploy`: makes the functions of a binary available.
+//! `halfmoon deploy`: makes the functions of a binary available. Also `versions`, `rollback` and `undeploy`.
 
 use std::process::ExitCode;
 
 use anyhow::Context;
-use halfmoon_api::functions::{DeployQuery, Deployment};
+use halfmoon_api::functions::{DeployQuery, Deployment, KeptVersion, RollbackQuery, Versions};
 use halfmoon_api::{Error, Request};
 
-use crate::cli::Deploy;
-use crate::client::print_answer;
+use crate::cli::{Deploy, Rollback, Target, Undeploy};
+use crate::client::{print_answer, send};
 
 pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
     let binary = std::fs::read(&options.binary).with_context(|| {
@@ -21,9 +21,10 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
         namespace: options.namespace.clone(),
         protocol: options.protocol.as_deref().map(Into::into),
         without_transactions: options.without_transactions,
+        prune: options.prune,
     };
     let request = Request::deploy(binary, &query);
-    match print_answer(&options.target, request, |deployment| describe(options, deployment)) {
+    match print_answer(&options.target, request, describe) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) if matches!(error.downcast_ref(), Some(Error::Answered(_))) => {
             anyhow::bail!("{} is not deployed: {error}", options.binary.display())
@@ -32,12 +33,96 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn describe(options: &Deploy, deployment: &Deployment) -> Vec<String> {
-    let version = &deployment.version;
-    let mut lines = vec![format!("deployed version {}", version.get(..16).unwrap_or(version))];
-    lines.extend(deployment.functions.iter().map(|function| match &options.namespace {
-        Some(namespace) => format!("  {namespace}.{}", function.name),
-        None => format!("  {}", function.name),
-    }));
+pub(crate) fn rollback(options: &Rollback) -> anyhow::Result<ExitCode> {
+    let Rollback { version, target, namespace } = options;
+    let version = match version {
+        Some(version) => version.clone(),
+        None => replaced_last(&send(target, &Request::versions())?, namespace)?,
+    };
+
+    let query = RollbackQuery { namespace: Some(namespace.clone()), version };
+    // A second `rollback` without a version would undo the first one. So the error names the version.
+    print_answer(target, Request::rollback(&query), describe)
+        .with_context(|| format!("rollback to {}", short(&query.version)))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The version that the latest deployment of a namespace has replaced.
+fn replaced_last(list: &Versions, namespace: &str) -> anyhow::Result<String> {
+    let latest = list.versions.iter().find(|kept| kept.namespace == namespace);
+    let latest =
+        latest.with_context(|| format!("nothing is deployed in the namespace {namespace}"))?;
+    latest.replaces.clone().with_context(|| {
+        format!(
+            "the latest deployment, {}, has replaced no version; name one",
+            short(&latest.version)
+        )
+    })
+}
+
+pub(crate) fn undeploy(options: &Undeploy) -> anyhow::Result<ExitCode> {
+    for function in &options.functions {
+        print_answer(&options.target, Request::undeploy(function), |_| {
+            vec![format!("removed {function}")]
+        })
+        .with_context(|| function.clone())?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn versions(target: &Target) -> anyhow::Result<ExitCode> {
+    print_answer(target, Request::versions(), |Versions { versions }| {
+        if versions.is_empty() {
+            return vec![
+                "no functions yet; add some with `halfmoon deploy ./your-binary`".to_owned(),
+            ];
+        }
+
+        let row = |[namespace, version, time, functions]: [&str; 4]| {
+            format!("{namespace:<20} {version:<16}  {time:<20}  {functions}").trim_end().to_owned()
+        };
+        let describe =
+            |KeptVersion { namespace, version, deployed, current_for, .. }: &KeptVersion| {
+                row([
+                    namespace,
+                    short(version),
+                    deployed.as_deref().unwrap_or_default(),
+                    &current_for.join(", "),
+                ])
+            };
+        let heading = row(["NAMESPACE", "VERSION", "DEPLOYED", "CURRENT FOR"]);
+        std::iter::once(heading).chain(versions.iter().map(describe)).collect()
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Describes what has become of each function.
+fn describe(deployment: &Deployment) -> Vec<String> {
+    let Deployment { namespace, version, functions, new, changed, left_behind, removed, .. } =
+        deployment;
+    let line = |name: &String, note: &str| {
+        let name =
+            if namespace == "default" { name.clone() } else { format!("{namespace}.{name}") };
+        format!("  {name:<32} {note}").trim_end().to_owned()
+    };
+    let note = |name| match (new.contains(name), changed.contains(name)) {
+        (true, _) => "new",
+        (false, true) => "changed",
+        (false, false) => "",
+    };
+
+    let mut lines = vec![format!("deployed version {}", short(version))];
+    lines.extend(functions.iter().map(|function| line(&function.name, note(&function.name))));
+    lines.extend(removed.iter().map(|name| line(name, "removed")));
+    lines.extend(
+        left_behind
+            .iter()
+            .map(|name| line(name, "left behind, with its old code; --prune removes it")),
+    );
     lines
+}
+
+/// The first digits of a version.
+fn short(version: &str) -> &str {
+    version.get(..16).unwrap_or(version)
 }

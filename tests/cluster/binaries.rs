@@ -12,11 +12,14 @@ const DELETED: &str = "binaries that no function has any more are deleted";
 const STORAGE_NODES: usize = 3;
 
 fn start(data: &Path) -> Dev {
-    Dev::start_with(data, &["--engines", "1", "--log", "warn,halfmoon_storage=info"])
+    Dev::start_with(
+        data,
+        &["--engines", "1", "--keep-versions", "0", "--log", "warn,halfmoon_storage=info"],
+    )
 }
 
 /// Waits until all storage nodes have deleted binaries this many times.
-fn until_deleted(dev: &Dev, times: usize) {
+pub fn until_deleted(dev: &Dev, times: usize) {
     dev.until_log("deleted binaries", |log| log.matches(DELETED).count() >= times * STORAGE_NODES);
 }
 

@@ -24,6 +24,7 @@ mod members;
 mod metadata;
 mod orders;
 mod refusals;
+mod releases;
 mod repair;
 mod results;
 mod sandbox;

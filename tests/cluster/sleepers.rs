@@ -8,17 +8,17 @@ use crate::tables::{set_protocol, until_protocol_is};
 use crate::waiting::until;
 
 /// Runs a command that must succeed, at the first engine. Returns its output.
-fn run(dev: &Dev, arguments: &[&str]) -> String {
+pub fn run(dev: &Dev, arguments: &[&str]) -> String {
     let output = halfmoon(&[arguments, &["--server", &dev.server()]].concat());
     assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
     text(&output.stdout)
 }
 
-fn json(dev: &Dev, arguments: &[&str]) -> Value {
+pub fn json(dev: &Dev, arguments: &[&str]) -> Value {
     serde_json::from_str(&run(dev, &[arguments, &["--json"]].concat())).unwrap()
 }
 
-async fn until_state(dev: &Dev, id: &str, state: &str) {
+pub async fn until_state(dev: &Dev, id: &str, state: &str) {
     let path = format!("/v1/invocations/{id}");
     until(state, async || {
         let reply = get(dev.engines[1], &path).await;

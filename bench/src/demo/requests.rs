@@ -64,6 +64,7 @@ pub(crate) async fn deploy(
         namespace: Some(protocol.name().to_owned()),
         protocol: Some(protocol.name().into()),
         without_transactions: !protocol.has_transactions(),
+        prune: false,
     };
     gateways.deploy(&query, binary).await
 }

@@ -20,6 +20,21 @@ pub struct DeployQuery {
     /// they have no transactions.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub without_transactions: bool,
+    /// Whether to remove the functions that the binary leaves behind.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub prune: bool,
+}
+
+/// The query of a rollback.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RollbackQuery {
+    /// The namespace. Without one, it is `default`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    /// The version to go back to, or its first digits.
+    pub version: String,
 }
 
 /// A deployment that was made.
@@ -39,6 +54,57 @@ pub struct Deployment {
     pub tables: Vec<DeclaredTable>,
     /// The position of the deployment in the log. A call with this cursor finds the functions at any engine.
     pub cursor: u64,
+    /// The binary's functions that did not exist before.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub new: Vec<String>,
+    /// The binary's functions that had another version before.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changed: Vec<String>,
+    /// The functions of earlier versions of the program that the binary lacks. They can still be called.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left_behind: Vec<String>,
+    /// The functions that the deployment has removed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<String>,
+}
+
+/// A function is removed.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Undeployed {
+    /// A call with this cursor does not find the function at any engine.
+    pub cursor: u64,
+}
+
+/// The versions that the caller may see. The latest deployment comes first.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Versions {
+    /// The versions.
+    pub versions: Vec<KeptVersion>,
+}
+
+/// A binary that the cluster keeps, and its latest deployment into a namespace.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct KeptVersion {
+    /// The namespace.
+    pub namespace: String,
+    /// The BLAKE3 hash of the binary, in hexadecimal digits.
+    pub version: String,
+    /// The length of the binary.
+    pub bytes: u64,
+    /// The time of the deployment, by RFC 3339. Releases before 0.3.0 have not recorded it.
+    pub deployed: Option<String>,
+    /// The position of the deployment in the log.
+    pub cursor: u64,
+    /// The version that the program had before.
+    pub replaces: Option<String>,
+    /// The functions that have this version now, by their names within the namespace.
+    pub current_for: Vec<String>,
 }
 
 /// A function, as its binary declares it.

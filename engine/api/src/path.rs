@@ -18,6 +18,12 @@ pub const CANCEL: &str = "/v1/invocations/{id}/cancel";
 pub const RETRY: &str = "/v1/invocations/{id}/retry";
 /// `POST`: deploys the functions of a binary.
 pub const DEPLOY: &str = "/v1/deploy";
+/// `POST`: deploys an earlier version again.
+pub const ROLLBACK: &str = "/v1/rollback";
+/// `POST`: removes a function.
+pub const UNDEPLOY: &str = "/v1/functions/{name}/undeploy";
+/// `GET`: lists the versions that are kept.
+pub const VERSIONS: &str = "/v1/versions";
 /// `GET`: lists the deployed functions.
 pub const FUNCTIONS: &str = "/v1/functions";
 /// `GET`: lists the schedules.

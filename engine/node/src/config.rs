@@ -19,6 +19,8 @@ use crate::pool::PoolConfig;
 
 /// The default of [`Config::drain`]. Docker kills a container 10 s after it has asked it to stop.
 pub const DRAIN_DEFAULT: Duration = Duration::from_secs(8);
+/// How many earlier versions of each function are kept, unless the settings say otherwise.
+pub const VERSIONS_KEPT_DEFAULT: u8 = 3;
 
 /// The settings of an engine.
 #[derive(Clone)]
@@ -48,6 +50,8 @@ pub struct Config {
     /// How long running invocations get to end when this engine is stopped. Another engine finishes those
     /// that still run after that, if they are in the log.
     pub drain: Duration,
+    /// How many earlier versions of each function a deployment keeps for a rollback.
+    pub versions_kept: usize,
     /// The lane versions that this node speaks.
     pub versions: Versions,
     /// How the engine's main thread does its I/O.
@@ -87,6 +91,7 @@ impl Config {
             worker_memory_mib: 0,
             sandbox: halfmoon_sandbox::Options::default(),
             drain: DRAIN_DEFAULT,
+            versions_kept: VERSIONS_KEPT_DEFAULT.into(),
             versions: Versions::OURS,
             reactor: halfmoon_reactor::Options::default(),
             transport: Choice::default(),

@@ -21,6 +21,7 @@ mod invocations;
 mod invoke;
 mod nodes;
 mod peers;
+mod releases;
 mod routes;
 pub mod secure;
 mod tables;

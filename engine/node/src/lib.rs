@@ -35,7 +35,7 @@ mod successor;
 mod tests;
 mod workers;
 
-pub use config::{Config, DRAIN_DEFAULT};
+pub use config::{Config, DRAIN_DEFAULT, VERSIONS_KEPT_DEFAULT};
 pub use halfmoon_roots::trace::{Kind, Span, Spans, Trace};
 pub use halfmoon_sandbox as sandbox;
 pub use node::{RunError, run};

@@ -245,6 +245,7 @@ impl TestEngine {
     fn deploy(&mut self, manifest: &str, protocol: Option<Protocol>, binary: &[u8]) {
         let (reply, deployed) = oneshot::channel();
         let deploy = DeployBinary {
+            prune: false,
             namespace: DEFAULT_NAMESPACE.to_owned(),
             protocol,
             reach: None,
@@ -298,6 +299,7 @@ impl TestEngine {
                 TICKS.fetch_add(1, Ordering::Relaxed)
             }),
             spans: None,
+            versions_kept: 0,
         });
         let arenas = Arenas::default();
         Self { world, inner, workers, app, control, arenas, directory }

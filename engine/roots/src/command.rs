@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
-use halfmoon_api::functions::{Functions, Schedules};
+use halfmoon_api::functions::{Functions, Schedules, Versions};
 pub use halfmoon_api::invocations::{ListedInvocation as ListedRoot, State};
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 
 use crate::manifest::{Deploy, Manifest, Protocol, Version};
 use crate::names::FunctionName;
+use crate::registry::Changes;
 use crate::switching::SetFailed;
 use crate::trace::Caller;
 use crate::walls::Reach;
@@ -86,6 +87,19 @@ pub struct DeployBinary {
     pub version: Version,
     /// The bytes of the binary.
     pub binary: Arc<[u8]>,
+    /// Whether the functions that the binary leaves behind are removed.
+    pub prune: bool,
+}
+
+/// A request to deploy an earlier version again, and to remove the functions that it leaves behind.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Rollback {
+    /// The namespace that has had the version.
+    pub namespace: String,
+    /// The first hexadecimal digits of the version, in lower case.
+    pub version: String,
+    /// The reach of the client's token; `None` means everything.
+    pub reach: Option<Reach>,
 }
 
 /// Appends of one root's tree, by kind.
@@ -354,7 +368,22 @@ pub struct Listing {
 }
 
 /// The answer to a deployment.
-pub type Deployed = Result<(SeqNum, Deploy), DeployFailed>;
+pub type Deployed = Result<Released, DeployFailed>;
+
+/// A deployment that is in the log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Released {
+    /// The position of its record.
+    pub cursor: SeqNum,
+    /// What the record says.
+    pub deploy: Deploy,
+    /// How it has changed the functions.
+    pub changes: Changes,
+}
+
+/// The answer to [`Command::Undeploy`]: a position at which the function is removed. `None` if there has
+/// never been such a function.
+pub type Undeployed = Result<Option<SeqNum>, DeployFailed>;
 
 /// Why a deployment was not made.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -393,6 +422,12 @@ pub enum Command {
     SetTable(String, LoggingPolicy, oneshot::Sender<Result<(), SetFailed>>),
     /// Make a binary's functions available.
     Deploy(Box<DeployBinary>, oneshot::Sender<Deployed>),
+    /// Deploy an earlier version again.
+    Rollback(Rollback, oneshot::Sender<Deployed>),
+    /// Remove a function.
+    Undeploy(FunctionName, oneshot::Sender<Undeployed>),
+    /// List the versions that are kept.
+    ListVersions(oneshot::Sender<Versions>),
     /// List the functions in their current versions.
     ListFunctions(oneshot::Sender<Functions>),
     /// List the schedules. The error says why that is not possible now.

@@ -74,6 +74,15 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         Command::Deploy(binary, reply) => {
             answer_later(engine, reply, own.deploy(*binary));
         }
+        Command::Rollback(rollback, reply) => {
+            answer_later(engine, reply, own.roll_back(rollback));
+        }
+        Command::Undeploy(function, reply) => {
+            answer_later(engine, reply, own.undeploy(function));
+        }
+        Command::ListVersions(reply) => {
+            reply.send(status::versions(engine)).ok();
+        }
         Command::ListFunctions(reply) => {
             reply.send(status::functions(engine)).ok();
         }

@@ -1,4 +1,4 @@
-//! Deployments: how an engine learns of earlier ones, and how it makes a new one.
+//! Deployments: how an engine learns of them. [`releasing`](crate::releasing) makes new ones.
 //!
 //! A deployment is a record in the log. When that record is trimmed, the state store keeps the deployment. So
 //! an engine that starts reads the state store, too. It takes no request before it knows all deployments.
@@ -6,23 +6,15 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use halfmoon_client::{AppendRequest, Appended, LogError, StateError};
+use halfmoon_client::{LogError, StateError};
 use halfmoon_protocol::ops::{Base, Object, Ops as _, Written};
-use halfmoon_wire::registry::{self, Deployment};
 use halfmoon_wire::transition::Transition;
-use halfmoon_wire::version::WAITING;
-use halfmoon_wire::{Condition, RecordRef, SeqNum, broken, tag};
+use halfmoon_wire::{RecordRef, SeqNum, registry};
 
-use crate::command::{DeployBinary, DeployFailed, Deployed};
 use crate::engine::Engine;
-use crate::manifest::Deploy;
 use crate::ops::{EngineOps, OpsError};
-use crate::{names, switching, tail_lease, walls};
-
-/// How long storing a binary may take, in ns.
-const BINARY_WITHIN_NS: u64 = 60_000_000_000;
-/// The most tries to append a deployment. A try fails if another deployment gets into the log first.
-const DEPLOY_TRIES_MAX: u32 = 16;
+use crate::registry::Applied;
+use crate::walls;
 
 impl Engine {
     /// Applies a deployment record, or a change of a table. Until this engine has read the earlier
@@ -56,7 +48,8 @@ impl Engine {
         }
 
         match self.registry.borrow_mut().apply(seq, payload) {
-            Ok(deploy) => tracing::info!(
+            Ok(Applied::Removed(function)) => tracing::info!(%function, "a function is removed"),
+            Ok(Applied::Deployed(deploy)) => tracing::info!(
                 namespace = deploy.namespace,
                 version = %deploy.version,
                 functions = deploy.manifest.functions.len(),
@@ -134,91 +127,6 @@ impl Engine {
             self.executor.sleep(self.backoff_ns(tries)).await;
         }
     }
-
-    /// Waits a moment for a lane version to become active. Returns whether it is.
-    async fn await_version(&self, version: u16) -> bool {
-        let until_ns = self.executor.now_ns() + walls::AGREE_WITHIN_NS;
-        let mut tries = 0;
-        while !self.log.is_version_active(version) && self.executor.now_ns() < until_ns {
-            self.executor.sleep(self.backoff_ns(tries).min(walls::TRY_EVERY_NS)).await;
-            tries += 1;
-        }
-        self.log.is_version_active(version)
-    }
-
-    /// Makes a binary's functions available: stores the binary, and then appends the deployment to the log.
-    pub(crate) async fn deploy(self: Rc<Self>, binary: DeployBinary) -> Deployed {
-        let unavailable = |why: String| DeployFailed::Unavailable(why);
-        let DeployBinary { namespace, protocol, reach, manifest, version, binary } = binary;
-        if self.early_deployments.borrow().is_some() {
-            tail_lease::renew(&self).await.map_err(|error| unavailable(error.to_string()))?;
-        }
-
-        if manifest.has_waits() && !self.await_version(WAITING).await {
-            return Err(DeployFailed::Refused(format!(
-                "functions wait only once all nodes speak lane version {WAITING}; `halfmoon node list` \
-                 shows which ones do not"
-            )));
-        }
-        if reach.is_some() {
-            let raised = walls::raise_for_deployment(&self).await;
-            raised.map_err(|error| unavailable(error.to_string()))?;
-        }
-
-        // A table may have to be switched before transactions can use it, and the switch may wait for the
-        // safe point to move on. So the tables are made ready before the deployment holds the safe point.
-        for table in manifest.tables.iter().filter(|table| table.transactional) {
-            let table = names::table(&namespace, &table.name);
-            let ready = switching::ready_for_transactions(&self, &table).await;
-            ready.map_err(|error| unavailable(error.to_string()))?;
-        }
-
-        let held = HeldSafePoint::new(Rc::clone(&self));
-        let deadline_ns = self.executor.now_ns() + BINARY_WITHIN_NS;
-        self.state
-            .put_binary(version.0, &binary, held.position, deadline_ns)
-            .await
-            .map_err(|error| unavailable(format!("cannot store the binary: {error}")))?;
-
-        for _ in 0..DEPLOY_TRIES_MAX {
-            // The deployment is checked against the registry as of this position. So the append is
-            // conditional: no other deployment may have come since.
-            let after = self.log.applied();
-            let known = self.registry.borrow().namespace(&namespace);
-            let deploy = Deploy {
-                namespace: namespace.clone(),
-                version,
-                bytes: binary.len() as u64,
-                protocol: protocol.or(known).unwrap_or_default(),
-                reach: reach.clone(),
-                manifest: manifest.clone(),
-            };
-
-            let refused = |error: &dyn std::fmt::Display| DeployFailed::Refused(error.to_string());
-            self.registry.borrow().check(&deploy).map_err(|error| refused(&error))?;
-            let text = deploy.to_bytes().map_err(|error| refused(&error))?;
-            let unused = self.registry.borrow().unused_after(&deploy);
-            let unused = unused.into_iter().map(|version| version.0).collect();
-            let request = AppendRequest {
-                horizon: if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.position },
-                conditions: &[Condition::NothingAfter { tag: tag::registry(), after }],
-                tags: &[tag::registry()],
-                payload: &Deployment { unused, text: &text }.encode(),
-            };
-
-            match self.log.append(&request).await {
-                Ok(Appended::At(seq)) => return Ok((seq, deploy)),
-                // Another deployment came first. This one has to be checked again.
-                Ok(Appended::Conflict { .. }) => {}
-                Ok(other) => return Err(unavailable(format!("the log refused it: {other:?}"))),
-                Err(error @ LogError::Unknown) => {
-                    return Err(DeployFailed::Unsure(error.to_string()));
-                }
-                Err(error) => return Err(unavailable(error.to_string())),
-            }
-        }
-        Err(unavailable("other deployments came first each time".to_owned()))
-    }
 }
 
 /// Keeps the safe point from passing a position, until this guard is dropped.
@@ -231,7 +139,7 @@ impl Engine {
 /// The conversion of a table needs a hold, too, because storage nodes refuse writes of cells from before the
 /// safe point.
 pub(crate) struct HeldSafePoint {
-    position: SeqNum,
+    pub(crate) position: SeqNum,
     engine: Rc<Engine>,
 }
 

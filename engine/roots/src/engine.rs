@@ -56,6 +56,7 @@ pub struct Engine {
     pub(crate) scratch: Scratch,
     pub(crate) clock_ns: Box<dyn Fn() -> u64>,
     pub(crate) spans: Option<Arc<Spans>>,
+    pub(crate) versions_kept: usize,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) random: Arc<RandomSource>,
 
@@ -140,23 +141,26 @@ pub struct Parts {
     pub clock_ns: Box<dyn Fn() -> u64>,
     /// Where spans go, if invocations are traced.
     pub spans: Option<Arc<Spans>>,
+    /// How many earlier versions of each function this engine's deployments keep for a rollback.
+    pub versions_kept: usize,
 }
 
 impl Engine {
     /// Starts an engine. It takes requests once it has seen the end of the log.
     #[must_use]
     pub fn new(parts: Parts) -> Rc<Self> {
-        let Parts { me, executor, log, state, host, scratch, metrics, random, clock_ns, spans } =
-            parts;
         let engine = Rc::new(Self {
-            me,
-            executor,
-            log,
-            state,
-            host,
-            scratch,
-            clock_ns,
-            spans,
+            me: parts.me,
+            executor: parts.executor,
+            log: parts.log,
+            state: parts.state,
+            host: parts.host,
+            scratch: parts.scratch,
+            metrics: parts.metrics,
+            random: parts.random,
+            clock_ns: parts.clock_ns,
+            spans: parts.spans,
+            versions_kept: parts.versions_kept,
             registry: RefCell::default(),
             early_deployments: RefCell::new(Some(BTreeMap::new())),
             safe_point_holds: RefCell::default(),
@@ -166,8 +170,6 @@ impl Engine {
             seats: Seats::new(ROOTS_MAX),
             beds: Seats::new(BEDS),
             rest_table: RestTable::default(),
-            metrics,
-            random,
             last_deployment: Cell::new(SeqNum::ZERO),
             stopping: Cell::new(false),
             heir: Cell::new(None),

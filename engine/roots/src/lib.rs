@@ -45,6 +45,7 @@ pub mod names;
 pub mod operation;
 mod ops;
 pub mod registry;
+mod releasing;
 mod roots;
 mod scans;
 pub mod schedules;

@@ -152,9 +152,22 @@ pub struct Deploy {
     /// What the functions may call in other namespaces; `None` means everything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Reach>,
+    /// When the deployment was made, in seconds since 1970. Older releases do not record that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_s: Option<u64>,
+    /// The functions of the namespace that the deployment removes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removes: Vec<String>,
     /// The manifest of the binary.
     #[serde(flatten)]
     pub manifest: Manifest,
+}
+
+/// The payload of a registry record: a function is removed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Undeploy {
+    /// The function's full name.
+    pub(crate) undeploy: String,
 }
 
 /// The JSON in the record of a deployment.
@@ -230,6 +243,12 @@ impl Manifest {
         let manifest: Self = serde_json::from_slice(bytes)?;
         manifest.check()?;
         Ok(manifest)
+    }
+
+    /// Whether the binary has a function of this name.
+    #[must_use]
+    pub fn declares(&self, function: &str) -> bool {
+        self.functions.iter().any(|spec| spec.name == function)
     }
 
     /// Whether a function waits or has a schedule, or a table is watched.
@@ -372,6 +391,9 @@ mod version {
     use super::Version;
 
     impl Version {
+        /// The version of no binary.
+        pub const NONE: Self = Self([0; 32]);
+
         /// The version of a binary with these bytes.
         #[must_use]
         pub fn of(binary: &[u8]) -> Self {
@@ -487,6 +509,8 @@ mod tests {
             bytes: 6,
             protocol: Protocol::Boki,
             reach: Some(Reach(vec!["travel".into(), "bank.pay".into()])),
+            time_s: Some(1_800_000_000),
+            removes: vec!["d".into()],
             manifest,
         };
 
@@ -510,8 +534,16 @@ mod tests {
         let functions = r#"[{"name":"a","max_attempts":10},{"name":"b","max_attempts":3}]"#;
         let manifest = parse(&format!(r#"{{"functions":{functions}}}"#)).unwrap();
         let (version, protocol) = (Version::of(b"binary"), Protocol::Auto);
-        let deploy =
-            Deploy { namespace: "n".into(), version, bytes: 6, protocol, reach: None, manifest };
+        let deploy = Deploy {
+            namespace: "n".into(),
+            version,
+            bytes: 6,
+            protocol,
+            reach: None,
+            time_s: None,
+            removes: Vec::new(),
+            manifest,
+        };
         let limits = |bytes: &[u8]| {
             let functions = Deploy::parse(bytes).unwrap().manifest.functions;
             functions.iter().map(|function| function.max_attempts).collect::<Vec<_>>()

@@ -4,7 +4,7 @@
 //! answer for the same cursor.
 //!
 //! - G1. The version of a function at a cursor is that of the last deployment, up to the cursor, that
-//!   declares the function.
+//!   declares the function. If a later record, up to the cursor, removes the function, it has none.
 //! - G2. A namespace keeps the protocol of its first deployment, and a table keeps the protocol of its first
 //!   declaration. Otherwise, data that was written under one protocol would not be found under another one.
 //!   All other settings of a table are those of its last declaration up to the cursor. But once a table is
@@ -16,19 +16,22 @@
 //!   any of its attempts. In a namespace that logs nothing, every table exists.
 //! - G4. A record that does not parse, or that breaks G2, is skipped. All engines skip the same ones.
 
+mod releases;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use halfmoon_protocol::{self as protocol, Mode, TableSpec, Transitions};
-use halfmoon_wire::registry::{Deployment, UNUSED_MAX};
+use halfmoon_wire::registry::Deployment;
 use halfmoon_wire::transition::{Phase, Transition};
 use halfmoon_wire::{DecodeError, SeqNum, broken};
 
 use crate::manifest::{
-    Deploy, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Version,
+    Deploy, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Undeploy, Version,
 };
 use crate::names::{self, BadName, FunctionName};
 use crate::schedules::Calendar;
 use crate::walls::Reach;
+pub use releases::{Changes, Release};
 
 /// The most functions of a cluster. A deployment beyond that is refused.
 pub const CLUSTER_FUNCTIONS_MAX: usize = 16 * 1024;
@@ -53,8 +56,12 @@ pub struct Function {
 pub struct Registry {
     /// The versions that each function has had, and the position from which each applies.
     functions: BTreeMap<FunctionName, Vec<(SeqNum, Function)>>,
+    /// The positions at which each function was removed.
+    removals: BTreeMap<FunctionName, Vec<SeqNum>>,
+    /// The latest deployment of each binary into each namespace, unless the binary is unused.
+    releases: BTreeMap<(String, Version), Release>,
     namespaces: BTreeMap<String, Protocol>,
-    /// The positions of all deployments.
+    /// The positions of all deployments and removals.
     deployments: Vec<SeqNum>,
     /// The settings that each table has had, and the position from which they apply. The key is the table's
     /// full name.
@@ -67,6 +74,15 @@ pub struct Registry {
     reaches: BTreeMap<SeqNum, Reach>,
     /// The position from which on reaches count.
     walls_from: Option<SeqNum>,
+}
+
+/// What a record of the registry has done.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Applied {
+    /// A binary is deployed.
+    Deployed(Deploy),
+    /// A function is removed.
+    Removed(FunctionName),
 }
 
 /// Why a deployment cannot be made.
@@ -164,15 +180,27 @@ pub enum DeployError {
 }
 
 impl Registry {
-    /// Applies the deployment record at `seq`. Records come in ascending order.
-    pub fn apply(&mut self, seq: SeqNum, payload: &[u8]) -> Result<Deploy, DeployError> {
+    /// Applies the record at `seq`, which deploys a binary or removes a function. Records come in ascending
+    /// order.
+    pub fn apply(&mut self, seq: SeqNum, payload: &[u8]) -> Result<Applied, DeployError> {
         let Deployment { unused, text } = Deployment::parse(payload)?;
+        if let Ok(Undeploy { undeploy }) = serde_json::from_slice(text) {
+            let name = FunctionName::parse(&undeploy, names::DEFAULT_NAMESPACE)?;
+            self.note_record(seq, unused);
+            self.removals.entry(name.clone()).or_default().push(seq);
+            return Ok(Applied::Removed(name));
+        }
+
         let deploy = Deploy::parse(text)?;
         self.check_rules(&deploy)?;
+        let removed = deploy.removes.iter().map(|name| FunctionName::new(&deploy.namespace, name));
+        for name in removed.collect::<Result<Vec<_>, _>>()? {
+            self.removals.entry(name).or_default().push(seq);
+        }
 
-        self.unused.extend(unused.into_iter().map(Version));
+        self.note_release(seq, &deploy);
+        self.note_record(seq, unused);
         self.unused.remove(&deploy.version);
-        self.deployments.push(seq);
         self.namespaces.entry(deploy.namespace.clone()).or_insert(deploy.protocol);
         self.reaches.extend(deploy.reach.clone().map(|reach| (seq, reach)));
         for table in &deploy.manifest.tables {
@@ -194,7 +222,14 @@ impl Registry {
             self.functions.entry(name).or_default().push((seq, function));
         }
 
-        Ok(deploy)
+        Ok(Applied::Deployed(deploy))
+    }
+
+    /// Notes the position of a record, and the binaries that it names as unused.
+    fn note_record(&mut self, seq: SeqNum, unused: Vec<[u8; 32]>) {
+        self.deployments.push(seq);
+        self.releases.retain(|(_, version), _| !unused.contains(&version.0));
+        self.unused.extend(unused.into_iter().map(Version));
     }
 
     /// Checks whether a deployment may be made. It has to keep to G2 and to the limits, and its functions
@@ -285,35 +320,21 @@ impl Registry {
         Ok(())
     }
 
-    /// The binaries that no function has any more after this deployment. Those that earlier deployments have
-    /// named already are left out.
-    #[must_use]
-    pub fn unused_after(&self, deploy: &Deploy) -> Vec<Version> {
-        let specs = &deploy.manifest.functions;
-        let replaced: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
-
-        let mut all = BTreeSet::new();
-        let mut used = BTreeSet::from([deploy.version]);
-        for (name, versions) in &self.functions {
-            all.extend(versions.iter().map(|(_, function)| function.version));
-
-            let is_replaced =
-                name.namespace() == deploy.namespace && replaced.contains(name.name());
-            if !is_replaced && let Some((_, current)) = versions.last() {
-                used.insert(current.version);
-            }
-        }
-
-        let is_newly_unused =
-            |version: &Version| !used.contains(version) && !self.unused.contains(version);
-        all.into_iter().filter(is_newly_unused).take(UNUSED_MAX).collect()
-    }
-
     /// The function as of `cursor` (G1).
     #[must_use]
     pub fn function(&self, name: &FunctionName, cursor: SeqNum) -> Option<&Function> {
         let versions = self.functions.get(name)?;
-        as_of(versions, cursor)
+        let (since, function) =
+            versions[..versions.partition_point(|(seq, _)| *seq <= cursor)].last()?;
+        let removals = self.removals.get(name).map(Vec::as_slice).unwrap_or_default();
+        let is_removed = removals.iter().any(|removal| since < removal && *removal <= cursor);
+        (!is_removed).then_some(function)
+    }
+
+    /// The function in the last version that it has had, even if it is removed.
+    #[must_use]
+    pub fn last_version(&self, name: &FunctionName) -> Option<&Function> {
+        self.functions.get(name)?.last().map(|(_, function)| function)
     }
 
     /// The function in this version, no matter when the version was deployed.
@@ -438,10 +459,11 @@ impl Registry {
     /// Functions with names like `wanted`, to suggest after a typing error.
     #[must_use]
     pub fn similar_names(&self, wanted: &FunctionName) -> Vec<String> {
-        let known: Vec<String> = self.functions.keys().map(ToString::to_string).collect();
+        let known: Vec<String> =
+            self.functions().map(|function| function.name.to_string()).collect();
         let mut similar = names::similar(&wanted.to_string(), known.iter().map(String::as_str));
         // The name may be right, and only the namespace wrong.
-        for name in self.functions.keys() {
+        for Function { name, .. } in self.functions() {
             if name.name() == wanted.name() && similar.len() < names::SUGGESTIONS_MAX {
                 let name = name.to_string();
                 if !similar.contains(&name) {
@@ -454,7 +476,12 @@ impl Registry {
 
     /// Every function in its current version, by name.
     pub fn functions(&self) -> impl Iterator<Item = &Function> {
-        self.functions.values().filter_map(|versions| versions.last()).map(|(_, function)| function)
+        self.names().filter_map(|name| self.function(name, SeqNum::MAX))
+    }
+
+    /// The names of all functions, with those that are removed.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &FunctionName> {
+        self.functions.keys()
     }
 
     /// The functions that have a schedule, or had one in an earlier version.
@@ -549,6 +576,8 @@ mod tests {
             bytes: binary.len() as u64,
             protocol,
             reach: None,
+            time_s: None,
+            removes: Vec::new(),
             manifest: Manifest::parse(manifest.as_bytes()).unwrap(),
         };
         deploy.to_bytes().unwrap()
@@ -590,7 +619,7 @@ mod tests {
         // Makes a deployment, and returns the binaries that are unused from then on.
         let mut unused = |seq, namespace: &str, binary: &str, manifest: &str| {
             let text = deploy(namespace, binary, Protocol::Auto, manifest);
-            let unused = registry.unused_after(&Deploy::parse(&text).unwrap());
+            let unused = registry.unused_after(&Deploy::parse(&text).unwrap(), 0);
             let hashes = unused.iter().map(|version| version.0).collect();
             let payload = Deployment { unused: hashes, text: &text }.encode();
             registry.apply(SeqNum(seq), &payload).unwrap();

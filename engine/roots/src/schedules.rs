@@ -71,11 +71,11 @@ async fn follow(engine: &Rc<Engine>, name: &FunctionName) -> Result<u64, Halt> {
     let look = Look::new(engine);
     let found = read_plan(&look, name).await?;
     let function = engine.registry.borrow().function(name, look.at()).cloned();
-    let (Some(function), Some(now_ns)) = (function, engine.time_to_wake_ns()) else {
-        return Ok(TRY_EVERY_NS);
-    };
+    let Some(now_ns) = engine.time_to_wake_ns() else { return Ok(TRY_EVERY_NS) };
 
-    let (plan, run) = match plan::decide(function.spec.schedule.as_ref(), found, now_ns) {
+    // A function that is removed has no schedule.
+    let wanted = function.as_ref().and_then(|function| function.spec.schedule.as_ref());
+    let (plan, run) = match plan::decide(wanted, found, now_ns) {
         Ok(Step::Wait(u64::MAX)) => return Ok(u64::MAX),
         Ok(Step::Wait(at_ns)) => return Ok((at_ns - now_ns).min(READ_EVERY_NS)),
         Ok(Step::Replace(plan)) => (plan, None),
@@ -83,7 +83,7 @@ async fn follow(engine: &Rc<Engine>, name: &FunctionName) -> Result<u64, Halt> {
             if is_unfinished(engine, then.last).await? {
                 return Ok(TRY_EVERY_NS);
             }
-            let run = run_at(engine, &function, due);
+            let run = run_at(engine, function.as_ref().expect("it has a schedule"), due);
             (Some(Plan { last: Some(run.init.root), ..then }), Some(run))
         }
         Err(why) => {

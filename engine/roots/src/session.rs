@@ -397,6 +397,7 @@ impl Session {
             }
             Finished::Crashed(text) => {
                 self.worker.mark_panicked();
+                let text = text.strip_prefix("panic: ").unwrap_or(&text);
                 return Err(AttemptLost::Failed(format!("the function panicked: {text}")));
             }
         };

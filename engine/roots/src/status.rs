@@ -1,22 +1,28 @@
 //! Documents about an engine, for `halfmoon status` and other commands.
 
-use halfmoon_api::functions::{DeclaredFunction, DeclaredTable, Deployment, Function, Functions};
+use halfmoon_api::functions::{
+    DeclaredFunction, DeclaredTable, Deployment, Function, Functions, KeptVersion, Versions,
+};
 use halfmoon_api::status::{Holder, Log, Root, Sequencer, SequencerRole, Status};
 use halfmoon_api::tables::{self, Tables};
 use halfmoon_channel::RunsAs;
 use halfmoon_client::SequencerLane;
 use halfmoon_wire::SeqNum;
 
+use crate::command::Released;
 use crate::engine::Engine;
 use crate::manifest::{Deploy, Order, Prefer};
+use crate::names::FunctionName;
+use crate::registry::Release;
 use crate::{sleepers, switching};
 
 /// The most roots in the document about an engine.
 const LISTED_MAX: usize = 100;
 
-/// Describes a deployment that the log has at the position `cursor`.
+/// Describes a deployment that is in the log.
 #[must_use]
-pub fn describe_deployment(deploy: Deploy, cursor: SeqNum) -> Deployment {
+pub fn describe_deployment(released: Released) -> Deployment {
+    let Released { cursor, deploy, changes } = released;
     let functions = deploy.manifest.functions.into_iter().map(|function| DeclaredFunction {
         name: function.name,
         read_only: function.read_only,
@@ -47,7 +53,48 @@ pub fn describe_deployment(deploy: Deploy, cursor: SeqNum) -> Deployment {
         functions: functions.collect(),
         tables: tables.collect(),
         cursor: cursor.0,
+        new: changes.new,
+        changed: changes.changed,
+        left_behind: changes
+            .left_behind
+            .into_iter()
+            .filter(|name| !deploy.removes.contains(name))
+            .collect(),
+        removed: deploy.removes,
     }
+}
+
+/// The versions whose binaries are kept. The latest deployment comes first.
+pub(crate) fn versions(engine: &Engine) -> Versions {
+    let registry = engine.registry.borrow();
+    let describe = |Release { seq, deploy, replaces }: &Release| {
+        let Deploy { namespace, version, bytes, time_s, manifest, .. } = deploy;
+        let has_version = |name: &String| {
+            let name = FunctionName::new(namespace, name).ok();
+            name.and_then(|name| registry.function(&name, SeqNum::MAX))
+                .is_some_and(|now| now.version == *version)
+        };
+        let time =
+            time_s.and_then(|time_s| jiff::Timestamp::from_second(time_s.try_into().ok()?).ok());
+        KeptVersion {
+            namespace: namespace.clone(),
+            version: version.to_string(),
+            bytes: *bytes,
+            deployed: time.map(|time| time.to_string()),
+            cursor: seq.0,
+            replaces: replaces.map(|version| version.to_string()),
+            current_for: manifest
+                .functions
+                .iter()
+                .map(|spec| spec.name.clone())
+                .filter(has_version)
+                .collect(),
+        }
+    };
+
+    let mut versions: Vec<KeptVersion> = registry.releases().map(describe).collect();
+    versions.sort_by_key(|version| std::cmp::Reverse(version.cursor));
+    Versions { versions }
 }
 
 /// The functions in their current versions.

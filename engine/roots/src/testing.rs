@@ -55,6 +55,7 @@ impl TestEngine {
             random: Arc::new(RandomSource::seeded([7; 32])),
             clock_ns: Box::new(|| 0),
             spans: None,
+            versions_kept: 1,
         });
 
         let mut engine = Self { world, inner, last_request: Cell::new(0) };
@@ -116,7 +117,15 @@ pub(crate) fn deployment(manifest: &[u8], binary: &[u8]) -> Box<DeployBinary> {
     let manifest = Manifest::parse(manifest).expect("the manifest is correct");
     let (version, binary) = (Version::of(binary), Arc::from(binary));
     let namespace = DEFAULT_NAMESPACE.to_owned();
-    Box::new(DeployBinary { namespace, protocol: None, reach: None, manifest, version, binary })
+    Box::new(DeployBinary {
+        namespace,
+        protocol: None,
+        reach: None,
+        manifest,
+        version,
+        binary,
+        prune: false,
+    })
 }
 
 /// The name of a function in the default namespace.

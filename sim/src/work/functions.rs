@@ -556,6 +556,7 @@ impl Work for FunctionWork {
             random: Arc::new(RandomSource::seeded(seed)),
             clock_ns: Box::new(move || shared.now()),
             spans: None,
+            versions_kept: 0,
         });
 
         self.engines.borrow_mut().insert(process.number, Rc::downgrade(&engine));

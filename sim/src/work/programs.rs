@@ -186,6 +186,7 @@ fn application(namespace: &str, protocol: Protocol, manifest: &str, salt: &str) 
         manifest: Manifest::parse(manifest.as_bytes()).expect("the manifest keeps the rules"),
         version: Version::of(binary.as_bytes()),
         binary: binary.into_bytes().into(),
+        prune: false,
     }
 }
 

@@ -96,6 +96,11 @@ pub struct NodeSettings {
         value_parser = clap::value_parser!(u32).range(DRAIN_S))]
     pub drain_s: u32,
 
+    /// How many earlier versions of each function are kept for a rollback.
+    #[arg(long, default_value_t = halfmoon_engine::VERSIONS_KEPT_DEFAULT, env = "HALFMOON_KEEP_VERSIONS",
+        value_name = "COUNT")]
+    pub keep_versions: u8,
+
     /// Memory limit of a function's worker with its processes, in MiB. A worker that needs more is killed,
     /// and its invocation is attempted again. 0: no limit [usually an eighth of the machine's memory].
     #[arg(long, default_value_t = default_worker_memory_mib(), env = "HALFMOON_WORKER_MEMORY_MIB",
@@ -172,6 +177,7 @@ impl NodeSettings {
             keep_results_s,
             collect,
             drain_s,
+            keep_versions,
             worker_memory_mib,
             sandbox,
             sandbox_read,
@@ -193,6 +199,7 @@ impl NodeSettings {
             ("keep_results_s", json!(keep_results_s)),
             ("collect", json!(collect)),
             ("drain_s", json!(drain_s)),
+            ("keep_versions", json!(keep_versions)),
             ("worker_memory_mib", json!(worker_memory_mib)),
             ("sandbox", json!(sandbox.name())),
             ("sandbox_read", json!(sandbox_read.to_string())),
@@ -256,6 +263,7 @@ impl NodeSettings {
         config.reactor.polling = self.polling.polling();
         config.sandbox = self.sandbox_options(&config.data_dir);
         config.drain = self.drain();
+        config.versions_kept = self.keep_versions.into();
         config.worker_memory_mib = self.worker_memory_mib;
     }
 
@@ -419,7 +427,7 @@ mod tests {
                     --log-table-mib 3 --keep-results-s 4 --collect false --drain-s 5 \
                     --worker-memory-mib 6 --sandbox off --sandbox-read /a,/b --sandbox-write /c \
                     --metrics-dir /m --tokens /t --lane-version 3 --rdma-service-level 7 \
-                    --rdma-traffic-class 8";
+                    --rdma-traffic-class 8 --keep-versions 9";
         let settings = Node::parse_from(command.split_whitespace()).settings;
         let flags = command.matches("--").count();
         assert_eq!(settings.named().len(), flags, "a setting is missing in this test");

@@ -57,6 +57,11 @@ impl Token {
                 .map_err(|source| SetupError::TokenFile { file: file.clone(), source })?,
         };
         let token = token.trim_start_matches('\u{feff}').lines().next().unwrap_or_default().trim();
+        if let (Self::File(file), "") = (self, token) {
+            let source = std::io::Error::other("the file is empty, or its first line is");
+            return Err(SetupError::TokenFile { file: file.clone(), source });
+        }
+
         let mut value =
             HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| SetupError::Token)?;
         value.set_sensitive(true);

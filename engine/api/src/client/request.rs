@@ -9,7 +9,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Error, NotSent};
-use crate::functions::{DeployQuery, Deployment, Functions, Schedules};
+use crate::functions::{
+    DeployQuery, Deployment, Functions, RollbackQuery, Schedules, Undeployed, Versions,
+};
 use crate::http::{self, Call, Reply};
 use crate::invocations::{CancelQuery, Invocation, Invocations, ListQuery, ResumeQuery};
 use crate::nodes::Nodes;
@@ -98,7 +100,7 @@ impl<T> Request<T> {
             |list| self.path.strip_prefix(list).is_some_and(|rest| rest.starts_with('/'));
         let resolves = is_below(path::TABLES) && self.path.contains("/resolve?");
         resolves
-            || is_below(path::FUNCTIONS)
+            || is_below(path::FUNCTIONS) && !self.path.ends_with("/undeploy")
             || self.method == Method::GET && is_below(path::INVOCATIONS)
     }
 }
@@ -189,6 +191,25 @@ impl Request<Deployment> {
         let request = Self::new(Method::POST, with_query(path::DEPLOY, query), json);
         Self { body: binary.into(), timeout: DEPLOY_WITHIN, ..request }
             .header("content-type", "application/octet-stream")
+    }
+
+    /// Deploys an earlier version again, and removes the functions that it leaves behind.
+    pub fn rollback(query: &RollbackQuery) -> Self {
+        Self::new(Method::POST, with_query(path::ROLLBACK, query), json).timeout(DEPLOY_WITHIN)
+    }
+}
+
+impl Request<Undeployed> {
+    /// Removes a function, NAME or NAMESPACE.NAME. Its calls that have begun go on.
+    pub fn undeploy(function: &str) -> Self {
+        Self::new(Method::POST, path::fill(path::UNDEPLOY, function), json).timeout(DEPLOY_WITHIN)
+    }
+}
+
+impl Request<Versions> {
+    /// Lists the versions that are kept.
+    pub fn versions() -> Self {
+        Self::new(Method::GET, path::VERSIONS.to_owned(), json)
     }
 }
 

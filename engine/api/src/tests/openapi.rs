@@ -13,7 +13,9 @@ use crate::ErrorCode::{
     ResolvedOtherwise, TableRefused, TooLarge, Unauthorized, Unavailable, Unknown, UnknownFunction,
     UnknownInvocation, UnknownTable, UnsupportedEncoding,
 };
-use crate::functions::{DeployQuery, Deployment, Functions, Schedules};
+use crate::functions::{
+    DeployQuery, Deployment, Functions, RollbackQuery, Schedules, Undeployed, Versions,
+};
 use crate::invocations::{CancelQuery, FlatInvocation, Invocations, ListQuery, ResumeQuery};
 use crate::nodes::Nodes;
 use crate::status::{Health, Status};
@@ -346,7 +348,23 @@ fn add_deployments(document: &mut Document) {
         .query::<DeployQuery>()
         .body("The binary, 256 MiB at most.", true, &["application/octet-stream"])
         .answer::<Deployment>(200, "The deployment is durable.")
-        .errors(&[DeployRefused])
+        .errors(&[DeployRefused, Unknown])
+        .add();
+    document
+        .request(("post", path::ROLLBACK), "rollback", "deploy", "Deploy an earlier version again")
+        .query::<RollbackQuery>()
+        .answer::<Deployment>(200, "The deployment is durable.")
+        .errors(&[DeployRefused, Unknown])
+        .add();
+    document
+        .request(("post", path::UNDEPLOY), "undeploy", "deploy", "Remove a function")
+        .in_path("name", "The function: NAME or NAMESPACE.NAME.", &name_pattern("\\."))
+        .answer::<Undeployed>(200, "The function is removed, by this request or by an earlier one.")
+        .errors(&[UnknownFunction, DeployRefused, Unknown])
+        .add();
+    document
+        .request(("get", path::VERSIONS), "versions", "deploy", "List the versions that are kept")
+        .answer::<Versions>(200, "The versions.")
         .add();
     document
         .request(("get", path::FUNCTIONS), "functions", "deploy", "List the deployed functions")

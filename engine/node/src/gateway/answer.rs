@@ -197,8 +197,9 @@ pub(super) fn cancelled() -> Problem {
 }
 
 pub(super) fn parked(id: InstanceId, error: &str) -> Problem {
-    Problem::new(ErrorCode::Parked, error)
-        .hint(format!("mend the cause, then POST /v1/invocations/{id}/resume"))
+    Problem::new(ErrorCode::Parked, error).hint(format!(
+        "mend the cause, then `halfmoon invocations resume {id}`, or POST /v1/invocations/ID/resume"
+    ))
 }
 
 fn unsure(id: InstanceId, why: String) -> Problem {
@@ -207,7 +208,7 @@ fn unsure(id: InstanceId, why: String) -> Problem {
     ))
 }
 
-fn unknown_function(similar: &[String]) -> Problem {
+pub(super) fn unknown_function(similar: &[String]) -> Problem {
     let problem = Problem::new(ErrorCode::UnknownFunction, "there is no such function");
     match similar {
         [] => problem.hint("GET /v1/functions lists them; `halfmoon deploy` adds some"),

@@ -17,7 +17,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use halfmoon_api::ErrorCode;
 use halfmoon_api::functions::DeployQuery;
-use halfmoon_roots::command::{Command, DeployBinary, DeployFailed};
+use halfmoon_roots::command::{Command, DeployBinary, DeployFailed, Released};
 use halfmoon_roots::describe_deployment;
 use halfmoon_roots::manifest::{Manifest, ManifestError, Protocol, Version};
 use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
@@ -28,7 +28,7 @@ pub(super) const BINARY_MAX_BYTES: usize = 256 * 1024 * 1024;
 const HINT: &str = "a function binary is an executable whose main ends with halfmoon::serve(app), \
     or in C with hm_serve(app)";
 /// How long the whole deployment may take.
-const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
+pub(super) const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
 
 /// Gets the manifests of binaries.
 pub trait ManifestReader: Send + Sync {
@@ -71,7 +71,9 @@ pub(super) async fn deploy(
 ) -> Response {
     let Ok(Query(query)) = query else {
         return Problem::bad_request("the query does not parse")
-            .hint("POST /v1/deploy?namespace=NAME&protocol=NAME&without_transactions=true")
+            .hint(
+                "POST /v1/deploy?namespace=NAME&protocol=NAME&without_transactions=true&prune=true",
+            )
             .into_response();
     };
     let namespace = query.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
@@ -111,19 +113,28 @@ async fn try_deploy(
         manifest.tables.iter_mut().for_each(|table| table.transactional = false);
     }
 
-    let deploy =
-        DeployBinary { namespace, protocol, reach: caller.reach(), manifest, version, binary };
+    let (reach, prune) = (caller.reach(), query.prune);
+    let deploy = DeployBinary { namespace, protocol, reach, manifest, version, binary, prune };
     let command = |reply| Command::Deploy(Box::new(deploy), reply);
-    match ask_until(context, deadline, command).await.map_err(Unanswered::of_change)? {
-        Ok((cursor, deploy)) => {
-            let mut response =
-                answer::document(StatusCode::OK, &describe_deployment(deploy, cursor));
-            response.headers_mut().insert(answer::CURSOR, cursor.0.into());
-            Ok(response)
+    let released = ask_until(context, deadline, command).await.map_err(Unanswered::of_change)??;
+    Ok(answer_with(released))
+}
+
+/// The answer to a deployment or a rollback that is made.
+pub(super) fn answer_with(released: Released) -> Response {
+    let cursor = released.cursor;
+    let mut response = answer::document(StatusCode::OK, &describe_deployment(released));
+    response.headers_mut().insert(answer::CURSOR, cursor.0.into());
+    response
+}
+
+impl From<DeployFailed> for Problem {
+    fn from(failed: DeployFailed) -> Self {
+        match failed {
+            DeployFailed::Refused(why) => Self::new(ErrorCode::DeployRefused, why),
+            DeployFailed::Unavailable(why) => Self::unavailable(why),
+            DeployFailed::Unsure(why) => Self::unsure_of_change(why),
         }
-        Err(DeployFailed::Refused(why)) => Err(Problem::new(ErrorCode::DeployRefused, why)),
-        Err(DeployFailed::Unavailable(why)) => Err(Problem::unavailable(why)),
-        Err(DeployFailed::Unsure(why)) => Err(Problem::unsure_of_change(why)),
     }
 }
 

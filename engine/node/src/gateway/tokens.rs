@@ -275,7 +275,7 @@ struct Content {
 impl Content {
     fn read(file: &Path) -> Result<Self, TokensError> {
         let bytes = fs::read(file).map_err(io_error(file, "read"))?;
-        let text = String::from_utf8_lossy(&bytes).into_owned();
+        let text = with_plain_line_ends(&String::from_utf8_lossy(&bytes));
         Ok(Self { grants: parse(file, &text)?.into_iter().map(Arc::new).collect(), text })
     }
 
@@ -383,6 +383,11 @@ pub fn remove(file: &Path, name: &str) -> Result<(), TokensError> {
     })
 }
 
+/// Gives each line the end `\n`. Editors also write `\r\n`, or `\r` alone.
+fn with_plain_line_ends(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n")
+}
+
 fn parse(file: &Path, text: &str) -> Result<Vec<Grant>, TokensError> {
     let mut grants: Vec<Grant> = Vec::new();
     // Some editors put a byte order mark in front of the text.
@@ -444,7 +449,7 @@ fn replace(
     edit: impl FnOnce(&str) -> Result<String, TokensError>,
 ) -> Result<(), TokensError> {
     let (text, metadata) = match fs::read_to_string(file) {
-        Ok(text) => (text, fs::metadata(file).ok()),
+        Ok(text) => (with_plain_line_ends(&text), fs::metadata(file).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => (String::new(), None),
         Err(error) => return Err(io_error(file, "read")(error)),
     };
@@ -505,6 +510,9 @@ mod tests {
         assert!(add(&file, &ci).unwrap_err().to_string().contains("already"));
         let text = fs::read_to_string(&file).unwrap();
         assert!(!text.contains(PREFIX), "the file must not contain a token: {text}");
+
+        fs::write(&file, text.replace('\n', "\r")).unwrap();
+        assert_eq!(read(&file).unwrap().len(), 2, "lines may end with a carriage return");
 
         remove(&file, "ci").unwrap();
         assert_eq!(tokens.find(ci_token.as_bytes()), None);

@@ -59,16 +59,15 @@ pub(super) fn make_sandbox(config: &Config) -> Result<Sandbox, RunError> {
 impl Node {
     pub(super) fn start(config: Config, sandbox: Arc<Sandbox>) -> Result<Self, RunError> {
         let reactor = Reactor::shared(config.reactor)?;
-        let waker = reactor.borrow().waker();
-        let cluster = cluster::read(&*config.meta)?;
+        let (waker, cluster) = (reactor.borrow().waker(), cluster::read(&*config.meta)?);
         let incarnation = nodes::next_incarnation(&*config.meta, config.node)?;
         let binaries = Binaries::open(&config.data_dir)?;
         let metrics = Arc::new(Metrics::of(config.traffic.clone(), config.more_metrics.clone()));
         let random = Arc::new(seeded_random_source().map_err(system("read random numbers"))?);
 
         let mut driver = make_lanes(&config, &reactor, cluster.id(), incarnation)?;
-        let scratch_memory = Scratch::memory();
-        let scratch_region = driver.expose(scratch_memory.clone())?;
+        let memory = Scratch::memory();
+        let scratch = Scratch::new(memory.clone(), driver.expose(memory)?);
 
         let doorbell = Doorbell::new().map_err(system("make the workers' doorbell"))?;
         let spawner = start_spawner(&config, &sandbox, &binaries, random.draw(), waker.clone())?;
@@ -86,11 +85,12 @@ impl Node {
             log: driver.log(),
             state: driver.state(),
             host: Rc::clone(&workers) as Rc<dyn Host>,
-            scratch: Scratch::new(scratch_memory, scratch_region),
+            scratch,
             metrics: Arc::clone(&metrics),
             random: Arc::clone(&random),
             clock_ns: Box::new(unix_time_ns),
             spans: config.spans.clone(),
+            versions_kept: config.versions_kept,
         });
         let began = Instant::now();
         engine.executor().limit_runs(nanos(WORK_MAX), move || nanos(began.elapsed()));

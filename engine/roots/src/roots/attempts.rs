@@ -14,7 +14,7 @@ use halfmoon_protocol::finish::{Ending, Finish};
 use halfmoon_protocol::payload::{Init, Launch};
 use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
 use halfmoon_protocol::{Attempt, Fault, Mode, Stop};
-use halfmoon_wire::{SeqNum, broken, tag, wait};
+use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
 
 use super::ended::EndedRoot;
 use super::life::Setback;
@@ -85,7 +85,7 @@ pub(super) async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<(), Invo
     let span = trace::Open::request(engine, invoke.caller, root.id, &invoke.function);
     catch_up_for_request(engine, &invoke).await?;
     root.horizon.set(engine.log.applied());
-    let function = find_function(engine, root, &invoke.function).await?;
+    let function = find_function(engine, root, &invoke).await?;
 
     let mode = engine.registry.borrow().mode(function.name.namespace());
     if invoke.start_at_ns.is_some() && (mode != Mode::Halfmoon || !sleepers::can_be_listed(engine))
@@ -132,8 +132,9 @@ async fn catch_up_for_request(engine: &Rc<Engine>, invoke: &Invoke) -> Result<()
 async fn find_function(
     engine: &Rc<Engine>,
     root: &Root,
-    name: &FunctionName,
+    invoke: &Invoke,
 ) -> Result<Function, Invoked> {
+    let name = &invoke.function;
     let find = || engine.registry.borrow().function(name, root.horizon.get()).cloned();
     if let Some(function) = find() {
         return Ok(function);
@@ -141,7 +142,29 @@ async fn find_function(
 
     tail_lease::renew(engine).await.map_err(unavailable)?;
     root.horizon.set(engine.log.applied());
-    find().ok_or_else(|| Invoked::Unknown(engine.registry.borrow().similar_names(name)))
+    if let Some(function) = find() {
+        return Ok(function);
+    }
+
+    // A request that is repeated after its function was removed gets the answer of its call. The log has that
+    // call's version, so the request needs none.
+    let removed = engine.registry.borrow().last_version(name).filter(|_| invoke.keyed).cloned();
+    if let Some(removed) = removed
+        && Box::pin(is_in_cluster(engine, root.id))
+            .await
+            .map_err(|stop| Invoked::Unavailable(stop.to_string()))?
+    {
+        return Ok(Function { version: Version::NONE, ..removed });
+    }
+    Err(Invoked::Unknown(engine.registry.borrow().similar_names(name)))
+}
+
+/// Whether the log has a root, or the state store has its image or its result.
+async fn is_in_cluster(engine: &Rc<Engine>, id: InstanceId) -> Result<bool, Halt> {
+    let look = Look::new(engine);
+    Ok(engine.log.tag_len(tag::step(id)) > 0
+        || look.find(id).await?.is_some()
+        || root::find_end(&look.ops, id).await?.is_some())
 }
 
 fn unavailable(error: LogError) -> Invoked {
@@ -308,6 +331,11 @@ async fn run(
         note_init(engine, root);
     }
 
+    // The function is removed. The append of the Init finds the earlier call with this key.
+    if attempt.identity().version == Version::NONE.0 {
+        Box::pin(attempt.ensure_init()).await.map_err(AttemptLost::Stop)?;
+    }
+
     let function = choose_function(engine, root, &mut attempt).await?;
     if root.wants_acceptance() {
         // The caller gets the id, and may ask for the result much later.
@@ -416,10 +444,9 @@ async fn choose_function(
 
     let registry = engine.registry.borrow();
     let declared = registry.function(&name, root.declared_at.get());
-    let function = match chosen_at {
-        Some(_) => declared,
-        None => registry.function_in(&name, Version(identity.version)).or(declared),
-    };
+    let own = registry.function_in(&name, Version(identity.version));
+    // A root that is resumed after its function was removed has only its own version.
+    let function = if chosen_at.is_some() { declared.or(own) } else { own.or(declared) };
     function.cloned().ok_or_else(gone)
 }
 

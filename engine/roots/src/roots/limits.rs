@@ -1,7 +1,5 @@
 //! Decides when a root whose attempts fail is tried again, and when it has failed too often.
 
-use halfmoon_wire::SeqNum;
-
 use crate::engine::Engine;
 use crate::manifest::{FunctionSpec, RETRY_FOR_DEFAULT_MS};
 use crate::names::FunctionName;
@@ -61,7 +59,7 @@ impl Limits {
     /// The limits that a function declares now.
     pub(crate) fn declared(engine: &Engine, function: &FunctionName) -> Self {
         let registry = engine.registry.borrow();
-        Self::of(registry.function(function, SeqNum::MAX).map(|function| &function.spec))
+        Self::of(registry.last_version(function).map(|function| &function.spec))
     }
 
     /// When the time limit is reached if the first failure was at `first_ns`; `None` if there is no such

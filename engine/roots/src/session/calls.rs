@@ -315,7 +315,7 @@ impl Session {
     }
 
     fn refuse_unknown(&self, id: u64, function: &str) -> Result<(), WorkerLost> {
-        let text = format!("no function {function:?} was deployed when this root started");
+        let text = format!("no function {function:?} was deployed when this call began");
         self.refuse(id, Refusal::UnknownFunction, cut_text(&text))
     }
 }

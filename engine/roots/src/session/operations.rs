@@ -213,7 +213,7 @@ impl Session {
     /// not be found.
     pub(super) fn refuse_undeclared(&self, id: u64, table: &str) -> Result<(), WorkerLost> {
         let text = format!(
-            "table {table:?} was not declared when this root started; declare it in the \
+            "table {table:?} was not declared when this call began; declare it in the \
              application (App::table, hm_app_table) and deploy that"
         );
         self.refuse(id, Refusal::UnknownTable, cut_text(&text))

@@ -15,6 +15,7 @@ use super::keys::{can_be_listed, end_of, list, list_patiently};
 use super::pages::Topic;
 use super::{Look, callers, census};
 use crate::engine::Engine;
+use crate::manifest::Version;
 use crate::metrics::count;
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::roots;
@@ -138,8 +139,8 @@ fn act_on_pages(engine: &Rc<Engine>, names: &mut Names) -> u64 {
 fn room_in(engine: &Engine, queue: Queue, names: &mut Names) -> usize {
     let function = names.entry(queue).or_insert_with(|| {
         let registry = engine.registry.borrow();
-        let mut names = registry.functions().map(|function| &function.name);
-        let found = names.find(|name| Queue::of(queue.state, &name.to_string()) == queue);
+        let found =
+            registry.names().find(|name| Queue::of(queue.state, &name.to_string()) == queue);
         found.cloned().unwrap_or_else(|| FunctionName::or_unknown(None))
     });
     room_for(engine, function)
@@ -247,12 +248,17 @@ impl Look {
     }
 }
 
-/// Lets a root whose function has not begun run what is deployed at the position `at`.
+/// Lets a root whose function has not begun run what is deployed at the position `at`. If the function is
+/// removed, its attempts fail.
 fn take_deployed_version(engine: &Engine, image: &mut Image, at: SeqNum) {
     let registry = engine.registry.borrow();
     let name = FunctionName::parse(&image.init.function, DEFAULT_NAMESPACE).ok();
-    if let Some(function) = name.and_then(|name| registry.function(&name, at)) {
-        (image.init.version, image.init.read_only) = (function.version.0, function.spec.read_only);
-        (image.declared_at, image.chosen_version) = (at, None);
+    match name.and_then(|name| registry.function(&name, at)) {
+        Some(function) => {
+            (image.init.version, image.init.read_only) =
+                (function.version.0, function.spec.read_only)
+        }
+        None => image.init.version = Version::NONE.0,
     }
+    (image.declared_at, image.chosen_version) = (at, None);
 }

@@ -88,7 +88,7 @@ impl Cluster {
         let command = Command::Deploy(Box::new(deploy), reply);
         crate::carry_out(&self.engine.inner, command, |_| {});
         self.until(|_| !answer.is_empty());
-        answer.try_recv().unwrap().unwrap().0
+        answer.try_recv().unwrap().unwrap().cursor
     }
 
     fn until(&mut self, is_done: impl Fn(&TestEngine) -> bool) {

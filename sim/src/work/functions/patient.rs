@@ -2,6 +2,7 @@
 //! their pace.
 
 use halfmoon_roots::command::{Cancelled, Command, Resolve, Resolved};
+use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_wire::InstanceId;
 
 use super::{Client, NO_FAULT};
@@ -60,7 +61,8 @@ impl Client {
         }
     }
 
-    /// Takes a root off the list of failed ones. Once clients begin nothing new, it also ends the schedule.
+    /// Takes a root off the list of failed ones. Once clients begin nothing new, it also ends the schedule:
+    /// by a version without one, or by removing the function.
     async fn tidy_up(&mut self) {
         let failed: Vec<_> = self.work.ledger.borrow().waits().failed().collect();
         if let Some(&root) = self.random.pick(&failed) {
@@ -68,8 +70,14 @@ impl Client {
         }
 
         if self.work.is_stopped.get() && self.work.ledger.borrow().schedule().is_deployed() {
-            let application = Box::new(programs::beating(false, "at the end"));
-            self.ask(|reply| Command::Deploy(application, reply)).await;
+            if self.random.chance(500_000) {
+                let application = Box::new(programs::beating(false, "at the end"));
+                self.ask(|reply| Command::Deploy(application, reply)).await;
+            } else {
+                let beat =
+                    FunctionName::new(DEFAULT_NAMESPACE, "beat").expect("the name keeps the rules");
+                self.ask(|reply| Command::Undeploy(beat, reply)).await;
+            }
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use halfmoon_api::functions::{Function, Functions, Schedule, Schedules};
+use halfmoon_api::functions::{Function, Functions, KeptVersion, Schedule, Schedules, Versions};
 use halfmoon_api::tables::{Table, Tables};
 use halfmoon_meta::{FileStore, MetaStore};
 use halfmoon_roots::command::Listing;
@@ -43,7 +43,11 @@ impl TokenFile {
 /// The path of a request about the namespace `shop`.
 fn path(route: &Route) -> String {
     let path = route.path.replace("{name}", "shop.f").replace("{id}", "7");
-    if path == "/v1/deploy" { format!("{path}?namespace=shop") } else { path }
+    if ["/v1/deploy", "/v1/rollback"].contains(&&*path) {
+        format!("{path}?namespace=shop")
+    } else {
+        path
+    }
 }
 
 fn send(fixture: &Fixture, route: &Route, headers: &str) -> Answer {
@@ -129,6 +133,9 @@ fn answer_for_shop(command: Command) {
     } else if let Command::ListSchedules(reply) = command {
         let schedule = Schedule { function: "shop.f".to_owned(), ..Schedule::default() };
         reply.send(Ok(Schedules { schedules: vec![schedule] })).unwrap();
+    } else if let Command::ListVersions(reply) = command {
+        let kept = KeptVersion { namespace: "shop".to_owned(), ..KeptVersion::default() };
+        reply.send(Versions { versions: vec![kept] }).unwrap();
     } else if let Command::ListTables(reply) = command {
         reply.send(Tables { tables: ["shop/t", "billing/t"].map(table).into() }).unwrap();
     } else {

@@ -3,6 +3,8 @@
 use halfmoon_api::functions::Functions;
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
+use halfmoon_roots::command::Released;
+use halfmoon_roots::registry::Changes;
 
 use super::*;
 
@@ -183,9 +185,13 @@ fn a_binary_is_deployed_with_its_manifest() {
             bytes: binary.binary.len() as u64,
             protocol: binary.protocol.unwrap_or_default(),
             reach: binary.reach,
+            time_s: None,
+            removes: Vec::new(),
             manifest: binary.manifest,
         };
-        reply.send(Ok((SeqNum(9), deploy))).unwrap();
+        reply
+            .send(Ok(Released { cursor: SeqNum(9), deploy, changes: Changes::default() }))
+            .unwrap();
     });
 
     let answer = fixture.send("POST", "/v1/deploy?namespace=n&protocol=boki", "", "\x7fELF code");

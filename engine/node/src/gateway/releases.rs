@@ -1,0 +1,77 @@
+//! Lists the versions of functions, goes back to an earlier one, and removes functions.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::Extension;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use halfmoon_api::functions::{RollbackQuery, Undeployed};
+use halfmoon_roots::command::{Command, Rollback};
+use halfmoon_roots::names::{self, DEFAULT_NAMESPACE, FunctionName};
+
+use super::Context;
+use super::access::Caller;
+use super::answer::{self, Problem};
+use super::ask::{Unanswered, ask_for_list, ask_until};
+use super::deploy::{DEPLOY_WITHIN, answer_with};
+use super::routes::InPath;
+
+/// How many hexadecimal digits may name a version.
+const VERSION_DIGITS: std::ops::RangeInclusive<usize> = 4..=64;
+
+/// Lists the versions that the caller may see.
+pub(super) async fn versions(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Response, Problem> {
+    let mut list = ask_for_list(&context, Command::ListVersions).await?;
+    list.versions.retain(|version| caller.check_namespace(&version.namespace).is_ok());
+    Ok(answer::document(StatusCode::OK, &list))
+}
+
+pub(super) async fn rollback(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+    query: Result<Query<RollbackQuery>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let wrong =
+        |why| Problem::bad_request(why).hint("POST /v1/rollback?namespace=NAME&version=DIGITS");
+    let Query(query) = query.map_err(|_rejected| wrong("the query does not parse"))?;
+    let namespace = query.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    caller.check_namespace(&namespace)?;
+    names::check(&namespace).map_err(Problem::bad_request)?;
+
+    let version = query.version.trim().to_ascii_lowercase();
+    if !VERSION_DIGITS.contains(&version.len())
+        || !version.bytes().all(|byte| byte.is_ascii_hexdigit())
+    {
+        return Err(wrong("a version is named by 4 to 64 hexadecimal digits"));
+    }
+
+    let rollback = Rollback { namespace, version, reach: caller.reach() };
+    let answer = ask_until(&context, Instant::now() + DEPLOY_WITHIN, |reply| {
+        Command::Rollback(rollback, reply)
+    });
+    Ok(answer_with(answer.await.map_err(Unanswered::of_change)??))
+}
+
+pub(super) async fn undeploy(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+    InPath(name): InPath,
+) -> Result<Response, Problem> {
+    let function = FunctionName::parse(&name, DEFAULT_NAMESPACE).map_err(Problem::bad_request)?;
+    caller.check_namespace(function.namespace())?;
+
+    let answer = ask_until(&context, Instant::now() + DEPLOY_WITHIN, |reply| {
+        Command::Undeploy(function, reply)
+    });
+    let cursor = answer
+        .await
+        .map_err(Unanswered::of_change)??
+        .ok_or_else(|| answer::unknown_function(&[]))?;
+    Ok(answer::document(StatusCode::OK, &Undeployed { cursor: cursor.0 }))
+}

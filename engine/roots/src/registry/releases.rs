@@ -1,0 +1,145 @@
+//! Releases: what a deployment changes, and which binaries are kept for a rollback.
+//!
+//! A namespace may have the functions of several programs. Two binaries count as versions of one program if
+//! they have a function in common.
+
+use std::collections::BTreeSet;
+
+use halfmoon_wire::SeqNum;
+use halfmoon_wire::registry::UNUSED_MAX;
+
+use super::{Function, Registry};
+use crate::manifest::{Deploy, Version};
+use crate::names::FunctionName;
+
+/// The latest deployment of a binary into a namespace.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Release {
+    /// The position of the deployment.
+    pub seq: SeqNum,
+    /// The deployment.
+    pub deploy: Deploy,
+    /// The version that the program had before.
+    pub replaces: Option<Version>,
+}
+
+/// How a deployment changes the functions of its namespace. Each list has names within the namespace.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Changes {
+    /// The functions that do not exist before.
+    pub new: Vec<String>,
+    /// The functions that have another version before.
+    pub changed: Vec<String>,
+    /// The functions that an earlier version of the program has brought, and that this one lacks.
+    pub left_behind: Vec<String>,
+}
+
+impl Registry {
+    /// The releases whose binaries are kept, by namespace.
+    pub fn releases(&self) -> impl Iterator<Item = &Release> {
+        self.releases.values()
+    }
+
+    /// How a deployment would change the functions.
+    #[must_use]
+    pub fn changes(&self, deploy: &Deploy) -> Changes {
+        let Deploy { namespace, manifest, .. } = deploy;
+        let mut changes = Changes::default();
+        for spec in &manifest.functions {
+            match self.current(namespace, &spec.name) {
+                None => changes.new.push(spec.name.clone()),
+                Some(current) if current.version != deploy.version => {
+                    changes.changed.push(spec.name.clone())
+                }
+                Some(_) => {}
+            }
+        }
+
+        for Function { name, version, .. } in self.functions() {
+            if name.namespace() != namespace || manifest.declares(name.name()) {
+                continue;
+            }
+            let release = self.releases.get(&(namespace.clone(), *version));
+            let mut siblings =
+                release.iter().flat_map(|release| &release.deploy.manifest.functions);
+            if siblings.any(|sibling| manifest.declares(&sibling.name)) {
+                changes.left_behind.push(name.name().to_owned());
+            }
+        }
+        changes
+    }
+
+    /// The binaries that are unused after this deployment. Each function uses its version, and the `kept`
+    /// ones before. Binaries that earlier records have named already are left out.
+    #[must_use]
+    pub fn unused_after(&self, deploy: &Deploy, kept: usize) -> Vec<Version> {
+        let after = |name: &FunctionName| match name.namespace() == deploy.namespace {
+            true if deploy.manifest.declares(name.name()) => After::Replaced(deploy.version),
+            true if deploy.removes.iter().any(|removed| removed == name.name()) => After::Removed,
+            true | false => After::Unchanged,
+        };
+        let unused = self.newly_unused(after, kept).filter(|version| *version != deploy.version);
+        unused.take(UNUSED_MAX).collect()
+    }
+
+    /// The binaries that are unused once this function is removed.
+    pub(crate) fn unused_without(&self, function: &FunctionName, kept: usize) -> Vec<Version> {
+        let after =
+            |name: &FunctionName| if name == function { After::Removed } else { After::Unchanged };
+        self.newly_unused(after, kept).take(UNUSED_MAX).collect()
+    }
+
+    fn newly_unused(
+        &self,
+        after: impl Fn(&FunctionName) -> After,
+        kept: usize,
+    ) -> impl Iterator<Item = Version> {
+        let (mut all, mut used) = (BTreeSet::new(), BTreeSet::new());
+        for (name, versions) in &self.functions {
+            let newest_first = versions.iter().rev().map(|(_, function)| function.version);
+            all.extend(newest_first.clone());
+
+            let mut own = match after(name) {
+                After::Replaced(version) => BTreeSet::from([version]),
+                After::Unchanged if self.function(name, SeqNum::MAX).is_some() => BTreeSet::new(),
+                After::Unchanged | After::Removed => continue,
+            };
+            for version in newest_first {
+                if own.len() > kept {
+                    break;
+                }
+                own.insert(version);
+            }
+            used.append(&mut own);
+        }
+        all.into_iter()
+            .filter(move |version| !used.contains(version) && !self.unused.contains(version))
+    }
+
+    /// Notes a deployment. The functions must not have changed yet.
+    pub(super) fn note_release(&mut self, seq: SeqNum, deploy: &Deploy) {
+        let key = (deploy.namespace.clone(), deploy.version);
+        let replaced = deploy.manifest.functions.iter().filter_map(|spec| {
+            let current = self.current(&deploy.namespace, &spec.name)?;
+            let since = self.deployment_of(&current.name, current.version)?;
+            (current.version != deploy.version).then_some((since, current.version))
+        });
+        // A version that replaces only itself keeps what it has replaced before.
+        let replaces = replaced
+            .max()
+            .map(|(_, version)| version)
+            .or_else(|| self.releases.get(&key)?.replaces);
+        self.releases.insert(key, Release { seq, deploy: deploy.clone(), replaces });
+    }
+
+    fn current(&self, namespace: &str, name: &str) -> Option<&Function> {
+        self.function(&FunctionName::new(namespace, name).ok()?, SeqNum::MAX)
+    }
+}
+
+/// What a record does to a function.
+enum After {
+    Unchanged,
+    Replaced(Version),
+    Removed,
+}

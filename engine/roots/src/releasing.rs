@@ -1,0 +1,216 @@
+//! Appends the records that change which functions there are: deployments, rollbacks and removals.
+//!
+//! Each record is checked against the registry as of some position. So its append is conditional: no other
+//! record of the registry may have come since. That also makes a rollback safe without storing its binary
+//! again, because only such a record can name the binary as unused.
+
+use std::fmt::Display;
+use std::rc::Rc;
+
+use halfmoon_client::{AppendRequest, Appended, LogError};
+use halfmoon_wire::registry::Deployment;
+use halfmoon_wire::version::{REMOVALS, WAITING};
+use halfmoon_wire::{Condition, SeqNum, broken, tag};
+
+use crate::command::{DeployBinary, DeployFailed, Deployed, Released, Rollback, Undeployed};
+use crate::deployments::HeldSafePoint;
+use crate::engine::Engine;
+use crate::manifest::{Deploy, Protocol, Undeploy, Version};
+use crate::names::FunctionName;
+use crate::registry::Registry;
+use crate::{names, switching, tail_lease, walls};
+
+/// How long storing a binary may take, in ns.
+const BINARY_WITHIN_NS: u64 = 60_000_000_000;
+/// The most tries to append a record. A try fails if another record of the registry gets into the log first.
+const TRIES_MAX: u32 = 16;
+
+/// A record of the registry that is about to be appended.
+struct Record {
+    text: Vec<u8>,
+    /// The binaries that it names as unused.
+    unused: Vec<Version>,
+}
+
+impl Engine {
+    /// Makes a binary's functions available: stores the binary, and then appends the deployment to the log.
+    pub(crate) async fn deploy(self: Rc<Self>, binary: DeployBinary) -> Deployed {
+        let DeployBinary { namespace, protocol, reach, manifest, version, binary, prune } = binary;
+        if self.early_deployments.borrow().is_some() {
+            tail_lease::renew(&self).await.map_err(unavailable)?;
+        }
+
+        let wanted = Deploy {
+            namespace,
+            version,
+            bytes: binary.len() as u64,
+            protocol: Protocol::default(),
+            reach,
+            time_s: None,
+            removes: Vec::new(),
+            manifest,
+        };
+        self.prepare_for(&wanted, prune).await?;
+
+        let held = HeldSafePoint::new(Rc::clone(&self));
+        let deadline_ns = self.executor.now_ns() + BINARY_WITHIN_NS;
+        self.state
+            .put_binary(version.0, &binary, held.position, deadline_ns)
+            .await
+            .map_err(|error| unavailable(format!("cannot store the binary: {error}")))?;
+
+        let horizon = if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.position };
+        self.release(horizon, prune, |registry| {
+            let protocol = protocol.or(registry.namespace(&wanted.namespace)).unwrap_or_default();
+            Ok(Deploy { protocol, ..wanted.clone() })
+        })
+        .await
+    }
+
+    /// Deploys a version again whose binary is kept.
+    pub(crate) async fn roll_back(self: Rc<Self>, rollback: Rollback) -> Deployed {
+        // Deployments that went through another engine a moment ago count, too.
+        tail_lease::renew(&self).await.map_err(unavailable)?;
+        let wanted = kept_deployment(&self.registry.borrow(), &rollback)?;
+        self.prepare_for(&wanted, true).await?;
+
+        let rollback = Rollback { version: wanted.version.to_string(), ..rollback };
+        self.release(SeqNum::MAX, true, |registry| kept_deployment(registry, &rollback)).await
+    }
+
+    /// Removes a function, unless it is removed already.
+    pub(crate) async fn undeploy(self: Rc<Self>, function: FunctionName) -> Undeployed {
+        tail_lease::renew(&self).await.map_err(unavailable)?;
+        if self.registry.borrow().function(&function, SeqNum::MAX).is_none() {
+            return Ok(self.registry.borrow().last_version(&function).map(|_| self.log.applied()));
+        }
+        self.require_version(REMOVALS, "functions are removed").await?;
+
+        let text =
+            serde_json::to_vec(&Undeploy { undeploy: function.to_string() }).map_err(refused)?;
+        let appended = self.append_to_registry(SeqNum::MAX, |registry| {
+            let unused = registry.unused_without(&function, self.versions_kept);
+            Ok((Record { text: text.clone(), unused }, ()))
+        });
+        appended.await.map(|(cursor, ())| Some(cursor))
+    }
+
+    /// Makes the cluster ready for a deployment.
+    async fn prepare_for(
+        self: &Rc<Self>,
+        deploy: &Deploy,
+        prune: bool,
+    ) -> Result<(), DeployFailed> {
+        if deploy.manifest.has_waits() {
+            self.require_version(WAITING, "functions wait").await?;
+        }
+        if prune {
+            self.require_version(REMOVALS, "functions are removed").await?;
+        }
+        if deploy.reach.is_some() {
+            walls::raise_for_deployment(self).await.map_err(unavailable)?;
+        }
+
+        // A table may have to be switched before transactions can use it, and the switch may wait for the
+        // safe point to move on. So the tables are made ready before the deployment holds the safe point.
+        for table in deploy.manifest.tables.iter().filter(|table| table.transactional) {
+            let table = names::table(&deploy.namespace, &table.name);
+            switching::ready_for_transactions(self, &table).await.map_err(unavailable)?;
+        }
+        Ok(())
+    }
+
+    /// Waits a moment for a lane version to become active. `what` needs that version.
+    async fn require_version(&self, version: u16, what: &str) -> Result<(), DeployFailed> {
+        let until_ns = self.executor.now_ns() + walls::AGREE_WITHIN_NS;
+        let mut tries = 0;
+        while !self.log.is_version_active(version) {
+            if self.executor.now_ns() >= until_ns {
+                return Err(refused(format!(
+                    "{what} only once all nodes speak lane version {version}; `halfmoon node list` shows \
+                     which ones do not"
+                )));
+            }
+            self.executor.sleep(self.backoff_ns(tries).min(walls::TRY_EVERY_NS)).await;
+            tries += 1;
+        }
+        Ok(())
+    }
+
+    /// Appends the deployment that `wanted` makes for the registry as it is then.
+    async fn release(
+        &self,
+        horizon: SeqNum,
+        prune: bool,
+        wanted: impl Fn(&Registry) -> Result<Deploy, DeployFailed>,
+    ) -> Deployed {
+        let appended = self.append_to_registry(horizon, |registry| {
+            let wanted = wanted(registry)?;
+            let changes = registry.changes(&wanted);
+            let removes = if prune { changes.left_behind.clone() } else { Vec::new() };
+            let deploy =
+                Deploy { time_s: Some((self.clock_ns)() / 1_000_000_000), removes, ..wanted };
+
+            registry.check(&deploy).map_err(refused)?;
+            let text = deploy.to_bytes().map_err(refused)?;
+            let unused = registry.unused_after(&deploy, self.versions_kept);
+            Ok((Record { text, unused }, (deploy, changes)))
+        });
+        appended.await.map(|(cursor, (deploy, changes))| Released { cursor, deploy, changes })
+    }
+
+    /// Appends the record that `make` returns. If another record comes first, `make` is asked again. Returns
+    /// the position, and what `make` has returned beside the record.
+    async fn append_to_registry<T>(
+        &self,
+        horizon: SeqNum,
+        make: impl Fn(&Registry) -> Result<(Record, T), DeployFailed>,
+    ) -> Result<(SeqNum, T), DeployFailed> {
+        for _ in 0..TRIES_MAX {
+            let after = self.log.applied();
+            let (Record { text, unused }, made) = make(&self.registry.borrow())?;
+            let unused = unused.into_iter().map(|version| version.0).collect();
+            let request = AppendRequest {
+                horizon,
+                conditions: &[Condition::NothingAfter { tag: tag::registry(), after }],
+                tags: &[tag::registry()],
+                payload: &Deployment { unused, text: &text }.encode(),
+            };
+
+            match self.log.append(&request).await {
+                Ok(Appended::At(seq)) => return Ok((seq, made)),
+                Ok(Appended::Conflict { .. }) => {}
+                Ok(other) => return Err(unavailable(format!("the log refused it: {other:?}"))),
+                Err(error @ LogError::Unknown) => {
+                    return Err(DeployFailed::Unsure(error.to_string()));
+                }
+                Err(error) => return Err(unavailable(error)),
+            }
+        }
+        Err(unavailable("other deployments came first each time"))
+    }
+}
+
+/// The deployment that a rollback asks for, with the reach of the rollback.
+fn kept_deployment(registry: &Registry, rollback: &Rollback) -> Result<Deploy, DeployFailed> {
+    let Rollback { namespace, version, reach } = rollback;
+    let mut fitting = registry.releases().map(|release| &release.deploy).filter(|deploy| {
+        deploy.namespace == *namespace && deploy.version.to_string().starts_with(version)
+    });
+    match (fitting.next(), fitting.next()) {
+        (Some(deploy), None) => Ok(Deploy { reach: reach.clone(), ..deploy.clone() }),
+        (Some(_), Some(_)) => Err(refused(format!("several versions begin with {version}"))),
+        (None, _) => Err(refused(format!(
+            "the namespace {namespace} keeps no version {version}; `halfmoon versions` lists those that are \
+             kept"
+        ))),
+    }
+}
+
+fn unavailable(why: impl Display) -> DeployFailed {
+    DeployFailed::Unavailable(why.to_string())
+}
+
+fn refused(why: impl Display) -> DeployFailed {
+    DeployFailed::Refused(why.to_string())
+}

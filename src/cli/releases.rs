@@ -1,0 +1,71 @@
+//! The options of the commands that make a project, and that deploy and remove its functions.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use halfmoon_cluster::paths;
+
+use super::Target;
+
+#[derive(Debug, Args)]
+pub(crate) struct New {
+    /// The directory to make. Its name is that of the program.
+    #[arg(value_parser = paths::path())]
+    pub(crate) directory: PathBuf,
+
+    /// The folder ffi/sdk in a clone of Halfmoon [default: the one that this command was built from].
+    #[arg(long, value_parser = paths::path())]
+    pub(crate) sdk: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Deploy {
+    /// The native executable, linked with the SDK.
+    pub(crate) binary: PathBuf,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+
+    /// Functions are called as NAMESPACE.function, and tables belong to the namespace.
+    #[arg(long)]
+    pub(crate) namespace: Option<String>,
+
+    /// Protocol of every table that does not choose its own: auto, halfmoon-read, halfmoon-write,
+    /// boki or unlogged.
+    #[arg(long)]
+    pub(crate) protocol: Option<String>,
+
+    /// Deploy tables that are declared transactional as plain ones. This is for boki and unlogged, which have
+    /// no transactions. A function that begins a transaction on such a table is refused.
+    #[arg(long)]
+    pub(crate) without_transactions: bool,
+
+    /// Remove the functions that earlier versions of this program had, and this one lacks.
+    #[arg(long)]
+    pub(crate) prune: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Rollback {
+    /// The version, as `halfmoon versions` lists it [default: the one that the namespace's latest deployment
+    /// has replaced].
+    #[arg(id = "to", value_name = "VERSION")]
+    pub(crate) version: Option<String>,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+
+    /// The namespace of the functions.
+    #[arg(long, default_value = "default")]
+    pub(crate) namespace: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Undeploy {
+    /// The functions, as `halfmoon functions` lists them.
+    #[arg(required = true, value_name = "FUNCTION")]
+    pub(crate) functions: Vec<String>,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}

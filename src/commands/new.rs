@@ -1,0 +1,98 @@
+//! `halfmoon new`: makes a project with a function, a test and a README.
+
+use std::fs;
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, ensure};
+
+use crate::cli::New;
+use crate::commands::print;
+
+/// The SDK in the source from which this program was built.
+const OWN_SDK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/ffi/sdk");
+/// The program. As an example of the SDK, it is built and tested with it.
+const MAIN: &str = include_str!("../../ffi/sdk/examples/start.rs");
+/// Cargo gives no binary one of these names, and `halfmoon` is that of the SDK.
+const TAKEN_NAMES: [&str; 5] = ["build", "deps", "examples", "incremental", "halfmoon"];
+
+pub(crate) fn run(options: &New) -> anyhow::Result<ExitCode> {
+    let directory = &options.directory;
+    let name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let is_name = name.starts_with(|first: char| first.is_ascii_alphabetic())
+        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter));
+    ensure!(
+        is_name,
+        "{name:?} is no name for a program: begin with a letter, and use letters, digits, - and _"
+    );
+    ensure!(!TAKEN_NAMES.contains(&name), "a program cannot have the name {name}");
+
+    let sdk = options.sdk.as_deref().unwrap_or(Path::new(OWN_SDK));
+    let sdk =
+        sdk.canonicalize().ok().filter(|sdk| sdk.join("src/serve.rs").exists()).with_context(
+            || {
+                format!(
+                    "{} is not the SDK; name the folder ffi/sdk of a clone of Halfmoon with --sdk",
+                    sdk.display()
+                )
+            },
+        )?;
+    // A string of JSON is also one of TOML.
+    let sdk = serde_json::to_string(&sdk).context("cannot write the path of the SDK")?;
+
+    let is_empty = fs::read_dir(directory).map_or(true, |mut entries| entries.next().is_none());
+    ensure!(is_empty, "{} has files already", directory.display());
+    fs::create_dir_all(directory.join("src"))
+        .with_context(|| format!("cannot make {}", directory.display()))?;
+    for (file, text) in [
+        ("Cargo.toml", manifest(name, &sdk)),
+        ("README.md", readme(name)),
+        (".gitignore", "/target\n".to_owned()),
+        ("src/main.rs", MAIN.to_owned()),
+    ] {
+        let file = directory.join(file);
+        fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
+    }
+
+    print(&format!("made {}; its README.md says how to go on", directory.display()));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn manifest(name: &str, sdk: &str) -> String {
+    format!(
+        r#"[package]
+name = "{name}"
+version = "0.1.0"
+edition = "2024"
+
+[dependencies]
+halfmoon = {{ path = {sdk} }}
+serde = {{ version = "1", features = ["derive"] }}
+
+[dev-dependencies]
+halfmoon = {{ path = {sdk}, features = ["testing"] }}
+
+# The project also builds inside another workspace.
+[workspace]
+"#
+    )
+}
+
+fn readme(name: &str) -> String {
+    format!(
+        r#"# {name}
+
+Functions for Halfmoon. They are in `src/main.rs`.
+
+```sh
+cargo test                         # run them in memory
+halfmoon dev &                     # start a cluster on this machine
+cargo build --release
+halfmoon deploy target/release/{name}
+halfmoon invoke count '{{"page": "home"}}'
+```
+
+`cargo doc -p halfmoon --open` describes what a function can do.
+"#
+    )
+}
