@@ -94,6 +94,8 @@ fn a_call_that_waits_ends_although_its_function_is_removed() {
         refusal(&dev, &["invoke", "order", "1A", "--key", "other"]).contains("no such function")
     );
     assert_eq!(start_order(&dev), id, "a repeated request finds its call");
+    let waiting = json(&dev, &["invocations", "--state", "waiting"]).to_string();
+    assert!(waiting.contains(id.as_str().unwrap()), "it stays listed: {waiting}");
     run(&dev, &["table", "resolve", "payments", "1A", "paid"]);
     assert_eq!(run(&dev, &order), "sold\n");
 

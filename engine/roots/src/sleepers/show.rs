@@ -143,12 +143,7 @@ async fn choose(
     state: wait::State,
     chosen: &mut Vec<Due>,
 ) -> Result<(), Halt> {
-    let names = engine
-        .registry
-        .borrow()
-        .functions()
-        .map(|function| function.name.clone())
-        .collect::<Vec<_>>();
+    let names: Vec<FunctionName> = engine.registry.borrow().names().cloned().collect();
     let names = names.iter().filter(|name| filter.includes(name));
     let wanted: std::collections::BTreeSet<_> =
         names.map(|name| Queue::of(state, &name.to_string())).collect();
