@@ -7,6 +7,7 @@ mod generate;
 mod invocations;
 mod node;
 mod releases;
+mod secret;
 mod table;
 mod tokens;
 
@@ -26,6 +27,7 @@ pub(crate) use invocations::{
 };
 pub(crate) use node::{MemberChange, MetaTarget, Node, NodeForget};
 pub(crate) use releases::{Deploy, New, Rollback, Undeploy};
+pub(crate) use secret::{Secret, SecretsOf};
 pub(crate) use table::{Table, TableSet, TableShow};
 pub(crate) use tokens::{TokenAdd, TokenList, Tokens};
 
@@ -80,6 +82,9 @@ pub(crate) enum Command {
     Rollback(Rollback),
     /// Remove functions. Calls that have begun go on, and tables stay.
     Undeploy(Undeploy),
+    /// Set, list and remove the secrets that the functions of a namespace can read.
+    #[command(subcommand)]
+    Secret(Secret),
     /// Call a function and print its result.
     Invoke(Invoke),
     /// List invocations that run, fail or are parked; show, cancel, resume and retry them.

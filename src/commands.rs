@@ -14,6 +14,7 @@ mod new;
 mod node;
 mod protect;
 mod restore;
+mod secret;
 mod status;
 mod table;
 mod tokens;
@@ -52,6 +53,7 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Versions(target) => deploy::versions(&target),
         Command::Rollback(options) => deploy::rollback(&options),
         Command::Undeploy(options) => deploy::undeploy(&options),
+        Command::Secret(options) => secret::run(&options),
         Command::Invoke(options) => invoke::run(&options),
         Command::Invocations(options) => invocations::run(&options),
         Command::Functions(target) => status::functions(&target),

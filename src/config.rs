@@ -26,7 +26,8 @@ use sources::Source;
 
 /// The settings that are paths. In the file, a relative path is relative to the file, wherever the command is
 /// run.
-const PATHS: [&str; 6] = ["data_dir", "meta", "metrics_dir", "tls_dir", "tokens", "ca"];
+const PATHS: [&str; 7] =
+    ["data_dir", "meta", "metrics_dir", "secrets_key", "tls_dir", "tokens", "ca"];
 
 /// The settings that are lists. The file may have an array for them.
 const LISTS: [&str; 3] = ["sandbox_read", "sandbox_write", "server"];
@@ -401,6 +402,7 @@ impl Command {
             Self::Invoke(invoke) => Some(&mut invoke.target),
             Self::Rollback(rollback) => Some(&mut rollback.target),
             Self::Undeploy(undeploy) => Some(&mut undeploy.target),
+            Self::Secret(secret) => Some(secret.target_mut()),
             Self::Functions(target)
             | Self::Versions(target)
             | Self::Schedules(target)

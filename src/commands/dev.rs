@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use halfmoon_cluster::output::quorum_text;
 use halfmoon_cluster::supervisor::Options;
 use halfmoon_cluster::{
-    Cluster, EnginePorts, Gateways, InProcess, Layout, Supervisor, notify, stop, wait_until_up,
+    Cluster, EnginePorts, Gateways, InProcess, Layout, Supervisor, notify, secrets_key, stop,
+    wait_until_up,
 };
 use halfmoon_meta::cluster;
 
@@ -24,11 +25,18 @@ pub(crate) fn run(options: &Dev, common: Common) -> anyhow::Result<ExitCode> {
         .open_or_create(options.cluster.durability.into(), options.cluster.meta.as_deref())?;
     let ports = EnginePorts::new(options.port, options.cluster.engines)?;
     ports.check()?;
+
+    let mut settings = options.cluster.settings.clone();
+    let key_file =
+        settings.secrets_key.map_or_else(|| secrets_key::in_directory(layout.root()), Ok)?;
+    secrets_key::read(&key_file)?;
+    settings.secrets_key = Some(key_file);
+
     let nodes = Options {
         ports,
         standbys: options.cluster.standbys,
         spares: options.cluster.spares,
-        settings: options.cluster.settings.clone(),
+        settings,
         common,
         relays: false,
         log_files: false,

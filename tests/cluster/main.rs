@@ -28,6 +28,7 @@ mod releases;
 mod repair;
 mod results;
 mod sandbox;
+mod secrets;
 mod settings;
 mod sleepers;
 mod stops;

@@ -11,6 +11,7 @@ pub mod output;
 pub mod paths;
 mod polled;
 pub mod private;
+pub mod secrets_key;
 mod telemetry;
 pub mod variables;
 

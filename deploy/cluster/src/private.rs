@@ -18,7 +18,7 @@ const OTHERS: u32 = 0o077;
 
 /// The names of files and directories that Halfmoon creates in the directory of a node or of a cluster. Files
 /// with other names are left unchanged.
-const NAMES: [&str; 14] = [
+const NAMES: [&str; 15] = [
     "binaries",
     "down.json",
     "identity",
@@ -29,6 +29,7 @@ const NAMES: [&str; 14] = [
     "meta",
     "meta-at",
     "scratch",
+    crate::secrets_key::FILE,
     "state",
     "state.new",
     "store",

@@ -33,6 +33,7 @@ pub mod invocations;
 pub mod nodes;
 pub mod path;
 mod problem;
+pub mod secrets;
 pub mod status;
 pub mod tables;
 #[cfg(test)]

@@ -24,6 +24,12 @@ pub const ROLLBACK: &str = "/v1/rollback";
 pub const UNDEPLOY: &str = "/v1/functions/{name}/undeploy";
 /// `GET`: lists the versions that are kept.
 pub const VERSIONS: &str = "/v1/versions";
+/// `GET`: lists the secrets of a namespace.
+pub const SECRETS: &str = "/v1/secrets";
+/// `POST`: sets a secret.
+pub const SECRET: &str = "/v1/secrets/{name}";
+/// `POST`: removes a secret.
+pub const REMOVE_SECRET: &str = "/v1/secrets/{name}/remove";
 /// `GET`: lists the deployed functions.
 pub const FUNCTIONS: &str = "/v1/functions";
 /// `GET`: lists the schedules.

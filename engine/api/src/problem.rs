@@ -37,6 +37,8 @@ words! {
         NotFailed = "not_failed",
         /// The deployment does not fit what is deployed.
         DeployRefused = "deploy_refused",
+        /// The engine has no key for secrets, or the cluster cannot take another secret.
+        SecretRefused = "secret_refused",
         /// The table cannot have this protocol, or is not watched.
         TableRefused = "table_refused",
         /// The promise has another value, and keeps it.
@@ -82,6 +84,7 @@ impl ErrorCode {
             | Self::NotParked
             | Self::NotFailed
             | Self::DeployRefused
+            | Self::SecretRefused
             | Self::ResolvedOtherwise
             | Self::TableRefused => 409,
             Self::InputGone => 410,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use halfmoon_meta::MetaStore;
 use halfmoon_rdma::Choice;
 use halfmoon_roots::metrics::OfHost;
+use halfmoon_roots::secrets::SecretsKey;
 use halfmoon_roots::trace::Spans;
 use halfmoon_tls::Certificates;
 use halfmoon_transport::TrafficGauge;
@@ -52,6 +53,8 @@ pub struct Config {
     pub drain: Duration,
     /// How many earlier versions of each function a deployment keeps for a rollback.
     pub versions_kept: usize,
+    /// The key with which secrets are encrypted. Without one, this engine sets and reads no secret.
+    pub secrets_key: Option<SecretsKey>,
     /// The lane versions that this node speaks.
     pub versions: Versions,
     /// How the engine's main thread does its I/O.
@@ -92,6 +95,7 @@ impl Config {
             sandbox: halfmoon_sandbox::Options::default(),
             drain: DRAIN_DEFAULT,
             versions_kept: VERSIONS_KEPT_DEFAULT.into(),
+            secrets_key: None,
             versions: Versions::OURS,
             reactor: halfmoon_reactor::Options::default(),
             transport: Choice::default(),

@@ -23,6 +23,7 @@ mod nodes;
 mod peers;
 mod releases;
 mod routes;
+mod secrets;
 pub mod secure;
 mod tables;
 pub mod tokens;

@@ -36,6 +36,7 @@ mod tests;
 mod workers;
 
 pub use config::{Config, DRAIN_DEFAULT, VERSIONS_KEPT_DEFAULT};
+pub use halfmoon_roots::secrets::SecretsKey;
 pub use halfmoon_roots::trace::{Kind, Span, Spans, Trace};
 pub use halfmoon_sandbox as sandbox;
 pub use node::{RunError, run};

@@ -300,6 +300,7 @@ impl TestEngine {
             }),
             spans: None,
             versions_kept: 0,
+            secrets_key: None,
         });
         let arenas = Arenas::default();
         Self { world, inner, workers, app, control, arenas, directory }

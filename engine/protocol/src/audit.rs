@@ -282,8 +282,9 @@ fn tag_of_non_step(entry: &Entry) -> Option<Tag> {
         Some(tag::inbox(entry.instance))
     } else if let Body::Rival = entry.body {
         Some(tag::rivals(entry.run))
-    } else if let Body::Change { .. } = entry.body {
-        Some(tag::waits())
+    } else if let Body::Change { writes } = &entry.body {
+        // The last tag is that of the wait table, if the record writes to it.
+        Some(crate::step_log::tags_of(writes).last().unwrap_or_else(tag::waits))
     } else {
         None
     }

@@ -71,6 +71,7 @@ mod error;
 pub mod failure;
 mod fence;
 pub mod finish;
+pub mod guarded;
 mod halfmoon_read;
 mod halfmoon_write;
 pub mod ids;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
 use halfmoon_api::functions::{Functions, Schedules, Versions};
 pub use halfmoon_api::invocations::{ListedInvocation as ListedRoot, State};
+use halfmoon_api::secrets::{SecretChanged, Secrets};
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
 use halfmoon_wire::transition::LoggingPolicy;
@@ -18,6 +19,7 @@ use tokio::sync::oneshot;
 use crate::manifest::{Deploy, Manifest, Protocol, Version};
 use crate::names::FunctionName;
 use crate::registry::Changes;
+use crate::secrets;
 use crate::switching::SetFailed;
 use crate::trace::Caller;
 use crate::walls::Reach;
@@ -385,7 +387,7 @@ pub struct Released {
 /// never been such a function.
 pub type Undeployed = Result<Option<SeqNum>, DeployFailed>;
 
-/// Why a deployment was not made.
+/// Why a deployment, or a change of a secret, was not made.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DeployFailed {
     /// The deployment breaks a rule of the registry.
@@ -426,6 +428,10 @@ pub enum Command {
     Rollback(Rollback, oneshot::Sender<Deployed>),
     /// Remove a function.
     Undeploy(FunctionName, oneshot::Sender<Undeployed>),
+    /// Set or remove a secret.
+    ChangeSecret(Box<secrets::Change>, oneshot::Sender<Result<SecretChanged, DeployFailed>>),
+    /// List the secrets of a namespace. The error says why that is not possible now.
+    ListSecrets(String, oneshot::Sender<Result<Secrets, String>>),
     /// List the versions that are kept.
     ListVersions(oneshot::Sender<Versions>),
     /// List the functions in their current versions.

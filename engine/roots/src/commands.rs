@@ -17,6 +17,7 @@ use crate::listing;
 use crate::ops::EngineOps;
 use crate::roots::{self, Newest};
 use crate::schedules;
+use crate::secrets;
 use crate::sleepers::{self, Look};
 use crate::status;
 use crate::switching;
@@ -31,6 +32,7 @@ const CHANGED_CHECK_NS: u64 = 5_000_000;
 
 /// Carries out a command, or starts the task that does. For [`Command::Describe`], `complete` adds what only
 /// the engine's host knows.
+#[expect(clippy::too_many_lines, reason = "it has one short arm for each command")]
 pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&mut Status)) {
     let own = Rc::clone(engine);
     match command {
@@ -79,6 +81,12 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         }
         Command::Undeploy(function, reply) => {
             answer_later(engine, reply, own.undeploy(function));
+        }
+        Command::ChangeSecret(change, reply) => {
+            answer_later(engine, reply, async move { secrets::change(&own, *change).await });
+        }
+        Command::ListSecrets(namespace, reply) => {
+            answer_later(engine, reply, async move { secrets::list(&own, &namespace).await });
         }
         Command::ListVersions(reply) => {
             reply.send(status::versions(engine)).ok();

@@ -26,6 +26,7 @@ use crate::roots::{self, EndedRoots, Origin, RestTable, Root, Surplus, Unsuccess
 use crate::scans::Scans;
 use crate::scratch::Scratch;
 use crate::seats::{Seat, Seats};
+use crate::secrets::SecretsKey;
 use crate::sleepers::{self, Sleepers};
 use crate::switching::{self, Switches};
 use crate::tail_lease::{self, TailLease};
@@ -57,6 +58,7 @@ pub struct Engine {
     pub(crate) clock_ns: Box<dyn Fn() -> u64>,
     pub(crate) spans: Option<Arc<Spans>>,
     pub(crate) versions_kept: usize,
+    pub(crate) secrets_key: Option<SecretsKey>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) random: Arc<RandomSource>,
 
@@ -143,6 +145,8 @@ pub struct Parts {
     pub spans: Option<Arc<Spans>>,
     /// How many earlier versions of each function this engine's deployments keep for a rollback.
     pub versions_kept: usize,
+    /// The key with which secrets are encrypted. Without one, no secret is set or read here.
+    pub secrets_key: Option<SecretsKey>,
 }
 
 impl Engine {
@@ -161,6 +165,7 @@ impl Engine {
             clock_ns: parts.clock_ns,
             spans: parts.spans,
             versions_kept: parts.versions_kept,
+            secrets_key: parts.secrets_key,
             registry: RefCell::default(),
             early_deployments: RefCell::new(Some(BTreeMap::new())),
             safe_point_holds: RefCell::default(),

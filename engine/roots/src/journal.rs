@@ -7,6 +7,7 @@
 //! ```
 //!
 //! - J1. A side effect is one entry. Random draws have none, because each attempt can compute them.
+//!   Secrets have none, because journals are stored without encryption.
 //! - J2. Of a transaction, the journal has only the run of the body that has counted.
 //! - J3. The entry of a call only says that it was begun. Its result, or else its own journal, is kept beside
 //!   the caller's ([`Journals`]). So it does not matter when the caller joins it. A call in a transaction is
@@ -151,7 +152,7 @@ impl Asked {
             Operation::Fence => (Kind::Fence, 0),
             Operation::Now => (Kind::Now, 0),
             Operation::Wait { .. } => (Kind::Wait, 0),
-            Operation::Random => return None,
+            Operation::Random | Operation::Secret { .. } => return None,
         };
         Some(Self { kind, names })
     }

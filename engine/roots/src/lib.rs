@@ -51,6 +51,7 @@ mod scans;
 pub mod schedules;
 mod scratch;
 mod seats;
+pub mod secrets;
 mod session;
 pub mod shares;
 mod sleepers;

@@ -121,7 +121,11 @@ impl Engine {
     }
 
     /// Waits a moment for a lane version to become active. `what` needs that version.
-    async fn require_version(&self, version: u16, what: &str) -> Result<(), DeployFailed> {
+    pub(crate) async fn require_version(
+        &self,
+        version: u16,
+        what: &str,
+    ) -> Result<(), DeployFailed> {
         let until_ns = self.executor.now_ns() + walls::AGREE_WITHIN_NS;
         let mut tries = 0;
         while !self.log.is_version_active(version) {

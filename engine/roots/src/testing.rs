@@ -56,6 +56,7 @@ impl TestEngine {
             clock_ns: Box::new(|| 0),
             spans: None,
             versions_kept: 1,
+            secrets_key: None,
         });
 
         let mut engine = Self { world, inner, last_request: Cell::new(0) };

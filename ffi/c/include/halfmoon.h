@@ -215,6 +215,10 @@ int32_t hm_retry(hm_ctx *ctx, const char *why, uint64_t after_ms);
  * reads finds the same value for ever. Use hm_read_latest in such a loop. */
 int32_t hm_read(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key_len, hm_value **out);
 
+/* Gives the value of a secret of the function's namespace. The value is not recorded, so a later
+ * attempt may get another one. Returns HM_RETRY if the secret is not set. */
+int32_t hm_secret(hm_ctx *ctx, const char *name, hm_value **out);
+
 /* Reads an object as it is now, with everything that was written before this call. It costs one
  * record of the log, so a loop that waits for a value should pause between two reads. */
 int32_t hm_read_latest(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key_len,

@@ -311,6 +311,19 @@ pub unsafe extern "C" fn hm_read(
     )
 }
 
+/// Gives the value of a secret of the function's namespace. The value is not recorded, so a later
+/// attempt may get another one. Returns HM_RETRY if the secret is not set.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_secret(
+    ctx: *mut hm_ctx<'_>,
+    name: *const c_char,
+    out: *mut *mut hm_value,
+) -> i32 {
+    let name = parse!(text(name));
+    // SAFETY: by the header's rules `out` is null or may be written.
+    context!(ctx).run(|ctx| ctx.secret(name), |secret| unsafe { deliver_value(secret.into(), out) })
+}
+
 /// Reads an object as it is now, with everything that was written before this call. It costs one
 /// record of the log, so a loop that waits for a value should pause between two reads.
 #[unsafe(no_mangle)]

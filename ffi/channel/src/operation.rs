@@ -118,6 +118,12 @@ pub enum OperationOf<Name, Key, Value> {
         /// The key after which the page begins.
         after: Option<Value>,
     },
+    /// Asks for a secret of the function's namespace. The answer is not recorded. → `Value`. After a refusal,
+    /// the function has to ask for another attempt.
+    Secret {
+        /// The secret's name.
+        name: Name,
+    },
 }
 
 /// The outcome of an operation.
@@ -177,7 +183,8 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::NamedEffectBegin { .. }
             | Self::Fence
             | Self::Now
-            | Self::Random => None,
+            | Self::Random
+            | Self::Secret { .. } => None,
         }
     }
 
@@ -218,6 +225,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             Self::Fence => OperationOf::Fence,
             Self::Now => OperationOf::Now,
             Self::Random => OperationOf::Random,
+            Self::Secret { name } => OperationOf::Secret { name: to_name(name) },
             Self::Wait { request } => OperationOf::Wait { request: to_value(request) },
             Self::SpawnAt { function, input, at_ns } => {
                 OperationOf::SpawnAt { function: to_name(function), input: to_value(input), at_ns }
@@ -272,6 +280,10 @@ impl<'a> Operation<'a> {
             Self::Scan { table, prefix, after } => {
                 return encode_object(to, 19, table, prefix, after);
             }
+            Self::Secret { name } => {
+                to.0.u8(20);
+                return to.table(name);
+            }
         };
         Ok(())
     }
@@ -309,6 +321,7 @@ impl<'a> Operation<'a> {
                 let after = if from.0.flag()? { Some(from.data()?) } else { None };
                 Self::Scan { table, prefix, after }
             }
+            20 => Self::Secret { name: from.table()? },
             other => return from.invalid_value(other),
         })
     }

@@ -111,6 +111,7 @@ pub struct FakeEngine {
     idle: Vec<Worker>,
     inbox: Inbox,
     objects: Objects,
+    secrets: BTreeMap<String, Vec<u8>>,
     /// The tables that exist. `None`: all tables exist.
     tables: Option<BTreeSet<String>>,
     /// What functions have logged.
@@ -192,6 +193,7 @@ impl FakeEngine {
             idle: Vec::new(),
             inbox: Inbox::default(),
             objects: Objects::new(),
+            secrets: BTreeMap::new(),
             tables: None,
             lines: Vec::new(),
             spawned: Vec::new(),
@@ -223,6 +225,11 @@ impl FakeEngine {
     /// Sets the value of an object.
     pub fn set_object(&mut self, table: &str, key: &[u8], value: &[u8]) {
         self.objects.insert((table.to_owned(), key.to_vec()), value.to_vec());
+    }
+
+    /// Sets the value of a secret.
+    pub fn set_secret(&mut self, name: &str, value: impl AsRef<[u8]>) {
+        self.secrets.insert(name.to_owned(), value.as_ref().to_vec());
     }
 
     /// The lines that functions have logged.
@@ -414,6 +421,11 @@ impl FakeEngine {
             let begin = describe(&OwnedOperation::SideEffectBegin);
             attempt.journal.record_side_effect(begin, result);
             return Ok(OwnedOutcome::Done);
+        }
+
+        // The journal has no secrets.
+        if matches!(operation, OwnedOperation::Secret { .. }) {
+            return self.execute(attempt, operation);
         }
 
         let description = describe(&operation);

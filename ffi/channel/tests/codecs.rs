@@ -92,6 +92,7 @@ impl Parts {
             Operation::Fence,
             Operation::Now,
             Operation::Random,
+            Operation::Secret { name: "key" },
         ];
 
         let level = Level::ALL[self.code % Level::ALL.len()];

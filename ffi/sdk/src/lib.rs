@@ -81,6 +81,7 @@ pub use json::json_async;
 pub use json_table::JsonTable;
 pub use ops::calls::Pending;
 pub use ops::outside::Uuid;
+pub use ops::secrets::Secret;
 #[cfg(feature = "async")]
 pub use ops::transactions::AsyncTxn;
 pub use ops::transactions::Txn;
@@ -104,4 +105,7 @@ mod pages {
 
     #[doc = include_str!("../../../docs/waiting.md")]
     struct Waiting;
+
+    #[doc = include_str!("../../../docs/secrets.md")]
+    struct Secrets;
 }

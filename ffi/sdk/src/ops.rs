@@ -18,6 +18,7 @@ mod children;
 mod objects;
 pub(crate) mod outside;
 mod scans;
+pub(crate) mod secrets;
 pub(crate) mod transactions;
 pub(crate) mod waits;
 

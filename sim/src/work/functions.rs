@@ -557,6 +557,7 @@ impl Work for FunctionWork {
             clock_ns: Box::new(move || shared.now()),
             spans: None,
             versions_kept: 0,
+            secrets_key: None,
         });
 
         self.engines.borrow_mut().insert(process.number, Rc::downgrade(&engine));

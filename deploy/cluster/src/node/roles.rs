@@ -30,7 +30,7 @@ use crate::telemetry::logging;
 use crate::telemetry::monitor::{self, Monitor};
 use crate::telemetry::process_metrics::ProcessMetrics;
 use crate::telemetry::traces::Exporter;
-use crate::{cluster_nodes, private};
+use crate::{cluster_nodes, private, secrets_key};
 
 /// Runs one node in the foreground. The exit code shows whether a restart can help. `explain` may add to an
 /// error before it is printed.
@@ -379,6 +379,8 @@ fn run_engine(
     config.advertise = options.advertise;
     config.admin = options.admin;
     config.tokens = tokens;
+    config.secrets_key =
+        options.settings.secrets_key.as_deref().map(secrets_key::read).transpose()?;
     config.certificates = Certificates::chosen();
     config.traffic = options.health.traffic();
     config.more_metrics = Arc::new(move || process_metrics.to_prometheus());

@@ -146,6 +146,11 @@ pub struct NodeSettings {
     #[arg(long, env = "HALFMOON_TOKENS", value_name = "FILE", value_parser = paths::path())]
     pub tokens: Option<PathBuf>,
 
+    /// The file with the key by which engines encrypt secrets: 64 hexadecimal digits, the same for all
+    /// engines [default for `dev`: secrets.key in the data directory, which it makes].
+    #[arg(long, env = "HALFMOON_SECRETS_KEY", value_name = "FILE", value_parser = paths::path())]
+    pub secrets_key: Option<PathBuf>,
+
     /// The newest version of the messages between nodes that this node uses. The cluster uses a version once
     /// all nodes can. If one node stays at the earlier version, the cluster can still go back to the earlier
     /// release.
@@ -184,6 +189,7 @@ impl NodeSettings {
             sandbox_write,
             metrics_dir,
             tokens,
+            secrets_key,
             lane_version,
             rdma_service_level,
             rdma_traffic_class,
@@ -206,6 +212,7 @@ impl NodeSettings {
             ("sandbox_write", json!(sandbox_write.to_string())),
             ("metrics_dir", json!(shown(metrics_dir))),
             ("tokens", json!(shown(tokens))),
+            ("secrets_key", json!(shown(secrets_key))),
             ("lane_version", json!(lane_version)),
             ("rdma_service_level", json!(rdma_service_level)),
             ("rdma_traffic_class", json!(rdma_traffic_class)),
@@ -217,11 +224,12 @@ impl NodeSettings {
         let mut arguments: Vec<OsString> = Vec::new();
         for (name, value) in self.named() {
             let flag = format!("--{}", name.replace('_', "-"));
-            // These two settings are paths, which need not be UTF-8. So they are taken from their fields, not
+            // These settings are paths, which need not be UTF-8. So they are taken from their fields, not
             // from JSON.
             let path = match name {
                 "metrics_dir" => &self.metrics_dir,
                 "tokens" => &self.tokens,
+                "secrets_key" => &self.secrets_key,
                 _ => {
                     let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                     arguments.push(format!("{flag}={value}").into());
@@ -281,6 +289,7 @@ impl NodeSettings {
             hidden.extend([own.directory().to_owned(), own.directory().join("key.pem")]);
         }
         hidden.extend(self.tokens.clone());
+        hidden.extend(self.secrets_key.clone());
 
         sandbox::Options {
             mode: self.sandbox.mode(),
@@ -427,7 +436,7 @@ mod tests {
                     --log-table-mib 3 --keep-results-s 4 --collect false --drain-s 5 \
                     --worker-memory-mib 6 --sandbox off --sandbox-read /a,/b --sandbox-write /c \
                     --metrics-dir /m --tokens /t --lane-version 3 --rdma-service-level 7 \
-                    --rdma-traffic-class 8 --keep-versions 9";
+                    --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k";
         let settings = Node::parse_from(command.split_whitespace()).settings;
         let flags = command.matches("--").count();
         assert_eq!(settings.named().len(), flags, "a setting is missing in this test");

@@ -1,3 +1,7 @@
+- name: "Give the key of secrets to the {{ node_name }}"
+  ansible.builtin.include_role: {name: secrets_key}
+  when: node_has_secrets_key | bool and not ansible_check_mode
+
 - name: "Write the settings of the {{ node_name }}"
   ansible.builtin.template:
     src: node.toml.j2

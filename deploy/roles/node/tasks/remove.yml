@@ -10,4 +10,8 @@
 # The settings go last. As long as they are there, the next run removes the engine again.
 - name: "Remove the files of the {{ node_name }}"
   ansible.builtin.file: {path: "{{ item }}", state: absent}
-  loop: ["/var/lib/halfmoon/{{ node_name }}", "/etc/halfmoon/tls/{{ node_name }}", "/etc/halfmoon/{{ node_name }}.toml"]
+  loop:
+    - "/var/lib/halfmoon/{{ node_name }}"
+    - "/etc/halfmoon/tls/{{ node_name }}"
+    - "/etc/halfmoon/{{ node_name }}.secrets.key"
+    - "/etc/halfmoon/{{ node_name }}.toml"

@@ -15,6 +15,7 @@ use crate::functions::{
 use crate::http::{self, Call, Reply};
 use crate::invocations::{CancelQuery, Invocation, Invocations, ListQuery, ResumeQuery};
 use crate::nodes::Nodes;
+use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
 use crate::tables::{ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
 use crate::{header, path};
@@ -210,6 +211,28 @@ impl Request<Versions> {
     /// Lists the versions that are kept.
     pub fn versions() -> Self {
         Self::new(Method::GET, path::VERSIONS.to_owned(), json)
+    }
+}
+
+impl Request<SecretChanged> {
+    /// Sets a secret, NAME or NAMESPACE.NAME.
+    pub fn set_secret(secret: &str, value: impl Into<Bytes>) -> Self {
+        Self {
+            body: value.into(),
+            ..Self::new(Method::POST, path::fill(path::SECRET, secret), json)
+        }
+    }
+
+    /// Removes a secret, NAME or NAMESPACE.NAME.
+    pub fn remove_secret(secret: &str) -> Self {
+        Self::new(Method::POST, path::fill(path::REMOVE_SECRET, secret), json)
+    }
+}
+
+impl Request<Secrets> {
+    /// Lists the secrets of a namespace.
+    pub fn secrets(query: &SecretsQuery) -> Self {
+        Self::new(Method::GET, with_query(path::SECRETS, query), json)
     }
 }
 

@@ -18,6 +18,7 @@ use crate::functions::{
 };
 use crate::invocations::{CancelQuery, FlatInvocation, Invocations, ListQuery, ResumeQuery};
 use crate::nodes::Nodes;
+use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
 use crate::tables::{ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
 use crate::{ErrorAnswer, ErrorCode, header, path};
@@ -391,6 +392,28 @@ fn add_deployments(document: &mut Document) {
         .add();
 }
 
+fn add_secrets(document: &mut Document) {
+    let (name, pattern) = ("The secret: NAME or NAMESPACE.NAME.", name_pattern("\\."));
+    document
+        .request(("post", path::SECRET), "set_secret", "deploy", "Set a secret")
+        .in_path("name", name, &pattern)
+        .body("The value, 1 to 65536 bytes.", true, &["application/octet-stream"])
+        .answer::<SecretChanged>(200, "The value is durable.")
+        .errors(&[ErrorCode::SecretRefused, BodyTimeout, Unknown])
+        .add();
+    document
+        .request(("post", path::REMOVE_SECRET), "remove_secret", "deploy", "Remove a secret")
+        .in_path("name", name, &pattern)
+        .answer::<SecretChanged>(200, "There is no such secret any more.")
+        .errors(&[ErrorCode::SecretRefused, Unknown])
+        .add();
+    document
+        .request(("get", path::SECRETS), "secrets", "deploy", "List the secrets of a namespace")
+        .query::<SecretsQuery>()
+        .answer::<Secrets>(200, "The secrets, without their values.")
+        .add();
+}
+
 fn add_engine(document: &mut Document) {
     document
         .request(("get", path::STATUS), "status", "admin", "Show what this engine does")
@@ -431,6 +454,7 @@ fn generate() -> Value {
     add_promises(&mut document);
     add_invocations(&mut document);
     add_deployments(&mut document);
+    add_secrets(&mut document);
     add_engine(&mut document);
 
     let mut schemas = json!(document.schemas.definitions());

@@ -75,10 +75,23 @@ fn json_problem(text: &[u8]) -> Option<Problem> {
 }
 
 async fn receive(request: Request, body_memory: &BodyMemory) -> Result<ReceivedBody, Problem> {
-    match tokio::time::timeout(BODY_WITHIN, body_memory.read(request, INPUT_MAX_BYTES)).await {
-        Ok(Err(problem)) if *problem.code() == ErrorCode::TooLarge => {
-            Err(problem.hint("write large data to a table and pass its key"))
+    receive_at_most(request, body_memory, INPUT_MAX_BYTES).await.map_err(|problem| {
+        let is_too_large = *problem.code() == ErrorCode::TooLarge;
+        if is_too_large {
+            problem.hint("write large data to a table and pass its key")
+        } else {
+            problem
         }
+    })
+}
+
+/// Reads a body of at most `max_bytes`, as it is.
+pub(super) async fn receive_at_most(
+    request: Request,
+    body_memory: &BodyMemory,
+    max_bytes: usize,
+) -> Result<ReceivedBody, Problem> {
+    match tokio::time::timeout(BODY_WITHIN, body_memory.read(request, max_bytes)).await {
         Ok(received) => received,
         Err(_) => Err(Problem::new(
             ErrorCode::BodyTimeout,

@@ -20,7 +20,7 @@ use super::answer::{self, Problem};
 use super::ask::{ask, ask_for_list};
 use super::bodies::BodyMemory;
 use super::tokens::Right;
-use super::{Context, deploy, invocations, invoke, nodes, releases, tables};
+use super::{Context, deploy, invocations, invoke, nodes, releases, secrets, tables};
 
 /// A request that the gateway answers.
 pub(super) struct Route {
@@ -47,7 +47,7 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 22] = [
+pub(super) const ROUTES: [Route; 25] = [
     route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
     route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
     route(POST, path::RESOLVE, InNamespace(Right::Resolve), || post(tables::resolve)),
@@ -60,6 +60,9 @@ pub(super) const ROUTES: [Route; 22] = [
     route(POST, path::ROLLBACK, InNamespace(Right::Deploy), || post(releases::rollback)),
     route(POST, path::UNDEPLOY, InNamespace(Right::Deploy), || post(releases::undeploy)),
     route(GET, path::VERSIONS, InNamespace(Right::Deploy), || get(releases::versions)),
+    route(POST, path::SECRET, InNamespace(Right::Deploy), || post(secrets::set)),
+    route(POST, path::REMOVE_SECRET, InNamespace(Right::Deploy), || post(secrets::remove)),
+    route(GET, path::SECRETS, InNamespace(Right::Deploy), || get(secrets::list)),
     route(GET, path::FUNCTIONS, InNamespace(Right::Deploy), || get(functions)),
     route(GET, path::SCHEDULES, InNamespace(Right::Deploy), || get(schedules)),
     route(GET, path::TABLES, InNamespace(Right::Deploy), || get(all_tables)),

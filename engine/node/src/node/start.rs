@@ -91,6 +91,7 @@ impl Node {
             clock_ns: Box::new(unix_time_ns),
             spans: config.spans.clone(),
             versions_kept: config.versions_kept,
+            secrets_key: config.secrets_key.clone(),
         });
         let began = Instant::now();
         engine.executor().limit_runs(nanos(WORK_MAX), move || nanos(began.elapsed()));
@@ -108,8 +109,7 @@ impl Node {
             tokens: config.tokens.clone(),
             certificates: config.certificates.clone(),
         };
-        let gateway =
-            Gateway::start(Addresses { http: config.http, admin: config.admin }, context)?;
+        let gateway = Gateway::start(addresses(&config), context)?;
 
         let entry = node_entry(&config, incarnation, gateway.addresses());
         let publication = Publication::new(Arc::clone(&config.meta), entry, config.versions);
@@ -136,6 +136,10 @@ impl Node {
             pause,
         })
     }
+}
+
+const fn addresses(config: &Config) -> Addresses {
+    Addresses { http: config.http, admin: config.admin }
 }
 
 /// Pauses the engine if the cluster is paused.

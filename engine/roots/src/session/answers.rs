@@ -190,7 +190,8 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         | Operation::NamedEffectBegin { .. }
         | Operation::Fence
         | Operation::Now
-        | Operation::Random => false,
+        | Operation::Random
+        | Operation::Secret { .. } => false,
     }
 }
 

@@ -20,6 +20,7 @@ use crate::metrics::count;
 use crate::operation::Operation;
 use crate::ops::OpsError;
 use crate::scans;
+use crate::secrets;
 use crate::switching::WaitKind;
 use crate::value::Value;
 
@@ -66,6 +67,7 @@ impl Session {
             Operation::NamedEffectBegin { name } => self.begin_side_effect(id, Some(name)).await,
             Operation::SideEffectDone { result } => self.record_side_effect(id, &result).await,
             Operation::Wait { request } => Box::pin(self.wait(id, &request)).await,
+            Operation::Secret { name } => Box::pin(self.secret(id, &name)).await,
             Operation::Fence => {
                 self.attempt.fence().await?;
                 Ok(self.worker.reply(id, &Answer::Done)?)
@@ -165,6 +167,18 @@ impl Session {
             self.engine.switches.meter.write(&spec.name, len_bytes, follows_other, only_after);
         }
         Ok(self.worker.reply(id, &Answer::Done)?)
+    }
+
+    /// Answers with the value of a secret. Neither the log nor the journal learns of that.
+    async fn secret(&self, id: u64, name: &str) -> Result<(), Unanswered> {
+        let _under_way = self.tree.begin_operation(self.engine.executor.now_ns());
+        match secrets::reveal(&self.engine, self.plan.function.name.namespace(), name).await? {
+            Ok(value) => {
+                self.worker.reply_value(id, &value.into(), ValueAnswer::Value).map(drop)?
+            }
+            Err(why) => self.refuse(id, Refusal::NotAllowed, cut_text(&why))?,
+        }
+        Ok(())
     }
 
     /// Counts and measures a read. This helps the system to choose how the table is logged.

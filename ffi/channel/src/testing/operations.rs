@@ -145,6 +145,13 @@ impl FakeEngine {
             OwnedOperation::Now => OwnedOutcome::Time(self.now_ns()),
             OwnedOperation::Wait { request } => self.wait_for(attempt, request),
             OwnedOperation::Random => attempt.journal.draw(attempt.instance.id),
+            OwnedOperation::Secret { name } => match self.secrets.get(&name) {
+                Some(value) => OwnedOutcome::Value(value.clone()),
+                None => OwnedOutcome::Refused(
+                    Refusal::NotAllowed,
+                    format!("the secret {name} is not set"),
+                ),
+            },
         })
     }
 

@@ -1,0 +1,90 @@
+//! Sets, lists and removes secrets.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Extension;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, Request, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use halfmoon_api::ErrorCode;
+use halfmoon_api::secrets::{SecretsQuery, VALUE_MAX_BYTES};
+use halfmoon_roots::command::{Command, DeployFailed};
+use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
+use halfmoon_roots::secrets::Change;
+
+use super::access::Caller;
+use super::answer::{self, Problem};
+use super::ask::{Unanswered, ask_for_list, ask_until};
+use super::bodies::BodyMemory;
+use super::routes::InPath;
+use super::{Context, input};
+
+/// How long a change may take. Clients wait a little longer.
+const CHANGE_WITHIN: Duration = Duration::from_secs(15);
+
+pub(super) async fn list(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+    query: Result<Query<SecretsQuery>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let Query(query) = query.map_err(|_rejected| {
+        Problem::bad_request("the query does not parse").hint("GET /v1/secrets?namespace=NAME")
+    })?;
+    let namespace = query.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    names::check(&namespace).map_err(Problem::bad_request)?;
+    caller.check_namespace(&namespace)?;
+
+    let list = ask_for_list(&context, |reply| Command::ListSecrets(namespace, reply)).await?;
+    Ok(answer::document(StatusCode::OK, &list.map_err(Problem::unavailable)?))
+}
+
+pub(super) async fn set(
+    State(context): State<Arc<Context>>,
+    Extension(body_memory): Extension<BodyMemory>,
+    Extension(caller): Extension<Caller>,
+    InPath(name): InPath,
+    request: Request,
+) -> Result<Response, Problem> {
+    let removal = removal_of(&caller, &name, &request)?;
+    let body = input::receive_at_most(request, &body_memory, VALUE_MAX_BYTES).await?;
+    if body.bytes.is_empty() {
+        return Err(Problem::bad_request("the value of the secret is empty"));
+    }
+    make(&context, Change { value: Some(body.bytes), ..removal }).await
+}
+
+pub(super) async fn remove(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+    InPath(name): InPath,
+    request: Request,
+) -> Result<Response, Problem> {
+    let removal = removal_of(&caller, &name, &request)?;
+    make(&context, removal).await
+}
+
+/// The change that removes the secret NAME or NAMESPACE.NAME, if the caller may change it.
+fn removal_of(caller: &Caller, name: &str, request: &Request) -> Result<Change, Problem> {
+    let (namespace, name) = name.split_once('.').unwrap_or((DEFAULT_NAMESPACE, name));
+    names::check(namespace).and(names::check(name)).map_err(Problem::bad_request)?;
+    caller.check_namespace(namespace)?;
+
+    // With `?namespace=`, a secret would otherwise go to the wrong namespace unnoticed.
+    if request.uri().query().is_some() {
+        return Err(Problem::bad_request("this request takes no query")
+            .hint("a secret is called NAME or NAMESPACE.NAME"));
+    }
+    Ok(Change { namespace: namespace.to_owned(), name: name.to_owned(), value: None })
+}
+
+async fn make(context: &Context, change: Change) -> Result<Response, Problem> {
+    let command = |reply| Command::ChangeSecret(Box::new(change), reply);
+    let answer = ask_until(context, Instant::now() + CHANGE_WITHIN, command).await;
+    match answer.map_err(Unanswered::of_change)? {
+        Ok(changed) => Ok(answer::document(StatusCode::OK, &changed)),
+        Err(DeployFailed::Refused(why)) => Err(Problem::new(ErrorCode::SecretRefused, why)),
+        Err(failed) => Err(failed.into()),
+    }
+}
