@@ -43,6 +43,11 @@ pub(crate) struct Deploy {
     /// Remove the functions that earlier versions of this program had, and this one lacks.
     #[arg(long)]
     pub(crate) prune: bool,
+
+    /// An environment variable for the workers of this deployment; may be repeated. It is not encrypted, so
+    /// use `halfmoon secret` for keys.
+    #[arg(long, value_name = "NAME=VALUE")]
+    pub(crate) env: Vec<String>,
 }
 
 #[derive(Debug, Args)]

@@ -23,7 +23,8 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
         without_transactions: options.without_transactions,
         prune: options.prune,
     };
-    let request = Request::deploy(binary, &query);
+    let request =
+        options.env.iter().map(String::as_str).fold(Request::deploy(binary, &query), Request::env);
     match print_answer(&options.target, request, describe) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) if matches!(error.downcast_ref(), Some(Error::Answered(_))) => {
@@ -119,6 +120,7 @@ fn describe(deployment: &Deployment) -> Vec<String> {
             .iter()
             .map(|name| line(name, "left behind, with its old code; --prune removes it")),
     );
+    lines.extend(deployment.env.iter().map(|(name, value)| format!("with {name}={value:?}")));
     lines
 }
 

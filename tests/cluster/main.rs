@@ -41,3 +41,4 @@ mod unruly;
 mod upgrade;
 mod verify;
 mod waiting;
+mod webhooks;

@@ -1,5 +1,7 @@
 //! Deployments, and the functions that they bring.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::tables::{Prefer, Protocol};
@@ -66,6 +68,9 @@ pub struct Deployment {
     /// The functions that the deployment has removed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<String>,
+    /// The environment variables of the deployment's workers.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub env: BTreeMap<String, String>,
 }
 
 /// A function is removed.

@@ -6,6 +6,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 pub const INVOKE: &str = "/v1/functions/{name}/invoke";
 /// `POST`: calls a function, and waits until the call is durable.
 pub const START: &str = "/v1/functions/{name}/start";
+/// `GET`, `POST`: calls a webhook.
+pub const WEBHOOK: &str = "/v1/webhooks/{name}";
 /// `GET`: shows an invocation.
 pub const INVOCATION: &str = "/v1/invocations/{id}";
 /// `GET`: lists invocations.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use halfmoon_roots::manifest::Version;
+use halfmoon_roots::variables::{self, TRAILER_MAX_BYTES, Variables};
 use halfmoon_sandbox::{Process, Sandbox};
 
 /// How many times to try again to start a binary that another process still has open for writing.
@@ -129,6 +130,15 @@ pub(crate) fn write_executable(path: &Path, binary: &[u8]) -> io::Result<()> {
         fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(path)?;
     file.write_all(binary)?;
     file.sync_all()
+}
+
+/// The variables that were deployed with a binary. Blocks.
+pub(crate) fn variables_of(binary: &Path) -> io::Result<Variables> {
+    let (mut file, mut end) = (fs::File::open(binary)?, Vec::new());
+    let start = file.metadata()?.len().saturating_sub(TRAILER_MAX_BYTES as u64);
+    file.seek(SeekFrom::Start(start))?;
+    file.read_to_end(&mut end)?;
+    Ok(variables::of(&end))
 }
 
 /// Starts a binary in a sandbox, with this environment and these descriptors. Returns the process, and the

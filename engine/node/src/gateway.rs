@@ -27,6 +27,7 @@ mod secrets;
 pub mod secure;
 mod tables;
 pub mod tokens;
+mod webhooks;
 
 use std::net::SocketAddr;
 use std::num::NonZero;

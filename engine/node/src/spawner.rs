@@ -330,6 +330,10 @@ impl SpawnerThread {
                 environment.push((name.into(), value));
             }
         }
+        for (name, value) in binaries::variables_of(program)? {
+            environment.retain(|(inherited, _)| *inherited != *name);
+            environment.push((name.into(), value.into()));
+        }
         for (name, value) in channel.environment.into_iter().chain([self.marker.mark(id)]) {
             environment.push((name.into(), value.into()));
         }

@@ -475,6 +475,7 @@ fn keyed(function: &str, key: &str, input: &[u8]) -> Invoke {
     let function = FunctionName::parse(function, DEFAULT_NAMESPACE).unwrap();
     let id = halfmoon_protocol::ids::root(&function.to_string(), key.as_bytes());
     Invoke {
+        webhook: None,
         id,
         keyed: true,
         known_ids: Vec::new(),

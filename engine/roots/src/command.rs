@@ -23,6 +23,7 @@ use crate::secrets;
 use crate::switching::SetFailed;
 use crate::trace::Caller;
 use crate::walls::Reach;
+use crate::webhooks::{self, WebhookSpec};
 
 /// The most commands that may wait for the engine's thread. Beyond that, the gateway refuses requests with
 /// status 503.
@@ -71,6 +72,8 @@ pub struct Invoke {
     pub wait: Wait,
     /// What the request says of its caller's trace.
     pub caller: Caller,
+    /// The webhook for which the input was made, if it is the request to one.
+    pub webhook: Option<Box<WebhookSpec>>,
 }
 
 /// A request to make a binary's functions available.
@@ -102,6 +105,8 @@ pub struct Rollback {
     pub version: String,
     /// The reach of the client's token; `None` means everything.
     pub reach: Option<Reach>,
+    /// Whether the client's token may deploy public webhooks.
+    pub may_publish: bool,
 }
 
 /// Appends of one root's tree, by kind.
@@ -403,6 +408,8 @@ pub enum DeployFailed {
 pub enum Command {
     /// Run a function.
     Invoke(Box<Invoke>, oneshot::Sender<Invoked>),
+    /// Find a webhook for a request. The flag says whether the request has a token that may call it.
+    FindWebhook(FunctionName, bool, oneshot::Sender<webhooks::Found>),
     /// Report the state of a root.
     Status(InstanceId, oneshot::Sender<RootStatus>),
     /// Name the function of a root, if this engine or the log knows it.

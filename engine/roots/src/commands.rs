@@ -22,6 +22,7 @@ use crate::sleepers::{self, Look};
 use crate::status;
 use crate::switching;
 use crate::tree::Tree;
+use crate::webhooks;
 
 /// How long the sequencer may take to say where the log ends, in ns. After that, a question about a root is
 /// answered with "cannot tell now". This is less than the gateway waits.
@@ -43,6 +44,13 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
             }
             Some(_) | None => roots::invoke(engine, *invoke, reply),
         },
+        Command::FindWebhook(function, has_right, reply) => {
+            answer_later(
+                engine,
+                reply,
+                async move { webhooks::find(&own, &function, has_right).await },
+            );
+        }
         Command::Status(id, reply) => {
             answer_later(engine, reply, async move { roots::newest_root(&own, id).await.status });
         }

@@ -33,6 +33,7 @@ use crate::tail_lease::{self, TailLease};
 use crate::takeovers::Takeovers;
 use crate::trace::Spans;
 use crate::value::Value;
+use crate::webhooks::Rates;
 
 /// The most roots that one engine may have under way. Each has a seat. When no seat is free, further requests
 /// are refused.
@@ -111,6 +112,8 @@ pub struct Engine {
     pub(crate) ended_roots: RefCell<EndedRoots>,
     /// The latest roots that failed or were cancelled, for lists.
     pub(crate) unsuccessful: RefCell<Unsuccessful>,
+    /// How many requests public webhooks have had here.
+    pub(crate) webhook_rates: Rates,
 
     // The end of this engine, and of others.
     /// Whether the engine begins no more roots, because it is about to end.
@@ -185,6 +188,7 @@ impl Engine {
             switches: Switches::default(),
             ended_roots: RefCell::default(),
             unsuccessful: RefCell::default(),
+            webhook_rates: Rates::default(),
             to_take_up: RefCell::default(),
             surplus: Surplus::default(),
             paused: RefCell::default(),

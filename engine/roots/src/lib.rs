@@ -68,7 +68,9 @@ mod tests;
 pub mod trace;
 mod tree;
 pub mod value;
+pub mod variables;
 pub mod walls;
+pub mod webhooks;
 
 pub use commands::carry_out;
 pub use engine::{Engine, Parts};

@@ -5,7 +5,9 @@ pub use halfmoon_channel::limits::{FUNCTIONS_MAX, TABLES_MAX, TIMEOUT_MAX_MS};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::names::{self, BadName};
+use crate::variables::Variables;
 use crate::walls::Reach;
+use crate::webhooks::WebhookSpec;
 
 /// The most bytes of a manifest, and of a deployment's record.
 pub const DEPLOY_MAX_BYTES: usize = 128 * 1024;
@@ -73,6 +75,9 @@ pub struct FunctionSpec {
     /// When the function runs by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,
+    /// What makes the function a webhook.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub webhook: Option<Box<WebhookSpec>>,
     /// The longest time of one attempt, in ms.
     #[serde(default = "timeout_default", deserialize_with = "null_is_default_timeout")]
     pub timeout_ms: u64,
@@ -158,6 +163,9 @@ pub struct Deploy {
     /// The functions of the namespace that the deployment removes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removes: Vec<String>,
+    /// The [variables](crate::variables) that are stored with the binary.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub env: Variables,
     /// The manifest of the binary.
     #[serde(flatten)]
     pub manifest: Manifest,
@@ -219,6 +227,9 @@ pub enum ManifestError {
     /// A write of a watched table is a commit.
     #[error("table {0:?} is watched, so it has to be transactional")]
     Watched(String),
+    /// A function of this name is declared as a webhook that cannot work.
+    #[error("the webhook {0:?}: {1}")]
+    Webhook(String, String),
 }
 
 impl FunctionSpec {
@@ -258,6 +269,15 @@ impl Manifest {
             || self.tables.iter().any(|table| table.watched)
     }
 
+    /// The name of a webhook that anybody may call, if there is one.
+    #[must_use]
+    pub fn public_webhook(&self) -> Option<&str> {
+        let is_public = |spec: &&FunctionSpec| {
+            spec.webhook.as_ref().is_some_and(|webhook| webhook.public_per_s.is_some())
+        };
+        self.functions.iter().find(is_public).map(|spec| spec.name.as_str())
+    }
+
     /// Checks names and limits.
     pub fn check(&self) -> Result<(), ManifestError> {
         check_limit("functions", self.functions.len() as u64, FUNCTIONS_MAX as u64)?;
@@ -271,6 +291,9 @@ impl Manifest {
         for function in &self.functions {
             check_limit("timeout_ms", function.timeout_ms, TIMEOUT_MAX_MS)?;
             check_limit("retry_for_ms", function.retry_for_ms, RETRY_FOR_MAX_MS)?;
+            if let Some(Err(why)) = function.webhook.as_ref().map(|webhook| webhook.check()) {
+                return Err(ManifestError::Webhook(function.name.clone(), why));
+            }
         }
         for table in &self.tables {
             let may_be_halfmoon_read =
@@ -504,6 +527,7 @@ mod tests {
         .unwrap();
 
         let deploy = Deploy {
+            env: Default::default(),
             namespace: "travel".into(),
             version: Version::of(b"binary"),
             bytes: 6,
@@ -535,6 +559,7 @@ mod tests {
         let manifest = parse(&format!(r#"{{"functions":{functions}}}"#)).unwrap();
         let (version, protocol) = (Version::of(b"binary"), Protocol::Auto);
         let deploy = Deploy {
+            env: Default::default(),
             namespace: "n".into(),
             version,
             bytes: 6,

@@ -571,6 +571,7 @@ mod tests {
     /// The record of a deployment.
     fn deploy(namespace: &str, binary: &str, protocol: Protocol, manifest: &str) -> Vec<u8> {
         let deploy = Deploy {
+            env: Default::default(),
             namespace: namespace.into(),
             version: Version::of(binary.as_bytes()),
             bytes: binary.len() as u64,

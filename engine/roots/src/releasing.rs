@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use halfmoon_client::{AppendRequest, Appended, LogError};
 use halfmoon_wire::registry::Deployment;
-use halfmoon_wire::version::{REMOVALS, WAITING};
+use halfmoon_wire::version::{REMOVALS, SEEDS, WAITING};
 use halfmoon_wire::{Condition, SeqNum, broken, tag};
 
 use crate::command::{DeployBinary, DeployFailed, Deployed, Released, Rollback, Undeployed};
@@ -18,7 +18,7 @@ use crate::engine::Engine;
 use crate::manifest::{Deploy, Protocol, Undeploy, Version};
 use crate::names::FunctionName;
 use crate::registry::Registry;
-use crate::{names, switching, tail_lease, walls};
+use crate::{names, switching, tail_lease, variables, walls};
 
 /// How long storing a binary may take, in ns.
 const BINARY_WITHIN_NS: u64 = 60_000_000_000;
@@ -48,6 +48,7 @@ impl Engine {
             reach,
             time_s: None,
             removes: Vec::new(),
+            env: variables::of(&binary),
             manifest,
         };
         self.prepare_for(&wanted, prune).await?;
@@ -103,6 +104,12 @@ impl Engine {
     ) -> Result<(), DeployFailed> {
         if deploy.manifest.has_waits() {
             self.require_version(WAITING, "functions wait").await?;
+        }
+        // Webhooks need seeds, and older engines would ignore variables.
+        if !deploy.env.is_empty()
+            || deploy.manifest.functions.iter().any(|spec| spec.webhook.is_some())
+        {
+            self.require_version(SEEDS, "webhooks and variables are deployed").await?;
         }
         if prune {
             self.require_version(REMOVALS, "functions are removed").await?;
@@ -197,11 +204,14 @@ impl Engine {
 
 /// The deployment that a rollback asks for, with the reach of the rollback.
 fn kept_deployment(registry: &Registry, rollback: &Rollback) -> Result<Deploy, DeployFailed> {
-    let Rollback { namespace, version, reach } = rollback;
+    let Rollback { namespace, version, reach, may_publish } = rollback;
     let mut fitting = registry.releases().map(|release| &release.deploy).filter(|deploy| {
         deploy.namespace == *namespace && deploy.version.to_string().starts_with(version)
     });
     match (fitting.next(), fitting.next()) {
+        (Some(deploy), None) if !may_publish && deploy.manifest.public_webhook().is_some() => Err(
+            refused("this version has a public webhook, so the token needs the right `publish`"),
+        ),
         (Some(deploy), None) => Ok(Deploy { reach: reach.clone(), ..deploy.clone() }),
         (Some(_), Some(_)) => Err(refused(format!("several versions begin with {version}"))),
         (None, _) => Err(refused(format!(

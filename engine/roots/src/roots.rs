@@ -81,12 +81,14 @@ fn admit(engine: &Engine, request: &Invoke) -> Result<Seat, Invoked> {
 fn join(engine: &Engine, root: &Root, request: Invoke, reply: oneshot::Sender<Invoked>) {
     let key_use = root.key_use(engine, &requested(&request));
     let answered = root.answered.borrow().clone();
+    // K2 in `webhooks`.
+    let may_be_declined = request.webhook.is_some() && !attempts::has_init(engine, root);
 
     let answer = if matches!(key_use, KeyUse::Reused) {
         Invoked::KeyReused
     } else if let Some(error) = root.parked() {
         Invoked::Parked { error }
-    } else if matches!(key_use, KeyUse::Unknown) {
+    } else if matches!(key_use, KeyUse::Unknown) || may_be_declined {
         wait_for_key(root, request, reply);
         return;
     } else if request.wait == Wait::Accepted && root.is_accepted.get() {

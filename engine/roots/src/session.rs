@@ -4,6 +4,7 @@
 
 mod answers;
 mod calls;
+mod declined;
 mod detached;
 mod operations;
 mod unjoined;
@@ -71,6 +72,8 @@ pub(crate) enum AttemptLost {
     SharedWorker { why: String, invocations: usize },
     /// The function wants another attempt, after at least `after_ns` if that is set.
     Retry { error: String, after_ns: Option<u64> },
+    /// A [webhook](crate::webhooks) has declined its request. The root ends like this, and leaves no trace.
+    Declined(crate::command::Ended),
 }
 
 /// The function of an attempt, and what it needs to run.
@@ -116,6 +119,8 @@ struct Session {
     tables_read: crate::switching::TableSet,
     /// When a checkpoint was last asked for, in ns; 0 if there was no need yet.
     checkpoint_wanted_ns: u64,
+    /// Whether the function has asked for more than secrets and the time.
+    has_operated: bool,
 }
 
 /// Why an operation of the function has no answer.
@@ -209,6 +214,7 @@ async fn run_on_worker(
         last_written: None,
         tables_read: crate::switching::TableSet::EMPTY,
         checkpoint_wanted_ns: 0,
+        has_operated: false,
     };
 
     let mut driven = Box::pin(session.drive(limit_ms));
@@ -310,6 +316,8 @@ impl Session {
         loop {
             match self.next_message().await? {
                 Message::Ask(id, operation) => {
+                    self.has_operated |=
+                        !matches!(operation, Operation::Secret { .. } | Operation::Now);
                     self.want_checkpoint_if_due();
                     let answered = self.answer(id, operation).await;
                     self.note_reached();
@@ -403,6 +411,9 @@ impl Session {
         };
 
         self.check_replayed().map_err(AttemptLost::Stop)?;
+        if self.plan.function.spec.webhook.is_some() {
+            self.check_declined(&result)?;
+        }
 
         // The function ends only when all of its calls have ended, including those that it did not join.
         for call in std::mem::take(&mut self.calls).into_values() {

@@ -61,6 +61,7 @@ pub fn describe_deployment(released: Released) -> Deployment {
             .filter(|name| !deploy.removes.contains(name))
             .collect(),
         removed: deploy.removes,
+        env: deploy.env,
     }
 }
 

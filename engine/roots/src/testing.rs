@@ -99,6 +99,7 @@ impl TestEngine {
     pub fn request(&self, function: &str, input: &[u8]) -> Invoke {
         self.last_request.update(|last| last + 1);
         Invoke {
+            webhook: None,
             id: InstanceId(self.last_request.get()),
             keyed: false,
             known_ids: Vec::new(),

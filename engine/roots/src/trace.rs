@@ -222,6 +222,7 @@ impl Open {
         self.set_error(match lost {
             AttemptLost::Stop(stop) => stop.to_string(),
             AttemptLost::NoWorker(error) => error.to_string(),
+            AttemptLost::Declined(_) => "the webhook has declined the request".to_owned(),
             AttemptLost::Outage(why)
             | AttemptLost::Failed(why)
             | AttemptLost::SharedWorker { why, .. }

@@ -158,6 +158,13 @@ int32_t hm_app_waits(hm_app *app, bool waits);
  * "30 2 * * *", in a time zone such as "Europe/Berlin". Its input is the planned time, by RFC 3339. */
 int32_t hm_app_schedule(hm_app *app, const char *cron, const char *zone);
 
+/* Makes the function that is added next a webhook. Its input is the body of a request. `headers` has
+ * the names of the headers that it gets, separated by commas. `key_header` names the header with the
+ * idempotency key, and may be null. If `public_per_s` is not zero, each engine takes that many
+ * requests a second without a token. */
+int32_t hm_app_webhook(hm_app *app, const char *headers, const char *key_header,
+    uint32_t public_per_s);
+
 /* Sets for how long a function is attempted again while its attempts fail. The pause between two
  * attempts grows with the number of failures. After `time_ms`, the instance is parked with its
  * error: it waits until an operator resumes or cancels it.
@@ -201,6 +208,19 @@ const char *hm_error_text(const hm_ctx *ctx);
 
 /* Sets the result of the function. It counts if the function returns HM_OK. */
 int32_t hm_return(hm_ctx *ctx, const uint8_t *data, size_t len);
+
+/* The method of the request to a webhook, valid until the function returns. Null in other functions. */
+const char *hm_request_method(const hm_ctx *ctx);
+
+/* The query of the request to a webhook, without the '?', as hm_request_method gives the method. */
+const char *hm_request_query(const hm_ctx *ctx);
+
+/* A declared header of the request to a webhook, valid until the function returns. Null if there is none. */
+const char *hm_request_header(const hm_ctx *ctx, const char *name);
+
+/* Sets the HTTP status, 200 to 599, and the content type of a webhook's answer. hm_return sets its
+ * body. The default is 200 and "application/octet-stream". */
+int32_t hm_respond(hm_ctx *ctx, uint32_t status, const char *content_type);
 
 /* Sets the error of the function. It counts if the function does not return HM_OK. Returns
  * HM_FAILED. The error is a result: it is recorded, and the function is not attempted again. */

@@ -3,6 +3,7 @@
 use std::ffi::{c_char, c_void};
 use std::time::Duration;
 
+use halfmoon::webhook::{Request, Webhook};
 use halfmoon::{App, Ctx, DESCRIBE_ENV, Function, Order, Prefer, Protocol, ServeError, Table};
 
 use crate::ctx::hm_ctx;
@@ -53,6 +54,8 @@ pub struct hm_app {
     waits: bool,
     /// The cron expression and the time zone for the next function.
     schedule: Option<(String, String)>,
+    /// What makes the next function a webhook.
+    webhook: Option<Webhook>,
 }
 
 /// The settings of a function. Zero lets the engine choose.
@@ -90,6 +93,7 @@ pub extern "C" fn hm_app_new() -> *mut hm_app {
         thread_safe: false,
         waits: false,
         schedule: None,
+        webhook: None,
     }))
 }
 
@@ -174,6 +178,34 @@ pub unsafe extern "C" fn hm_app_schedule(
     HM_OK
 }
 
+/// Makes the function that is added next a webhook. Its input is the body of a request. `headers` has
+/// the names of the headers that it gets, separated by commas. `key_header` names the header with the
+/// idempotency key, and may be null. If `public_per_s` is not zero, each engine takes that many
+/// requests a second without a token.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_webhook(
+    app: *mut hm_app,
+    headers: *const c_char,
+    key_header: *const c_char,
+    public_per_s: u32,
+) -> i32 {
+    // SAFETY: as in `hm_app_table`.
+    let (Some(app), Some(headers), key) =
+        (unsafe { (app.as_mut(), text(headers), text(key_header)) })
+    else {
+        return HM_INVALID;
+    };
+    if key.is_none() && !key_header.is_null() {
+        return HM_INVALID;
+    }
+
+    let headers = headers.split(',').map(str::trim).filter(|name| !name.is_empty());
+    let webhook =
+        key.into_iter().fold(headers.fold(Webhook::new(), Webhook::header), Webhook::key_header);
+    app.webhook = Some(if public_per_s == 0 { webhook } else { webhook.public(public_per_s) });
+    HM_OK
+}
+
 /// Sets for how long a function is attempted again while its attempts fail. The pause between two
 /// attempts grows with the number of failures. After `time_ms`, the instance is parked with its
 /// error: it waits until an operator resumes or cancels it.
@@ -216,14 +248,25 @@ pub unsafe extern "C" fn hm_app_function(
     let options = unsafe { options.as_ref() }.copied().unwrap_or_default();
 
     let user = UserData(user);
-    let mut added = Function::new(name, move |ctx: &mut Ctx, input: &[u8]| {
-        let mut handle = hm_ctx::new(ctx);
-        let (data, len) = (input.as_ptr(), input.len());
+    let run = move |handle: &mut hm_ctx<'_>, input: &[u8]| {
         // SAFETY: by the header's rules `function` is a function of this type. What it is given lives until
         // it returns.
-        let status = unsafe { function(&raw mut handle, data, len, user.pointer()) };
-        handle.into_result(status)
-    });
+        unsafe { function(handle, input.as_ptr(), input.len(), user.pointer()) }
+    };
+    let mut added = match app.webhook.take() {
+        Some(webhook) => {
+            Function::webhook(name, webhook, move |ctx: &mut Ctx, request: Request| {
+                let mut handle = hm_ctx::of_webhook(ctx, &request);
+                let status = run(&mut handle, &request.body);
+                handle.into_response(status)
+            })
+        }
+        None => Function::new(name, move |ctx: &mut Ctx, input: &[u8]| {
+            let mut handle = hm_ctx::new(ctx);
+            let status = run(&mut handle, input);
+            handle.into_result(status)
+        }),
+    };
 
     if options.timeout_ms != 0 {
         added = added.timeout(Duration::from_millis(options.timeout_ms));

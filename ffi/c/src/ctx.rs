@@ -3,6 +3,7 @@
 use std::ffi::{CString, c_char, c_void};
 use std::time::{Duration, SystemTime};
 
+use halfmoon::webhook::{Request, Response};
 use halfmoon::{Ctx, Error, Level, Pending, Result, Txn, Until, Value};
 
 use crate::app::{
@@ -25,6 +26,16 @@ pub struct hm_ctx<'a> {
     last_error: Option<Error>,
     /// The text of `last_error`, for `hm_error_text`.
     last_error_text: CString,
+    /// `None` if the function is no webhook.
+    exchange: Option<Exchange>,
+}
+
+/// The request to a webhook, and what `hm_respond` has set.
+struct Exchange {
+    method: CString,
+    query: CString,
+    headers: Vec<(String, CString)>,
+    answer: (u16, String),
 }
 
 /// The handle for the body of a transaction. Valid until the body returns.
@@ -82,7 +93,30 @@ impl<'a> hm_ctx<'a> {
             retry: None,
             last_error: None,
             last_error_text: CString::default(),
+            exchange: None,
         }
+    }
+
+    pub(crate) fn of_webhook(ctx: &'a mut Ctx, request: &Request) -> Self {
+        let for_c = |text: &str| CString::new(text).unwrap_or_default();
+        let exchange = Exchange {
+            method: for_c(&request.method),
+            query: for_c(&request.query),
+            headers: request
+                .headers
+                .iter()
+                .map(|(name, value)| (name.clone(), for_c(value)))
+                .collect(),
+            answer: (200, "application/octet-stream".to_owned()),
+        };
+        Self { exchange: Some(exchange), ..Self::new(ctx) }
+    }
+
+    /// Turns the status that a webhook has returned into its answer or error.
+    pub(crate) fn into_response(mut self, status: i32) -> Result<Response> {
+        let (code, content_type) =
+            self.exchange.take().map(|exchange| exchange.answer).unwrap_or_default();
+        Ok(Response::new(code, &content_type, self.into_result(status)?))
     }
 
     /// Turns the status that the function has returned into its result or error.
@@ -269,6 +303,53 @@ pub unsafe extern "C" fn hm_error_text(ctx: *const hm_ctx<'_>) -> *const c_char 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_return(ctx: *mut hm_ctx<'_>, data: *const u8, len: usize) -> i32 {
     context!(ctx).result = parse!(bytes(data, len)).to_vec();
+    HM_OK
+}
+
+/// The method of the request to a webhook, valid until the function returns. Null in other functions.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_request_method(ctx: *const hm_ctx<'_>) -> *const c_char {
+    // SAFETY: as in `hm_error_text`.
+    let exchange = unsafe { ctx.as_ref() }.and_then(|ctx| ctx.exchange.as_ref());
+    exchange.map_or(std::ptr::null(), |exchange| exchange.method.as_ptr())
+}
+
+/// The query of the request to a webhook, without the '?', as hm_request_method gives the method.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_request_query(ctx: *const hm_ctx<'_>) -> *const c_char {
+    // SAFETY: as in `hm_error_text`.
+    let exchange = unsafe { ctx.as_ref() }.and_then(|ctx| ctx.exchange.as_ref());
+    exchange.map_or(std::ptr::null(), |exchange| exchange.query.as_ptr())
+}
+
+/// A declared header of the request to a webhook, valid until the function returns. Null if there is none.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_request_header(
+    ctx: *const hm_ctx<'_>,
+    name: *const c_char,
+) -> *const c_char {
+    // SAFETY: as in `hm_error_text`, and as for `parse!`.
+    let (Some(ctx), Some(name)) = (unsafe { (ctx.as_ref(), text(name)) }) else {
+        return std::ptr::null();
+    };
+    let mut headers = ctx.exchange.iter().flat_map(|exchange| &exchange.headers);
+    let found = headers.find(|(known, _)| known.eq_ignore_ascii_case(name));
+    found.map_or(std::ptr::null(), |(_, value)| value.as_ptr())
+}
+
+/// Sets the HTTP status, 200 to 599, and the content type of a webhook's answer. hm_return sets its
+/// body. The default is 200 and "application/octet-stream".
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_respond(
+    ctx: *mut hm_ctx<'_>,
+    status: u32,
+    content_type: *const c_char,
+) -> i32 {
+    let content_type = parse!(text(content_type));
+    let (Some(exchange), Ok(status)) = (&mut context!(ctx).exchange, u16::try_from(status)) else {
+        return HM_INVALID;
+    };
+    exchange.answer = (status, content_type.to_owned());
     HM_OK
 }
 

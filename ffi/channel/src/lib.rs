@@ -38,6 +38,7 @@ mod sys;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod waiting;
+pub mod webhook;
 mod worker;
 mod worker_buffers;
 

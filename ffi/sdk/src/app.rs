@@ -13,6 +13,7 @@ use halfmoon_channel::names::{self, NAME_MAX_BYTES, RULE};
 use crate::AsyncCtx;
 #[cfg(feature = "async")]
 use crate::tasks::AsyncHandler;
+use crate::webhook::Webhook;
 use crate::{Ctx, Result};
 
 /// How reads and writes of a table are logged.
@@ -151,6 +152,7 @@ pub struct Function {
     pub(crate) waits: bool,
     /// A cron expression, and its time zone.
     pub(crate) schedule: Option<(String, String)>,
+    pub(crate) webhook: Option<Webhook>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) max_attempts: Option<u32>,
     pub(crate) retry_for: Option<Duration>,
@@ -185,6 +187,7 @@ impl Function {
             read_only: false,
             waits: false,
             schedule: None,
+            webhook: None,
             timeout: None,
             max_attempts: None,
             retry_for: None,

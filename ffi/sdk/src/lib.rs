@@ -64,6 +64,7 @@ mod tasks;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod value;
+pub mod webhook;
 
 pub use app::{App, AppError, Function, Order, Prefer, Protocol, Table};
 #[cfg(feature = "async")]
@@ -108,4 +109,7 @@ mod pages {
 
     #[doc = include_str!("../../../docs/secrets.md")]
     struct Secrets;
+
+    #[doc = include_str!("../../../docs/webhooks.md")]
+    struct Webhooks;
 }

@@ -9,6 +9,7 @@ use halfmoon_channel::LAYOUT_VERSION;
 
 use crate::SDK;
 use crate::app::{App, Function, Order, Prefer, Table};
+use crate::webhook::Webhook;
 
 impl App {
     /// The manifest. `null` means that the engine chooses. A function that waits also has `"waits":true`, and
@@ -50,7 +51,7 @@ fn function(function: &Function) -> String {
     });
     format!(
         "{{\"name\":{},\"read_only\":{},\"timeout_ms\":{},\"max_attempts\":{},\
-         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}}}",
+         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}{}}}",
         text(&function.name),
         function.read_only,
         number(ms(function.timeout)),
@@ -60,6 +61,17 @@ fn function(function: &Function) -> String {
         text(function.runs_as.name()),
         if function.waits { ",\"waits\":true" } else { "" },
         schedule.unwrap_or_default(),
+        function.webhook.as_ref().map(webhook).unwrap_or_default(),
+    )
+}
+
+fn webhook(webhook: &Webhook) -> String {
+    let headers: Vec<String> = webhook.headers.iter().map(|name| text(name)).collect();
+    format!(
+        ",\"webhook\":{{\"headers\":[{}],\"key_header\":{},\"public_per_s\":{}}}",
+        headers.join(","),
+        webhook.key_header.as_deref().map_or_else(|| "null".to_owned(), text),
+        number(webhook.public_per_s.map(u64::from)),
     )
 }
 

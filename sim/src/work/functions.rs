@@ -358,6 +358,7 @@ impl Client {
         let sees_all = self.random.chance(200_000);
         let sees_own = self.random.chance(500_000);
         Invoke {
+            webhook: None,
             id,
             keyed: true,
             known_ids: Vec::new(),

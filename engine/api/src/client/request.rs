@@ -194,6 +194,13 @@ impl Request<Deployment> {
             .header("content-type", "application/octet-stream")
     }
 
+    /// Gives the workers of a new deployment an environment variable, which is written as `NAME=VALUE`.
+    pub fn env(mut self, variable: &str) -> Self {
+        let separator = if self.path.contains('?') { "&" } else { "?" };
+        self.path.extend([separator, &with_query("", &[("env", variable)])[1..]]);
+        self
+    }
+
     /// Deploys an earlier version again, and removes the functions that it leaves behind.
     pub fn rollback(query: &RollbackQuery) -> Self {
         Self::new(Method::POST, with_query(path::ROLLBACK, query), json).timeout(DEPLOY_WITHIN)

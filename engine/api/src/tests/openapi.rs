@@ -117,6 +117,14 @@ impl Operation<'_> {
         self.errors(&[BadRequest])
     }
 
+    fn variables(mut self) -> Self {
+        self.parameters.push(json!({
+            "in": "query", "name": "env", "description": "Variables for the workers, each as NAME=VALUE.",
+            "explode": true, "schema": { "type": "array", "items": { "type": "string" } },
+        }));
+        self
+    }
+
     fn body(mut self, about: &str, is_required: bool, types: &[&str]) -> Self {
         let content = any_content(types);
         self.object["requestBody"] =
@@ -347,6 +355,7 @@ fn add_deployments(document: &mut Document) {
     document
         .request(("post", path::DEPLOY), "deploy", "deploy", "Deploy the functions of a binary")
         .query::<DeployQuery>()
+        .variables()
         .body("The binary, 256 MiB at most.", true, &["application/octet-stream"])
         .answer::<Deployment>(200, "The deployment is durable.")
         .errors(&[DeployRefused, Unknown])
@@ -390,6 +399,24 @@ fn add_deployments(document: &mut Document) {
         .answer::<TableSet>(202, "The decision is durable.")
         .errors(&[UnknownTable, TableRefused])
         .add();
+}
+
+fn add_webhooks(document: &mut Document) {
+    let own = json!({ "description": "The status, type and body that the function has chosen." });
+    for method in ["get", "post"] {
+        let summary = "Call a webhook. A public one needs no token";
+        let mut request = document
+            .request((method, path::WEBHOOK), &format!("{method}_webhook"), "invoke", summary)
+            .in_path("name", "The function: NAME or NAMESPACE.NAME.", &name_pattern("\\."))
+            .errors(OF_CALLS);
+        if method == "post" {
+            request =
+                request.body("Any body, 4 MiB at most.", false, &["*/*"]).errors(&[BodyTimeout]);
+        }
+        request.object["responses"]["default"] = own.clone();
+        request.object["security"] = json!([{}, { "token": [] }]);
+        request.add();
+    }
 }
 
 fn add_secrets(document: &mut Document) {
@@ -455,6 +482,7 @@ fn generate() -> Value {
     add_invocations(&mut document);
     add_deployments(&mut document);
     add_secrets(&mut document);
+    add_webhooks(&mut document);
     add_engine(&mut document);
 
     let mut schemas = json!(document.schemas.definitions());

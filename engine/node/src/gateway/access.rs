@@ -2,7 +2,7 @@
 //!
 //! An engine without a file of tokens accepts all requests. With such a file, a request needs a token:
 //! `Authorization: Bearer TOKEN`. Only the health checks of load balancers need none, and the description of
-//! the API.
+//! the API, and public webhooks.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,6 +33,8 @@ pub(super) enum RequiredRight {
     InNamespace(Right),
     /// A right in all namespaces.
     Everywhere(Right),
+    /// The right `invoke` in the namespace of a webhook, unless that is public. The handler checks it.
+    UnlessPublic,
 }
 
 /// Why a caller may not send a request.
@@ -141,7 +143,7 @@ impl Caller {
     }
 
     /// Checks that the caller has a right in some namespace.
-    fn check_right(&self, right: Right) -> Result<(), AccessDenied> {
+    pub(super) fn check_right(&self, right: Right) -> Result<(), AccessDenied> {
         match &self.grant {
             Some(grant) if !grant.has(right) => {
                 Err(AccessDenied::LacksRight { name: grant.name.clone(), right })
@@ -217,7 +219,7 @@ impl Guard {
     fn admit(&self, headers: &HeaderMap) -> Result<Caller, AccessDenied> {
         let authenticate = || Caller::authenticate(headers, self.tokens.as_deref());
         match self.required_right {
-            RequiredRight::Nothing => Ok(Caller::WITHOUT_TOKEN),
+            RequiredRight::Nothing | RequiredRight::UnlessPublic => Ok(Caller::WITHOUT_TOKEN),
             RequiredRight::InNamespace(right) => {
                 let caller = authenticate()?;
                 caller.check_right(right)?;

@@ -10,6 +10,7 @@ use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask_until};
 use super::bodies::{BodyMemory, ReceivedBody};
+use super::tokens::Right;
 use axum::Extension;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
@@ -21,6 +22,7 @@ use halfmoon_roots::command::{Command, DeployBinary, DeployFailed, Released};
 use halfmoon_roots::describe_deployment;
 use halfmoon_roots::manifest::{Manifest, ManifestError, Protocol, Version};
 use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
+use halfmoon_roots::variables;
 
 /// The largest function binary, in bytes.
 pub(super) const BINARY_MAX_BYTES: usize = 256 * 1024 * 1024;
@@ -95,10 +97,12 @@ async fn try_deploy(
     request: Request,
 ) -> Result<Response, Problem> {
     let deadline = Instant::now() + DEPLOY_WITHIN;
+    let parameters =
+        Query::<Vec<(String, String)>>::try_from_uri(request.uri()).unwrap_or_default();
     // The binary is read before the names in the query are checked, because many clients read no answer
     // before they have sent everything.
     let received = tokio::time::timeout_at(deadline.into(), receive(body_memory, request)).await;
-    let ReceivedBody { bytes, reserved: _reserved } = match received {
+    let ReceivedBody { mut bytes, reserved: _reserved } = match received {
         Ok(received) => received?,
         Err(_) => return Err(Problem::bad_request("the binary did not arrive in time")),
     };
@@ -106,9 +110,15 @@ async fn try_deploy(
     let namespace = query.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     names::check(&namespace).map_err(Problem::bad_request)?;
     let protocol = query.protocol.map(|protocol| parse_protocol(protocol.as_str())).transpose()?;
+    let env = parameters.iter().filter(|(name, _)| name == "env").map(|(_, value)| value.as_str());
+    bytes.extend(variables::trailer(env).map_err(Problem::bad_request)?);
+
     let binary: Arc<[u8]> = bytes.into();
     let version = Version::of(&binary);
     let mut manifest = read_manifest(context, Arc::clone(&binary)).await?;
+    if manifest.public_webhook().is_some() {
+        caller.check_right(Right::Publish)?;
+    }
     if query.without_transactions {
         manifest.tables.iter_mut().for_each(|table| table.transactional = false);
     }

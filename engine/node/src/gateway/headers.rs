@@ -34,11 +34,19 @@ pub(super) struct Key {
 impl Key {
     /// The key of a request, if it has one.
     pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>, Problem> {
-        let Some(sent) = value(headers, &IDEMPOTENCY_KEY)? else { return Ok(None) };
+        Self::in_header(headers, &IDEMPOTENCY_KEY)
+    }
+
+    /// The key in the header `name`, if the request has that.
+    pub(super) fn in_header(
+        headers: &HeaderMap,
+        name: &HeaderName,
+    ) -> Result<Option<Self>, Problem> {
+        let Some(sent) = value(headers, name)? else { return Ok(None) };
         let text = unquote(sent).unwrap_or_else(|| sent.to_vec());
         if text.is_empty() || text.len() > KEY_MAX_BYTES {
             return Err(Problem::bad_request(format!(
-                "{IDEMPOTENCY_KEY} has {} bytes; 1 to {KEY_MAX_BYTES} are allowed",
+                "{name} has {} bytes; 1 to {KEY_MAX_BYTES} are allowed",
                 text.len()
             )));
         }

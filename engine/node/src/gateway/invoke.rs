@@ -162,6 +162,7 @@ async fn parse(
 
     let ReceivedBody { bytes: input, reserved } = input::read(request, body_memory).await?;
     let invoke = Invoke {
+        webhook: None,
         id,
         keyed: key.is_some(),
         known_ids,

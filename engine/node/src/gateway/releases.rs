@@ -18,6 +18,7 @@ use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask_for_list, ask_until};
 use super::deploy::{DEPLOY_WITHIN, answer_with};
 use super::routes::InPath;
+use super::tokens::Right;
 
 /// How many hexadecimal digits may name a version.
 const VERSION_DIGITS: std::ops::RangeInclusive<usize> = 4..=64;
@@ -51,7 +52,8 @@ pub(super) async fn rollback(
         return Err(wrong("a version is named by 4 to 64 hexadecimal digits"));
     }
 
-    let rollback = Rollback { namespace, version, reach: caller.reach() };
+    let may_publish = caller.check_right(Right::Publish).is_ok();
+    let rollback = Rollback { namespace, version, reach: caller.reach(), may_publish };
     let answer = ask_until(&context, Instant::now() + DEPLOY_WITHIN, |reply| {
         Command::Rollback(rollback, reply)
     });

@@ -14,13 +14,13 @@ use halfmoon_api::status::Health;
 use halfmoon_api::{ErrorCode, OPENAPI, path};
 use halfmoon_roots::command::Command;
 
-use super::access::RequiredRight::{self, Everywhere, InNamespace, Nothing};
+use super::access::RequiredRight::{self, Everywhere, InNamespace, Nothing, UnlessPublic};
 use super::access::{self, Caller, Guard};
 use super::answer::{self, Problem};
 use super::ask::{ask, ask_for_list};
 use super::bodies::BodyMemory;
 use super::tokens::Right;
-use super::{Context, deploy, invocations, invoke, nodes, releases, secrets, tables};
+use super::{Context, deploy, invocations, invoke, nodes, releases, secrets, tables, webhooks};
 
 /// A request that the gateway answers.
 pub(super) struct Route {
@@ -39,7 +39,10 @@ const fn route(
     required_right: RequiredRight,
     handler: fn() -> MethodRouter<Arc<Context>>,
 ) -> Route {
-    let is_call = matches!(required_right, Nothing | InNamespace(Right::Invoke | Right::Resolve));
+    let is_call = matches!(
+        required_right,
+        Nothing | UnlessPublic | InNamespace(Right::Invoke | Right::Resolve)
+    );
     Route { method, path, required_right, is_call, handler }
 }
 
@@ -47,9 +50,11 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 25] = [
+pub(super) const ROUTES: [Route; 27] = [
     route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
     route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
+    route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
+    route(GET, path::WEBHOOK, UnlessPublic, || get(webhooks::run)),
     route(POST, path::RESOLVE, InNamespace(Right::Resolve), || post(tables::resolve)),
     route(GET, path::INVOCATION, InNamespace(Right::Invoke), || get(invocations::show)),
     route(GET, path::INVOCATIONS, InNamespace(Right::Admin), || get(invocations::list)),
@@ -100,6 +105,7 @@ pub(super) fn router(context: Context, body_memory: BodyMemory, route_set: Route
 
     router
         .layer(Extension(body_memory))
+        .layer(Extension(webhooks::PublicBodyMemory::default()))
         .fallback(no_such_path)
         .method_not_allowed_fallback(wrong_method)
         .with_state(Arc::new(context))

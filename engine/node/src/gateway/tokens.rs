@@ -25,7 +25,7 @@ use halfmoon_tls::WatchedFiles;
 /// The most tokens in a file. Each request is compared with all of them.
 const TOKENS_MAX: usize = 1024;
 /// The beginning of each token. Secret scanners can recognize tokens by it.
-const PREFIX: &str = "hm_";
+pub(super) const PREFIX: &str = "hm_";
 /// The number of random bytes in a token. They cannot be guessed, so a fast hash is enough to hide them.
 const SECRET_BYTES: usize = 32;
 /// What a line has in place of namespaces if the token is valid in all of them.
@@ -50,6 +50,8 @@ pub enum Right {
     Resolve,
     /// Deploys functions, and lists them.
     Deploy,
+    /// Deploys public webhooks, together with [`Self::Deploy`].
+    Publish,
     /// Reads metrics.
     Metrics,
     /// Everything.
@@ -58,8 +60,8 @@ pub enum Right {
 
 impl Right {
     /// All rights.
-    pub const ALL: [Self; 5] =
-        [Self::Invoke, Self::Resolve, Self::Deploy, Self::Metrics, Self::Admin];
+    pub const ALL: [Self; 6] =
+        [Self::Invoke, Self::Resolve, Self::Deploy, Self::Publish, Self::Metrics, Self::Admin];
 
     /// The name in files and on the command line.
     #[must_use]
@@ -68,6 +70,7 @@ impl Right {
             Self::Invoke => "invoke",
             Self::Resolve => "resolve",
             Self::Deploy => "deploy",
+            Self::Publish => "publish",
             Self::Metrics => "metrics",
             Self::Admin => "admin",
         }

@@ -86,6 +86,9 @@ pub(super) async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<(), Invo
     catch_up_for_request(engine, &invoke).await?;
     root.horizon.set(engine.log.applied());
     let function = find_function(engine, root, &invoke).await?;
+    if invoke.webhook.is_some() && invoke.webhook != function.spec.webhook {
+        return Err(Invoked::Unavailable("the webhook was changed a moment ago".to_owned()));
+    }
 
     let mode = engine.registry.borrow().mode(function.name.namespace());
     if invoke.start_at_ns.is_some() && (mode != Mode::Halfmoon || !sleepers::can_be_listed(engine))
@@ -181,6 +184,11 @@ pub(super) async fn attempt(engine: &Rc<Engine>, root: &Rc<Root>) -> Next {
     match Box::pin(run(engine, root, attempt)).await {
         Ok(ending) => end(engine, root, ending).await,
         Err(AttemptLost::Stop(stop)) => after_stop(engine, root, stop).await,
+        Err(AttemptLost::Declined(ended)) => {
+            let (cursor, appends) = (root.horizon.get(), root.tree.appends.get());
+            root.answer(&Invoked::Ended { ended, cursor, appends });
+            Next::Done
+        }
         Err(AttemptLost::NoWorker(error)) => after_no_worker(&error),
         Err(AttemptLost::Outage(why)) => Next::After(Setback::Outage(why)),
         Err(AttemptLost::Failed(error)) => Next::After(Setback::failed(error)),

@@ -206,6 +206,7 @@ async fn same_request(
     let input = root::input(&ops_of(engine), &beginning.init).await?;
     let function = FunctionName::parse(&beginning.init.function, DEFAULT_NAMESPACE).ok();
     Ok(function.map(|function| Invoke {
+        webhook: None,
         id,
         keyed: true,
         known_ids: Vec::new(),

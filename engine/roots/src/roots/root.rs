@@ -13,7 +13,6 @@ use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
 use crate::command::{Ended, Invoke, Invoked, Retry, Wait};
 use crate::engine::Engine;
 use crate::horizons::Horizon;
-use crate::ids::fingerprint;
 use crate::metrics::count;
 use crate::names::FunctionName;
 use crate::seats::Seat;
@@ -21,6 +20,7 @@ use crate::sync::Notify;
 use crate::trace;
 use crate::tree::Tree;
 use crate::value::Value;
+use crate::webhooks::fingerprint;
 
 /// The status of a root shows what it waits for once the wait has taken this long, in ns. Normal waits are
 /// far shorter.
@@ -365,12 +365,12 @@ impl Root {
 impl Origin {
     /// The origin of a root that a client's request begins.
     pub(super) fn client(invoke: Invoke) -> Self {
-        Self::Client { fingerprint: fingerprint(&invoke.input), invoke: Box::new(invoke) }
+        Self::Client { fingerprint: fingerprint(&invoke), invoke: Box::new(invoke) }
     }
 }
 
 /// What a client's request asks for.
 pub(super) fn requested(invoke: &Invoke) -> Requested {
     let function = invoke.function.to_string();
-    Requested { function, fingerprint: fingerprint(&invoke.input) }
+    Requested { function, fingerprint: fingerprint(invoke) }
 }

@@ -54,9 +54,16 @@ fn send(fixture: &Fixture, route: &Route, headers: &str) -> Answer {
     fixture.send(route.method.as_str(), &path(route), headers, "")
 }
 
+/// Answers like an engine without public webhooks, which gets no other command.
+fn find_no_webhook(command: Command) {
+    let Command::FindWebhook(_, false, reply) = command else { panic!("{command:?}") };
+    reply.send(halfmoon_roots::webhooks::Found::Nothing).unwrap();
+}
+
 const fn right(route: &Route) -> Option<Right> {
     match route.required_right {
         RequiredRight::Nothing => None,
+        RequiredRight::UnlessPublic => Some(Right::Invoke),
         RequiredRight::InNamespace(right) | RequiredRight::Everywhere(right) => Some(right),
     }
 }
@@ -65,7 +72,7 @@ const fn right(route: &Route) -> Option<Right> {
 fn only_health_checks_and_the_description_of_the_api_need_no_valid_token() {
     let token_file = TokenFile::new();
     let removed = token_file.add("removed", Right::Admin, None);
-    let fixture = Fixture::start(token_file.setup(), |command| panic!("{command:?}"));
+    let fixture = Fixture::start(token_file.setup(), find_no_webhook);
     tokens::remove(&token_file.file, "removed").unwrap();
 
     let twice = format!("{removed}authorization: Bearer x\r\n");
@@ -92,7 +99,7 @@ fn only_health_checks_and_the_description_of_the_api_need_no_valid_token() {
 fn a_token_without_the_required_right_is_refused() {
     let token_file = TokenFile::new();
     let tokens = Right::ALL.map(|right| (right, token_file.add(right.name(), right, None)));
-    let fixture = Fixture::start(token_file.setup(), |command| panic!("{command:?}"));
+    let fixture = Fixture::start(token_file.setup(), find_no_webhook);
     for route in &ROUTES {
         let Some(required) = right(route) else { continue };
         for (right, headers) in &tokens {
@@ -139,7 +146,7 @@ fn answer_for_shop(command: Command) {
     } else if let Command::ListTables(reply) = command {
         reply.send(Tables { tables: ["shop/t", "billing/t"].map(table).into() }).unwrap();
     } else {
-        panic!("{command:?}");
+        find_no_webhook(command);
     }
 }
 
@@ -156,7 +163,7 @@ fn a_token_of_another_namespace_is_refused_and_sees_nothing() {
             RequiredRight::InNamespace(_) if answer.status == 200 => {
                 assert!(!answer.body.contains("shop"), "{}: {}", route.path, answer.body);
             }
-            RequiredRight::InNamespace(_) => {
+            RequiredRight::InNamespace(_) | RequiredRight::UnlessPublic => {
                 let code = answer.code();
                 let is_refused = matches!(code.as_str(), "forbidden" | "unknown_invocation");
                 assert!(is_refused, "{}: {}", route.path, answer.body);

@@ -180,6 +180,7 @@ fn a_binary_is_deployed_with_its_manifest() {
             return reply.send(Err(refused)).unwrap();
         }
         let deploy = Deploy {
+            env: Default::default(),
             namespace: binary.namespace,
             version: binary.version,
             bytes: binary.binary.len() as u64,

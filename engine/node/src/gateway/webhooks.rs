@@ -1,0 +1,203 @@
+//! Handles webhooks: packs a request into the input of a call, and unpacks the answer from its result.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Extension;
+use axum::extract::{Request, State};
+use axum::http::header::{
+    AUTHORIZATION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS,
+};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use halfmoon_api::ErrorCode;
+use halfmoon_channel::webhook;
+use halfmoon_roots::command::{Command, Consistency, Ended, Invoke, Invoked, Wait};
+use halfmoon_roots::metrics::count;
+use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
+use halfmoon_roots::trace;
+use halfmoon_roots::webhooks::{Found, WebhookSpec};
+use halfmoon_wire::{InstanceId, SeqNum};
+
+use super::access::{AccessDenied, Caller};
+use super::answer::{self, Problem};
+use super::ask::{Unanswered, ask, ask_until};
+use super::bodies::BodyMemory;
+use super::headers::{IDEMPOTENCY_KEY, Key};
+use super::routes::InPath;
+use super::tokens::{self, Right};
+use super::{Context, input};
+
+/// The most bytes of a body. With its headers, a request then fits into an input.
+const BODY_MAX_BYTES: usize = 4 * 1024 * 1024;
+/// How long a request waits for the end of its call. Few senders wait longer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+
+/// The memory for the bodies of requests without a token. So these take none from other requests.
+#[derive(Clone)]
+pub(super) struct PublicBodyMemory(BodyMemory);
+
+impl Default for PublicBodyMemory {
+    fn default() -> Self {
+        Self(BodyMemory::new(32 * BODY_MAX_BYTES))
+    }
+}
+
+pub(super) async fn run(
+    State(context): State<Arc<Context>>,
+    Extension(body_memory): Extension<BodyMemory>,
+    Extension(PublicBodyMemory(public_memory)): Extension<PublicBodyMemory>,
+    InPath(name): InPath,
+    request: Request,
+) -> Result<Response, Problem> {
+    let began = Instant::now();
+    let function = FunctionName::parse(&name, DEFAULT_NAMESPACE).map_err(Problem::bad_request)?;
+    let right = check_right(&context, request.headers(), &function);
+    let has_right = right.is_ok();
+    let spec = find(&context, &function, right).await?;
+
+    count(&context.metrics.requests_total);
+    let key_header = spec.key_header.as_deref().and_then(|name| HeaderName::try_from(name).ok());
+    let key = Key::in_header(request.headers(), &key_header.unwrap_or(IDEMPOTENCY_KEY))?;
+    let full_name = format!("{}.{}", function.namespace(), function.name());
+    let id = match &key {
+        Some(key) => halfmoon_protocol::ids::root(&full_name, &key.text),
+        None => InstanceId(context.random.draw()),
+    };
+
+    let head = head_of(&request, &spec, context.tokens.is_some() && has_right);
+    let memory = if has_right { &body_memory } else { &public_memory };
+    let body = input::receive_at_most(request, memory, BODY_MAX_BYTES).await?;
+    let invoke = Invoke {
+        id,
+        keyed: key.is_some(),
+        known_ids: Vec::new(),
+        function,
+        input: webhook::Request { body: body.bytes, ..head }.encode(),
+        consistency: Consistency::Sequential,
+        cursor: SeqNum::ZERO,
+        start_at_ns: None,
+        wait: Wait::Result,
+        caller: trace::Caller::Silent,
+        webhook: Some(spec),
+    };
+
+    let command = |reply| Command::Invoke(Box::new(invoke), reply);
+    let outcome = match ask_until(&context, Instant::now() + ANSWER_WITHIN, command).await {
+        Ok(outcome) => outcome,
+        Err(Unanswered::Late | Unanswered::Stopped) => Invoked::Running,
+        Err(Unanswered::QueueFull) => Invoked::Overloaded("too many requests wait".to_owned()),
+    };
+    if matches!(outcome, Invoked::Ended { .. }) {
+        context.metrics.answered(began.elapsed());
+    }
+    Ok(respond(id, outcome, has_right))
+}
+
+/// Checks whether a request may call a function that is not public.
+fn check_right(
+    context: &Context,
+    headers: &HeaderMap,
+    function: &FunctionName,
+) -> Result<(), AccessDenied> {
+    let caller = Caller::authenticate(headers, context.tokens.as_deref())?;
+    caller.check_right(Right::Invoke)?;
+    caller.check_namespace(function.namespace())
+}
+
+/// Finds the webhook. Without the right, all functions that are not public get the same refusal.
+async fn find(
+    context: &Context,
+    function: &FunctionName,
+    right: Result<(), AccessDenied>,
+) -> Result<Box<WebhookSpec>, Problem> {
+    // In a cluster without tokens, the rate of a public webhook counts for all requests.
+    let find = |has_right| {
+        ask(context, move |reply| Command::FindWebhook(function.clone(), has_right, reply))
+    };
+    let mut found = find(right.is_ok() && context.tokens.is_some()).await?;
+    if found == Found::Nothing && context.tokens.is_none() {
+        found = find(true).await?;
+    }
+
+    match found {
+        Found::Webhook(spec) => Ok(spec),
+        Found::Nothing => {
+            right?;
+            Err(Problem::new(ErrorCode::UnknownFunction, "there is no such webhook")
+                .hint("a program declares one with Function::webhook, or hm_app_webhook"))
+        }
+        Found::TooMany => {
+            count(&context.metrics.requests_refused_total);
+            Err(Problem::new(ErrorCode::Overloaded, "this webhook gets too many requests")
+                .repeatable())
+        }
+        Found::Unavailable => {
+            Err(Problem::unavailable("the engine has not seen the end of the log"))
+        }
+    }
+}
+
+/// A request without its body, and without any token of a cluster. `has_token`: it has a valid one.
+fn head_of(request: &Request, spec: &WebhookSpec, has_token: bool) -> webhook::Request {
+    let mut headers = Vec::new();
+    for name in &spec.headers {
+        for value in request.headers().get_all(name) {
+            let value = String::from_utf8_lossy(value.as_bytes());
+            if name != AUTHORIZATION.as_str() || !(has_token || value.contains(tokens::PREFIX)) {
+                headers.push((name.clone(), value.into_owned()));
+            }
+        }
+    }
+
+    let query = request.uri().query().unwrap_or_default().to_owned();
+    webhook::Request { method: request.method().to_string(), query, headers, body: Vec::new() }
+}
+
+fn respond(id: InstanceId, outcome: Invoked, has_right: bool) -> Response {
+    let mut response = if let Invoked::Ended { ended: Ended::Returned(result), .. } = &outcome {
+        let why = "the result is not the answer of a webhook";
+        unpack(result).unwrap_or_else(|| answer::failed(why.to_owned()).into_response())
+    } else {
+        answer::invocation(id, as_error(outcome, has_right))
+    };
+
+    // The answer has the origin of the cluster's web page, so a browser must run nothing in it.
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    answer::set_header(headers, answer::INSTANCE, &id.to_string());
+    response
+}
+
+fn unpack(result: &[u8]) -> Option<Response> {
+    let webhook::Response { status, content_type, body } = webhook::Response::decode(result)?;
+    let content_type = HeaderValue::try_from(content_type).ok()?;
+    Some((StatusCode::from_u16(status).ok()?, [(CONTENT_TYPE, content_type)], body).into_response())
+}
+
+/// What a sender is told of a call without an answer. It would take a 202 for a delivery, and so never gets
+/// one. Without the right, it gets no text of a function or an engine.
+fn as_error(mut outcome: Invoked, has_right: bool) -> Invoked {
+    match &mut outcome {
+        Invoked::Accepted | Invoked::Running | Invoked::Retrying(_) | Invoked::KnownAs(_) => {
+            return Invoked::Unsure("the call has not ended yet".to_owned());
+        }
+        Invoked::Ended { ended: Ended::Failed(text), .. }
+        | Invoked::Unsure(text)
+        | Invoked::Parked { error: text }
+        | Invoked::GaveUp { error: text }
+        | Invoked::Overloaded(text)
+        | Invoked::Unavailable(text) => {
+            if !has_right {
+                "the cause is shown only to callers with a token".clone_into(text);
+            }
+        }
+        Invoked::Unknown(similar) => similar.clear(),
+        Invoked::Ended { .. }
+        | Invoked::KeyReused
+        | Invoked::BeyondTail { .. }
+        | Invoked::CannotDelay => {}
+    }
+    outcome
+}

@@ -1,0 +1,140 @@
+//! Webhooks: functions whose input is an HTTP request, and whose result is its answer.
+//!
+//! Anybody may send a request to a public webhook, with any idempotency key. Only the function can tell
+//! whether the request is forged. These rules keep such a request from taking the key of a real one:
+//!
+//! - K1. A function *declines* a request if it fails, or answers with a status of 400 or more, before its
+//!   first operation. A secret and the time do not count as operations. Nothing is logged of such a root.
+//! - K2. A request joins a root only once the log has the root's Init. Until then, the root may be declined
+//!   for headers that the request does not have.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use halfmoon_channel::webhook;
+use halfmoon_wire::SeqNum;
+use serde::{Deserialize, Serialize};
+
+use crate::command::Invoke;
+use crate::engine::Engine;
+use crate::names::FunctionName;
+use crate::{ids, tail_lease};
+
+/// The most headers that a webhook declares. Each is looked for in every request.
+const HEADERS_MAX: usize = 32;
+const SECOND_NS: u64 = 1_000_000_000;
+
+/// A webhook, as its binary declares it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WebhookSpec {
+    /// The headers that the function gets.
+    pub headers: Vec<String>,
+    /// The header with the idempotency key, if it is not the usual one.
+    pub key_header: Option<String>,
+    /// How many requests without a token each engine takes a second. `None`: requests need a token.
+    pub public_per_s: Option<u32>,
+}
+
+/// The answer to [`Command::FindWebhook`](crate::command::Command::FindWebhook).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Found {
+    /// The request may go on.
+    Webhook(Box<WebhookSpec>),
+    /// There is no such webhook, or none for this caller.
+    Nothing,
+    /// The webhook gets more requests without a token than it takes.
+    TooMany,
+    /// The engine cannot tell now.
+    Unavailable,
+}
+
+/// For each public webhook, the time at which it has made up for its requests so far, in ns.
+#[derive(Default)]
+pub(crate) struct Rates(RefCell<BTreeMap<FunctionName, u64>>);
+
+impl WebhookSpec {
+    /// Says what is wrong with the declaration, if anything is.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.');
+        let mut names = self.headers.iter().chain(&self.key_header);
+        let is_bad =
+            |name: &&String| !(1..=128).contains(&name.len()) || !name.bytes().all(is_allowed);
+        if let Some(name) = names.find(is_bad) {
+            return Err(format!("{name:?} is not the name of a header"));
+        }
+        if self.headers.len() > HEADERS_MAX {
+            return Err(format!("it has more than {HEADERS_MAX} headers"));
+        }
+        if self.key_header.as_deref() == Some("authorization") {
+            return Err("the header authorization cannot be its key".to_owned());
+        }
+        Ok(())
+    }
+}
+
+impl Rates {
+    /// Counts a request, unless it is one too many. The requests of a whole second may come at once.
+    fn admit(&self, function: &FunctionName, per_s: u32, now_ns: u64) -> bool {
+        let mut all = self.0.borrow_mut();
+        let made_up_ns = all.entry(function.clone()).or_default();
+        let next_ns = now_ns.max(*made_up_ns) + SECOND_NS / u64::from(per_s.max(1));
+        let is_admitted = next_ns <= now_ns + SECOND_NS;
+        if is_admitted {
+            *made_up_ns = next_ns;
+        }
+        is_admitted
+    }
+}
+
+/// Finds the webhook for a request. The function then sees all that was acknowledged before, because senders
+/// of webhooks pass no cursors.
+pub(crate) async fn find(engine: &Rc<Engine>, function: &FunctionName, has_right: bool) -> Found {
+    let deployed =
+        || engine.registry.borrow().function(function, SeqNum::MAX)?.spec.webhook.clone();
+    if let Some(per_s) = deployed().and_then(|webhook| webhook.public_per_s)
+        && !has_right
+        && !engine.webhook_rates.admit(function, per_s, engine.executor.now_ns())
+    {
+        return Found::TooMany;
+    }
+
+    // Anybody can send such requests. So their tasks must not pile up while the log is away.
+    let until_ns = engine.executor.now_ns() + 5 * SECOND_NS;
+    if !engine.lease.is_recent(engine.executor.now_ns())
+        || !matches!(
+            engine.executor.timeout_at(until_ns, tail_lease::renew(engine)).await,
+            Ok(Ok(()))
+        )
+    {
+        return Found::Unavailable;
+    }
+    let allowed = deployed().filter(|webhook| has_right || webhook.public_per_s.is_some());
+    allowed.map_or(Found::Nothing, Found::Webhook)
+}
+
+/// The fingerprint of a request's input. That of a webhook leaves out the headers, because a sender signs
+/// each delivery of an event anew. The seed still tells the runs of two deliveries apart.
+pub(crate) fn fingerprint(invoke: &Invoke) -> u128 {
+    match invoke.webhook.as_ref().and_then(|_| webhook::parts(&invoke.input)) {
+        Some([first_line, _, body]) => ids::fingerprint(&[first_line, body].concat()),
+        None => ids::fingerprint(&invoke.input),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_webhook_takes_its_rate_and_saves_up_for_one_second_at_most() {
+        let rates = Rates::default();
+        let admitted = |name, now_ns| {
+            let function = FunctionName::new("shop", name).unwrap();
+            (0..100).filter(|_| rates.admit(&function, 10, now_ns)).count()
+        };
+        assert_eq!([admitted("a", 0), admitted("b", 0), admitted("a", 0)], [10, 10, 0]);
+        assert_eq!([admitted("a", SECOND_NS / 2), admitted("a", 60 * SECOND_NS)], [5, 10]);
+    }
+}

@@ -1,0 +1,37 @@
+//! Webhooks that count events, and a function that tells its environment.
+
+use halfmoon::webhook::{Request, Response, Webhook};
+use halfmoon::{App, AsyncCtx, Ctx, Error, Function, JsonTable, Result, Table};
+
+const COUNTS: JsonTable<u64> = JsonTable::new("counts");
+
+/// Counts the events whose signature begins with the secret.
+fn event(ctx: &mut Ctx, request: Request) -> Result<Response> {
+    let secret = ctx.secret("signing")?;
+    ctx.now()?;
+    let signature = request.header("X-Signature").ok_or("a private detail")?;
+    if !signature.starts_with(secret.text()?) {
+        return Ok(Response::text(401, "wrong signature"));
+    }
+    Response::json(201, &ctx.change(COUNTS, "events", |old| old.unwrap_or(0) + 1)?)
+}
+
+async fn echo(_: &mut AsyncCtx, request: Request) -> Result<Response> {
+    Ok(Response::new(200, "text/html", request.encode()))
+}
+
+fn variable(_: &mut Ctx, name: &[u8]) -> Result<Vec<u8>> {
+    std::env::var(&*String::from_utf8_lossy(name)).map(String::into_bytes).map_err(Error::app)
+}
+
+fn main() {
+    let signed = Webhook::new().header("X-Signature").key_header("x-event-id").public(10_000);
+    let nosy = Webhook::new().header("authorization").header("x-wanted");
+    let app = App::new()
+        .table(Table::from(COUNTS).transactional())
+        .function_with(Function::webhook("event", signed, event))
+        .function_with(Function::webhook_async("private", nosy.clone(), echo))
+        .function_with(Function::webhook_async("rare", nosy.public(1), echo))
+        .function("variable", variable);
+    halfmoon::serve(app)
+}
