@@ -4,6 +4,7 @@
 mod backup;
 mod bad_input;
 mod benchmarks;
+mod billing;
 mod binaries;
 mod certificates;
 mod crash;
