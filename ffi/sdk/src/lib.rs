@@ -112,4 +112,7 @@ mod pages {
 
     #[doc = include_str!("../../../docs/webhooks.md")]
     struct Webhooks;
+
+    #[doc = include_str!("../../../docs/recipes.md")]
+    struct Recipes;
 }
