@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::run::{self, Tally, cargo, side_by_side, succeeds};
-use crate::{build, cost, hosts, sim, test, tidy};
+use crate::{build, cost, hosts, page, sim, test, tidy};
 
 /// How long the benchmark `endless` runs.
 const ENDLESS_MINUTES: &str = "3";
@@ -57,6 +57,7 @@ fn in_idle_time() -> anyhow::Result<Tally> {
     })?;
     tally.stage("in idle time: documentation", || lint("doc", &["--no-deps"]))?;
     tally.stage("in idle time: ansible-lint", hosts::lint)?;
+    tally.stage("in idle time: eslint and tsc", page::lint)?;
     tally.check("in idle time: sim", sim::short)?;
     tally.stage("in idle time: cost", cost::run)?;
     Ok(tally)

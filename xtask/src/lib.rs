@@ -12,6 +12,7 @@ mod cost;
 pub mod deb;
 mod faults;
 pub mod hosts;
+mod page;
 pub mod run;
 mod sim;
 pub mod test;

@@ -20,7 +20,9 @@ use super::answer::{self, Problem};
 use super::ask::{ask, ask_for_list};
 use super::bodies::BodyMemory;
 use super::tokens::Right;
-use super::{Context, deploy, invocations, invoke, nodes, releases, secrets, tables, webhooks};
+use super::{
+    Context, deploy, invocations, invoke, nodes, page, releases, secrets, tables, webhooks,
+};
 
 /// A request that the gateway answers.
 pub(super) struct Route {
@@ -102,6 +104,11 @@ pub(super) fn router(context: Context, body_memory: BodyMemory, route_set: Route
         let guard = middleware::from_fn_with_state(guard, access::guard);
         router = router.route(path, handler().route_layer(guard));
     }
+
+    router = match route_set {
+        RouteSet::All => page::add_to(router),
+        RouteSet::Calls => router.route(page::PATH, any(only_for_administration)),
+    };
 
     router
         .layer(Extension(body_memory))
