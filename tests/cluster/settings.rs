@@ -60,8 +60,8 @@ fn the_settings_show_the_user_of_etcd_but_no_password() {
 
     let output = shown("etcd://root@a:1");
     assert!(output.contains("etcd://root@a:1"), "{output}");
-    let output = shown("etcd://root:secret@a:1");
-    assert!(output.contains("etcd://…@a:1") && !output.contains("secret"), "{output}");
+    let output = shown("etcd://root:sesame@a:1");
+    assert!(output.contains("etcd://…@a:1") && !output.contains("sesame"), "{output}");
 }
 
 #[test]
