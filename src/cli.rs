@@ -6,6 +6,7 @@ mod doctor;
 mod generate;
 mod invocations;
 mod node;
+pub(crate) mod objects;
 mod releases;
 mod secret;
 mod table;
@@ -93,7 +94,7 @@ pub(crate) enum Command {
     Functions(Target),
     /// List the functions that run by themselves, with their next and their last run.
     Schedules(Target),
-    /// Show how tables are logged, or switch a table to another protocol.
+    /// Read, write, export and import the objects of tables, or switch a table to another protocol.
     #[command(subcommand)]
     Table(Table),
     /// Show what the cluster's nodes are doing.

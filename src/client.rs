@@ -1,20 +1,81 @@
 //! Sends the requests of the command line to an engine's gateway.
 
+use std::time::{Duration, Instant};
+
 use anyhow::anyhow;
-use halfmoon_api::{Client, Error, NotSent, Request};
+use halfmoon_api::{Client, Error, ErrorCode, NotSent, Request};
 use halfmoon_cluster::output::print;
 use halfmoon_cluster::{Layout, engine_server};
 use halfmoon_meta::nodes;
 use serde_json::Value;
+use tokio::runtime::Runtime;
 
 use crate::cli::Target;
+
+/// How long a command that makes many requests repeats one of them. A failover takes less.
+const REPEAT_FOR: Duration = Duration::from_secs(60);
+/// The pause before a request is repeated.
+const REPEAT_AFTER: Duration = Duration::from_millis(250);
+
+/// Sends many requests of one command, which are not calls, and keeps its connections.
+pub(crate) struct Session<'a> {
+    target: &'a Target,
+    client: Client,
+    runtime: Runtime,
+    /// Whether an engine was ever reached.
+    has_connected: bool,
+}
+
+impl<'a> Session<'a> {
+    pub(crate) fn open(target: &'a Target) -> anyhow::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        Ok(Self { target, client: client(target, false)?, runtime, has_connected: false })
+    }
+
+    pub(crate) fn send<T>(&mut self, request: &Request<T>) -> anyhow::Result<T> {
+        explain(self.try_send(request))
+    }
+
+    /// Sends a request again while the cluster cannot serve it. The request must do no harm twice.
+    pub(crate) fn send_until_answered<T>(&mut self, request: &Request<T>) -> anyhow::Result<T> {
+        let until = Instant::now() + REPEAT_FOR;
+        loop {
+            let answer = self.try_send(request);
+            let is_passing = answer.as_ref().is_err_and(|error| {
+                matches!(error.code(), None | Some(ErrorCode::Unavailable | ErrorCode::Overloaded))
+            });
+            if !is_passing || !self.has_connected || Instant::now() >= until {
+                return explain(answer);
+            }
+
+            std::thread::sleep(REPEAT_AFTER);
+            // Engines that have started anew may have other addresses.
+            if matches!(answer, Err(Error::NotSent(_)))
+                && let Ok(client) = client(self.target, false)
+            {
+                self.client = client;
+            }
+        }
+    }
+
+    fn try_send<T>(&mut self, request: &Request<T>) -> Result<T, Error> {
+        let answer = self.runtime.block_on(self.client.send(request));
+        self.has_connected |= !matches!(answer, Err(Error::NotSent(_)));
+        answer
+    }
+}
 
 /// Sends a request to the servers that the target names, or else to the engines of the target's cluster. The
 /// servers are tried one after the other, until one accepts the connection.
 pub(crate) fn send<T>(target: &Target, request: &Request<T>) -> anyhow::Result<T> {
     let client = client(target, request.is_for_callers())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    match runtime.block_on(client.send(request)) {
+    explain(runtime.block_on(client.send(request)))
+}
+
+/// Says what to do if no engine was reached.
+fn explain<T>(answer: Result<T, Error>) -> anyhow::Result<T> {
+    match answer {
         Err(Error::NotSent(NotSent::NoServer)) => {
             Err(anyhow!("no engine is running; start a cluster with `halfmoon dev`"))
         }

@@ -3,11 +3,30 @@
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::Target;
+use super::objects::{
+    TableDrop, TableExport, TableImport, TableKey, TableList, TablePut, TableScan,
+};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Table {
-    /// List the tables, and how each is logged.
-    List(Target),
+    /// List the tables, their sizes, and how each is logged.
+    List(TableList),
+    /// Print the value of a key.
+    Get(TableKey),
+    /// Give a key a value.
+    Put(TablePut),
+    /// Delete a key.
+    Delete(TableKey),
+    /// Show some objects, in the order of their keys.
+    Scan(TableScan),
+    /// Write all objects as JSON Lines. An export of a transactional table is of one moment.
+    Export(TableExport),
+    /// Write the objects of a file into a table: an export, other JSON Lines, or CSV.
+    ///
+    /// Other objects of the table stay. An import that has stopped can be repeated.
+    Import(TableImport),
+    /// Delete all objects of a table, and remove it unless a deployed binary declares it.
+    Drop(TableDrop),
     /// Show how a table is logged, who chose that protocol, and the table's latest switches.
     Show(TableShow),
     /// Decide how a table is logged. The table is switched while functions use it.
@@ -24,7 +43,13 @@ impl Table {
     /// The cluster that the command asks.
     pub(crate) fn target_mut(&mut self) -> &mut Target {
         match self {
-            Self::List(target) => target,
+            Self::List(list) => &mut list.target,
+            Self::Get(object) | Self::Delete(object) => &mut object.target,
+            Self::Put(put) => &mut put.object.target,
+            Self::Scan(scan) => &mut scan.target,
+            Self::Export(export) => &mut export.target,
+            Self::Import(import) => &mut import.target,
+            Self::Drop(drop) => &mut drop.target,
             Self::Show(show) => &mut show.target,
             Self::Set(set) => &mut set.target,
             Self::Resolve(resolve) => &mut resolve.target,

@@ -1,10 +1,17 @@
 //! `halfmoon table`: shows and changes the protocols with which tables are logged, and resolves promises.
+//! Its modules read and write objects.
+
+mod export;
+mod import;
+mod objects;
+mod progress;
 
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::ValueEnum;
 use halfmoon_api::Request;
+use halfmoon_api::objects::Size;
 use halfmoon_api::tables::{
     self as api, DecidedBy, Load, Prefer, SetTableQuery, SwitchProgress, SwitchStep,
 };
@@ -12,8 +19,9 @@ use halfmoon_cluster::output::print;
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::cli::objects::TableList;
 use crate::cli::{Table, TableSet, TableShow, Target};
-use crate::client::{print_answer, send};
+use crate::client::{Session, print_answer, send};
 
 /// The tables as the engine has given them. `--json` prints them like this, with all their keys.
 #[derive(Deserialize)]
@@ -23,7 +31,14 @@ struct TablesAsGiven {
 
 pub(crate) fn run(options: &Table) -> anyhow::Result<ExitCode> {
     match options {
-        Table::List(target) => list(target)?,
+        Table::List(options) => list(options)?,
+        Table::Get(options) => objects::get(options)?,
+        Table::Put(options) => objects::put(options)?,
+        Table::Delete(options) => objects::delete(options)?,
+        Table::Scan(options) => objects::scan(options)?,
+        Table::Export(options) => export::run(options)?,
+        Table::Import(options) => import::run(options)?,
+        Table::Drop(options) => objects::drop_table(options)?,
         Table::Show(options) => show(options)?,
         Table::Set(options) => set(options)?,
         Table::Resolve(options) => {
@@ -40,20 +55,58 @@ fn tables(target: &Target) -> anyhow::Result<Vec<(api::Table, Value)>> {
     tables.into_iter().map(|given| Ok((api::Table::deserialize(&given)?, given))).collect()
 }
 
-fn list(target: &Target) -> anyhow::Result<()> {
-    let tables = tables(target)?;
+fn list(TableList { exact, target }: &TableList) -> anyhow::Result<()> {
+    let mut tables = tables(target)?;
+    let sizes = sizes(target, tables.iter().map(|(table, _)| &*table.name), *exact)?;
     if target.json {
+        for ((_, given), size) in tables.iter_mut().zip(&sizes) {
+            given["objects"] = size.objects.into();
+            given["bytes"] = size.bytes.into();
+            given["counted_all"] = size.next.is_none().into();
+        }
         print(&tables.into_iter().map(|(_, given)| given).collect::<Value>().to_string());
         return Ok(());
     }
 
     if tables.is_empty() {
         print("no tables yet; an application declares them, and `halfmoon deploy` makes them");
+        return Ok(());
     }
-    for (table, _) in tables {
-        print(&format!("{:<40} {}", table.name, protocol_text(&table)));
+    let row = |name: &str, [objects, bytes]: [&str; 2], protocol: &str| {
+        print(&format!("{name:<40} {objects:>10} {bytes:>14}  {protocol}"));
+    };
+    row("TABLE", ["OBJECTS", "BYTES"], "PROTOCOL");
+    for (index, (table, _)) in tables.iter().enumerate() {
+        let [objects, bytes] = sizes.get(index).map_or(["?", "?"].map(str::to_owned), |size| {
+            let more = if size.next.is_some() { "+" } else { "" };
+            [size.objects, size.bytes].map(|count| format!("{count}{more}"))
+        });
+        row(&table.name, [&objects, &bytes], &protocol_text(table));
+    }
+    if sizes.iter().any(|size| size.next.is_some()) {
+        progress::note("+ means at least; --exact counts all objects");
     }
     Ok(())
+}
+
+/// The sizes of the first tables: of all, unless the cluster cannot count now. A list is of use then, too.
+fn sizes<'a>(
+    target: &Target,
+    tables: impl Iterator<Item = &'a str>,
+    is_exact: bool,
+) -> anyhow::Result<Vec<Size>> {
+    let (mut session, mut sizes) = (Session::open(target)?, Vec::new());
+    for table in tables {
+        match objects::size(&mut session, table, is_exact) {
+            Ok(size) => sizes.push(size),
+            Err(error) if is_exact => return Err(error),
+            Err(error) => {
+                progress::note(&format!("the objects of {table} cannot be counted: {error}"));
+                break;
+            }
+        }
+    }
+    Ok(sizes)
 }
 
 fn show(options: &TableShow) -> anyhow::Result<()> {

@@ -31,6 +31,7 @@ pub mod header;
 pub mod http;
 pub mod invocations;
 pub mod nodes;
+pub mod objects;
 pub mod path;
 mod problem;
 pub mod secrets;

@@ -40,6 +40,16 @@ pub const SCHEDULES: &str = "/v1/schedules";
 pub const TABLES: &str = "/v1/tables";
 /// `POST`: decides how a table is logged.
 pub const TABLE: &str = "/v1/tables/{name}";
+/// `GET`: reads the value of a key.
+pub const TABLE_GET: &str = "/v1/tables/{name}/get";
+/// `GET`: reads a page of objects.
+pub const TABLE_SCAN: &str = "/v1/tables/{name}/scan";
+/// `GET`: counts the objects of a table, and their bytes.
+pub const TABLE_SIZE: &str = "/v1/tables/{name}/size";
+/// `POST`: writes or deletes objects.
+pub const TABLE_WRITE: &str = "/v1/tables/{name}/write";
+/// `POST`: deletes all objects of a table, and removes it.
+pub const TABLE_DROP: &str = "/v1/tables/{name}/drop";
 /// `POST`: gives a promise a value.
 pub const RESOLVE: &str = "/v1/tables/{name}/resolve";
 /// `GET`: shows what an engine does.

@@ -23,6 +23,8 @@ words! {
         UnknownInvocation = "unknown_invocation",
         /// The table does not exist.
         UnknownTable = "unknown_table",
+        /// The table has no object with this key.
+        UnknownObject = "unknown_object",
         /// The path does not exist at this address.
         NoSuchPath = "no_such_path",
         /// The path takes another method.
@@ -45,6 +47,8 @@ words! {
         ResolvedOtherwise = "resolved_otherwise",
         /// The log has not kept the input of the call, or the call was retried too often.
         InputGone = "input_gone",
+        /// The moment of the first page of a scan is not kept any more.
+        SnapshotGone = "snapshot_gone",
         /// The body is over its limit.
         TooLarge = "too_large",
         /// The body is compressed JSON.
@@ -77,6 +81,7 @@ impl ErrorCode {
             Self::UnknownFunction
             | Self::UnknownInvocation
             | Self::UnknownTable
+            | Self::UnknownObject
             | Self::NoSuchPath => 404,
             Self::WrongMethod => 405,
             Self::BodyTimeout => 408,
@@ -87,7 +92,7 @@ impl ErrorCode {
             | Self::SecretRefused
             | Self::ResolvedOtherwise
             | Self::TableRefused => 409,
-            Self::InputGone => 410,
+            Self::InputGone | Self::SnapshotGone => 410,
             Self::TooLarge => 413,
             Self::UnsupportedEncoding => 415,
             Self::FunctionFailed | Self::KeyReused => 422,

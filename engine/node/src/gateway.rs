@@ -20,6 +20,7 @@ mod input;
 mod invocations;
 mod invoke;
 mod nodes;
+mod objects;
 mod page;
 mod peers;
 mod releases;

@@ -8,6 +8,7 @@ use thiserror::Error;
 
 pub use crate::payload::StoredValue;
 use crate::payload::{Body, Entry, Init};
+use crate::step_log::tags_of;
 use crate::{ids, reservations};
 
 /// An audit of a log. It takes the records that engines have appended, one by one, from the beginning of the
@@ -153,6 +154,13 @@ impl StepAudit {
         if let Body::Cancel = entry.body {
             self.cancelled.insert(entry.instance);
         }
+        if let Body::Change { writes } = &entry.body {
+            if !tags_of(writes).all(|tag| has(record, tag)) {
+                let kind = entry.body.description();
+                flaw(StepFlaw::MissingTag { kind, instance: entry.instance });
+            }
+            return;
+        }
         if let Some(tag) = tag_of_non_step(&entry) {
             if !has(record, tag) {
                 flaw(StepFlaw::MissingTag {
@@ -282,9 +290,6 @@ fn tag_of_non_step(entry: &Entry) -> Option<Tag> {
         Some(tag::inbox(entry.instance))
     } else if let Body::Rival = entry.body {
         Some(tag::rivals(entry.run))
-    } else if let Body::Change { writes } = &entry.body {
-        // The last tag is that of the wait table, if the record writes to it.
-        Some(crate::step_log::tags_of(writes).last().unwrap_or_else(tag::waits))
     } else {
         None
     }

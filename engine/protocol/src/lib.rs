@@ -29,6 +29,7 @@
 //! | F | [`finish`] | O | [`ops`] |
 //! | P | `kept_root`: results that outlive the log | Y | [`suspend`]: roots without an engine |
 //! | Z | [`wait`] | V | [`watch`]: tables on which functions wait |
+//! | D | [`outside`]: reads and writes without a function | | |
 //!
 //! [`broken`] lists what happens if a rule is broken. `cargo run -p halfmoon-protocol --features mutants
 //! --bin mutants` breaks each one, and shows that the tests notice.
@@ -80,6 +81,7 @@ pub mod intents;
 mod kept_root;
 mod marker;
 pub mod ops;
+pub mod outside;
 pub mod reservations;
 pub mod root;
 pub mod scan;

@@ -141,7 +141,7 @@ pub async fn empty<O: Ops>(
 
 /// The rank of a value in a cell, if the record at `seq` wrote it. The instance is 0, which distinguishes
 /// such a write from a log-free one.
-const fn rank_of(seq: SeqNum) -> WriteRank {
+pub(crate) const fn rank_of(seq: SeqNum) -> WriteRank {
     WriteRank { cursor: seq, counter: 0, instance: InstanceId(0) }
 }
 

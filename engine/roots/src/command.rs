@@ -16,6 +16,7 @@ use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{InstanceId, NodeId, SeqNum};
 use tokio::sync::oneshot;
 
+use crate::data::DataCommand;
 use crate::manifest::{Deploy, Manifest, Protocol, Version};
 use crate::names::FunctionName;
 use crate::registry::Changes;
@@ -423,6 +424,8 @@ pub enum Command {
     ForceCancel(InstanceId, oneshot::Sender<Cancelled>),
     /// Give a promise a value, unless it has one.
     Resolve(Box<Resolve>, oneshot::Sender<Resolved>),
+    /// Read or write the objects of a table.
+    Data(DataCommand),
     /// Start a failed or cancelled root once more.
     Restart(InstanceId, oneshot::Sender<Restarted>),
     /// List roots.

@@ -49,6 +49,7 @@ impl Engine {
 
         match self.registry.borrow_mut().apply(seq, payload) {
             Ok(Applied::Removed(function)) => tracing::info!(%function, "a function is removed"),
+            Ok(Applied::TableRemoved(table)) => tracing::info!(table, "a table is removed"),
             Ok(Applied::Deployed(deploy)) => tracing::info!(
                 namespace = deploy.namespace,
                 version = %deploy.version,

@@ -16,6 +16,7 @@ use halfmoon_protocol::root::{self, Request, Requested};
 use halfmoon_wire::{Evict, InstanceId, NodeId, RecordKind, RecordRef, SeqNum, tag};
 
 use crate::command::Ended;
+use crate::data::Data;
 use crate::horizons::{Horizon, Horizons};
 use crate::host::Host;
 use crate::ids::RandomSource;
@@ -76,6 +77,8 @@ pub struct Engine {
     pub(crate) switches: Switches,
     /// The keys of the tables that are scanned.
     pub(crate) scans: Scans,
+    /// The requests from outside for the objects of tables.
+    pub(crate) data: Data,
     /// The queues of the transactions that want to change the same objects.
     pub(crate) reservations: Rc<RefCell<Reservations>>,
 
@@ -194,6 +197,7 @@ impl Engine {
             paused: RefCell::default(),
             sleepers: Sleepers::default(),
             scans: Scans::default(),
+            data: Data::default(),
         });
 
         // An earlier incarnation may have counted, too.

@@ -32,6 +32,7 @@
 
 pub mod command;
 mod commands;
+pub mod data;
 mod deployments;
 mod engine;
 mod horizons;

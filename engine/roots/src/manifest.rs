@@ -178,6 +178,13 @@ pub(crate) struct Undeploy {
     pub(crate) undeploy: String,
 }
 
+/// The payload of a registry record: a table is removed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct DropTable {
+    /// The table's full name.
+    pub(crate) drop_table: String,
+}
+
 /// The JSON in the record of a deployment.
 #[derive(Serialize, Deserialize)]
 struct DeployRecord<D> {

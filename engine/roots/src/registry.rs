@@ -14,6 +14,7 @@
 //!   without waking anyone.
 //! - G3. A table exists from its first declaration on. A root that started earlier does not see the table, in
 //!   any of its attempts. In a namespace that logs nothing, every table exists.
+//!   Later roots do not see a table that is removed, until it is declared again. G2 still holds for it.
 //! - G4. A record that does not parse, or that breaks G2, is skipped. All engines skip the same ones.
 
 mod releases;
@@ -26,7 +27,8 @@ use halfmoon_wire::transition::{Phase, Transition};
 use halfmoon_wire::{DecodeError, SeqNum, broken};
 
 use crate::manifest::{
-    Deploy, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Undeploy, Version,
+    Deploy, DropTable, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Undeploy,
+    Version,
 };
 use crate::names::{self, BadName, FunctionName};
 use crate::schedules::Calendar;
@@ -66,6 +68,8 @@ pub struct Registry {
     /// The settings that each table has had, and the position from which they apply. The key is the table's
     /// full name.
     tables: BTreeMap<String, Vec<(SeqNum, TableDecl)>>,
+    /// The positions at which each table was removed.
+    table_removals: BTreeMap<String, Vec<SeqNum>>,
     /// Binaries that no function has any more. Deployments name them, so that storage nodes delete them.
     unused: BTreeSet<Version>,
     /// Tables that were not always logged as they are declared.
@@ -83,6 +87,8 @@ pub enum Applied {
     Deployed(Deploy),
     /// A function is removed.
     Removed(FunctionName),
+    /// The table with this full name is removed.
+    TableRemoved(String),
 }
 
 /// Why a deployment cannot be made.
@@ -190,6 +196,11 @@ impl Registry {
             self.removals.entry(name.clone()).or_default().push(seq);
             return Ok(Applied::Removed(name));
         }
+        if let Ok(DropTable { drop_table }) = serde_json::from_slice(text) {
+            self.note_record(seq, unused);
+            self.table_removals.entry(drop_table.clone()).or_default().push(seq);
+            return Ok(Applied::TableRemoved(drop_table));
+        }
 
         let deploy = Deploy::parse(text)?;
         self.check_rules(&deploy)?;
@@ -204,13 +215,14 @@ impl Registry {
         self.namespaces.entry(deploy.namespace.clone()).or_insert(deploy.protocol);
         self.reaches.extend(deploy.reach.clone().map(|reach| (seq, reach)));
         for table in &deploy.manifest.tables {
-            let settings =
-                self.tables.entry(names::table(&deploy.namespace, &table.name)).or_default();
+            let name = names::table(&deploy.namespace, &table.name);
+            let exists = self.has_table(&name);
+            let settings = self.tables.entry(name).or_default();
             let last = settings.last().map(|(_, last)| last);
             let transactional = table.transactional || last.is_some_and(|last| last.transactional);
             let watched = last.map_or(table.watched, |last| last.watched);
             let next = TableDecl { transactional, watched, ..table.clone() };
-            if last != Some(&next) {
+            if last != Some(&next) || !exists {
                 settings.push((seq, next));
             }
         }
@@ -400,7 +412,7 @@ impl Registry {
         &self.transitions
     }
 
-    /// The table with this full name, as it is declared now.
+    /// The table with this full name, as it was last declared, even if it is removed.
     #[must_use]
     pub fn declared(&self, name: &str) -> Option<TableSpec> {
         let (_, declared) = self.tables.get(name)?.last()?;
@@ -427,11 +439,24 @@ impl Registry {
     pub fn table(&self, namespace: &str, table: &str, cursor: SeqNum) -> Option<TableSpec> {
         let name = names::table(namespace, table);
         let inherited = self.protocol(namespace);
-        let declared = self.tables.get(&name).and_then(|settings| as_of(settings, cursor));
-        if let Some(declared) = declared {
+        if let Some(declared) = self.declaration(&name, cursor) {
             return Some(table_spec(name, declared, inherited));
         }
         (inherited == Protocol::Unlogged).then(|| TableSpec::new(&name, inherited.into()))
+    }
+
+    /// The declaration of a table at `cursor`, unless the table is removed there (G3).
+    fn declaration(&self, name: &str, cursor: SeqNum) -> Option<&TableDecl> {
+        let settings = self.tables.get(name)?;
+        let (since, declared) =
+            settings[..settings.partition_point(|(seq, _)| *seq <= cursor)].last()?;
+        let mut removals = self.table_removals.get(name).into_iter().flatten();
+        (!removals.any(|removal| since < removal && *removal <= cursor)).then_some(declared)
+    }
+
+    /// Whether a table is declared, and not removed.
+    pub(crate) fn has_table(&self, name: &str) -> bool {
+        self.declaration(name, SeqNum::MAX).is_some()
     }
 
     /// The protocol of a namespace's tables, unless they declare one of their own.
@@ -501,14 +526,11 @@ impl Registry {
 
     /// Every declared table, by name.
     pub fn tables(&self) -> impl Iterator<Item = TableSpec> {
-        self.tables.keys().filter_map(|name| self.declared(name))
+        self.tables
+            .keys()
+            .filter(|name| self.has_table(name))
+            .filter_map(|name| self.declared(name))
     }
-}
-
-/// The last entry that applies at `cursor`. Each entry has the position from which it applies.
-fn as_of<T>(entries: &[(SeqNum, T)], cursor: SeqNum) -> Option<&T> {
-    let count = entries.partition_point(|(seq, _)| *seq <= cursor);
-    entries[..count].last().map(|(_, entry)| entry)
 }
 
 /// How a declared table is logged, in a namespace with the protocol `inherited`.

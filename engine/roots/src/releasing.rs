@@ -15,7 +15,7 @@ use halfmoon_wire::{Condition, SeqNum, broken, tag};
 use crate::command::{DeployBinary, DeployFailed, Deployed, Released, Rollback, Undeployed};
 use crate::deployments::HeldSafePoint;
 use crate::engine::Engine;
-use crate::manifest::{Deploy, Protocol, Undeploy, Version};
+use crate::manifest::{Deploy, DropTable, Protocol, Undeploy, Version};
 use crate::names::FunctionName;
 use crate::registry::Registry;
 use crate::{names, switching, tail_lease, variables, walls};
@@ -94,6 +94,27 @@ impl Engine {
             Ok((Record { text: text.clone(), unused }, ()))
         });
         appended.await.map(|(cursor, ())| Some(cursor))
+    }
+
+    /// Removes a table, unless the binary of a deployed function declares it. Returns that function.
+    pub(crate) async fn remove_table(
+        &self,
+        table: &str,
+    ) -> Result<Option<FunctionName>, DeployFailed> {
+        let declarer = self.registry.borrow().declarer(table).cloned();
+        if declarer.is_some() || !self.registry.borrow().has_table(table) {
+            return Ok(declarer);
+        }
+
+        let text =
+            serde_json::to_vec(&DropTable { drop_table: table.to_owned() }).map_err(refused)?;
+        let appended = self.append_to_registry(SeqNum::MAX, |registry| {
+            if registry.declarer(table).is_some() {
+                return Err(unavailable("a deployment has just declared the table"));
+            }
+            Ok((Record { text: text.clone(), unused: Vec::new() }, ()))
+        });
+        appended.await.map(|_| None)
     }
 
     /// Makes the cluster ready for a deployment.

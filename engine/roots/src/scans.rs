@@ -131,10 +131,10 @@ pub(crate) async fn page(
     if range.is_empty() {
         return Ok(Page::default());
     }
-    let found = list(engine, table, &range.start[..]..&range.end[..]).await.map_err(Stop::Ops)?;
+    let found = list(engine, table, &range.start[..]..&range.end[..], SeqNum::MAX).await;
+    let found = found.map_err(Stop::Ops)?;
 
-    // Unless a list has reached the end of the range, it ends just behind the last key that it has looked at.
-    let mut next = (found.end != range.end).then(|| found.end[..found.end.len() - 1].to_vec());
+    let mut next = last_looked_at(&found.end, &range.end);
     let (ops, mut keys, mut reads) =
         (EngineOps::new(Rc::clone(engine), Rc::default()), Vec::new(), 0);
     for (key, is_sure) in found.keys {
@@ -150,22 +150,30 @@ pub(crate) async fn page(
     Ok(Page::of(keys, next))
 }
 
-/// The first keys in a range that may exist, each with whether that is sure.
-async fn list(
+/// The key after which a scan goes on. Unless a list has reached the end of the range, it ends just behind
+/// the last key that it has looked at.
+pub(crate) fn last_looked_at(end_of_list: &[u8], end_of_range: &[u8]) -> Option<Vec<u8>> {
+    (end_of_list != end_of_range).then(|| end_of_list[..end_of_list.len() - 1].to_vec())
+}
+
+/// The first keys in a range that may exist, each with whether that is sure. Keys that the log has deleted
+/// after the position `at` are listed as if they existed.
+pub(crate) async fn list(
     engine: &Engine,
     table: &TableSpec,
     range: Range<&[u8]>,
+    at: SeqNum,
 ) -> Result<CellsPage, OpsError> {
     let is_switching = matches!(table.switching, Some(Switching::Since(_)));
     if table.effective() == Protocol::HalfmoonRead && !is_switching {
-        let RangePage { keys, end } = list_log(engine, &table.name, range).await?;
+        let RangePage { keys, end } = list_log(engine, &table.name, range, at).await?;
         return Ok(CellsPage { keys: keys.into_iter().map(|key| (key, true)).collect(), end });
     }
 
     let deadline_ns = engine.executor.now_ns() + LIST_WITHIN_NS;
     let mut found = engine.state.cells_in(&table.name, range.clone(), deadline_ns).await?;
     if is_switching {
-        let in_log = list_log(engine, &table.name, range.start..&found.end[..]).await?;
+        let in_log = list_log(engine, &table.name, range.start..&found.end[..], at).await?;
         found.keys.split_off(&in_log.end);
         for (key, is_sure) in &mut found.keys {
             *is_sure &= in_log.keys.binary_search(key).is_ok();
@@ -182,8 +190,9 @@ async fn list_log(
     engine: &Engine,
     table: &str,
     range: Range<&[u8]>,
+    at: SeqNum,
 ) -> Result<RangePage, OpsError> {
     let followed = engine.scans.follow(engine, table);
     followed.read_earlier(engine, table).await?;
-    followed.keys.list(engine, table, range).await
+    followed.keys.list_since(engine, table, range, at).await
 }

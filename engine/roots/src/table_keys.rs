@@ -75,6 +75,18 @@ impl TableKeys {
         table: &str,
         range: Range<&[u8]>,
     ) -> Result<RangePage, OpsError> {
+        self.list_since(engine, table, range, SeqNum::MAX).await
+    }
+
+    /// Like [`Self::list`], but with the keys that were deleted after the position `at` (D4 in
+    /// `data/snapshots.rs`).
+    pub(crate) async fn list_since(
+        &self,
+        engine: &Engine,
+        table: &str,
+        range: Range<&[u8]>,
+        at: SeqNum,
+    ) -> Result<RangePage, OpsError> {
         let after = self.0.borrow().forgotten.max(engine.log.index_start());
         self.0.borrow_mut().needed.push(after);
         let _need = Need { keys: self, after };
@@ -89,19 +101,24 @@ impl TableKeys {
         if broken!(ListOnlyBases) {
             return Ok(folded);
         }
-        Ok(self.0.borrow().apply_to(from, folded))
+        Ok(self.0.borrow().apply_to(from, folded, at))
     }
 }
 
 impl LogKeys {
     /// Applies the writes to a page of the state store that begins at the key `from`.
-    fn apply_to(&self, from: &[u8], RangePage { keys, mut end }: RangePage) -> RangePage {
+    fn apply_to(
+        &self,
+        from: &[u8],
+        RangePage { keys, mut end }: RangePage,
+        at: SeqNum,
+    ) -> RangePage {
         let mut keys: BTreeSet<Vec<u8>> = keys.into_iter().collect();
         let written =
             self.last.range::<[u8], _>((Bound::Included(from), Bound::Excluded(&end[..])));
 
-        for (count, (key, (_, exists))) in (1..=LOG_KEYS_MAX).zip(written) {
-            if *exists {
+        for (count, (key, (seq, exists))) in (1..=LOG_KEYS_MAX).zip(written) {
+            if *exists || *seq > at && !broken!(SnapshotMissesDeleted) {
                 keys.insert(key.to_vec());
             } else {
                 keys.remove(&**key);

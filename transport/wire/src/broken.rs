@@ -218,6 +218,12 @@ rules! {
     ScanOnlyNewRecords,
     /// A scan takes a cell for a key although another node of the quorum has its tombstone.
     ScanTrustsOneNode,
+    /// An export leaves out the objects that were deleted after it began.
+    SnapshotMissesDeleted,
+    /// An export goes on although the safe point has passed its position.
+    SnapshotUnchecked,
+    /// During a switch, a write from outside goes to the old place only.
+    OutsideIgnoresSwitch,
     /// A parent ends without deleting the objects of its children.
     ChildrenNotForgotten,
     /// A schedule starts a run while its last one is suspended.

@@ -62,6 +62,9 @@ pub const PACE: u16 = 7;
 /// From this version on, functions are removed.
 pub const REMOVALS: u16 = 7;
 
+/// From this version on, tables are written from outside, and are dropped.
+pub const OUTSIDE_WRITES: u16 = 7;
+
 /// The versions that a node speaks: the oldest one, the newest one, and all between them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Versions {

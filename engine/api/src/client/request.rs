@@ -15,6 +15,7 @@ use crate::functions::{
 use crate::http::{self, Call, Reply};
 use crate::invocations::{CancelQuery, Invocation, Invocations, ListQuery, ResumeQuery};
 use crate::nodes::Nodes;
+use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
 use crate::tables::{ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
@@ -24,6 +25,8 @@ use crate::{header, path};
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 /// How long a deployment may take: the binary is stored on a quorum of the members and run once.
 const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
+/// How long a request for the objects of a table may take. An engine gives up a little earlier.
+const OBJECTS_WITHIN: Duration = Duration::from_secs(70);
 /// How long an engine waits for the end of a call, unless the request says how long.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 /// A client waits this much longer than the deadline of a call, for the answer that the call still runs.
@@ -268,6 +271,47 @@ impl Request<TableSet> {
     /// Decides how a table, NAME or NAMESPACE/NAME, is logged.
     pub fn set_table(table: &str, query: &SetTableQuery) -> Self {
         Self::new(Method::POST, with_query(&path::fill(path::TABLE, table), query), json)
+    }
+}
+
+impl Request<Bytes> {
+    /// Reads the value of a key. The table is NAME or NAMESPACE/NAME. If it has no such key, the answer is
+    /// the error `unknown_object`.
+    pub fn get(table: &str, key: &[u8]) -> Self {
+        let path = with_query(&path::fill(path::TABLE_GET, table), &GetQuery::of(key));
+        Self::new(Method::GET, path, |reply| Ok(reply.body.clone())).timeout(OBJECTS_WITHIN)
+    }
+}
+
+impl Request<Page> {
+    /// Reads a page of a table's objects.
+    pub fn scan(table: &str, query: &ScanQuery) -> Self {
+        let path = with_query(&path::fill(path::TABLE_SCAN, table), query);
+        Self::new(Method::GET, path, json).timeout(OBJECTS_WITHIN)
+    }
+}
+
+impl Request<Size> {
+    /// Counts the objects of a table, and their bytes.
+    pub fn size(table: &str, query: &AfterQuery) -> Self {
+        Self::new(Method::GET, with_query(&path::fill(path::TABLE_SIZE, table), query), json)
+    }
+}
+
+impl Request<Written> {
+    /// Writes objects, and deletes those without a value.
+    pub fn write(table: &str, batch: &Batch) -> Self {
+        let body = serde_json::to_vec(batch).expect("a batch is JSON").into();
+        let request = Self::new(Method::POST, path::fill(path::TABLE_WRITE, table), json);
+        Self { body, timeout: OBJECTS_WITHIN, ..request }.header("content-type", "application/json")
+    }
+}
+
+impl Request<Dropped> {
+    /// Deletes all objects of a table, and removes it unless a deployed binary declares it.
+    pub fn drop_table(table: &str, query: &AfterQuery) -> Self {
+        let path = with_query(&path::fill(path::TABLE_DROP, table), query);
+        Self::new(Method::POST, path, json).timeout(OBJECTS_WITHIN)
     }
 }
 

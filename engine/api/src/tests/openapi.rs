@@ -18,6 +18,7 @@ use crate::functions::{
 };
 use crate::invocations::{CancelQuery, FlatInvocation, Invocations, ListQuery, ResumeQuery};
 use crate::nodes::Nodes;
+use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
 use crate::tables::{ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
@@ -318,6 +319,44 @@ fn add_promises(document: &mut Document) {
         .add();
 }
 
+fn add_objects(document: &mut Document) {
+    fn of_table(operation: Operation<'_>) -> Operation<'_> {
+        let about = "The table: NAME, NAMESPACE.NAME or NAMESPACE/NAME.";
+        operation.in_path("name", about, &name_pattern("[./]")).errors(&[UnknownTable, Overloaded])
+    }
+
+    let value = any_content(&["application/octet-stream"]);
+    of_table(document.request(("get", path::TABLE_GET), "get", "deploy", "Read a value"))
+        .query::<GetQuery>()
+        .answer_with(200, &json!({ "description": "The value.", "content": value }))
+        .errors(&[ErrorCode::UnknownObject])
+        .add();
+    of_table(document.request(("get", path::TABLE_SCAN), "scan", "deploy", "Read objects"))
+        .query::<ScanQuery>()
+        .answer::<Page>(200, "A page of objects.")
+        .errors(&[ErrorCode::SnapshotGone])
+        .add();
+    of_table(document.request(("get", path::TABLE_SIZE), "size", "deploy", "Count objects"))
+        .query::<AfterQuery>()
+        .answer::<Size>(200, "The objects that were counted.")
+        .add();
+
+    let batch = document.reference::<Batch>();
+    let mut write =
+        of_table(document.request(("post", path::TABLE_WRITE), "write", "deploy", "Write objects"))
+            .body("The batch, 40 MiB at most.", true, &[])
+            .answer::<Written>(200, "The batch is durable.")
+            .errors(&[BodyTimeout, Unknown]);
+    write.object["requestBody"]["content"] = batch;
+    write.add();
+    of_table(document.request(("post", path::TABLE_DROP), "drop", "deploy", "Drop a table"))
+        .query::<AfterQuery>()
+        .answer::<Dropped>(200, "All objects are deleted.")
+        .answer::<Dropped>(202, "Some objects are deleted. The next request goes on after them.")
+        .errors(&[Unknown])
+        .add();
+}
+
 fn add_invocations(document: &mut Document) {
     document
         .request(("get", path::INVOCATION), "invocation", "invoke", "Show an invocation")
@@ -479,6 +518,7 @@ fn generate() -> Value {
     let mut document = Document { schemas: settings.into_generator(), paths: json!({}) };
     add_calls(&mut document);
     add_promises(&mut document);
+    add_objects(&mut document);
     add_invocations(&mut document);
     add_deployments(&mut document);
     add_secrets(&mut document);

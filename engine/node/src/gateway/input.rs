@@ -17,7 +17,7 @@ use super::headers;
 const BODY_WITHIN: Duration = Duration::from_secs(60);
 
 /// The byte order mark that some editors and Windows put in front of text in UTF-8.
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Reads the body of a request as a function's input.
 pub(super) async fn read(

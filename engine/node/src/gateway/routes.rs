@@ -21,7 +21,7 @@ use super::ask::{ask, ask_for_list};
 use super::bodies::BodyMemory;
 use super::tokens::Right;
 use super::{
-    Context, deploy, invocations, invoke, nodes, page, releases, secrets, tables, webhooks,
+    Context, deploy, invocations, invoke, nodes, objects, page, releases, secrets, tables, webhooks,
 };
 
 /// A request that the gateway answers.
@@ -52,7 +52,7 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 27] = [
+pub(super) const ROUTES: [Route; 32] = [
     route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
     route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
@@ -74,6 +74,11 @@ pub(super) const ROUTES: [Route; 27] = [
     route(GET, path::SCHEDULES, InNamespace(Right::Deploy), || get(schedules)),
     route(GET, path::TABLES, InNamespace(Right::Deploy), || get(all_tables)),
     route(POST, path::TABLE, InNamespace(Right::Deploy), || post(tables::set)),
+    route(GET, path::TABLE_GET, InNamespace(Right::Deploy), || get(objects::get)),
+    route(GET, path::TABLE_SCAN, InNamespace(Right::Deploy), || get(objects::scan)),
+    route(GET, path::TABLE_SIZE, InNamespace(Right::Deploy), || get(objects::size)),
+    route(POST, path::TABLE_WRITE, InNamespace(Right::Deploy), || post(objects::write)),
+    route(POST, path::TABLE_DROP, InNamespace(Right::Deploy), || post(objects::drop_table)),
     route(GET, path::STATUS, Everywhere(Right::Admin), || get(status)),
     route(GET, path::NODES, Everywhere(Right::Admin), || get(nodes::list)),
     route(GET, path::METRICS, Everywhere(Right::Metrics), || get(metrics)),

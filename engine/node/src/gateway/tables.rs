@@ -108,14 +108,14 @@ pub(super) async fn resolve(
 }
 
 /// The full name of a table, if the caller's rights count in its namespace.
-fn full_name(caller: &Caller, table: &str) -> Result<String, Problem> {
+pub(super) fn full_name(caller: &Caller, table: &str) -> Result<String, Problem> {
     // Lists name a table as NAMESPACE/TABLE. A dot works, too, because functions are NAMESPACE.FUNCTION.
     let (namespace, table) = table.split_once(['/', '.']).unwrap_or((DEFAULT_NAMESPACE, table));
     caller.check_namespace(namespace)?;
     Ok(names::table(namespace, table))
 }
 
-fn unknown(table: &str) -> Problem {
+pub(super) fn unknown(table: &str) -> Problem {
     Problem::new(ErrorCode::UnknownTable, format!("there is no table {table}"))
         .hint("GET /v1/tables lists them")
 }

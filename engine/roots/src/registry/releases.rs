@@ -40,6 +40,17 @@ impl Registry {
         self.releases.values()
     }
 
+    /// A deployed function whose binary declares the table with this full name.
+    pub(crate) fn declarer(&self, table: &str) -> Option<&FunctionName> {
+        let (namespace, table) = table.split_once('/')?;
+        let declares = |function: &&Function| {
+            let release = self.releases.get(&(namespace.to_owned(), function.version));
+            let mut tables = release.into_iter().flat_map(|it| &it.deploy.manifest.tables);
+            function.name.namespace() == namespace && tables.any(|declared| declared.name == table)
+        };
+        self.functions().find(declares).map(|function| &function.name)
+    }
+
     /// How a deployment would change the functions.
     #[must_use]
     pub fn changes(&self, deploy: &Deploy) -> Changes {

@@ -53,6 +53,7 @@ pub(crate) async fn serve(engine: Rc<Engine>) {
             tidy_ns = executor.now_ns() + LOOK_EVERY_NS;
             sleepers.keys.trim(engine.log.start());
             engine.scans.tidy(&engine);
+            engine.data.snapshots.tidy(&engine);
             sleepers.callers.borrow_mut().prune();
             sleepers.leftovers.borrow_mut().stop_cancelled(&engine);
             roots::relieve_log(&engine);

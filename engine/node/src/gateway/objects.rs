@@ -1,0 +1,282 @@
+//! Handles requests about the objects of a table: to read, scan, count, write and drop them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Extension;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, Request, State};
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
+use halfmoon_api::ErrorCode;
+use halfmoon_api::objects::{
+    self as api, AfterQuery, BATCH_MAX, BATCH_MAX_BYTES, Batch, GetQuery, Object, PAGE_MAX,
+    ScanQuery,
+};
+use halfmoon_roots::command::Command;
+use halfmoon_roots::data::{DataCommand, DataFailed, Left, Moment, Reply, Scan, Snapshot};
+use halfmoon_roots::names;
+use halfmoon_wire::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
+use halfmoon_wire::{DecodeError, Reader, Writer};
+
+use super::access::Caller;
+use super::answer::{self, Problem};
+use super::ask::ask_until;
+use super::bodies::{BodyMemory, ReceivedBody};
+use super::routes::InPath;
+use super::{Context, input, tables};
+
+/// How long the main thread may take for one page or batch.
+const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+/// A request to count objects begins no further page after this time. Lists of tables wait for it.
+const COUNT_FOR: Duration = Duration::from_secs(1);
+/// A request to drop a table begins no further page after this time.
+const DROP_FOR: Duration = Duration::from_secs(5);
+/// The most objects of a page, unless the request says how many.
+const PAGE_DEFAULT: u32 = 100;
+
+type InQuery<T> = Result<Query<T>, QueryRejection>;
+
+pub(super) async fn get(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+    InPath(table): InPath,
+    query: InQuery<GetQuery>,
+) -> Result<Response, Problem> {
+    let table = users_table(&caller, &table)?;
+    let key = match parsed(query)? {
+        GetQuery { key: Some(key), key_base64: None } => key.into_bytes(),
+        // A plus that is not encoded arrives as a space.
+        GetQuery { key: None, key_base64: Some(digits) } => BASE64_STANDARD
+            .decode(digits.replace(' ', "+"))
+            .map_err(|error| Problem::bad_request(format!("key_base64 is not base64: {error}")))?,
+        GetQuery { .. } => {
+            let problem = Problem::bad_request("the request needs either `key` or `key_base64`");
+            return Err(problem.hint("GET /v1/tables/NAME/get?key=KEY"));
+        }
+    };
+    check_len("the key", &key, KEY_MAX_BYTES).map_err(Problem::bad_request)?;
+
+    let value = ask(&context, &table, |table, reply| DataCommand::Get(table, key, reply)).await?;
+    let absent = || Problem::new(ErrorCode::UnknownObject, format!("{table} has no such key"));
+    // A browser must not take a user's value for a page of this site.
+    let headers = [(CONTENT_TYPE, "application/octet-stream"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((headers, value.ok_or_else(absent)?).into_response())
+}
+
+pub(super) async fn scan(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+    InPath(table): InPath,
+    query: InQuery<ScanQuery>,
+) -> Result<Response, Problem> {
+    let table = users_table(&caller, &table)?;
+    let ScanQuery { prefix, after, limit, snapshot } = parsed(query)?;
+    let (prefix, limit) = (prefix.unwrap_or_default().into_bytes(), limit.unwrap_or(PAGE_DEFAULT));
+    check_len("the prefix", &prefix, KEY_MAX_BYTES).map_err(Problem::bad_request)?;
+    if !(1..=PAGE_MAX).contains(&limit) {
+        return Err(Problem::bad_request(format!("limit is {limit}, and not 1 to {PAGE_MAX}")));
+    }
+
+    let (after, moment) = match Place::parse(after)? {
+        Some(Place { key, snapshot }) => (Some(key), snapshot.map_or(Moment::Now, Moment::Of)),
+        None if snapshot == Some(true) => (None, Moment::Kept),
+        None => (None, Moment::Now),
+    };
+    let scan = Scan { prefix, after, limit: limit as usize, moment };
+    let page = ask(&context, &table, |table, reply| DataCommand::Scan(table, scan, reply)).await?;
+
+    let next = page.next.map(|key| Place { key, snapshot: page.snapshot }.encode());
+    let snapshot = page.snapshot.map(|snapshot| snapshot.at.0);
+    let page = api::Page { objects: page.objects, next, snapshot };
+    // `answer::document` would write the values anew, and so change their bytes.
+    let json = aside(move || serde_json::to_string(&page).expect("a page is JSON") + "\n").await?;
+    Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
+}
+
+pub(super) async fn size(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+    InPath(table): InPath,
+    query: InQuery<AfterQuery>,
+) -> Result<Response, Problem> {
+    let table = users_table(&caller, &table)?;
+    let mut after = Place::parse(parsed(query)?.after)?.map(|place| place.key);
+    let (mut size, until) = (api::Size::default(), Instant::now() + COUNT_FOR);
+
+    loop {
+        let scan = Scan { prefix: Vec::new(), after, limit: usize::MAX, moment: Moment::Now };
+        let command = |table, reply| DataCommand::Scan(table, scan, reply);
+        let page = ask(&context, &table, command).await?;
+        for Object { key, value } in page.objects {
+            size.objects += 1;
+            size.bytes += (key.len() + value.map_or(0, |value| value.len())) as u64;
+        }
+
+        after = page.next;
+        if after.is_none() || Instant::now() >= until {
+            size.next = after.map(|key| Place { key, snapshot: None }.encode());
+            return Ok(answer::document(StatusCode::OK, &size));
+        }
+    }
+}
+
+pub(super) async fn write(
+    State(context): State<Arc<Context>>,
+    Extension(body_memory): Extension<BodyMemory>,
+    Extension(caller): Extension<Caller>,
+    InPath(table): InPath,
+    request: Request,
+) -> Result<Response, Problem> {
+    let table = users_table(&caller, &table)?;
+    let ReceivedBody { bytes, reserved: _reserved } =
+        input::receive_at_most(request, &body_memory, BATCH_MAX_BYTES).await?;
+    let batch = aside(move || parse_batch(&bytes)).await??;
+
+    let objects = batch.len() as u64;
+    let command = |table, reply| DataCommand::Write(table, batch, reply);
+    let cursor = ask(&context, &table, command).await?.0;
+    Ok(answer::document(StatusCode::OK, &api::Written { objects, cursor }))
+}
+
+pub(super) async fn drop_table(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+    InPath(table): InPath,
+    query: InQuery<AfterQuery>,
+) -> Result<Response, Problem> {
+    let table = users_table(&caller, &table)?;
+    let mut after = Place::parse(parsed(query)?.after)?.map(|place| place.key);
+    let (mut all, until) = (api::Dropped::default(), Instant::now() + DROP_FOR);
+
+    loop {
+        let command = |table, reply| DataCommand::Drop(table, after, reply);
+        let dropped = match ask(&context, &table, command).await {
+            // The answer tells how far the request has come. The next request meets the hindrance again.
+            Err(_) if all.next.is_some() => break,
+            dropped => dropped?,
+        };
+        all.deleted += dropped.deleted;
+        (after, all.declared_by) = match dropped.left {
+            Left::After(key) => (Some(key), None),
+            Left::Declared(function) => (None, Some(function)),
+            Left::Nothing => (None, None),
+        };
+
+        all.next = after.clone().map(|key| Place { key, snapshot: None }.encode());
+        if after.is_none() || Instant::now() >= until {
+            break;
+        }
+    }
+    let status = if all.next.is_some() { StatusCode::ACCEPTED } else { StatusCode::OK };
+    Ok(answer::document(status, &all))
+}
+
+/// The full name of a table that the caller may use. The cluster's own tables have names that no user can
+/// declare, and are refused.
+fn users_table(caller: &Caller, table: &str) -> Result<String, Problem> {
+    let full = tables::full_name(caller, table)?;
+    full.splitn(2, '/').try_for_each(names::check).map_err(Problem::bad_request)?;
+    Ok(full)
+}
+
+fn parsed<T>(query: InQuery<T>) -> Result<T, Problem> {
+    query.map(|Query(query)| query).map_err(|error| Problem::bad_request(error.body_text()))
+}
+
+fn check_len(what: &str, bytes: &[u8], max: usize) -> Result<(), String> {
+    if bytes.len() > max {
+        return Err(format!("{what} has {} bytes; at most {max} are allowed", bytes.len()));
+    }
+    Ok(())
+}
+
+fn parse_batch(body: &[u8]) -> Result<Vec<Object>, Problem> {
+    let body = body.strip_prefix(input::BYTE_ORDER_MARK).unwrap_or(body);
+    let Batch { objects } = serde_json::from_slice(body).map_err(|error| {
+        Problem::bad_request(format!("the body is not a batch: {error}"))
+            .hint(r#"send {"objects":[{"key":"KEY","value":JSON}]}"#)
+    })?;
+    if objects.len() > BATCH_MAX {
+        let why =
+            format!("the batch has {} objects; at most {BATCH_MAX} are allowed", objects.len());
+        return Err(Problem::new(ErrorCode::TooLarge, why));
+    }
+
+    for (number, Object { key, value }) in (1..).zip(&objects) {
+        check_len("the key", key, KEY_MAX_BYTES)
+            .and(check_len("the value", value.as_deref().unwrap_or_default(), VALUE_MAX_BYTES))
+            .map_err(|why| Problem::bad_request(format!("object {number}: {why}")))?;
+    }
+    Ok(objects)
+}
+
+/// Does work on many bytes on another thread, so that calls do not wait for it.
+async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Problem> {
+    tokio::task::spawn_blocking(work).await.map_err(Problem::unavailable)
+}
+
+/// Sends a command about a table to the main thread, and waits for its result.
+async fn ask<T>(
+    context: &Context,
+    table: &str,
+    command: impl FnOnce(String, Reply<T>) -> DataCommand,
+) -> Result<T, Problem> {
+    let mut is_change = false;
+    let command = |reply| {
+        let command = command(table.to_owned(), reply);
+        is_change = matches!(command, DataCommand::Write(..) | DataCommand::Drop(..));
+        Command::Data(command)
+    };
+    let answer = ask_until(context, Instant::now() + ANSWER_WITHIN, command).await;
+    let result = answer.map_err(|why| if is_change { why.of_change() } else { why.into() })?;
+
+    result.map_err(|failed| match failed {
+        DataFailed::UnknownTable => tables::unknown(table),
+        DataFailed::SnapshotGone => Problem::new(
+            ErrorCode::SnapshotGone,
+            "the moment of the first page is not kept any more: no page was asked for in a minute, the log \
+             is half full, or an engine has failed",
+        )
+        .hint("begin again"),
+        DataFailed::Busy(why) => Problem::new(ErrorCode::Overloaded, why).repeatable(),
+        DataFailed::Unavailable(why) => Problem::unavailable(why),
+        DataFailed::Unsure(why) => Problem::unsure_of_change(why),
+    })
+}
+
+/// Where a scan goes on. Clients get it as `next`, and pass it as `after`.
+struct Place {
+    key: Vec<u8>,
+    snapshot: Option<Snapshot>,
+}
+
+impl Place {
+    fn encode(&self) -> String {
+        let mut bytes = Vec::new();
+        Writer(&mut bytes).bytes(&self.key).option(self.snapshot.as_ref(), |out, snapshot| {
+            out.seq(snapshot.at).u64(snapshot.id);
+        });
+        BASE64_URL_SAFE_NO_PAD.encode(bytes)
+    }
+
+    fn parse(after: Option<String>) -> Result<Option<Self>, Problem> {
+        let Some(after) = after.filter(|after| !after.is_empty()) else { return Ok(None) };
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(after).unwrap_or_default();
+        Self::decode(&bytes)
+            .map(Some)
+            .map_err(|_| Problem::bad_request("`after` is not the `next` of an earlier answer"))
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let mut reader = Reader::new(bytes, "place of a scan");
+        let key = reader.bytes(KEY_MAX_BYTES)?.to_vec();
+        let snapshot =
+            reader.option(|reader| Ok(Snapshot { at: reader.seq()?, id: reader.u64()? }))?;
+        reader.finish()?;
+        Ok(Self { key, snapshot })
+    }
+}

@@ -1,0 +1,91 @@
+//! Reads and writes from outside: those of a person or a tool, and not of a function.
+//!
+//! The caller holds the log from a position `at` on, and uses the table as a root would that began there. So
+//! a switch waits for it, as for such a root. Nothing is attempted again. If the engine dies, a write is left
+//! as that of a cancelled root is: it may take effect, or not, but never over a later write.
+//!
+//! - D1. Where the log has the objects, the writes are a record with their tags. So transactions notice them.
+//!   In a watched table, that record has the marks, too (V1).
+//! - D2. Where cells have the objects, a record comes first, and its position is the rank of the writes. So
+//!   they are above all writes that have ended, and below those of later roots (W3).
+//! - D3. During a switch, the writes go to both places (X2).
+
+use halfmoon_wire::{InstanceId, SeqNum, ValueId, WriteRank};
+
+use crate::change::{self, Writes};
+use crate::halfmoon_read::last_written;
+use crate::payload::Body;
+use crate::step_log::store;
+use crate::{
+    INLINE_MAX_BYTES, Object, Ops, Protocol, ProtocolResult, Stop, TXN_WRITES_MAX, TableSpec,
+    switching, watch,
+};
+
+/// The most objects of a table that [`begin_writes`] takes at once.
+#[must_use]
+pub const fn writes_max(table: &TableSpec) -> usize {
+    if table.watched { TXN_WRITES_MAX / 2 } else { TXN_WRITES_MAX }
+}
+
+/// Whether the log alone has the objects of a table.
+#[must_use]
+pub fn is_in_log(table: &TableSpec) -> bool {
+    table.effective() == Protocol::HalfmoonRead && table.switching.is_none()
+}
+
+/// Reads an object. If the log alone has it, this is its value at the position `at`.
+pub async fn read<O: Ops>(
+    ops: &O,
+    table: &TableSpec,
+    object: &Object,
+    at: SeqNum,
+) -> ProtocolResult<Option<O::Value>, O> {
+    if is_in_log(table) {
+        return Ok(last_written(ops, object, at).await?.and_then(|written| written.value));
+    }
+
+    let cell = match table.switching {
+        Some(switching) => switching::newest(ops, object, table.effective(), switching).await?,
+        None => ops.get_cell(object).await.map_err(Stop::Ops)?,
+    };
+    Ok(cell.and_then(|cell| cell.value))
+}
+
+/// Logs what the table's protocol needs for some writes, which are of different objects. If this returns a
+/// rank, the caller then puts each value into its cell, with that rank.
+pub async fn begin_writes<O: Ops>(
+    ops: &O,
+    table: &TableSpec,
+    objects: &[(Object, Option<O::Value>)],
+    at: SeqNum,
+) -> ProtocolResult<Option<WriteRank>, O> {
+    assert_rule!(objects.len() <= writes_max(table), "D1: a record has a tag for each object");
+    let rank_at = |cursor| WriteRank { cursor, counter: 0, instance: InstanceId(ops.nonce()) };
+    if table.effective() == Protocol::Unlogged {
+        return Ok(Some(rank_at(SeqNum(ops.clock_ns())))); // U2
+    }
+    if !is_in_log(table) && table.switching.is_none() {
+        return Ok(Some(rank_at(append(ops, Writes::new(), at).await?))); // D2
+    }
+
+    let mut writes = Writes::new();
+    for (object, value) in objects {
+        let id = ValueId(ops.nonce());
+        let stored = match value {
+            Some(value) => Some(store(ops, INLINE_MAX_BYTES, object, id, value).await?), // R2
+            None => None,
+        };
+        match table.watched {
+            true => writes.extend(watch::with_mark(object.clone(), stored)),
+            false => writes.push((object.clone(), stored)),
+        }
+    }
+
+    let seq = append(ops, writes, at).await?;
+    Ok(table.switching.map(|_| switching::rank_of(seq))) // D3
+}
+
+async fn append<O: Ops>(ops: &O, writes: Writes, at: SeqNum) -> ProtocolResult<SeqNum, O> {
+    // An append without conditions has no conflict.
+    change::append(ops, Body::Change { writes }, Vec::new(), at).await?.ok_or(Stop::RootGone)
+}

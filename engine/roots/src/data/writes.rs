@@ -1,0 +1,144 @@
+//! Writes and deletes objects, many at a time.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use halfmoon_api::objects::Object;
+use halfmoon_protocol::{Ops as _, Protocol, Stop, TableSpec, outside};
+use halfmoon_wire::version::OUTSIDE_WRITES;
+use halfmoon_wire::{SeqNum, broken, payload};
+
+use super::{
+    DataFailed, Dropped, Left, batch_ops, describe, is_log_crowded, table_at, unavailable,
+    wait_while,
+};
+use crate::command::DeployFailed;
+use crate::engine::Engine;
+use crate::scans;
+use crate::session::Halt;
+use crate::value::Value;
+
+/// The most objects that are written at once. They share messages and flushes.
+const AT_ONCE_MAX: usize = 480;
+/// No cells are deleted while the engine has this many tombstones under way. So the limit for these is not
+/// reached, and garbage collection can delete all tombstones.
+const TOMBSTONES_MAX: usize = 256;
+
+type Write = (payload::Object, Option<Value>);
+
+pub(super) async fn write(
+    engine: &Rc<Engine>,
+    name: &str,
+    objects: Vec<Object>,
+) -> Result<SeqNum, DataFailed> {
+    let declared = table_at(engine, name, engine.log.applied())?;
+    write_all(engine, &declared, objects).await?;
+    Ok(engine.log.applied())
+}
+
+/// Deletes the first objects after a key. If they are the last ones, it removes the table.
+pub(super) async fn drop_some(
+    engine: &Rc<Engine>,
+    name: &str,
+    after: Option<Vec<u8>>,
+) -> Result<Dropped, DataFailed> {
+    // Calls that began before a table was removed may have written to it since.
+    let held = engine.hold(engine.log.applied());
+    let declared = engine.registry.borrow().declared(name);
+    let declared = declared.map_or_else(|| table_at(engine, name, held.get()), Ok)?;
+    let table = as_logged(engine, &declared, held.get());
+    let page = scans::page(engine, &table, &[], after.as_deref()).await.map_err(unavailable)?;
+    drop(held);
+
+    let deleted = page.keys.len() as u64;
+    let objects = page.keys.into_iter().map(|key| Object { key, value: None }).collect();
+    write_all(engine, &declared, objects).await?;
+
+    let left = match page.next {
+        Some(key) => Left::After(key),
+        None => match engine.remove_table(name).await {
+            Ok(Some(function)) => Left::Declared(function.to_string()),
+            Ok(None) => Left::Nothing,
+            Err(
+                DeployFailed::Refused(why)
+                | DeployFailed::Unavailable(why)
+                | DeployFailed::Unsure(why),
+            ) => return Err(DataFailed::Unsure(why)),
+        },
+    };
+    Ok(Dropped { deleted, left })
+}
+
+async fn write_all(
+    engine: &Rc<Engine>,
+    declared: &TableSpec,
+    objects: Vec<Object>,
+) -> Result<(), DataFailed> {
+    if !engine.log.is_version_active(OUTSIDE_WRITES) {
+        return Err(DataFailed::Unavailable(format!(
+            "tables are written from outside only once all nodes speak lane version {OUTSIDE_WRITES}"
+        )));
+    }
+
+    // Of several writes to a key, the last one counts.
+    let mut last = BTreeMap::new();
+    last.extend(objects.into_iter().map(|Object { key, value }| (key, value)));
+    let object = |key| payload::Object { table: declared.name.clone(), key };
+    let writes: Vec<Write> =
+        last.into_iter().map(|(key, value)| (object(key), value.map(Value::from))).collect();
+
+    for (index, some) in writes.chunks(AT_ONCE_MAX).enumerate() {
+        match wait_while(engine, || shortage(engine, declared, some)).await {
+            Err(DataFailed::Busy(why)) if index > 0 => return Err(DataFailed::Unsure(why)),
+            waited => waited?,
+        }
+
+        let held = engine.hold(engine.log.applied());
+        let table = as_logged(engine, declared, held.get());
+        let parts = some.chunks(outside::writes_max(&table));
+        let results =
+            join_all(parts.map(|part| write_part(engine, &table, part, held.get()))).await;
+        if let Some(stop) = results.into_iter().find_map(Result::err) {
+            return Err(DataFailed::Unsure(describe(&stop)));
+        }
+    }
+    Ok(())
+}
+
+/// A table as it is logged for a root that begins at `at`.
+fn as_logged(engine: &Engine, declared: &TableSpec, at: SeqNum) -> TableSpec {
+    let table = engine.registry.borrow().transitions().spec(declared.clone(), at);
+    if broken!(OutsideIgnoresSwitch) { TableSpec { switching: None, ..table } } else { table }
+}
+
+/// What these writes have to wait for, if anything. One write waits for nothing, because it may be the repair
+/// that lets a call go on.
+fn shortage(engine: &Engine, declared: &TableSpec, writes: &[Write]) -> Option<&'static str> {
+    if writes.len() == 1 {
+        return None;
+    }
+
+    let table = as_logged(engine, declared, engine.log.applied());
+    let deletes_cells =
+        !outside::is_in_log(&table) && writes.iter().any(|(_, value)| value.is_none());
+    if deletes_cells && engine.state.tombstones_under_way() >= TOMBSTONES_MAX {
+        return Some("a storage node has not confirmed the last deletions");
+    }
+    (table.effective() != Protocol::Unlogged && is_log_crowded(engine))
+        .then_some("the log is half full; `halfmoon status` shows what holds it")
+}
+
+/// Writes as many objects as one record has room for.
+async fn write_part(
+    engine: &Rc<Engine>,
+    table: &TableSpec,
+    writes: &[Write],
+    at: SeqNum,
+) -> Result<(), Halt> {
+    let ops = batch_ops(engine, 0);
+    let Some(rank) = outside::begin_writes(&ops, table, writes, at).await? else { return Ok(()) };
+
+    let puts = writes.iter().map(|(object, value)| ops.put_cell(object, rank, value.as_ref()));
+    join_all(puts).await.into_iter().collect::<Result<(), _>>().map_err(Stop::Ops)
+}

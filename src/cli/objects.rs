@@ -1,0 +1,143 @@
+//! The command-line arguments of the commands of `halfmoon table` that read and write objects.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+
+use super::Target;
+
+#[derive(Debug, Args)]
+pub(crate) struct TableList {
+    /// Count all objects, however long that takes. Otherwise, each table is counted for about a second.
+    #[arg(long)]
+    pub(crate) exact: bool,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TableKey {
+    /// The table: NAME, or NAMESPACE/NAME.
+    pub(crate) table: String,
+
+    /// The key.
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) key: OsString,
+
+    /// The key is written in base64.
+    #[arg(long)]
+    pub(crate) key_base64: bool,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TablePut {
+    #[command(flatten)]
+    pub(crate) object: TableKey,
+
+    /// The value, or - to read it from standard input.
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) value: OsString,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TableScan {
+    /// The table: NAME, or NAMESPACE/NAME.
+    pub(crate) table: String,
+
+    /// Only keys that begin with this text.
+    #[arg(long)]
+    pub(crate) prefix: Option<String>,
+
+    /// The most objects.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub(crate) limit: u32,
+
+    /// Go on where an earlier scan has ended. That scan has printed this value.
+    #[arg(long, value_name = "NEXT")]
+    pub(crate) after: Option<String>,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TableExport {
+    /// The table: NAME, or NAMESPACE/NAME.
+    pub(crate) table: String,
+
+    /// The file. It appears once it is whole [default: standard output].
+    pub(crate) file: Option<PathBuf>,
+
+    /// Only keys that begin with this text.
+    #[arg(long)]
+    pub(crate) prefix: Option<String>,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TableImport {
+    /// The table: NAME, or NAMESPACE/NAME.
+    pub(crate) table: String,
+
+    /// The file, or - for standard input.
+    pub(crate) file: PathBuf,
+
+    #[command(flatten)]
+    pub(crate) layout: FileLayout,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+/// How a file has its objects.
+#[derive(Debug, Default, Args)]
+pub(crate) struct FileLayout {
+    /// The format [default: jsonl if the file begins with a brace, and otherwise csv].
+    #[arg(long, value_enum, ignore_case = true)]
+    pub(crate) format: Option<Format>,
+
+    /// The column or field that has the keys. The whole row or line is then the value [default: the column
+    /// `key` of CSV; JSON Lines are read as an export].
+    #[arg(long, value_name = "NAME")]
+    pub(crate) key: Option<String>,
+
+    /// CSV: the text in this column is the value, and not the whole row as a JSON object.
+    #[arg(long, value_name = "NAME", conflicts_with = "json_columns")]
+    pub(crate) value: Option<String>,
+
+    /// CSV: these columns have numbers, true, false or other JSON. All other cells become strings.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    pub(crate) json_columns: Vec<String>,
+
+    /// The encoding, such as windows-1252 [default: UTF-8 or UTF-16].
+    #[arg(long, value_name = "NAME")]
+    pub(crate) encoding: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    /// JSON Lines: one object on each line.
+    Jsonl,
+    /// Rows of cells, below a row with the names of the columns.
+    Csv,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TableDrop {
+    /// The table: NAME, or NAMESPACE/NAME.
+    pub(crate) table: String,
+
+    /// Do not ask whether the objects are to be deleted.
+    #[arg(long)]
+    pub(crate) yes: bool,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}

@@ -1,0 +1,93 @@
+use super::*;
+
+/// The objects of a file, each as `key=value`, or the message.
+fn read(file: &[u8], layout: &FileLayout) -> Result<Vec<String>, String> {
+    let mut all = Vec::new();
+    let result = for_each_batch(file, layout, |batch| {
+        for Object { key, value } in batch.objects.clone() {
+            all.push(String::from_utf8([key, b"=".to_vec(), value.unwrap()].concat()).unwrap());
+        }
+        Ok(())
+    });
+    result.map(|()| all).map_err(|error| error.to_string())
+}
+
+fn by_id() -> FileLayout {
+    FileLayout {
+        key: Some("ID".to_owned()),
+        json_columns: vec!["n".to_owned()],
+        ..Default::default()
+    }
+}
+
+#[test]
+fn csv_gives_the_same_objects_however_a_spreadsheet_saves_it() {
+    let plain = "id,name,n\n007,\"Zoë \"\"Z\"\"\",1.50\nb,,TRUE\n";
+    let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+    let files = [
+        plain.into(),
+        plain.trim_end().into(),
+        format!("\u{feff}{}\r\n,,\r\n", plain.replace('\n', "\r\n")).into(),
+        plain.replace('\n', "\r").replace(',', ";").into(),
+        format!("sep=;\n{}", plain.replace(',', ";").replace('\n', ";\n")).into(),
+        utf16(&format!("\u{feff}{}", plain.replace(',', "\t"))),
+        utf16(plain),
+    ];
+
+    let expected =
+        [r#"007={"id":"007","name":"Zoë \"Z\"","n":1.50}"#, r#"b={"id":"b","name":"","n":true}"#];
+    for file in files {
+        assert_eq!(read(&file, &by_id()).unwrap(), expected, "{}", file.escape_ascii());
+    }
+
+    let (value, encoding) = (Some("v".to_owned()), Some("windows-1252".to_owned()));
+    let layout = FileLayout { value, encoding, ..Default::default() };
+    assert_eq!(read(b"key,v\na,\"\x80\r\n,\"", &layout).unwrap(), ["a=€\r\n,"]);
+}
+
+#[test]
+fn a_bad_row_names_its_line_whatever_ends_the_lines() {
+    let rows: [(&[u8], &str); 7] = [
+        (b"b,2", "the row has 2 cells"),
+        (b"b,x,2,3", "the row has 4 cells"),
+        (b",x,2", "the row has no key"),
+        (b"b,x,1 000", "\"1 000\" in the column \"n\" is not JSON"),
+        (b"b,x,\"2", "a quote is opened"),
+        (b"b,\xe9,2", "the text is not UTF-8"),
+        (b"id,name,n", "the row repeats the names"),
+    ];
+    for end in ["\n", "\r\n", "\r"] {
+        for (row, why) in rows {
+            let lines: [&[u8]; 6] = [b"id,name,n", b"a,\"two", b"lines\",1", b"", row, b"c,x,3"];
+            let error = read(&lines.join(end.as_bytes()), &by_id()).unwrap_err();
+            assert!(error.starts_with(&format!("line 5: {why}")), "{end:?}: {error}");
+        }
+    }
+}
+
+#[test]
+fn json_lines_are_an_export_or_have_their_keys_in_a_field() {
+    let export =
+        "\u{feff}{\"key\":\"a\",\"value\":{\"n\": 1.0}}\r\n \r\n{\"text\":\"x\",\"key\":\"b\"}";
+    assert_eq!(
+        read(export.as_bytes(), &FileLayout::default()).unwrap(),
+        [r#"a={"n": 1.0}"#, "b=x"]
+    );
+
+    let by_id = FileLayout { key: Some("id".to_owned()), ..Default::default() };
+    let found = read(b"{\"id\": 7}\n{\"id\":\"x\",\"n\":1}\n", &by_id).unwrap();
+    assert_eq!(found, [r#"7={"id": 7}"#, r#"x={"id":"x","n":1}"#]);
+
+    let long = format!(r#"{{"key":"{}","value":1}}"#, "k".repeat(KEY_MAX_BYTES + 1));
+    for (line, why) in [
+        (r#"{"key":"c"}"#, "the object has no `value`"),
+        (r#"{"\u001b":1}"#, r"unknown field `\u{1b}`"),
+        (r#"{"key":"c","val"#, "the object does not end"),
+        (r#"["c"]"#, "this is an array"),
+        (&long, "the key has 1025 bytes"),
+    ] {
+        let error =
+            read(format!("{export}\r{line}").as_bytes(), &FileLayout::default()).unwrap_err();
+        assert!(error.starts_with(&format!("line 4: {why}")), "{error}");
+    }
+}
