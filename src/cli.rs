@@ -24,7 +24,8 @@ pub(crate) use halfmoon_cluster::options::{Common, Durability, Run, STANDBYS, Tr
 use halfmoon_cluster::paths;
 pub(crate) use halfmoon_cluster::settings::NodeSettings;
 pub(crate) use invocations::{
-    InvocationIds, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, VersionName,
+    ChosenInvocations, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, Logs,
+    VersionName,
 };
 pub(crate) use node::{MemberChange, MetaTarget, Node, NodeForget};
 pub(crate) use releases::{Deploy, New, Rollback, Undeploy};
@@ -90,6 +91,8 @@ pub(crate) enum Command {
     Invoke(Invoke),
     /// List invocations that run, fail or are parked; show, cancel, resume and retry them.
     Invocations(Invocations),
+    /// Print what functions have logged or printed, from all engines.
+    Logs(Logs),
     /// List the functions that can be called.
     Functions(Target),
     /// List the functions that run by themselves, with their next and their last run.
@@ -97,7 +100,7 @@ pub(crate) enum Command {
     /// Read, write, export and import the objects of tables, or switch a table to another protocol.
     #[command(subcommand)]
     Table(Table),
-    /// Show what the cluster's nodes are doing.
+    /// Show whether all is well, and what the cluster's nodes are doing. -v adds the lanes.
     Status(Target),
     /// List the cluster's nodes, add, remove or replace a storage node, or forget a node that is gone.
     #[command(subcommand)]

@@ -80,7 +80,7 @@ fn explain<T>(answer: Result<T, Error>) -> anyhow::Result<T> {
             Err(anyhow!("no engine is running; start a cluster with `halfmoon dev`"))
         }
         Err(error @ Error::NotSent(NotSent::Unreachable { .. })) => {
-            Err(anyhow::Error::new(error).context("no engine answers; is the cluster running?"))
+            Err(anyhow::Error::new(error).context("no engine answers (is the cluster running?)"))
         }
         answer => Ok(answer?),
     }

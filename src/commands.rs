@@ -10,6 +10,7 @@ mod found;
 mod generate;
 mod invocations;
 mod invoke;
+mod logs;
 mod new;
 mod node;
 mod protect;
@@ -17,6 +18,7 @@ mod restore;
 mod secret;
 mod status;
 mod table;
+mod text;
 mod tokens;
 mod verify;
 
@@ -56,11 +58,12 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Secret(options) => secret::run(&options),
         Command::Invoke(options) => invoke::run(&options),
         Command::Invocations(options) => invocations::run(&options),
+        Command::Logs(options) => logs::run(&options),
         Command::Functions(target) => status::functions(&target),
         Command::Schedules(target) => status::schedules(&target),
         Command::Wake(options) => restore::wake(&options),
         Command::Table(options) => table::run(&options),
-        Command::Status(target) => status::status(&target),
+        Command::Status(target) => status::status(&target, common.verbose > 0),
         Command::Node(options) => node::run(&options, origins),
         Command::Token(options) => tokens::run(&options),
         Command::Config(options) => config::run(&options, &common, origins),

@@ -400,6 +400,7 @@ impl Command {
         match self {
             Self::Deploy(deploy) => Some(&mut deploy.target),
             Self::Invoke(invoke) => Some(&mut invoke.target),
+            Self::Logs(logs) => Some(&mut logs.target),
             Self::Rollback(rollback) => Some(&mut rollback.target),
             Self::Undeploy(undeploy) => Some(&mut undeploy.target),
             Self::Secret(secret) => Some(secret.target_mut()),

@@ -1,4 +1,4 @@
-//! The command-line arguments of `halfmoon invocations`.
+//! The command-line arguments of `halfmoon invocations` and `halfmoon logs`.
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -18,7 +18,7 @@ pub(crate) struct Invocations {
 pub(crate) enum InvocationsCommand {
     /// List invocations, the oldest first, with their last error. This is the default.
     List(InvocationsList),
-    /// Show the state of an invocation, or its result.
+    /// Show an invocation: its state or its result, its key, input and caller, and its steps.
     Show(InvocationsShow),
     /// Cancel invocations. Their effects so far are not undone.
     ///
@@ -54,9 +54,9 @@ impl Invocations {
 
 #[derive(Debug, Args)]
 pub(crate) struct InvocationsList {
-    /// Only invocations in these states: running, waiting, retrying, parked, failed, cancelled. One
-    /// that failed while nobody waited is listed until it is retried or cancelled. Of the other failed and
-    /// cancelled ones, engines remember the latest [default: running,waiting,retrying,parked].
+    /// Only invocations in these states: running, waiting, retrying, parked, failed, cancelled, succeeded.
+    /// One that failed while nobody waited is listed until it is retried or cancelled. Of the other ones that
+    /// have ended, engines remember the latest [default: running,waiting,retrying,parked].
     #[arg(long, value_delimiter = ',', value_name = "STATES")]
     pub(crate) state: Vec<String>,
 
@@ -74,8 +74,18 @@ pub(crate) struct InvocationsList {
 
 #[derive(Debug, Args)]
 pub(crate) struct InvocationsShow {
-    /// The invocation's id, as `halfmoon invocations` and the header `halfmoon-instance` show it.
-    pub(crate) id: String,
+    /// The invocation's id, as `halfmoon invocations` and the header `halfmoon-instance` show it. Its first 6
+    /// to 24 digits will do.
+    #[arg(required_unless_present = "key", conflicts_with_all = ["key", "function"])]
+    pub(crate) id: Option<String>,
+
+    /// Show the invocation with this idempotency key.
+    #[arg(long, requires = "function")]
+    pub(crate) key: Option<String>,
+
+    /// The function to which the key was sent.
+    #[arg(long, value_name = "NAME", requires = "key")]
+    pub(crate) function: Option<String>,
 
     #[command(flatten)]
     pub(crate) target: Target,
@@ -92,13 +102,51 @@ pub(crate) struct InvocationIds {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct ChosenInvocations {
+    /// The invocations' ids.
+    #[arg(value_name = "ID", required_unless_present_any = ["function", "state"],
+        conflicts_with_all = ["function", "state"])]
+    pub(crate) ids: Vec<String>,
+
+    /// All invocations of this function, in place of ids.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) function: Option<String>,
+
+    /// All invocations in these states, in place of ids [default with --function: retrying,parked for
+    /// `resume`, and all that have not ended for `cancel`].
+    #[arg(long, value_delimiter = ',', value_name = "STATES")]
+    pub(crate) state: Vec<String>,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Logs {
+    /// Only lines of this invocation, and of the functions that it calls. The first 6 to 24 digits of its id
+    /// will do.
+    pub(crate) id: Option<String>,
+
+    /// Only lines of this function.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) function: Option<String>,
+
+    /// Go on to print new lines, until Ctrl-C.
+    #[arg(long, short)]
+    pub(crate) follow: bool,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct InvocationsCancel {
     /// End the invocations at once, even if their functions wait. Nothing is undone.
     #[arg(long)]
     pub(crate) force: bool,
 
     #[command(flatten)]
-    pub(crate) named: InvocationIds,
+    pub(crate) named: ChosenInvocations,
 }
 
 #[derive(Debug, Args)]
@@ -110,7 +158,7 @@ pub(crate) struct InvocationsResume {
     pub(crate) version: Option<VersionName>,
 
     #[command(flatten)]
-    pub(crate) named: InvocationIds,
+    pub(crate) named: ChosenInvocations,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]

@@ -1,17 +1,25 @@
 //! `halfmoon invocations`: lists invocations, and resumes, cancels or retries them.
 
+mod history;
+mod many;
+
 use std::process::ExitCode;
 
+use halfmoon_api::history::History;
 use halfmoon_api::invocations::{
-    self as api, Invocation, ListQuery, Output, Progress, ResumeQuery, ResumeVersion,
+    self as api, CancelQuery, Invocation, ListQuery, Output, Progress, ResumeQuery, ResumeVersion,
+    State, UnansweredEngine,
 };
-use halfmoon_api::{ErrorCode, Outcome, Request};
-use serde_json::Value;
+use halfmoon_api::{Error, ErrorCode, Outcome, Request};
+use halfmoon_cluster::output::with_causes;
+use serde_json::{Value, from_value};
 
+use super::print;
+use super::text::printable;
 use crate::cli::{
-    InvocationIds, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, VersionName,
+    Invocations, InvocationsCommand, InvocationsList, InvocationsShow, Target, VersionName,
 };
-use crate::client::print_answer;
+use crate::client::{print_answer, send};
 
 /// How many characters of an error a list shows.
 const ERROR_CHARS_MAX: usize = 100;
@@ -21,12 +29,16 @@ pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
         None => list(&options.list),
         Some(InvocationsCommand::List(options)) => list(options),
         Some(InvocationsCommand::Show(options)) => show(options),
+        Some(InvocationsCommand::Cancel(options)) if options.named.ids.is_empty() => {
+            let query = CancelQuery { force: options.force };
+            many::handle_all(&options.named, |all| Request::cancel_many(all, &query), "told to end")
+        }
         Some(InvocationsCommand::Cancel(options)) => {
             let cancel = if options.force { Request::force_cancel } else { Request::cancel };
-            request_for_each(&options.named, cancel, outcome_text)
+            request_for_each(&options.named.ids, &options.named.target, cancel, outcome_text)
         }
         Some(InvocationsCommand::Retry(named)) => {
-            request_for_each(named, Request::retry, |outcome| match outcome {
+            request_for_each(&named.ids, &named.target, Request::retry, |outcome| match outcome {
                 Outcome::Returned(_) => "had ended",
                 Outcome::Running(invocation) => outcome_text(invocation),
             })
@@ -37,20 +49,34 @@ pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
                 VersionName::Recorded => ResumeVersion::Recorded,
             });
             let query = ResumeQuery { version };
-            request_for_each(&options.named, |id| Request::resume(id, &query), outcome_text)
+            let named = &options.named;
+            if named.ids.is_empty() {
+                return many::handle_all(named, |all| Request::resume_many(all, &query), "resumed");
+            }
+            request_for_each(
+                &named.ids,
+                &named.target,
+                |id| Request::resume(id, &query),
+                outcome_text,
+            )
         }
     }
 }
 
 fn list(options: &InvocationsList) -> anyhow::Result<ExitCode> {
-    let states = options.state.iter().filter(|state| !state.is_empty());
     let query = ListQuery {
-        states: states.map(|state| state.as_str().into()).collect(),
+        states: states_of(&options.state),
+        id: None,
         function: options.function.clone().filter(|function| !function.is_empty()),
         limit: Some(options.limit as usize),
     };
     print_answer(&options.target, Request::invocations(&query), describe_list)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn states_of(words: &[String]) -> Vec<State> {
+    let words = words.iter().map(|word| word.trim().to_lowercase());
+    words.filter(|word| !word.is_empty()).map(|word| word.as_str().into()).collect()
 }
 
 /// Describes a list of invocations for a person.
@@ -76,7 +102,7 @@ fn describe_list(list: &api::Invocations) -> Vec<String> {
             duration_text(invocation.age_ms),
             invocation.attempts.to_string(),
             next,
-            error.chars().take(ERROR_CHARS_MAX).collect(),
+            printable(&error).chars().take(ERROR_CHARS_MAX).collect(),
         ]));
     }
 
@@ -84,14 +110,12 @@ fn describe_list(list: &api::Invocations) -> Vec<String> {
         lines.push("there are more; see --limit, --state and --function".to_owned());
     }
 
-    for engine in &list.unanswered {
-        lines.push(format!(
-            "engine {} does not answer ({}); it has {} unfinished invocations",
-            engine.engine, engine.why, engine.unfinished
-        ));
-    }
-
+    lines.extend(list.unanswered.iter().map(describe_unanswered));
     lines
+}
+
+fn describe_unanswered(UnansweredEngine { engine, why, unfinished }: &UnansweredEngine) -> String {
+    format!("engine {engine} does not answer ({why}); it has {unfinished} unfinished invocations")
 }
 
 fn table_row([id, state, function, age, attempts, next, error]: [String; 7]) -> String {
@@ -113,14 +137,62 @@ fn duration_text(ms: u64) -> String {
 }
 
 fn show(options: &InvocationsShow) -> anyhow::Result<ExitCode> {
-    check_id(&options.id)?;
-    print_answer(&options.target, Request::invocation(&options.id), describe)?;
+    let (target, id) = (&options.target, options.id.as_deref().unwrap_or_default());
+    let request = match (&options.function, &options.key) {
+        (Some(function), Some(key)) => Request::invocation_by_key(function, key),
+        _ => check_id(id).map(|()| Request::invocation(id))?,
+    };
+    let history_of = |id: &str| send(target, &Request::history(id).answer_as::<Value>());
+
+    let mut shown: Value = match send(target, &request.answer_as()) {
+        Ok(shown) => shown,
+        // Engines may have the steps of a call for longer than its result.
+        Err(error) if code_of(&error) == Some(&ErrorCode::UnknownInvocation) && !target.json => {
+            let history: History = from_value(history_of(id).map_err(|_| error)?)?;
+            print(&format!("{} has ended, and its result is no longer kept", history.id));
+            history::describe(&history).iter().for_each(|line| print(&printable(line)));
+            return Ok(ExitCode::SUCCESS);
+        }
+        Err(error) => return Err(error),
+    };
+
+    let invocation: Invocation = from_value(shown.clone())?;
+    let mut lines = describe(&invocation);
+    match history_of(&invocation.id) {
+        Ok(history) => {
+            let parsed: History = from_value(history.clone())?;
+            if let (Progress::Finished { .. }, Some(name)) =
+                (&invocation.progress, &parsed.function)
+            {
+                lines.insert(1, format!("function: {name}"));
+            }
+            lines.extend(history::describe(&parsed));
+            shown["history"] = history;
+        }
+        // The token may only call functions, or the address takes only calls, or the engine is older.
+        Err(error)
+            if matches!(code_of(&error), Some(ErrorCode::Forbidden | ErrorCode::NoSuchPath)) => {}
+        Err(error) => lines.push(format!("steps: not known: {}", with_causes(&error))),
+    }
+
+    if target.json {
+        print(&shown.to_string());
+    } else {
+        lines.iter().for_each(|line| print(&printable(line)));
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-fn check_id(id: &str) -> anyhow::Result<()> {
+fn code_of(error: &anyhow::Error) -> Option<&ErrorCode> {
+    error.downcast_ref().and_then(Error::code)
+}
+
+pub(super) fn check_id(id: &str) -> anyhow::Result<()> {
     let is_id = !id.is_empty() && id.chars().all(|c| c.is_ascii_hexdigit());
-    anyhow::ensure!(is_id, "{id:?} is not an invocation's id: 32 hexadecimal digits");
+    anyhow::ensure!(
+        is_id,
+        "{id:?} is not an invocation's id: 32 hexadecimal digits, or the first 6 to 24"
+    );
     Ok(())
 }
 
@@ -178,15 +250,15 @@ fn describe(invocation: &Invocation) -> Vec<String> {
 /// Sends the same request, such as `cancel`, for each named invocation. If one fails, the others are still
 /// sent.
 fn request_for_each<T>(
-    named: &InvocationIds,
+    ids: &[String],
+    target: &Target,
     request: impl Fn(&str) -> Request<T>,
     text: impl Fn(&T) -> &'static str,
 ) -> anyhow::Result<ExitCode> {
     let mut errors = Vec::new();
-    for id in &named.ids {
+    for id in ids {
         let describe = |answer: &T| vec![format!("{id} {}", text(answer))];
-        let printed =
-            check_id(id).and_then(|()| print_answer(&named.target, request(id), describe));
+        let printed = check_id(id).and_then(|()| print_answer(target, request(id), describe));
         errors.extend(printed.err().map(|error| format!("{id}: {error:#}")));
     }
 
@@ -208,7 +280,7 @@ fn outcome_text(invocation: &Invocation) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::json;
 
     use super::*;
 

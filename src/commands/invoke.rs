@@ -52,6 +52,13 @@ pub(crate) fn run(options: &Invoke) -> anyhow::Result<ExitCode> {
         Err(error) if is_from_engine(&error) => {
             anyhow::bail!("{}: {error}{}", options.function, file_hint(options))
         }
+        Err(error) if matches!(error.downcast_ref(), Some(Error::Unknown { .. })) => {
+            let advice = match options.key {
+                Some(_) => "send it again with the same --key to get its answer",
+                None => "with --key, a call can be sent again safely",
+            };
+            anyhow::bail!("{}: {error}; the call may have run ({advice})", options.function)
+        }
         Err(error) => Err(error),
     }
 }

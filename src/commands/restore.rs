@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use halfmoon_backup::Manifest;
 use halfmoon_backup::restore::{NewCluster, Unfinished, restore};
+use halfmoon_backup::{BackupError, Manifest};
 use halfmoon_cluster::{Layout, private};
-use halfmoon_meta::pause;
+use halfmoon_meta::{ClusterError, pause};
 use halfmoon_wire::NodeId;
 
 use crate::cli::{Restore, Wake};
@@ -38,7 +38,8 @@ pub(crate) fn run(options: &Restore) -> anyhow::Result<ExitCode> {
     let NewCluster { info, has_filled_any, unfinished } =
         restore(&backup, &*store, &members, &directories, options.paused, |bytes| {
             lines.progress("restored", bytes)
-        })?;
+        })
+        .map_err(|error| explain(error, options))?;
 
     let is_paused = pause::is_paused(&*store)?;
     let id = format!("{:032x}", info.id());
@@ -61,6 +62,17 @@ pub(crate) fn run(options: &Restore) -> anyhow::Result<ExitCode> {
         print(&format!("the new cluster is {id}; next: {next_step}"));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Names the directory of this machine's cluster, if that is in the way.
+fn explain(error: BackupError, options: &Restore) -> anyhow::Error {
+    match (&error, options.node, Layout::new(options.data_dir.clone())) {
+        (BackupError::Meta(ClusterError::Exists { found }), None, Ok(layout)) => anyhow::anyhow!(
+            "{} already holds cluster {found:032x}; name an empty directory with --data-dir",
+            layout.root().display()
+        ),
+        _ => error.into(),
+    }
 }
 
 /// Says what goes on by itself in the new cluster, if anything does.

@@ -5,19 +5,22 @@ use std::time::Duration;
 
 use halfmoon_api::Request;
 use halfmoon_api::functions::{Function, Functions, Schedule, Schedules};
-use halfmoon_api::status::{Lane, Log, Status, Suspended, Transports};
-use halfmoon_cluster::output::print;
+use halfmoon_api::status::{Lane, Log, Root, Status, Suspended, Transports};
+use halfmoon_cluster::output::{print, with_causes};
 use halfmoon_cluster::supervisor::{self, DownNode};
 use halfmoon_cluster::{Layout, lanes};
 use serde_json::{Map, Value};
 
 use crate::cli::Target;
 use crate::client::{print_answer, send};
+use crate::commands::text::printable;
 
 /// How long an engine may take to answer a request for a status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The status names an invocation once it has kept the log from being trimmed for this many seconds.
 const HOLDS_LOG_S: u64 = 10;
+/// The beginning of the trouble of an invocation that waits for a worker.
+const WAITS: &str = "waits for a worker";
 
 pub(crate) fn functions(target: &Target) -> anyhow::Result<ExitCode> {
     print_answer(target, Request::functions().timeout(STATUS_TIMEOUT), describe_functions)?;
@@ -33,7 +36,8 @@ fn describe_functions(list: &Functions) -> Vec<String> {
         let read_only = if *read_only { "read only" } else { "" };
         format!("{name:<32} {:<16} {read_only}", version.get(..12).unwrap_or(version))
     };
-    list.functions.iter().map(describe).collect()
+    let head = format!("{:<32} VERSION", "FUNCTION");
+    std::iter::once(head).chain(list.functions.iter().map(describe)).collect()
 }
 
 pub(crate) fn schedules(target: &Target) -> anyhow::Result<ExitCode> {
@@ -58,20 +62,17 @@ fn describe_schedules(list: &Schedules) -> Vec<String> {
     list.schedules.iter().map(describe).collect()
 }
 
-/// Prints the status of an engine. For a cluster on this machine, also prints the lanes of all nodes, and the
-/// nodes that are down. Both are read from files in the data directory, so they are printed even if no engine
-/// runs.
-pub(crate) fn status(target: &Target) -> anyhow::Result<ExitCode> {
-    let (down, mut node_lines) = match target.server {
+/// Prints whether all is well, and then the status of an engine. For a cluster on this machine, also prints
+/// the nodes that are down, and with `shows_lanes` the lanes of all nodes. Both are read from files in the
+/// data directory, so they are printed even if no engine runs.
+pub(crate) fn status(target: &Target, shows_lanes: bool) -> anyhow::Result<ExitCode> {
+    let (down, lane_lines) = match target.server {
         Some(_) => (Vec::new(), Vec::new()),
         None => {
             let layout = Layout::new(target.data_dir.clone())?;
             (supervisor::down_nodes(layout.root()), lanes::described(layout.root()))
         }
     };
-
-    let line = |down: &DownNode| format!("{} {} is down: {}", down.role, down.node, down.why);
-    node_lines.extend(down.iter().map(line));
 
     let request = Request::status().timeout(STATUS_TIMEOUT);
     if target.json {
@@ -81,19 +82,35 @@ pub(crate) fn status(target: &Target) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let engine_lines = match send(target, &request) {
-        Ok(status) => describe(&status),
-        Err(error) if node_lines.is_empty() => return Err(error),
-        Err(_) => Vec::new(),
+    let (mut problems, mut lines) = match send(target, &request) {
+        Ok(status) => (status.problems.clone(), describe(&status, shows_lanes)),
+        Err(error) if down.is_empty() && lane_lines.is_empty() => return Err(error),
+        Err(error) => (vec![with_causes(&error)], Vec::new()),
     };
-    engine_lines.iter().chain(&node_lines).for_each(|line| print(line));
+    lines.extend(lane_lines.into_iter().filter(|_| shows_lanes));
+    for DownNode { role, node, why, .. } in &down {
+        problems.retain(|problem| !problem.contains(&format!(" {node} cannot be reached")));
+        problems.push(format!("{role} {node} is down"));
+        lines.push(format!("{role} {node} is down: {why}"));
+    }
+
+    print(&verdict(&problems));
+    lines.iter().for_each(|line| print(&printable(line)));
     Ok(ExitCode::SUCCESS)
+}
+
+/// The line that says whether all is well.
+fn verdict(problems: &[String]) -> String {
+    match problems {
+        [] => "all is well".to_owned(),
+        problems => format!("needs attention: {}", problems.join("; ")),
+    }
 }
 
 /// Describes how many lanes use each transport, and how much was written over them.
 fn describe_transports(transports: &Transports) -> String {
     let mut in_use = Vec::new();
-    for (name, traffic) in [("tcp", &transports.tcp), ("rdma", &transports.rdma)] {
+    for (name, traffic) in [("tcp or unix", &transports.tcp), ("rdma", &transports.rdma)] {
         let (lanes, bytes) = (traffic.lanes, traffic.bytes);
         if lanes != 0 || bytes != 0 {
             in_use.push(format!("{name}: {lanes} lanes, {bytes} bytes written"));
@@ -130,7 +147,7 @@ fn describe_log_size(log: &Log) -> String {
 }
 
 /// Describes the status of an engine and its cluster for people.
-fn describe(status: &Status) -> Vec<String> {
+fn describe(status: &Status, shows_lanes: bool) -> Vec<String> {
     let state = match (status.stopping, status.open) {
         (true, _) => "is stopping",
         (false, true) => "serves",
@@ -146,13 +163,11 @@ fn describe(status: &Status) -> Vec<String> {
         status.committed, status.applied, status.safe_point, status.unanswered_appends
     ));
     lines.push(describe_log_size(&status.log));
-    lines.push(format!(
-        "durability {}; {}; {}",
-        status.durability,
-        describe_transports(&status.transport),
-        status.backend
-    ));
-    lines.extend(status.transport.lanes.iter().map(describe_lane));
+    lines.push(format!("durability {}; {}", status.durability, status.backend));
+    if shows_lanes {
+        lines.push(describe_transports(&status.transport));
+        lines.extend(status.transport.lanes.iter().map(describe_lane));
+    }
 
     let sequencers: Vec<String> = status
         .sequencers
@@ -173,7 +188,23 @@ fn describe(status: &Status) -> Vec<String> {
 
     lines.extend(status.suspended.as_ref().into_iter().flat_map(describe_suspended));
 
-    for root in &status.roots {
+    lines.extend(describe_roots(status));
+    lines
+}
+
+/// Describes the unfinished invocations of an engine. Those that wait for a worker get one line for each
+/// function.
+fn describe_roots(status: &Status) -> Vec<String> {
+    let waits = |root: &&Root| root.trouble.as_ref().is_some_and(|why| why.starts_with(WAITS));
+    let mut lines = Vec::new();
+    for (function, count) in &status.waiting_for_workers {
+        let first =
+            status.roots.iter().filter(waits).find(|root| root.function.as_ref() == Some(function));
+        let why = first.and_then(|root| root.trouble.as_deref()).unwrap_or(WAITS);
+        lines.push(format!("  {count} of {function}, each {why}"));
+    }
+
+    for root in status.roots.iter().filter(|root| !waits(root)) {
         let trouble = match (&root.parked, &root.trouble) {
             (Some(error), _) => format!("parked: {error}"),
             (None, Some(trouble)) => trouble.clone(),
@@ -235,7 +266,9 @@ mod tests {
             "roots": [
                 { "id": "7a", "function": "order", "attempts": 3, "cursor": 30, "parked": "broke" },
                 { "id": "7b", "function": "pay", "attempts": 1, "cursor": 38, "parked": null },
+                { "function": "renew", "trouble": "waits for a worker: the limit of `renew` is 16" },
             ],
+            "waiting_for_workers": { "renew": 556 },
             "workers": [{ "pid": 1, "function": "pay" }, { "pid": 2, "function": null }],
             "transport": {
                 "tcp": { "lanes": 1, "bytes": 80 }, "rdma": { "lanes": 5, "bytes": 9 },
@@ -252,15 +285,19 @@ mod tests {
             "log: committed to 41, applied to 40, safe point 30; 0 appends unanswered",
             "  12 records of 2 KiB are not trimmed; \
              invocation 7a (order) on engine 2 has held the log for 70 s",
-            "durability flush; tcp: 1 lanes, 80 bytes written; rdma: 5 lanes, 9 bytes written; uring",
+            "durability flush; uring",
+            "tcp or unix: 1 lanes, 80 bytes written; rdma: 5 lanes, 9 bytes written",
             "  to sequencer 10 over rdma",
             "  to storage 2 over tcp: there is none",
             "sequencers: 10 (active), 11 (standby, not connected)",
             "workers: 2, 1 of them at work",
             "unfinished invocations: 2 here, 5 in the cluster",
+            "  556 of renew, each waits for a worker: the limit of `renew` is 16",
             "  7a order attempt 3, since position 30: parked: broke",
             "  7b pay attempt 1, since position 38: running",
         ];
-        assert_eq!(describe(&from_value(answer).unwrap()), expected);
+        let status = from_value(answer).unwrap();
+        assert_eq!(describe(&status, true), expected);
+        assert_eq!(describe(&status, false), [&expected[..4], &expected[7..]].concat());
     }
 }

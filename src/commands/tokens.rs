@@ -49,6 +49,8 @@ fn list(options: &TokenList) -> anyhow::Result<()> {
 
     if grants.is_empty() {
         print("no tokens; `halfmoon token add NAME --rights RIGHTS` makes one");
+    } else {
+        print(&format!("{:<24} {:<24} NAMESPACES", "TOKEN", "RIGHTS"));
     }
 
     for grant in &grants {

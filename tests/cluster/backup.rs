@@ -186,7 +186,7 @@ fn an_incomplete_or_damaged_backup_is_never_restored_and_no_cluster_is_overwritt
 
     // No directory with data is overwritten, whether the data is of this cluster or not.
     let message = expect_error(&restore(&target, &data, &[]));
-    assert!(message.contains("already holds cluster"), "{message}");
+    assert!(message.contains(&format!("{} already holds cluster", data.display())), "{message}");
     assert!(dev.stop());
     let used = scratch.path("used");
     std::fs::create_dir_all(used.join("storage-2")).unwrap();

@@ -17,6 +17,7 @@ mod failover;
 mod formats;
 mod full_log;
 mod incompatible;
+mod inspection;
 mod large_values;
 mod long_calls;
 mod machines;

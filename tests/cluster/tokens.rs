@@ -51,6 +51,21 @@ fn commands_send_their_token_and_the_log_says_who_has_deployed() {
     assert!(text(&run_with(&ci, &["status"]).stderr).contains("`admin`"));
     assert!(run_with(&root, &["status"]).status.success());
 
+    // Only an administrator of its namespace sees the input of a call, or finds it by a short id.
+    let other = add_token("other", &["--rights", "admin", "--namespaces", "bank"]);
+    assert!(run_with(&ci, &[&order[..], &["--key", "k"]].concat()).status.success());
+    let show = ["invocations", "show", "--function", "shop.order", "--key", "k"];
+    let [full, brief] = [&root, &ci].map(|token| text(&run_with(token, &show).stdout));
+    assert!(full.contains("caller: token ci") && full.contains("input: "), "{full}");
+    assert!(brief.contains("result: 2") && !brief.contains("input"), "{brief}");
+    for (token, expected) in [(&ci, "needs the right `admin`"), (&other, "no unfinished or recent")]
+    {
+        let refused = text(&run_with(token, &["invocations", "show", &full[..8]]).stderr);
+        assert!(refused.contains(expected), "{refused}");
+    }
+    let refused = run_with(&other, &["invocations", "show", &full[..32]]);
+    assert!(refused.stdout.is_empty() && text(&refused.stderr).contains("was not found"));
+
     // A removed token is refused from then on.
     assert!(halfmoon(&["token", "remove", "ci", "--tokens", tokens]).status.success());
     assert!(text(&run_with(&ci, &order).stderr).contains("not valid here"));

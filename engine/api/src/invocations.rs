@@ -24,6 +24,8 @@ words! {
         Failed = "failed",
         /// The invocation was cancelled. An engine remembers only the latest such invocations.
         Cancelled = "cancelled",
+        /// The function has returned a result. An engine remembers only the latest such invocations.
+        Succeeded = "succeeded",
     }
 }
 
@@ -174,10 +176,61 @@ pub struct ListQuery {
     /// Only invocations of this function.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub function: Option<String>,
+    /// Only invocations whose ids begin with these hexadecimal digits. Without states, they may be in any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
     /// The most invocations to list: 1 to 1000. The default is 100.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schemars(range(min = 1, max = 1000)))]
     pub limit: Option<usize>,
+}
+
+/// The query of a request for the invocation with an idempotency key.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct KeyQuery {
+    /// The idempotency key.
+    pub key: String,
+}
+
+/// The invocations that one request resumes or cancels. It has to name a function, or states, or both.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Selection {
+    /// Only invocations in these states. Without any, all that can be resumed, or that have not ended.
+    #[serde(rename = "state", with = "with_commas", skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(test, schemars(with = "Vec<State>"))]
+    pub states: Vec<State>,
+    /// Only invocations of this function.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub function: Option<String>,
+}
+
+/// What a request has done to the invocations that it has selected.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Handled {
+    /// The invocations, the oldest first.
+    pub invocations: Vec<HandledInvocation>,
+    /// Whether the request has left some out. It handles at most 1000.
+    pub more: bool,
+    /// The engines whose invocations were left out.
+    pub unanswered: Vec<UnansweredEngine>,
+}
+
+/// One of the invocations that a request has selected.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct HandledInvocation {
+    /// The invocation's id.
+    pub id: String,
+    /// The error that a request for this invocation alone would have got, if there was one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<Problem>,
 }
 
 /// The invocations of all engines.

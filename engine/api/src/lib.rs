@@ -25,11 +25,13 @@
 mod client;
 pub mod functions;
 pub mod header;
+pub mod history;
 // Commands and benchmarks use this module. It is not for other programs, and may change in any release.
 #[cfg(feature = "client")]
 #[doc(hidden)]
 pub mod http;
 pub mod invocations;
+pub mod logs;
 pub mod nodes;
 pub mod objects;
 pub mod path;

@@ -10,12 +10,22 @@ pub const START: &str = "/v1/functions/{name}/start";
 pub const WEBHOOK: &str = "/v1/webhooks/{name}";
 /// `GET`: shows an invocation.
 pub const INVOCATION: &str = "/v1/invocations/{id}";
+/// `GET`: shows the invocation of a function that has an idempotency key.
+pub const INVOCATION_BY_KEY: &str = "/v1/functions/{name}/invocation";
+/// `GET`: shows the request and the steps of an invocation.
+pub const HISTORY: &str = "/v1/invocations/{id}/history";
+/// `GET`: lists the lines that functions have logged or printed.
+pub const LOGS: &str = "/v1/logs";
 /// `GET`: lists invocations.
 pub const INVOCATIONS: &str = "/v1/invocations";
 /// `POST`: makes the next attempt of an invocation now.
 pub const RESUME: &str = "/v1/invocations/{id}/resume";
 /// `POST`: cancels an invocation.
 pub const CANCEL: &str = "/v1/invocations/{id}/cancel";
+/// `POST`: resumes the invocations of a function, or those in some states.
+pub const RESUME_MANY: &str = "/v1/invocations/resume";
+/// `POST`: cancels the invocations of a function, or those in some states.
+pub const CANCEL_MANY: &str = "/v1/invocations/cancel";
 /// `POST`: repeats an invocation that has failed or was cancelled.
 pub const RETRY: &str = "/v1/invocations/{id}/retry";
 /// `POST`: deploys the functions of a binary.

@@ -1,5 +1,7 @@
 //! What an engine says about itself.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::words::words;
@@ -38,6 +40,9 @@ pub struct Health {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Status {
+    /// What needs attention in the cluster, each as a sentence. If all is well, there is none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<String>,
     /// The engine's number.
     pub node: u32,
     /// The number of this life of the engine. Each one has a higher number than the one before.
@@ -69,6 +74,9 @@ pub struct Status {
     pub suspended: Option<Suspended>,
     /// Up to 100 of the unfinished invocations on this engine.
     pub roots: Vec<Root>,
+    /// For each function, how many invocations on this engine have waited for a worker for over a second.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub waiting_for_workers: BTreeMap<String, u64>,
     /// The latest takeovers from other engines, the oldest first.
     pub takeovers: Vec<Takeover>,
     /// The engine's worker processes.

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 
 use halfmoon_index::{LogStats, NewAppend, Outcome, SubmitError};
 use halfmoon_wire::{
-    Epoch, Message, RecordRef, Refusal, SeqNum, Tag, broken, limits::RECORD_MAX_BYTES,
+    Epoch, Message, NodeId, RecordRef, Refusal, SeqNum, Tag, broken, limits::RECORD_MAX_BYTES,
 };
 use thiserror::Error;
 
@@ -183,6 +183,14 @@ impl Log {
     #[must_use]
     pub fn sequencers(&self) -> Vec<SequencerLane> {
         self.0.sequencers.borrow().clone()
+    }
+
+    /// The members to which no lane is up.
+    #[must_use]
+    pub fn members_without_lane(&self) -> Vec<NodeId> {
+        let outboxes = self.0.outboxes.borrow();
+        let without = outboxes.members.iter().filter(|member| !member.outbox.is_up);
+        without.map(|member| member.node).collect()
     }
 
     /// Whether all nodes speak this lane version ([`halfmoon_wire::version`]), as far as it is known here. If

@@ -16,6 +16,7 @@ mod connection;
 mod deploy;
 mod ending;
 mod headers;
+mod health;
 mod input;
 mod invocations;
 mod invoke;
@@ -50,6 +51,8 @@ pub use deploy::{ManifestReader, ReadManifestError};
 pub use nodes::NodeLister;
 pub use peers::Peers;
 
+pub use crate::lines::Lines;
+
 use self::bodies::BodyMemory;
 use self::connection::{Limits, Service};
 use self::ending::EngineState;
@@ -71,6 +74,8 @@ pub struct Context {
     pub commands: Arc<Commands>,
     /// The metrics of the engine.
     pub metrics: Arc<Metrics>,
+    /// What the functions have logged or printed.
+    pub lines: Arc<Lines>,
     /// The source of random ids for invocations.
     pub random: Arc<RandomSource>,
     /// The directory for binaries while their manifests are read.

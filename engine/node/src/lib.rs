@@ -23,6 +23,7 @@ pub mod binaries;
 mod config;
 mod descendants;
 pub mod gateway;
+mod lines;
 mod manifest_reader;
 mod node;
 mod own_time;

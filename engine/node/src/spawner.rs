@@ -18,8 +18,8 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -34,6 +34,7 @@ use crate::pool::WorkerId;
 
 use census::Census;
 use child::Child;
+pub(crate) use output::Label;
 use path_watch::PathWatch;
 
 /// The pause between two checks of the workers and their descendants. A function that allocates as fast as it
@@ -45,9 +46,6 @@ const STACK_VARIABLE: (&str, &str) = ("RUST_MIN_STACK", "8388608");
 /// Variables that workers get from the engine's own environment.
 const INHERITED_VARIABLES: [&str; 6] =
     ["PATH", "LANG", "TZ", "RUST_LOG", "RUST_BACKTRACE", "HALFMOON_SPIN"];
-
-/// A text that says what a worker runs now. It is logged with each line that the worker prints.
-pub(crate) type Label = Arc<Mutex<String>>;
 
 /// Starts and ends the processes of workers. No call blocks. [`Spawner::poll`] reports the results.
 pub(crate) trait Spawner {
@@ -346,12 +344,12 @@ impl SpawnerThread {
     /// Waits for an order, for something that a worker prints, or for the end of a worker. If there are
     /// workers, the wait ends in time to check them.
     fn wait(&self) {
+        let pipes: Vec<_> =
+            self.children.values().flat_map(|child| child.outputs.pipes()).collect();
         let mut fds = vec![PollFd::new(&self.bell, PollFlags::IN)];
+        fds.extend(pipes.iter().map(|pipe| PollFd::new(pipe, PollFlags::IN)));
         for child in self.children.values() {
             fds.extend(child.pidfd.iter().map(|pidfd| PollFd::new(pidfd, PollFlags::IN)));
-            for pipe in child.outputs.iter().filter_map(|output| output.pipe()) {
-                fds.push(PollFd::new(pipe, PollFlags::IN));
-            }
         }
 
         let timeout = (!self.children.is_empty()).then(|| {
@@ -372,10 +370,9 @@ impl SpawnerThread {
     fn look_after_children(&mut self) {
         let mut ended = Vec::new();
         for (id, child) in &mut self.children {
-            child.read_outputs();
-            if let Some(how) = child.reap() {
-                ended.push((*id, how));
-            }
+            ended.extend(child.reap().map(|how| (*id, how)));
+            // This comes second, so that the last lines of a process are read, too.
+            child.outputs.read();
         }
 
         for (id, how) in ended {
@@ -426,8 +423,4 @@ impl SpawnerThread {
         events.extend(found.map(|(id, _)| Event::HasDescendant(id)));
         events.into_iter().for_each(|event| self.report(event));
     }
-}
-
-fn read_label(label: &Label) -> String {
-    label.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }

@@ -486,6 +486,7 @@ fn keyed(function: &str, key: &str, input: &[u8]) -> Invoke {
         wait: Wait::Result,
         caller: Default::default(),
         start_at_ns: None,
+        provenance: Default::default(),
     }
 }
 

@@ -37,13 +37,12 @@ use halfmoon_channel::{Doorbell, Inbox, SendError};
 use halfmoon_roots::host::AcquireError;
 use halfmoon_roots::manifest::Version;
 use halfmoon_roots::metrics::Metrics;
-use halfmoon_roots::names::FunctionName;
 use halfmoon_roots::operation::Message;
 use halfmoon_roots::sync::SlotSender;
 use halfmoon_transport::{ExposeError, Memory, RegionId};
-use halfmoon_wire::InstanceId;
 
 use crate::binaries::Binaries;
+use crate::lines::{Author, Lines};
 use crate::pool::{Action, Pool, PoolConfig, Ticket, WorkerId};
 use crate::spawner::{Event, Spawner};
 
@@ -58,20 +57,13 @@ pub(crate) trait Expose {
     fn withdraw(&mut self, region: RegionId);
 }
 
-/// An instance that a worker runs, and its function.
-#[derive(Clone, Debug)]
-pub(crate) struct FunctionInstance {
-    pub(crate) function: FunctionName,
-    pub(crate) id: InstanceId,
-}
-
 /// A worker, as `status` shows it.
 pub(crate) struct WorkerStatus {
     pub(crate) pid: Option<u32>,
     pub(crate) version: Version,
     pub(crate) invocation_count: usize,
     /// One of the invocations.
-    pub(crate) first_invocation: Option<FunctionInstance>,
+    pub(crate) first_invocation: Option<Arc<Author>>,
 }
 
 /// A request for a worker, for an invocation that waits.
@@ -132,6 +124,8 @@ pub(crate) struct Workers {
     doorbell: Doorbell,
     binaries: Binaries,
     metrics: Arc<Metrics>,
+    /// What the functions have logged or printed.
+    pub(crate) lines: Arc<Lines>,
 }
 
 impl Workers {
@@ -166,6 +160,7 @@ impl Workers {
             doorbell,
             binaries,
             metrics,
+            lines: Arc::default(),
         })
     }
 
@@ -375,12 +370,7 @@ impl Workers {
 
     /// Warns the operator if a function has failed because it could not use a file. The warning names the
     /// settings that give access to files.
-    fn explain_missed_file(
-        &self,
-        version: Version,
-        instance: &FunctionInstance,
-        message: &Message,
-    ) {
+    fn explain_missed_file(&self, version: Version, instance: &Author, message: &Message) {
         if let Some(error) = message::missed_file(message)
             && self.spawner.restricts_files()
             && self.missed_files.borrow_mut().insert(version)

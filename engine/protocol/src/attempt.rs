@@ -24,7 +24,7 @@ use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::marker::LastMarker;
 use crate::ops::Value;
-use crate::payload::{Body, Launch, Stored};
+use crate::payload::{Body, Launch, Provenance, Stored};
 use crate::root::Identity;
 use crate::step_log::StepLog;
 use crate::transaction::{Commit, Frame, Open, Run, Writes};
@@ -206,6 +206,7 @@ impl<O: Ops> Attempt<O> {
             trace: None,
             seed: envelope.seed,
             launch: Launch::Plain,
+            provenance: Provenance::default(),
         };
 
         let input = Input { value: envelope.input, fingerprint: 0 };

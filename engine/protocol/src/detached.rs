@@ -69,6 +69,7 @@ impl<O: Ops> Attempt<O> {
             trace: request.trace,
             seed: self.identity.seed.map(|above| ids::detached_seed(above, callee)),
             launch: request.launch,
+            provenance: self.identity.seed.map(|_| request.provenance).unwrap_or_default(),
         };
 
         let step = self.step(async |_, _| Ok(start_of(init.clone()))).await?;

@@ -184,6 +184,7 @@ impl<O: Ops> Attempt<O> {
             trace: identity.trace,
             seed: identity.seed,
             launch: identity.launch,
+            provenance: identity.provenance.clone(),
         }
     }
 

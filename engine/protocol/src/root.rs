@@ -10,7 +10,7 @@ use crate::checkpoint::LastCheckpoint;
 use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
-use crate::payload::{Body, Entry, Init, Launch, Seed, Stored, Trace};
+use crate::payload::{Body, Entry, Init, Launch, Provenance, Seed, Stored, Trace};
 use crate::step_log::{collision, parse};
 use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids, kept_root, step_log};
 
@@ -33,6 +33,8 @@ pub struct Request<V> {
     pub trace: Option<Trace>,
     /// What is special about the root's start.
     pub launch: Launch,
+    /// Who starts the root.
+    pub provenance: Provenance,
 }
 
 /// What a request asks for. Two requests with the same idempotency key must agree on this.
@@ -109,6 +111,8 @@ pub struct Identity {
     pub seed: Option<Seed>,
     /// What is special about the start of a root. In a callee, nothing is.
     pub launch: Launch,
+    /// Who has started a root that has a seed. In a callee, this is empty.
+    pub provenance: Provenance,
 }
 
 /// How a root began.
@@ -407,6 +411,8 @@ fn attempt_of_new_run<O: Ops>(
         trace: request.trace,
         seed,
         launch: request.launch,
+        // Nodes that do not know seeds could not parse it.
+        provenance: seed.map(|_| request.provenance).unwrap_or_default(),
     };
 
     let mut attempt = Attempt::new(ops, identity, request.input, Point { cursor, counter: 0 });
@@ -443,6 +449,7 @@ async fn attempt_of_logged_run<O: Ops>(
         trace: init.trace,
         seed: init.seed,
         launch: init.launch,
+        provenance: init.provenance,
     };
 
     let input = Input { value, fingerprint: init.fingerprint };

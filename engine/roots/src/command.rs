@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
@@ -12,11 +13,13 @@ pub use halfmoon_api::invocations::{ListedInvocation as ListedRoot, State};
 use halfmoon_api::secrets::{SecretChanged, Secrets};
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
+use halfmoon_wire::payload::Provenance;
 use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{InstanceId, NodeId, SeqNum};
 use tokio::sync::oneshot;
 
 use crate::data::DataCommand;
+use crate::history::Known;
 use crate::manifest::{Deploy, Manifest, Protocol, Version};
 use crate::names::FunctionName;
 use crate::registry::Changes;
@@ -69,6 +72,8 @@ pub struct Invoke {
     pub cursor: SeqNum,
     /// The function does not begin before this time, in ns since 1970.
     pub start_at_ns: Option<u64>,
+    /// The key and the sender of the request, for people.
+    pub provenance: Provenance,
     /// When to answer.
     pub wait: Wait,
     /// What the request says of its caller's trace.
@@ -346,6 +351,8 @@ pub struct Filter {
     pub function: Option<FunctionName>,
     /// Only roots of functions in these namespaces.
     pub namespaces: Option<Vec<String>>,
+    /// Only roots with these ids.
+    pub ids: Option<Box<RangeInclusive<u128>>>,
     /// The most roots to list. The oldest come first.
     pub limit: usize,
     /// Whether the suspended roots of the cluster are listed, too, and not only this engine's own roots.
@@ -353,6 +360,11 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// Whether the root with this id is listed.
+    pub(crate) fn includes_id(&self, id: InstanceId) -> bool {
+        self.ids.as_ref().is_none_or(|ids| ids.contains(&id.0))
+    }
+
     /// Whether roots of this function are listed.
     pub(crate) fn includes(&self, function: &FunctionName) -> bool {
         let has_namespace =
@@ -415,6 +427,11 @@ pub enum Command {
     Status(InstanceId, oneshot::Sender<RootStatus>),
     /// Name the function of a root, if this engine or the log knows it.
     Function(InstanceId, oneshot::Sender<Option<String>>),
+    /// Tell what an invocation was asked, and what it has done here. The error says why that is not possible
+    /// now.
+    History(InstanceId, oneshot::Sender<Result<Known, String>>),
+    /// Tell what a root has done here.
+    Trails(InstanceId, oneshot::Sender<Known>),
     /// Make the next attempt of a root that has failed or is parked. Without a choice, it runs the version
     /// that is deployed now.
     Resume(InstanceId, Option<Choice>, oneshot::Sender<Resumed>),

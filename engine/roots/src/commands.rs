@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::command::{Cancelled, Choice, Command, Invoke, Invoked, Resumed, RootStatus};
 use crate::engine::{Engine, client_end};
+use crate::history;
 use crate::listing;
 use crate::ops::EngineOps;
 use crate::roots::{self, Newest};
@@ -56,6 +57,12 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         }
         Command::Function(id, reply) => {
             answer_later(engine, reply, async move { function_of(&own, id).await });
+        }
+        Command::History(id, reply) => {
+            answer_later(engine, reply, async move { history::find(&own, id).await });
+        }
+        Command::Trails(id, reply) => {
+            reply.send(history::here(engine, id)).ok();
         }
         Command::Resume(id, choice, reply) => {
             answer_later(engine, reply, async move { resume(&own, id, choice).await });

@@ -17,6 +17,7 @@ use halfmoon_wire::{Evict, InstanceId, NodeId, RecordKind, RecordRef, SeqNum, ta
 
 use crate::command::Ended;
 use crate::data::Data;
+use crate::history::Trails;
 use crate::horizons::{Horizon, Horizons};
 use crate::host::Host;
 use crate::ids::RandomSource;
@@ -117,6 +118,8 @@ pub struct Engine {
     pub(crate) unsuccessful: RefCell<Unsuccessful>,
     /// How many requests public webhooks have had here.
     pub(crate) webhook_rates: Rates,
+    /// What the latest roots have done here.
+    pub(crate) trails: RefCell<Trails>,
 
     // The end of this engine, and of others.
     /// Whether the engine begins no more roots, because it is about to end.
@@ -192,6 +195,7 @@ impl Engine {
             ended_roots: RefCell::default(),
             unsuccessful: RefCell::default(),
             webhook_rates: Rates::default(),
+            trails: RefCell::default(),
             to_take_up: RefCell::default(),
             surplus: Surplus::default(),
             paused: RefCell::default(),

@@ -125,6 +125,10 @@ pub trait Worker {
     /// no room for the value, the function is told so, and this returns false.
     fn reply_value(&self, id: u64, value: &Value, kind: ValueAnswer) -> Result<bool, WorkerLost>;
 
+    /// Notes that the function has come to where it was when its root was suspended. What it logs or prints
+    /// from now on is new.
+    fn end_replay(&self) {}
+
     /// Marks a worker whose function has panicked, so that it runs nothing else.
     fn mark_panicked(&self);
 
@@ -140,6 +144,14 @@ pub struct Invocation<'a> {
     pub function: &'a FunctionName,
     /// The instance that is executed, however often it is attempted.
     pub instance: InstanceId,
+    /// The root of the instance's tree.
+    pub root: InstanceId,
+    /// A number that all attempts of the instance have, on every engine, and that no other instance has.
+    /// Clients must not learn it.
+    pub voice: u128,
+    /// Whether the function first repeats what it did before its root was suspended. [`Worker::end_replay`]
+    /// says when that is over.
+    pub is_replaying: bool,
     /// The number of the attempt, from 1.
     pub attempt: u32,
     /// The time that the attempt has, in ms.

@@ -35,7 +35,8 @@ pub(crate) fn list_with(
 
     // A root whose caller has the answer is left out, even if its end is still being logged.
     let has_answered = |root: &Root| root.parked().is_none() && root.end().is_some();
-    let here = roots.values().filter(|root| !has_answered(root));
+    // But a root that is looked for by its id has to be found at any moment.
+    let here = roots.values().filter(|root| filter.ids.is_some() || !has_answered(root));
     let here = here.map(|root| describe(engine, root, now_ns));
 
     let queued = intents.of(engine.me).filter(|(id, _)| !roots.contains_key(id));
@@ -46,7 +47,12 @@ pub(crate) fn list_with(
     let is_awake = |root: &ListedRoot| root.id.parse().is_ok_and(|id| intents.find(id).is_some());
     suspended.retain(|root| root.state == State::Failed || !is_awake(root));
 
-    let all = here.chain(queued).chain(ended).chain(suspended);
+    let succeeded = match filter.states.contains(&State::Succeeded) {
+        true => engine.trails.borrow().succeeded(filter, engine.me.engine.0, now_ns),
+        false => Vec::new(),
+    };
+
+    let all = here.chain(queued).chain(ended).chain(suspended).chain(succeeded);
     let mut listed: Vec<ListedRoot> = all.filter(|root| passes(filter, root)).collect();
     listed.sort_by(order);
     let more = listed.len() > filter.limit;
@@ -66,8 +72,10 @@ pub fn order(a: &ListedRoot, b: &ListedRoot) -> std::cmp::Ordering {
 }
 
 /// Whether a root is among those that are wanted.
-fn passes(filter: &Filter, root: &ListedRoot) -> bool {
-    if !filter.states.contains(&root.state) {
+pub(crate) fn passes(filter: &Filter, root: &ListedRoot) -> bool {
+    if !filter.states.contains(&root.state)
+        || !root.id.parse().is_ok_and(|id| filter.includes_id(id))
+    {
         return false;
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use halfmoon_api::functions::{Schedule, Schedules};
-use halfmoon_protocol::payload::{Init, Launch, Mode, Seed, Stored};
+use halfmoon_protocol::payload::{Init, Launch, Mode, Provenance, Seed, Stored};
 use halfmoon_protocol::schedule::{self, Run};
 use halfmoon_wire::{InstanceId, SeqNum, broken};
 
@@ -126,6 +126,11 @@ fn run_at(engine: &Engine, function: &Function, due: Time) -> Run {
         trace: None,
         seed: Some(Seed { secret: engine.random.draw(), began_ns: 0, has_key: false }),
         launch: Launch::Plain,
+        provenance: Provenance {
+            key: Vec::new(),
+            caller: "schedule".to_owned(),
+            at_ns: (engine.clock_ns)(),
+        },
     };
     Run { init, at_ns: due.at_ns }
 }

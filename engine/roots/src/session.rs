@@ -7,6 +7,7 @@ mod calls;
 mod declined;
 mod detached;
 mod operations;
+mod steps;
 mod unjoined;
 mod waits;
 
@@ -18,7 +19,7 @@ use std::time::Duration;
 use halfmoon_channel::{EndReason, Outcome as Answer, Refusal};
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::{Attempt, HOLD_MAX_NS, Refused, Stop};
-use halfmoon_wire::{SeqNum, Tag};
+use halfmoon_wire::{InstanceId, SeqNum, Tag};
 
 use crate::engine::Engine;
 use crate::host::{AcquireError, Invocation, Worker, WorkerLost, WorkerRequest, arena_full};
@@ -29,12 +30,13 @@ use crate::ops::{EngineOps, OpsError};
 use crate::registry::Function;
 use crate::sync::{Either, first_of};
 use crate::trace::{self, Trace};
-use crate::tree::{Pressure, Tree};
+use crate::tree::{Awaited, Pressure, Tree};
 use crate::value::Value;
 
 use answers::RecordedWorker;
 use calls::{Call, Handles};
 use operations::BegunEffect;
+use steps::Steps;
 
 /// How long a worker may take to unwind an attempt that is over, in ns.
 const UNWIND_WITHIN_NS: u64 = 2_000_000_000;
@@ -121,6 +123,9 @@ struct Session {
     checkpoint_wanted_ns: u64,
     /// Whether the function has asked for more than secrets and the time.
     has_operated: bool,
+    steps: Steps,
+    /// Whether the function only repeats what it did before its root was suspended.
+    is_replaying: bool,
 }
 
 /// Why an operation of the function has no answer.
@@ -190,7 +195,11 @@ async fn run_on_worker(
 ) -> Result<Ending<EngineOps>, AttemptLost> {
     // The wait for a worker counts as an operation under way. So a caller that runs out of time meanwhile is
     // not blamed for it.
-    let wait = tree.begin_operation(engine.executor.now_ns());
+    let awaited = match plan.callers.is_empty() {
+        true => Awaited::Worker { concurrency: plan.function.spec.concurrency },
+        false => Awaited::WorkerOfCallee,
+    };
+    let wait = tree.begin_wait(engine.executor.now_ns(), awaited);
     let host = Rc::clone(&engine.host);
     let worker = host.acquire(worker_request(&plan)).await.map_err(AttemptLost::NoWorker)?;
     drop(wait);
@@ -201,6 +210,8 @@ async fn run_on_worker(
     let (invocations_max, (held_up_before, _)) = (plan.invocations_max, tree.notes.held_up());
     let known_as = attempt.identity().known_as;
     let recorder = plan.slot.map(|slot| Recorder::new(&tree.journals, slot, known_as));
+    let steps =
+        Steps::new(tree, &engine.executor, place_in_tree(&plan, known_as), plan.callers.len());
     let session = Session {
         engine: Rc::clone(engine),
         tree: Rc::clone(tree),
@@ -215,6 +226,8 @@ async fn run_on_worker(
         tables_read: crate::switching::TableSet::EMPTY,
         checkpoint_wanted_ns: 0,
         has_operated: false,
+        steps,
+        is_replaying: false,
     };
 
     let mut driven = Box::pin(session.drive(limit_ms));
@@ -269,6 +282,14 @@ async fn wait_until_deadline<T>(
     }
 }
 
+/// A name of an instance within its tree. It is the same in all attempts, and usually in all runs.
+fn place_in_tree(plan: &Plan, known_as: InstanceId) -> u64 {
+    match plan.callers.is_empty() {
+        true => crate::trail::ROOT,
+        false => plan.slot.map_or(known_as.0, Slot::number) as u64,
+    }
+}
+
 fn worker_request(plan: &Plan) -> WorkerRequest {
     let Function { name, version, spec, .. } = &plan.function;
     WorkerRequest {
@@ -287,7 +308,13 @@ impl Session {
     /// Runs the function to its end.
     async fn drive(mut self, limit_ms: u64) -> Result<Ending<EngineOps>, AttemptLost> {
         self.attempt.ops().land_values_in(self.worker.arena());
+        self.is_replaying = self.has_entries_ahead() || self.repeats_wait();
+        let identity = self.attempt.identity();
+        let place = place_in_tree(&self.plan, identity.known_as);
         let invocation = Invocation {
+            root: identity.root,
+            voice: identity.seed.map_or(identity.root.0, |seed| seed.secret) ^ u128::from(place),
+            is_replaying: self.is_replaying,
             function: &self.plan.function.name,
             instance: self.attempt.identity().known_as,
             attempt: self.plan.attempt_number,
@@ -299,7 +326,7 @@ impl Session {
         self.worker.invoke(&invocation)?;
 
         match self.serve_operations().await {
-            Ok(finished) => self.finish(finished).await,
+            Ok(finished) => Box::pin(self.finish(finished)).await,
             Err(Unanswered::Worker(lost)) => Err(lost.into()),
             Err(Unanswered::Attempt(AttemptLost::Stop(stop)) | Unanswered::Stop(stop)) => {
                 self.end_stopped(stop).await
@@ -360,7 +387,9 @@ impl Session {
 
     /// Carries out an operation. If that fails, the function is told why. After a refusal, it may go on.
     async fn answer(&mut self, id: u64, operation: Operation) -> Result<(), Unanswered> {
-        let done = match self.replay(id, &operation) {
+        let replayed = self.replay(id, &operation);
+        self.steps.note_asked(&operation, matches!(replayed, Ok(true)));
+        let done = match replayed {
             Ok(false) => self.carry_out(id, operation).await,
             replayed => replayed.map(drop),
         };
@@ -413,6 +442,9 @@ impl Session {
         self.check_replayed().map_err(AttemptLost::Stop)?;
         if self.plan.function.spec.webhook.is_some() {
             self.check_declined(&result)?;
+        }
+        if !self.is_root() {
+            self.steps.note_end_of_callee(&self.plan.function.name, result.is_err());
         }
 
         // The function ends only when all of its calls have ended, including those that it did not join.

@@ -72,6 +72,9 @@ impl Sleepers {
 
         for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE) {
             let (key, exists) = (&object.key[..], value.is_some());
+            if matches!(key.first(), Some(&(wait::IMAGE | wait::FAILURE))) {
+                self.keys.note(key, exists, record.seq());
+            }
             if !matches!(key.first(), Some(&(wait::CHILD | wait::DUE | wait::MARK | wait::WATCH))) {
                 continue;
             }

@@ -1,5 +1,8 @@
 //! Documents about an engine, for `halfmoon status` and other commands.
 
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
 use halfmoon_api::functions::{
     DeclaredFunction, DeclaredTable, Deployment, Function, Functions, KeptVersion, Versions,
 };
@@ -14,6 +17,7 @@ use crate::engine::Engine;
 use crate::manifest::{Deploy, Order, Prefer};
 use crate::names::FunctionName;
 use crate::registry::Release;
+use crate::tree::Awaited;
 use crate::{sleepers, switching};
 
 /// The most roots in the document about an engine.
@@ -160,6 +164,35 @@ fn holder(engine: &Engine) -> Option<Holder> {
     Some(Holder { id: id.to_string(), function, engine: node.0 })
 }
 
+/// What is wrong with this engine, or with its lanes to other nodes.
+fn problems(engine: &Engine, stalled: u64) -> Vec<String> {
+    let me = engine.me.engine;
+    let mut problems = Vec::new();
+    if engine.stopping.get() {
+        problems.push(format!("engine {me} is stopping"));
+    } else if !engine.log.is_open() {
+        problems.push(format!("engine {me} waits for a sequencer"));
+    } else if !engine.is_caught_up() {
+        problems.push(format!("engine {me} has not seen the end of the log yet"));
+    }
+
+    let sequencers = engine.log.sequencers().into_iter().filter(|lane| !lane.is_up);
+    problems.extend(sequencers.map(|lane| format!("sequencer {} cannot be reached", lane.node)));
+    let members = engine.log.members_without_lane().into_iter();
+    problems.extend(members.map(|node| format!("storage node {node} cannot be reached")));
+
+    let parked = engine.metrics.parked.load(Ordering::Relaxed);
+    if parked > 0 {
+        problems.push(format!("engine {me} has parked calls ({parked})"));
+    }
+    if stalled > 0 {
+        problems.push(format!(
+            "engine {me} has calls that wait for the log or the state store ({stalled})"
+        ));
+    }
+    problems
+}
+
 /// Describes an engine. Its workers, its transports and its settings are left for the host to add.
 #[must_use]
 pub fn describe(engine: &Engine) -> Status {
@@ -173,7 +206,21 @@ pub fn describe(engine: &Engine) -> Status {
         trouble: root.trouble(engine.executor.now_ns()),
     });
 
+    let (mut waiting_for_workers, mut stalled) = (BTreeMap::new(), 0);
+    for root in roots.values() {
+        match root.long_wait(engine.executor.now_ns()) {
+            Some((_, Awaited::Store)) => stalled += 1,
+            Some((_, Awaited::Worker { .. } | Awaited::WorkerOfCallee)) => {
+                let function = root.function.borrow().clone().unwrap_or_default();
+                *waiting_for_workers.entry(function).or_default() += 1;
+            }
+            None => {}
+        }
+    }
+
     Status {
+        problems: problems(engine, stalled),
+        waiting_for_workers,
         node: engine.me.engine.0,
         incarnation: engine.me.incarnation.0,
         epoch: engine.log.epoch().0,

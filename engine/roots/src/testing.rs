@@ -110,6 +110,7 @@ impl TestEngine {
             wait: Wait::Result,
             caller: Default::default(),
             start_at_ns: None,
+            provenance: Default::default(),
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::host::TreeNotes;
 use crate::journal::Journals;
 use crate::ops::Pending;
 use crate::sync::Notify;
+use crate::trail::Trail;
 use crate::value::Value;
 
 /// The shared state of one tree.
@@ -41,6 +42,8 @@ pub(crate) struct Tree {
     pub(crate) has_children: Cell<bool>,
     /// The answers that the functions have got.
     pub(crate) journals: Rc<RefCell<Journals>>,
+    /// What the functions have done, for people.
+    pub(crate) trail: RefCell<Trail>,
     waits: Rc<Waits>,
     reservation_waits: Rc<ReservationWaits>,
     /// Appends whose answers no attempt waits for any more. They may still get into the log. Their number is
@@ -78,10 +81,21 @@ pub(crate) struct Put {
 /// The operations that the log or the state store has not answered.
 #[derive(Default)]
 struct Waits {
-    /// When each operation began, in ns. The key is the operation's serial number, so the oldest one comes
-    /// first.
-    since_ns: RefCell<BTreeMap<u64, u64>>,
+    /// When each operation began, in ns, and what it waits for. The key is the operation's serial number, so
+    /// the oldest one comes first.
+    since_ns: RefCell<BTreeMap<u64, (u64, Awaited)>>,
     next_number: Cell<u64>,
+}
+
+/// What an operation waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Awaited {
+    /// An answer of the log or the state store.
+    Store,
+    /// A worker for the root's function, which may run this many invocations at once; 0 means any number.
+    Worker { concurrency: u32 },
+    /// A worker for a callee.
+    WorkerOfCallee,
 }
 
 /// A guard for an operation that has no answer yet. Dropping it notes that the operation is over.
@@ -148,17 +162,33 @@ impl Tree {
 
     /// Notes that an operation of the log or the store begins.
     pub(crate) fn begin_operation(&self, now_ns: u64) -> UnderWay {
+        self.begin_wait(now_ns, Awaited::Store)
+    }
+
+    /// Notes that the tree begins to wait for something.
+    pub(crate) fn begin_wait(&self, now_ns: u64, awaited: Awaited) -> UnderWay {
         let waits = Rc::clone(&self.waits);
         let number = waits.next_number.get();
         waits.next_number.set(number + 1);
-        waits.since_ns.borrow_mut().insert(number, now_ns);
+        waits.since_ns.borrow_mut().insert(number, (now_ns, awaited));
         UnderWay { waits, number }
     }
 
     /// How long the oldest operation has had no answer, in ns.
     pub(crate) fn longest_wait_ns(&self, now_ns: u64) -> u64 {
         let since_ns = self.waits.since_ns.borrow();
-        since_ns.first_key_value().map_or(0, |(_, since)| now_ns.saturating_sub(*since))
+        since_ns.first_key_value().map_or(0, |(_, (since, _))| now_ns.saturating_sub(*since))
+    }
+
+    /// What the tree has waited for since `before_ns` or longer, and since when. The log and the state store
+    /// come first, because workers may be taken by functions that wait for them.
+    pub(crate) fn awaited_since(&self, before_ns: u64) -> Option<(u64, Awaited)> {
+        let all = self.waits.since_ns.borrow();
+        let mut long = all.values().take_while(|(since_ns, _)| *since_ns <= before_ns);
+        long.clone()
+            .find(|(_, awaited)| *awaited == Awaited::Store)
+            .or_else(|| long.next())
+            .copied()
     }
 
     /// Notes that the tree may have effects that are not in the log.

@@ -70,6 +70,7 @@ impl Ctx {
     }
 
     /// Writes a line to the engine's log. The line is not recorded, so every attempt writes its own.
+    /// `halfmoon logs` shows it once.
     pub fn log(&mut self, level: Level, text: &str) -> Result<()> {
         self.ops.link.log(level, text)
     }
@@ -98,6 +99,7 @@ impl AsyncCtx {
     }
 
     /// Writes a line to the engine's log. The line is not recorded, so every attempt writes its own.
+    /// `halfmoon logs` shows it once.
     pub fn log(&mut self, level: Level, text: &str) -> Result<()> {
         self.ops.link.log(level, text)
     }

@@ -1,5 +1,6 @@
 //! Runs a program as a worker, or prints its manifest.
 
+use std::cell::Cell;
 use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -81,6 +82,7 @@ fn run(app: &App, sdk: &str) -> Result<(), ServeError> {
         return writeln!(out, "{}", app.manifest_of(sdk)).map_err(ServeError::Manifest);
     }
     let worker = connect_from_env(sdk)?.ok_or(ServeError::NoEngine)?;
+    note_places_of_panics();
     serve_on(app, worker)
 }
 
@@ -241,9 +243,26 @@ async fn settle(ops: &mut Ops) -> Result<(), WorkerError> {
     }
 }
 
-/// The text of a panic, as the engine gets it.
+thread_local! {
+    /// The file and the line of this thread's last panic.
+    static PLACE_OF_PANIC: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// Lets each panic note its place, which `catch_unwind` does not tell.
+fn note_places_of_panics() {
+    let earlier = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let place = panic.location().map(|place| format!("{}:{}", place.file(), place.line()));
+        // A thread that is ending has no variables any more.
+        PLACE_OF_PANIC.try_with(|last| last.set(place)).ok();
+        earlier(panic);
+    }));
+}
+
+/// The text of a panic on this thread, as the engine gets it.
 pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-    format!("panic: {}", text.unwrap_or("without a text"))
+    let place = PLACE_OF_PANIC.take().map(|place| format!(", at {place}")).unwrap_or_default();
+    format!("panic: {}{place}", text.unwrap_or("without a text"))
 }

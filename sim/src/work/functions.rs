@@ -369,6 +369,7 @@ impl Client {
             wait: Wait::Result,
             caller: Default::default(),
             start_at_ns: None,
+            provenance: Default::default(),
         }
     }
 
@@ -605,6 +606,7 @@ impl Work for FunctionWork {
                 function: None,
                 namespaces: None,
                 limit: SHOWN_MAX,
+                ids: None,
                 with_suspended: false,
             };
             carry_out(&engine, Command::List(filter, reply), |_| {});

@@ -125,6 +125,7 @@ mod tests {
             trace: None,
             seed: None,
             launch: Default::default(),
+            provenance: Default::default(),
         };
         let result = Stored::Inline(Vec::new());
         let end =

@@ -219,6 +219,7 @@ fn init(root: u128, input: Stored) -> Init {
         trace: None,
         seed: None,
         launch: Default::default(),
+        provenance: Default::default(),
     }
 }
 

@@ -64,6 +64,8 @@ const SEEDED: u8 = 8;
 const DELAYED: u8 = 16;
 /// A flag of an Init: after the seed comes the root's parent.
 const CHILD: u8 = 32;
+/// A flag of an Init: it ends with the root's provenance.
+const PROVENANCE: u8 = 64;
 
 /// The kind of a record, for counts of appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -217,6 +219,18 @@ pub enum Launch {
     ChildOf(InstanceId),
 }
 
+/// Who has started a root, for people. It changes nothing in what the root does. Only a root with a [`Seed`]
+/// has one in the log. It is empty for a client that has sent neither a key nor a token.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Provenance {
+    /// The idempotency key, or nothing. It has at most [`KEY_MAX_BYTES`].
+    pub key: Vec<u8>,
+    /// The caller in words, or nothing for a client without a token. It has at most [`KEY_MAX_BYTES`].
+    pub caller: String,
+    /// When a detached root was started, in ns since 1970. Any other root has 0 here, and a time in its seed.
+    pub at_ns: u64,
+}
+
 /// An Init: the part of a record that begins a root.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Init {
@@ -244,6 +258,8 @@ pub struct Init {
     pub seed: Option<Seed>,
     /// What is special about the root's start.
     pub launch: Launch,
+    /// Who has started the root.
+    pub provenance: Provenance,
 }
 
 /// The payload of one record.
@@ -427,6 +443,10 @@ impl Init {
         if self.seed.is_some() {
             flags |= SEEDED;
         }
+        let Provenance { key, caller, at_ns } = &self.provenance;
+        if !key.is_empty() || !caller.is_empty() || *at_ns != 0 {
+            flags |= PROVENANCE;
+        }
         flags |= match self.launch {
             Launch::Plain => 0,
             Launch::Delayed(_) => DELAYED,
@@ -443,6 +463,9 @@ impl Init {
             Launch::Plain => {}
             Launch::Delayed(at_ns) => drop(out.u64(at_ns)),
             Launch::ChildOf(parent) => drop(out.u128(parent.0)),
+        }
+        if flags & PROVENANCE != 0 {
+            out.bytes(key).text(caller).u64(*at_ns);
         }
     }
 
@@ -465,6 +488,7 @@ impl Init {
             trace: None,
             seed: None,
             launch: Launch::Plain,
+            provenance: Provenance::default(),
         };
 
         let flags = reader.u8()?;
@@ -477,12 +501,20 @@ impl Init {
             let (secret, began_ns) = (reader.u128()?, reader.u64()?);
             init.seed = Some(Seed { secret, began_ns, has_key: reader.flag()? });
         }
-        init.launch = match flags & !(READ_ONLY | RESULT_FORGOTTEN | TRACED | SEEDED) {
+        init.launch = match flags & !(READ_ONLY | RESULT_FORGOTTEN | TRACED | SEEDED | PROVENANCE) {
             0 => Launch::Plain,
             DELAYED => Launch::Delayed(reader.u64()?),
             CHILD => Launch::ChildOf(reader.instance()?),
             _ => return Err(reader.invalid_value(u64::from(flags))),
         };
+        if flags & PROVENANCE != 0 {
+            let key = reader.bytes(KEY_MAX_BYTES)?.to_vec();
+            let caller = reader.text(KEY_MAX_BYTES)?.to_owned();
+            init.provenance = Provenance { key, caller, at_ns: reader.u64()? };
+            if init.provenance == Provenance::default() {
+                return Err(reader.invalid_value(u64::from(flags)));
+            }
+        }
         Ok(init)
     }
 }

@@ -41,8 +41,10 @@ pub const NEED: u8 = b'n';
 pub const SCHEDULE: u8 = b's';
 /// The first byte of each key by which a root watches an object.
 pub const WATCH: u8 = b'w';
-const IMAGE: u8 = b'a';
-const FAILURE: u8 = b'f';
+/// The first byte of the key of an image.
+pub const IMAGE: u8 = b'a';
+/// The first byte of the key of a root that is listed as failed.
+pub const FAILURE: u8 = b'f';
 
 /// Why a root is suspended, in one word.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -12,8 +12,12 @@ use super::{Error, NotSent};
 use crate::functions::{
     DeployQuery, Deployment, Functions, RollbackQuery, Schedules, Undeployed, Versions,
 };
+use crate::history::History;
 use crate::http::{self, Call, Reply};
-use crate::invocations::{CancelQuery, Invocation, Invocations, ListQuery, ResumeQuery};
+use crate::invocations::{
+    CancelQuery, Handled, Invocation, Invocations, KeyQuery, ListQuery, ResumeQuery, Selection,
+};
+use crate::logs::{Logs, LogsQuery};
 use crate::nodes::Nodes;
 use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
@@ -27,6 +31,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
 /// How long a request for the objects of a table may take. An engine gives up a little earlier.
 const OBJECTS_WITHIN: Duration = Duration::from_secs(70);
+/// How long a request for many invocations may take. The engine begins with no further ones after 10 s.
+const MANY_WITHIN: Duration = Duration::from_secs(60);
 /// How long an engine waits for the end of a call, unless the request says how long.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 /// A client waits this much longer than the deadline of a call, for the answer that the call still runs.
@@ -105,7 +111,9 @@ impl<T> Request<T> {
         let resolves = is_below(path::TABLES) && self.path.contains("/resolve?");
         resolves
             || is_below(path::FUNCTIONS) && !self.path.ends_with("/undeploy")
-            || self.method == Method::GET && is_below(path::INVOCATIONS)
+            || self.method == Method::GET
+                && is_below(path::INVOCATIONS)
+                && !self.path.ends_with("/history")
     }
 }
 
@@ -164,6 +172,12 @@ impl Request<Invocation> {
         Self::new(Method::GET, path::fill(path::INVOCATION, id), json)
     }
 
+    /// Shows the invocation of a function, NAME or NAMESPACE.NAME, that has this idempotency key.
+    pub fn invocation_by_key(function: &str, key: &str) -> Self {
+        let (path, key) = (path::fill(path::INVOCATION_BY_KEY, function), key.to_owned());
+        Self::new(Method::GET, with_query(&path, &KeyQuery { key }), json)
+    }
+
     /// Makes the next attempt now, for an invocation that is parked or waits.
     pub fn resume(id: &str, query: &ResumeQuery) -> Self {
         Self::new(Method::POST, with_query(&path::fill(path::RESUME, id), query), json)
@@ -179,6 +193,37 @@ impl Request<Invocation> {
     pub fn force_cancel(id: &str) -> Self {
         let query = CancelQuery { force: true };
         Self::new(Method::POST, with_query(&path::fill(path::CANCEL, id), &query), json)
+    }
+}
+
+impl Request<Handled> {
+    /// Makes the next attempt now, for up to 1000 invocations.
+    pub fn resume_many(selection: &Selection, query: &ResumeQuery) -> Self {
+        Self::many(path::RESUME_MANY, selection, query)
+    }
+
+    /// Cancels up to 1000 invocations.
+    pub fn cancel_many(selection: &Selection, query: &CancelQuery) -> Self {
+        Self::many(path::CANCEL_MANY, selection, query)
+    }
+
+    fn many(path: &str, selection: &Selection, query: &impl Serialize) -> Self {
+        let path = with_query(&with_query(path, selection), query);
+        Self::new(Method::POST, path, json).timeout(MANY_WITHIN)
+    }
+}
+
+impl Request<History> {
+    /// Shows the request and the steps of an invocation.
+    pub fn history(id: &str) -> Self {
+        Self::new(Method::GET, path::fill(path::HISTORY, id), json)
+    }
+}
+
+impl Request<Logs> {
+    /// Lists the lines that functions have logged or printed.
+    pub fn logs(query: &LogsQuery) -> Self {
+        Self::new(Method::GET, with_query(path::LOGS, query), json)
     }
 }
 
@@ -382,7 +427,8 @@ impl http::Client {
 
 fn with_query(path: &str, query: &impl Serialize) -> String {
     let query = serde_urlencoded::to_string(query).expect("a query has only words and numbers");
-    if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") }
+    let separator = if path.contains('?') { '&' } else { '?' };
+    if query.is_empty() { path.to_owned() } else { format!("{path}{separator}{query}") }
 }
 
 fn json<T: DeserializeOwned>(reply: &Reply) -> serde_json::Result<T> {

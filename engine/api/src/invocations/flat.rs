@@ -1,10 +1,11 @@
 //! An invocation as JSON has it: one object, whose keys depend on the state.
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Invocation, Output, Progress};
 use crate::Problem;
+use crate::history::even_null;
 
 /// A key that only some states have, and that may be `null` in them.
 type Nullable<T> = Option<Option<T>>;
@@ -60,11 +61,6 @@ pub(crate) struct FlatInvocation {
     /// If finished: the result, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     result_bytes: Option<Vec<u8>>,
-}
-
-/// Parses a key that is there. `null` is a result like any other.
-fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Value>, D::Error> {
-    Value::deserialize(from).map(Some)
 }
 
 impl From<Invocation> for FlatInvocation {

@@ -59,7 +59,7 @@ fn client_of(addresses: [SocketAddr; 2]) -> Client {
 #[test]
 fn names_and_queries_are_encoded() {
     let (states, function) = (vec![State::Parked, State::Failed], Some("a&b".to_owned()));
-    let list = ListQuery { states, function, limit: Some(5) };
+    let list = ListQuery { states, function, limit: Some(5), id: None };
     let (namespace, protocol) = (Some("shop".to_owned()), Some(Protocol::Boki));
     let deploy = DeployQuery { namespace, protocol, without_transactions: true, prune: false };
     let set = SetTableQuery { protocol: Protocol::Auto, prefer: Some(Prefer::Space) };

@@ -16,7 +16,11 @@ use crate::ErrorCode::{
 use crate::functions::{
     DeployQuery, Deployment, Functions, RollbackQuery, Schedules, Undeployed, Versions,
 };
-use crate::invocations::{CancelQuery, FlatInvocation, Invocations, ListQuery, ResumeQuery};
+use crate::history::History;
+use crate::invocations::{
+    CancelQuery, FlatInvocation, Handled, Invocations, KeyQuery, ListQuery, ResumeQuery, Selection,
+};
+use crate::logs::{Logs, LogsQuery};
 use crate::nodes::Nodes;
 use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
@@ -94,8 +98,12 @@ impl Operation<'_> {
     }
 
     fn id(self) -> Self {
-        self.in_path("id", "The id of the invocation.", "^[0-9a-fA-F]{1,32}$")
-            .errors(&[UnknownInvocation])
+        self.in_path(
+            "id",
+            "The id of the invocation. With the right `admin`, its first 6 to 24 digits will do.",
+            "^[0-9a-fA-F]{1,32}$",
+        )
+        .errors(&[UnknownInvocation])
     }
 
     fn header(mut self, name: &str, about: &str, schema: &Value) -> Self {
@@ -390,6 +398,44 @@ fn add_invocations(document: &mut Document) {
         .add();
 }
 
+fn add_searches(document: &mut Document) {
+    document
+        .request(
+            ("get", path::INVOCATION_BY_KEY),
+            "invocation_by_key",
+            "invoke",
+            "Find an invocation",
+        )
+        .in_path("name", "The function: NAME or NAMESPACE.NAME.", &name_pattern("\\."))
+        .query::<KeyQuery>()
+        .answer::<FlatInvocation>(200, "The invocation with this idempotency key.")
+        .errors(&[UnknownInvocation])
+        .add();
+    document
+        .request(("get", path::HISTORY), "history", "admin", "Show what an invocation has done")
+        .id()
+        .answer::<History>(200, "The request and the steps.")
+        .add();
+    document
+        .request(("get", path::LOGS), "logs", "admin", "List the lines of functions")
+        .query::<LogsQuery>()
+        .answer::<Logs>(200, "The lines that the engines still have.")
+        .errors(&[UnknownInvocation, UnknownFunction])
+        .add();
+    document
+        .request(("post", path::RESUME_MANY), "resume_many", "admin", "Resume many invocations")
+        .query::<Selection>()
+        .query::<ResumeQuery>()
+        .answer::<Handled>(200, "What was done to each invocation.")
+        .add();
+    document
+        .request(("post", path::CANCEL_MANY), "cancel_many", "admin", "Cancel many invocations")
+        .query::<Selection>()
+        .query::<CancelQuery>()
+        .answer::<Handled>(200, "What was done to each invocation.")
+        .add();
+}
+
 fn add_deployments(document: &mut Document) {
     document
         .request(("post", path::DEPLOY), "deploy", "deploy", "Deploy the functions of a binary")
@@ -520,6 +566,7 @@ fn generate() -> Value {
     add_promises(&mut document);
     add_objects(&mut document);
     add_invocations(&mut document);
+    add_searches(&mut document);
     add_deployments(&mut document);
     add_secrets(&mut document);
     add_webhooks(&mut document);

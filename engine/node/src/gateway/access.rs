@@ -15,6 +15,8 @@ use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::ErrorCode;
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_roots::walls::Reach;
+use halfmoon_wire::limits::KEY_MAX_BYTES;
+use halfmoon_wire::payload::Provenance;
 
 use super::answer::Problem;
 use super::headers;
@@ -191,6 +193,19 @@ impl Caller {
     /// What the functions that the caller deploys may call; `None` means everything.
     pub(super) fn reach(&self) -> Option<Reach> {
         self.grant.as_ref()?.reach()
+    }
+
+    /// What the log keeps of a call of this caller that has this idempotency key.
+    pub(super) fn provenance(&self, key: Option<Vec<u8>>) -> Provenance {
+        let caller = self.grant.as_ref().map(|grant| ["token ", &grant.name].concat());
+        let mut key = key.unwrap_or_default();
+        key.truncate(KEY_MAX_BYTES);
+        Provenance { key, caller: caller.unwrap_or_default(), at_ns: 0 }
+    }
+
+    /// Whether the caller may do everything in its namespaces.
+    pub(super) fn is_admin(&self) -> bool {
+        self.check_right(Right::Admin).is_ok()
     }
 
     /// The name of the caller in the audit log.

@@ -3,10 +3,13 @@
 //! Every engine gives the same answers. If another engine has an invocation, this engine asks that one
 //! ([`Peers`](super::Peers)). If the other engine does not answer, the client is told its number.
 
+mod history;
 mod list;
 mod locate;
+mod logs;
+mod many;
+mod naming;
 
-use std::str::FromStr as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,13 +37,19 @@ use super::ask::ask;
 use super::peers::{Peer, PeerError, Reply};
 use super::routes::InPath;
 
+pub(super) use history::history;
 pub(super) use list::list;
 use locate::{Location, find};
+pub(super) use logs::logs;
+pub(super) use many::{cancel_many, resume_many};
+pub(super) use naming::by_key;
+use naming::whole_id;
 
 /// How long a cancel request waits for the invocation to end. If no attempt is under way, it ends at once.
 const CANCEL_WITHIN: Duration = Duration::from_secs(2);
 
 /// The sender of a request, and the headers of the request.
+#[derive(Clone)]
 pub(super) struct Requester {
     caller: Caller,
     headers: HeaderMap,
@@ -97,7 +106,7 @@ pub(super) async fn show(
 }
 
 async fn try_show(context: &Context, id: &str, requester: &Requester) -> Result<Response, Problem> {
-    let id = parse_id(id)?;
+    let id = whole_id(context, requester, id).await?;
     let (engine, function, why) = match find(context, requester, id).await? {
         Location::ThisEngine(status) => return Ok(answer_status(context, id, status)),
         Location::OtherEngine(peer) => {
@@ -126,7 +135,8 @@ pub(super) async fn resume(
     query: Result<Query<ResumeQuery>, QueryRejection>,
     requester: Requester,
 ) -> Response {
-    match try_resume(&context, &id, query, &requester).await {
+    let version = query.ok().and_then(|Query(query)| query.version);
+    match try_resume(&context, &id, version, &requester).await {
         Ok(response) => response,
         Err(problem) => problem.into_response(),
     }
@@ -135,21 +145,11 @@ pub(super) async fn resume(
 async fn try_resume(
     context: &Context,
     id: &str,
-    query: Result<Query<ResumeQuery>, QueryRejection>,
+    version: Option<ResumeVersion>,
     requester: &Requester,
 ) -> Result<Response, Problem> {
-    let id = parse_id(id)?;
-    let version = query.ok().and_then(|Query(query)| query.version);
-    let choice = match &version {
-        None => None,
-        Some(ResumeVersion::Current) => Some(Choice::Current),
-        Some(ResumeVersion::Recorded) => Some(Choice::Recorded),
-        Some(other) => {
-            let other = other.as_str();
-            return Err(Problem::bad_request(format!("version: {other:?} is not known"))
-                .hint("current: what is deployed now; recorded: what the invocation began with"));
-        }
-    };
+    let id = whole_id(context, requester, id).await?;
+    let choice = choice_of(version.as_ref())?;
 
     let status = match find(context, requester, id).await? {
         Location::ThisEngine(status) => status,
@@ -186,6 +186,19 @@ async fn try_resume(
     }
 }
 
+fn choice_of(version: Option<&ResumeVersion>) -> Result<Option<Choice>, Problem> {
+    match version {
+        None => Ok(None),
+        Some(ResumeVersion::Current) => Ok(Some(Choice::Current)),
+        Some(ResumeVersion::Recorded) => Ok(Some(Choice::Recorded)),
+        Some(other) => {
+            let other = other.as_str();
+            Err(Problem::bad_request(format!("version: {other:?} is not known"))
+                .hint("current: what is deployed now; recorded: what the invocation began with"))
+        }
+    }
+}
+
 fn not_parked(why: String) -> Problem {
     Problem::new(ErrorCode::NotParked, why)
         .hint("GET /v1/invocations lists what is parked, and what is tried again")
@@ -196,22 +209,22 @@ pub(super) async fn cancel(
     InPath(id): InPath,
     query: Result<Query<CancelQuery>, QueryRejection>,
     requester: Requester,
-) -> Response {
-    match try_cancel(&context, &id, query, &requester).await {
-        Ok(response) => response,
-        Err(problem) => problem.into_response(),
-    }
+) -> Result<Response, Problem> {
+    try_cancel(&context, &id, is_forced(query)?, &requester).await
+}
+
+fn is_forced(query: Result<Query<CancelQuery>, QueryRejection>) -> Result<bool, Problem> {
+    let query = query.map_err(|error| Problem::bad_request(error.body_text()).hint("?force=true"));
+    Ok(query?.force)
 }
 
 async fn try_cancel(
     context: &Context,
     id: &str,
-    query: Result<Query<CancelQuery>, QueryRejection>,
+    force: bool,
     requester: &Requester,
 ) -> Result<Response, Problem> {
-    let id = parse_id(id)?;
-    let Query(CancelQuery { force }) =
-        query.map_err(|error| Problem::bad_request(error.body_text()).hint("?force=true"))?;
+    let id = whole_id(context, requester, id).await?;
     let (command, query): (fn(_, _) -> Command, _) =
         if force { (Command::ForceCancel, "?force=true") } else { (Command::Cancel, "") };
 
@@ -257,7 +270,7 @@ async fn try_retry(
     id: &str,
     requester: &Requester,
 ) -> Result<Response, Problem> {
-    let id = parse_id(id)?;
+    let id = whole_id(context, requester, id).await?;
     // If the invocation has not ended, the engine that has it answers.
     if let Location::OtherEngine(peer) = find(context, requester, id).await? {
         let response = post_to(peer, context, requester, id, &path_of(path::RETRY, id)).await;
@@ -292,13 +305,6 @@ fn not_failed(id: InstanceId, status: RootStatus) -> Problem {
     };
     Problem::new(ErrorCode::NotFailed, format!("{id} {why}"))
         .hint(format!("GET /v1/invocations/{id} shows it; what is parked can be resumed"))
-}
-
-fn parse_id(text: &str) -> Result<InstanceId, Problem> {
-    InstanceId::from_str(text).map_err(|_| {
-        Problem::bad_request(format!("{text:?} is not an invocation's id"))
-            .hint("32 hexadecimal digits, as in the halfmoon-instance header")
-    })
 }
 
 fn unknown(id: InstanceId) -> Problem {

@@ -173,6 +173,7 @@ async fn parse(
         start_at_ns,
         wait,
         caller: trace,
+        provenance: caller.provenance(key.map(|key| key.text)),
     };
     Ok(ParsedCall { invoke, deadline: began + time_limit, _reserved: reserved })
 }

@@ -18,10 +18,12 @@ use halfmoon_wire::{NodeId, Role};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 
 /// Marks a request as coming from an engine. The header names the sender's cluster, because the receiver's
@@ -82,6 +84,17 @@ pub(super) enum PeerError {
 pub(super) struct PeerAnswer {
     pub(super) peer: Peer,
     pub(super) reply: Result<Reply, PeerError>,
+}
+
+impl Reply {
+    /// Parses the body of an answer that has to be a success.
+    pub(super) fn parse<T: DeserializeOwned>(&self) -> Result<T, PeerError> {
+        if !self.status.is_success() {
+            return Err(PeerError::NoAnswer(format!("it answered {}", self.status)));
+        }
+        serde_json::from_slice(&self.body)
+            .map_err(|error| PeerError::NoAnswer(format!("its answer does not parse: {error}")))
+    }
 }
 
 impl Peers {
@@ -189,17 +202,45 @@ impl Peers {
         path: &str,
         caller_headers: &HeaderMap,
     ) -> Result<Vec<PeerAnswer>, PeerError> {
+        let peers = self.list().await?;
+        Ok(self.ask_each(peers, Instant::now() + 2 * ANSWER_WITHIN, path, caller_headers).await)
+    }
+
+    /// Like [`ask_all`](Self::ask_all), but returns after `within` at the latest.
+    pub(super) async fn ask_all_within(
+        &self,
+        within: Duration,
+        path: &str,
+        caller_headers: &HeaderMap,
+    ) -> Result<Vec<PeerAnswer>, PeerError> {
+        let deadline = Instant::now() + within;
+        let late = |_| PeerError::NoAnswer("the metadata store is slow to answer".to_owned());
+        let peers = timeout_at(deadline, self.list()).await.map_err(late)??;
+        Ok(self.ask_each(peers, deadline, path, caller_headers).await)
+    }
+
+    async fn ask_each(
+        &self,
+        all: Vec<Peer>,
+        deadline: Instant,
+        path: &str,
+        caller_headers: &HeaderMap,
+    ) -> Vec<PeerAnswer> {
         let mut requests = JoinSet::new();
-        for peer in self.list().await? {
+        for peer in all {
             let (peers, path, headers) = (self.clone(), path.to_owned(), caller_headers.clone());
             requests.spawn(async move {
-                let reply = peers.ask(peer, Method::GET, &path, &headers).await;
+                let reply =
+                    timeout_at(deadline, peers.ask(peer, Method::GET, &path, &headers)).await;
+                let reply = reply.unwrap_or_else(|_| {
+                    Err(PeerError::NoAnswer("it is slow to answer".to_owned()))
+                });
                 PeerAnswer { peer, reply }
             });
         }
         let mut answers = requests.join_all().await;
         answers.sort_by_key(|answer| answer.peer.engine);
-        Ok(answers)
+        answers
     }
 }
 

@@ -17,11 +17,11 @@ use halfmoon_roots::command::Command;
 use super::access::RequiredRight::{self, Everywhere, InNamespace, Nothing, UnlessPublic};
 use super::access::{self, Caller, Guard};
 use super::answer::{self, Problem};
-use super::ask::{ask, ask_for_list};
+use super::ask::ask_for_list;
 use super::bodies::BodyMemory;
 use super::tokens::Right;
 use super::{
-    Context, deploy, invocations, invoke, nodes, objects, page, releases, secrets, tables, webhooks,
+    Context, deploy, health, invocations, invoke, nodes, objects, page, releases, secrets, tables, webhooks,
 };
 
 /// A request that the gateway answers.
@@ -52,16 +52,21 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 32] = [
+pub(super) const ROUTES: [Route; 37] = [
     route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
     route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
     route(GET, path::WEBHOOK, UnlessPublic, || get(webhooks::run)),
     route(POST, path::RESOLVE, InNamespace(Right::Resolve), || post(tables::resolve)),
     route(GET, path::INVOCATION, InNamespace(Right::Invoke), || get(invocations::show)),
+    route(GET, path::INVOCATION_BY_KEY, InNamespace(Right::Invoke), || get(invocations::by_key)),
+    route(GET, path::HISTORY, InNamespace(Right::Admin), || get(invocations::history)),
+    route(GET, path::LOGS, InNamespace(Right::Admin), || get(invocations::logs)),
     route(GET, path::INVOCATIONS, InNamespace(Right::Admin), || get(invocations::list)),
     route(POST, path::RESUME, InNamespace(Right::Admin), || post(invocations::resume)),
     route(POST, path::CANCEL, InNamespace(Right::Admin), || post(invocations::cancel)),
+    route(POST, path::RESUME_MANY, InNamespace(Right::Admin), || post(invocations::resume_many)),
+    route(POST, path::CANCEL_MANY, InNamespace(Right::Admin), || post(invocations::cancel_many)),
     route(POST, path::RETRY, InNamespace(Right::Admin), || post(invocations::retry)),
     route(POST, path::DEPLOY, InNamespace(Right::Deploy), || post(deploy::deploy)),
     route(POST, path::ROLLBACK, InNamespace(Right::Deploy), || post(releases::rollback)),
@@ -79,7 +84,7 @@ pub(super) const ROUTES: [Route; 32] = [
     route(GET, path::TABLE_SIZE, InNamespace(Right::Deploy), || get(objects::size)),
     route(POST, path::TABLE_WRITE, InNamespace(Right::Deploy), || post(objects::write)),
     route(POST, path::TABLE_DROP, InNamespace(Right::Deploy), || post(objects::drop_table)),
-    route(GET, path::STATUS, Everywhere(Right::Admin), || get(status)),
+    route(GET, path::STATUS, Everywhere(Right::Admin), || get(health::status)),
     route(GET, path::NODES, Everywhere(Right::Admin), || get(nodes::list)),
     route(GET, path::METRICS, Everywhere(Right::Metrics), || get(metrics)),
     route(GET, path::OPENAPI, Nothing, || get(openapi)),
@@ -190,10 +195,6 @@ async fn all_tables(
         caller.check_namespace(table.name.split('/').next().unwrap_or_default()).is_ok()
     });
     Ok(answer::document(StatusCode::OK, &list))
-}
-
-async fn status(State(context): State<Arc<Context>>) -> Result<Response, Problem> {
-    Ok(answer::document(StatusCode::OK, &ask(&context, Command::Describe).await?))
 }
 
 async fn metrics(State(context): State<Arc<Context>>) -> Response {

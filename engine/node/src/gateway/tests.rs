@@ -156,6 +156,7 @@ impl Drop for Fixture {
 fn context(commands: Arc<Commands>, scratch: &Path) -> Context {
     Context {
         commands,
+        lines: Arc::default(),
         metrics: Arc::new(Metrics::default()),
         random: Arc::new(RandomSource::seeded([1; 32])),
         scratch: scratch.to_owned(),

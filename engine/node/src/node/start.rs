@@ -70,10 +70,9 @@ impl Node {
         let scratch = Scratch::new(memory.clone(), driver.expose(memory)?);
 
         let doorbell = Doorbell::new().map_err(system("make the workers' doorbell"))?;
-        let spawner = start_spawner(&config, &sandbox, &binaries, random.draw(), waker.clone())?;
         let workers = Workers::new(
             config.pool,
-            Box::new(spawner),
+            Box::new(start_spawner(&config, &sandbox, &binaries, random.draw(), waker.clone())?),
             doorbell.clone(),
             binaries.clone(),
             Arc::clone(&metrics),
@@ -99,6 +98,7 @@ impl Node {
         let commands = Commands::new(move || waker.wake());
         let context = Context {
             commands: Arc::clone(&commands),
+            lines: Arc::clone(&workers.lines),
             metrics,
             random,
             scratch: binaries.scratch().to_owned(),

@@ -8,7 +8,7 @@ use halfmoon_sandbox::{Process, Snapshot};
 use rustix::process::Pid;
 
 use super::Label;
-use super::output::{Output, OutputKind};
+use super::output::Outputs;
 use crate::descendants;
 use crate::own_time::OwnTime;
 
@@ -24,37 +24,25 @@ pub(super) struct Child {
     start: Option<(OwnTime, Duration)>,
     /// Why the spawner thread has killed the process, if the process has broken a limit.
     fault: Option<String>,
-    pub(super) outputs: [Output; 2],
-    label: Label,
+    pub(super) outputs: Outputs,
 }
 
 impl Child {
     /// Takes charge of a process that has just started, and the pipes to which it prints.
     pub(super) fn new(
         process: Process,
-        [standard_output, standard_error]: [OwnedFd; 2],
+        pipes: [OwnedFd; 2],
         label: Label,
         start_within: Duration,
     ) -> io::Result<Self> {
         let pidfd = descendants::open(process.pid());
         let start = Some((OwnTime::new(process.pid(), Instant::now()), start_within));
         raise_oom_score(process.pid());
-        let outputs = [
-            Output::new(OutputKind::Standard, standard_output)?,
-            Output::new(OutputKind::Error, standard_error)?,
-        ];
-        Ok(Self { process, pidfd, start, fault: None, outputs, label })
+        Ok(Self { process, pidfd, start, fault: None, outputs: Outputs::new(label, pipes)? })
     }
 
     pub(super) const fn pid(&self) -> Pid {
         self.process.pid()
-    }
-
-    /// Logs what the process has printed.
-    pub(super) fn read_outputs(&mut self) {
-        for output in &mut self.outputs {
-            output.read(&self.label);
-        }
     }
 
     /// Kills the process and its process group.

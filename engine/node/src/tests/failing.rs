@@ -127,7 +127,7 @@ fn a_root_that_asks_for_retries_for_a_long_time_is_not_parked() {
 }
 
 fn with_states(states: Vec<State>) -> Filter {
-    Filter { states, function: None, namespaces: None, limit: 9, with_suspended: true }
+    Filter { states, function: None, namespaces: None, limit: 9, ids: None, with_suspended: true }
 }
 
 #[test]

@@ -52,6 +52,7 @@ impl TestEngine {
             function: None,
             namespaces: None,
             limit: 10,
+            ids: None,
             with_suspended: true,
         };
         self.list(filter).listed.into_iter().map(|root| root.id).collect()

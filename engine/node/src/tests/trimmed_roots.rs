@@ -177,6 +177,7 @@ fn an_engine_does_not_show_its_own_call_once_another_engine_runs_a_later_one_wit
         function: None,
         namespaces: None,
         limit: 9,
+        ids: None,
         with_suspended: true,
     };
     assert_eq!(engine.list(failed()).listed.len(), 1);

@@ -26,7 +26,8 @@ use super::departure::InvocationPlace;
 use super::long_value::{LongMessage, PIECE_BYTES};
 use super::message::FunctionMessage;
 use super::process::{DelayedAnswer, RunningInvocation, WorkerProcess};
-use super::{Admission, FunctionInstance, PendingRequest, Workers};
+use super::{Admission, PendingRequest, Workers};
+use crate::lines::Author;
 use crate::pool::{Ticket, WorkerId};
 
 /// A worker, for one invocation.
@@ -153,15 +154,21 @@ impl AcquiredWorker {
             time_limit_ms,
             input,
         };
+
+        // The label changes first, because the function may print at once.
+        let instance = Arc::new(Author::of(invocation));
+        if process.invocations.is_empty() {
+            process.label.set_alone(&instance, process.now);
+        } else {
+            process.label.add(&instance, process.now);
+        }
         process.channel.invoke_in(slot, &invoke)?;
         self.slot.set(Some(slot));
 
-        let instance = FunctionInstance { function: function.clone(), id: instance };
         let (notify, tree) = (Rc::clone(&self.notify), Rc::clone(invocation.tree));
         let running = RunningInvocation::new(self.ticket, instance, notify, tree, process.now);
         process.session_count += 1;
         process.invocations.insert(slot, running);
-        process.update_label();
         Ok(())
     }
 
@@ -312,6 +319,16 @@ impl Worker for AcquiredWorker {
             Err(error) => Err(error.into()),
         })?;
         Ok(has_room)
+    }
+
+    fn end_replay(&self) {
+        if let Some(process) = self.workers.processes.borrow().get(&self.id)
+            && let Some(invocation) =
+                self.slot.get().and_then(|slot| process.invocations.get(&slot))
+        {
+            process.label.read();
+            invocation.instance.end_replay();
+        }
     }
 
     fn mark_panicked(&self) {

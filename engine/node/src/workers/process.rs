@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
-use std::sync::PoisonError;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use halfmoon_api::logs::LineLevel;
 use halfmoon_channel::{
     AllocError, EndReason, EngineSide, Inbox, Level, Outcome, Request, SendError, Slot,
 };
@@ -18,10 +19,10 @@ use halfmoon_roots::operation::{Finished, Message, Operation};
 use halfmoon_roots::sync::Notify;
 use halfmoon_transport::RegionId;
 
-use super::FunctionInstance;
 use super::cancelled::Unfinished;
 use super::held_up::AsyncThread;
 use super::message::{FunctionMessage, WorkerMessage};
+use crate::lines::Author;
 use crate::pool::Ticket;
 use crate::spawner::Label;
 
@@ -74,7 +75,7 @@ pub(super) struct WorkerProcess {
 /// An invocation in a worker process.
 pub(super) struct RunningInvocation {
     pub(super) ticket: Ticket,
-    pub(super) instance: FunctionInstance,
+    pub(super) instance: Arc<Author>,
     pub(super) tree: Rc<TreeNotes>,
     pub(super) began: Duration,
     /// When the last message went to or came from the function, up to the moment when it was abandoned.
@@ -116,7 +117,7 @@ pub(super) enum AfterAbandon {
 impl RunningInvocation {
     pub(super) const fn new(
         ticket: Ticket,
-        instance: FunctionInstance,
+        instance: Arc<Author>,
         notify: Rc<Notify>,
         tree: Rc<TreeNotes>,
         began: Duration,
@@ -143,6 +144,7 @@ impl WorkerProcess {
         channel: EngineSide,
         region: RegionId,
         version: Version,
+        label: Label,
         started: Duration,
     ) -> Self {
         Self {
@@ -154,7 +156,7 @@ impl WorkerProcess {
             now: started,
             started,
             version,
-            label: Label::default(),
+            label,
             messages_taken_this_turn: 0,
             invocations: BTreeMap::new(),
             session_count: 0,
@@ -197,7 +199,7 @@ impl WorkerProcess {
             let message = match WorkerMessage::copy(request) {
                 WorkerMessage::Handled => continue,
                 WorkerMessage::Log(level, text) => {
-                    log(level, &invocation.instance, &text);
+                    log(level, &invocation.instance, &text, &self.label);
                     continue;
                 }
                 WorkerMessage::Function(message) => message,
@@ -321,7 +323,7 @@ impl WorkerProcess {
         Ok(())
     }
 
-    pub(super) fn first_invocation(&self) -> Option<&FunctionInstance> {
+    pub(super) fn first_invocation(&self) -> Option<&Arc<Author>> {
         self.invocations.values().next().map(|invocation| &invocation.instance)
     }
 
@@ -332,24 +334,34 @@ impl WorkerProcess {
             && self.channel.bytes_in_use() <= HELD_BYTES_MAX
     }
 
-    /// Notes what the process runs now, for the lines that it prints.
+    /// Notes that an invocation has left, for the lines that the process prints.
     pub(super) fn update_label(&self) {
-        let mut label = self.label.lock().unwrap_or_else(PoisonError::into_inner);
-        *label = match (self.invocations.len(), self.first_invocation()) {
-            (1, Some(first)) => format!("{} {}", first.function, first.id),
-            (count, Some(first)) => format!("{} and {} others", first.function, count - 1),
-            (_, None) => String::new(),
-        };
+        if let Some(last) = self.first_invocation().filter(|_| self.invocations.len() == 1) {
+            self.label.set_alone(last, self.now);
+        }
     }
 }
 
 /// Logs a line of a function.
-fn log(level: Level, instance: &FunctionInstance, text: &str) {
-    let (function, instance) = (instance.function.to_string(), instance.id.to_string());
-    match level {
-        Level::Error => tracing::error!(target: "function", function, instance, "{text}"),
-        Level::Warn => tracing::warn!(target: "function", function, instance, "{text}"),
-        Level::Info => tracing::info!(target: "function", function, instance, "{text}"),
-        Level::Debug | _ => tracing::debug!(target: "function", function, instance, "{text}"),
-    }
+fn log(level: Level, author: &Author, text: &str, label: &Label) {
+    let (function, instance) = (author.function.to_string(), author.id.to_string());
+    let level = match level {
+        Level::Error => {
+            tracing::error!(target: "function", function, instance, "{text}");
+            LineLevel::Error
+        }
+        Level::Warn => {
+            tracing::warn!(target: "function", function, instance, "{text}");
+            LineLevel::Warn
+        }
+        Level::Info => {
+            tracing::info!(target: "function", function, instance, "{text}");
+            LineLevel::Info
+        }
+        Level::Debug | _ => {
+            tracing::debug!(target: "function", function, instance, "{text}");
+            LineLevel::Debug
+        }
+    };
+    label.lines().add(author, author.is_replaying(), level, text);
 }

@@ -18,6 +18,7 @@ use halfmoon_roots::metrics::count;
 use super::process::WorkerProcess;
 use super::{Expose, Workers};
 use crate::pool::WorkerId;
+use crate::spawner::Label;
 
 /// How long fetching a binary may take at first, in ns.
 const FETCH_WITHIN_NS: u64 = 60_000_000_000;
@@ -69,7 +70,8 @@ impl Workers {
         let channel = EngineSide::create(&ChannelConfig::default(), &self.doorbell)
             .map_err(|error| format!("cannot make its shared memory: {error}"))?;
         let region = lanes.expose(channel.region()).map_err(|error| error.to_string())?;
-        Ok(WorkerProcess::new(channel, region, version, self.now.get()))
+        let label = Label::new(Arc::clone(&self.lines));
+        Ok(WorkerProcess::new(channel, region, version, label, self.now.get()))
     }
 
     /// Starts the process of a worker.
@@ -78,7 +80,7 @@ impl Workers {
         let Some(process) = processes.get_mut(&id) else { return };
         count(&self.metrics.workers_started_total);
         process.slow_hellos = self.slow_starts_of(process.version).hellos;
-        let (label, within) = (Arc::clone(&process.label), hello_within(process.slow_hellos));
+        let (label, within) = (process.label.clone(), hello_within(process.slow_hellos));
         self.spawner.spawn(id, path, &process.channel, label, within);
     }
 

@@ -29,6 +29,7 @@ fn init() -> Init {
         trace: None,
         seed: None,
         launch: Default::default(),
+        provenance: Default::default(),
     }
 }
 

@@ -156,6 +156,7 @@ impl RootSession<'_> {
             read_only: false,
             trace: None,
             launch: Default::default(),
+            provenance: Default::default(),
         })
     }
 
@@ -421,6 +422,7 @@ impl Session<'_> {
                     read_only: false,
                     trace: None,
                     launch: Default::default(),
+                    provenance: Default::default(),
                 };
                 attempt.call_detached(request).await.map(drop)
             }

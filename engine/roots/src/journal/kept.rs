@@ -79,6 +79,10 @@ pub(crate) struct Journals {
 impl Slot {
     pub(crate) const ROOT: Self = Self(0);
 
+    pub(crate) const fn number(self) -> u128 {
+        self.0
+    }
+
     /// The slot of this instance's callee with this number.
     pub(super) fn callee(self, number: u32) -> Self {
         let mut name = [0; 20];

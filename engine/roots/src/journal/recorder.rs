@@ -94,6 +94,11 @@ impl Recorder {
         Replay::New
     }
 
+    /// Whether entries are still to be replayed, after the operation that was asked for.
+    pub(crate) fn has_entries_ahead(&self) -> bool {
+        !self.ahead_after.as_ref().unwrap_or(&self.ahead).is_empty()
+    }
+
     /// The answer in an entry of [`Replay::Entry`].
     pub(crate) fn answer_in(entry: &[u8]) -> Option<Recorded<'_>> {
         first_entry(entry).ok().map(|(_, answer, _)| answer)

@@ -105,6 +105,7 @@ pub(super) async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<(), Invo
         read_only: function.spec.read_only,
         trace: span.as_ref().and_then(trace::Open::place),
         launch: invoke.start_at_ns.map_or(Launch::Plain, Launch::Delayed),
+        provenance: invoke.provenance,
     };
     root.origin.replace(Origin::Request(Box::new(request)));
     root.span.set(span.map(Box::new));
@@ -240,6 +241,7 @@ async fn start(engine: &Rc<Engine>, root: &Rc<Root>) -> Result<Box<Attempt<Engin
             *root.function.borrow_mut() = Some(attempt.identity().function.clone());
             carry_over_failures(engine, root, &attempt.carried().failures);
             let identity = attempt.identity();
+            root.tree.trail.borrow_mut().begin_attempt(identity, attempt.input());
             root.horizon.set(identity.horizon);
             root.run.set(Some(identity.run));
             root.has_key.set(identity.seed.map_or(root.is_keyed, |seed| seed.has_key));
@@ -527,6 +529,9 @@ fn reply(engine: &Engine, root: &Root, end: &call::Ended<Value>, source: Source)
         engine.ended_roots.borrow_mut().note(ended);
     }
     engine.unsuccessful.borrow_mut().note(root, &ended);
+    if source == Source::Attempt {
+        root.tree.trail.borrow_mut().note_end(&ended, engine.executor.now_ns());
+    }
     root.answer(&Invoked::Ended { ended, cursor, appends: root.tree.appends.get() })
 }
 

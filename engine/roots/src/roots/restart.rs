@@ -10,6 +10,7 @@
 
 use std::rc::Rc;
 
+use halfmoon_protocol::payload::Provenance;
 use halfmoon_protocol::root::{self, Beginning};
 use halfmoon_protocol::{Stop, ids};
 use halfmoon_wire::{InstanceId, SeqNum, tag};
@@ -217,6 +218,11 @@ async fn same_request(
         wait: Wait::Accepted,
         caller: Default::default(),
         start_at_ns: None,
+        provenance: Provenance {
+            key: beginning.init.provenance.key.clone(),
+            caller: format!("retry of {}", beginning.init.root),
+            at_ns: 0,
+        },
     }))
 }
 

@@ -18,7 +18,7 @@ use crate::names::FunctionName;
 use crate::seats::Seat;
 use crate::sync::Notify;
 use crate::trace;
-use crate::tree::Tree;
+use crate::tree::{Awaited, Tree};
 use crate::value::Value;
 use crate::webhooks::fingerprint;
 
@@ -89,7 +89,7 @@ pub(crate) struct Root {
     /// The span of the client's request, if that is traced.
     pub(super) span: Cell<Option<Box<trace::Open>>>,
     /// What the attempts of the root and of its callees share.
-    pub(super) tree: Rc<Tree>,
+    pub(crate) tree: Rc<Tree>,
 
     // The attempts.
     /// When the root began on this engine, in ns.
@@ -281,7 +281,8 @@ impl Root {
     }
 
     /// Why the root has not ended yet, as far as this engine knows. Other transactions may change the same
-    /// objects, the log or the state store may owe an answer, or the last attempt may have broken off.
+    /// objects, the log or the state store may owe an answer, no worker may be free, or the last attempt may
+    /// have broken off.
     pub(crate) fn trouble(&self, now_ns: u64) -> Option<String> {
         let reserved_ns = self.tree.present_reservation_wait_ns(now_ns);
         if reserved_ns >= WAITS_SHOWN_NS {
@@ -292,13 +293,30 @@ impl Root {
             ));
         }
 
-        let waits_ns = self.tree.longest_wait_ns(now_ns);
-        if waits_ns >= WAITS_SHOWN_NS {
-            let waits_s = waits_ns / 1_000_000_000;
-            return Some(format!("the log or the state store has not answered for {waits_s} s"));
-        }
+        let Some((since_ns, awaited)) = self.long_wait(now_ns) else {
+            return self.life.borrow().trouble().map(str::to_owned);
+        };
+        Some(match awaited {
+            Awaited::Store => {
+                let waits_s = (now_ns - since_ns) / 1_000_000_000;
+                format!("the log or the state store has not answered for {waits_s} s")
+            }
+            Awaited::Worker { concurrency: 0 } => "waits for a worker".to_owned(),
+            Awaited::Worker { concurrency } => {
+                format!(
+                    "waits for a worker: the limit of `{}` is {concurrency}",
+                    self.function_name()
+                )
+            }
+            Awaited::WorkerOfCallee => {
+                "waits for a worker, for a function that it calls".to_owned()
+            }
+        })
+    }
 
-        self.life.borrow().trouble().map(str::to_owned)
+    /// What the root has waited for longer than is normal, and since when.
+    pub(crate) fn long_wait(&self, now_ns: u64) -> Option<(u64, Awaited)> {
+        self.tree.awaited_since(now_ns.checked_sub(WAITS_SHOWN_NS)?)
     }
 
     /// How the root ended, if its caller was told so.

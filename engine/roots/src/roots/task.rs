@@ -34,6 +34,7 @@ pub(super) async fn run(engine: &Rc<Engine>, mut root: Rc<Root>) {
 
         root.span.take();
         engine.roots.borrow_mut().remove(&root.id);
+        engine.trails.borrow_mut().keep(&root);
         if !root.has_slept.get() {
             engine.intents.borrow_mut().note_forgotten(root.id);
         }
@@ -127,6 +128,14 @@ async fn goes_on_after(engine: &Rc<Engine>, root: &Root, setback: Setback) -> bo
             tracing::info!(root = %id, attempt, why, "an attempt was cut short");
         }
         Setback::StartOver | Setback::QueueFull(_) | Setback::Stopping | Setback::Fault(_) => {}
+    }
+
+    if let Setback::Failed { error: why, .. }
+    | Setback::Outage(why)
+    | Setback::SharedWorker { why, .. }
+    | Setback::Fault(why) = &setback
+    {
+        root.tree.trail.borrow_mut().note_failure(attempt, why, engine.executor.now_ns());
     }
 
     let mut event = Event::BrokeOff(setback, circumstances(engine, root));

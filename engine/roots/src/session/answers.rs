@@ -92,7 +92,7 @@ impl RecordedWorker {
 impl Session {
     /// Answers an operation from the journal with which the instance was woken. Returns false if the
     /// operation has to be carried out.
-    pub(super) fn replay(&self, id: u64, operation: &Operation) -> Result<bool, Unanswered> {
+    pub(super) fn replay(&mut self, id: u64, operation: &Operation) -> Result<bool, Unanswered> {
         let effect_name = self.begun_effect.as_ref().and_then(|begun| begun.name.as_deref());
         let replay = self.worker.journal(|recorder| {
             let asked = Asked::of(operation, effect_name);
@@ -102,6 +102,16 @@ impl Session {
             }
             (replay, asked)
         });
+
+        // A draw has no entry, so it does not show how far the function has come.
+        if self.is_replaying && !self.has_entries_ahead() && !matches!(operation, Operation::Random)
+        {
+            let is_last_entry = matches!(replay, Some((Replay::Entry(_), _)));
+            if !(is_last_entry && self.repeats_wait()) {
+                self.is_replaying = false;
+                self.worker.end_replay();
+            }
+        }
 
         match replay {
             None | Some((Replay::New, _) | (_, None)) => Ok(false),
@@ -127,6 +137,18 @@ impl Session {
                 Err(differs(number, recorded, now).into())
             }
         }
+    }
+
+    /// Whether the journal with which the instance was woken has entries that were not replayed yet.
+    pub(super) fn has_entries_ahead(&self) -> bool {
+        self.worker.journal(|recorder| recorder.has_entries_ahead()).unwrap_or(false)
+    }
+
+    /// Whether the root was suspended at a wait. Then its function had come up to the operation that follows
+    /// its journal.
+    pub(super) fn repeats_wait(&self) -> bool {
+        let carried = self.attempt.carried();
+        !carried.journals.is_empty() && carried.failures.attempts == 0
     }
 
     /// Gives the function the answer in an entry. Returns false for a call, whose result is kept elsewhere.

@@ -21,7 +21,7 @@ use crate::metrics::count;
 use crate::names::FunctionName;
 use crate::ops::EngineOps;
 use crate::registry::Function;
-use crate::tree::Tree;
+use crate::tree::{Awaited, Tree};
 use crate::value::Value;
 
 /// The most attempts of a callee within one attempt of its caller.
@@ -357,7 +357,7 @@ async fn run_callee(
             // The caller may have begun more calls than the queue for workers holds. This is not a failure,
             // so the callee waits and tries again.
             Err(AttemptLost::NoWorker(AcquireError::Refused(Refused::QueueFull { .. }))) => {
-                let _wait = tree.begin_operation(engine.executor.now_ns());
+                let _wait = tree.begin_wait(engine.executor.now_ns(), Awaited::WorkerOfCallee);
                 full_queues += 1;
                 engine.executor.sleep(engine.backoff_ns(full_queues)).await;
                 continue;

@@ -3,7 +3,7 @@
 use halfmoon_channel::{Outcome as Answer, Refusal};
 use halfmoon_protocol::Mode;
 use halfmoon_protocol::call::Input;
-use halfmoon_protocol::payload::Launch;
+use halfmoon_protocol::payload::{Launch, Provenance};
 use halfmoon_protocol::root::Request;
 use halfmoon_wire::InstanceId;
 
@@ -67,6 +67,8 @@ impl Session {
 
         let bytes = input.bytes();
         let mode = self.attempt.identity().mode;
+        let function = self.plan.callers.first().unwrap_or(&self.plan.function.name);
+        let caller = format!("call {} of {function}", self.attempt.identity().root);
         let request = Request {
             function: callee.name.to_string(),
             version: callee.version.0,
@@ -76,9 +78,11 @@ impl Session {
             read_only: callee.spec.read_only,
             trace: self.plan.trace,
             launch,
+            provenance: Provenance { key: Vec::new(), caller, at_ns: (self.engine.clock_ns)() },
         };
 
         let root = self.attempt.call_detached(request.clone()).await?;
+        self.steps.note_started(&callee.name, root);
         if mode == Mode::Unlogged {
             // Nothing is in the log, so no other engine starts the root.
             self.tree.note_effect();

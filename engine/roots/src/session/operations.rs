@@ -8,7 +8,7 @@ use halfmoon_protocol::attempt::{BeginTransaction, SideEffect};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::payload::Launch;
 use halfmoon_protocol::transaction::Commit;
-use halfmoon_protocol::{INLINE_MAX_BYTES, Protocol, Stop, TableSpec};
+use halfmoon_protocol::{INLINE_MAX_BYTES, Protocol, Refused, Stop, TableSpec};
 use halfmoon_wire::wait::child;
 use halfmoon_wire::{broken, tag};
 
@@ -107,6 +107,9 @@ impl Session {
                 self.attempt.go_back(progress_before);
                 return Err(stop.into());
             }
+            Err(Stop::Refused(Refused::NotTransactional)) => {
+                return Ok(self.refuse_plain_table(id, table)?);
+            }
             Err(stop) => return Err(stop.into()),
         };
 
@@ -157,7 +160,12 @@ impl Session {
         let Some(spec) = self.table(table) else { return Ok(self.refuse_undeclared(id, table)?) };
         let len_bytes = value.as_ref().map_or(0, Value::len_bytes);
         let is_first = self.plan.callers.is_empty() && self.attempt.has_left_no_trace();
-        self.attempt.write(&spec, key, value).await?;
+        match self.attempt.write(&spec, key, value).await {
+            Err(Stop::Refused(Refused::NotTransactional)) => {
+                return Ok(self.refuse_plain_table(id, table)?);
+            }
+            written => written?,
+        }
 
         let object = tag::object(&spec.name, key);
         let written_before = self.last_written.replace(object);
@@ -233,6 +241,15 @@ impl Session {
         self.refuse(id, Refusal::UnknownTable, cut_text(&text))
     }
 
+    /// Refuses a table that a transaction cannot use.
+    fn refuse_plain_table(&self, id: u64, table: &str) -> Result<(), WorkerLost> {
+        let text = format!(
+            "table {table:?} is not transactional, so `update` and transactions cannot use it; declare it \
+             as Table::new({table:?}).transactional()"
+        );
+        self.refuse(id, Refusal::NotTransactional, cut_text(&text))
+    }
+
     async fn begin_transaction(&mut self, id: u64) -> Result<(), Unanswered> {
         match self.attempt.begin_transaction().await? {
             BeginTransaction::Run => Ok(self.worker.reply(id, &Answer::Done)?),
@@ -244,6 +261,7 @@ impl Session {
 
     /// Tells the function how its transaction has ended.
     fn reply_commit(&self, id: u64, commit: Commit) -> Result<(), WorkerLost> {
+        self.steps.note_transaction(matches!(commit, Commit::Again));
         match commit {
             Commit::Committed => self.worker.reply(id, &Answer::Committed)?,
             Commit::Again => self.worker.reply(id, &Answer::Conflict)?,
@@ -267,6 +285,7 @@ impl Session {
             SideEffect::Run => {
                 self.tree.note_effect();
                 self.begun_effect = Some(BegunEffect { name });
+                self.steps.note_effect_runs();
                 Ok(self.worker.reply(id, &Answer::Go)?)
             }
         }

@@ -24,6 +24,7 @@ impl Session {
     pub(super) async fn wait(&mut self, id: u64, request: &Value) -> Result<(), Unanswered> {
         let Some(wait) = self.parse_wait(id, request)? else { return Ok(()) };
         self.attempt.check_may_wait().map_err(Stop::Refused)?;
+        self.steps.note_wait(&wait);
 
         let until_ns = wait.deadline_ns.filter(|_| wait.conditions.is_empty());
         let left_ns = until_ns.unwrap_or(u64::MAX).saturating_sub(self.sequencer_time_ns()?);

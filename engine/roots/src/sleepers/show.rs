@@ -1,5 +1,6 @@
 //! Describes suspended roots to people: what each one waits for, and until when.
 
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
@@ -14,6 +15,7 @@ use super::keys::{self, end_of};
 use super::pages::Topic;
 use crate::command::{Ended, Filter, ListedRoot, Retry, RootStatus, State};
 use crate::engine::Engine;
+use crate::listing;
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::roots::Limits;
 use crate::session::Halt;
@@ -110,6 +112,10 @@ pub(crate) fn total(engine: &Engine) -> u64 {
 /// The suspended roots that pass a filter: one more than its limit, if there are that many. Parked roots are
 /// chosen first, and within a function those that are due first.
 pub(crate) async fn list(engine: &Rc<Engine>, filter: &Filter) -> Result<Vec<ListedRoot>, Halt> {
+    if let Some(ids) = filter.ids.as_ref().filter(|_| keys::can_be_listed(engine)) {
+        return list_by_ids(engine, filter, ids).await;
+    }
+
     let mut chosen = Vec::new();
     for state in
         [wait::State::Parked, wait::State::Failed, wait::State::Retrying, wait::State::Waiting]
@@ -131,6 +137,36 @@ pub(crate) async fn list(engine: &Rc<Engine>, filter: &Filter) -> Result<Vec<Lis
         };
         for found in join_all(some.iter().map(find)).await {
             listed.extend(found?.map(|asleep| describe(engine, &asleep.image)));
+        }
+    }
+    Ok(listed)
+}
+
+/// The suspended roots with these ids that pass a filter: one more than its limit, if there are that many.
+async fn list_by_ids(
+    engine: &Rc<Engine>,
+    filter: &Filter,
+    ids: &RangeInclusive<u128>,
+) -> Result<Vec<ListedRoot>, Halt> {
+    let mut listed = Vec::new();
+    for kind in [wait::IMAGE, wait::FAILURE] {
+        let key_of = |id: &u128| [&[kind], &id.to_be_bytes()[..]].concat();
+        let (mut from, end) = (key_of(ids.start()), end_of(&key_of(ids.end())));
+        while from < end {
+            let page = keys::list(engine, &from, &end).await.map_err(Stop::Ops)?;
+            from = page.end;
+            for id in page.keys.iter().filter_map(|key| key.last_chunk()) {
+                let (look, id) = (Look::new(engine), InstanceId(u128::from_be_bytes(*id)));
+                let found = match kind {
+                    wait::IMAGE => look.find(id).await?,
+                    _ => failure::find(&look.ops, id, look.at()).await?,
+                };
+                let root = found.map(|asleep| describe(engine, &asleep.image));
+                listed.extend(root.filter(|root| listing::passes(filter, root)));
+                if listed.len() > filter.limit {
+                    return Ok(listed);
+                }
+            }
         }
     }
     Ok(listed)
@@ -175,7 +211,8 @@ const fn listed_state(state: wait::State) -> State {
 
 fn describe(engine: &Engine, image: &Image) -> ListedRoot {
     // A detached root has no time in its seed.
-    let began_ns = image.init.seed.map(|seed| seed.began_ns).filter(|began_ns| *began_ns > 0);
+    let began_ns = image.init.seed.map(|seed| seed.began_ns.max(image.init.provenance.at_ns));
+    let began_ns = began_ns.filter(|began_ns| *began_ns > 0);
     let now_ns = engine.log.sequencer_time_ns().unwrap_or(0);
     let mut listed = ListedRoot {
         id: image.init.root.to_string(),

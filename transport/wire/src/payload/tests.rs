@@ -3,8 +3,8 @@
 use halfmoon_fuzz::{Case, Fuzzer, repair_record};
 
 use super::{
-    Body, End, Entry, Init, Intent, KeptRoot, Kind, Launch, Mode, Object, Point, Seed, Status,
-    Stored, Trace, Waited, Woken, intent, kind,
+    Body, End, Entry, Init, Intent, KeptRoot, Kind, Launch, Mode, Object, Point, Provenance, Seed,
+    Status, Stored, Trace, Waited, Woken, intent, kind,
 };
 use crate::loads::{self, Load};
 use crate::registry::{self, Deployment};
@@ -33,6 +33,10 @@ fn init(root: u128) -> Init {
         trace: (root == 1).then_some(Trace { id: 11, span: 12 }),
         seed: (root == 1).then_some(Seed { secret: 13, began_ns: 14, has_key: true }),
         launch: Launch::Plain,
+        provenance: match root {
+            1 => Provenance { key: b"k1".to_vec(), caller: "token ci".to_owned(), at_ns: 15 },
+            _ => Provenance::default(),
+        },
     }
 }
 

@@ -9,39 +9,32 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::invocations::{Invocations, ListQuery, UnansweredEngine};
 use halfmoon_api::path;
-use halfmoon_roots::command::{Command, Filter, ListedRoot, Listing, State as RootState};
+use halfmoon_roots::command::{Command, Filter, Listing, State as RootState};
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_roots::order;
-use serde::{Deserialize, Serialize};
 
 use super::Requester;
+use super::naming::ids_beginning_with;
 use crate::gateway::Context;
 use crate::gateway::answer::{self, Problem};
 use crate::gateway::ask::ask_for_list;
-use crate::gateway::peers::{PeerAnswer, PeerError, Reply};
+use crate::gateway::peers::{PeerAnswer, PeerError};
 
 /// The most invocations in a list, unless the request has a limit of its own.
 const LISTED_DEFAULT: usize = 100;
 /// The highest limit that a request may have.
-const LISTED_MAX: usize = 1000;
+pub(super) const LISTED_MAX: usize = 1000;
 
 /// The states that a request can name.
-const STATES: [RootState; 6] = [
+const STATES: [RootState; 7] = [
     RootState::Running,
     RootState::Waiting,
     RootState::Retrying,
     RootState::Parked,
     RootState::Failed,
     RootState::Cancelled,
+    RootState::Succeeded,
 ];
-
-/// The list that one engine gives to another.
-#[derive(Serialize, Deserialize)]
-struct PeerList {
-    invocations: Vec<ListedRoot>,
-    /// Whether the engine has more invocations than it has listed.
-    more: bool,
-}
 
 pub(in crate::gateway) async fn list(
     State(context): State<Arc<Context>>,
@@ -63,7 +56,16 @@ async fn try_list(
         Problem::bad_request(error.body_text())
             .hint("GET /v1/invocations?state=parked,retrying&function=NAME&limit=100")
     })?;
-    let mut filter = parse_filter(&query)?;
+    Ok(answer::document(StatusCode::OK, &gather(context, &query, requester).await?))
+}
+
+/// Lists the invocations of all engines that a caller may see. Another engine gets only those of this one.
+pub(super) async fn gather(
+    context: &Context,
+    query: &ListQuery,
+    requester: &Requester,
+) -> Result<Invocations, Problem> {
+    let mut filter = parse_filter(query)?;
     filter.namespaces = requester.caller.namespaces().map(<[_]>::to_vec);
 
     let is_from_peer =
@@ -79,7 +81,7 @@ async fn try_list(
         )));
     }
     if is_from_peer {
-        return Ok(answer::document(StatusCode::OK, &PeerList { invocations: listed, more }));
+        return Ok(Invocations { invocations: listed, more, unanswered: Vec::new() });
     }
 
     // If an engine does not answer, its invocations are missing from the list. The log says how many
@@ -87,15 +89,14 @@ async fn try_list(
     unfinished.remove(&context.peers.own_number());
     filter.states.retain(|state| *state != RootState::Waiting);
     if filter.states.is_empty() {
-        let all = Invocations { invocations: listed, more, unanswered: Vec::new() };
-        return Ok(answer::document(StatusCode::OK, &all));
+        return Ok(Invocations { invocations: listed, more, unanswered: Vec::new() });
     }
-    let answers = context.peers.ask_all(&path_of(&filter), &requester.headers).await;
+    let answers = context.peers.ask_all(&path_of(&filter, query), &requester.headers).await;
     let mut unanswered = Vec::new();
     for PeerAnswer { peer, reply } in answers.map_err(Problem::unavailable)? {
         let engine = peer.engine.0;
         let unfinished_there = unfinished.remove(&engine).unwrap_or(0);
-        match reply.and_then(parse_peer_list) {
+        match reply.and_then(|reply| reply.parse::<Invocations>()) {
             Ok(peer_list) => {
                 listed.extend(peer_list.invocations);
                 more |= peer_list.more;
@@ -112,24 +113,17 @@ async fn try_list(
     listed.sort_by(order);
     more |= listed.len() > filter.limit;
     listed.truncate(filter.limit);
-    Ok(answer::document(StatusCode::OK, &Invocations { invocations: listed, more, unanswered }))
+    Ok(Invocations { invocations: listed, more, unanswered })
 }
 
 fn unanswered_engine(engine: u32, why: &dyn Display, unfinished: u64) -> UnansweredEngine {
     UnansweredEngine { engine, why: why.to_string(), unfinished }
 }
 
-fn parse_peer_list(reply: Reply) -> Result<PeerList, PeerError> {
-    if !reply.status.is_success() {
-        return Err(PeerError::NoAnswer(format!("it answered {}", reply.status)));
-    }
-    serde_json::from_slice(&reply.body)
-        .map_err(|error| PeerError::NoAnswer(format!("its answer does not parse: {error}")))
-}
-
 fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
     query.states.iter().try_for_each(check_state)?;
     let states = match query.states.as_slice() {
+        [] if query.id.is_some() => STATES.to_vec(),
         // All invocations that have not ended.
         [] => vec![RootState::Running, RootState::Waiting, RootState::Retrying, RootState::Parked],
         states => states.to_vec(),
@@ -149,7 +143,8 @@ fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
         }
         None => None,
     };
-    Ok(Filter { states, function, namespaces: None, limit, with_suspended: false })
+    let ids = query.id.as_deref().map(ids_beginning_with).transpose()?.map(Box::new);
+    Ok(Filter { states, function, namespaces: None, ids, limit, with_suspended: false })
 }
 
 fn check_state(state: &RootState) -> Result<(), Problem> {
@@ -161,12 +156,15 @@ fn check_state(state: &RootState) -> Result<(), Problem> {
 }
 
 /// The path by which another engine is asked for the same list.
-fn path_of(filter: &Filter) -> String {
+fn path_of(filter: &Filter, query: &ListQuery) -> String {
     let wanted = STATES.into_iter().filter(|state| filter.states.contains(state));
     let states = wanted.map(|state| state.to_string()).collect::<Vec<_>>().join(",");
     let mut path = format!("{}?limit={}&state={states}", path::INVOCATIONS, filter.limit);
     if let Some(function) = &filter.function {
         path.extend(["&function=", &function.to_string()]);
+    }
+    if let Some(digits) = &query.id {
+        path.extend(["&id=", digits]);
     }
     path
 }

@@ -45,6 +45,8 @@ fn path(route: &Route) -> String {
     let path = route.path.replace("{name}", "shop.f").replace("{id}", "7");
     if ["/v1/deploy", "/v1/rollback"].contains(&&*path) {
         format!("{path}?namespace=shop")
+    } else if ["/v1/invocations/resume", "/v1/invocations/cancel"].contains(&&*path) {
+        format!("{path}?function=shop.f")
     } else {
         path
     }

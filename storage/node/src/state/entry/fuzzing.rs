@@ -46,6 +46,7 @@ fn kept_root() -> Vec<u8> {
         trace: None,
         seed: None,
         launch: Default::default(),
+        provenance: Default::default(),
     };
     let (result, point) = (Stored::Large(ValueId(4)), Point::default());
     let end = Some(End { status: Status::Returned, result, point, kept_until_ns: 5 });

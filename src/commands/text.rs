@@ -1,0 +1,27 @@
+//! Texts and times of users, as a terminal shows them.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The last moment that can be written as a date, in ms since 1970.
+const DATE_MAX_MS: u64 = 253_402_300_799_999;
+
+/// A text in which control characters are written as escapes. So it stays on its line, and gives the terminal
+/// no orders.
+pub(crate) fn printable(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for letter in text.chars() {
+        let turns_direction = matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if (letter.is_control() && letter != '\t') || turns_direction {
+            shown.extend(letter.escape_default());
+        } else {
+            shown.push(letter);
+        }
+    }
+    shown
+}
+
+/// A time in ms since 1970, as a date in UTC.
+pub(crate) fn time_text(ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms.min(DATE_MAX_MS)))
+        .to_string()
+}
