@@ -41,7 +41,7 @@ pub fn restore(source: &Path, data: &Path, more: &[&str]) -> Output {
     halfmoon(&[&arguments, more].concat())
 }
 
-/// The state of a name in both tables of `examples/each_kind.rs`: `whole whole` after a call of `store`, and
+/// The state of a name in both tables of `functions/each_kind.rs`: `whole whole` after a call of `store`, and
 /// `none none` without one.
 async fn look(dev: &Dev, name: &str) -> String {
     let reply = post(dev.engines[0], "/v1/functions/look/invoke", &[], name).await.unwrap();

@@ -1,5 +1,5 @@
 //! A call that runs so long that its first records are trimmed from the log. Its function is `linger` in
-//! `examples/unruly.rs`, which waits at two *gates*: files that the function creates, and that the test
+//! `functions/unruly.rs`, which waits at two *gates*: files that the function creates, and that the test
 //! removes to let it go on.
 
 use std::net::SocketAddr;

@@ -13,7 +13,7 @@ use crate::waiting::until;
 /// fourth has a value that is kept outside the log.
 const NAMES: usize = 40;
 
-/// The two tables to which `store` in `examples/each_kind.rs` writes.
+/// The two tables to which `store` in `functions/each_kind.rs` writes.
 const TABLES: [&str; 2] = ["reads_free", "writes_free"];
 
 /// Calls a function with a text. The length of the text chooses the engine, so that all engines get calls.

@@ -17,7 +17,7 @@ fn expect_error(dev: &Dev, call: &[&str]) -> String {
     text(&output.stderr)
 }
 
-/// A cluster with the functions of `examples/unruly.rs`.
+/// A cluster with the functions of `functions/unruly.rs`.
 struct Unruly {
     dev: Dev,
     /// How often `count` was called by [`Self::check_others`].

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Writes a small cluster directory and a backup for the test `formats`: write.sh HALFMOON FUNCTIONS FILE.tar.xz
 #
-# HALFMOON is the program of a release. FUNCTIONS is examples/each_kind.rs, built against the SDK of that
+# HALFMOON is the program of a release. FUNCTIONS is ../functions/each_kind.rs, built against the SDK of that
 # release. All processes are killed at the end, so that the directory is as a crash leaves it.
 set -euo pipefail
 # The compressor's window spans the files of several storage nodes, because these are nearly the same.
