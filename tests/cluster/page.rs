@@ -29,12 +29,21 @@ fn look_at_every_view(browser: &Browser) {
     check(browser, "td", "waits for");
     browser.click("tr:has(.badge.busy) a", "");
     check(browser, "dd", MARKUP);
+    check(browser, "pre", MARKUP);
+    check(browser, "tr:has(.track)", MARKUP);
+    check(browser, "td", &format!("kept {MARKUP}"));
 
     browser.click("nav a", "Schedules");
     check(browser, "td", "Europe/Berlin");
 
     browser.click("nav a", "Tables");
-    check(browser, "td", "default/signatures");
+    check(browser, "td", "3 objects");
+    browser.click("td a", "default/notes");
+    check(browser, "td", &u64::MAX.to_string());
+    browser.enter("input[name=prefix]", &MARKUP[..9]);
+    browser.until_shown("tbody:not(:has(tr + tr))", MARKUP);
+    browser.click("td a", MARKUP);
+    check(browser, "pre", MARKUP);
 
     browser.click("nav a", "Functions");
     check(browser, "td", "free_seat");
@@ -59,9 +68,10 @@ fn the_page_shows_text_as_text_and_acts_with_the_rights_of_its_token() {
 
     run(&["deploy", &example("order")]);
     run(&["deploy", &example("notes")]);
+    run(&["table", "put", "notes", "largest", &u64::MAX.to_string()]);
     run(&["invoke", "refuse", MARKUP, "--async"]);
     let [signed, id] = ["signed", MARKUP].map(|note| {
-        let started = run(&["invoke", "keep", note, "--async"]);
+        let started = run(&["invoke", "keep", note, "--key", note, "--async"]);
         started.split_whitespace().last().unwrap().to_owned()
     });
     let signature = json!([MARKUP, u64::MAX]).to_string();

@@ -7,7 +7,7 @@ import { calls } from "./calls.js";
 import { element, heading, nodes, notice, remark, section } from "./dom.js";
 import { functions, schedules } from "./functions.js";
 import { overview } from "./overview.js";
-import { tables } from "./tables.js";
+import { objects, tables } from "./tables.js";
 
 /** The pause between two drawings of a live view. */
 const REFRESH_MS = 2000;
@@ -16,7 +16,7 @@ const REFRESH_MS = 2000;
  * @typedef {object} View
  * @property {(parameters: URLSearchParams) => Promise<import("./dom.js").Child[]>} draw
  * @property {string} [tab] the tab that the view belongs to
- * @property {boolean} isLive whether the view is drawn again and again
+ * @property {boolean} isLive whether the view is drawn again and again. Those that read tables are not
  */
 
 /** @type {Map<string, View>} */
@@ -25,7 +25,8 @@ const VIEWS = new Map([
   ["calls", { draw: calls, tab: "calls", isLive: true }],
   ["call", { draw: call, tab: "calls", isLive: true }],
   ["functions", { draw: functions, tab: "functions", isLive: true }],
-  ["tables", { draw: tables, tab: "tables", isLive: true }],
+  ["tables", { draw: tables, tab: "tables", isLive: false }],
+  ["table", { draw: objects, tab: "tables", isLive: false }],
   ["schedules", { draw: schedules, tab: "schedules", isLive: true }],
   ["token", { draw: async () => tokenForm(), isLive: false }],
 ]);

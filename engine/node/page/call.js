@@ -1,31 +1,35 @@
-// The view of one call.
+// The view of one call: its state, its steps and its log.
 
 import { act } from "./acts.js";
-import { get } from "./api.js";
+import { Refusal, get, optional } from "./api.js";
 import { stateBadge } from "./calls.js";
-import { address, code, element, facts, heading, link, section } from "./dom.js";
-import { duration } from "./format.js";
+import { address, code, columns, element, facts, heading, link, remark, section, table } from "./dom.js";
+import { data, duration, preview, size, time } from "./format.js";
 
 /** @typedef {import("./api.js").Schemas} Schemas */
+
+/** @type {Record<string, import("./dom.js").Tone>} */
+const TONES = { wait: "quiet", side_effect: "warn", failure: "bad", end: "good" };
 
 /** @param {URLSearchParams} parameters */
 export async function call(parameters) {
   const wanted = encodeURIComponent(parameters.get("id")?.trim() ?? "");
   const call = await get("Invocation", `v1/invocations/${wanted}`);
+  const path = `v1/invocations/${call.id}`;
+  const [history, logs] = await Promise.all([
+    optional(get("History", `${path}/history`)),
+    optional(get("Logs", "v1/logs", { invocation: call.id })),
+  ]);
 
+  const known = history instanceof Refusal ? undefined : history;
+  const name = call.function ?? known?.function;
   const state = stateOf(call);
-  const summary = facts({
-    Id: code(call.id),
-    Function: call.function && link(address("calls", { function: call.function }), call.function),
-    Attempts: call.attempts,
-    Why: call.trouble,
-    Error: call.error?.message,
-    "Goes on": typeof call.next_in_ms === "number" && `in ${duration(call.next_in_ms)} at the latest`,
-  });
   return [
-    heading(call.function ?? "Call", stateBadge(state), ...acts(state, `v1/invocations/${call.id}`)),
-    section(null, summary),
-    state === "finished" && section("Result", element("pre", {}, result(call))),
+    heading(name ?? "Call", stateBadge(state), ...acts(state, path)),
+    section(null, summary(call, name, known)),
+    columns(known && input(known), state === "finished" && result(call)),
+    section("Steps", ...(history instanceof Refusal ? [remark(history.message)] : steps(history, call))),
+    section("Log", ...(logs instanceof Refusal ? [remark(logs.message)] : lines(logs))),
   ];
 }
 
@@ -46,7 +50,73 @@ function acts(state, path) {
   ];
 }
 
+/**
+ * @param {Schemas["Invocation"]} call
+ * @param {string | null | undefined} name
+ * @param {Schemas["History"] | undefined} history
+ */
+function summary(call, name, history) {
+  return facts({
+    Id: code(call.id),
+    Function: name && link(address("calls", { function: name }), name),
+    Key: history?.key,
+    Started: history?.started_at_ms && time(history.started_at_ms),
+    Caller: history?.caller,
+    Attempts: call.attempts,
+    Why: call.trouble,
+    Error: call.error?.message,
+    "Goes on": typeof call.next_in_ms === "number" && `in ${duration(call.next_in_ms)} at the latest`,
+  });
+}
+
+/** @param {Schemas["History"]} history */
+function input({ input, input_text: text, input_bytes: bytes, input_len: length }) {
+  if (input === undefined && !text && !bytes) return null;
+  const cut = length && remark(`This is the beginning of ${size(length)}.`);
+  return section("Input", element("pre", {}, data(input, text, 2)), cut);
+}
+
 /** @param {Schemas["Invocation"]} call */
 function result({ result, result_text: text }) {
-  return result === undefined ? (text ?? "(bytes that are not text)") : JSON.stringify(result, null, 2);
+  return section("Result", element("pre", {}, data(result, text, 2)));
+}
+
+/**
+ * The steps as a time line. The bar of a step reaches to the next one, or to the present.
+ * @param {Schemas["History"]} history
+ * @param {Schemas["Invocation"]} call
+ */
+function steps({ steps, started_at_ms: started, steps_missing: missing, unanswered }, call) {
+  const begin = Math.min(started ?? Infinity, steps.at(0)?.at_ms ?? 0);
+  const end = Math.max(steps.at(-1)?.at_ms ?? 0, call.status === "finished" ? 0 : Date.now());
+  const spans = steps.map((step, index) => ({ ...step, ms: (steps[index + 1]?.at_ms ?? end) - step.at_ms }));
+
+  const bar = (/** @type {typeof spans[number]} */ step) => {
+    const bar = element("span", { className: TONES[step.kind] ?? "busy" });
+    bar.style.left = `${(100 * (step.at_ms - begin)) / (end - begin || 1)}%`;
+    bar.style.width = `${(100 * step.ms) / (end - begin || 1)}%`;
+    return element("span", { className: "track", title: duration(step.ms) }, bar);
+  };
+  const rows = table(spans, "No step is known.", [
+    ["After", (step) => duration(step.at_ms - begin)],
+    ["Step", (step) => "↳ ".repeat(step.depth) + step.kind.replace("_", " ")],
+    ["About", (step) => preview(step.detail), "long"],
+    ["Time line", bar],
+  ]);
+  return [rows, missing && remark(missing), ...silent(unanswered)];
+}
+
+/** @param {Schemas["Logs"]} logs */
+function lines({ lines, more, unanswered }) {
+  const rows = table(lines, "The call has written no line, or its lines are no longer kept.", [
+    ["Time", (line) => time(line.at_ms)],
+    ["Level", (line) => line.level],
+    ["Text", (line) => line.text, "long"],
+  ]);
+  return [rows, more && remark("There are more lines. `halfmoon logs` shows all."), ...silent(unanswered)];
+}
+
+/** @param {Schemas["SilentEngine"][] | undefined} engines */
+function silent(engines = []) {
+  return engines.map(({ engine, why }) => remark(`Engine ${engine} may know more, but is silent: ${why}`));
 }

@@ -43,7 +43,7 @@ export async function calls(parameters) {
   return [
     heading("Calls"),
     form("calls", "List", states, field("function", "Function", query.function)),
-    form("call", "Open", field("id", "Id of a call", null)),
+    form("call", "Open", field("id", "Id, or its first digits", null)),
     ...list.unanswered.map(({ engine, why }) => notice("warn", `Engine ${engine} gives no list: ${why}`)),
     section(null, rows, list.more && remark("These are the oldest calls. There are more.")),
   ];

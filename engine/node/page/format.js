@@ -39,3 +39,13 @@ export function time(moment) {
 export function preview(text) {
   return text.length > PREVIEW_MAX_CHARACTERS ? `${text.slice(0, PREVIEW_MAX_CHARACTERS)}…` : text;
 }
+
+/**
+ * Shows users' data, which an answer has as JSON, as text, or as neither.
+ * @param {unknown} json
+ * @param {string | null | undefined} text
+ * @param {number} [indent]
+ */
+export function data(json, text, indent) {
+  return json === undefined ? (text ?? "(bytes that are not text)") : JSON.stringify(json, null, indent);
+}

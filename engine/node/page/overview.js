@@ -18,8 +18,9 @@ export async function overview() {
     optional(plots()),
   ]);
 
+  const problems = status.problems?.map(sentence) ?? [];
   return [
-    health(status, cluster instanceof Refusal ? null : cluster),
+    problems.length > 0 ? notice("bad", ...problems) : notice("good", "All is well."),
     figures(status),
     drawn instanceof Refusal ? section("Rates and latencies", remark(drawn.message)) : drawn,
     section("Nodes", cluster instanceof Refusal ? remark(cluster.message) : nodes(cluster)),
@@ -27,13 +28,9 @@ export async function overview() {
   ];
 }
 
-/** @type {(status: Schemas["Status"], cluster: Schemas["Nodes"] | null) => HTMLElement} */
-function health(status, cluster) {
-  const down = cluster?.nodes.filter((node) => node.state === "down") ?? [];
-  const problems = down.map((node) => `The ${node.role} node ${node.node} does not answer.`);
-  if (!cluster) problems.push("The engine cannot list the nodes.");
-  if (!status.open) problems.push("No sequencer takes the appends of this engine.");
-  return problems.length > 0 ? notice("bad", ...problems) : notice("good", "All nodes answer.");
+/** @param {string} problem */
+function sentence(problem) {
+  return `${problem.charAt(0).toUpperCase()}${problem.slice(1)}.`;
 }
 
 /** @param {Schemas["Status"]} status */
