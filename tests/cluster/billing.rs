@@ -13,7 +13,7 @@ use ring::hmac;
 use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::sleepers::{json, run};
+use crate::sleepers::{json, run, until_state};
 use crate::support::{Dev, Scratch, block_on, children, example, halfmoon, post, process_of, text};
 use crate::waiting::{until, until_changed};
 
@@ -95,9 +95,11 @@ fn set_up(dev: &Dev, scratch: &Scratch, provider: &Provider) {
     }
     deploy(dev, "billing", provider);
 
-    for customer in 0..CUSTOMERS {
-        block_on(dev.result("subscribe", &json!([name(customer), record(customer)]), None));
-    }
+    block_on(dev.result("subscribe", &json!([name(0), record(0)]), None));
+    let line =
+        |customer| format!("{}\n", json!({"key": name(customer), "value": record(customer)}));
+    fs::write(&file, (1..CUSTOMERS).map(line).collect::<String>()).unwrap();
+    run(dev, &["table", "import", "customers", path]);
 }
 
 /// Sends the webhook of a payment, signed with `key`. Returns the status of the answer.
@@ -110,6 +112,17 @@ fn pay(dev: &Dev, invoice: &str, key: &str) -> u16 {
 
 fn bill(dev: &Dev, month: &str) {
     run(dev, &["invoke", "bill", &format!("{month}-01T03:00:00+00:00"), "--async"]);
+}
+
+/// Waits until the cluster lists a call in this state whose reason has a text. Returns the call's id.
+fn until_listed(dev: &Dev, state: &str, reason: &str) -> String {
+    let mut id = None;
+    block_on(until(reason, async || {
+        let list = run(dev, &["invocations", "--state", state]);
+        id = list.lines().find(|line| line.contains(reason)).map(|line| line[..32].to_owned());
+        id.is_some()
+    }));
+    id.unwrap()
 }
 
 fn until_all_calls_have_ended(dev: &Dev) {
@@ -129,14 +142,20 @@ fn the_books_agree_after_kills_a_second_version_and_a_rollback() {
     let dev = Dev::start(&data);
     set_up(&dev, &scratch, &provider);
 
-    // One customer pays in advance, and gets no reminder.
+    // One customer pays in advance, and gets no reminder. Another one's record does not parse.
     assert_eq!(pay(&dev, "c010/2099-01", "a forged key"), 401);
     assert_eq!(pay(&dev, "c000/2099-01", WEBHOOK_KEY), 200);
+    run(&dev, &["table", "put", "customers", "c007", r#"{"card": "good", "amount": 1014}"#]);
 
     bill(&dev, MONTHS[0]);
     provider.until_it_has(CUSTOMERS / 10, "charges");
     dev.kill_everything();
     let dev = Dev::start(&data);
+    let stuck = until_listed(&dev, "retrying,parked", "c007");
+    run(&dev, &["invocations", "cancel", &stuck, "--force"]);
+    block_on(until_state(&dev, &stuck, "finished"));
+    run(&dev, &["table", "put", "customers", "c007", &record(7).to_string()]);
+    run(&dev, &["invocations", "retry", &stuck]);
     provider.until_it_has(CUSTOMERS, "charges");
     provider.until_it_has(late_payers().count() - 1, "reminders");
 
@@ -155,6 +174,10 @@ fn the_books_agree_after_kills_a_second_version_and_a_rollback() {
     assert!(text(&removed.stderr).contains("no such function"), "{}", text(&removed.stderr));
     provider.until_it_has(2 * CUSTOMERS, "charges");
     provider.until_it_has(2 * late_payers().count() - 1, "reminders");
+
+    // The renewal has been woken for its reminder, and has run its beginning again.
+    let sleeper = until_listed(&dev, "waiting", "c020/2099-02");
+    assert_eq!(run(&dev, &["logs", &sleeper]).matches("charging 1040 cents").count(), 1);
 
     // One customer cancels after the payment, and one before it.
     for customer in [r#""c001""#, r#""c010""#] {
@@ -186,9 +209,9 @@ fn audit(dev: &Dev, provider: &Provider) {
         json!({"id": id, "cents": cents, "state": state})
     };
     let invoices: Vec<Value> = expected.iter().map(invoice).collect();
-    for (customer, invoices) in invoices.chunks(MONTHS.len()).enumerate() {
-        let listed = block_on(dev.result("invoices", &json!(name(customer)), None));
-        assert_eq!(listed, json!(invoices));
-    }
+    let export = run(dev, &["table", "export", "invoices"]);
+    let value = |line| serde_json::from_str::<Value>(line).unwrap()["value"].take();
+    assert_eq!(export.lines().map(value).collect::<Vec<_>>(), invoices);
+    assert_eq!(block_on(dev.result("invoices", &json!("c001"), None)), json!(invoices[2..4]));
     assert_eq!(json(dev, &["invocations", "--state", "failed"])["invocations"], json!([]));
 }
