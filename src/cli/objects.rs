@@ -97,9 +97,9 @@ pub(crate) struct TableImport {
 }
 
 /// How a file has its objects.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub(crate) struct FileLayout {
-    /// The format [default: jsonl if the file begins with a brace, and otherwise csv].
+    /// The format [default: as the name of the file says, or else as its first character does].
     #[arg(long, value_enum, ignore_case = true)]
     pub(crate) format: Option<Format>,
 

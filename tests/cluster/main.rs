@@ -25,6 +25,7 @@ mod manual_cluster;
 mod many_calls;
 mod members;
 mod metadata;
+mod objects;
 mod orders;
 mod page;
 mod refusals;

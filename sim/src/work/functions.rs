@@ -1,6 +1,7 @@
 //! Clients that call functions. They send their engine the commands that its gateway would send, and judge
 //! the answers.
 
+mod outside;
 mod patient;
 
 use std::cell::{Cell, RefCell};
@@ -105,6 +106,7 @@ pub(crate) struct FunctionWork {
     accepted: RefCell<BTreeSet<InstanceId>>,
     /// The runs of orders that were cancelled, or whose promises were resolved.
     nudged: RefCell<BTreeSet<(InstanceId, usize)>>,
+    left_outside: RefCell<outside::Left>,
     /// The last process of each engine, by the number of the engine.
     engines: RefCell<BTreeMap<usize, Weak<Engine>>>,
     /// Whether an engine has deployed all programs.
@@ -146,6 +148,7 @@ impl FunctionWork {
             programs: RefCell::default(),
             accepted: RefCell::default(),
             nudged: RefCell::default(),
+            left_outside: RefCell::default(),
             engines: RefCell::default(),
             is_deployed: Cell::new(false),
             is_stopped: Cell::new(false),
@@ -515,15 +518,21 @@ impl Client {
     /// Runs a program that only reads. Returns its reply, or `None` if there is none.
     async fn read(&mut self, program: Program) -> Option<Vec<i64>> {
         for _ in 0..READ_TRIES_MAX {
-            let id = InstanceId(u128::from(self.random.draw()));
-            let (keyed, consistency) = (false, Consistency::Linearizable);
-            let invoke = Invoke { keyed, consistency, ..self.request(id, program) };
-            let outcome = self.ask(|reply| Command::Invoke(Box::new(invoke), reply)).await;
-            if let Some(Invoked::Ended { ended: Ended::Returned(result), .. }) = outcome {
-                return Some(decode(&result));
+            if let Some(reply) = self.run_once(program).await {
+                return Some(reply);
             }
         }
         None
+    }
+
+    /// Sends a program once, without a key. It sees all that was acknowledged before.
+    async fn run_once(&mut self, program: Program) -> Option<Vec<i64>> {
+        let id = InstanceId(u128::from(self.random.draw()));
+        let (keyed, consistency) = (false, Consistency::Linearizable);
+        let invoke = Invoke { keyed, consistency, ..self.request(id, program) };
+        let outcome = self.ask(|reply| Command::Invoke(Box::new(invoke), reply)).await?;
+        let Invoked::Ended { ended: Ended::Returned(result), .. } = outcome else { return None };
+        Some(decode(&result))
     }
 }
 
@@ -577,6 +586,9 @@ impl Work for FunctionWork {
             assert!(spawned.is_ok(), "an engine has few clients");
         }
 
+        let outsider = self.client(process, &engine, clients + 1).use_tables_from_outside();
+        assert!(process.executor.spawn(outsider).is_ok(), "an engine has few clients");
+
         let mut nudger = self.client(process, &engine, clients);
         nudger.counted = None;
         assert!(process.executor.spawn(nudger.nudge_orders()).is_ok(), "an engine has few clients");
@@ -609,7 +621,7 @@ impl Work for FunctionWork {
                 ids: None,
                 with_suspended: false,
             };
-            carry_out(&engine, Command::List(filter, reply), |_| {});
+            carry_out(&engine, Command::List(Box::new(filter), reply), |_| {});
             let listed = listing.try_recv().map(|listing| listing.listed).unwrap_or_default();
             write!(text, "; an engine has {} roots: {listed:?}", engine.unfinished()).ok();
         }

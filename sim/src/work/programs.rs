@@ -63,6 +63,8 @@ pub(super) enum Program {
     ReadShared,
     /// Reads the object of a workflow.
     ReadObject { workflow: InstanceId, table: u8 },
+    /// Writes a number to an object. 0 deletes it.
+    WriteObject { key: InstanceId, table: u8, number: u8 },
 }
 
 /// The numbers that a program returns.
@@ -92,6 +94,8 @@ impl Program {
             Self::ReadShared => (DEFAULT_NAMESPACE, "read-shared"),
             Self::ReadObject { table: 2, .. } => (BOKI, "read-object"),
             Self::ReadObject { .. } => (DEFAULT_NAMESPACE, "read-object"),
+            Self::WriteObject { table: 2, .. } => (BOKI, "write-object"),
+            Self::WriteObject { .. } => (DEFAULT_NAMESPACE, "write-object"),
         };
         FunctionName::new(namespace, name).expect("the names of programs keep the rules")
     }
@@ -110,6 +114,9 @@ impl Program {
             Self::Parent { child_ms, ms } => vec![child_ms, ms],
             Self::Listener { pause } => vec![pause],
             Self::ReadObject { workflow, table } => object_input(workflow, table),
+            Self::WriteObject { key, table, number } => {
+                [vec![number], object_input(key, table)].concat()
+            }
         }
     }
 }
@@ -138,6 +145,7 @@ pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
         {"name":"read-shared","read_only":true},"#;
     let workflow_functions = r#"
         {"name":"workflow"},
+        {"name":"write-object"},
         {"name":"read-object","read_only":true}"#;
     let tables = r#"
         {"name":"shared","transactional":true},
@@ -194,6 +202,11 @@ fn application(namespace: &str, protocol: Protocol, manifest: &str, salt: &str) 
 /// such table for each protocol.
 pub(super) fn own_table(table: u8) -> String {
     format!("own-{table}")
+}
+
+/// The full name of such a table.
+pub(super) fn full_own_table(table: u8) -> String {
+    format!("{}/{}", if table == 2 { BOKI } else { DEFAULT_NAMESPACE }, own_table(table))
 }
 
 /// The key of an account.
@@ -261,6 +274,13 @@ pub(super) async fn run(
         ("read-shared", []) => read_shared(&caller).await?,
         ("read-object", [table, key @ ..]) => {
             vec![decode_number(caller.read(&own_table(*table), key).await?.as_deref(), 0)]
+        }
+        ("write-object", [0, table, key @ ..]) => {
+            caller.delete(&own_table(*table), key).await.map(|()| vec![])?
+        }
+        ("write-object", [number, table, key @ ..]) => {
+            let value = encode_number((*number).into());
+            caller.write(&own_table(*table), key, value).await.map(|()| vec![])?
         }
         _ => return Err(Stopped::Failed(format!("no program is {name} of {input:?}"))),
     };
@@ -403,6 +423,8 @@ mod tests {
             Program::Workflow { first, second, table: 2 },
             Program::ReadObject { workflow, table: 0 },
             Program::ReadObject { workflow, table: 2 },
+            Program::WriteObject { key: workflow, table: 0, number: 1 },
+            Program::WriteObject { key: workflow, table: 2, number: 1 },
         ] {
             let function = program.function();
             let has_function = applications.iter().any(|application| {

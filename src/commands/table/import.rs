@@ -30,6 +30,8 @@ const BATCH_BYTES: usize = 2 << 20;
 
 pub(super) fn run(options: &TableImport) -> anyhow::Result<()> {
     let TableImport { table, file, layout, target } = options;
+    let layout =
+        &FileLayout { format: layout.format.or_else(|| format_of(file)), ..layout.clone() };
     let mut session = Session::open(target)?;
     // A wrong table or token is told before a long file is read.
     session.send(&Request::scan(table, &ScanQuery { limit: Some(1), ..ScanQuery::default() }))?;
@@ -63,6 +65,15 @@ pub(super) fn run(options: &TableImport) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The format that the name of a file shows.
+fn format_of(file: &Path) -> Option<Format> {
+    match &*file.extension()?.to_str()?.to_lowercase() {
+        "jsonl" | "ndjson" | "json" => Some(Format::Jsonl),
+        "csv" | "tsv" => Some(Format::Csv),
+        _ => None,
+    }
+}
+
 /// Reads a whole file, and goes back to its beginning. Returns the number of its objects, or `None` if it can
 /// be read only once, as a pipe.
 fn check(file: &mut File, layout: &FileLayout) -> anyhow::Result<Option<u64>> {
@@ -86,7 +97,8 @@ fn for_each_batch(
     mut take: impl FnMut(&Batch) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut text = Text::open(input, layout.encoding.as_deref())?;
-    let is_json = matches!(text.skip_blank_lines()?, Some(b'{' | b'[') | None);
+    let Some(first) = text.skip_blank_lines()? else { return Ok(()) };
+    let is_json = matches!(first, b'{' | b'[');
     let mut csv = match layout.format.unwrap_or(if is_json { Format::Jsonl } else { Format::Csv }) {
         Format::Csv => Some(Csv::open(&mut text, layout).map_err(|error| text.locate(&error))?),
         Format::Jsonl => None,

@@ -53,7 +53,8 @@ pub(super) async fn scan(engine: &Rc<Engine>, table: &str, scan: Scan) -> Result
     let page = page(engine, table, &scan, snapshot.at).await;
     let checked = snapshot.check(engine).await;
 
-    let is_last = page.as_ref().is_ok_and(|page| page.next.is_none());
+    // If the first page fails, its client does not learn of the snapshot.
+    let is_last = page.as_ref().map_or(scan.moment == Moment::Kept, |page| page.next.is_none());
     if is_last || checked.is_err() {
         snapshots.release(snapshot);
     }

@@ -1,10 +1,12 @@
 //! The workload in which all features meet. Clients in two namespaces run random programs with every
 //! operation, under every protocol, and compare each answer with a model. Their keys expire within seconds,
-//! and are used again. Meanwhile, an operator switches tables, deploys, and restores backups.
+//! and are used again. Meanwhile, an operator switches tables, deploys, and restores backups, and
+//! somebody imports objects.
 
 mod audit;
 mod client;
 mod draw;
+mod importer;
 mod model;
 mod operator;
 
@@ -20,6 +22,7 @@ use super::driver::Driver;
 use super::plan::Fault;
 use super::stage::{Stage, Workload, lock};
 use client::Client;
+use importer::Imports;
 use model::Ledger;
 use operator::Operator;
 
@@ -55,6 +58,7 @@ pub(super) struct Programs {
     /// The offset of the last byte of [`WAITS`] in the binary.
     waits_at: usize,
     accounts: Vec<Account>,
+    imports: Imports,
     /// All random numbers and UUIDs that programs have drawn.
     drawn: Mutex<BTreeSet<String>>,
     /// How often each thing has happened.
@@ -79,6 +83,7 @@ impl Programs {
             functions,
             waits_at,
             accounts,
+            imports: Imports::default(),
             drawn: Mutex::default(),
             counts: Mutex::default(),
         })
@@ -123,6 +128,9 @@ impl Workload for Programs {
         std::thread::scope(|scope| {
             scope.spawn(|| Operator::new(self, stage).change_things());
             scope.spawn(|| stage.note(Operator::new(self, stage).make_backups()));
+            if self.are_nodes_new {
+                scope.spawn(|| stage.note(self.imports.run(self, stage)));
+            }
             self.all_clients(stage, 0, |client| client.run());
         });
     }
@@ -150,6 +158,7 @@ impl Workload for Programs {
         driver.wait_until_ready()?;
         driver.supervise(|| {
             stage.note(audit::audit(self, stage, &stage.gateways, &audit::turns(self)));
+            stage.note(self.imports.audit(stage));
             operator.wait_until_erased()
         })?;
 

@@ -200,7 +200,7 @@ impl<'a> Operator<'a> {
     }
 }
 
-fn full_name(namespace: &str, table: Table) -> String {
+pub(super) fn full_name(namespace: &str, table: Table) -> String {
     format!("{namespace}/{}", table.name())
 }
 
