@@ -89,7 +89,10 @@ fn a_call_shows_each_step_and_line_once_through_failures_a_wake_and_a_restart() 
         until_state(&dev, &id, "finished").await;
         for engine in [0, 1] {
             let ended = history(&dev, engine, &id).await;
-            assert_eq!(steps(&ended), [&STEPS[..], &["0 delete notes/cy", "0 end"]].concat());
+            assert_eq!(
+                steps(&ended),
+                [&STEPS[..], &["0 read payments/cy", "0 delete notes/cy", "0 end"]].concat()
+            );
             let logs = document(&dev, engine, &format!("/v1/logs?invocation={id}")).await;
             let all = ["auditing", "charging", "printed \x1b[31mred", "waiting", "waiting"];
             assert_eq!(texts(&logs), all);
@@ -127,7 +130,10 @@ async fn goes_on_without_its_past(dev: &Dev, before: &Value) {
     run(dev, &["table", "resolve", "payments", "al", "paid"]);
     until_state(dev, id, "finished").await;
     let ended = history(dev, 0, id).await;
-    assert_eq!(steps(&ended), ["0 wait for payments/al", "0 delete notes/al", "0 end"]);
+    assert_eq!(
+        steps(&ended),
+        ["0 wait for payments/al", "0 read payments/al", "0 delete notes/al", "0 end"]
+    );
     assert!(ended["steps_missing"].is_string(), "{ended}");
     assert_eq!(texts(&document(dev, 0, "/v1/logs?function=charge").await), ["waiting"]);
 }
@@ -212,6 +218,8 @@ async fn names_nodes_that_hang(dev: &Dev, scratch: &Scratch) {
         kill_process(process_of(&*store, role, NodeId(node)), Signal::STOP).unwrap();
     }
 
+    // A storage node that hangs is noticed once it misses a record.
+    run(dev, &["invoke", "audit"]);
     until("both problems", async || {
         let problems = document(dev, 0, "/v1/status").await["problems"].to_string();
         problems.contains(&format!("engine {other} cannot")) && problems.contains("storage node 3")

@@ -193,6 +193,13 @@ impl Log {
         without.map(|member| member.node).collect()
     }
 
+    /// The members that have not flushed a record which was committed more than `ns` ago.
+    #[must_use]
+    pub fn members_behind(&self, ns: u64) -> Vec<NodeId> {
+        let before_ns = self.sequencer_time_ns().unwrap_or(0).saturating_sub(ns);
+        self.0.view.borrow().members_behind(before_ns).collect()
+    }
+
     /// Whether all nodes speak this lane version ([`halfmoon_wire::version`]), as far as it is known here. If
     /// not, the directory is asked again, so a later call may have another result.
     #[must_use]

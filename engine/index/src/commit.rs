@@ -52,6 +52,11 @@ impl Commit {
         self.committed
     }
 
+    /// Each member, with the first position of this epoch that it has not flushed.
+    pub(crate) fn unflushed(&self) -> impl Iterator<Item = (NodeId, SeqNum)> {
+        self.watermarks.iter().map(|(node, seq)| (*node, seq.next().max(self.opening)))
+    }
+
     /// Finds the position that a quorum has reached. With three members, this is the second largest
     /// watermark.
     fn update_committed(&mut self) {

@@ -363,6 +363,15 @@ impl View {
         self.commit.watermark(epoch, node, seq);
     }
 
+    /// The members that have not flushed an applied record from before `time_ns`.
+    pub fn members_behind(&self, time_ns: u64) -> impl Iterator<Item = NodeId> {
+        // A record that is no longer in memory is old.
+        let is_old = move |seq| self.record(seq).is_none_or(|record| record.time_ns() < time_ns);
+        let behind =
+            self.commit.unflushed().filter(move |(_, seq)| *seq <= self.applied() && is_old(*seq));
+        behind.map(|(node, _)| node)
+    }
+
     /// Applies up to `limit` committed records, and calls `on_record` with each.
     pub fn apply(
         &mut self,

@@ -447,7 +447,7 @@ impl TestEngine {
 
     fn list(&mut self, filter: Filter) -> Listing {
         let (reply, answer) = oneshot::channel();
-        self.carry_out(Command::List(filter, reply));
+        self.carry_out(Command::List(Box::new(filter), reply));
         self.answer(answer)
     }
 

@@ -352,7 +352,7 @@ pub struct Filter {
     /// Only roots of functions in these namespaces.
     pub namespaces: Option<Vec<String>>,
     /// Only roots with these ids.
-    pub ids: Option<Box<RangeInclusive<u128>>>,
+    pub ids: Option<RangeInclusive<u128>>,
     /// The most roots to list. The oldest come first.
     pub limit: usize,
     /// Whether the suspended roots of the cluster are listed, too, and not only this engine's own roots.
@@ -442,11 +442,11 @@ pub enum Command {
     /// Give a promise a value, unless it has one.
     Resolve(Box<Resolve>, oneshot::Sender<Resolved>),
     /// Read or write the objects of a table.
-    Data(DataCommand),
+    Data(Box<DataCommand>),
     /// Start a failed or cancelled root once more.
     Restart(InstanceId, oneshot::Sender<Restarted>),
     /// List roots.
-    List(Filter, oneshot::Sender<Listing>),
+    List(Box<Filter>, oneshot::Sender<Listing>),
     /// Decide how the table with this full name is logged.
     SetTable(String, LoggingPolicy, oneshot::Sender<Result<(), SetFailed>>),
     /// Make a binary's functions available.

@@ -76,7 +76,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         Command::Resolve(request, reply) => {
             answer_later(engine, reply, async move { sleepers::resolve(&own, *request).await });
         }
-        Command::Data(command) => drop(engine.executor.spawn(crate::data::carry_out(own, command))),
+        Command::Data(command) => {
+            drop(engine.executor.spawn(crate::data::carry_out(own, *command)))
+        }
         Command::Restart(id, reply) => {
             answer_later(engine, reply, async move { roots::restart(&own, id).await });
         }

@@ -387,8 +387,10 @@ impl Session {
 
     /// Carries out an operation. If that fails, the function is told why. After a refusal, it may go on.
     async fn answer(&mut self, id: u64, operation: Operation) -> Result<(), Unanswered> {
+        // The journal has the start of a call, too, but does not answer it.
+        let is_in_journal = self.has_entries_ahead();
         let replayed = self.replay(id, &operation);
-        self.steps.note_asked(&operation, matches!(replayed, Ok(true)));
+        self.steps.note_asked(&operation, is_in_journal || matches!(replayed, Ok(true)));
         let done = match replayed {
             Ok(false) => self.carry_out(id, operation).await,
             replayed => replayed.map(drop),

@@ -1,7 +1,6 @@
 //! Documents about an engine, for `halfmoon status` and other commands.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use halfmoon_api::functions::{
     DeclaredFunction, DeclaredTable, Deployment, Function, Functions, KeptVersion, Versions,
@@ -20,6 +19,8 @@ use crate::registry::Release;
 use crate::tree::Awaited;
 use crate::{sleepers, switching};
 
+/// It is a problem if a member is this far behind the log, in ns. A busy disk catches up sooner.
+const BEHIND_NS: u64 = 3_000_000_000;
 /// The most roots in the document about an engine.
 const LISTED_MAX: usize = 100;
 
@@ -178,10 +179,13 @@ fn problems(engine: &Engine, stalled: u64) -> Vec<String> {
 
     let sequencers = engine.log.sequencers().into_iter().filter(|lane| !lane.is_up);
     problems.extend(sequencers.map(|lane| format!("sequencer {} cannot be reached", lane.node)));
-    let members = engine.log.members_without_lane().into_iter();
-    problems.extend(members.map(|node| format!("storage node {node} cannot be reached")));
+    let (lost, mut behind) =
+        (engine.log.members_without_lane(), engine.log.members_behind(BEHIND_NS));
+    behind.retain(|node| !lost.contains(node));
+    problems.extend(lost.iter().map(|node| format!("storage node {node} cannot be reached")));
+    problems.extend(behind.iter().map(|node| format!("storage node {node} is behind the log")));
 
-    let parked = engine.metrics.parked.load(Ordering::Relaxed);
+    let parked = engine.roots.borrow().values().filter(|root| root.parked().is_some()).count();
     if parked > 0 {
         problems.push(format!("engine {me} has parked calls ({parked})"));
     }

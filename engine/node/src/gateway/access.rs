@@ -124,6 +124,15 @@ pub struct Caller {
     grant: Option<Arc<Grant>>,
 }
 
+/// What the log keeps of the idempotency key of a call, and of its caller.
+pub(super) fn provenance(key: Option<Vec<u8>>, caller: Option<&Caller>) -> Provenance {
+    let grant = caller.and_then(|caller| caller.grant.as_ref());
+    let caller = grant.map(|grant| ["token ", &grant.name].concat()).unwrap_or_default();
+    let mut key = key.unwrap_or_default();
+    key.truncate(KEY_MAX_BYTES);
+    Provenance { key, caller, at_ns: 0 }
+}
+
 impl Caller {
     const WITHOUT_TOKEN: Self = Self { grant: None };
 
@@ -193,14 +202,6 @@ impl Caller {
     /// What the functions that the caller deploys may call; `None` means everything.
     pub(super) fn reach(&self) -> Option<Reach> {
         self.grant.as_ref()?.reach()
-    }
-
-    /// What the log keeps of a call of this caller that has this idempotency key.
-    pub(super) fn provenance(&self, key: Option<Vec<u8>>) -> Provenance {
-        let caller = self.grant.as_ref().map(|grant| ["token ", &grant.name].concat());
-        let mut key = key.unwrap_or_default();
-        key.truncate(KEY_MAX_BYTES);
-        Provenance { key, caller: caller.unwrap_or_default(), at_ns: 0 }
     }
 
     /// Whether the caller may do everything in its namespaces.

@@ -16,7 +16,7 @@ use halfmoon_roots::schedules::parse_time;
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::access::Caller;
+use super::access::{Caller, provenance};
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask_until};
 use super::bodies::{BodyMemory, ReceivedBody};
@@ -173,7 +173,7 @@ async fn parse(
         start_at_ns,
         wait,
         caller: trace,
-        provenance: caller.provenance(key.map(|key| key.text)),
+        provenance: provenance(key.map(|key| key.text), Some(caller)),
     };
     Ok(ParsedCall { invoke, deadline: began + time_limit, _reserved: reserved })
 }

@@ -229,7 +229,7 @@ async fn ask<T>(
     let command = |reply| {
         let command = command(table.to_owned(), reply);
         is_change = matches!(command, DataCommand::Write(..) | DataCommand::Drop(..));
-        Command::Data(command)
+        Command::Data(Box::new(command))
     };
     let answer = ask_until(context, Instant::now() + ANSWER_WITHIN, command).await;
     let result = answer.map_err(|why| if is_change { why.of_change() } else { why.into() })?;

@@ -21,7 +21,8 @@ use super::ask::ask_for_list;
 use super::bodies::BodyMemory;
 use super::tokens::Right;
 use super::{
-    Context, deploy, health, invocations, invoke, nodes, objects, page, releases, secrets, tables, webhooks,
+    Context, deploy, health, invocations, invoke, nodes, objects, page, releases, secrets, tables,
+    webhooks,
 };
 
 /// A request that the gateway answers.

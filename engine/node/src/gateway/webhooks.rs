@@ -19,7 +19,7 @@ use halfmoon_roots::trace;
 use halfmoon_roots::webhooks::{Found, WebhookSpec};
 use halfmoon_wire::{InstanceId, SeqNum};
 
-use super::access::{AccessDenied, Caller};
+use super::access::{AccessDenied, Caller, provenance};
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask, ask_until};
 use super::bodies::BodyMemory;
@@ -53,8 +53,9 @@ pub(super) async fn run(
     let began = Instant::now();
     let function = FunctionName::parse(&name, DEFAULT_NAMESPACE).map_err(Problem::bad_request)?;
     let right = check_right(&context, request.headers(), &function);
-    let has_right = right.is_ok();
-    let spec = find(&context, &function, right).await?;
+    let caller = right.as_ref().ok().cloned();
+    let has_right = caller.is_some();
+    let spec = find(&context, &function, right.map(drop)).await?;
 
     count(&context.metrics.requests_total);
     let key_header = spec.key_header.as_deref().and_then(|name| HeaderName::try_from(name).ok());
@@ -68,9 +69,10 @@ pub(super) async fn run(
     let head = head_of(&request, &spec, context.tokens.is_some() && has_right);
     let memory = if has_right { &body_memory } else { &public_memory };
     let body = input::receive_at_most(request, memory, BODY_MAX_BYTES).await?;
+    let (keyed, key) = (key.is_some(), key.map(|key| key.text));
     let invoke = Invoke {
         id,
-        keyed: key.is_some(),
+        keyed,
         known_ids: Vec::new(),
         function,
         input: webhook::Request { body: body.bytes, ..head }.encode(),
@@ -79,6 +81,7 @@ pub(super) async fn run(
         start_at_ns: None,
         wait: Wait::Result,
         caller: trace::Caller::Silent,
+        provenance: provenance(key, caller.as_ref()),
         webhook: Some(spec),
     };
 
@@ -99,10 +102,10 @@ fn check_right(
     context: &Context,
     headers: &HeaderMap,
     function: &FunctionName,
-) -> Result<(), AccessDenied> {
+) -> Result<Caller, AccessDenied> {
     let caller = Caller::authenticate(headers, context.tokens.as_deref())?;
     caller.check_right(Right::Invoke)?;
-    caller.check_namespace(function.namespace())
+    caller.check_namespace(function.namespace()).map(|()| caller)
 }
 
 /// Finds the webhook. Without the right, all functions that are not public get the same refusal.

@@ -85,6 +85,7 @@ impl Steps {
             | Operation::Join { .. }
             | Operation::CancelChild { .. }
             | Operation::Fence
+            | Operation::Secret { .. }
             | Operation::Now
             | Operation::Random => return,
         };

@@ -73,7 +73,8 @@ pub(super) async fn gather(
     // Suspended invocations belong to no engine, so the one that the client has asked lists them.
     filter.with_suspended = !is_from_peer;
 
-    let own_list = ask_for_list(context, |reply| Command::List(filter.clone(), reply)).await?;
+    let own_list =
+        ask_for_list(context, |reply| Command::List(filter.clone().into(), reply)).await?;
     let Listing { mut listed, mut more, mut unfinished, trouble } = own_list;
     if let Some(why) = trouble {
         return Err(Problem::unavailable(format!(
@@ -143,7 +144,7 @@ fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
         }
         None => None,
     };
-    let ids = query.id.as_deref().map(ids_beginning_with).transpose()?.map(Box::new);
+    let ids = query.id.as_deref().map(ids_beginning_with).transpose()?;
     Ok(Filter { states, function, namespaces: None, ids, limit, with_suspended: false })
 }
 
