@@ -1,5 +1,5 @@
 //! The history of a root, for people. The log or the state store has its request. Its steps are in the
-//! [trails](crate::trail) of the engines that have run it.
+//! trails (module `trail`) of the engines that have run it.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
