@@ -34,7 +34,7 @@ pub(crate) struct Arguments {
     /// the disks. This takes some minutes, and is not part of CI
     #[arg(long, conflicts_with_all = ["filter", "whole"])]
     two_machines: bool,
-    /// Run this shell script in the machine instead of the tests. Its folder is `/mnt` there
+    /// Run this shell script in the machine instead of the tests. `target/rdma/share` is `/mnt` there
     #[arg(long, conflicts_with_all = ["filter", "whole", "two_machines"])]
     script: Option<PathBuf>,
 }
