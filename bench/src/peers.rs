@@ -49,11 +49,11 @@ const WORK: [Work; 5] = [
     Work { appends: 1, ..Work::NOTHING },
     Work { name: "1 update", function: "update", appends: 1, input: |seed| json!(seed) },
     Work::STEPS,
-    Work { name: "10 writes", function: "ten_writes", appends: 10, input: |seed| json!(seed) },
+    Work { name: "10 writes", function: "ten_writes", appends: 1, input: |seed| json!(seed) },
     Work {
         name: "10 reads, 10 writes",
         function: "ten_reads_and_writes",
-        appends: 10,
+        appends: 1,
         input: |seed| json!(seed),
     },
 ];

@@ -23,6 +23,7 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::AdoptedNothing,
     ProtocolRule::ReplyBeforeInit,
     ProtocolRule::IgnoredCursor,
+    ProtocolRule::BatchUnchecked,
     ProtocolRule::PastNotAsked,
     ProtocolRule::ReservationNotHandedOn,
     ProtocolRule::ClaimIgnored,
@@ -100,6 +101,7 @@ const ELSEWHERE: &[Rule] = &[
     // `engine/roots/src/journal/tests.rs`
     Rule::JournalOfLastAttempt,
     Rule::JournalLacksWrite,
+    Rule::JournalHasLostBatch,
     // `engine/roots/src/sleepers/budgets.rs`
     Rule::FailureRewarded,
     // `engine/node/src/tests/suspended.rs`

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use halfmoon::{App, AsyncCtx, Ctx, Order, Result, Table, json as handler, json_async};
+use halfmoon::{App, AsyncCtx, Ctx, Function, Order, Result, Table, json as handler, json_async};
 use halfmoon_api::{Outcome, Request, Returned};
 use halfmoon_cluster::{Gateways, returned};
 use serde::{Deserialize, Serialize};
@@ -163,8 +163,10 @@ pub(crate) fn add_to(app: App) -> App {
         .async_function("read_and_write", json_async(read_and_write))
         .async_function("steps", json_async(steps))
         .async_function("update", json_async(update))
-        .async_function("ten_writes", json_async(ten_writes))
-        .async_function("ten_reads_and_writes", json_async(ten_reads_and_writes))
+        .function_with(Function::new_async("ten_writes", json_async(ten_writes)).batched())
+        .function_with(
+            Function::new_async("ten_reads_and_writes", json_async(ten_reads_and_writes)).batched(),
+        )
         .function("mix", handler(mix))
         .function("external", handler(external))
         .function("timed", handler(timed))

@@ -4,6 +4,7 @@
 //! Workers are threads that run real functions over real channels. A thread cannot be killed, so a killed
 //! worker only loses its channel, and its thread goes on.
 
+mod batches;
 mod cancelled;
 mod contention;
 mod effects;

@@ -17,6 +17,7 @@ use halfmoon_wire::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, VALUE_MAX_BYTES
 use halfmoon_wire::wait::Carried;
 use halfmoon_wire::{SeqNum, WriteRank, tag};
 
+use crate::batch::{Batch, Batching};
 use crate::call::{BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
 use crate::checkpoint::{Answers, LastCheckpoint};
 use crate::finish::Ending;
@@ -111,6 +112,12 @@ pub struct Attempt<O: Ops> {
     /// at which the root began. It also keeps time from going backwards across a checkpoint.
     pub(crate) earliest_now_ns: u64,
 
+    // Batches.
+    pub(crate) batching: Batching,
+    pub(crate) batch: Batch,
+    /// How far the attempt had come when the log got its last batch.
+    pub(crate) after_batch: Option<Progress>,
+
     // Checkpoints of a root.
     /// Whether there should be a checkpoint as soon as there can be one.
     pub(crate) wants_checkpoint: bool,
@@ -163,6 +170,9 @@ impl<O: Ops> Attempt<O> {
             chosen_version: None,
             first_began: None,
             carried: Carried::default(),
+            batching: Batching::Off,
+            batch: Batch::None,
+            after_batch: None,
             wants_checkpoint: false,
             last_marker: LastMarker::at(began),
             earliest_now_ns,
@@ -279,6 +289,9 @@ impl<O: Ops> Attempt<O> {
     /// to the function. If the function reads again, it finds the step that was logged, just as any other
     /// attempt would.
     pub fn go_back(&mut self, earlier: Progress) {
+        // The read may have sent a batch first. The function does not make those writes again.
+        let earlier =
+            self.after_batch.take().filter(|it| it.next > earlier.next).unwrap_or(earlier);
         self.cursor_moves = earlier.cursor_moves;
         self.log.next = earlier.next;
         self.point = earlier.point;
@@ -336,7 +349,7 @@ impl<O: Ops> Attempt<O> {
     /// Whether this attempt has sent no Init and has had no effect. If so, dropping it leaves no trace.
     #[must_use]
     pub const fn has_left_no_trace(&self) -> bool {
-        matches!(self.init, InitState::Unknown) && !self.has_effects
+        matches!(self.init, InitState::Unknown) && !self.has_effects && self.batched_writes() == 0
     }
 
     /// Reads an object. A transaction sees its own writes. It reads all other objects at one position in the
@@ -349,6 +362,12 @@ impl<O: Ops> Attempt<O> {
         let object = self.object(table, key)?;
         if self.transaction.is_some() {
             return transaction::read(self, &object).await;
+        }
+
+        if !table.is_in_log() {
+            self.end_batch().await?;
+        } else if let Some(at) = self.place_in_batch(&object).await? {
+            return halfmoon_read::read(self, object, at).await;
         }
 
         if let Some(switching) = table.switching {
@@ -389,6 +408,9 @@ impl<O: Ops> Attempt<O> {
             return Err(Refused::ValueTooLong.into());
         }
 
+        if table.watched || !table.is_in_log() && !broken!(CellBeforeBatch) {
+            self.end_batch().await?;
+        }
         if table.watched {
             return watch::write(self, object, value).await;
         }
@@ -403,10 +425,7 @@ impl<O: Ops> Attempt<O> {
         }
 
         match table.effective() {
-            Protocol::Auto | Protocol::HalfmoonRead => {
-                self.before_step().await?;
-                halfmoon_read::write(self, &object, value).await
-            }
+            Protocol::Auto | Protocol::HalfmoonRead => self.write_to_log(object, value).await,
             Protocol::HalfmoonWrite => {
                 halfmoon_write::write(self, &object, value, table.order).await
             }
@@ -420,6 +439,7 @@ impl<O: Ops> Attempt<O> {
 
     /// Begins a transaction, or the next run of its body after [`Commit::Again`].
     pub async fn begin_transaction(&mut self) -> ProtocolResult<BeginTransaction, O> {
+        self.end_batch().await?;
         transaction::begin(self).await
     }
 
@@ -446,6 +466,9 @@ impl<O: Ops> Attempt<O> {
         input: Input<O::Value>,
         read_only: bool,
     ) -> ProtocolResult<BeginCall<O::Value>, O> {
+        if !broken!(CallBeforeBatch) {
+            self.end_batch().await?;
+        }
         call::begin(self, function, input, read_only).await
     }
 
@@ -455,6 +478,7 @@ impl<O: Ops> Attempt<O> {
         &mut self,
         outcomes: Vec<Outcome<O::Value>>,
     ) -> ProtocolResult<Vec<Ended<O::Value>>, O> {
+        self.end_batch().await?;
         call::join_calls(self, outcomes).await
     }
 
@@ -471,6 +495,7 @@ impl<O: Ops> Attempt<O> {
             return Ok(call);
         }
 
+        self.end_batch().await?;
         let step = self.step(async |_, _| Ok(Body::Select { call })).await?;
         let Body::Select { call } = step.body else {
             return self.nondeterministic(&step.body, "a wait for the first of several calls");
@@ -492,6 +517,7 @@ impl<O: Ops> Attempt<O> {
             return Ok(SideEffect::Run);
         }
 
+        self.end_batch().await?;
         self.before_step().await?;
         if self.peek()?.is_none() && !broken!(SideEffectBeforeInit) {
             self.ensure_init().await?;
@@ -564,6 +590,7 @@ impl<O: Ops> Attempt<O> {
     /// Makes an empty step. Other instances see the writes before the fence no later than those after it.
     pub async fn fence(&mut self) -> ProtocolResult<(), O> {
         self.check_may_log()?;
+        self.end_batch().await?;
         match self.identity.mode {
             Mode::Unlogged => Ok(()),
             Mode::Halfmoon | Mode::Boki => fence::fence(self).await,
@@ -573,6 +600,7 @@ impl<O: Ops> Attempt<O> {
     /// The time at the cursor, in ns since 1970. It is the same in every attempt. It is never earlier than
     /// the root's beginning, or than a time that this root or one of its callees was told before.
     pub async fn now(&mut self) -> ProtocolResult<u64, O> {
+        self.end_batch().await?;
         if let Some(time_ns) = self.time_before_checkpoint() {
             return Ok(time_ns);
         }
@@ -605,7 +633,13 @@ impl<O: Ops> Attempt<O> {
 
     /// Ends the attempt after the function has returned (`Ok`) or failed (`Err`). All calls must have been
     /// joined, and no transaction may be open. Otherwise, the attempt is lost with [`Stop::Refused`].
-    pub async fn finish(self, result: Result<O::Value, O::Value>) -> ProtocolResult<Ending<O>, O> {
+    pub async fn finish(
+        mut self,
+        result: Result<O::Value, O::Value>,
+    ) -> ProtocolResult<Ending<O>, O> {
+        if !broken!(ReplyBeforeBatch) {
+            self.end_batch().await?;
+        }
         match result {
             Ok(value) => finish::finish(self, Status::Returned, value).await,
             Err(value) => finish::finish(self, Status::Failed, value).await,

@@ -13,6 +13,22 @@ pub enum Broken {
     CommitBeforePut,
     /// A log-free read ignores the cursor, and reads at the end of the log.
     IgnoredCursor,
+    /// A function answers while its batch is open.
+    ReplyBeforeBatch,
+    /// A function calls another one while its batch is open.
+    CallBeforeBatch,
+    /// A function writes a cell while its batch is open.
+    CellBeforeBatch,
+    /// A batch has no conditions for its reads.
+    BatchUnchecked,
+    /// An attempt whose batch has lost its place takes the winner's record for it, and goes on.
+    LostBatchAdopted,
+    /// A replay reads between the writes of a batch at the batch's record, and so sees the later writes.
+    ReplayReadsAtBatch,
+    /// A function reads ahead an object that its open batch has written.
+    BatchHidesOwnWrite,
+    /// The record of a batch counts as one more move of the cursor, but only in the attempt that appends it.
+    BatchMovesOnce,
     /// The counter does not count log-free writes.
     DroppedCounter,
     /// A callee begins with the counter 0, and not with its caller's.

@@ -521,6 +521,7 @@ impl<O: Ops> Attempt<O> {
         let mut body = entry.body;
         match &mut body {
             Body::Write { value, .. } => *value = None,
+            Body::Batch { writes } => writes.iter_mut().for_each(|(_, value)| *value = None),
             Body::Commit { writes, .. } => writes.clear(),
             Body::Detached(init) | Body::Start { init, .. } => {
                 init.input = Stored::Inline(Vec::new())

@@ -32,6 +32,7 @@ impl<O: Ops> Attempt<O> {
         &mut self,
         request: Request<O::Value>,
     ) -> ProtocolResult<InstanceId, O> {
+        self.end_batch().await?;
         self.check_may_log()?;
         self.check_may_have_effects()?;
         if request.launch != Launch::Plain && self.identity.mode != Mode::Halfmoon {

@@ -9,9 +9,10 @@ use crate::{TXN_READS_MAX, TXN_WRITES_MAX};
 /// [`crate::Ops`].
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Stop<V, E> {
-    /// Another run of this root has the Init, and this attempt had no effect. The driver of the root calls
-    /// [`crate::root::start`] again with the same request, and so finds the winner. A callee ends without an
-    /// outcome, because its caller's attempt is lost as well.
+    /// Another run of this root has the Init, and this attempt had no effect. Or the log has refused a
+    /// [batch](crate::batch). The driver of the root calls [`crate::root::start`] again with the same
+    /// request, and so finds the winner. A callee ends without an outcome, because its caller's attempt is
+    /// lost as well.
     #[error("another run of this root has won")]
     RunLost,
     /// Another attempt has ended the instance, with this outcome.

@@ -98,6 +98,10 @@ pub(crate) async fn record<O: Ops>(
         })
         .await?;
 
+    if let Body::Batch { writes } = &step.body {
+        attempt.replay_batch((step.seq, writes), object)?;
+        return Ok(step);
+    }
     let Body::Write { object: written, .. } = &step.body else {
         return attempt.nondeterministic(&step.body, "a write");
     };

@@ -29,7 +29,7 @@
 //! | F | [`finish`] | O | [`ops`] |
 //! | P | `kept_root`: results that outlive the log | Y | [`suspend`]: roots without an engine |
 //! | Z | [`wait`] | V | [`watch`]: tables on which functions wait |
-//! | D | [`outside`]: reads and writes without a function | | |
+//! | D | [`outside`]: reads and writes without a function | Q | [`batch`]: writes that share a record |
 //!
 //! [`broken`] lists what happens if a rule is broken. `cargo run -p halfmoon-protocol --features mutants
 //! --bin mutants` breaks each one, and shows that the tests notice.
@@ -61,6 +61,7 @@ pub mod broken;
 
 pub mod attempt;
 pub mod audit;
+pub mod batch;
 mod boki;
 pub mod call;
 mod change;

@@ -27,12 +27,6 @@ pub const fn writes_max(table: &TableSpec) -> usize {
     if table.watched { TXN_WRITES_MAX / 2 } else { TXN_WRITES_MAX }
 }
 
-/// Whether the log alone has the objects of a table.
-#[must_use]
-pub fn is_in_log(table: &TableSpec) -> bool {
-    table.effective() == Protocol::HalfmoonRead && table.switching.is_none()
-}
-
 /// Reads an object. If the log alone has it, this is its value at the position `at`.
 pub async fn read<O: Ops>(
     ops: &O,
@@ -40,7 +34,7 @@ pub async fn read<O: Ops>(
     object: &Object,
     at: SeqNum,
 ) -> ProtocolResult<Option<O::Value>, O> {
-    if is_in_log(table) {
+    if table.is_in_log() {
         return Ok(last_written(ops, object, at).await?.and_then(|written| written.value));
     }
 
@@ -64,7 +58,7 @@ pub async fn begin_writes<O: Ops>(
     if table.effective() == Protocol::Unlogged {
         return Ok(Some(rank_at(SeqNum(ops.clock_ns())))); // U2
     }
-    if !is_in_log(table) && table.switching.is_none() {
+    if !table.is_in_log() && table.switching.is_none() {
         return Ok(Some(rank_at(append(ops, Writes::new(), at).await?))); // D2
     }
 

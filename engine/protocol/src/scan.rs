@@ -23,6 +23,7 @@ impl<O: Ops> Attempt<O> {
         self.check_may_log()?;
         self.object(table, prefix)?;
         self.object(table, after.unwrap_or_default())?;
+        self.end_batch().await?;
         if table.effective() == Protocol::Unlogged {
             return Ok(self.ops.inline(&look().await?.encode()));
         }

@@ -376,7 +376,9 @@ pub(crate) fn tags_of(writes: &[(Object, Option<Stored>)]) -> impl Iterator<Item
 pub(crate) fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
     match body {
         Body::Write { object, .. } => tags.push(tag::object(&object.table, &object.key)),
-        Body::Commit { writes, .. } | Body::Change { writes } => tags.extend(tags_of(writes)),
+        Body::Batch { writes } | Body::Commit { writes, .. } | Body::Change { writes } => {
+            tags.extend(tags_of(writes));
+        }
         Body::Suspend { writes } => tags.extend(tags_of(writes).chain([tag::intent()])),
         Body::Detached(init) | Body::Start { init, .. } => {
             tags.extend([tag::step(init.root), tag::init(ids::run_of(init)), tag::intent()]);

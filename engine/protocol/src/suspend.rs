@@ -24,6 +24,7 @@
 use halfmoon_wire::wait::{self, Cancellation, Carried, Failures, Image, Rest};
 use halfmoon_wire::{Condition, InstanceId, NodeId, RunId, SeqNum, tag};
 
+use crate::batch::Batch;
 use crate::checkpoint::history_of_wake;
 use crate::ops::{Append, AppendOutcome, Value as _, Written};
 use crate::payload::{Body, Entry, Init, Launch, Stored, Woken};
@@ -99,13 +100,15 @@ pub enum Woke {
 }
 
 impl<O: Ops> Attempt<O> {
-    /// How far this attempt of a root has come. `None`: it has yet to reach the last checkpoint.
+    /// How far this attempt of a root has come. `None`: it has yet to reach the last checkpoint, or the
+    /// end of a batch.
     #[must_use]
     pub fn reached(&self, is_before_step: bool) -> Option<Reached> {
         // The Init has place 0, even if this attempt has not seen it there.
         let (run, place) = (self.identity.run, self.log.next.max(1));
         let is_before_step = is_before_step && self.outstanding.is_empty();
-        (!self.is_before_checkpoint()).then_some(Reached { run, place, is_before_step })
+        let is_behind = self.is_before_checkpoint() || matches!(self.batch, Batch::Replayed { .. });
+        (!is_behind).then_some(Reached { run, place, is_before_step })
     }
 
     /// Says that this engine attempts a run which belongs to another one (Y2).

@@ -75,6 +75,12 @@ pub enum Switching {
 pub struct Transitions(BTreeMap<String, (SeqNum, Transition)>);
 
 impl TableSpec {
+    /// Whether the log alone has the table's objects.
+    #[must_use]
+    pub fn is_in_log(&self) -> bool {
+        self.effective() == Protocol::HalfmoonRead && self.switching.is_none()
+    }
+
     /// A table of this protocol, sequential, not used by transactions.
     #[must_use]
     pub fn new(name: &str, protocol: Protocol) -> Self {

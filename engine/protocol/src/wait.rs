@@ -58,6 +58,7 @@ impl<O: Ops> Attempt<O> {
         mut now_ns: u64,
         suspension: impl Fn() -> Option<Suspension>,
     ) -> ProtocolResult<Waited, O> {
+        self.end_batch().await?;
         self.check_may_wait()?;
         self.before_step().await?;
 

@@ -29,6 +29,7 @@ use crate::scans::Scans;
 use crate::scratch::Scratch;
 use crate::seats::{Seat, Seats};
 use crate::secrets::SecretsKey;
+use crate::session::Wary;
 use crate::sleepers::{self, Sleepers};
 use crate::switching::{self, Switches};
 use crate::tail_lease::{self, TailLease};
@@ -118,6 +119,8 @@ pub struct Engine {
     pub(crate) unsuccessful: RefCell<Unsuccessful>,
     /// How many requests public webhooks have had here.
     pub(crate) webhook_rates: Rates,
+    /// The functions that do not read ahead for a while.
+    pub(crate) wary: Wary,
     /// What the latest roots have done here.
     pub(crate) trails: RefCell<Trails>,
 
@@ -195,6 +198,7 @@ impl Engine {
             ended_roots: RefCell::default(),
             unsuccessful: RefCell::default(),
             webhook_rates: Rates::default(),
+            wary: Wary::default(),
             trails: RefCell::default(),
             to_take_up: RefCell::default(),
             surplus: Surplus::default(),

@@ -12,6 +12,7 @@
 //! - J3. The entry of a call only says that it was begun. Its result, or else its own journal, is kept beside
 //!   the caller's ([`Journals`]). So it does not matter when the caller joins it. A call in a transaction is
 //!   an ordinary entry with its result, and the start of a child is one with the child's id.
+//! - J4. The entries of a batch count only once the log is known to have it.
 
 mod kept;
 mod recorder;

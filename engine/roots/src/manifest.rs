@@ -72,6 +72,9 @@ pub struct FunctionSpec {
     /// Whether the function may wait. It then runs only as a root.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waits: bool,
+    /// Whether the function's writes may return before the log has them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub batched: bool,
     /// When the function runs by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,

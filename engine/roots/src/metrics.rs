@@ -36,6 +36,7 @@ halfmoon_transport::define_metrics! {
     appends_fence_total: counter "Fences appended.";
     appends_finish_total: counter "Finish records appended.";
     appends_conflict_total: counter "Appends that lost to another record.";
+    batches_lost_total: counter "Calls that started over because the log refused a batch of their writes.";
     turns_total: counter "Requests of transactions to reserve or claim objects, with or without a wait.";
     turns_claimed_total: counter "Reservations that the other engines were asked to keep.";
     reads_total: counter "Reads of objects by functions.";

@@ -3,6 +3,7 @@
 //! `operations` carries them out. Each callee runs concurrently, in a session of its own (module `calls`).
 
 mod answers;
+mod batches;
 mod calls;
 mod declined;
 mod detached;
@@ -17,6 +18,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use halfmoon_channel::{EndReason, Outcome as Answer, Refusal};
+use halfmoon_protocol::batch::Batching;
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::{Attempt, HOLD_MAX_NS, Refused, Stop};
 use halfmoon_wire::{InstanceId, SeqNum, Tag};
@@ -34,6 +36,7 @@ use crate::tree::{Awaited, Pressure, Tree};
 use crate::value::Value;
 
 use answers::RecordedWorker;
+pub(crate) use batches::Wary;
 use calls::{Call, Handles};
 use operations::BegunEffect;
 use steps::Steps;
@@ -164,8 +167,12 @@ pub(crate) async fn run(
     engine: &Rc<Engine>,
     tree: &Rc<Tree>,
     mut plan: Plan,
-    attempt: Box<Attempt<EngineOps>>,
+    mut attempt: Box<Attempt<EngineOps>>,
 ) -> Result<Ending<EngineOps>, AttemptLost> {
+    let batching = batches::choose(engine, tree, &plan);
+    let batched = (batching != Batching::Off).then(|| plan.function.name.clone());
+    attempt.set_batching(batching);
+
     let identity = attempt.identity();
     let span_above = plan.trace.or(identity.trace);
     let subject = trace::Subject {
@@ -177,6 +184,9 @@ pub(crate) async fn run(
     plan.trace = span.as_ref().and_then(trace::Open::place);
 
     let result = run_on_worker(engine, tree, plan, attempt).await;
+    if let (Some(function), Err(lost)) = (batched, &result) {
+        batches::note_loss(engine, tree, function, lost);
+    }
     if let Some(span) = &mut span {
         match &result {
             Ok(ending) => span.ended(ending.outcome.ended.status),
@@ -329,7 +339,7 @@ impl Session {
             Ok(finished) => Box::pin(self.finish(finished)).await,
             Err(Unanswered::Worker(lost)) => Err(lost.into()),
             Err(Unanswered::Attempt(AttemptLost::Stop(stop)) | Unanswered::Stop(stop)) => {
-                self.end_stopped(stop).await
+                Box::pin(self.end_stopped(stop)).await
             }
             Err(Unanswered::Attempt(lost)) => {
                 unwind(&self.engine, self.worker.into_inner(), EndReason::Restart);
@@ -341,7 +351,11 @@ impl Session {
     /// Carries out operations until the function ends.
     async fn serve_operations(&mut self) -> Result<Finished, Unanswered> {
         loop {
-            match self.next_message().await? {
+            let message = match self.attempt.batched_writes() {
+                0 => self.next_message().await?,
+                _ => self.next_message_in_batch().await?,
+            };
+            match message {
                 Message::Ask(id, operation) => {
                     self.has_operated |=
                         !matches!(operation, Operation::Secret { .. } | Operation::Now);
@@ -389,7 +403,8 @@ impl Session {
     async fn answer(&mut self, id: u64, operation: Operation) -> Result<(), Unanswered> {
         // The journal has the start of a call, too, but does not answer it.
         let is_in_journal = self.has_entries_ahead();
-        let replayed = self.replay(id, &operation);
+        let sent = if batches::may_join(&operation) { Ok(()) } else { self.send_batch().await };
+        let replayed = sent.map_err(Unanswered::Stop).and_then(|()| self.replay(id, &operation));
         self.steps.note_asked(&operation, is_in_journal || matches!(replayed, Ok(true)));
         let done = match replayed {
             Ok(false) => self.carry_out(id, operation).await,
@@ -421,6 +436,15 @@ impl Session {
 
     /// Ends the instance, because its function has ended.
     async fn finish(mut self, finished: Finished) -> Result<Ending<EngineOps>, AttemptLost> {
+        if matches!(&finished, Finished::Crashed(text) if !text.starts_with(OLD_TOO_LONG_ERROR)) {
+            self.worker.mark_panicked();
+        }
+        match self.send_batch().await {
+            Ok(()) => {}
+            Err(Stop::Cancelled) => return self.end_cancelled().await,
+            Err(stop) => return Err(AttemptLost::Stop(stop)),
+        }
+
         let mut result = match finished {
             Finished::Returned(value) => Ok(value),
             Finished::Failed(value) => Err(value),
@@ -435,7 +459,6 @@ impl Session {
                 Err(Value::Bytes(text.into_bytes().into()))
             }
             Finished::Crashed(text) => {
-                self.worker.mark_panicked();
                 let text = text.strip_prefix("panic: ").unwrap_or(&text);
                 return Err(AttemptLost::Failed(format!("the function panicked: {text}")));
             }
@@ -460,9 +483,7 @@ impl Session {
             };
             match joined {
                 Ok(()) => {}
-                Err(Stop::Cancelled) => {
-                    return self.attempt.finish_cancelled().await.map_err(AttemptLost::Stop);
-                }
+                Err(Stop::Cancelled) => return self.end_cancelled().await,
                 Err(stop) => return Err(AttemptLost::Stop(stop)),
             }
         }
@@ -479,6 +500,12 @@ impl Session {
         // The worker is free for the next invocation while the end is logged.
         drop(worker);
         attempt.finish(result).await.map_err(AttemptLost::Stop)
+    }
+
+    /// Ends a cancelled instance whose function has ended.
+    async fn end_cancelled(mut self) -> Result<Ending<EngineOps>, AttemptLost> {
+        self.handles = Handles::default();
+        Box::pin(self.attempt.finish_cancelled()).await.map_err(AttemptLost::Stop)
     }
 
     /// Ends an attempt that the protocols have stopped. If its root is cancelled, that becomes the end of the

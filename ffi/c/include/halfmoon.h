@@ -154,6 +154,11 @@ int32_t hm_app_watched_table(hm_app *app, const char *name);
  * to functions that are added after this call. The default is false. */
 int32_t hm_app_waits(hm_app *app, bool waits);
 
+/* Says whether the writes of functions may return before they are durable, so that many share one
+ * flush. They are durable before the answer, and before any operation but a read or a write. This
+ * applies to functions that are added after this call. The default is false. */
+int32_t hm_app_batched(hm_app *app, bool batched);
+
 /* Lets the function that is added next run by itself, at the times of a cron expression such as
  * "30 2 * * *", in a time zone such as "Europe/Berlin". Its input is the planned time, by RFC 3339. */
 int32_t hm_app_schedule(hm_app *app, const char *cron, const char *zone);

@@ -52,6 +52,8 @@ pub struct hm_app {
     thread_safe: bool,
     /// Whether a function may wait. This applies to functions that are added from now on.
     waits: bool,
+    /// Whether the writes of a function are batched. This applies to functions that are added from now on.
+    batched: bool,
     /// The cron expression and the time zone for the next function.
     schedule: Option<(String, String)>,
     /// What makes the next function a webhook.
@@ -92,6 +94,7 @@ pub extern "C" fn hm_app_new() -> *mut hm_app {
         retry_for: None,
         thread_safe: false,
         waits: false,
+        batched: false,
         schedule: None,
         webhook: None,
     }))
@@ -158,6 +161,17 @@ pub unsafe extern "C" fn hm_app_waits(app: *mut hm_app, waits: bool) -> i32 {
     // SAFETY: as in `hm_app_table`.
     let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
     app.waits = waits;
+    HM_OK
+}
+
+/// Says whether the writes of functions may return before they are durable, so that many share one
+/// flush. They are durable before the answer, and before any operation but a read or a write. This
+/// applies to functions that are added after this call. The default is false.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_batched(app: *mut hm_app, batched: bool) -> i32 {
+    // SAFETY: as in `hm_app_table`.
+    let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
+    app.batched = batched;
     HM_OK
 }
 
@@ -282,6 +296,9 @@ pub unsafe extern "C" fn hm_app_function(
     }
     if options.concurrency != 0 {
         added = added.concurrency(options.concurrency);
+    }
+    if app.batched {
+        added = added.batched();
     }
     if app.waits {
         added = added.waits();

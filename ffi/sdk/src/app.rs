@@ -150,6 +150,7 @@ pub struct Function {
     pub(crate) runs_as: RunsAs,
     pub(crate) read_only: bool,
     pub(crate) waits: bool,
+    pub(crate) is_batched: bool,
     /// A cron expression, and its time zone.
     pub(crate) schedule: Option<(String, String)>,
     pub(crate) webhook: Option<Webhook>,
@@ -186,6 +187,7 @@ impl Function {
             runs_as,
             read_only: false,
             waits: false,
+            is_batched: false,
             schedule: None,
             webhook: None,
             timeout: None,
@@ -217,6 +219,16 @@ impl Function {
     #[must_use]
     pub fn waits(self) -> Self {
         Self { waits: true, ..self }
+    }
+
+    /// Lets the function's writes return before they are durable, so that many of them share one flush. They
+    /// are durable before the function's answer, and before any operation but a read or a write. What the
+    /// function does outside without [`Ctx::side_effect`] may come before them.
+    ///
+    /// If another call changes what the function has read after a write, the function may be attempted again.
+    #[must_use]
+    pub fn batched(self) -> Self {
+        Self { is_batched: true, ..self }
     }
 
     /// Lets the function run by itself, at the times of a cron expression such as `30 2 * * *`, in a time

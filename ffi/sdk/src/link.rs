@@ -4,7 +4,7 @@
 //! meanwhile. Both kinds use the same `async` code. For the first kind, each wait blocks the thread. So its
 //! futures are never pending, and [`ready`] gets their results at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -104,6 +104,8 @@ pub(crate) struct Link {
     answers: BTreeMap<u64, Answer>,
     /// Requests without an answer, with the buffer that has to be kept for each.
     unanswered: BTreeMap<u64, Option<Draft>>,
+    /// The requests in `unanswered` for whose answers nobody waits.
+    posted: BTreeSet<u64>,
     /// The buffer of the last result. It is kept until the next invocation, unless the engine releases it.
     result: Option<Draft>,
     /// Why the engine has ended this attempt, if it has.
@@ -127,6 +129,7 @@ impl Link {
             port,
             answers: BTreeMap::new(),
             unanswered: BTreeMap::new(),
+            posted: BTreeSet::new(),
             result: None,
             end_reason: None,
             retry: None,
@@ -331,6 +334,11 @@ impl Link {
         }
     }
 
+    /// Notes that nobody waits for the answer to the request that was just sent.
+    pub(crate) fn forget(&mut self, id: u64) {
+        self.posted.insert(id);
+    }
+
     /// Sends an operation and waits for its answer.
     pub(crate) async fn request(&mut self, operation: &Operation<'_>) -> Result<Answer> {
         let id = self.send(operation).await?;
@@ -352,7 +360,12 @@ impl Link {
                 }
                 // This also drops the draft of the request, and so frees its buffer.
                 if self.unanswered.remove(&id).is_some() {
-                    self.answers.insert(id, answer);
+                    if !self.posted.remove(&id) {
+                        self.answers.insert(id, answer);
+                    } else if let Answer::Refused { code, text } = answer {
+                        // The function has gone on as if this had succeeded.
+                        self.end_with(Error::Refused { code, text });
+                    }
                     if !self.unanswered.is_empty() {
                         self.port.sender().end_parallel_request();
                     }

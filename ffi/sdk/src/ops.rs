@@ -40,6 +40,9 @@ pub(crate) struct Ops {
     begun_calls: Vec<u64>,
     /// Whether the function is declared to wait, so that a callee may become a child.
     pub(crate) waits: bool,
+    /// If the function is batched: the tables that have taken a write of this attempt. They are few, because
+    /// the program declares each.
+    pub(crate) written_tables: Option<Vec<String>>,
     /// The children that were started and not joined yet, the oldest first.
     children: Vec<children::Child>,
     /// The name that the function has given to its next side effect.
@@ -57,6 +60,7 @@ impl Ops {
             time_limit: None,
             begun_calls: Vec::new(),
             waits: false,
+            written_tables: None,
             children: Vec::new(),
             effect_name: None,
             undos: Vec::new(),

@@ -176,6 +176,7 @@ fn attempt(
     };
 
     ops.waits = function.waits;
+    ops.written_tables = function.is_batched.then(Vec::new);
     if function.runs_as == RunsAs::Thread {
         // The engine always chooses the lowest free slot. So all threads with lower slots are busy, too.
         let used = ops.link.slot().number() + 1;

@@ -164,6 +164,7 @@ async fn attempt(app: Rc<App>, port: Port, invocation: Invocation) {
     ops.begin(instance, attempt, time_limit_ms);
     let function = app.find(&name);
     ops.waits = function.is_some_and(|function| function.waits);
+    ops.written_tables = function.is_some_and(|function| function.is_batched).then(Vec::new);
 
     let outcome = match function.map(|function| &function.handler) {
         Some(Handler::Async(handler)) => {

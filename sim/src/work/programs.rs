@@ -59,6 +59,8 @@ pub(super) enum Program {
     Parent { child_ms: u8, ms: u8 },
     /// Has another root started after this many ms.
     Postpone { ms: u8 },
+    /// Writes a counter's value between two other writes, and pauses for this many ms after each part.
+    Copier { table: u8, ms: u8 },
     /// Reads all counters and accounts without a transaction.
     ReadShared,
     /// Reads the object of a workflow.
@@ -91,6 +93,7 @@ impl Program {
             Self::Lister { .. } => (DEFAULT_NAMESPACE, "lister"),
             Self::Parent { .. } => (DEFAULT_NAMESPACE, "parent"),
             Self::Postpone { .. } => (DEFAULT_NAMESPACE, "postpone"),
+            Self::Copier { .. } => (DEFAULT_NAMESPACE, "copier"),
             Self::ReadShared => (DEFAULT_NAMESPACE, "read-shared"),
             Self::ReadObject { table: 2, .. } => (BOKI, "read-object"),
             Self::ReadObject { .. } => (DEFAULT_NAMESPACE, "read-object"),
@@ -110,7 +113,7 @@ impl Program {
             Self::Workflow { first, second, table } => vec![first, second, table],
             Self::Sleeper { counter, table, ms, .. } => vec![counter, table, ms],
             Self::Order { ms } | Self::Postpone { ms } => vec![ms],
-            Self::Lister { table, ms } => vec![table, ms],
+            Self::Lister { table, ms } | Self::Copier { table, ms } => vec![table, ms],
             Self::Parent { child_ms, ms } => vec![child_ms, ms],
             Self::Listener { pause } => vec![pause],
             Self::ReadObject { workflow, table } => object_input(workflow, table),
@@ -144,23 +147,24 @@ pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
         {"name":"audit","read_only":true},
         {"name":"read-shared","read_only":true},"#;
     let workflow_functions = r#"
-        {"name":"workflow"},
-        {"name":"write-object"},
+        {"name":"workflow","batched":true},
+        {"name":"write-object","batched":true},
         {"name":"read-object","read_only":true}"#;
     let tables = r#"
         {"name":"shared","transactional":true},
         {"name":"own-0"},
         {"name":"own-1","protocol":"halfmoon-write"}"#;
     let waiting_manifest = r#"{"functions":[
-        {"name":"sleeper","waits":true},
-        {"name":"flaky-sleeper","waits":true},
-        {"name":"add-one"},
+        {"name":"sleeper","waits":true,"batched":true},
+        {"name":"flaky-sleeper","waits":true,"batched":true},
+        {"name":"add-one","batched":true},
         {"name":"order","waits":true},
         {"name":"listener","waits":true},
-        {"name":"lister","waits":true},
+        {"name":"lister","waits":true,"batched":true},
         {"name":"parent","waits":true},
         {"name":"child","waits":true},
         {"name":"postpone"},
+        {"name":"copier","batched":true},
         {"name":"later"},
         {"name":"tick"}],"tables":[
         {"name":"promises","transactional":true,"watched":true},
@@ -271,6 +275,7 @@ pub(super) async fn run(
         ("postpone", [ms]) => waits::postpone(&caller, *ms).await?,
         ("later", [ms, at @ ..]) => waits::later(&caller, *ms, at).await?,
         ("beat", _) => waits::beat(&caller).await?,
+        ("copier", [table, ms]) => copier(&caller, *table, *ms).await?,
         ("read-shared", []) => read_shared(&caller).await?,
         ("read-object", [table, key @ ..]) => {
             vec![decode_number(caller.read(&own_table(*table), key).await?.as_deref(), 0)]
@@ -360,6 +365,26 @@ async fn read_shared(caller: &Caller) -> ProgramResult<Reply> {
         reply.push(read_balance(caller, number).await?);
     }
     Ok(reply)
+}
+
+/// Reads a counter within a batch, and writes its value. A later attempt has to read what was written.
+async fn copier(caller: &Caller, table: u8, ms: u8) -> ProgramResult<Reply> {
+    let (table, pause_ns) = (own_table(table), u64::from(ms) * MILLI);
+    let key = |part: u8| [&caller.instance().0.to_le_bytes()[..], &[part]].concat();
+
+    caller.write(&table, &key(0), encode_number(-1)).await?;
+    let count = read_counter(caller, 0).await?;
+    caller.write(&table, &key(1), encode_number(count)).await?;
+    caller.sleep(pause_ns).await;
+    caller.delete(&table, &key(0)).await?;
+    caller.now().await?;
+    caller.sleep(pause_ns).await;
+
+    let found = [caller.read(&table, &key(0)).await?, caller.read(&table, &key(1)).await?];
+    if found != [None, Some(encode_number(count))] {
+        return Err(Stopped::Failed(format!("{count} was copied as {found:?}")));
+    }
+    Ok(vec![count])
 }
 
 /// Runs a workflow. It returns the replies of its four callees, what it has read of its object itself, and

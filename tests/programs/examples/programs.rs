@@ -354,7 +354,7 @@ fn main() {
     }
     let app = app
         .table(halfmoon::Table::new(PROMISES).watched())
-        .function_with(run.waits())
+        .function_with(run.waits().batched())
         .function_with(Function::new("carry_out_later", halfmoon::json(carry_out_later)).waits())
         .function_with(Function::new("receive_later", halfmoon::json(receive_later)).waits())
         .function("receive_at", halfmoon::json(receive_at))

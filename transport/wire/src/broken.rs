@@ -234,6 +234,8 @@ rules! {
     JournalOfLastAttempt,
     /// A failed root is suspended although a write is missing from its journal, and may have taken effect.
     JournalLacksWrite,
+    /// A journal keeps the writes of a batch that the log may not have.
+    JournalHasLostBatch,
     /// An heir suspends a failed root, although it has not seen the attempts of the evicted engine.
     HeirSuspends,
     /// An engine attempts the run of another one without saying so.

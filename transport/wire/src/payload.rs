@@ -97,6 +97,7 @@ pub fn kind(payload: &[u8]) -> Option<Kind> {
         Body::Rival => Kind::Rival,
         Body::Resume { .. } => Kind::Resume,
         Body::Write { .. }
+        | Body::Batch { .. }
         | Body::Import { .. }
         | Body::Read { .. }
         | Body::WriteIntent { .. }
@@ -309,6 +310,8 @@ pub enum Body {
     Init,
     /// A write of an object in a `halfmoon-read` table. Without a value, the object is deleted.
     Write { object: Object, value: Option<Stored> },
+    /// Writes of different objects in `halfmoon-read` tables, in the order in which the function made them.
+    Batch { writes: Vec<(Object, Option<Stored>)> },
     /// A read of an object's cell. Without a value, there was no such object.
     Read { object: Object, value: Option<Stored> },
     /// Under the protocol `boki`, the start of a write. The position of this record gives the write its rank.
@@ -661,6 +664,7 @@ impl Body {
     /// The writes of a record that has a list of them.
     pub fn listed_writes(&self) -> &[(Object, Option<Stored>)] {
         if let Self::Commit { writes, .. }
+        | Self::Batch { writes }
         | Self::Suspend { writes }
         | Self::Change { writes }
         | Self::Start { writes, .. }
@@ -687,7 +691,7 @@ impl Body {
     pub const fn description(&self) -> &'static str {
         match self {
             Self::Init => "an Init",
-            Self::Write { .. } => "a write",
+            Self::Write { .. } | Self::Batch { .. } => "a write",
             Self::Read { .. } => "a read",
             Self::WriteIntent { .. } => "the start of a write",
             Self::WriteDone { .. } => "the end of a write",
@@ -761,6 +765,7 @@ impl Body {
             Self::Ask => drop(out.u8(24)),
             Self::Change { writes } => put_writes(out.u8(25), writes),
             Self::Rival => drop(out.u8(26)),
+            Self::Batch { writes } => put_writes(out.u8(30), writes),
             Self::Page { asked, page } => page.encode(out.u8(27).u64(*asked)),
             Self::Start { init, writes } => {
                 init.encode(out.u8(28));
@@ -826,6 +831,7 @@ impl Body {
             24 => Self::Ask,
             25 => Self::Change { writes: take_writes(reader)? },
             26 => Self::Rival,
+            30 => Self::Batch { writes: take_writes(reader)? },
             27 => Self::Page { asked: reader.u64()?, page: Stored::decode(reader)? },
             28 => Self::Start { init: Init::decode(reader)?, writes: take_writes(reader)? },
             other => return Err(reader.invalid_value(u64::from(other))),

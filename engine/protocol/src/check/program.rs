@@ -4,6 +4,7 @@ use halfmoon_wire::InstanceId;
 
 use super::stage::When;
 use super::switching::Switcher;
+use crate::batch::Batching;
 use crate::{Mode, TableSpec};
 
 /// One operation of a function. Objects and functions have numbers. What an operation writes depends on what
@@ -126,6 +127,8 @@ pub(crate) struct Scenario {
     pub(crate) is_full: bool,
     /// Whether no reply reaches its client, so that the results are kept.
     pub(crate) are_replies_lost: bool,
+    /// What the attempts of each root put into batches, by their numbers. Later ones do as the last.
+    pub(crate) batching: &'static [Batching],
     /// The object whose table changes its protocol, if there are `switchers`.
     pub(crate) switched_object: u8,
     /// The engines that change the protocol of that table.

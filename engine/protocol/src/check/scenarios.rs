@@ -27,6 +27,7 @@ use super::stage::When;
 use super::switching::Switcher::{
     self, Back, BeginAnew, Complete, CompleteAndEmpty, GiveUpAndEmpty,
 };
+use crate::batch::Batching::{self, Off, Writes, WritesAndReads};
 use crate::{Mode, Order, Protocol, TableSpec};
 
 pub(crate) const A: u8 = 0;
@@ -122,6 +123,7 @@ pub(crate) fn case(name: &'static str, functions: &[&[Op]], roots: &[RootSpec]) 
         is_slow: false,
         is_full: false,
         are_replies_lost: false,
+        batching: &[],
         switched_object: C,
         switchers: Vec::new(),
         interruptions_max: None,
@@ -163,6 +165,11 @@ impl Scenario {
     /// So much time passes between two records that markers are due.
     fn slow(self) -> Self {
         Self { is_slow: true, ..self.collected() }
+    }
+
+    /// Attempts make batches: the first one of each root as the first entry says, and so on.
+    fn batched(self, batching: &'static [Batching]) -> Self {
+        Self { batching, ..self }
     }
 
     /// No reply reaches its client.
@@ -212,6 +219,7 @@ pub(crate) fn all() -> Vec<Scenario> {
     let mut all =
         [reads(), writes(), mixed(), relaxed(), boki(), transactions(), reservations()].concat();
     all.extend([garbage(), checkpoints(), checkpoints_and_calls(), others()].concat());
+    all.extend([batches(), batches_and_more()].concat());
     all.extend(switching());
     all.extend(emptying());
     all
@@ -672,6 +680,77 @@ fn checkpoints_and_calls() -> Vec<Scenario> {
             .boki()
             .checkpoints(1, 0),
     ]
+}
+
+fn batches() -> Vec<Scenario> {
+    let taken_over = || root(0, false, &[When::Lagging, When::Init(root_id(0))]);
+    let long: &[&[Op]] = &[
+        &[Read(S), Write(A, 1), Read(B), Write(B, 2), Read(S)],
+        &[Write(S, 3), Read(A), Write(B, 4)],
+    ];
+    let ahead: &[Batching] = &[WritesAndReads];
+    vec![
+        case(
+            "batch: each reads what the other writes",
+            &[&[Write(A, 1), Read(B)], &[Write(B, 2), Read(A)]],
+            &[lagging(0), lagging(1)],
+        )
+        .batched(ahead),
+        case("batch: rivals", long, &[rivals(0), lagging(1)]).batched(ahead).with_finish(),
+        case("batch: a rival without", long, &[rivals(0), lagging(1)])
+            .batched(&[WritesAndReads, Off]),
+        case("batch: a rival that does not read ahead", long, &[rivals(0), lagging(1)])
+            .batched(&[WritesAndReads, Writes]),
+        case("batch: taken over", long, &[taken_over(), lagging(1)]).batched(ahead).collected(),
+        case(
+            "batch: own writes",
+            &[&[Write(A, 1), Write(B, 2), Read(A), Write(B, 3), Delete(B)], &[Read(B), Read(A)]],
+            &[rivals(0), lagging(1)],
+        )
+        .batched(ahead),
+        case(
+            "batch: beside cells",
+            &[&[Write(A, 1), Write(X, 2), Write(B, 3), Read(S)], &[Write(S, 4), Read(X), Read(A)]],
+            &[taken_over(), lagging(1)],
+        )
+        .batched(ahead),
+        case(
+            "batch: in a callee, and before one",
+            &[&[Write(A, 1), Call(2)], &[Write(S, 3), Read(B)], &[Read(A), Write(B, 2), Read(S)]],
+            &[taken_over(), lagging(1)],
+        )
+        .batched(ahead),
+    ]
+}
+
+/// Programs in which batches meet cancels, transactions, checkpoints and switches.
+fn batches_and_more() -> Vec<Scenario> {
+    let taken_over = || root(0, false, &[When::AtTail, When::Init(root_id(0))]);
+    let all = [
+        case(
+            "batch: cancelled",
+            &[&[Write(A, 1), Write(B, 2), Now, Write(S, 3), Read(U)], &[Read(B), Read(A)]],
+            &[rivals(0), lagging(1)],
+        )
+        .cancelled(0),
+        case(
+            "batch: beside a transaction and a side effect",
+            &[
+                &[Write(S, 1), Read(U), SideEffect, Write(A, 2), Transaction(Increment(U))],
+                &[Transaction(CopyTo(S, U))],
+            ],
+            &[taken_over(), at_tail(1)],
+        ),
+        case(
+            "batch: before a checkpoint",
+            &[&[Write(A, 1), Read(S), Write(B, 2), Now, Read(S), Write(A, 3)], &[Write(S, 4)]],
+            &[taken_over(), lagging(1)],
+        )
+        .checkpoints(1, 5),
+        case("batch: during a switch", &[&[Write(C, 1), Write(A, 2), Read(C)]], &[taken_over()])
+            .switched(C, &[Complete]),
+    ];
+    all.map(|scenario| scenario.batched(&[WritesAndReads])).to_vec()
 }
 
 fn others() -> Vec<Scenario> {

@@ -14,6 +14,7 @@ use super::program::{NO_OBJECT, Observed, Op, RootSpec, Scenario, TransactionBod
 use super::stage::{Never, Reply, When};
 use super::world::TestValue;
 use crate::attempt::{BeginTransaction, Callee, SideEffect};
+use crate::batch::Batching;
 use crate::call::{BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
 use crate::finish::Finish;
 use crate::payload::Seed;
@@ -56,6 +57,8 @@ struct Session<'a> {
     /// The last value that the function has read, written, or got from a callee.
     seen: u32,
     observed: Vec<Observed>,
+    /// The length of `observed` before the open batch.
+    before_batch: usize,
 }
 
 /// The number that a value stands for. An absent value stands for 0.
@@ -94,6 +97,11 @@ fn input(scenario: &Scenario, spec: &RootSpec, attempt: usize) -> Input<TestValu
     let large = spec.large_input || scenario.large;
     let value = TestValue { bytes: number.to_le_bytes().as_slice().into(), large };
     Input { value, fingerprint: u128::from(number) }
+}
+
+/// What the attempt with this number puts into batches.
+fn batching(scenario: &Scenario, attempt: usize) -> Batching {
+    scenario.batching.get(attempt).or(scenario.batching.last()).copied().unwrap_or_default()
 }
 
 /// The session of a root, for one of its attempts.
@@ -192,7 +200,9 @@ impl RootSession<'_> {
             function: scenario.roots[index].function,
             seen: number(Some(attempt.input())),
             observed: Vec::new(),
+            before_batch: 0,
         };
+        attempt.set_batching(batching(scenario, self.number));
 
         let ending = match session.run(&mut attempt).await {
             Ok(()) => {
@@ -316,7 +326,9 @@ async fn callee_session(
 
     let seen = number(Some(attempt.input()));
     let observed = Vec::new();
-    let mut session = Session { scenario: &scenario, mock: &mock, function, seen, observed };
+    let mut session =
+        Session { scenario: &scenario, mock: &mock, function, seen, observed, before_batch: 0 };
+    attempt.set_batching(batching(&scenario, 0));
     let ending = match session.run(&mut attempt).await {
         Ok(()) => attempt.finish(Ok(encode(session.seen, &session.observed))).await,
         Err(Stop::Cancelled) => {
@@ -368,10 +380,24 @@ fn stopped(mock: &Mock, call: u32, stop: Stopped) -> CalleeEnd {
 impl Session<'_> {
     /// Runs all operations of the function.
     async fn run(&mut self, attempt: &mut Attempt<Mock>) -> Result<(), Stopped> {
+        let ran = self.run_operations(attempt).await;
+        // A cancel has come before the first write of the batch.
+        if ran.is_err() && attempt.batched_writes() > 0 {
+            self.observed.truncate(self.before_batch);
+        }
+        ran
+    }
+
+    async fn run_operations(&mut self, attempt: &mut Attempt<Mock>) -> Result<(), Stopped> {
         let ops = self.scenario.functions[usize::from(self.function)].clone();
         for (index, op) in ops.into_iter().enumerate() {
             let index = u8::try_from(index).expect("programs are short");
             self.run_operation(attempt, index, op).await?;
+        }
+
+        // The end sends the batch, too. But a cancel has to be met while the attempt can still log its end.
+        if self.scenario.cancel.is_some() {
+            attempt.send_batch().await?;
         }
         Ok(())
     }
@@ -488,6 +514,9 @@ impl Session<'_> {
         let bytes =
             value.map(|value| TestValue { bytes: value.to_le_bytes().as_slice().into(), large });
         attempt.write(&table, b"k", bytes).await?;
+        if attempt.batched_writes() == 1 {
+            self.before_batch = self.observed.len();
+        }
         self.seen = value.unwrap_or(0);
         self.note_write(at, object, self.seen);
         Ok(())

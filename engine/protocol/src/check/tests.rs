@@ -77,6 +77,11 @@ fn garbage_collection_changes_no_result_in_any_interleaving() {
 }
 
 #[test]
+fn batches_change_no_result_in_any_interleaving() {
+    all_hold("batch:");
+}
+
+#[test]
 fn checkpoints_change_no_result_in_any_interleaving() {
     all_hold("checkpoint:");
 }

@@ -63,7 +63,7 @@ pub(super) async fn scan(engine: &Rc<Engine>, table: &str, scan: Scan) -> Result
 }
 
 fn is_transactional(table: &TableSpec) -> bool {
-    table.transactional && outside::is_in_log(table)
+    table.transactional && table.is_in_log()
 }
 
 /// Reads a page, as a root would that began at `at`.

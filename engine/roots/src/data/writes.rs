@@ -120,8 +120,7 @@ fn shortage(engine: &Engine, declared: &TableSpec, writes: &[Write]) -> Option<&
     }
 
     let table = as_logged(engine, declared, engine.log.applied());
-    let deletes_cells =
-        !outside::is_in_log(&table) && writes.iter().any(|(_, value)| value.is_none());
+    let deletes_cells = !table.is_in_log() && writes.iter().any(|(_, value)| value.is_none());
     if deletes_cells && engine.state.tombstones_under_way() >= TOMBSTONES_MAX {
         return Some("a storage node has not confirmed the last deletions");
     }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use halfmoon_protocol::suspend::Reached;
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{InstanceId, broken};
 
 use super::kept::Unended;
 use super::{Asked, Journal, Journals, Kind, Recorded, Slot, first_entry};
@@ -28,6 +28,8 @@ pub(crate) struct Recorder {
     ahead_after: Option<Bytes>,
     /// The journal's bytes, entries and whether it was cut, before the transaction that is open (J2).
     before_transaction: Option<(usize, u32, bool)>,
+    /// The same before the batch that the log does not have yet (J4).
+    before_batch: Option<(usize, u32, bool)>,
 }
 
 /// What the journal of a woken instance says about an operation.
@@ -62,6 +64,7 @@ impl Recorder {
             asked: None,
             ahead_after: None,
             before_transaction: None,
+            before_batch: None,
         }
     }
 
@@ -156,11 +159,26 @@ impl Recorder {
     }
 
     fn cut_transaction(&mut self) {
-        if let Some((bytes, len, is_cut)) = self.before_transaction.take() {
-            let journal = &mut self.own.journal;
-            journal.bytes.truncate(bytes);
-            (journal.len, journal.is_cut) = (len, is_cut);
+        if let Some(before) = self.before_transaction.take() {
+            self.cut_to(before);
         }
+    }
+
+    fn cut_to(&mut self, (bytes, len, is_cut): (usize, u32, bool)) {
+        let journal = &mut self.own.journal;
+        journal.bytes.truncate(bytes);
+        (journal.len, journal.is_cut) = (len, is_cut);
+    }
+
+    /// Notes that the write which was asked for opens a batch.
+    pub(crate) const fn begin_batch(&mut self) {
+        let journal = &self.own.journal;
+        self.before_batch = Some((journal.bytes.len(), journal.len, journal.is_cut));
+    }
+
+    /// Notes that the log has all writes of the journal.
+    pub(crate) const fn end_batch(&mut self) {
+        self.before_batch = None;
     }
 
     pub(crate) const fn is_in_transaction(&self) -> bool {
@@ -186,6 +204,11 @@ impl Recorder {
 impl Drop for Recorder {
     fn drop(&mut self) {
         self.cut_transaction();
+        if let Some(before) = self.before_batch.filter(|_| !broken!(JournalHasLostBatch)) {
+            self.cut_to(before);
+            self.own.lacks_effect = true;
+        }
+
         let mut all = self.all.borrow_mut();
         all.running -= 1;
 

@@ -181,9 +181,29 @@ fn only_a_chosen_version_may_read_other_objects_and_none_may_write_others() {
 }
 
 #[test]
+fn a_batch_is_in_the_journal_only_once_the_log_has_it() {
+    let all = woken_with(&[]);
+    let with_batch = || {
+        let mut recorder = attempt(&all, &[(read(1), Recorded::Absent)]);
+        recorder.ask(Some(write(1)), false);
+        recorder.begin_batch();
+        recorder.record(Some(Recorded::Done));
+        recorder
+    };
+    drop(with_batch());
+    assert!(after_wake(&all).is_none());
+
+    with_batch().end_batch();
+    let mut woken = attempt(&after_wake(&all).unwrap(), &[]);
+    assert_replays(&mut woken, read(1), false, Recorded::Absent);
+    assert_replays(&mut woken, write(1), false, Recorded::Done);
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
-    let bugs: [(Broken, fn()); 2] = [
+    let bugs: [(Broken, fn()); 3] = [
+        (Broken::JournalHasLostBatch, a_batch_is_in_the_journal_only_once_the_log_has_it),
         (Broken::JournalOfLastAttempt, a_woken_root_gets_the_answers_of_its_longest_attempt),
         (
             Broken::JournalLacksWrite,

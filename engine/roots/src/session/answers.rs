@@ -182,8 +182,11 @@ impl Session {
         }
     }
 
-    /// Notes in the journal of a root how far its attempt has come in the log.
+    /// Notes in the journal how far the attempt has come in the log.
     pub(super) fn note_reached(&self) {
+        if self.attempt.batched_writes() == 0 {
+            self.worker.journal(Recorder::end_batch);
+        }
         if self.is_root() {
             let reached = self.attempt.reached(self.begun_effect.is_some());
             self.worker.journal(|recorder| recorder.note_reached(reached));

@@ -15,7 +15,7 @@ use halfmoon_wire::{broken, tag};
 use super::calls::cut_text;
 use super::{Session, Unanswered};
 use crate::host::{ValueAnswer, WorkerLost};
-use crate::journal::Recorded;
+use crate::journal::{Recorded, Recorder};
 use crate::metrics::count;
 use crate::operation::Operation;
 use crate::ops::OpsError;
@@ -167,6 +167,10 @@ impl Session {
             written => written?,
         }
 
+        if self.attempt.batched_writes() == 1 {
+            self.worker.journal(Recorder::begin_batch);
+        }
+
         let object = tag::object(&spec.name, key);
         let written_before = self.last_written.replace(object);
         if !spec.transactional {
@@ -197,8 +201,7 @@ impl Session {
         }
         let meter = &self.engine.switches.meter;
         meter.read(&table.name, len_bytes, &mut self.tables_read);
-        let is_log_free = table.effective() == Protocol::HalfmoonRead && table.switching.is_none();
-        if is_log_free && len_bytes <= INLINE_MAX_BYTES {
+        if table.is_in_log() && len_bytes <= INLINE_MAX_BYTES {
             meter.waited(WaitKind::LogRead, began_ns, self.engine.executor.now_ns());
         }
     }

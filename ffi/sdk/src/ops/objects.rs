@@ -33,7 +33,22 @@ impl Ops {
 
     async fn write(&mut self, table: &str, key: &[u8], value: &[u8]) -> Result<()> {
         let id = self.begin_write(table, key, value).await?;
-        self.wait_until_done(id).await
+        self.end_write(table, id).await
+    }
+
+    /// Waits for the answer to a write. A batched function waits only at its first write to each table. The
+    /// engine would refuse a later one only for its lengths, and those were checked when it was sent.
+    async fn end_write(&mut self, table: &str, id: u64) -> Result<()> {
+        if self.written_tables.iter().flatten().any(|written| written == table) {
+            self.link.forget(id);
+            return Ok(());
+        }
+
+        self.wait_until_done(id).await?;
+        if let Some(tables) = &mut self.written_tables {
+            tables.push(table.to_owned());
+        }
+        Ok(())
     }
 
     /// Sends a write. [`Self::wait_until_done`] waits for its answer.
@@ -70,7 +85,7 @@ impl Ops {
 
     async fn delete(&mut self, table: &str, key: &[u8]) -> Result<()> {
         let id = self.begin_delete(table, key).await?;
-        self.wait_until_done(id).await
+        self.end_write(table, id).await
     }
 
     pub(super) async fn fence(&mut self) -> Result<()> {

@@ -20,7 +20,7 @@ const ONE_VALUE: &str = "a promise has the value that was acknowledged";
 /// Draws a root that is likely to be suspended.
 pub(super) fn draw_patient(random: &mut Random) -> (Program, Task) {
     let mut below = |end: u64| u8::try_from(random.below(end)).unwrap_or(0);
-    match below(14) {
+    match below(17) {
         kind @ 0..4 => {
             let (counter, table, ms) = (below(BANK.counters.into()), below(2), 1 + below(250));
             (Program::Sleeper { counter, table, ms, is_flaky: kind < 2 }, Task::Sleeper { counter })
@@ -32,6 +32,7 @@ pub(super) fn draw_patient(random: &mut Random) -> (Program, Task) {
             Task::ChecksItself,
         ),
         11 | 12 => (Program::Parent { child_ms: 1 + below(60), ms: below(40) }, Task::ChecksItself),
+        13..16 => (Program::Copier { table: below(2), ms: below(10) }, Task::ChecksItself),
         _ => (Program::Postpone { ms: below(256) >> below(6) }, Task::ChecksItself),
     }
 }

@@ -53,6 +53,7 @@ fn bodies() -> Vec<Body> {
         Body::Read { object: object(), value: Some(small()) },
         Body::WriteIntent { object: object() },
         Body::WriteDone { object: object() },
+        Body::Batch { writes: writes.clone() },
         Body::Commit { transaction: 3, cursor: SeqNum(9), writes: writes.clone() },
         Body::TooManyConflicts { transaction: 4 },
         Body::SideEffect { name: None, result: large() },
