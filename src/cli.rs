@@ -87,6 +87,9 @@ pub(crate) enum Command {
     /// Set, list and remove the secrets that the functions of a namespace can read.
     #[command(subcommand)]
     Secret(Secret),
+    /// Prepare a PostgreSQL database for the SQL steps of functions.
+    #[command(subcommand)]
+    Sql(Sql),
     /// Call a function and print its result.
     Invoke(Invoke),
     /// List invocations that run, fail or are parked; show, cancel, resume and retry them.
@@ -145,6 +148,12 @@ pub(crate) enum Command {
     Run(Run),
 }
 
+#[derive(Debug, Subcommand)]
+pub(crate) enum Sql {
+    /// Print the statements that create the schema `halfmoon`. A function runs them itself if its user may.
+    Schema,
+}
+
 impl Command {
     /// Whether the command logs at the level `info` by default.
     pub(crate) const fn logs_info_by_default(&self) -> bool {
@@ -161,6 +170,7 @@ impl Command {
                 | Self::Doctor(_)
                 | Self::Generate(_)
                 | Self::New(_)
+                | Self::Sql(_)
                 | Self::Token(_)
                 | Self::Verify(_)
         )

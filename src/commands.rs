@@ -28,7 +28,7 @@ pub(crate) use halfmoon_cluster::output::print;
 use halfmoon_cluster::roles;
 use halfmoon_tls::{Certificates, Content};
 
-use crate::cli::{Cli, Command};
+use crate::cli::{Cli, Command, Sql};
 use crate::config::Origins;
 
 /// Runs a command. Returns its exit code, or an error to print.
@@ -56,6 +56,10 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Rollback(options) => deploy::rollback(&options),
         Command::Undeploy(options) => deploy::undeploy(&options),
         Command::Secret(options) => secret::run(&options),
+        Command::Sql(Sql::Schema) => {
+            print(include_str!("../ffi/postgres/schema.sql").trim_end());
+            Ok(ExitCode::SUCCESS)
+        }
         Command::Invoke(options) => invoke::run(&options),
         Command::Invocations(options) => invocations::run(&options),
         Command::Logs(options) => logs::run(&options),

@@ -423,6 +423,7 @@ impl Command {
             | Self::Doctor(_)
             | Self::Generate(_)
             | Self::New(_)
+            | Self::Sql(_)
             | Self::Run(_)
             | Self::Node(_)
             | Self::Cert(_)

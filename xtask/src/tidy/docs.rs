@@ -16,8 +16,11 @@ const DEPENDENCIES: &str = "docs/design/dependencies.md";
 
 /// The file whose doctests compile the examples of the pages.
 const DOCTESTS: &str = "ffi/sdk/src/lib.rs";
-/// The same for the examples of the HTTP client.
-const CLIENT_DOCTESTS: &str = "engine/api/src/lib.rs";
+/// The same for the examples that use other packages than the SDK.
+const OTHER_DOCTESTS: [(&str, &str); 2] = [
+    ("halfmoon_api::", "engine/api/src/lib.rs"),
+    ("halfmoon_postgres::", "ffi/postgres/src/lib.rs"),
+];
 
 const HEADER: &str = "ffi/c/include/halfmoon.h";
 
@@ -47,8 +50,8 @@ pub(super) fn check(metadata: &Value, files: &[TextFile]) -> anyhow::Result<Vec<
     for file in files.iter().filter(|file| file.path.ends_with(".md")) {
         violations.extend(check_links(file));
         violations.extend(check_source_paths(file));
-        let doctests =
-            if file.text.contains("halfmoon_api::") { CLIENT_DOCTESTS } else { DOCTESTS };
+        let other = OTHER_DOCTESTS.iter().find(|(package, _)| file.text.contains(package));
+        let doctests = other.map_or(DOCTESTS, |(_, doctests)| doctests);
         violations.extend(find(doctests).and_then(|doctests| check_examples(file, doctests)));
     }
 

@@ -79,6 +79,7 @@ const PACKAGES: &[Package] = &[
     package("halfmoon-channel", Unsafe { files: 2 }, &["halfmoon-wire", "halfmoon-transport"]),
     package("halfmoon", Impure, &["halfmoon-channel"]),
     package("halfmoon-c", Unsafe { files: 3 }, &["halfmoon", "halfmoon-channel"]),
+    package("halfmoon-postgres", Impure, &["halfmoon"]),
     node("halfmoon-sequencer", &["halfmoon-order"]),
     node("halfmoon-storage", &["halfmoon-log", "halfmoon-fold", "halfmoon-files"]),
     node("halfmoon-backup", &["halfmoon-fold", "halfmoon-storage", "halfmoon-files"]),

@@ -1,0 +1,121 @@
+-- What SQL steps of Halfmoon need in a database. A worker runs this file if the schema is missing, and if its
+-- user may. Otherwise, run it once by hand. It does no harm to run it again.
+--
+-- A client makes a step with these statements. ID is a random UUID of the call, and AT_S is the call's time
+-- before the step, in seconds since 1970. Both are the same in every attempt (Q2).
+--
+--   begin; select halfmoon.begin_step(ID, AT_S, LIMIT_MS);    -- the result of an earlier attempt, or null
+--   ...                                                       -- if it is null: the body
+--   select halfmoon.end_step(ID, AT_S, RESULT); commit;       -- otherwise: only `commit`
+--
+-- RESULT is `+` and the value as JSON, or `-` and the text of an error. If the body or its commit fails for
+-- good, the client rolls back, and makes the step again: without the body, and with the error as its RESULT.
+-- A result counts only once `commit` has succeeded. The body must not end the transaction.
+--
+-- Now and then, a client deletes old rows, until this returns false:
+--
+--   begin isolation level read committed; select halfmoon.prune(AT_S); commit;
+--
+-- Q1. The result commits with the body. So a step has a row if, and only if, it has happened.
+-- Q2. The id differs between calls, even if they have the same idempotency key.
+-- Q3. An error is stored, too. Otherwise a late rival could succeed after the call has reported the error.
+-- Q4. Rows are deleted only below the floor, and no step begins below it.
+-- Q5. A step reads the floor after it has inserted its row. The floor is a sequence, because sequences ignore
+--     snapshots. So a step that misses a deleted row sees the floor that has allowed the deletion.
+-- Q6. The commit is flushed, also on synchronous standbys, whatever the settings of the server are.
+-- Q7. A row that is found is written again. So this commit waits for the standbys, even if the first did not.
+
+do $$
+begin
+    -- Workers that start together take turns. The number is "halfmoon" in ASCII.
+    perform pg_advisory_xact_lock(7521412039863922542);
+    -- `if not exists` would need the right to create schemas, even if this one exists.
+    if to_regnamespace('halfmoon') is null then
+        create schema halfmoon;
+    end if;
+end $$;
+
+create table if not exists halfmoon.steps (
+    id uuid primary key,
+    at timestamptz not null,
+    result bytea
+);
+create index if not exists steps_at on halfmoon.steps (at);
+
+-- In seconds since 1970. It only rises.
+create sequence if not exists halfmoon.floor minvalue 0;
+
+-- Both functions of a step reach its row by an upsert. Unlike a search, that takes no predicate lock, which
+-- would let serializable steps conflict with each other.
+create or replace function halfmoon.begin_step(step uuid, at_s bigint, limit_ms bigint)
+returns bytea language plpgsql as $$
+declare
+    setting text;
+    stored bytea;
+    floor_s bigint;
+begin
+    -- The server ends the transaction of a worker that hangs or is gone. Stricter limits stay.
+    foreach setting in array
+        array['statement_timeout', 'lock_timeout', 'idle_in_transaction_session_timeout']
+    loop
+        if extract(epoch from current_setting(setting)::interval) * 1000 not between 1 and limit_ms then
+            setting := set_config(setting, limit_ms::text, true);
+        end if;
+    end loop;
+
+    if current_setting('synchronous_commit') not in ('on', 'remote_apply') then
+        setting := set_config('synchronous_commit', 'on', true); -- Q6
+    end if;
+
+    -- A rival attempt waits here.
+    insert into halfmoon.steps as old (id, at) values (step, to_timestamp(at_s))
+    on conflict (id) do update set result = coalesce(old.result, '') -- Q7
+    returning result into stored;
+    if stored = '' then
+        raise 'the outcome of SQL step % is unknown: its body has committed by itself', step
+        using errcode = 'HM001';
+    elsif stored is not null then
+        return stored;
+    end if;
+
+    select last_value into floor_s from halfmoon.floor; -- Q5
+    if at_s < floor_s then -- Q4
+        raise 'the outcome of SQL step % is unknown: it is of %, and steps before % are forgotten',
+            step, to_timestamp(at_s), to_timestamp(floor_s)
+        using errcode = 'HM001';
+    end if;
+    return null;
+end $$;
+
+create or replace function halfmoon.end_step(step uuid, at_s bigint, outcome bytea)
+returns void language plpgsql as $$
+begin
+    insert into halfmoon.steps (id, at, result) values (step, to_timestamp(at_s), outcome)
+    on conflict (id) do update set result = excluded.result; -- Q1, Q3
+end $$;
+
+-- Deletes some rows that are older than seven days. Returns whether there may be more.
+create or replace function halfmoon.prune(now_s bigint)
+returns boolean language plpgsql as $$
+declare
+    -- So many rows take a fraction of a second.
+    rows_max constant integer := 10000;
+    floor_s bigint;
+    deleted integer;
+begin
+    -- Two workers at once could lower the floor.
+    if not pg_try_advisory_xact_lock(7521412039863922542) then
+        return false;
+    end if;
+
+    -- A floor in the future would refuse all steps. So it follows the slower one of two clocks.
+    floor_s := least(now_s, extract(epoch from now())::bigint) - 7 * 24 * 3600;
+    select setval('halfmoon.floor', greatest(last_value, floor_s)) into floor_s from halfmoon.floor; -- Q4
+
+    delete from halfmoon.steps where id = any (array(
+        select id from halfmoon.steps where at < to_timestamp(floor_s)
+        order by at limit rows_max for update skip locked
+    ));
+    get diagnostics deleted = row_count;
+    return deleted = rows_max;
+end $$;

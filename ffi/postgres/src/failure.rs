@@ -1,0 +1,79 @@
+//! Why a transaction has not committed, and what follows from that.
+
+use std::error::Error as _;
+use std::fmt::Write as _;
+
+use tokio::time::{Instant, timeout_at};
+use tokio_postgres::error::{DbError, Severity, SqlState};
+
+/// The classes of SQLSTATE that are about the data: cardinality, values, constraints, triggers, check
+/// options, and `raise`. All other errors are about the server, its rights or the program, which a person can
+/// mend.
+const CLASSES_OF_DATA: [&str; 6] = ["21", "22", "23", "27", "44", "P0"];
+/// Deadlocks and serialization failures.
+const CLASS_OF_CONFLICTS: &str = "40";
+
+#[derive(Clone, Debug)]
+pub(crate) enum Failure {
+    /// The database has refused the data, or the body has returned an error. That is the step's outcome.
+    Refused(Vec<u8>),
+    /// The transaction is rolled back, and may succeed if it runs again.
+    Conflict(String),
+    /// The attempt has to end. If the commit was sent, the transaction may have happened.
+    Trouble(String),
+}
+
+impl From<tokio_postgres::Error> for Failure {
+    fn from(error: tokio_postgres::Error) -> Self {
+        let text = describe(&error);
+        let Some(error) = error.as_db_error() else { return Self::Trouble(text) };
+        let class = error.code().code().get(..2).unwrap_or_default();
+
+        if error.parsed_severity() != Some(Severity::Error) {
+            Self::Trouble(text)
+        } else if class == CLASS_OF_CONFLICTS || is_of_pooler(error) {
+            Self::Conflict(text)
+        } else if CLASSES_OF_DATA.contains(&class) {
+            Self::Refused(text.into_bytes())
+        } else {
+            Self::Trouble(text)
+        }
+    }
+}
+
+impl Failure {
+    pub(crate) fn text(&self) -> String {
+        match self {
+            Self::Refused(error) => String::from_utf8_lossy(error).into_owned(),
+            Self::Conflict(text) | Self::Trouble(text) => text.clone(),
+        }
+    }
+}
+
+/// Whether a pooler has mixed up prepared statements. The driver keeps some with which it looks up the types
+/// that users have defined.
+pub(crate) fn is_of_pooler(error: &DbError) -> bool {
+    [SqlState::UNDEFINED_PSTATEMENT, SqlState::DUPLICATE_PSTATEMENT].contains(error.code())
+}
+
+/// The error with its causes. It leaves out the details of the database, because they quote users' rows.
+pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
+    if let Some(error) = error.as_db_error() {
+        return format!("{} (SQLSTATE {})", error.message(), error.code().code());
+    }
+
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| (*cause).source()) {
+        write!(text, ": {cause}").expect("a string takes any text");
+    }
+    text
+}
+
+/// Waits for the database, but not beyond the deadline.
+pub(crate) async fn in_time<T>(
+    deadline: Instant,
+    answer: impl Future<Output = T>,
+) -> Result<T, Failure> {
+    let late = |_| Failure::Trouble("no answer within the time limit of the function".to_owned());
+    timeout_at(deadline, answer).await.map_err(late)
+}

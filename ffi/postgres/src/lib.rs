@@ -1,0 +1,167 @@
+//! *SQL steps* for Halfmoon functions: transactions in your own PostgreSQL that commit exactly once.
+//!
+//! ```no_run
+//! use halfmoon::{Ctx, Result};
+//! use halfmoon_postgres::Postgres;
+//!
+//! /// The secret `shop_db` has the address: `postgres://USER:PASSWORD@HOST/DATABASE`.
+//! const SHOP: Postgres = Postgres::new("shop_db");
+//!
+//! fn take(ctx: &mut Ctx, item: String) -> Result<i32> {
+//!     SHOP.transaction(ctx, |sql| {
+//!         let take = "update stock set n = n - 1 where item = $1 and n > 0 returning n";
+//!         Ok(sql.query_opt(take, &[&item])?.ok_or("sold out")?.get(0))
+//!     })
+//! }
+//! ```
+//!
+//! A step is a side effect whose transaction also stores its own result, in the table `halfmoon.steps`. An
+//! attempt that finds the result there does not run the body. `schema.sql` has the table and the rules, Q1 to
+//! Q7. `docs/sql.md` is the manual.
+#![forbid(unsafe_code)]
+
+mod address;
+mod failure;
+mod outcome;
+mod parameter;
+mod pool;
+mod sql;
+mod statement;
+mod step;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use std::time::Duration;
+
+use halfmoon::limits::TIMEOUT_MAX_MS;
+use halfmoon::{AsyncCtx, Ctx, Result};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+pub use tokio_postgres::{Row, types};
+
+use crate::pool::RUNTIME;
+pub use crate::sql::{AsyncSql, Parameters, Sql};
+use crate::step::{Job, Step};
+
+/// The connections of one worker to one database, unless the program chooses. PostgreSQL allows 100 by
+/// default, and a few workers share them.
+const CONNECTIONS_DEFAULT: u16 = 8;
+
+/// A database. The value is only its name: the calls of one worker share the connections.
+#[derive(Clone, Copy, Debug)]
+pub struct Postgres {
+    secret: &'static str,
+    connections: u16,
+    is_serializable: bool,
+}
+
+impl Postgres {
+    /// The database whose address is in the secret with this name.
+    #[must_use]
+    pub const fn new(secret: &'static str) -> Self {
+        Self { secret, connections: CONNECTIONS_DEFAULT, is_serializable: false }
+    }
+
+    /// Sets the most connections of one worker. The default is 8. Further calls wait for one.
+    ///
+    /// # Panics
+    /// If `count` is 0.
+    #[must_use]
+    pub const fn connections(self, count: u16) -> Self {
+        assert!(count > 0, "a database needs a connection");
+        Self { connections: count, ..self }
+    }
+
+    /// Makes transactions serializable. Without this, they have the isolation level of the database.
+    #[must_use]
+    pub const fn serializable(self) -> Self {
+        Self { is_serializable: true, ..self }
+    }
+
+    /// Runs `body` in a transaction that commits exactly once, however often the function is attempted.
+    ///
+    /// `body` may run several times, so it should have no effects but its statements.
+    ///
+    /// # Errors
+    /// - [`Error::App`](halfmoon::Error::App): the transaction has not happened, and never will. `body` has
+    ///   returned an error, or the database has refused its data.
+    /// - Any other error: the transaction may have happened. Pass the error on, so that the next attempt
+    ///   finds out.
+    pub fn transaction<T: Serialize + DeserializeOwned>(
+        &self,
+        ctx: &mut Ctx,
+        body: impl FnMut(&mut Sql<'_, '_>) -> Result<T>,
+    ) -> Result<T> {
+        let step = Step::new(ctx.uuid()?, ctx.now_ns()?);
+        self.run(ctx, Some(step), body)
+    }
+
+    /// Runs `body` in a transaction that only reads, and records its result. That costs less than
+    /// [`Postgres::transaction`], and works on a standby.
+    pub fn read<T: Serialize + DeserializeOwned>(
+        &self,
+        ctx: &mut Ctx,
+        body: impl FnMut(&mut Sql<'_, '_>) -> Result<T>,
+    ) -> Result<T> {
+        self.run(ctx, None, body)
+    }
+
+    /// [`Postgres::transaction`] for async functions.
+    pub async fn transaction_async<T: Serialize + DeserializeOwned>(
+        &self,
+        ctx: &mut AsyncCtx,
+        body: impl AsyncFnMut(&mut AsyncSql<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let step = Step::new(ctx.uuid().await?, ctx.now_ns().await?);
+        self.run_async(ctx, Some(step), body).await
+    }
+
+    /// [`Postgres::read`] for async functions.
+    pub async fn read_async<T: Serialize + DeserializeOwned>(
+        &self,
+        ctx: &mut AsyncCtx,
+        body: impl AsyncFnMut(&mut AsyncSql<'_>) -> Result<T>,
+    ) -> Result<T> {
+        self.run_async(ctx, None, body).await
+    }
+
+    fn run<T: Serialize + DeserializeOwned>(
+        &self,
+        ctx: &mut Ctx,
+        step: Option<Step>,
+        mut body: impl FnMut(&mut Sql<'_, '_>) -> Result<T>,
+    ) -> Result<T> {
+        let (address, limit) = (ctx.secret(self.secret)?, time_limit(ctx.time_limit()));
+        let body = async |sql: &mut AsyncSql<'_>| {
+            outcome::of_value(&tokio::task::block_in_place(|| body(&mut Sql::new(sql)))?)
+        };
+
+        let job = Job { database: self, address: address.bytes(), step, limit };
+        outcome::parse(&ctx.try_side_effect(|| RUNTIME.block_on(job.run(body)))?)
+    }
+
+    async fn run_async<T: Serialize + DeserializeOwned>(
+        &self,
+        ctx: &mut AsyncCtx,
+        step: Option<Step>,
+        mut body: impl AsyncFnMut(&mut AsyncSql<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let (address, limit) = (ctx.secret(self.secret).await?, time_limit(ctx.time_limit()));
+        let body = async |sql: &mut AsyncSql<'_>| outcome::of_value(&body(sql).await?);
+
+        let job = Job { database: self, address: address.bytes(), step, limit };
+        outcome::parse(&ctx.try_side_effect(Box::pin(job.run(body))).await?)
+    }
+}
+
+/// How long a step may take. That is a little less than its attempt may, so that the error usually names the
+/// database, and the engine need not end the worker.
+fn time_limit(of_attempt: Option<Duration>) -> Duration {
+    of_attempt.unwrap_or(Duration::from_millis(TIMEOUT_MAX_MS)) * 9 / 10
+}
+
+/// Doctests compile the examples of the manual.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/sql.md")]
+struct Manual;

@@ -1,0 +1,223 @@
+//! The rules of `schema.sql`. A planted bug is a change of its text.
+//!
+//! Q2 needs idempotency keys, and so a cluster. Its test is in `tests/cluster/sql.rs`.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::server::{Server, becomes_true};
+use super::{End, PAY, SHOP, call, pay, payments, returned, shop};
+use crate::step::SCHEMA;
+
+/// Returns whether a rule has held.
+type Check = fn(&mut Server) -> bool;
+
+/// Each text is replaced by the other one.
+type Bug = &'static [(&'static str, &'static str)];
+
+const STORE: &str = "excluded.result; -- Q1, Q3";
+const READ_FLOOR: &str = "select last_value into floor_s from halfmoon.floor; -- Q5";
+const RAISE_FLOOR: &str = "select setval('halfmoon.floor', greatest(last_value, floor_s)) into floor_s \
+                           from halfmoon.floor;";
+const INSERT: &str = "-- A rival attempt waits here.";
+
+const RULES: &[(&str, Check, &[Bug])] = &[
+    (
+        "Q1",
+        a_commit_whose_answer_is_lost_happens_once,
+        &[&[(STORE, "null; delete from halfmoon.steps where id = step;")]],
+    ),
+    (
+        "Q3",
+        a_late_rival_gets_the_error,
+        &[&[(
+            STORE,
+            "outcome; delete from halfmoon.steps where get_byte(result, 0) = ascii('-');",
+        )]],
+    ),
+    (
+        "Q4",
+        a_step_whose_row_is_deleted_is_refused,
+        &[&[("if at_s < floor_s", "if false")], &[(RAISE_FLOOR, "")]],
+    ),
+    (
+        "Q5",
+        a_step_is_refused_if_its_row_is_deleted_while_it_begins,
+        &[
+            &[(READ_FLOOR, ""), (INSERT, READ_FLOOR)],
+            &[
+                (
+                    "sequence if not exists halfmoon.floor minvalue 0",
+                    "table halfmoon.floor as select 0 last_value",
+                ),
+                (RAISE_FLOOR, "update halfmoon.floor set last_value = floor_s;"),
+            ],
+        ],
+    ),
+    (
+        "Q6",
+        a_step_survives_a_crash_of_a_server_that_does_not_flush,
+        &[&[("set_config('synchronous_commit', 'on', true)", "''")]],
+    ),
+    (
+        "Q7",
+        a_result_that_is_found_waits_for_the_standby,
+        &[&[(
+            INSERT,
+            "select result into stored from halfmoon.steps where id = step; \
+             if found then return stored; end if;",
+        )]],
+    ),
+];
+
+fn begin_with(server: &Server, bug: Bug) {
+    let plant = |schema: String, (right, wrong): &(&str, &str)| {
+        assert!(schema.contains(right), "the schema does not have {right:?}");
+        schema.replace(right, wrong)
+    };
+    let schema = bug.iter().fold(SCHEMA.to_owned(), plant);
+    server.sql(&format!("delete from payments; drop schema if exists halfmoon cascade; {schema}"));
+}
+
+#[test]
+fn steps_keep_each_rule() {
+    let Some(mut server) = shop() else { return };
+    for (rule, check, _) in RULES {
+        begin_with(&server, &[]);
+        assert!(check(&mut server), "{rule}");
+    }
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    let Some(mut server) = shop() else { return };
+    for (rule, check, bugs) in RULES {
+        for bug in *bugs {
+            begin_with(&server, bug);
+            assert!(!check(&mut server), "{rule}: {bug:?}");
+        }
+    }
+}
+
+fn a_commit_whose_answer_is_lost_happens_once(server: &mut Server) -> bool {
+    let (address, has_cut) = cut_after_first_commit(server.port);
+    assert_eq!(call(&address, pay), returned("7"));
+    assert!(has_cut.load(Ordering::SeqCst));
+    payments(server) == 1
+}
+
+/// Relays connections to a port, and ends one in place of the answer to its commit. Returns the address, and
+/// whether that has happened.
+fn cut_after_first_commit(port: u16) -> (String, Arc<AtomicBool>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!("postgres://postgres@{}/postgres", listener.local_addr().unwrap());
+    let has_cut = Arc::new(AtomicBool::new(false));
+
+    let relay = |mut from: TcpStream, mut to: TcpStream, has_cut: Arc<AtomicBool>| {
+        let mut buffer = [0; 4096];
+        while let Ok(len @ 1..) = from.read(&mut buffer) {
+            let is_answer = buffer[..len].windows(7).any(|bytes| bytes == b"COMMIT\0");
+            if is_answer && !has_cut.swap(true, Ordering::SeqCst)
+                || to.write_all(&buffer[..len]).is_err()
+            {
+                break;
+            }
+        }
+        to.shutdown(Shutdown::Both).ok();
+    };
+    let shared = Arc::clone(&has_cut);
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let server = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            for (from, to) in [(&client, &server), (&server, &client)] {
+                let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                let has_cut = Arc::clone(&shared);
+                thread::spawn(move || relay(from, to, has_cut));
+            }
+        }
+    });
+    (address, has_cut)
+}
+
+fn a_late_rival_gets_the_error(server: &mut Server) -> bool {
+    let no_funds = End::Failed("no funds".to_owned());
+    let first = call(&server.address(), |ctx| {
+        SHOP.transaction::<i32>(ctx, |sql| sql.execute(PAY, &[&7]).and(Err("no funds".into())))
+    });
+    assert_eq!((&first, payments(server)), (&no_funds, 0));
+
+    call(&server.address(), pay) == no_funds && payments(server) == 0
+}
+
+/// The engine in memory lives years ago, so this deletes all of its steps. The lock waits for the worker's
+/// own turn.
+const PRUNE: &str = "select pg_advisory_xact_lock(7521412039863922542); \
+                     select halfmoon.prune(extract(epoch from now())::bigint);";
+
+fn a_step_whose_row_is_deleted_is_refused(server: &mut Server) -> bool {
+    assert_eq!(call(&server.address(), pay), returned("7"));
+    server.sql(PRUNE);
+    assert_eq!(server.sql("select count(*) from halfmoon.steps"), "0");
+
+    call(&server.address(), pay).is_parked_with("is unknown") && payments(server) == 1
+}
+
+fn a_step_is_refused_if_its_row_is_deleted_while_it_begins(server: &mut Server) -> bool {
+    assert_eq!(call(&server.address(), pay), returned("7"));
+    let mut pruner = server.psql().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    let mut input = pruner.stdin.take().unwrap();
+    let lock = "select pg_advisory_xact_lock(7521412039863922542); lock halfmoon.steps;";
+    writeln!(input, "begin; {lock}").unwrap();
+    let locks = "select count(*) > 0 from pg_locks where relation = 'halfmoon.steps'::regclass";
+    server.until(&format!("{locks} and granted and mode = 'AccessExclusiveLock'"));
+
+    let address = server.address();
+    let late = thread::spawn(move || {
+        call(&address, |ctx| SHOP.serializable().transaction(ctx, |sql| sql.execute(PAY, &[&7])))
+    });
+    server.until(&format!("{locks} and not granted"));
+    writeln!(input, "{PRUNE} commit;").unwrap();
+    drop(input);
+    assert!(pruner.wait().unwrap().success());
+
+    late.join().unwrap().is_parked_with("is unknown") && payments(server) == 1
+}
+
+fn a_step_survives_a_crash_of_a_server_that_does_not_flush(server: &mut Server) -> bool {
+    server.restart(&["synchronous_commit=off", "wal_writer_delay=10s"]);
+    let writer = "from pg_stat_activity where backend_type = 'walwriter'";
+    server.until(&format!("select wait_event_type = 'Activity' {writer}"));
+    let pid = server.sql(&format!("select pid {writer}"));
+    let process = Pid::from_raw(pid.parse().unwrap()).unwrap();
+
+    kill_process(process, Signal::STOP).unwrap();
+    assert_eq!(call(&server.address(), pay), returned("7"));
+    kill_process(process, Signal::KILL).unwrap();
+    server.restart(&[]);
+    payments(server) == 1
+}
+
+fn a_result_that_is_found_waits_for_the_standby(server: &mut Server) -> bool {
+    server.restart(&["synchronous_standby_names=absent", "synchronous_commit=local"]);
+    server.sql("checkpoint");
+    let address = server.address();
+    let attempts = thread::spawn(move || call(&address, pay));
+
+    // The first commit is now visible, although no standby has it.
+    let waiting = "from pg_stat_activity where wait_event = 'SyncRep' and query not like '%prune%'";
+    server.until(&format!("select pg_terminate_backend(pid) {waiting}"));
+    let second_waits = format!("select true {waiting} and query = 'commit'");
+    assert!(becomes_true(|| attempts.is_finished() || server.holds(&second_waits)));
+
+    server.crash();
+    let end = attempts.join().unwrap();
+    server.restart(&[]);
+    assert_eq!((call(&server.address(), pay), payments(server)), (returned("7"), 1));
+    matches!(end, End::Parked(_))
+}

@@ -1,0 +1,214 @@
+//! What a body can do, and what follows from its errors.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Barrier};
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use halfmoon::limits::VALUE_MAX_BYTES;
+use halfmoon::{App, AsyncCtx, Ctx, Error, Result};
+
+use super::{End, PAY, SHOP, call, call_anew, engine, pay, payments, returned, shop};
+use crate::step::{Job, Step};
+use crate::{AsyncSql, RUNTIME};
+
+async fn pay_twice(ctx: &mut AsyncCtx, (): ()) -> Result<i64> {
+    for cents in [1, 2] {
+        SHOP.transaction_async(ctx, async |sql| sql.execute(PAY, &[&cents]).await).await?;
+    }
+    let sum = "select sum(cents) from payments";
+    SHOP.read_async(ctx, async |sql| Ok(sql.query_one(sum, &[]).await?.get(0))).await
+}
+
+#[test]
+fn each_step_happens_once_wherever_its_attempt_ends() {
+    let Some(server) = shop() else { return };
+    let app = App::new().async_function("pay_twice", halfmoon::json_async(pay_twice));
+    let mut engine = engine(&server.address(), &app);
+
+    // A step has five operations, and a read has three.
+    for operation in 0..13 {
+        engine.interrupt_at(operation);
+        let sum = (3 * (operation + 1)).to_string();
+        assert_eq!(End::of(engine.invoke("pay_twice", b"")), returned(&sum));
+    }
+    assert_eq!(engine.attempts(), 2 * 13);
+}
+
+#[test]
+fn an_error_of_the_data_is_the_result_and_any_other_ends_the_attempt() {
+    let Some(server) = shop() else { return };
+    server.sql(crate::step::SCHEMA);
+    server.sql("create table seats (n int unique deferrable initially deferred)");
+    let after_payment = |statement: &'static str| {
+        // The body ignores the error.
+        let end = call_anew(&server, move |ctx| {
+            SHOP.transaction(ctx, |sql| {
+                sql.execute(PAY, &[&7])?;
+                Ok(sql.execute(statement, &[]).is_ok() & sql.execute(PAY, &[&7]).is_ok())
+            })
+        });
+        assert_eq!(payments(&server), 0, "{statement}");
+        end
+    };
+
+    for (statement, words) in [
+        ("insert into payments (cents) values (-1)", "payments_cents_check\" (SQLSTATE 23514)"),
+        ("insert into seats values (1), (1)", "23505"),
+        ("do $$ begin raise 'closed today'; end $$", "closed today"),
+    ] {
+        assert!(after_payment(statement).has_failed_with(words), "{statement}");
+        assert!(call(&server.address(), pay).has_failed_with(words), "{statement}");
+    }
+    for (statement, words) in [
+        ("select * from nowhere", "\"nowhere\" does not exist"),
+        ("/* */ COMMIT", "must not end its transaction"),
+        ("select 1; commit", "multiple commands"),
+        ("select pg_terminate_backend(pg_backend_pid())", "PostgreSQL shop at 127.0.0.1"),
+    ] {
+        assert!(after_payment(statement).is_parked_with(words), "{statement}");
+        assert_eq!(call(&server.address(), pay), returned("7"));
+    }
+
+    let write = call_anew(&server, |ctx| SHOP.read(ctx, |sql| sql.execute(PAY, &[&7])));
+    assert!(write.is_parked_with("read-only"), "{write:?}");
+    let later =
+        call_anew(&server, |ctx| SHOP.transaction::<()>(ctx, |_| Err(Error::retry("later"))));
+    assert_eq!(later, End::Parked("later".to_owned()));
+
+    // Another client has let a body commit.
+    assert_eq!(call(&server.address(), pay), returned("7"));
+    server.sql("update halfmoon.steps set result = null");
+    assert!(call(&server.address(), pay).is_parked_with("has committed by itself"));
+}
+
+#[test]
+fn a_result_that_cannot_be_recorded_rolls_back() {
+    let Some(server) = shop() else { return };
+    server.sql(crate::step::SCHEMA);
+    let text = |len: usize| {
+        move |ctx: &mut Ctx| {
+            let body =
+                |sql: &mut crate::Sql<'_, '_>| sql.execute(PAY, &[&7]).map(|_| "x".repeat(len));
+            Ok(SHOP.transaction(ctx, body)?.len())
+        }
+    };
+
+    assert!(call_anew(&server, text(VALUE_MAX_BYTES)).has_failed_with("at most 16777216"));
+    assert_eq!(payments(&server), 0);
+    let nan =
+        |ctx: &mut Ctx| SHOP.transaction(ctx, |sql| sql.execute(PAY, &[&7]).and(Ok(f64::NAN)));
+    assert!(call_anew(&server, nan).has_failed_with("is not JSON"));
+    assert_eq!(payments(&server), 0);
+
+    assert_eq!(call_anew(&server, text(100_000)), returned("100000"));
+    assert_eq!(call(&server.address(), text(0)), returned("100000"));
+    assert!(call(&server.address(), pay).is_parked_with("has happened"));
+    assert_eq!(payments(&server), 1);
+}
+
+#[test]
+fn parameters_stay_values_and_texts_take_the_type_of_their_column() {
+    let Some(server) = shop() else { return };
+    server.sql(
+        "create type mood as enum ('glad'); create table things (name text, mood mood, \
+         price numeric, small smallint, at timestamptz, data bytea, tags text[], no int)",
+    );
+
+    let end = call(&server.address(), |ctx| {
+        SHOP.transaction(ctx, |sql| {
+            let at = SystemTime::UNIX_EPOCH + Duration::from_secs(60);
+            sql.execute(
+                "insert into things values ($1, $2, $3, $4, $5, $6, $7, $8)",
+                &[
+                    &"'); drop table é; --",
+                    &"glad",
+                    &"1.50",
+                    &3_i64,
+                    &at,
+                    &&[0_u8][..],
+                    &vec!["a,b"],
+                    &None::<i32>,
+                ],
+            )?;
+            // The driver has to look up the type of the column, while megabytes arrive.
+            let many = "select mood, repeat('x', 100) from things, generate_series(1, $1)";
+            Ok(sql.query(many, &[&20_000])?.len())
+        })
+    });
+    assert_eq!(end, returned("20000"));
+    let row = server.sql("set timezone = utc; select * from things");
+    assert_eq!(row, r#"'); drop table é; --|glad|1.50|3|1970-01-01 00:01:00+00|\x00|{"a,b"}|"#);
+}
+
+#[test]
+fn a_body_runs_again_after_a_conflict() {
+    let Some(server) = shop() else { return };
+    server.sql(crate::step::SCHEMA);
+    let (both_have_read, runs) = (Arc::new(Barrier::new(2)), Arc::new(AtomicU32::new(0)));
+
+    // Each pays only if nobody has paid.
+    let calls = [0, 1].map(|earlier_draws| {
+        let (address, both_have_read, runs) =
+            (server.address(), Arc::clone(&both_have_read), Arc::clone(&runs));
+        let pay_first = move |ctx: &mut Ctx| {
+            assert_eq!(ctx.attempt(), 1);
+            (0..earlier_draws).try_for_each(|_| ctx.random().map(drop))?;
+            SHOP.serializable().transaction(ctx, |sql| {
+                let is_first = sql.query("select from payments", &[])?.is_empty();
+                if runs.fetch_add(1, Ordering::SeqCst) < 2 {
+                    both_have_read.wait();
+                }
+                if is_first { sql.execute(PAY, &[&7]) } else { Ok(0) }
+            })
+        };
+        thread::spawn(move || call(&address, pay_first))
+    });
+
+    let ends = calls.map(|call| call.join().unwrap());
+    assert!(ends.contains(&returned("0")) && ends.contains(&returned("1")), "{ends:?}");
+    assert_eq!(payments(&server), 1);
+}
+
+#[test]
+fn the_server_ends_the_transaction_of_a_worker_that_hangs() {
+    let Some(server) = shop() else { return };
+    server.sql(crate::step::SCHEMA);
+    server.sql("alter database postgres set idle_in_transaction_session_timeout = '1d'");
+
+    let (address, step) = (server.address(), Some(Step::new(halfmoon::Uuid(1), 0)));
+    let limit = Duration::from_secs(2);
+    let hang = async |sql: &mut AsyncSql<'_>| {
+        sql.execute(PAY, &[&7]).await?;
+        server.sql("set lock_timeout = '1min'; begin; lock payments; commit");
+        Ok(b"+null".to_vec())
+    };
+    let job = Job { database: &SHOP, address: address.as_bytes(), step, limit };
+    assert!(matches!(RUNTIME.block_on(job.run(hang)), Err(Error::Retry { .. })));
+    assert_eq!(payments(&server), 0);
+}
+
+#[test]
+fn a_worker_deletes_the_steps_that_are_older_than_seven_days() {
+    let Some(server) = shop() else { return };
+    server.sql(crate::step::SCHEMA);
+    // The engine in memory begins at this time. The old steps are more than one batch.
+    server.sql(
+        "insert into halfmoon.steps \
+         select gen_random_uuid(), to_timestamp(1700000000 - 7 * 24 * 3600 + n), '+null' \
+         from generate_series(-10100, 9) n",
+    );
+
+    assert_eq!(call(&server.address(), pay), returned("7"));
+    server.until("select count(*) = 10 + 1 from halfmoon.steps");
+
+    // Neither a clock that is behind nor one that is ahead misplaces the floor.
+    let floor = "select last_value from halfmoon.floor";
+    let before = server.sql(floor);
+    assert_eq!(
+        server.sql(&format!("select halfmoon.prune(1000000); {floor}")),
+        format!("f\n{before}")
+    );
+    server.sql("select halfmoon.prune(99999999999)");
+    assert!(server.holds("select to_timestamp(last_value) < now() from halfmoon.floor"));
+}
