@@ -4,6 +4,7 @@
 //! journal, from which a repeated attempt gets its answers, as it would from the log of a real cluster. On
 //! request, the engine interrupts attempts, and makes transactions conflict.
 
+mod crashes;
 mod journal;
 mod launch;
 mod operations;
@@ -20,6 +21,7 @@ pub use journal::Journal;
 pub use launch::{Launch, ProcessLaunch, RunningWorker, ThreadLaunch};
 pub use operations::OwnedOutcome;
 
+use self::crashes::Trial;
 use self::operations::{OwnedOperation, copy_operation, describe, send};
 use self::waiting::{MayWait, Sleeper};
 use crate::engine::{ChannelConfig, ChannelError, EngineSide, Inbox, SendError};
@@ -66,6 +68,14 @@ pub enum FakeError {
         recorded: String,
         /// The operation in this attempt.
         now: String,
+    },
+    /// After a crash, the call has ended in another way than without one, or has left other objects.
+    #[error("after a crash before operation {index}, {difference}")]
+    OtherOutcome {
+        /// The number of the operation, counted from 0 over all functions that the call runs.
+        index: usize,
+        /// What differs.
+        difference: String,
     },
     /// The function waits for something that no time and no other function brings about.
     #[error("the function waits without a deadline; use `start` and `resolve` for it")]
@@ -122,6 +132,8 @@ pub struct FakeEngine {
     last_instance: u128,
     /// The next attempt that reaches the operation with this number is interrupted.
     interrupt_at: Option<usize>,
+    /// The run of [`Self::call_with_crashes`] that is under way.
+    trial: Option<Trial>,
     /// How many of the next commits meet a conflict.
     conflicts: u32,
     /// The number of attempts so far.
@@ -141,6 +153,7 @@ pub struct FakeEngine {
 }
 
 /// An instance to run.
+#[derive(Clone)]
 struct Instance {
     id: u128,
     function: String,
@@ -156,6 +169,8 @@ struct Attempt<'a> {
     waits_for: Option<Vec<u8>>,
     /// The writes of a transaction that is open.
     transaction: Option<BTreeMap<Object, Option<Vec<u8>>>>,
+    /// Whether the open transaction has called a function.
+    has_callee_in_transaction: bool,
     /// Whether the attempt was interrupted.
     is_over: bool,
     /// The number of operations so far.
@@ -199,6 +214,7 @@ impl FakeEngine {
             spawned: Vec::new(),
             last_instance: 0,
             interrupt_at: None,
+            trial: None,
             conflicts: 0,
             attempts: 0,
             steps: 0,
@@ -339,6 +355,7 @@ impl FakeEngine {
             is_root,
             waits_for: None,
             transaction: None,
+            has_callee_in_transaction: false,
             is_over: false,
             operations: 0,
         };
@@ -389,7 +406,14 @@ impl FakeEngine {
                 self.lines.push((level, text.to_owned()));
                 Ok(None)
             }
-            Request::Finish(finish) => handle_finish(worker, finish).map(Some),
+            Request::Finish(finish) => Ok(Some(match handle_finish(worker, finish)? {
+                AttemptEnd::Ended(_) if self.crashes_now(attempt) => AttemptEnd::Unwound,
+                end @ (AttemptEnd::Ended(_)
+                | AttemptEnd::Waits(_)
+                | AttemptEnd::Unwound
+                | AttemptEnd::Retry(_)
+                | AttemptEnd::Failed(_)) => end,
+            })),
             Request::Ask { id, operation } => {
                 let outcome = self.answer(attempt, id, copy_operation(worker, operation)?)?;
                 if let Operation::Write { value: Some(Data::Shared(buffer)), .. } = operation {
@@ -411,7 +435,7 @@ impl FakeEngine {
     ) -> Result<OwnedOutcome, FakeError> {
         let index = attempt.operations;
         attempt.operations += 1;
-        if attempt.is_over || self.interrupt_at == Some(index) {
+        if attempt.is_over || self.interrupt_at == Some(index) || self.crashes_now(attempt) {
             self.interrupt_at = None;
             attempt.is_over = true;
             return Ok(OwnedOutcome::Ended(EndReason::Restart));
@@ -419,8 +443,9 @@ impl FakeEngine {
 
         if let OwnedOperation::SideEffectDone { result } = operation {
             let begin = describe(&OwnedOperation::SideEffectBegin);
-            attempt.journal.record_side_effect(begin, result);
-            return Ok(OwnedOutcome::Done);
+            let first = self.trial.as_mut().and_then(|trial| trial.first_result(attempt, &result));
+            attempt.journal.record_side_effect(begin, first.clone().unwrap_or(result));
+            return Ok(first.map_or(OwnedOutcome::Done, OwnedOutcome::Value));
         }
 
         // The journal has no secrets.
@@ -437,7 +462,10 @@ impl FakeEngine {
             return Ok(entry.outcome.clone());
         }
 
+        let is_call = matches!(operation, OwnedOperation::Call { .. });
         let outcome = self.execute(attempt, operation)?;
+        attempt.has_callee_in_transaction =
+            attempt.transaction.is_some() && (attempt.has_callee_in_transaction || is_call);
         if attempt.is_over {
             return Ok(outcome);
         }

@@ -6,11 +6,13 @@ use super::OwnedOutcome;
 use crate::message::Refusal;
 
 /// The operations of an instance and their outcomes, in order.
-#[derive(Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub struct Journal {
     entries: Vec<Entry>,
     /// The index of the entry for the next operation of this attempt.
     next: usize,
+    /// The number of side effects whose results are recorded.
+    pub(super) effects: usize,
     /// How often this attempt has asked for random bytes.
     draws: u64,
     /// The index of the entry for each request of this attempt, by the request's id.
@@ -18,7 +20,7 @@ pub struct Journal {
 }
 
 /// An operation that an attempt has done.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Entry {
     /// The text that `describe` returns for the operation.
     pub(super) operation: String,
@@ -80,6 +82,7 @@ impl Journal {
     /// Records the result of a side effect. Later attempts get it as the answer to `SideEffectBegin`. `begin`
     /// is the description of a `SideEffectBegin`, for the case that this attempt has left that operation out.
     pub(super) fn record_side_effect(&mut self, begin: String, result: Vec<u8>) {
+        self.effects += 1;
         let outcome = OwnedOutcome::Value(result);
         if let Some(last) = self.entries.last_mut()
             && last.outcome == OwnedOutcome::Go

@@ -13,6 +13,7 @@ use super::{
 use crate::message::{EndReason, Refusal};
 
 /// An instance that waits.
+#[derive(Clone)]
 pub(super) struct Sleeper {
     pub(super) instance: Instance,
     pub(super) journal: Journal,

@@ -1,0 +1,67 @@
+//! `call_with_crashes` passes functions that are deterministic, and finds those that are not.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+use halfmoon::testing::{Ended, FakeEngine, FakeError, harness};
+use halfmoon::{App, Ctx, Function, Result, Table};
+
+/// A number that no attempt gets twice.
+fn fresh() -> u8 {
+    static NEXT: AtomicU8 = AtomicU8::new(0);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+fn add(ctx: &mut Ctx, key: &[u8]) -> Result<Vec<u8>> {
+    ctx.update("t", key, |old| vec![old.map_or(0, |old| old[0]) + 1])
+}
+
+fn engine(function: impl Fn(&mut Ctx) -> Result<Vec<u8>> + Send + Sync + 'static) -> FakeEngine {
+    let function = Function::new("f", move |ctx, _| function(ctx)).waits();
+    let app = App::new().table(Table::new("t").transactional()).function("add", add);
+    harness(&app.function_with(function)).unwrap()
+}
+
+#[test]
+fn a_deterministic_call_passes_and_has_its_effects_once() {
+    let mut engine = engine(|ctx| {
+        for key in ["first", "second"] {
+            let receipt = ctx.side_effect(|| vec![fresh()])?;
+            ctx.write("t", key, receipt)?;
+        }
+        ctx.spawn("add", "spawned")?;
+        ctx.sleep(Duration::from_secs(60))?;
+        ctx.transaction(|txn| txn.call("add", "joined").map(drop))?;
+        let (now, id) = (ctx.now_ns()?, ctx.uuid()?);
+        ctx.write("t", "drawn", format!("{now} {id}"))?;
+        Ok(ctx.call("add", "called")?.to_vec())
+    });
+
+    assert_eq!(engine.call_with_crashes("f", b"").unwrap(), Ended::Returned(vec![1]));
+    for key in ["spawned", "joined", "called"] {
+        assert_eq!(engine.object("t", key.as_bytes()), Some(&[1][..]));
+    }
+}
+
+#[test]
+fn a_value_from_outside_a_side_effect_is_found() {
+    let mut engine = engine(|ctx| ctx.write("t", "k", [fresh()]).map(|()| Vec::new()));
+    let error = engine.call_with_crashes("f", b"").unwrap_err();
+    assert!(matches!(error, FakeError::OtherOutcome { .. }), "{error}");
+    assert!(error.to_string().contains("key \"k\" of table t"), "{error}");
+}
+
+#[test]
+fn an_attempt_that_differs_only_after_the_last_operation_was_recorded_is_found() {
+    let mut engine = engine(|ctx| {
+        let mut has_run = false;
+        ctx.side_effect(|| {
+            has_run = true;
+            Vec::new()
+        })?;
+        Ok(vec![has_run.into()])
+    });
+    let error = engine.call_with_crashes("f", b"").unwrap_err().to_string();
+    assert!(error.contains("before operation 2, the call has the result"), "{error}");
+}
