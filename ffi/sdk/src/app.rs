@@ -180,7 +180,7 @@ impl Function {
         Self::with(name, Handler::Async(Arc::new(handler)), RunsAs::Task)
     }
 
-    fn with(name: &str, handler: Handler, runs_as: RunsAs) -> Self {
+    pub(crate) fn with(name: &str, handler: Handler, runs_as: RunsAs) -> Self {
         Self {
             name: name.to_owned(),
             handler,

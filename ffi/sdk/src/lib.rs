@@ -50,12 +50,17 @@
 
 mod app;
 mod ctx;
+#[cfg(feature = "async")]
+#[doc(hidden)]
+pub mod embed;
 mod error;
 #[cfg(feature = "json")]
 mod json;
 #[cfg(feature = "json")]
 mod json_table;
 mod link;
+#[cfg(feature = "async")]
+mod mailbox;
 mod manifest;
 mod ops;
 mod serve;

@@ -17,7 +17,7 @@ use halfmoon_channel::{
 };
 
 #[cfg(feature = "async")]
-use crate::tasks::Port as TaskPort;
+use crate::mailbox::Port as TaskPort;
 use crate::{Error, Result};
 
 /// How long a function waits for room in the arena while other functions of its process hold that room.
@@ -282,7 +282,7 @@ impl Link {
     }
 
     /// Fails if the attempt is over.
-    fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         if let Some(reason) = self.end_reason {
             return Err(Error::Ended(reason));
         }

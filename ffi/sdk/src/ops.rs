@@ -27,7 +27,7 @@ use std::time::Duration;
 use halfmoon_channel::{Answer, Operation, Refusal};
 
 use crate::link::Link;
-use crate::{Error, Result};
+use crate::{Error, Function, Result};
 
 /// One attempt of an invocation.
 pub(crate) struct Ops {
@@ -76,6 +76,12 @@ impl Ops {
         self.children.clear();
         self.effect_name = None;
         self.undos.clear();
+    }
+
+    /// Takes over the settings of the function that is about to run.
+    pub(crate) fn declare(&mut self, function: &Function) {
+        self.waits = function.waits;
+        self.written_tables = function.is_batched.then(Vec::new);
     }
 
     /// Joins the calls that the function has begun and not joined, and waits for all answers.

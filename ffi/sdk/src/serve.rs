@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use halfmoon_channel::{
-    ConnectError, Invocation, RunsAs, Sender, WorkerError, WorkerSide, connect_from_env,
+    ConnectError, Invocation, RunsAs, Sender, Slot, WorkerError, WorkerSide, connect_from_env,
 };
 
 use crate::app::Handler;
@@ -115,29 +115,38 @@ pub(crate) fn serve_on(app: &App, worker: WorkerSide) -> Result<(), ServeError> 
         crate::tasks::start(app, tasks).map_err(ServeError::Thread)?;
     }
 
-    let sender = Sender::clone(&worker);
-    let threads =
-        Arc::new(Threads { app: app.clone(), sender: sender.clone(), count: Mutex::new(1) });
+    let threads = Threads::new(app, &worker);
     let served = serve_thread(&threads, worker);
-    sender.close();
+    threads.sender.close();
     served
 }
 
 /// The threads that run functions.
-struct Threads {
-    app: App,
-    sender: Sender,
+pub(crate) struct Threads {
+    pub(crate) app: App,
+    pub(crate) sender: Sender,
     /// The number of threads that were started, including the first one.
     count: Mutex<u32>,
 }
 
 impl Threads {
-    /// Starts further threads, so that the next invocations find one. After this, there are twice as many
-    /// threads as `used`, the number of threads that seem to run functions.
-    fn start_more(self: &Arc<Self>, used: u32) -> io::Result<()> {
+    pub(crate) fn new(app: &App, first: &WorkerSide) -> Arc<Self> {
+        Arc::new(Self { app: app.clone(), sender: Sender::clone(first), count: Mutex::new(1) })
+    }
+
+    /// The sides of the further threads to start, now that a function runs in `slot`. With them, there are
+    /// twice as many threads as seem to run functions, so the next invocations find one.
+    pub(crate) fn sides_to_start(&self, slot: Slot) -> Vec<WorkerSide> {
+        // The engine always chooses the lowest free slot. So all threads with lower slots are busy, too.
+        let wanted = (slot.number() + 1) * 2;
         let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
-        while *count < used * 2 {
-            let Some(side) = self.sender.thread(*count) else { return Ok(()) };
+        let numbers = *count..wanted;
+        *count = wanted.max(*count);
+        numbers.map_while(|number| self.sender.thread(number)).collect()
+    }
+
+    fn start_more(self: &Arc<Self>, slot: Slot) -> io::Result<()> {
+        for side in self.sides_to_start(slot) {
             let threads = Arc::clone(self);
             let serve = move || {
                 if let Err(error) = serve_thread(&threads, side) {
@@ -146,7 +155,6 @@ impl Threads {
             };
             let thread = std::thread::Builder::new().name("function".to_owned());
             thread.stack_size(STACK_BYTES).spawn(serve)?;
-            *count += 1;
         }
         Ok(())
     }
@@ -175,12 +183,9 @@ fn attempt(
         return Ok(ops);
     };
 
-    ops.waits = function.waits;
-    ops.written_tables = function.is_batched.then(Vec::new);
+    ops.declare(function);
     if function.runs_as == RunsAs::Thread {
-        // The engine always chooses the lowest free slot. So all threads with lower slots are busy, too.
-        let used = ops.link.slot().number() + 1;
-        threads.start_more(used).map_err(ServeError::Thread)?;
+        threads.start_more(ops.link.slot()).map_err(ServeError::Thread)?;
     }
 
     let outcome = match &function.handler {

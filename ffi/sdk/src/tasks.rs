@@ -6,28 +6,25 @@
 //! ```
 //! When the thread wakes up, it takes all messages that there are. Then it runs all functions that can go on.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use halfmoon_channel::{Incoming, Invocation, Sender, Slot, TaskSide};
+use halfmoon_channel::{Incoming, Invocation, Slot, TaskSide};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
 use crate::app::Handler;
 use crate::link::{Link, Port as AnyPort};
+use crate::mailbox::{Mailbox, Port, Timer};
 use crate::ops::Ops;
 use crate::serve::{RunOutcome, STACK_BYTES, conclude, panic_text};
 use crate::{App, AsyncCtx, Result};
-
-/// If the arena has no room for a value, the function tries again after this pause.
-const ROOM_PAUSE: Duration = Duration::from_millis(1);
 
 /// The code of an async function.
 pub(crate) trait AsyncHandler: Send + Sync {
@@ -43,74 +40,6 @@ where
 {
     fn run<'a>(&'a self, ctx: &'a mut AsyncCtx, input: &'a [u8]) -> AsyncInvocation<'a> {
         Box::pin(self(ctx, input))
-    }
-}
-
-/// Where the messages for one invocation arrive.
-pub(crate) struct Port {
-    sender: Sender,
-    mailbox: Rc<Mailbox>,
-}
-
-/// The messages for one invocation.
-#[derive(Default)]
-struct Mailbox {
-    messages: RefCell<VecDeque<Incoming>>,
-    /// Wakes the function when a message comes.
-    message_waker: Cell<Option<Waker>>,
-    /// Whether the engine has given the invocation up.
-    is_given_up: Cell<bool>,
-    /// Wakes the function when the engine gives the invocation up.
-    give_up_waker: Cell<Option<Waker>>,
-}
-
-impl Port {
-    pub(crate) const fn sender(&self) -> &Sender {
-        &self.sender
-    }
-
-    pub(crate) async fn receive(&mut self) -> Incoming {
-        poll_fn(|context| match self.mailbox.take() {
-            Some(message) => Poll::Ready(message),
-            None => {
-                self.mailbox.message_waker.set(Some(context.waker().clone()));
-                Poll::Pending
-            }
-        })
-        .await
-    }
-
-    /// Waits a moment for a message.
-    pub(crate) async fn receive_soon(&mut self) -> Option<Incoming> {
-        tokio::time::sleep(ROOM_PAUSE).await;
-        self.mailbox.take()
-    }
-}
-
-impl Mailbox {
-    fn take(&self) -> Option<Incoming> {
-        self.messages.borrow_mut().pop_front()
-    }
-
-    fn put(&self, message: Incoming) {
-        let waker = if matches!(message, Incoming::GivenUp) {
-            self.is_given_up.set(true);
-            self.give_up_waker.take()
-        } else {
-            self.messages.borrow_mut().push_back(message);
-            self.message_waker.take()
-        };
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-
-    /// Whether the invocation is given up. If not, the function will be woken when that happens.
-    fn poll_given_up(&self, context: &Context<'_>) -> bool {
-        if !self.is_given_up.get() {
-            self.give_up_waker.set(Some(context.waker().clone()));
-        }
-        self.is_given_up.get()
     }
 }
 
@@ -134,7 +63,7 @@ fn serve(app: App, mut tasks: TaskSide, runtime: &Runtime) {
     let _context = runtime.enter();
     let (app, sender, waker) = (Rc::new(app), tasks.sender(), tasks.waker());
     let mut invocations = pin!(LocalSet::new());
-    let mut mailboxes: BTreeMap<Slot, Rc<Mailbox>> = BTreeMap::new();
+    let mut mailboxes: BTreeMap<Slot, Arc<Mailbox>> = BTreeMap::new();
     let mut messages = Vec::new();
 
     // If the engine is gone, this loop ends, and with it only this thread. The thread that called `start`
@@ -142,9 +71,8 @@ fn serve(app: App, mut tasks: TaskSide, runtime: &Runtime) {
     while tasks.receive(&mut messages).is_ok() {
         for (slot, message) in messages.drain(..) {
             if let Incoming::Invoke(invocation) = message {
-                let mailbox = Rc::<Mailbox>::default();
-                mailboxes.insert(slot, Rc::clone(&mailbox));
-                let port = Port { sender: sender.for_slot(slot), mailbox };
+                let port = Port::new(sender.for_slot(slot), Timer::Tokio);
+                mailboxes.insert(slot, port.mailbox());
                 drop(invocations.spawn_local(attempt(Rc::clone(&app), port, invocation)));
             } else if let Some(mailbox) = mailboxes.get(&slot) {
                 mailbox.put(message);
@@ -159,12 +87,13 @@ fn serve(app: App, mut tasks: TaskSide, runtime: &Runtime) {
 /// Runs one attempt of an invocation, and tells the engine how it has ended.
 async fn attempt(app: Rc<App>, port: Port, invocation: Invocation) {
     let Invocation { function: name, instance, attempt, time_limit_ms, input } = invocation;
-    let mailbox = Rc::clone(&port.mailbox);
+    let mailbox = port.mailbox();
     let mut ops = Ops::new(Link::new(AnyPort::Task(port)));
     ops.begin(instance, attempt, time_limit_ms);
     let function = app.find(&name);
-    ops.waits = function.is_some_and(|function| function.waits);
-    ops.written_tables = function.is_some_and(|function| function.is_batched).then(Vec::new);
+    if let Some(function) = function {
+        ops.declare(function);
+    }
 
     let outcome = match function.map(|function| &function.handler) {
         Some(Handler::Async(handler)) => {

@@ -27,9 +27,16 @@ use crate::{App, SDK};
 /// An engine in memory that runs the functions of `app` on threads of this process.
 pub fn harness(app: &App) -> io::Result<FakeEngine> {
     let workers = app.clone();
-    let mut engine = FakeEngine::new(ThreadLaunch(move |memory, doorbell| {
-        serve_in_process(&workers, &memory, doorbell);
-    }))?;
+    harness_with(app, move |memory, doorbell| serve_in_process(&workers, &memory, doorbell))
+}
+
+/// Like [`harness`], for an SDK on top of this one. Each worker is a thread that runs `serve`.
+#[doc(hidden)]
+pub fn harness_with(
+    app: &App,
+    serve: impl Fn(OwnedFd, OwnedFd) + Clone + Send + 'static,
+) -> io::Result<FakeEngine> {
+    let mut engine = FakeEngine::new(ThreadLaunch(serve))?;
     for table in &app.tables {
         engine.declare_table(&table.name);
     }

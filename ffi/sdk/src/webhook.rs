@@ -74,7 +74,7 @@ impl Response {
         wire::Response::decode(result).map(Self)
     }
 
-    fn into_result(self) -> Result<Vec<u8>> {
+    pub(crate) fn into_result(self) -> Result<Vec<u8>> {
         let why = "a webhook answers with a status from 200 to 599, and a content type in ASCII";
         self.0.encode().ok_or_else(|| Error::app(why))
     }
@@ -107,7 +107,7 @@ impl Function {
     }
 }
 
-fn request(input: &[u8]) -> Result<Request> {
+pub(crate) fn request(input: &[u8]) -> Result<Request> {
     let why = "this function is a webhook; send its requests to /v1/webhooks/NAME";
     Request::decode(input).ok_or_else(|| Error::app(why))
 }

@@ -52,7 +52,7 @@ impl Ops {
     }
 
     /// Sends a write. [`Self::wait_until_done`] waits for its answer.
-    pub(super) async fn begin_write(
+    pub(crate) async fn begin_write(
         &mut self,
         table: &str,
         key: &[u8],
@@ -79,7 +79,7 @@ impl Ops {
     }
 
     /// Sends the deletion of an object. [`Self::wait_until_done`] waits for its answer.
-    pub(super) async fn begin_delete(&mut self, table: &str, key: &[u8]) -> Result<u64> {
+    pub(crate) async fn begin_delete(&mut self, table: &str, key: &[u8]) -> Result<u64> {
         self.link.send(&Operation::Write { table, key, value: None }).await
     }
 

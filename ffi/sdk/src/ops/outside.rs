@@ -57,7 +57,7 @@ impl Ops {
 
     /// Begins a side effect. Returns its result if that is recorded already. Otherwise, the caller has to
     /// make the effect, and to pass its result to [`Self::end_side_effect`].
-    async fn begin_side_effect(&mut self) -> Result<Option<Value>> {
+    pub(crate) async fn begin_side_effect(&mut self) -> Result<Option<Value>> {
         let name = self.effect_name.take();
         let begin = match name.as_deref() {
             // This does not depend on the engine, so all attempts get the error.
@@ -78,7 +78,7 @@ impl Ops {
     }
 
     /// Records the result of a side effect. An error is not recorded, but ends the attempt.
-    async fn end_side_effect(&mut self, result: Result<Vec<u8>>) -> Result<Value> {
+    pub(crate) async fn end_side_effect(&mut self, result: Result<Vec<u8>>) -> Result<Value> {
         let result = result.map_err(|error| self.link.end_with(error))?;
         let payload = self.link.payload(&result).await?;
         let done = |result| Operation::SideEffectDone { result };

@@ -24,7 +24,7 @@ pub struct AsyncTxn<'a> {
 
 /// The writes of one run of a transaction's body.
 #[derive(Default)]
-struct Writes {
+pub(crate) struct Writes {
     /// The number of writes so far.
     count: usize,
     /// The request ids of writes whose answers were not read yet.
@@ -37,7 +37,7 @@ impl Writes {
     /// Notes that a write was sent. As long as there cannot be too many objects, this does not wait for the
     /// answer. After that, it does, so that a body with too many writes ends at the first one that is
     /// refused.
-    async fn add(&mut self, ops: &mut Ops, write: u64) -> Result<()> {
+    pub(crate) async fn add(&mut self, ops: &mut Ops, write: u64) -> Result<()> {
         self.count += 1;
         self.unanswered.push(write);
         if self.count > TXN_WRITES_MAX { self.settle(ops).await } else { Ok(()) }
@@ -64,7 +64,7 @@ impl Writes {
 }
 
 impl Ops {
-    async fn begin_transaction(&mut self) -> Result<()> {
+    pub(crate) async fn begin_transaction(&mut self) -> Result<()> {
         match self.link.request(&Operation::TxnBegin).await? {
             Answer::Done => Ok(()),
             other => Err(unexpected("a transaction's begin", &other)),
@@ -72,7 +72,7 @@ impl Ops {
     }
 
     /// Ends a run of a transaction's body. Returns `None` if the body has to run again.
-    async fn end_transaction<T>(
+    pub(crate) async fn end_transaction<T>(
         &mut self,
         mut writes: Writes,
         result: Result<T>,
