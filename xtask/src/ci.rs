@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::run::{self, Tally, cargo, side_by_side, succeeds};
-use crate::{build, cost, hosts, page, sim, test, tidy};
+use crate::{build, cost, hosts, page, python, sim, test, tidy};
 
 /// How long the benchmark `endless` runs.
 const ENDLESS_MINUTES: &str = "3";
@@ -42,6 +42,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
 
 fn tests() -> anyhow::Result<Tally> {
     let mut tally = test::run(&test::Arguments::default())?;
+    tally.stage("tests of Python", python::test)?;
     tally.check("halfmoon bench endless", endless)?;
     Ok(tally)
 }
@@ -52,6 +53,7 @@ fn in_idle_time() -> anyhow::Result<Tally> {
     rustix::process::setpriority_process(None, LOWEST_PRIORITY)?;
 
     let mut tally = Tally::default();
+    tally.stage("in idle time: build and lints of Python", python::lint)?;
     tally.stage("in idle time: clippy", || {
         lint("clippy", &["--all-targets", "--", "-D", "warnings"])
     })?;

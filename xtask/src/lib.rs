@@ -1,5 +1,5 @@
 //! Developer commands: `cargo xtask test`, `ci`, `tidy`, `mutants`, `power`, `rdma`, `chaos`, `sim`, `cost`,
-//! `monitoring`, `hosts`, `deb`.
+//! `monitoring`, `hosts`, `python`, `deb`.
 //!
 //! The tests of whole clusters are in `tests/faults`. They use the public modules here.
 
@@ -13,6 +13,7 @@ pub mod deb;
 mod faults;
 pub mod hosts;
 mod page;
+mod python;
 pub mod run;
 mod sim;
 pub mod test;
@@ -56,6 +57,8 @@ enum Command {
     Monitoring(faults::Arguments),
     /// Make a cluster on three systemd hosts with the playbooks of `deploy/`, and run the demo on it
     Hosts(faults::Arguments),
+    /// Build, lint and test the Python SDK
+    Python,
     /// Make packages for Debian, and an archive for other systems
     Deb(deb::Arguments),
 }
@@ -76,6 +79,11 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
         }
         Command::Ci(arguments) => return ci::run(&arguments),
         Command::Tidy => tidy::run()?,
+        Command::Python => {
+            let tally = python::run()?;
+            tally.print_details();
+            tally
+        }
         Command::Mutants => return ci::mutants(),
         Command::Sim(arguments) => return sim::run(&arguments),
         Command::Chaos(arguments) => return faults::command("chaos", &arguments),

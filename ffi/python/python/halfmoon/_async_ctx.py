@@ -1,0 +1,379 @@
+"""The operations of a function. `Ctx` declares each once more, and describes it."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, overload
+from uuid import UUID
+
+from halfmoon._attempt import Attempt, Turn
+from halfmoon._effects import Effect
+from halfmoon._errors import Fail, Misuse
+from halfmoon._types import (
+    EPOCH,
+    Changed,
+    Duration,
+    Function,
+    In,
+    Key,
+    Out,
+    Page,
+    Pending,
+    Secret,
+    T,
+    Table,
+    Until,
+    function_of,
+    key_bytes,
+    to_ns,
+    to_timedelta,
+)
+
+if TYPE_CHECKING:
+    from halfmoon import _native
+
+P = ParamSpec("P")
+Level = Literal["debug", "info", "warning", "error"]
+
+
+class Handle:
+    """What a context and a transaction have in common."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._operations = attempt.operations
+        self._turn = Turn(attempt)
+
+    async def _do(self, begin: Callable[P, _native.Step[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+        with self._turn:
+            return await self._attempt.do(begin(*args, **kwargs))
+
+    async def read(self, table: Table[T], key: Key) -> T | None:
+        """Reads an object."""
+        return table._decode(key, await self._do(self._operations.read, table.name, key_bytes(key)))
+
+    @overload
+    async def call(self, function: Function[In, Out], input: In) -> Out: ...
+    @overload
+    async def call(self, function: str, input: object) -> Any: ...
+    async def call(self, function: Function[Any, Any] | str, input: object) -> Any:
+        """Calls a function, and waits for its result."""
+        callee = function_of(function)
+        result = await self._do(self._operations.call, callee.name, callee._input.encode(input))
+        return callee._output.decode(result)
+
+    async def now_ns(self) -> int:
+        """The time of the call's last step, in ns since 1970."""
+        return await self._do(self._operations.now_ns)
+
+    async def now(self) -> datetime:
+        """`now_ns` as a time in UTC."""
+        return EPOCH + timedelta(microseconds=await self.now_ns() // 1000)
+
+
+class AsyncTxn(Handle):
+    """The handle for the body of a transaction. The operations are those of `Txn`."""
+
+    async def write(self, table: Table[T], key: Key, value: T) -> None:
+        """Writes an object when the transaction commits."""
+        data = table._codec.encode(value)
+        await self._do(self._operations.write_in_transaction, table.name, key_bytes(key), data)
+
+    async def delete(self, table: Table[Any], key: Key) -> None:
+        """Deletes an object when the transaction commits."""
+        await self._do(self._operations.write_in_transaction, table.name, key_bytes(key), None)
+
+
+class AsyncCtx(Handle):
+    """The handle for everything that an async function can do. `Ctx` describes the operations.
+
+    Await each operation to its end before the next one begins, and put no timeout around it.
+    """
+
+    _effect_name: Key | None = None
+
+    @property
+    def instance(self) -> int:
+        """The id of this execution of the function. It is the same in every attempt."""
+        return self._attempt.native.instance
+
+    @property
+    def attempt(self) -> int:
+        """The number of this attempt, from 1. Use it only for logging."""
+        return self._attempt.native.number
+
+    @property
+    def time_limit(self) -> timedelta | None:
+        """The time that this attempt may take in all."""
+        return self._attempt.native.time_limit
+
+    def log(self, text: str, level: Level = "info") -> None:
+        """Writes a line for `halfmoon logs`."""
+        self._operations.log(level, text)
+
+    # Objects
+
+    async def read_latest(self, table: Table[T], key: Key) -> T | None:
+        """Reads an object as it is now."""
+        return table._decode(key, await self._do(self._operations.read_latest, table.name, key_bytes(key)))
+
+    async def view(self, table: Table[Any], key: Key) -> AbstractContextManager[memoryview | None]:
+        """Reads the bytes of an object without a copy: `with await ctx.view(table, key) as data:`."""
+        return _lend(await self._do(self._operations.view, table.name, key_bytes(key)))
+
+    async def write(self, table: Table[T], key: Key, value: T) -> None:
+        """Writes an object."""
+        await self._do(self._operations.write, table.name, key_bytes(key), table._codec.encode(value))
+
+    async def draft(self, length: int) -> memoryview:
+        """Allocates memory in which to build a long value."""
+        return memoryview(await self._do(self._operations.draft, length))
+
+    async def write_draft(self, table: Table[Any], key: Key, draft: memoryview) -> None:
+        """Writes an object from memory that came from `draft`, and releases `draft`."""
+        owner: Any = draft.obj
+        draft.release()
+        await self._do(self._operations.write_draft, table.name, key_bytes(key), owner)
+
+    async def delete(self, table: Table[Any], key: Key) -> None:
+        """Deletes an object."""
+        await self._do(self._operations.delete, table.name, key_bytes(key))
+
+    async def fence(self) -> None:
+        """Makes earlier writes visible to others before anything that follows."""
+        await self._do(self._operations.fence)
+
+    async def scan(self, table: Table[Any], prefix: Key = b"", after: Key | None = None) -> Page:
+        """Lists one page of the keys that begin with `prefix`."""
+        start = None if after is None else key_bytes(after)
+        return Page(*await self._do(self._operations.scan, table.name, key_bytes(prefix), start))
+
+    # Transactions
+
+    async def update(self, table: Table[T], key: Key, change: Callable[[T | None], T]) -> T:
+        """Replaces an object by the result of `change`, as one step."""
+
+        async def body(txn: AsyncTxn) -> T:
+            new = change(await txn.read(table, key))
+            await txn.write(table, key, new)
+            return new
+
+        return await self.transaction(body)
+
+    async def transaction(self, body: Callable[[AsyncTxn], Awaitable[T]]) -> T:
+        """Runs `body` so that all its reads and writes happen at one moment, or not at all."""
+        attempt = self._attempt
+        with self._turn:
+            while True:
+                await attempt.do(self._operations.begin_transaction())
+                txn = AsyncTxn(attempt)
+                try:
+                    result = await body(txn)
+                except Fail:
+                    if await attempt.do(self._operations.end_transaction(True)):
+                        raise
+                except BaseException as error:
+                    raise attempt.end_with(error) from error
+                else:
+                    if await attempt.do(self._operations.end_transaction(False)):
+                        return result
+                finally:
+                    txn._turn.close()
+
+    # Calls
+
+    @overload
+    async def begin_call(self, function: Function[In, Out], input: In) -> Pending[Out]: ...
+    @overload
+    async def begin_call(self, function: str, input: object) -> Pending[Any]: ...
+    async def begin_call(self, function: Function[Any, Any] | str, input: object) -> Pending[Any]:
+        """Begins to call a function, and does not wait for its end."""
+        callee = function_of(function)
+        data = callee._input.encode(input)
+        return Pending(callee, await self._do(self._operations.begin_call, callee.name, data))
+
+    async def join(self, call: Pending[Out]) -> Out:
+        """Waits for the result of a call."""
+        [result] = await self.join_all([call])
+        if isinstance(result, Fail):
+            raise result
+        return result
+
+    async def join_all(self, calls: Iterable[Pending[Out]]) -> list[Out | Fail]:
+        """Waits for several calls. Returns the result or the error of each."""
+        calls = list(calls)
+        for call in calls:
+            if call._is_joined:
+                raise Misuse("a call can be joined only once")
+            call._is_joined = True
+
+        results = await self._do(self._operations.join_all, [call._call for call in calls])
+        return [
+            result if isinstance(result, Fail) else call._function._output.decode(result)
+            for call, result in zip(calls, results, strict=True)
+        ]
+
+    @overload
+    async def call_all(self, function: Function[In, Out], inputs: Iterable[In]) -> list[Out]: ...
+    @overload
+    async def call_all(self, function: str, inputs: Iterable[object]) -> list[Any]: ...
+    async def call_all(self, function: Function[Any, Any] | str, inputs: Iterable[object]) -> list[Any]:
+        """Calls a function with each input at once. When all have ended, the first error is raised."""
+        callee = function_of(function)
+        results = await self.join_all([await self.begin_call(callee, input) for input in inputs])
+        for result in results:
+            if isinstance(result, Fail):
+                raise result
+        return results
+
+    @overload
+    async def spawn(self, function: Function[In, Any], input: In) -> int: ...
+    @overload
+    async def spawn(self, function: str, input: object) -> int: ...
+    async def spawn(self, function: Function[Any, Any] | str, input: object) -> int:
+        """Starts a function exactly once, without waiting for its end."""
+        callee = function_of(function)
+        return await self._do(self._operations.spawn, callee.name, callee._input.encode(input))
+
+    @overload
+    async def spawn_at(self, time: datetime, function: Function[In, Any], input: In) -> int: ...
+    @overload
+    async def spawn_at(self, time: datetime, function: str, input: object) -> int: ...
+    async def spawn_at(self, time: datetime, function: Function[Any, Any] | str, input: object) -> int:
+        """Starts a function exactly once, but not before `time`."""
+        callee = function_of(function)
+        return await self._do(
+            self._operations.spawn_at, to_ns(time), callee.name, callee._input.encode(input)
+        )
+
+    @overload
+    def undo(self, function: Function[In, Any], input: In) -> None: ...
+    @overload
+    def undo(self, function: str, input: object) -> None: ...
+    def undo(self, function: Function[Any, Any] | str, input: object) -> None:
+        """Notes a call that is made if this function fails."""
+        callee = function_of(function)
+        with self._turn:
+            self._operations.undo(callee.name, callee._input.encode(input))
+
+    # The world outside
+
+    async def random_bytes(self) -> bytes:
+        """32 random bytes, the same in every attempt."""
+        return await self._do(self._operations.random_bytes)
+
+    async def random(self) -> int:
+        """A random number of 64 bits, the same in every attempt."""
+        return await self._do(self._operations.random)
+
+    async def uuid(self) -> UUID:
+        """A random UUID, the same in every attempt."""
+        return UUID(int=await self._do(self._operations.uuid))
+
+    async def secret(self, name: str) -> Secret:
+        """The value of a secret of this function's namespace."""
+        return Secret(await self._do(self._operations.secret, name))
+
+    def name_next_effect(self, name: Key) -> Self:
+        """Gives the next side effect another name than that of its function."""
+        self._effect_name = name
+        return self
+
+    @overload
+    async def side_effect(
+        self, effect: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def side_effect(self, effect: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def side_effect(self, effect: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Calls `effect`, unless its result is recorded. If it is not `async`, it must not block."""
+
+        async def run() -> object:
+            result = effect(*args, **kwargs)
+            return await result if inspect.isawaitable(result) else result
+
+        return await self._side_effect(Effect(effect), run)
+
+    async def _side_effect(self, effect: Effect, run: Callable[[], Awaitable[object]]) -> Any:
+        attempt = self._attempt
+        with self._turn:
+            # Y2. With its name, a side effect cannot get the result of another one.
+            name, self._effect_name = self._effect_name or effect.name, None
+            record = await attempt.do(self._operations.begin_side_effect(key_bytes(name)))
+            if record is None:
+                try:
+                    record = effect.encode(await run())
+                except Fail as failure:
+                    record = effect.encode_failure(failure)
+                except BaseException as error:
+                    raise attempt.end_with(error) from error
+                record = await attempt.do(self._operations.end_side_effect(record))
+
+        # Y5. The first attempt gets what a later one would.
+        return effect.decode(record)
+
+    # Waits
+
+    async def after(self, duration: Duration) -> datetime:
+        """The time that is `duration` from now, for a deadline."""
+        return await self._do(self._operations.after, to_timedelta(duration))
+
+    async def sleep(self, duration: Duration) -> None:
+        """Waits for this long, or a little longer."""
+        await self._do(self._operations.sleep, to_timedelta(duration))
+
+    async def wait(self, conditions: Sequence[Until], deadline: datetime | None = None) -> Changed | None:
+        """Waits until one of up to 16 conditions holds. Returns `None` if the deadline comes first."""
+        given = [until._condition for until in conditions]
+        wanted = [it._call if isinstance(it, Pending) else (it[0].name, it[1], it[2]) for it in given]
+        deadline_ns = None if deadline is None else to_ns(deadline)
+
+        while changed := await self._do(self._operations.wait, wanted, deadline_ns):
+            index, data = changed
+            condition = given[index]
+            if isinstance(condition, Pending) or data is None:
+                return Changed(index, None)
+
+            # Another program may have written the value that was seen with other bytes.
+            table, key, seen = condition
+            value = table._decode(key, data)
+            if seen is None or value != table._decode(key, seen):
+                return Changed(index, value)
+            wanted[index] = (table.name, key, data)
+        return None
+
+    async def promise(self, table: Table[T], key: Key, deadline: datetime | None = None) -> T | None:
+        """Waits for a promise. Returns its value, or `None` if the deadline comes first."""
+        changed = await self.wait([Until.exists(table, key)], deadline)
+        return None if changed is None else changed.value
+
+    async def resolve(self, table: Table[T], key: Key, value: T) -> T:
+        """Gives a promise a value, unless it has one. Returns the value that it has now."""
+
+        async def body(txn: AsyncTxn) -> T:
+            first = await txn._do(self._operations.read, table.name, key_bytes(key))
+            if first is not None:
+                return table._codec.decode(first)
+            await txn.write(table, key, value)
+            return value
+
+        return await self.transaction(body)
+
+
+@contextlib.contextmanager
+def _lend(value: _native.View | None) -> Iterator[memoryview | None]:
+    if value is None:
+        yield None
+        return
+
+    view = memoryview(value)
+    try:
+        yield view
+    finally:
+        # Y6. If an array still uses the view, the memory is given back when that array is deleted.
+        with contextlib.suppress(BufferError):
+            view.release()

@@ -1,0 +1,153 @@
+"""One attempt of a call: drives its operations, one at a time, and decides how it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any
+
+from halfmoon._errors import Ended, Fail, Misuse, Retry
+from halfmoon._types import T, to_timedelta
+
+if TYPE_CHECKING:
+    from halfmoon import _native
+
+PACKAGE_DIRECTORY = os.path.dirname(__file__) + os.sep
+
+
+class Turn:
+    """Y4. A context does one operation at a time. Otherwise, timing would decide the order of its steps."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._lock = threading.Lock()
+
+    def __enter__(self) -> None:
+        if not self._lock.acquire(blocking=False):
+            self._attempt.misuse = Misuse(
+                "a context does one operation at a time, and none inside a side effect. In a transaction, "
+                "use the handle that its body gets. To run functions at once, use call_all or begin_call"
+            )
+            raise self._attempt.misuse
+
+    def __exit__(self, *exception: object) -> None:
+        self._lock.release()
+
+    def close(self) -> None:
+        """Refuses all further operations."""
+        self._lock.acquire(blocking=False)
+
+
+class Attempt:
+    def __init__(self, native: _native.Attempt, *, has_loop: bool) -> None:
+        from halfmoon import _native
+
+        self.native = native
+        self.operations = _native.Operations(native)
+        # Two operations have overlapped. That may depend on timing, so the attempt has no result.
+        self.misuse: Misuse | None = None
+        self._has_loop = has_loop
+        self._waiters: list[asyncio.Future[None]] = []
+
+    async def do(self, step: _native.Step[T]) -> T:
+        """Drives an operation to its end."""
+        if not self._has_loop:
+            return step.wait()
+        from halfmoon import _native
+
+        try:
+            if self.native.blocks:
+                # Other tasks get their turn, as they would in a worker that many functions share.
+                await asyncio.sleep(0)
+            while not step.poll():
+                await (asyncio.sleep(_native.ROOM_PAUSE_S) if step.wants_pause() else self._message())
+        except asyncio.CancelledError:
+            self.native.retry("an operation was cancelled; put no timeout around an operation", None)
+            raise
+        return step.result()
+
+    def _message(self) -> asyncio.Future[None]:
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
+        return waiter
+
+    def wake(self) -> None:
+        """Lets the operation go on, because a message has come."""
+        while self._waiters:
+            waiter = self._waiters.pop()
+            if not waiter.done():
+                waiter.set_result(None)
+
+    def end_with(self, error: BaseException) -> Ended:
+        """Y3. Ends the attempt because of an exception that is no result, so that another one is made."""
+        if isinstance(error, Retry):
+            self.native.retry(
+                _printable(str(error)), None if error.after is None else to_timedelta(error.after)
+            )
+        elif isinstance(error, Ended | asyncio.CancelledError):
+            self.native.retry(repr(error), None)
+        else:
+            text = describe(error)
+            print(text, file=sys.stderr)
+            self.native.retry(shorten(text), None)
+        return Ended("this attempt is over")
+
+    async def finish(self, outcome: bytes | BaseException) -> None:
+        """Tells the engine what the function has returned or raised."""
+        if self.misuse is not None:
+            outcome = self.misuse
+        if isinstance(outcome, bytes):
+            step = self.native.finish(outcome, False)
+        elif isinstance(outcome, Fail):
+            step = self.native.finish(_printable(str(outcome)).encode(), True)
+        else:
+            self.end_with(outcome)
+            step = self.native.finish(b"", False)
+
+        # A task that the function has left behind may still wait for its operation.
+        self.wake()
+        await self.do(step)
+
+
+def ready(operation: Coroutine[Any, Any, T]) -> T:
+    """Runs an operation of a function that has a thread of its own. It blocks, and so never suspends."""
+    try:
+        operation.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    raise AssertionError("a thread blocks while it waits")
+
+
+def describe(error: BaseException) -> str:
+    """The traceback of an exception, without the frames of this package."""
+    report = traceback.TracebackException.from_exception(error)
+    part: traceback.TracebackException | None = report
+    while part:
+        part.stack[:] = [
+            frame
+            for frame in part.stack
+            if not frame.filename.startswith((PACKAGE_DIRECTORY, "<frozen importlib", "<frozen runpy"))
+        ]
+        part = part.__cause__ or part.__context__
+    return _printable("".join(report.format()).rstrip())
+
+
+def shorten(text: str) -> str:
+    """As much of the end of a traceback as an engine takes. A long line keeps its beginning."""
+    from halfmoon import _native
+
+    line_max_bytes = _native.TEXT_MAX_BYTES // 3
+    lines = [line.encode()[:line_max_bytes] for line in text.splitlines() if line.strip(" ^~")]
+    whole = b"\n".join(lines)
+    if len(whole) > _native.TEXT_MAX_BYTES:
+        whole = b"...\n" + whole[4 - _native.TEXT_MAX_BYTES :].partition(b"\n")[2]
+    return whole.decode(errors="ignore")
+
+
+def _printable(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()

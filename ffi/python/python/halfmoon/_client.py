@@ -1,0 +1,285 @@
+"""Clients that call functions over HTTP. They are pure Python, and need no other package."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Generic, Self, overload
+
+from halfmoon._exchanges import Cluster, Exchange, Running
+from halfmoon._http import AsyncConnections, Connections, Request
+from halfmoon._types import Duration, Function, In, Key, Out, T, Table, function_of, key_bytes
+
+Headers = Mapping[str, str] | None
+
+
+class Settings:
+    def __init__(
+        self,
+        servers: str | Sequence[str] | None = None,
+        *,
+        token: str | None = None,
+        ca: str | os.PathLike[str] | None = None,
+        namespace: str | None = None,
+        retry_for: Duration = 60,
+    ) -> None:
+        """
+        Args:
+            servers: The addresses of engines, in a list or separated by commas. The default is
+                `HALFMOON_SERVER`, or else `http://localhost:8080`.
+            token: The default is `HALFMOON_TOKEN`.
+            ca: A file with the certificate of the cluster's authority. The default is that of the system.
+            namespace: The namespace of functions and tables whose names have none.
+            retry_for: For how long (seconds) a request is repeated while no engine takes it.
+        """
+        self._cluster = Cluster(servers, token, namespace, retry_for)
+        is_secure = any(server.is_secure for server in self._cluster.servers)
+        self._open(ssl.create_default_context(cafile=ca) if is_secure else None)
+
+    def _open(self, tls: ssl.SSLContext | None) -> None:
+        raise NotImplementedError
+
+
+class Handle(Generic[Out]):
+    def __init__(self, running: Running, function: Function[Any, Out]) -> None:
+        self.id = running.id
+        """The id of the call, for `halfmoon invocations show`."""
+        self.key = running.key
+        """The idempotency key of the call."""
+        self._running = running
+        self._function = function
+
+    def __repr__(self) -> str:
+        return f"<call {self.id} of {self._function.name}>"
+
+
+class Client(Settings):
+    """Calls functions. Threads may share a client.
+
+    Each call has an idempotency key: yours, or a random one. The client repeats requests with that key, also
+    at other engines, so a call has its effects once. It raises `Fail` if the function does. If no engine
+    answers for `retry_for`, it raises `Unknown` if the call may run, and `Unavailable` if it does not.
+    """
+
+    def _open(self, tls: ssl.SSLContext | None) -> None:
+        self._connections = Connections(tls)
+
+    @overload
+    def call(
+        self, function: Function[In, Out], input: In, *, key: str | None = None, headers: Headers = None
+    ) -> Out: ...
+    @overload
+    def call(
+        self,
+        function: Function[In, Out],
+        input: In,
+        *,
+        key: str | None = None,
+        headers: Headers = None,
+        timeout: Duration,
+    ) -> Out | Call[Out]: ...
+    @overload
+    def call(
+        self,
+        function: str,
+        input: object,
+        *,
+        key: str | None = None,
+        headers: Headers = None,
+        timeout: Duration | None = None,
+    ) -> Any: ...
+    def call(
+        self,
+        function: Function[Any, Any] | str,
+        input: object,
+        *,
+        key: str | None = None,
+        headers: Headers = None,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Calls a function, and waits for its result. After `timeout`, returns its handle instead."""
+        callee = function_of(function)
+        exchange = self._cluster.call(callee.name, callee._input.encode(input), key, headers, timeout)
+        result = self._run(exchange)
+        return Call(result, callee, self) if isinstance(result, Running) else callee._output.decode(result)
+
+    @overload
+    def start(
+        self, function: Function[In, Out], input: In, *, key: str | None = None, headers: Headers = None
+    ) -> Call[Out]: ...
+    @overload
+    def start(
+        self, function: str, input: object, *, key: str | None = None, headers: Headers = None
+    ) -> Call[Any]: ...
+    def start(
+        self,
+        function: Function[Any, Any] | str,
+        input: object,
+        *,
+        key: str | None = None,
+        headers: Headers = None,
+    ) -> Call[Any]:
+        """Starts a function. Once this returns, the call runs even if every process is killed."""
+        callee = function_of(function)
+        exchange = self._cluster.start(callee.name, callee._input.encode(input), key, headers)
+        return Call(self._run(exchange), callee, self)
+
+    def resolve(self, table: Table[T], key: Key, value: T) -> None:
+        """Gives a promise its value. Raises `ApiError` if it has another one."""
+        self._run(self._cluster.resolve(table.name, key_bytes(key), table._codec.encode(value)))
+
+    def close(self) -> None:
+        """Closes the idle connections."""
+        self._connections.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _run(self, exchange: Exchange[T]) -> T:
+        try:
+            step = next(exchange)
+            while True:
+                if isinstance(step, Request):
+                    step = exchange.send(self._connections.send(step))
+                else:
+                    time.sleep(step)
+                    step = next(exchange)
+        except StopIteration as done:
+            result: T = done.value
+            return result
+
+
+class Call(Handle[Out]):
+    """A call that was started, or has not ended in time."""
+
+    def __init__(self, running: Running, function: Function[Any, Out], client: Client) -> None:
+        super().__init__(running, function)
+        self._client = client
+
+    @overload
+    def result(self) -> Out: ...
+    @overload
+    def result(self, timeout: Duration) -> Out | Self: ...
+    def result(self, timeout: Duration | None = None) -> Out | Self:
+        """Waits for the result. If the call still runs after `timeout`, returns this handle."""
+        result = self._client._run(self._client._cluster.result(self._running, timeout))
+        return self if result is None else self._function._output.decode(result)
+
+
+class AsyncClient(Settings):
+    """A `Client` for asyncio. The tasks of one event loop may share it."""
+
+    def _open(self, tls: ssl.SSLContext | None) -> None:
+        self._connections = AsyncConnections(tls)
+
+    @overload
+    async def call(
+        self, function: Function[In, Out], input: In, *, key: str | None = None, headers: Headers = None
+    ) -> Out: ...
+    @overload
+    async def call(
+        self,
+        function: Function[In, Out],
+        input: In,
+        *,
+        key: str | None = None,
+        headers: Headers = None,
+        timeout: Duration,
+    ) -> Out | AsyncCall[Out]: ...
+    @overload
+    async def call(
+        self,
+        function: str,
+        input: object,
+        *,
+        key: str | None = None,
+        headers: Headers = None,
+        timeout: Duration | None = None,
+    ) -> Any: ...
+    async def call(
+        self,
+        function: Function[Any, Any] | str,
+        input: object,
+        *,
+        key: str | None = None,
+        headers: Headers = None,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Calls a function, and waits for its result. After `timeout`, returns its handle instead."""
+        callee = function_of(function)
+        exchange = self._cluster.call(callee.name, callee._input.encode(input), key, headers, timeout)
+        result = await self._run(exchange)
+        return (
+            AsyncCall(result, callee, self) if isinstance(result, Running) else callee._output.decode(result)
+        )
+
+    @overload
+    async def start(
+        self, function: Function[In, Out], input: In, *, key: str | None = None, headers: Headers = None
+    ) -> AsyncCall[Out]: ...
+    @overload
+    async def start(
+        self, function: str, input: object, *, key: str | None = None, headers: Headers = None
+    ) -> AsyncCall[Any]: ...
+    async def start(
+        self,
+        function: Function[Any, Any] | str,
+        input: object,
+        *,
+        key: str | None = None,
+        headers: Headers = None,
+    ) -> AsyncCall[Any]:
+        """Starts a function. Once this returns, the call runs even if every process is killed."""
+        callee = function_of(function)
+        exchange = self._cluster.start(callee.name, callee._input.encode(input), key, headers)
+        return AsyncCall(await self._run(exchange), callee, self)
+
+    async def resolve(self, table: Table[T], key: Key, value: T) -> None:
+        """Gives a promise its value. Raises `ApiError` if it has another one."""
+        await self._run(self._cluster.resolve(table.name, key_bytes(key), table._codec.encode(value)))
+
+    def close(self) -> None:
+        """Closes the idle connections."""
+        self._connections.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        self.close()
+
+    async def _run(self, exchange: Exchange[T]) -> T:
+        try:
+            step = next(exchange)
+            while True:
+                if isinstance(step, Request):
+                    step = exchange.send(await self._connections.send(step))
+                else:
+                    await asyncio.sleep(step)
+                    step = next(exchange)
+        except StopIteration as done:
+            result: T = done.value
+            return result
+
+
+class AsyncCall(Handle[Out]):
+    """A call that was started, or has not ended in time."""
+
+    def __init__(self, running: Running, function: Function[Any, Out], client: AsyncClient) -> None:
+        super().__init__(running, function)
+        self._client = client
+
+    @overload
+    async def result(self) -> Out: ...
+    @overload
+    async def result(self, timeout: Duration) -> Out | Self: ...
+    async def result(self, timeout: Duration | None = None) -> Out | Self:
+        """Waits for the result. If the call still runs after `timeout`, returns this handle."""
+        result = await self._client._run(self._client._cluster.result(self._running, timeout))
+        return self if result is None else self._function._output.decode(result)

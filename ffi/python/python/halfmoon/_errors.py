@@ -1,0 +1,87 @@
+"""The exceptions of functions, of clients and of tests.
+
+Y3. Only a `Fail` is the result of a call. Any other exception may pass, so it means another attempt.
+"""
+
+from datetime import timedelta
+
+
+class Fail(Exception):
+    """The function's own error. It is recorded as the call's result, and the caller gets its text."""
+
+
+class CalleeFailed(Fail):
+    """A function that was called has failed."""
+
+    def __init__(self, function: str, error: str) -> None:
+        super().__init__(function, error)
+        self.function = function
+        self.error = error
+
+    def __str__(self) -> str:
+        return f"{self.function}: {self.error}"
+
+
+class Refused(Fail):
+    """The engine has refused an operation, or a name, a key or a value is too long."""
+
+
+class Invalid(Fail):
+    """An input or a value does not have the type that was asked for."""
+
+
+class Cancelled(Fail):
+    """Somebody has cancelled the call. A wait raises this once, and later operations work as usual."""
+
+
+class Retry(Exception):
+    """Asks for another attempt, without a traceback, and not before `after` (seconds) has passed."""
+
+    def __init__(self, why: str, *, after: float | timedelta | None = None) -> None:
+        super().__init__(why)
+        self.after = after
+
+
+class Ended(BaseException):
+    """This attempt is over, and what the function returns is ignored. `except Exception` lets this pass."""
+
+
+class Misuse(RuntimeError):
+    """A context was used in a way that could differ between attempts, or break the worker."""
+
+
+class NotDeterministic(AssertionError):
+    """In a test, a crash has changed what a function does."""
+
+
+class Parked(Exception):
+    """The call has reached its limit of failed attempts. It goes on if somebody resumes it."""
+
+
+class ApiError(Exception):
+    """An engine has refused a request of a client. `code` is that of the HTTP API."""
+
+    def __init__(self, status: int, code: str, message: str) -> None:
+        super().__init__(status, code, message)
+        self.status = status
+        self.code = code
+        self.message = message
+
+    def __str__(self) -> str:
+        return f"{self.message} ({self.status} {self.code})"
+
+
+class Unavailable(Exception):
+    """No engine has taken the request, so it has had no effect."""
+
+
+class Unknown(Exception):
+    """The request may have had an effect. Send it again, a call with this `key`."""
+
+    def __init__(self, why: str, key: str | None) -> None:
+        super().__init__(why, key)
+        self.key = key
+
+    def __str__(self) -> str:
+        advice = f"; send it again with the key {self.key!r}" if self.key else ""
+        return f"the outcome is unknown: {self.args[0]}{advice}"

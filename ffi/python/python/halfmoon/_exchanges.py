@@ -1,0 +1,202 @@
+"""What a client sends, when it sends it again, and what the answers mean. Nothing here does I/O.
+
+An exchange is a generator. It yields requests and pauses (seconds), and gets what became of each request.
+"""
+
+import json
+import math
+import os
+import random
+import time
+import uuid
+from collections.abc import Generator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+from urllib.parse import quote
+
+from halfmoon._codec import encode_json
+from halfmoon._errors import ApiError, Cancelled, Fail, Parked, Unavailable, Unknown
+from halfmoon._http import Answer, NoAnswer, Request, Server
+from halfmoon._types import Duration, T, to_timedelta
+
+Exchange: TypeAlias = Generator[Request | float, Answer | NoAnswer | None, T]
+
+DEFAULT_SERVER = "http://localhost:8080"
+# How long one request waits for the end of its call, in seconds. Proxies usually allow a minute.
+WAIT_MAX_S = 30.0
+# How much longer than that the client waits for the answer.
+GRACE_S = 10.0
+# The pauses between requests grow from the first to the longest, in seconds.
+PAUSE_FIRST_S = 0.02
+PAUSE_MAX_S = 1.0
+# With these codes, an engine says that the request has had no effect, and may be sent again.
+TRANSIENT = ("body_timeout", "overloaded", "unavailable", "gave_up")
+# These codes say how the call has ended, or that it is parked.
+VERDICTS = {"function_failed": Fail, "cancelled": Cancelled, "parked": Parked}
+
+
+@dataclass(frozen=True)
+class Running:
+    """A call that has not ended."""
+
+    id: str
+    key: str
+
+
+class Cluster:
+    """The engines of a client, and its settings."""
+
+    def __init__(
+        self,
+        servers: str | Sequence[str] | None,
+        token: str | None,
+        namespace: str | None,
+        retry_for: Duration,
+    ) -> None:
+        servers = servers or os.environ.get("HALFMOON_SERVER") or DEFAULT_SERVER
+        self.servers = [
+            Server.parse(it) for it in (servers.split(",") if isinstance(servers, str) else servers)
+        ]
+        token = token or os.environ.get("HALFMOON_TOKEN")
+        self._headers = {"authorization": f"Bearer {token.strip()}"} if token else {}
+        self._namespace = namespace
+        self._retry_for_s = to_timedelta(retry_for).total_seconds()
+        # The engine that has answered last.
+        self._current = 0
+
+    def call(
+        self,
+        function: str,
+        input: bytes,
+        key: str | None,
+        headers: Mapping[str, str] | None,
+        timeout: Duration | None,
+    ) -> Exchange[bytes | Running]:
+        key = _key_or_new(key)
+        path, end = f"/v1/functions/{self._name(function)}/invoke", _end_after(timeout)
+        has_begun = False
+        while True:
+            wait_s = min(max(end - time.monotonic(), 0.001), WAIT_MAX_S)
+            own = {"idempotency-key": key, "halfmoon-deadline-ms": str(math.ceil(wait_s * 1000))}
+            answer = yield from self._send("POST", path, _merge(headers, own), input, wait_s, end, has_begun)
+            if answer.status != 202:
+                return answer.body
+            if time.monotonic() >= end:
+                return Running(json.loads(answer.body)["id"], key)
+            has_begun = True
+
+    def start(
+        self, function: str, input: bytes, key: str | None, headers: Mapping[str, str] | None
+    ) -> Exchange[Running]:
+        key = _key_or_new(key)
+        path = f"/v1/functions/{self._name(function)}/start"
+        answer = yield from self._send("POST", path, _merge(headers, {"idempotency-key": key}), input)
+        return Running(json.loads(answer.body)["id"], key)
+
+    def result(self, call: Running, timeout: Duration | None) -> Exchange[bytes | None]:
+        """Asks until a call has ended. Sending it again would repeat it if its key has expired."""
+        end, pause_s = _end_after(timeout), PAUSE_FIRST_S
+        while True:
+            try:
+                answer = yield from self._send("GET", f"/v1/invocations/{call.id}", {}, b"", 0.0, end)
+            except (Unavailable, Unknown) as error:
+                raise Unknown(error.args[0], call.key) from None
+
+            status = json.loads(answer.body)
+            if status.get("state") in ("finished", "parked"):
+                return _result_of(status)
+            if time.monotonic() >= end:
+                return None
+            yield min(pause_s, max(end - time.monotonic(), 0.0))
+            pause_s = min(pause_s * 2, PAUSE_MAX_S)
+
+    def resolve(self, table: str, key: bytes, value: bytes) -> Exchange[None]:
+        path = f"/v1/tables/{self._name(table)}/resolve?key={quote(key, safe='')}"
+        yield from self._send("POST", path, {}, value)
+
+    def _name(self, name: str) -> str:
+        return quote(f"{self._namespace}.{name}" if self._namespace and "." not in name else name, safe="")
+
+    def _send(
+        self,
+        method: str,
+        path: str,
+        headers: dict[str, str],
+        body: bytes,
+        wait_s: float = WAIT_MAX_S,
+        end: float = math.inf,
+        may_have_begun: bool = False,
+    ) -> Exchange[Answer]:
+        """Sends a request to one engine after the other, until one takes it or refuses it for good."""
+        headers, key = _merge(self._headers, headers), headers.get("idempotency-key")
+        index, failures, pause_s = self._current, 0, PAUSE_FIRST_S
+        while True:
+            answer = yield Request(self.servers[index], method, path, headers, body, wait_s + GRACE_S)
+            if isinstance(answer, Answer) and answer.status in (200, 202):
+                self._current = index
+                return answer
+
+            if isinstance(answer, Answer):
+                answer = _failure_of(answer, key, may_have_begun=may_have_begun)
+            assert answer is not None
+            may_have_begun |= answer.was_sent
+            index, failures = (index + 1) % len(self.servers), failures + 1
+            end = min(end, time.monotonic() + self._retry_for_s)
+
+            if failures % len(self.servers) == 0:
+                left_s = end - time.monotonic()
+                if left_s <= 0:
+                    raise Unknown(answer.why, key) if may_have_begun else Unavailable(answer.why)
+                yield min(pause_s * random.uniform(0.5, 1.0), left_s)
+                pause_s = min(pause_s * 2, PAUSE_MAX_S)
+
+
+def _failure_of(answer: Answer, key: str | None, *, may_have_begun: bool) -> NoAnswer:
+    """Raises the error of an answer, unless the request may be sent again."""
+    try:
+        problem = json.loads(answer.body)["error"]
+        code, message, hint = problem["code"], problem["message"], problem.get("hint")
+    except (ValueError, KeyError, TypeError):
+        code, message, hint = "other", "the answer is not that of an engine", None
+
+    if code in VERDICTS:
+        raise VERDICTS[code](message)
+    error = ApiError(answer.status, code, f"{message}; {hint}" if hint else message)
+    if code in TRANSIENT or answer.status == 429:
+        return NoAnswer(str(error), was_sent=False)
+    if answer.status >= 500:
+        return NoAnswer(str(error), was_sent=True)
+
+    # The refusal says nothing about an earlier request that got no answer.
+    if may_have_begun and key and code != "key_reused":
+        raise Unknown(str(error), key) from error
+    raise error
+
+
+def _result_of(status: dict[str, Any]) -> bytes:
+    if problem := status.get("error"):
+        raise (Parked if status["state"] == "parked" else VERDICTS.get(problem["code"], Fail))(
+            problem["message"]
+        )
+    if "result_text" in status:
+        return str(status["result_text"]).encode()
+    return bytes(status["result_bytes"]) if "result_bytes" in status else encode_json(status.get("result"))
+
+
+def _key_or_new(key: str | None) -> str:
+    return str(uuid.uuid4()) if key is None else key
+
+
+def _end_after(timeout: Duration | None) -> float:
+    return math.inf if timeout is None else time.monotonic() + to_timedelta(timeout).total_seconds()
+
+
+def _merge(first: Mapping[str, str] | None, second: Mapping[str, str]) -> dict[str, str]:
+    merged = {name.lower(): value for name, value in (first or {}).items()}
+    if "idempotency-key" in merged:
+        raise ValueError("give the idempotency key as key=")
+    merged.update(second)
+    for name, value in merged.items():
+        if not (name + value).isprintable():
+            raise ValueError(f"the header {name!r} has a character that HTTP does not allow")
+    return merged

@@ -1,0 +1,201 @@
+"""What operations take and return: tables, functions, calls, and the conditions of waits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack, overload
+
+from halfmoon._codec import Codec, codec_of, encode_json
+from halfmoon._errors import Invalid, Retry
+
+if TYPE_CHECKING:
+    from halfmoon import _native
+
+T = TypeVar("T")
+In = TypeVar("In")
+Out = TypeVar("Out")
+
+Key = str | bytes
+# A number is in seconds.
+Duration = float | timedelta
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+TIME_MAX_NS = 2**64 - 1
+
+
+class TableOptions(TypedDict, total=False):
+    transactional: bool
+    """Lets transactions and `update` use the table."""
+    watched: bool
+    """Lets functions wait on the table's objects. The table is then transactional, too."""
+    protocol: Literal["auto", "halfmoon-read", "halfmoon-write", "boki", "unlogged"]
+    order: Literal["sequential", "relaxed"]
+    prefer: Literal["time", "space"]
+
+
+class Table(Generic[T]):
+    """A table whose values have one type. `App.table` declares one."""
+
+    @overload
+    def __init__(self, name: str, values: type[T], **options: Unpack[TableOptions]) -> None: ...
+    @overload
+    def __init__(self: Table[Any], name: str, values: object, **options: Unpack[TableOptions]) -> None: ...
+    def __init__(self, name: str, values: object, **options: Unpack[TableOptions]) -> None:
+        if unknown := options.keys() - TableOptions.__optional_keys__:
+            raise TypeError(f"a table has no option {min(unknown)}")
+        self.name = name
+        self.transactional = options.get("transactional", False)
+        self.watched = options.get("watched", False)
+        self.protocol = options.get("protocol", "auto")
+        self.order = options.get("order", "sequential")
+        self.prefer = options.get("prefer", "time")
+        self._values = values
+
+    def __repr__(self) -> str:
+        return f"<table {self.name}>"
+
+    @cached_property
+    def _codec(self) -> Codec[T]:
+        return codec_of(self._values, f"a value of table {self.name}")
+
+    def _decode(self, key: Key, data: bytes | None) -> T | None:
+        try:
+            return None if data is None else self._codec.decode(data)
+        except Invalid as error:
+            raise Invalid(f"key {key!r}: {error}") from None
+
+
+class Function(Generic[In, Out]):
+    """The name of a function, and the types of its input and its result.
+
+    `App.function` returns one. Make one yourself to call a function of another program or language.
+    """
+
+    @overload
+    def __init__(self, name: str, takes: type[In], returns: type[Out]) -> None: ...
+    @overload
+    def __init__(self: Function[Any, Any], name: str, takes: object, returns: object) -> None: ...
+    def __init__(self, name: str, takes: object, returns: object) -> None:
+        self.name = name
+        # Type hints may name classes that are defined later, so the codecs are made at their first use.
+        self._make_codecs: Callable[[], tuple[Codec[Any], Codec[Any]]] = lambda: codecs_of(
+            name, takes, returns
+        )
+
+    def __repr__(self) -> str:
+        return f"<function {self.name}>"
+
+    @cached_property
+    def _input(self) -> Codec[In]:
+        return self._make_codecs()[0]
+
+    @cached_property
+    def _output(self) -> Codec[Out]:
+        return self._make_codecs()[1]
+
+
+@dataclass(eq=False)
+class Pending(Generic[Out]):
+    """A call from `begin_call`. If you do not join it, your function still waits for it before it ends."""
+
+    _function: Function[Any, Out]
+    _call: _native.Pending = field(repr=False)
+    _is_joined: bool = False
+
+
+@dataclass(frozen=True)
+class Until:
+    """A condition of `wait`. Its table must be watched."""
+
+    _condition: tuple[Table[Any], bytes, bytes | None] | Pending[Any]
+
+    @staticmethod
+    def changed(table: Table[T], key: Key, seen: T | None) -> Until:
+        """The object has another value than `seen`. `None` stands for an object that does not exist."""
+        return Until((table, key_bytes(key), None if seen is None else table._codec.encode(seen)))
+
+    @staticmethod
+    def exists(table: Table[Any], key: Key) -> Until:
+        """The object exists. This is the condition that a promise is resolved."""
+        return Until.changed(table, key, None)
+
+    @staticmethod
+    def ended(call: Pending[Any]) -> Until:
+        """A call has ended. Its function must be declared to wait."""
+        return Until(call)
+
+
+@dataclass(frozen=True)
+class Changed:
+    """What has ended a wait before its deadline."""
+
+    index: int
+    """The index of the condition."""
+    value: Any
+    """The new value of its object. `None` if the object was deleted, or if a call has ended."""
+
+
+class Page(NamedTuple):
+    """A part of the keys that a scan finds."""
+
+    keys: list[bytes]
+    """The keys, in the order of their bytes. There may be few or none, although the scan goes on."""
+    next: bytes | None
+    """The key after which the next page begins. `None`: this page is the last one."""
+
+
+class Secret:
+    """The value of a secret. `repr` does not show it."""
+
+    def __init__(self, value: bytes) -> None:
+        self._value = value
+
+    def text(self) -> str:
+        """The value as text. If it is not UTF-8, the call waits for another value."""
+        try:
+            return self._value.decode()
+        except UnicodeDecodeError:
+            raise Retry("the value of a secret is not UTF-8") from None
+
+    def bytes(self) -> bytes:
+        """The value."""
+        return self._value
+
+
+def codecs_of(function: str, takes: object, returns: object) -> tuple[Codec[Any], Codec[Any]]:
+    return codec_of(takes, f"the input of {function}"), codec_of(returns, f"the result of {function}")
+
+
+def function_of(function: Function[Any, Any] | str) -> Function[Any, Any]:
+    """A function that is given by its name takes JSON or bytes, and returns JSON."""
+    if isinstance(function, Function):
+        return function
+    if not isinstance(function, str):
+        raise TypeError(f"{function!r} is not declared with @app.function")
+
+    named = Function(function, Any, Any)
+    named._input = Codec[Any](lambda it: it if isinstance(it, bytes) else encode_json(it), bytes)
+    return named
+
+
+def key_bytes(key: Key) -> bytes:
+    if isinstance(key, str):
+        return key.encode(errors="surrogatepass")
+    if isinstance(key, bytes):
+        return key
+    raise TypeError(f"a key is str or bytes, not {type(key).__name__}")
+
+
+def to_timedelta(duration: Duration) -> timedelta:
+    """A duration below zero counts as zero."""
+    return max(duration if isinstance(duration, timedelta) else timedelta(seconds=duration), timedelta())
+
+
+def to_ns(time: datetime) -> int:
+    """A time in ns since 1970."""
+    if time.utcoffset() is None:
+        raise TypeError("a time needs a time zone, because engines may differ in theirs")
+    return min(max((time - EPOCH) // timedelta(microseconds=1) * 1000, 0), TIME_MAX_NS)

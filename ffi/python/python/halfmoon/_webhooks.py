@@ -1,0 +1,69 @@
+"""Webhooks: functions that take an HTTP request at `/v1/webhooks/NAME`, and choose its answer."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from halfmoon._codec import Codec, encode_json
+
+
+@dataclass(frozen=True, kw_only=True)
+class Webhook:
+    """What a webhook wants of its requests, and who may send them."""
+
+    headers: Sequence[str] = ()
+    """The function gets these headers. They are recorded with the input."""
+    key_header: str | None = None
+    """The header with the idempotency key, if that is not `Idempotency-Key`."""
+    public: int | None = None
+    """Lets anybody send requests: this many a second to each engine."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Request:
+    """An HTTP request to a webhook."""
+
+    method: str = "POST"
+    query: str = ""
+    """The query as it was sent, without the `?`."""
+    headers: Sequence[tuple[str, str]] = ()
+    """The declared headers that the request has."""
+    body: bytes = b""
+
+    def header(self, name: str) -> str | None:
+        """The first value of a declared header. The case of `name` does not matter."""
+        return next((value for known, value in self.headers if known.lower() == name.lower()), None)
+
+
+@dataclass(frozen=True)
+class Response:
+    """The answer of a webhook, with a status from 200 to 599."""
+
+    status: int
+    content_type: str
+    body: bytes
+
+    @staticmethod
+    def text(status: int, text: str) -> "Response":
+        """An answer in plain text."""
+        return Response(status, "text/plain; charset=utf-8", text.encode())
+
+    @staticmethod
+    def json(status: int, value: object) -> "Response":
+        """An answer in JSON."""
+        return Response(status, "application/json", encode_json(value))
+
+
+def webhook_codecs() -> tuple[Codec[Request], Codec[Response]]:
+    from halfmoon import _native
+
+    def parse_request(data: bytes) -> Request:
+        method, query, headers, body = _native.parse_request(data)
+        return Request(method=method, query=query, headers=headers, body=body)
+
+    return (
+        Codec(lambda it: _native.encode_request((it.method, it.query, it.headers, it.body)), parse_request),
+        Codec(
+            lambda it: _native.encode_response(it.status, it.content_type, it.body),
+            lambda data: Response(*_native.parse_response(data)),
+        ),
+    )

@@ -1,0 +1,148 @@
+//! The declarations of a program, and the bytes of webhooks.
+
+use std::time::Duration;
+
+use halfmoon::webhook::{Request, Response, Webhook};
+use halfmoon::{Function, Order, Prefer, Protocol, Table, embed};
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+
+use crate::SDK;
+use crate::errors::exception;
+
+/// The functions and tables of a program.
+#[pyclass(frozen, module = "halfmoon._native")]
+pub(crate) struct App(pub(crate) halfmoon::App);
+
+/// The attributes of a `Table` in Python.
+#[derive(FromPyObject)]
+struct TableSettings {
+    name: String,
+    protocol: String,
+    order: String,
+    prefer: String,
+    transactional: bool,
+    watched: bool,
+}
+
+/// The attributes of a `Settings` in Python.
+#[derive(FromPyObject)]
+struct FunctionSettings {
+    name: String,
+    is_async: bool,
+    isolated: bool,
+    read_only: bool,
+    waits: bool,
+    batched: bool,
+    schedule: Option<(String, String)>,
+    webhook: Option<WebhookSettings>,
+    timeout: Option<Duration>,
+    retry_for: Option<Duration>,
+    max_attempts: Option<u32>,
+    concurrency: Option<u32>,
+}
+
+/// The attributes of a `Webhook` in Python.
+#[derive(FromPyObject)]
+struct WebhookSettings {
+    headers: Vec<String>,
+    key_header: Option<String>,
+    public: Option<u32>,
+}
+
+#[pymethods]
+impl App {
+    #[new]
+    fn new(tables: Vec<TableSettings>, functions: Vec<FunctionSettings>) -> PyResult<Self> {
+        let mut app = halfmoon::App::new();
+        for settings in tables {
+            app = app.table(table(&settings)?);
+        }
+        let app = functions.into_iter().map(function).fold(app, halfmoon::App::function_with);
+        app.check().map_err(|error| PyValueError::new_err(error.to_string()))?;
+        Ok(Self(app))
+    }
+
+    fn manifest(&self) -> String {
+        self.0.manifest_of(SDK)
+    }
+}
+
+fn table(settings: &TableSettings) -> PyResult<Table> {
+    let protocols = [
+        ("auto", Protocol::Auto),
+        ("halfmoon-read", Protocol::HalfmoonRead),
+        ("halfmoon-write", Protocol::HalfmoonWrite),
+        ("boki", Protocol::Boki),
+        ("unlogged", Protocol::Unlogged),
+    ];
+    let orders = [("sequential", Order::Sequential), ("relaxed", Order::Relaxed)];
+    let table = Table::new(&settings.name)
+        .protocol(choose(&settings.protocol, &protocols)?)
+        .order(choose(&settings.order, &orders)?)
+        .prefer(choose(&settings.prefer, &[("time", Prefer::Time), ("space", Prefer::Space)])?);
+    let table = if settings.transactional { table.transactional() } else { table };
+    Ok(if settings.watched { table.watched() } else { table })
+}
+
+/// The value that a word stands for.
+pub(crate) fn choose<T: Copy>(word: &str, choices: &[(&str, T)]) -> PyResult<T> {
+    let found = choices.iter().find(|(known, _)| known.eq_ignore_ascii_case(word));
+    found.map(|(_, value)| *value).ok_or_else(|| {
+        let known: Vec<&str> = choices.iter().map(|(known, _)| *known).collect();
+        PyValueError::new_err(format!("{word:?} is none of {}", known.join(", ")))
+    })
+}
+
+fn function(settings: FunctionSettings) -> Function {
+    let webhook = settings.webhook.map(webhook);
+    let mut function = embed::function(&settings.name, settings.is_async, webhook);
+    for (is_set, set) in [
+        (settings.isolated, Function::isolated as fn(Function) -> Function),
+        (settings.read_only, Function::read_only),
+        (settings.waits, Function::waits),
+        (settings.batched, Function::batched),
+    ] {
+        function = if is_set { set(function) } else { function };
+    }
+
+    function = settings.schedule.iter().fold(function, |it, (cron, zone)| it.schedule(cron, zone));
+    function = settings.timeout.into_iter().fold(function, Function::timeout);
+    function = settings.retry_for.into_iter().fold(function, Function::retry_for);
+    function = settings.max_attempts.into_iter().fold(function, Function::max_attempts);
+    settings.concurrency.into_iter().fold(function, Function::concurrency)
+}
+
+fn webhook(settings: WebhookSettings) -> Webhook {
+    let webhook = settings.headers.iter().fold(Webhook::new(), |it, name| it.header(name));
+    let webhook = settings.key_header.iter().fold(webhook, |it, name| it.key_header(name));
+    settings.public.into_iter().fold(webhook, Webhook::public)
+}
+
+/// The method, the query, the headers and the body.
+type RequestParts = (String, String, Vec<(String, String)>, Vec<u8>);
+
+#[pyfunction]
+pub(crate) fn parse_request(input: &[u8]) -> PyResult<RequestParts> {
+    let Request { method, query, headers, body } =
+        embed::parse_request(input).map_err(exception)?;
+    Ok((method, query, headers, body))
+}
+
+#[pyfunction]
+pub(crate) fn encode_request(parts: RequestParts) -> Vec<u8> {
+    let (method, query, headers, body) = parts;
+    Request { method, query, headers, body }.encode()
+}
+
+#[pyfunction]
+pub(crate) fn encode_response(status: u16, content_type: &str, body: &[u8]) -> PyResult<Vec<u8>> {
+    embed::encode_response(Response::new(status, content_type, body)).map_err(exception)
+}
+
+#[pyfunction]
+pub(crate) fn parse_response(result: &[u8]) -> PyResult<(u16, String, Vec<u8>)> {
+    let response = embed::parse_response(result);
+    let response = response.ok_or_else(|| PyValueError::new_err("not the result of a webhook"))?;
+    Ok((response.status, response.content_type, response.body))
+}

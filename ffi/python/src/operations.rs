@@ -1,0 +1,227 @@
+//! The operations of a function. Each calls the method of the Rust SDK that has its name.
+
+use std::time::{Duration, SystemTime};
+
+use halfmoon::{Error, Level, Until, embed};
+use pyo3::prelude::*;
+use pyo3::pybacked::{PyBackedBytes as Bytes, PyBackedStr as Text};
+
+use crate::app::choose;
+use crate::attempt::Attempt;
+use crate::buffers::{Copied, Draft, View};
+use crate::errors::exception;
+use crate::step::Step;
+
+/// The levels of lines in the log, by their names.
+pub(crate) const LEVELS: [(&str, Level); 4] = [
+    ("debug", Level::Debug),
+    ("info", Level::Info),
+    ("warning", Level::Warn),
+    ("error", Level::Error),
+];
+
+#[pyclass(frozen, module = "halfmoon._native")]
+pub(crate) struct Operations(Py<Attempt>);
+
+/// A call that was begun. Python joins it once at most.
+#[pyclass(frozen, module = "halfmoon._native")]
+pub(crate) struct Pending(halfmoon::Pending);
+
+/// A condition of a wait.
+#[derive(FromPyObject)]
+enum Condition {
+    /// The table, the key, and the value that the function has seen.
+    Changed(Text, Bytes, Option<Bytes>),
+    Ended(Py<Pending>),
+}
+
+/// The result of a call, or the exception that stands for its error.
+struct Joined(halfmoon::Result<halfmoon::Value>);
+
+impl<'py> IntoPyObject<'py> for Joined {
+    type Target = PyAny;
+    type Output = Bound<'py, PyAny>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        Ok(match self.0 {
+            Ok(value) => Copied(value).into_pyobject(py)?.into_any(),
+            Err(error) => exception(error).into_value(py).into_bound(py).into_any(),
+        })
+    }
+}
+
+fn time(ns: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_nanos(ns)
+}
+
+#[pymethods]
+impl Operations {
+    #[new]
+    const fn new(attempt: Py<Attempt>) -> Self {
+        Self(attempt)
+    }
+
+    fn read(&self, table: Text, key: Bytes) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| Ok(it.ctx.read(&table, key).await?.map(Copied)))
+    }
+
+    fn read_latest(&self, table: Text, key: Bytes) -> PyResult<Step> {
+        let attempt = self.0.get();
+        attempt.begin(async move |mut it| Ok(it.ctx.read_latest(&table, key).await?.map(Copied)))
+    }
+
+    fn view(&self, table: Text, key: Bytes) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| Ok(it.ctx.read(&table, key).await?.map(View)))
+    }
+
+    fn write(&self, table: Text, key: Bytes, value: Bytes) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| it.ctx.write(&table, key, value).await)
+    }
+
+    fn draft(&self, len: usize) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| it.ctx.draft(len).await.map(Draft::new))
+    }
+
+    fn write_draft(&self, table: Text, key: Bytes, draft: &Draft) -> PyResult<Step> {
+        let draft = draft.take()?;
+        self.0.get().begin(async move |mut it| it.ctx.write_draft(&table, key, draft).await)
+    }
+
+    fn delete(&self, table: Text, key: Bytes) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| it.ctx.delete(&table, key).await)
+    }
+
+    fn fence(&self) -> PyResult<Step> {
+        self.0.get().begin(async |mut it| it.ctx.fence().await)
+    }
+
+    fn scan(&self, table: Text, prefix: Bytes, after: Option<Bytes>) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| {
+            let page = it.ctx.scan(&table, prefix, after.as_deref()).await?;
+            Ok((page.keys, page.next))
+        })
+    }
+
+    fn begin_transaction(&self) -> PyResult<Step> {
+        self.0.get().begin(async |mut it| it.begin_transaction().await)
+    }
+
+    fn write_in_transaction(
+        &self,
+        table: Text,
+        key: Bytes,
+        value: Option<Bytes>,
+    ) -> PyResult<Step> {
+        let attempt = self.0.get();
+        attempt.begin(async move |mut it| {
+            it.write_in_transaction(&table, &key, value.as_deref()).await
+        })
+    }
+
+    /// The step's result is false if the body has to run again.
+    fn end_transaction(&self, has_failed: bool) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| {
+            let result = if has_failed { Err(Error::App(Vec::new())) } else { Ok(()) };
+            match it.end_transaction(result).await {
+                // Python has the body's own error.
+                Err(Error::App(_)) => Ok(true),
+                ended => Ok(ended?.is_some()),
+            }
+        })
+    }
+
+    fn call(&self, function: Text, input: Bytes) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| it.ctx.call(&function, input).await.map(Copied))
+    }
+
+    fn begin_call(&self, function: Text, input: Bytes) -> PyResult<Step> {
+        let attempt = self.0.get();
+        attempt.begin(async move |mut it| it.ctx.begin_call(&function, input).await.map(Pending))
+    }
+
+    fn join_all(&self, calls: Vec<Py<Pending>>) -> PyResult<Step> {
+        let calls: Vec<_> = calls.iter().map(|call| embed::duplicate(&call.get().0)).collect();
+        self.0.get().begin(async move |mut it| {
+            let joined = |result| match result {
+                Err(error) if embed::is_of_attempt(&error) => Err(error),
+                result => Ok(Joined(result)),
+            };
+            let results = it.ctx.join_all(calls).await?;
+            results.into_iter().map(joined).collect::<Result<Vec<_>, _>>()
+        })
+    }
+
+    fn spawn(&self, function: Text, input: Bytes) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| it.ctx.spawn(&function, input).await)
+    }
+
+    fn spawn_at(&self, at_ns: u64, function: Text, input: Bytes) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| it.ctx.spawn_at(time(at_ns), &function, input).await)
+    }
+
+    fn undo(&self, function: &str, input: &[u8]) -> PyResult<()> {
+        self.0.get().with_runner(|it| it.ctx.undo(function, input))
+    }
+
+    fn now_ns(&self) -> PyResult<Step> {
+        self.0.get().begin(async |mut it| it.ctx.now_ns().await)
+    }
+
+    fn random_bytes(&self) -> PyResult<Step> {
+        self.0.get().begin(async |mut it| it.ctx.random_bytes().await)
+    }
+
+    fn random(&self) -> PyResult<Step> {
+        self.0.get().begin(async |mut it| it.ctx.random().await)
+    }
+
+    fn uuid(&self) -> PyResult<Step> {
+        self.0.get().begin(async |mut it| Ok(it.ctx.uuid().await?.0))
+    }
+
+    fn begin_side_effect(&self, name: Bytes) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| {
+            it.ctx.name_next_effect(name);
+            Ok(it.begin_side_effect().await?.map(Copied))
+        })
+    }
+
+    fn end_side_effect(&self, result: Bytes) -> PyResult<Step> {
+        self.0
+            .get()
+            .begin(async move |mut it| it.end_side_effect(result.to_vec()).await.map(Copied))
+    }
+
+    fn secret(&self, name: Text) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| Ok(Copied(it.ctx.secret(&name).await?.into())))
+    }
+
+    fn after(&self, duration: Duration) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| it.ctx.after(duration).await)
+    }
+
+    fn sleep(&self, duration: Duration) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| it.ctx.sleep(duration).await)
+    }
+
+    fn wait(&self, conditions: Vec<Condition>, deadline_ns: Option<u64>) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| {
+            let conditions: Vec<Until<'_>> = conditions.iter().map(until).collect();
+            let changed = it.ctx.wait(&conditions, deadline_ns.map(time)).await?;
+            Ok(changed.map(|(index, value)| (index, value.map(Copied))))
+        })
+    }
+
+    fn log(&self, level: &str, text: &str) -> PyResult<()> {
+        let level = choose(level, &LEVELS)?;
+        self.0.get().with_runner(|it| it.ctx.log(level, text))?.map_err(exception)
+    }
+}
+
+fn until(condition: &Condition) -> Until<'_> {
+    match condition {
+        Condition::Changed(table, key, seen) => Until::changed(table, key, seen.as_deref()),
+        Condition::Ended(call) => Until::ended(&call.get().0),
+    }
+}

@@ -1,0 +1,146 @@
+"""Both clients, against a server that answers as a script says."""
+
+import asyncio
+import json
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+import pytest
+
+import halfmoon as hm
+
+DOUBLE = hm.Function("double", int, int)
+# The server reads the request, and closes the connection.
+HANG_UP = (0, None)
+
+
+def problem(status: int, code: str) -> tuple[int, object]:
+    return status, {"error": {"code": code, "message": f"because of {code}"}}
+
+
+class Server(ThreadingHTTPServer):
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.address = f"127.0.0.1:{self.server_port}"
+        # The last answer is repeated.
+        self.script: list[tuple[int, object]] = []
+        self.requests: list[tuple[str, str | None]] = []
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    server: Server
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.server.requests.append((self.path, self.headers["idempotency-key"]))
+        script = self.server.script
+        status, document = script.pop(0) if len(script) > 1 else script[0]
+        self.close_connection = not status
+        if status:
+            body = json.dumps(document).encode()
+            head = f"HTTP/1.1 {status} -\r\nTransfer-Encoding: chunked\r\n\r\n{len(body):x}\r\n"
+            self.wfile.write(head.encode() + body + b"\r\n0\r\n\r\n")
+
+    do_GET = do_POST
+
+
+@pytest.fixture
+def server() -> Iterator[Server]:
+    with Server() as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture
+def closed_port() -> Iterator[str]:
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"
+
+
+@pytest.fixture(params=["blocking", "async"])
+def call(request: pytest.FixtureRequest) -> Callable[..., Any]:
+    def blocking(servers: str, retry_for: float = 60, **options: Any) -> Any:
+        with hm.Client(servers, retry_for=retry_for, namespace="shop") as client:
+            return client.call(DOUBLE, 2, **options)
+
+    async def with_asyncio(servers: str, retry_for: float = 60, **options: Any) -> Any:
+        async with hm.AsyncClient(servers, retry_for=retry_for, namespace="shop") as client:
+            return await client.call(DOUBLE, 2, **options)
+
+    return blocking if request.param == "blocking" else lambda *a, **k: asyncio.run(with_asyncio(*a, **k))
+
+
+def test_a_request_is_repeated_with_one_key(
+    server: Server, closed_port: str, call: Callable[..., Any]
+) -> None:
+    server.script = [HANG_UP, problem(503, "unknown"), (502, "proxy"), problem(429, "overloaded")]
+    server.script += [(202, {"id": "ab"}), (200, 4)]
+    assert call(f"{closed_port}, {server.address}") == 4
+
+    [(path, key)] = set(server.requests)
+    assert (path, len(server.requests)) == ("/v1/functions/shop.double/invoke", 6)
+    call(server.address)
+    assert key
+    assert server.requests[-1][1] != key
+
+
+def test_unknown_is_never_reported_as_failed(
+    server: Server, closed_port: str, call: Callable[..., Any]
+) -> None:
+    with pytest.raises(hm.Unavailable):
+        call(closed_port, retry_for=0)
+
+    for later in (problem(503, "unavailable"), problem(401, "unauthorized")):
+        server.script = [HANG_UP, later]
+        with pytest.raises(hm.Unknown, match="with the key 'order-17'"):
+            call(f"{server.address},{server.address}", retry_for=0, key="order-17")
+
+
+def test_a_final_answer_is_not_asked_for_again(server: Server, call: Callable[..., Any]) -> None:
+    for answer, error in [
+        (problem(422, "function_failed"), hm.Fail),
+        (problem(500, "parked"), hm.Parked),
+        (problem(404, "unknown_function"), hm.ApiError),
+    ]:
+        server.script = [answer, (200, 4)]
+        with pytest.raises(error, match="because of"):
+            call(server.address)
+    with pytest.raises(ValueError, match="does not allow"):
+        call(server.address, key="a\r\nb: c")
+    assert len(server.requests) == 3
+
+
+def test_a_call_that_still_runs_gives_a_handle(server: Server) -> None:
+    server.script = [
+        (202, {"id": "ab"}),
+        (200, {"state": "waiting"}),
+        (200, {"state": "finished", "result": 4}),
+    ]
+    with hm.Client(server.address) as client:
+        running = client.call(DOUBLE, 2, timeout=0)
+        assert isinstance(running, hm.Call)
+        assert running.result(timeout=0) is running
+        assert running.result() == 4
+    assert server.requests[-1] == ("/v1/invocations/ab", None)
+
+
+def test_a_client_needs_no_native_module(server: Server) -> None:
+    server.script = [(200, 4)]
+    program = f"""
+import sys
+sys.modules["halfmoon._native"] = None
+import halfmoon as hm
+app = hm.App()
+@app.function
+def double(ctx: hm.Ctx, number: int) -> int: ...
+assert hm.Client("{server.address}").call(double, 2) == 4
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

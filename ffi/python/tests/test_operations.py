@@ -1,0 +1,246 @@
+"""Each operation, in the engine in memory. Most calls are crashed at each of their operations."""
+
+import hashlib
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from uuid import UUID, uuid4
+
+import numpy as np
+import pytest
+
+import halfmoon as hm
+
+app = hm.App()
+seats = app.table("seats", int, transactional=True)
+blobs = app.table("blobs", bytes)
+answers = app.table("answers", dict[str, int], watched=True)
+raw_answers = hm.Table("answers", bytes)
+
+
+@dataclass
+class Order:
+    flight: str
+    count: int = 1
+
+
+@dataclass
+class Receipt:
+    id: UUID
+    left: int
+
+
+def charge(order: Order) -> UUID:
+    return uuid4()
+
+
+@app.function
+def reserve(ctx: hm.Ctx, order: Order) -> Receipt:
+    def take(txn: hm.Txn) -> int:
+        left = (txn.read(seats, order.flight) or 0) - order.count
+        txn.write(seats, order.flight, left)
+        if left < 0:
+            raise hm.Fail("sold out")
+        return left
+
+    return Receipt(left=ctx.transaction(take), id=ctx.side_effect(charge, order))
+
+
+@app.function
+async def release(ctx: hm.AsyncCtx, order: Order) -> None:
+    await ctx.update(seats, order.flight, lambda left: (left or 0) + order.count)
+
+
+@app.function(timeout=60)
+async def trip(ctx: hm.AsyncCtx, orders: list[Order]) -> list[int]:
+    return [receipt.left for receipt in await ctx.call_all(reserve, orders)]
+
+
+@app.function
+def all_or_none(ctx: hm.Ctx, orders: list[Order]) -> None:
+    for order in orders:
+        ctx.call(reserve, order)
+        ctx.undo(release, order)
+
+
+@app.function
+def each(ctx: hm.Ctx, orders: list[Order]) -> list[str]:
+    results = ctx.join_all([ctx.begin_call(reserve, order) for order in orders])
+    return [str(it) if isinstance(it, hm.Fail) else f"{it.left} left" for it in results]
+
+
+@app.function(batched=True)
+def objects(ctx: hm.Ctx) -> list[str]:
+    for key in ("a/1", "a/2", "a/3", "b/1"):
+        ctx.write(blobs, key, key.encode())
+    ctx.delete(blobs, "a/2")
+    ctx.fence()
+    ctx.log("written", "warning")
+    page = ctx.scan(blobs, "a/")
+    assert page.next is None
+    assert ctx.read(blobs, "a/2") is None
+    return [(ctx.read_latest(blobs, key) or b"").decode() for key in page.keys]
+
+
+@app.function
+def draw(ctx: hm.Ctx) -> tuple[datetime, int, str, UUID, str]:
+    drawn = ctx.now(), ctx.random(), ctx.random_bytes().hex(), ctx.uuid(), ctx.secret("key").text()
+    ctx.write(blobs, "drawn", repr(drawn).encode())
+    return drawn
+
+
+@app.function
+def fill(ctx: hm.Ctx, count: int) -> float:
+    draft = ctx.draft(count * 8)
+    array = np.frombuffer(draft, np.float64)
+    array[:] = 0.5
+    with pytest.raises(BufferError):
+        ctx.write_draft(blobs, "array", memoryview(draft))
+    del array
+    ctx.write_draft(blobs, "array", draft)
+
+    with ctx.view(blobs, "array") as data:
+        assert data is not None
+        assert data.readonly
+        return float(np.frombuffer(data, np.float64).sum())
+
+
+@app.function(waits=True)
+def approve(ctx: hm.Ctx, key: str) -> str:
+    try:
+        answer = ctx.promise(answers, key, ctx.after(timedelta(days=3)))
+    except hm.Cancelled:
+        return "cancelled"
+    return "too late" if answer is None else str(answer)
+
+
+@app.function(waits=True)
+async def race(ctx: hm.AsyncCtx) -> str:
+    child = await ctx.begin_call(approve, "child")
+    await ctx.spawn_at(await ctx.after(60), decide, "child")
+    changed = await ctx.wait([hm.Until.exists(answers, "never"), hm.Until.ended(child)])
+    await ctx.sleep(1)
+    return f"{changed and changed.index} {await ctx.join(child)}"
+
+
+@app.function
+def decide(ctx: hm.Ctx, key: str) -> None:
+    ctx.resolve(answers, key, {"first": 1})
+    assert ctx.resolve(answers, key, {"second": 2}) == {"first": 1}
+    ctx.spawn(release, Order("decided"))
+
+
+@app.function(waits=True)
+def watch(ctx: hm.Ctx) -> object:
+    changed = ctx.wait([hm.Until.changed(answers, "k", ctx.read(answers, "k"))])
+    return changed and changed.value
+
+
+@app.function(webhook=hm.Webhook(headers=["X-Signature"]))
+def paid(ctx: hm.Ctx, request: hm.Request) -> hm.Response:
+    if request.header("X-Signature") != hashlib.sha256(request.body).hexdigest():
+        return hm.Response.text(401, "wrong signature")
+    return hm.Response.json(200, {"query": request.query})
+
+
+@app.function(schedule=("30 2 * * *", "Europe/Berlin"))
+def nightly(ctx: hm.Ctx, planned: datetime) -> int:
+    return planned.hour
+
+
+@pytest.fixture
+def engine() -> hm.testing.Engine:
+    engine = hm.testing.Engine(app)
+    engine.write(seats, "LH1", 3)
+    return engine
+
+
+def test_transactions_and_calls_have_their_effects_once(engine: hm.testing.Engine) -> None:
+    engine.conflict_next(2)
+    assert engine.call_with_crashes(trip, [Order("LH1"), Order("LH1", 2)]) == [2, 0]
+    with pytest.raises(hm.Fail, match=r"^reserve: sold out$"):
+        engine.call_with_crashes(trip, [Order("LH1")])
+    assert engine.read(seats, "LH1") == 0
+
+
+def test_a_failure_undoes_and_a_join_returns_each_error(engine: hm.testing.Engine) -> None:
+    with pytest.raises(hm.Fail, match="sold out"):
+        engine.call_with_crashes(all_or_none, [Order("LH1"), Order("LH2")])
+    assert engine.call(each, [Order("LH2"), Order("LH1")]) == ["reserve: sold out", "2 left"]
+
+
+def test_objects_are_written_deleted_and_listed(engine: hm.testing.Engine) -> None:
+    assert engine.call_with_crashes(objects, None) == ["a/1", "a/3"]
+    assert engine.lines == [("warning", "written")]
+
+
+def test_time_and_chance_are_the_same_in_each_attempt_and_a_secret_is_waited_for(
+    engine: hm.testing.Engine,
+) -> None:
+    with pytest.raises(hm.Parked, match="the secret key is not set"):
+        engine.call(draw, None)
+    engine.set_secret("key", "sésame")
+    now, _, _, id, secret = engine.call_with_crashes(draw, None)
+    assert (now.year, id.version, secret) == (2023, 4, "sésame")
+
+
+def test_numpy_builds_and_reads_a_value_in_shared_memory(engine: hm.testing.Engine) -> None:
+    assert engine.call_with_crashes(fill, 2**17) == 2**16
+
+
+def test_a_promise_is_resolved_expires_or_is_cancelled(engine: hm.testing.Engine) -> None:
+    resolved, expired, cancelled = (engine.start(approve, key) for key in "abc")
+    engine.advance(timedelta(days=2))
+    engine.resolve(answers, "a", {"yes": 1})
+    cancelled.cancel()
+    assert not expired.has_ended()
+
+    engine.advance(timedelta(days=2))
+    assert [it.result() for it in (resolved, expired, cancelled)] == ["{'yes': 1}", "too late", "cancelled"]
+
+
+def test_a_wait_ends_with_a_child(engine: hm.testing.Engine) -> None:
+    assert engine.call_with_crashes(race, None) == "1 {'first': 1}"
+    assert engine.read(seats, "decided") == 1
+
+
+def test_a_value_that_is_spelled_otherwise_is_no_change(engine: hm.testing.Engine) -> None:
+    engine.write(raw_answers, "k", b'{ "n": 1 }')
+    call = engine.start(watch, None)
+    assert not call.has_ended()
+    engine.write(answers, "k", {"n": 2})
+    engine.advance(0)
+    assert call.result() == {"n": 2}
+
+
+def test_a_webhook_gets_its_headers_and_a_schedule_its_time(engine: hm.testing.Engine) -> None:
+    signed = [("x-signature", hashlib.sha256(b"event").hexdigest())]
+    assert engine.call(paid, hm.Request(body=b"forged", headers=signed)).status == 401
+    assert (
+        engine.call(paid, hm.Request(body=b"event", headers=signed, query="a=1")).body == b'{"query":"a=1"}'
+    )
+    assert engine.call(hm.Function("nightly", bytes, int), b"2027-03-29T02:30:00+02:00") == 2
+
+
+def test_a_wrong_input_or_value_is_the_result_and_names_its_place(engine: hm.testing.Engine) -> None:
+    with pytest.raises(hm.Fail, match=r'input of trip is not valid: \[0\].count: expected int, got "2"'):
+        engine.call(hm.Function("trip", bytes, bytes), b'[{"flight": "LH1", "count": "2"}]')
+
+    engine.write(hm.Table("seats", str), "LH1", "many")
+    with pytest.raises(hm.Fail, match="key 'LH1': a value of table seats is not valid"):
+        engine.call(reserve, Order("LH1"))
+    with pytest.raises(hm.Fail, match="1025 bytes"):
+        engine.call(reserve, Order("x" * 1025))
+
+
+def test_wrong_declarations_are_refused_before_any_call() -> None:
+    def takes_complex(ctx: hm.Ctx, number: complex) -> None: ...
+
+    def fine(ctx: hm.Ctx) -> None: ...
+
+    with_type, with_name = hm.App(), hm.App()
+    with_type.function(takes_complex)
+    with_name.function(name="no name")(fine)
+    with pytest.raises(TypeError, match=r"the input of takes_complex: .* has no form in JSON"):
+        hm.testing.Engine(with_type)
+    with pytest.raises(ValueError, match="is not a name"):
+        hm.testing.Engine(with_name)

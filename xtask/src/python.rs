@@ -1,0 +1,95 @@
+//! `cargo xtask python`: builds, lints and tests the Python SDK, in a virtual environment of its own.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+
+use crate::run::{Tally, announce, must_run, outside_package, root, succeeds, target};
+
+const NAME: &str = "the Python SDK";
+
+/// Lints and tests.
+pub(crate) fn run() -> anyhow::Result<Tally> {
+    let mut tally = Tally::default();
+    tally.stage("lints of Python", lint)?;
+    tally.stage("tests of Python", test)?;
+    Ok(tally)
+}
+
+pub(crate) fn lint() -> anyhow::Result<Tally> {
+    with_sdk(|| {
+        let mut tally = Tally::default();
+        for (name, command) in [
+            ("cargo fmt in ffi/python", in_package("cargo").args(["fmt", "--check"])),
+            (
+                "clippy in ffi/python",
+                in_package("cargo").args(["clippy", "-q", "--", "-Dwarnings"]),
+            ),
+            ("ruff format", tool("ruff").args(["format", "--check"])),
+            ("ruff check", tool("ruff").arg("check")),
+            ("mypy", &mut tool("mypy")),
+        ] {
+            announce(command);
+            tally.add(Tally::judged(name, must_run(command)));
+        }
+        Ok(tally)
+    })
+}
+
+pub(crate) fn test() -> anyhow::Result<Tally> {
+    with_sdk(|| Ok(Tally::of("pytest", succeeds(tool("pytest").arg("--quiet"))?)))
+}
+
+/// Runs checks once the SDK is built and installed. That is done once, by the thread that needs it first.
+fn with_sdk(checks: impl FnOnce() -> anyhow::Result<Tally>) -> anyhow::Result<Tally> {
+    static INSTALLED: OnceLock<Result<(), String>> = OnceLock::new();
+
+    let probe = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))";
+    if must_run(Command::new("python3").args(["-c", probe])).is_err() {
+        return Ok(Tally::skip(
+            NAME,
+            "no Python 3.11 or later with venv here; install python3-venv",
+        ));
+    }
+    match INSTALLED.get_or_init(|| install().map_err(|error| format!("{error:#}"))) {
+        Ok(()) => checks(),
+        Err(why) => Ok(Tally::judged(NAME, Err(why))),
+    }
+}
+
+fn install() -> anyhow::Result<()> {
+    install_tools()?;
+    let wheels = folder().join("wheels");
+    // The folder may not exist yet.
+    fs::remove_dir_all(&wheels).ok();
+    must_run(tool("maturin").args(["build", "--quiet", "--out"]).arg(&wheels))?;
+
+    let wheels = fs::read_dir(wheels)?.flatten().map(|wheel| wheel.path());
+    must_run(tool("pip").args(["install", "--quiet", "--force-reinstall"]).args(wheels))?;
+    Ok(())
+}
+
+fn install_tools() -> anyhow::Result<()> {
+    if !folder().join("venv/bin/pip").exists() {
+        must_run(Command::new("python3").args(["-m", "venv"]).arg(folder().join("venv")))?;
+    }
+    must_run(tool("pip").args(["install", "--quiet", "--requirement", "requirements-dev.txt"]))?;
+    Ok(())
+}
+
+/// The folder of the virtual environment and of the builds.
+fn folder() -> PathBuf {
+    target().join("python")
+}
+
+/// A program of the virtual environment.
+fn tool(name: &str) -> Command {
+    in_package(folder().join("venv/bin").join(name))
+}
+
+fn in_package(program: impl AsRef<Path>) -> Command {
+    let mut command = outside_package(program.as_ref());
+    command.current_dir(root().join("ffi/python")).env("CARGO_TARGET_DIR", folder());
+    command
+}
