@@ -30,7 +30,7 @@ begin
     -- Workers that start together take turns. The number is "halfmoon" in ASCII.
     perform pg_advisory_xact_lock(7521412039863922542);
     -- `if not exists` would need the right to create schemas, even if this one exists.
-    if to_regnamespace('halfmoon') is null then
+    if not exists (select from pg_namespace where nspname = 'halfmoon') then
         create schema halfmoon;
     end if;
 end $$;
