@@ -11,7 +11,7 @@ use anyhow::Context;
 use halfmoon_cluster::options::Common;
 use halfmoon_cluster::settings::NodeSettings;
 use halfmoon_cluster::supervisor::Options;
-use halfmoon_cluster::{EnginePorts, Gateways, Layout, Supervisor, stop};
+use halfmoon_cluster::{EnginePorts, Gateways, Layout, Supervisor, secrets_key, stop};
 use halfmoon_meta::Durability;
 use halfmoon_reactor::Polling;
 use halfmoon_verify::Report;
@@ -74,11 +74,17 @@ impl OwnCluster {
         let Shape { engines, standbys, spares, durability, relays } = shape;
         let layout = Layout::new(Some(directory.to_owned()))?;
         let opened = layout.open_or_create(durability, None)?;
+        let secrets_key = Some(secrets_key::in_directory(layout.root())?);
         let options = Options {
             ports: EnginePorts::new(0, engines)?,
             standbys,
             spares,
-            settings: NodeSettings { replace_after_s: 0, tokens: None, ..settings.clone() },
+            settings: NodeSettings {
+                replace_after_s: 0,
+                tokens: None,
+                secrets_key,
+                ..settings.clone()
+            },
             common: common.clone(),
             relays,
             log_files: true,

@@ -9,7 +9,7 @@ use crate::report::say;
 use crate::steal::ProcessorTime;
 use crate::{
     all, compare, contention, endless, failover, functions, log, ops, overhead, peers, recovery,
-    scale, switching, transport, travel,
+    scale, stores, switching, transport, travel,
 };
 
 /// The benchmarks.
@@ -67,6 +67,11 @@ pub enum Bench {
     /// Each system runs with settings that flush data before it is acknowledged. All of them are measured in
     /// turn.
     Peers(peers::Arguments),
+    /// How long a call with a SQL step takes, beside the plain transaction and an empty call.
+    ///
+    /// The command starts PostgreSQL on this machine, or says how to install it. So the engines of --cluster
+    /// have to be on this machine, too.
+    Stores(FunctionBenchmark<stores::Options>),
     /// How many appends clusters of other sizes could make, and what limits them first.
     ///
     /// The command measures what one append costs each node, and simulates the rest.
@@ -86,6 +91,7 @@ impl Bench {
             Self::Switching(benchmark) => &benchmark.running,
             Self::Travel(benchmark) => &benchmark.running,
             Self::Recovery(benchmark) => &benchmark.running,
+            Self::Stores(benchmark) => &benchmark.running,
             Self::Compare(_)
             | Self::Failover(_)
             | Self::Contention(_)
@@ -109,6 +115,7 @@ impl Bench {
             Self::Endless(arguments) => endless::run(arguments, common),
             Self::Peers(arguments) => peers::run(arguments, common),
             Self::Scale(arguments) => scale::run(arguments, common),
+            Self::Stores(benchmark) => stores::run(benchmark, common),
             Self::Transport(arguments) => transport::run(arguments),
             Self::Functions(benchmark) => benchmark.run(common),
             Self::Ops(benchmark) => benchmark.run(common),

@@ -37,6 +37,7 @@ pub mod report;
 pub mod rounds;
 pub mod scale;
 pub mod steal;
+pub mod stores;
 pub mod switching;
 pub mod takeover;
 pub mod transport;

@@ -3,9 +3,9 @@
 //! turn.
 
 mod command;
-mod connection;
+pub(crate) mod connection;
 mod restate;
-mod server;
+pub(crate) mod server;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -172,7 +172,7 @@ impl Peer {
     }
 
     /// The command that installs the system.
-    const fn install_command(self) -> &'static str {
+    pub(crate) const fn install_command(self) -> &'static str {
         match self {
             Self::Redis => "apt install redis-server",
             Self::Postgres => "apt install postgresql",

@@ -40,7 +40,7 @@ pub(super) enum Connection {
 
 /// Where a system listens.
 #[derive(Clone, Debug)]
-pub(super) enum Address {
+pub(crate) enum Address {
     Tcp(SocketAddr),
     /// A Unix domain socket.
     File(PathBuf),
@@ -50,7 +50,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// A connection that is read line by line, or in pieces of a known length.
-pub(super) struct Socket(BufReader<Box<dyn Stream>>);
+pub(crate) struct Socket(BufReader<Box<dyn Stream>>);
 
 impl Connection {
     /// Prepares a new server: creates the stream or table for records if the system needs one. Then appends a
@@ -166,7 +166,7 @@ impl Connection {
 }
 
 impl Socket {
-    pub(super) async fn connect(address: &Address) -> anyhow::Result<Self> {
+    pub(crate) async fn connect(address: &Address) -> anyhow::Result<Self> {
         let stream: Box<dyn Stream> = match address {
             Address::Tcp(address) => {
                 let stream = TcpStream::connect(address).await?;
@@ -251,7 +251,7 @@ impl Socket {
     }
 
     /// Begins a session with `PostgreSQL`, in version 3 of its protocol.
-    async fn log_in(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn log_in(&mut self) -> anyhow::Result<()> {
         const VERSION_3: u32 = 3 << 16;
         let names = b"user\0postgres\0database\0postgres\0\0";
         let length = u32::try_from(names.len() + 8)?;
@@ -261,7 +261,7 @@ impl Socket {
     }
 
     /// Runs a statement of `PostgreSQL`.
-    async fn query(&mut self, statement: &str) -> anyhow::Result<()> {
+    pub(crate) async fn query(&mut self, statement: &str) -> anyhow::Result<()> {
         let length = u32::try_from(statement.len() + 5)?;
         let query = [b"Q", &length.to_be_bytes()[..], statement.as_bytes(), b"\0"].concat();
         self.0.write_all(&query).await?;

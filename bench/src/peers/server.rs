@@ -20,15 +20,15 @@ const POSTGRES_VERSIONS: &str = "/usr/lib/postgresql";
 const POSTGRES_USER: &str = "postgres";
 
 /// A running system. It ends when this value is dropped, or when this process ends.
-pub(super) struct Server {
+pub(crate) struct Server {
     pub(super) peer: Peer,
-    pub(super) address: Address,
+    pub(crate) address: Address,
     process: Child,
 }
 
 impl Server {
     /// Starts the system with its data in this directory, and waits until it works.
-    pub(super) async fn start(peer: Peer, directory: &Path) -> anyhow::Result<Self> {
+    pub(crate) async fn start(peer: Peer, directory: &Path) -> anyhow::Result<Self> {
         if directory.exists() {
             // An earlier run has left its data.
             std::fs::remove_dir_all(directory)?;
@@ -113,7 +113,7 @@ fn program(name: &str) -> anyhow::Result<Command> {
 }
 
 /// Where a program is, if this machine has it.
-pub(super) fn find_program(name: &str) -> Option<PathBuf> {
+pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut directories: Vec<PathBuf> = std::env::split_paths(&path).collect();
     for version in std::fs::read_dir(POSTGRES_VERSIONS).into_iter().flatten().flatten() {

@@ -1,0 +1,292 @@
+//! The benchmark `stores`: what it costs that a transaction in PostgreSQL commits exactly once.
+//!
+//! The functions are a program of their own, `ffi/postgres/examples/accounts.rs`. So the command does not
+//! link a driver, which would make everybody's first build longer.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use halfmoon_api::Request;
+use halfmoon_api::functions::DeployQuery;
+use halfmoon_cluster::options::Common;
+use halfmoon_cluster::{Gateways, paths, returned};
+use serde::Serialize;
+use tokio::sync::Mutex;
+
+use crate::benchmark::{Benchmark, Figures, Name};
+use crate::calls::FunctionBenchmark;
+use crate::demo::fresh_seed;
+use crate::load::{Calls, closed_loop};
+use crate::peers::Peer;
+use crate::peers::connection::{Address, Socket};
+use crate::peers::server::{Server, find_program};
+use crate::report::page::{Table, digits};
+use crate::report::plot::{Bar, Bars};
+use crate::rounds::{self, COLUMNS, Interval, Load, Repeats, Rounds, first_failure};
+
+const NAMESPACE: &str = "bench-stores";
+const BUILD_COMMAND: &str = "cargo build --release -p halfmoon-postgres --example accounts";
+const WORK: [Work; 3] = [Work::Transaction, Work::EmptyCall, Work::Step];
+const CALL_WITHIN: Duration = Duration::from_secs(30);
+
+/// Options of the benchmark.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Options {
+    /// Number of concurrent clients; may be given several times.
+    #[arg(long, value_delimiter = ',', default_values_t = [1, 64],
+        value_parser = clap::value_parser!(u32).range(1..=1000))]
+    clients: Vec<u32>,
+
+    #[command(flatten)]
+    repeats: Repeats,
+
+    /// The program with the functions [default: examples/accounts beside this command].
+    #[arg(long, value_parser = paths::path())]
+    program: Option<PathBuf>,
+}
+
+/// The results: one for each number of clients and each kind of work.
+pub type Measured = rounds::Measured<Kind>;
+
+/// The parameters of one measured load.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Kind {
+    work: Work,
+    clients: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Work {
+    /// A client changes a row by itself.
+    Transaction,
+    /// A function does nothing.
+    EmptyCall,
+    /// A function changes the row.
+    Step,
+}
+
+impl Work {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Transaction => "plain transaction",
+            Self::EmptyCall => "empty keyed call",
+            Self::Step => "keyed call with a SQL step",
+        }
+    }
+}
+
+/// Says what is missing before a cluster is started.
+pub(crate) fn run(
+    benchmark: &FunctionBenchmark<Options>,
+    common: &Common,
+) -> anyhow::Result<ExitCode> {
+    let install = Peer::Postgres.install_command();
+    find_program("initdb").with_context(|| format!("PostgreSQL is not installed: {install}"))?;
+    benchmark.options.program()?;
+    benchmark.run(common)
+}
+
+impl Benchmark for Options {
+    type Figures = Measured;
+
+    const NAME: Name = Name { command: "stores", title: "SQL steps" };
+
+    async fn run(
+        &self,
+        gateways: Arc<Gateways>,
+        say: &(dyn Fn(String) + Send + Sync),
+    ) -> anyhow::Result<Measured> {
+        // On many machines, /tmp is in memory, where a flush costs nothing.
+        let name = format!("halfmoon-postgres-{}", std::process::id());
+        let directory = Temporary(std::env::current_dir()?.join(name));
+        let server = Server::start(Peer::Postgres, &directory.0)
+            .await
+            .with_context(|| format!("cannot start PostgreSQL in {}", directory.0.display()))?;
+
+        let most_clients = self.clients.iter().copied().max().unwrap_or(1);
+        let bank = Bank::open(gateways, &server, &self.program()?, most_clients).await?;
+        self.measure(&bank, most_clients, say).await
+    }
+}
+
+impl Options {
+    fn program(&self) -> anyhow::Result<PathBuf> {
+        let beside = std::env::current_exe()?.with_file_name("examples/accounts");
+        let program = self.program.clone().unwrap_or(beside);
+        anyhow::ensure!(
+            program.is_file(),
+            "there is no program {}; build it in a clone of Halfmoon with `{BUILD_COMMAND}`, and name \
+             it with --program if it is elsewhere",
+            program.display()
+        );
+        Ok(program)
+    }
+
+    async fn measure(
+        &self,
+        bank: &Arc<Bank>,
+        most_clients: u32,
+        say: &(dyn Fn(String) + Send + Sync),
+    ) -> anyhow::Result<Measured> {
+        // Warm up without measuring, because workers and their connections start only when they are needed.
+        for work in WORK {
+            bank.load(Kind { work, clients: most_clients }, Duration::from_secs(1)).await?;
+        }
+
+        let mut loads = Vec::new();
+        for clients in self.clients.iter().copied() {
+            let name = |work: Work| format!("{}, {clients} at once", work.name());
+            loads.extend(WORK.map(|work| Rounds::new(Kind { work, clients }, name(work))));
+        }
+
+        for round in 1..=self.repeats.rounds {
+            for rounds in &mut loads {
+                rounds.add(bank.load(rounds.kind, self.repeats.lasting()).await?);
+            }
+            say(format!("round {round} of {}", self.repeats.rounds));
+        }
+        Ok(Measured::new(&loads))
+    }
+}
+
+/// A directory that is removed with this value.
+struct Temporary(PathBuf);
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        std::fs::remove_dir_all(&self.0).ok();
+    }
+}
+
+/// A database in which each client has an account, and a cluster with functions for it.
+struct Bank {
+    gateways: Arc<Gateways>,
+    /// A connection to the database for each client.
+    sockets: Vec<Mutex<Socket>>,
+}
+
+impl Bank {
+    async fn open(
+        gateways: Arc<Gateways>,
+        server: &Server,
+        program: &Path,
+        clients: u32,
+    ) -> anyhow::Result<Arc<Self>> {
+        let mut sockets = Vec::new();
+        for _ in 0..clients {
+            let mut socket = Socket::connect(&server.address).await?;
+            socket.log_in().await?;
+            sockets.push(Mutex::new(socket));
+        }
+        let create = format!(
+            "create table accounts (id int primary key, cents bigint default 0); \
+             insert into accounts select generate_series(0, {clients})"
+        );
+        sockets[0].get_mut().query(&create).await?;
+
+        let query = DeployQuery { namespace: Some(NAMESPACE.to_owned()), ..DeployQuery::default() };
+        gateways.deploy(&query, std::fs::read(program)?.into()).await?;
+        let Address::Tcp(address) = server.address else { unreachable!("PostgreSQL has a port") };
+        let address = format!("postgres://postgres@{address}/postgres");
+        gateways.ask(&Request::set_secret(&format!("{NAMESPACE}.bank"), address)).await?;
+        Ok(Arc::new(Self { gateways, sockets }))
+    }
+
+    /// Runs a load. Fails unless each of its deposits has happened once.
+    async fn load(self: &Arc<Self>, kind: Kind, lasting: Duration) -> anyhow::Result<Calls> {
+        self.sockets[0].lock().await.query("update accounts set cents = 0").await?;
+        let (bank, load_id) = (Arc::clone(self), fresh_seed());
+        let call = move |client: u32, number: u64| {
+            let (bank, key) = (Arc::clone(&bank), format!("{load_id:x}-{client}-{number}"));
+            async move { bank.request(kind.work, client, &key).await }
+        };
+        let calls = closed_loop(kind.clients, lasting, call).await;
+
+        // A request that has failed may have happened, or may still happen.
+        if calls.failed == 0 && kind.work != Work::EmptyCall {
+            let audit = format!(
+                "do $$ begin assert (select sum(cents) from accounts) = {}; end $$",
+                calls.succeeded()
+            );
+            let audited = self.sockets[0].lock().await.query(&audit).await;
+            audited.context("deposits were lost or doubled")?;
+        }
+        Ok(calls)
+    }
+
+    async fn request(&self, work: Work, client: u32, key: &str) -> anyhow::Result<()> {
+        let function = match work {
+            Work::Transaction => {
+                let mut socket = self.sockets[client as usize].lock().await;
+                let deposit = "update accounts set cents = cents + 1 where id =";
+                socket.query("begin").await?;
+                socket.query(&format!("{deposit} {client} returning cents")).await?;
+                return socket.query("commit").await;
+            }
+            Work::EmptyCall => format!("{NAMESPACE}.nothing"),
+            Work::Step => format!("{NAMESPACE}.deposit"),
+        };
+
+        let call = Request::invoke(&function, client.to_string()).key(key).timeout(CALL_WITHIN);
+        returned(self.gateways.ask(&call).await?).map(drop)
+    }
+}
+
+impl Measured {
+    /// The loads of each number of clients, in the order of [`WORK`].
+    fn by_clients(&self) -> &[[Load<Kind>; WORK.len()]] {
+        self.loads.as_chunks().0
+    }
+}
+
+impl Figures for Measured {
+    fn table(&self) -> Table {
+        let row = |load: &Load<Kind>| {
+            let keys = [load.kind.work.name().to_owned(), load.kind.clients.to_string()];
+            keys.into_iter().chain(load.medians.cells()).collect()
+        };
+        Table::new(&["request", "clients"], &COLUMNS, self.loads.iter().map(row).collect())
+    }
+
+    fn plots(&self) -> String {
+        let bar = |Load { kind, medians }: &Load<Kind>| Bar {
+            name: kind.work.name().to_owned(),
+            value: medians.p50_ms,
+            range: medians.p50_range_ms,
+            is_highlighted: kind.work == Work::Step,
+        };
+        let plot = |loads: &[Load<Kind>; WORK.len()]| {
+            let title = format!("Median latency, {} at once, in ms", loads[0].kind.clients);
+            Bars { title: &title, bars: loads.iter().map(bar).collect(), extends_to: 0.0 }.svg()
+        };
+        self.by_clients().iter().map(plot).collect()
+    }
+
+    fn summary(&self) -> Vec<String> {
+        let compare = |[transaction, empty_call, step]: &[Load<Kind>; WORK.len()]| {
+            let parts_ms = transaction.medians.p50_ms + empty_call.medians.p50_ms;
+            format!(
+                "With {} at once, a call with a SQL step takes {} ms. That is {} times a plain \
+                 transaction plus an empty keyed call, {} ms.",
+                step.kind.clients,
+                digits(step.medians.p50_ms),
+                digits(step.medians.p50_ms / parts_ms),
+                digits(parts_ms)
+            )
+        };
+        let failure = first_failure(self.loads.iter().map(|load| &load.medians));
+        self.by_clients().iter().map(compare).chain(failure).collect()
+    }
+
+    fn latencies(&self) -> &[Interval] {
+        &self.latencies
+    }
+
+    fn failed(&self) -> u64 {
+        self.loads.iter().map(|load| load.medians.failed).sum()
+    }
+}
