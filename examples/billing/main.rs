@@ -1,6 +1,8 @@
 //! Bills subscriptions: it charges cards each month, reminds those who do not pay, and makes refunds.
 //! `README.md` in this folder shows how to run it.
 
+mod report;
+
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -85,6 +87,7 @@ fn renew(ctx: &mut Ctx, (name, month): (String, String)) -> Result<()> {
             ctx.promise(PAYMENTS, &id, None)?;
         }
     }
+    report::add(ctx, &id, invoice.cents.into())?;
 
     // If the customer cancels meanwhile, the later one of the two transactions leads to the refund.
     invoice.state = State::Paid;
@@ -100,9 +103,9 @@ fn renew(ctx: &mut Ctx, (name, month): (String, String)) -> Result<()> {
 fn cancel(ctx: &mut Ctx, name: String) -> Result<()> {
     let last = ctx.transaction(|txn| {
         let mut customer = txn.get(CUSTOMERS, &name)?.ok_or("no such customer")?;
-        customer.cancelled = true;
+        let is_first = !std::mem::replace(&mut customer.cancelled, true);
         txn.put(CUSTOMERS, &name, &customer)?;
-        customer.last_invoice.map_or(Ok(None), |id| txn.get(INVOICES, id))
+        customer.last_invoice.filter(|_| is_first).map_or(Ok(None), |id| txn.get(INVOICES, id))
     })?;
     last.filter(|last| last.state == State::Paid).map_or(Ok(()), |last| refund(ctx, last))
 }
@@ -110,6 +113,7 @@ fn cancel(ctx: &mut Ctx, name: String) -> Result<()> {
 fn refund(ctx: &mut Ctx, invoice: Invoice) -> Result<()> {
     let invoice = Invoice { state: State::Refunded, ..invoice };
     ask_provider(ctx, "refunds", &invoice.id, &serde_json::json!({"cents": invoice.cents}))?;
+    report::add(ctx, &invoice.id, -i128::from(invoice.cents))?;
     ctx.put(INVOICES, &invoice.id, &invoice)
 }
 
