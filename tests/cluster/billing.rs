@@ -14,6 +14,8 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::sleepers::{json, run, until_state};
+use crate::sql::server::Server;
+use crate::sql::set_secret;
 use crate::support::{Dev, Scratch, block_on, children, example, halfmoon, post, process_of, text};
 use crate::waiting::{until, until_changed};
 
@@ -125,7 +127,7 @@ fn until_listed(dev: &Dev, state: &str, reason: &str) -> String {
     id.unwrap()
 }
 
-fn until_all_calls_have_ended(dev: &Dev) {
+pub fn until_all_calls_have_ended(dev: &Dev) {
     let is_idle = async || json(dev, &["invocations"])["invocations"] == json!([]);
     block_on(until("the end of all calls", is_idle));
 }
@@ -138,8 +140,9 @@ fn the_example_has_under_200_lines() {
 #[test]
 fn the_books_agree_after_kills_a_second_version_and_a_rollback() {
     let scratch = Scratch::new();
-    let (data, provider) = (scratch.path("data"), Provider::start(&scratch));
+    let (data, mut provider) = (scratch.path("data"), Provider::start(&scratch));
     let dev = Dev::start(&data);
+    let reports = start_reports(&dev, &mut provider);
     set_up(&dev, &scratch, &provider);
 
     // One customer pays in advance, and gets no reminder. Another one's record does not parse.
@@ -189,6 +192,25 @@ fn the_books_agree_after_kills_a_second_version_and_a_rollback() {
     provider.until_it_has(2, "refunds");
     until_all_calls_have_ended(&dev);
     audit(&dev, &provider);
+    reports.inspect(|reports| audit_reports(reports, &provider));
+}
+
+/// Lets the service write its report, if PostgreSQL is installed.
+fn start_reports(dev: &Dev, provider: &mut Provider) -> Option<Server> {
+    let server = Server::start()?;
+    server.sql("create table revenue (month text primary key, cents bigint)");
+    set_secret(dev, "reports_db", &server.address());
+    provider.variables.push("--env=REPORT=on".to_owned());
+    Some(server)
+}
+
+fn audit_reports(reports: &Server, provider: &Provider) {
+    let sum = |act: &str, month: &str| -> i64 {
+        let books = provider.books(act).into_iter();
+        books.filter(|(id, _)| id.ends_with(month)).filter_map(|(_, cents)| cents.as_i64()).sum()
+    };
+    let row = |month| format!("{month}|{}", sum("charges", month) - sum("refunds", month));
+    assert_eq!(reports.sql("select * from revenue order by month"), MONTHS.map(row).join("\n"));
 }
 
 fn audit(dev: &Dev, provider: &Provider) {

@@ -36,6 +36,7 @@ mod sandbox;
 mod secrets;
 mod settings;
 mod sleepers;
+mod sql;
 mod stops;
 mod support;
 mod tables;

@@ -2,8 +2,7 @@
 //!
 //! Q2 needs idempotency keys, and so a cluster. Its test is in `tests/cluster/sql.rs`.
 
-use std::io::{Read as _, Write as _};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::io::Write as _;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +10,7 @@ use std::thread;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::server::{Server, becomes_true};
+use super::server::{Server, becomes_true, relay};
 use super::{End, PAY, SHOP, call, pay, payments, returned, shop};
 use crate::step::SCHEMA;
 
@@ -106,43 +105,12 @@ fn each_planted_bug_is_found() {
 }
 
 fn a_commit_whose_answer_is_lost_happens_once(server: &mut Server) -> bool {
-    let (address, has_cut) = cut_after_first_commit(server.port);
+    let has_cut = Arc::new(AtomicBool::new(false));
+    let shared = Arc::clone(&has_cut);
+    let address = relay(server.port, move || shared.swap(true, Ordering::SeqCst));
     assert_eq!(call(&address, pay), returned("7"));
     assert!(has_cut.load(Ordering::SeqCst));
     payments(server) == 1
-}
-
-/// Relays connections to a port, and ends one in place of the answer to its commit. Returns the address, and
-/// whether that has happened.
-fn cut_after_first_commit(port: u16) -> (String, Arc<AtomicBool>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = format!("postgres://postgres@{}/postgres", listener.local_addr().unwrap());
-    let has_cut = Arc::new(AtomicBool::new(false));
-
-    let relay = |mut from: TcpStream, mut to: TcpStream, has_cut: Arc<AtomicBool>| {
-        let mut buffer = [0; 4096];
-        while let Ok(len @ 1..) = from.read(&mut buffer) {
-            let is_answer = buffer[..len].windows(7).any(|bytes| bytes == b"COMMIT\0");
-            if is_answer && !has_cut.swap(true, Ordering::SeqCst)
-                || to.write_all(&buffer[..len]).is_err()
-            {
-                break;
-            }
-        }
-        to.shutdown(Shutdown::Both).ok();
-    };
-    let shared = Arc::clone(&has_cut);
-    thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            let server = TcpStream::connect(("127.0.0.1", port)).unwrap();
-            for (from, to) in [(&client, &server), (&server, &client)] {
-                let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
-                let has_cut = Arc::clone(&shared);
-                thread::spawn(move || relay(from, to, has_cut));
-            }
-        }
-    });
-    (address, has_cut)
 }
 
 fn a_late_rival_gets_the_error(server: &mut Server) -> bool {

@@ -1,11 +1,13 @@
 //! A real PostgreSQL for one test. `tests/cluster` uses this file, too.
 
 use std::fs::{self, File, Permissions};
-use std::io::Write as _;
-use std::net::TcpListener;
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -99,6 +101,38 @@ impl Drop for Server {
     }
 }
 
+/// Relays connections to the server at this port. Returns the address for clients.
+///
+/// `on_commit` is called when the server has committed, and the client does not know that yet. If it returns
+/// false, the connection ends there.
+pub(crate) fn relay(port: u16, on_commit: impl Fn() -> bool + Send + Sync + 'static) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!("postgres://postgres@{}/postgres", listener.local_addr().unwrap());
+    let copy = Arc::new(move |mut from: TcpStream, mut to: TcpStream| {
+        let mut buffer = [0; 4096];
+        to.set_nodelay(true).ok();
+        while let Ok(len @ 1..) = from.read(&mut buffer) {
+            let has_committed = buffer[..len].windows(7).any(|bytes| bytes == b"COMMIT\0");
+            if has_committed && !on_commit() || to.write_all(&buffer[..len]).is_err() {
+                break;
+            }
+        }
+        to.shutdown(Shutdown::Both).ok();
+    });
+
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+            for (from, to) in [(&client, &server), (&server, &client)] {
+                let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                let copy = Arc::clone(&copy);
+                thread::spawn(move || copy(from, to));
+            }
+        }
+    });
+    address
+}
+
 /// Checks a condition again and again, because no event tells when it changes.
 pub(crate) fn becomes_true(mut condition: impl FnMut() -> bool) -> bool {
     let end = Instant::now() + TIMEOUT;
@@ -106,7 +140,7 @@ pub(crate) fn becomes_true(mut condition: impl FnMut() -> bool) -> bool {
         if Instant::now() > end {
             return false;
         }
-        std::thread::sleep(Duration::from_millis(20));
+        thread::sleep(Duration::from_millis(20));
     }
     true
 }
@@ -119,7 +153,7 @@ pub(crate) fn free_port() -> u16 {
 pub(crate) fn installed(program: &str, package: &str) -> Option<PathBuf> {
     let found = find(program);
     if let Some(file) = std::env::var_os("HALFMOON_SKIP_FILE").filter(|_| found.is_none()) {
-        let test = std::thread::current().name().unwrap_or("SQL steps").to_owned();
+        let test = thread::current().name().unwrap_or("SQL steps").to_owned();
         let mut file = File::options().create(true).append(true).open(file).unwrap();
         file.write_all(format!("{test}: it needs the package {package}\n").as_bytes()).unwrap();
     }
