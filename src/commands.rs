@@ -14,6 +14,7 @@ mod logs;
 mod new;
 mod node;
 mod protect;
+mod python;
 mod restore;
 mod secret;
 mod status;

@@ -30,7 +30,7 @@ const PATHS: [&str; 7] =
     ["data_dir", "meta", "metrics_dir", "secrets_key", "tls_dir", "tokens", "ca"];
 
 /// The settings that are lists. The file may have an array for them.
-const LISTS: [&str; 3] = ["sandbox_read", "sandbox_write", "server"];
+const LISTS: [&str; 4] = ["runtimes", "sandbox_read", "sandbox_write", "server"];
 /// The ends of names that are units.
 const UNITS: [(&str, &str); 3] = [("_s", "seconds"), ("_ms", "milliseconds"), ("_mib", "MiB")];
 

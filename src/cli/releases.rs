@@ -20,8 +20,13 @@ pub(crate) struct New {
 
 #[derive(Debug, Args)]
 pub(crate) struct Deploy {
-    /// The native executable, linked with the SDK.
+    /// The native executable, linked with the SDK. Or a file of Python, a directory with pyproject.toml, or a
+    /// bundle.
     pub(crate) binary: PathBuf,
+
+    /// The interpreter that packs the bundle. Engines need the same version [default: the active one].
+    #[arg(long, value_name = "PROGRAM", value_parser = paths::path())]
+    pub(crate) python: Option<PathBuf>,
 
     #[command(flatten)]
     pub(crate) target: Target,

@@ -8,14 +8,19 @@ use halfmoon_api::{Error, Request};
 
 use crate::cli::{Deploy, Rollback, Target, Undeploy};
 use crate::client::{print_answer, send};
+use crate::commands::python;
 
 pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
-    let binary = std::fs::read(&options.binary).with_context(|| {
-        format!(
-            "cannot read {}; build it first, then name the executable",
-            options.binary.display()
-        )
-    })?;
+    let binary = if python::is_source(&options.binary) {
+        python::pack(&options.binary, options.python.as_deref())?
+    } else {
+        std::fs::read(&options.binary).with_context(|| {
+            format!(
+                "cannot read {}; build it first, then name the executable",
+                options.binary.display()
+            )
+        })?
+    };
 
     let query = DeployQuery {
         namespace: options.namespace.clone(),

@@ -13,7 +13,7 @@ use halfmoon_cluster::{
 use halfmoon_meta::cluster;
 
 use crate::cli::{Common, Dev};
-use crate::commands::print;
+use crate::commands::{print, python};
 
 /// How long the cluster may take to come up before `dev` says where to look for the reason.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,6 +31,7 @@ pub(crate) fn run(options: &Dev, common: Common) -> anyhow::Result<ExitCode> {
         settings.secrets_key.map_or_else(|| secrets_key::in_directory(layout.root()), Ok)?;
     secrets_key::read(&key_file)?;
     settings.secrets_key = Some(key_file);
+    settings.runtimes.0.extend(python::active_runtime());
 
     let nodes = Options {
         ports,

@@ -16,6 +16,7 @@ const RELEASED: &[&str] = &[
     "--bins",
     "--example=programs",
     "--example=large_values",
+    "--example=relay",
 ];
 
 /// The variable that names the command which `tests/cluster` runs. It counts while the tests are built.
@@ -30,6 +31,14 @@ const HEADERS: &[(&str, &str)] = &[
 /// Builds `halfmoon` with optimizations, and returns its path.
 pub fn program() -> anyhow::Result<PathBuf> {
     Ok(released()?.join("halfmoon"))
+}
+
+/// Builds `halfmoon` without optimizations, and returns its path.
+pub(crate) fn debug_program() -> anyhow::Result<PathBuf> {
+    let mut command = cargo();
+    command.args(["build", "--quiet", "--workspace", "--bin=halfmoon", "--example=relay"]);
+    anyhow::ensure!(succeeds(&mut command)?, "halfmoon does not build");
+    Ok(target().join("debug/halfmoon"))
 }
 
 /// Returns a script that runs `halfmoon` with a planted bug: its reactor never flushes. Only the build for

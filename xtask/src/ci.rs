@@ -42,7 +42,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
 
 fn tests() -> anyhow::Result<Tally> {
     let mut tally = test::run(&test::Arguments::default())?;
-    tally.stage("tests of Python", python::test)?;
+    tally.stage("tests of Python", || python::test(&build::program()?))?;
     tally.check("halfmoon bench endless", endless)?;
     Ok(tally)
 }

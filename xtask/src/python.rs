@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use crate::build::{self, PROGRAM_UNDER_TEST};
 use crate::run::{Tally, announce, must_run, outside_package, root, succeeds, target};
 
 const NAME: &str = "the Python SDK";
@@ -13,7 +14,7 @@ const NAME: &str = "the Python SDK";
 pub(crate) fn run() -> anyhow::Result<Tally> {
     let mut tally = Tally::default();
     tally.stage("lints of Python", lint)?;
-    tally.stage("tests of Python", test)?;
+    tally.stage("tests of Python", || test(&build::debug_program()?))?;
     Ok(tally)
 }
 
@@ -37,8 +38,11 @@ pub(crate) fn lint() -> anyhow::Result<Tally> {
     })
 }
 
-pub(crate) fn test() -> anyhow::Result<Tally> {
-    with_sdk(|| Ok(Tally::of("pytest", succeeds(tool("pytest").arg("--quiet"))?)))
+/// Runs the tests. Their clusters are made of `program`.
+pub(crate) fn test(program: &Path) -> anyhow::Result<Tally> {
+    let mut pytest = tool("pytest");
+    pytest.args(["--quiet", "-rfEs"]).env(PROGRAM_UNDER_TEST, program);
+    with_sdk(|| Ok(Tally::of("pytest", succeeds(&mut pytest)?)))
 }
 
 /// Runs checks once the SDK is built and installed. That is done once, by the thread that needs it first.

@@ -86,7 +86,9 @@ fn hide_tree(path: &Path) -> io::Result<()> {
     };
 
     hide(path, &metadata)?;
-    if metadata.is_dir() && is_own(&metadata) {
+    // Functions may run as another user, and have to read the files of their bundle. Nobody gets through the
+    // directory above them.
+    if metadata.is_dir() && is_own(&metadata) && !path.ends_with("binaries") {
         for entry in fs::read_dir(path)? {
             hide_tree(&entry?.path())?;
         }

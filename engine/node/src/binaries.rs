@@ -1,4 +1,5 @@
-//! The binaries of functions on this engine's disk. Each file has the hash of its binary as its name.
+//! The binaries of functions on this engine's disk. Each file has the hash of its binary as its name. A
+//! [bundle](crate::bundles) has a directory instead.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -8,11 +9,14 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use halfmoon_roots::manifest::Version;
 use halfmoon_roots::variables::{self, TRAILER_MAX_BYTES, Variables};
 use halfmoon_sandbox::{Process, Sandbox};
+
+use crate::bundles::{self, BundleError, Runnable, Runtimes};
 
 /// How many times to try again to start a binary that another process still has open for writing.
 const BUSY_RETRIES_MAX: u32 = 20;
@@ -26,7 +30,11 @@ pub struct Binaries {
     directory: PathBuf,
     /// The directory of files that are not complete yet.
     scratch: PathBuf,
+    pub(crate) runtimes: Runtimes,
 }
+
+/// A bundle among the files that are not complete. It is removed when this is dropped.
+pub(crate) struct Unpacked(pub(crate) PathBuf);
 
 /// Why a binary was not stored.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +47,9 @@ pub enum StoreError {
         /// The hash of the bytes.
         found: Version,
     },
+    /// A bundle was not unpacked.
+    #[error("the bundle cannot be used: {0}")]
+    Bundle(#[from] BundleError),
     /// A file operation has failed.
     #[error("cannot write {}: {source}", path.display())]
     Io {
@@ -61,7 +72,13 @@ impl Binaries {
             let mut builder = fs::DirBuilder::new();
             builder.recursive(true).mode(0o700).create(path).map_err(io_error(path))?;
         }
-        Ok(Self { directory, scratch })
+        Ok(Self { directory, scratch, runtimes: Runtimes::default() })
+    }
+
+    /// Sets the interpreters that run bundles.
+    #[must_use]
+    pub fn with_runtimes(self, runtimes: Runtimes) -> Self {
+        Self { runtimes, ..self }
     }
 
     /// The directory of files that are not complete yet.
@@ -88,12 +105,13 @@ impl Binaries {
             return Ok(path);
         }
 
-        // Two threads may store the same binary at once. Each needs a file of its own, because the first
-        // rename takes the file away.
-        let unique = format!("{version}-{:?}", std::thread::current().id());
-        let temporary = self.scratch.join(unique);
-        write_executable(&temporary, binary).map_err(io_error(&path))?;
-        fs::rename(&temporary, &path).map_err(io_error(&path))?;
+        if bundles::is_bundle(binary) {
+            self.store_bundle(binary, &path)?;
+        } else {
+            let temporary = self.new_scratch_path();
+            write_executable(&temporary, binary).map_err(io_error(&path))?;
+            fs::rename(&temporary, &path).map_err(io_error(&path))?;
+        }
 
         // The file's name must survive a loss of power, too. After a restart, roots in the log need the
         // binary at once.
@@ -102,20 +120,69 @@ impl Binaries {
         Ok(path)
     }
 
+    fn store_bundle(&self, bundle: &[u8], path: &Path) -> Result<(), StoreError> {
+        let unpacked = self.unpack(bundle)?;
+        // One flush of the file system is much quicker than one for each of thousands of files.
+        let flushed = fs::File::open(&unpacked.0).and_then(|it| Ok(rustix::fs::syncfs(it)?));
+        match flushed.and_then(|()| fs::rename(&unpacked.0, path)) {
+            // Another thread was first.
+            Err(_) if path.exists() => Ok(()),
+            stored => stored.map_err(io_error(path)),
+        }
+    }
+
+    /// Unpacks a bundle for the moment. Blocks.
+    pub(crate) fn unpack(&self, bundle: &[u8]) -> Result<Unpacked, BundleError> {
+        let unpacked = Unpacked(self.new_scratch_path());
+        bundles::unpack(bundle, &unpacked.0).map(|()| unpacked)
+    }
+
+    /// Two threads may store the same binary at once. Each needs a path of its own, because the first rename
+    /// takes the file away.
+    fn new_scratch_path(&self) -> PathBuf {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        self.scratch.join(NEXT.fetch_add(1, Ordering::Relaxed).to_string())
+    }
+
     /// Deletes all binaries but these. A worker whose binary is deleted keeps running. Blocks.
     pub fn keep(&self, binaries: &BTreeSet<Version>) -> Result<(), StoreError> {
         for entry in fs::read_dir(&self.directory).map_err(io_error(&self.directory))? {
             let entry = entry.map_err(io_error(&self.directory))?;
             let version = entry.file_name().to_str().and_then(|name| name.parse().ok());
             if version.is_some_and(|version| !binaries.contains(&version)) {
-                fs::remove_file(entry.path()).map_err(io_error(&self.directory))?;
+                self.remove(&entry.path()).map_err(io_error(&self.directory))?;
             }
         }
         Ok(())
     }
 
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        if !path.is_dir() {
+            return fs::remove_file(path);
+        }
+
+        // Nobody finds a part of the bundle, and nobody waits until its many files are deleted.
+        let unpacked = Unpacked(self.new_scratch_path());
+        fs::rename(path, &unpacked.0)?;
+        fs::File::open(&self.directory)?.sync_all()?;
+        std::thread::Builder::new()
+            .name("bundle".to_owned())
+            .spawn(move || drop(unpacked))
+            .map(drop)
+    }
+
     fn path(&self, version: Version) -> PathBuf {
         self.directory.join(version.to_string())
+    }
+}
+
+impl Drop for Unpacked {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_dir_all(&self.0)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, path = %self.0.display(), "cannot remove a bundle");
+        }
     }
 }
 
@@ -134,7 +201,8 @@ pub(crate) fn write_executable(path: &Path, binary: &[u8]) -> io::Result<()> {
 
 /// The variables that were deployed with a binary. Blocks.
 pub(crate) fn variables_of(binary: &Path) -> io::Result<Variables> {
-    let (mut file, mut end) = (fs::File::open(binary)?, Vec::new());
+    let path = if binary.is_dir() { &bundles::variables_file(binary) } else { binary };
+    let (mut file, mut end) = (fs::File::open(path)?, Vec::new());
     let start = file.metadata()?.len().saturating_sub(TRAILER_MAX_BYTES as u64);
     file.seek(SeekFrom::Start(start))?;
     file.read_to_end(&mut end)?;
@@ -145,10 +213,16 @@ pub(crate) fn variables_of(binary: &Path) -> io::Result<Variables> {
 /// pipes of its standard output and standard error. Blocks.
 pub(crate) fn start(
     sandbox: &Sandbox,
+    runtimes: &Runtimes,
     binary: &Path,
     environment: &[(OsString, OsString)],
     inherited: &[Arc<OwnedFd>],
 ) -> io::Result<(Process, [OwnedFd; 2])> {
+    if binary.is_dir() {
+        let bundle = Runnable::open(binary, runtimes).map_err(io::Error::other)?;
+        return bundle.start(sandbox, environment, inherited);
+    }
+
     let mut pause = Duration::from_millis(2);
     for _ in 0..BUSY_RETRIES_MAX {
         match sandbox.start(binary, &[], environment.to_vec(), inherited.to_vec()) {

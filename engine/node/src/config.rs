@@ -14,6 +14,7 @@ use halfmoon_tls::Certificates;
 use halfmoon_transport::TrafficGauge;
 use halfmoon_wire::{NodeId, Versions};
 
+use crate::bundles::Runtimes;
 use crate::gateway::NodeLister;
 use crate::gateway::tokens::Tokens;
 use crate::pool::PoolConfig;
@@ -48,6 +49,8 @@ pub struct Config {
     pub worker_memory_mib: u32,
     /// What functions may reach.
     pub sandbox: halfmoon_sandbox::Options,
+    /// The interpreters that run bundles.
+    pub runtimes: Runtimes,
     /// How long running invocations get to end when this engine is stopped. Another engine finishes those
     /// that still run after that, if they are in the log.
     pub drain: Duration,
@@ -93,6 +96,7 @@ impl Config {
             pool: PoolConfig::for_cores(cores),
             worker_memory_mib: 0,
             sandbox: halfmoon_sandbox::Options::default(),
+            runtimes: Runtimes::default(),
             drain: DRAIN_DEFAULT,
             versions_kept: VERSIONS_KEPT_DEFAULT.into(),
             secrets_key: None,

@@ -20,6 +20,7 @@
 #![forbid(unsafe_code)]
 
 pub mod binaries;
+pub mod bundles;
 mod config;
 mod descendants;
 pub mod gateway;

@@ -9,9 +9,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use halfmoon_roots::manifest::DEPLOY_MAX_BYTES;
+use halfmoon_roots::variables;
 use halfmoon_sandbox::{Process, Sandbox};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
+use crate::binaries::Binaries;
+use crate::bundles::{self, Runnable};
 use crate::gateway::{ManifestReader, ReadManifestError};
 use crate::own_time::OwnTime;
 use crate::{binaries, descendants};
@@ -26,48 +29,75 @@ const WAIT_MAX: Duration = Duration::from_secs(100);
 const LOOK_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// The most bytes of the binary's error output that are passed on to the client.
 const ERRORS_MAX_BYTES: u64 = 1024;
+/// The same for a bundle. These are the last bytes, because a traceback comes after what the program prints.
+const TRACEBACK_MAX_BYTES: usize = 4096;
 
 /// Runs each binary in a process of its own.
 #[derive(Clone, Debug)]
-pub(crate) struct SandboxedManifestReader(pub(crate) Arc<Sandbox>);
+pub(crate) struct SandboxedManifestReader(pub(crate) Arc<Sandbox>, pub(crate) Binaries);
 
 impl ManifestReader for SandboxedManifestReader {
     fn read_manifest(&self, path: &Path) -> Result<Vec<u8>, ReadManifestError> {
+        let Self(sandbox, binaries) = self;
         let environment = [(DESCRIBE_ENV.into(), "1".into())];
-        let (process, [output, errors]) =
-            binaries::start(&self.0, path, &environment, &[]).map_err(ReadManifestError::Start)?;
-        // A manifest that is too long is cut one byte past the limit. So it is still too long, and is refused
-        // later.
-        let output = read_on_thread(output, DEPLOY_MAX_BYTES as u64 + 1);
-        let errors = read_on_thread(errors, ERRORS_MAX_BYTES);
+        let started = binaries::start(sandbox, &binaries.runtimes, path, &environment, &[]);
+        let (process, [output, errors]) = started.map_err(ReadManifestError::Start)?;
+        collect(&process, output, read_on_thread(errors, ERRORS_MAX_BYTES), PRINT_WITHIN)
+    }
 
-        let ended = wait_for_end(&process);
-        // Processes that the binary has started would keep its pipes open.
-        process.kill();
-        descendants::kill_group(process.pid());
-        let status = process.wait().map_err(ReadManifestError::Start)?;
-        ended?;
+    fn read_manifest_of_bundle(&self, bundle: &[u8]) -> Result<Vec<u8>, ReadManifestError> {
+        let Self(sandbox, binaries) = self;
+        let unpacked = binaries.unpack(bundle)?;
+        // A module may read a variable when it is imported.
+        let variables =
+            variables::of(bundle).into_iter().chain([(DESCRIBE_ENV.into(), "1".into())]);
+        let environment: Vec<_> =
+            variables.map(|(name, value)| (name.into(), value.into())).collect();
 
-        let output = output.join().unwrap_or_default();
-        let errors = errors.join().unwrap_or_default();
-        if !status.success() {
-            let stderr = String::from_utf8_lossy(&errors).trim().to_owned();
-            return Err(ReadManifestError::Failed { status, stderr });
-        }
-        Ok(output)
+        let started =
+            Runnable::open(&unpacked.0, &binaries.runtimes)?.start(sandbox, &environment, &[]);
+        let (process, [output, errors]) = started.map_err(ReadManifestError::Start)?;
+        collect(&process, output, read_end_on_thread(errors), bundles::START_WITHIN)
     }
 }
 
+/// Waits for a process that describes itself, and returns its output.
+fn collect(
+    process: &Process,
+    output: OwnedFd,
+    errors: JoinHandle<Vec<u8>>,
+    within: Duration,
+) -> Result<Vec<u8>, ReadManifestError> {
+    // A manifest that is too long is cut one byte past the limit. So it is still too long, and is refused
+    // later.
+    let output = read_on_thread(output, DEPLOY_MAX_BYTES as u64 + 1);
+
+    let ended = wait_for_end(process, within);
+    // Processes that the binary has started would keep its pipes open.
+    process.kill();
+    descendants::kill_group(process.pid());
+    let status = process.wait().map_err(ReadManifestError::Start)?;
+    ended?;
+
+    let output = output.join().unwrap_or_default();
+    let errors = errors.join().unwrap_or_default();
+    if !status.success() {
+        let stderr = String::from_utf8_lossy(&errors).trim().to_owned();
+        return Err(ReadManifestError::Failed { status, stderr });
+    }
+    Ok(output)
+}
+
 /// Waits for the end of the process, unless that takes too long.
-fn wait_for_end(process: &Process) -> Result<(), ReadManifestError> {
+fn wait_for_end(process: &Process, within: Duration) -> Result<(), ReadManifestError> {
     let began = Instant::now();
     let mut own_time = OwnTime::new(process.pid(), began);
     let pidfd = descendants::open(process.pid());
     let mut fds: Vec<_> = pidfd.iter().map(|pidfd| PollFd::new(pidfd, PollFlags::IN)).collect();
 
     while !process.has_ended().map_err(ReadManifestError::Start)? {
-        if own_time.measure(Instant::now()) >= PRINT_WITHIN {
-            return Err(ReadManifestError::Timeout(PRINT_WITHIN));
+        if own_time.measure(Instant::now()) >= within {
+            return Err(ReadManifestError::Timeout(within));
         }
         if began.elapsed() >= WAIT_MAX {
             return Err(ReadManifestError::Overloaded(WAIT_MAX));
@@ -89,6 +119,18 @@ fn read_on_thread(pipe: OwnedFd, limit: u64) -> JoinHandle<Vec<u8>> {
     })
 }
 
+/// Reads a pipe to its end, and keeps the last [`TRACEBACK_MAX_BYTES`].
+fn read_end_on_thread(pipe: OwnedFd) -> JoinHandle<Vec<u8>> {
+    std::thread::spawn(move || {
+        let (mut bytes, pipe) = (Vec::new(), File::from(pipe));
+        while (&pipe).take(TRACEBACK_MAX_BYTES as u64).read_to_end(&mut bytes).is_ok_and(|n| n > 0)
+        {
+            bytes.drain(..bytes.len().saturating_sub(TRACEBACK_MAX_BYTES));
+        }
+        bytes
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::path::PathBuf;
@@ -106,7 +148,8 @@ mod tests {
 
     fn reader() -> SandboxedManifestReader {
         let options = halfmoon_sandbox::Options::default();
-        SandboxedManifestReader(Arc::new(Sandbox::new(&options).unwrap()))
+        let binaries = Binaries::open(tempfile::tempdir().unwrap().path()).unwrap();
+        SandboxedManifestReader(Arc::new(Sandbox::new(&options).unwrap()), binaries)
     }
 
     #[test]

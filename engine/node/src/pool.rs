@@ -20,10 +20,14 @@
 //! - P7. An invocation may limit how many others share its worker. It gets a worker even if other invocations
 //!   keep coming. For that, while it waits, one worker of its root function gets no further invocations until
 //!   that worker is idle.
+//! - P8. An interpreter uses one processor. So the invocations of a bundle are spread over a worker for each
+//!   processor. None of them waits for the start of a worker while it could share another one.
+//! - P9. Of one bundle, only one worker for each processor starts at a time. More would slow each other down.
 
 mod assignments;
 mod queues;
 mod schedule;
+mod spread;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -51,6 +55,8 @@ pub struct PoolConfig {
     pub queue_max: usize,
     /// How long a worker beyond `workers_min` is kept idle.
     pub idle_for: Duration,
+    /// The number of processors, at least one.
+    pub processors: usize,
 }
 
 /// The number of a worker process.
@@ -132,6 +138,7 @@ impl PoolConfig {
             workers_min: cores * 2,
             queue_max: 32 * 1024,
             idle_for: Duration::from_secs(60),
+            processors: cores.max(1),
         }
     }
 }
@@ -188,6 +195,7 @@ impl Pool {
             depth,
             recursive,
             runs_as,
+            interpreted,
             invocations_max,
         } = request;
         if depth >= DEPTH_MAX {
@@ -200,7 +208,8 @@ impl Pool {
             RunsAs::Process => 1,
             RunsAs::Thread | RunsAs::Task => invocations_max.unwrap_or(usize::MAX),
         };
-        let key = QueueKey { root, depth, function, recursive, runs_as, invocations_max };
+        let key =
+            QueueKey { root, depth, function, recursive, runs_as, interpreted, invocations_max };
         self.queues.add(key, ticket, Waiting { version, concurrency, place });
         self.schedule();
         Ok(())

@@ -29,6 +29,7 @@ use halfmoon_sandbox::Sandbox;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 
 use crate::binaries::{self, Binaries, StoreError};
+use crate::bundles;
 use crate::descendants::WorkerMarker;
 use crate::pool::WorkerId;
 
@@ -134,7 +135,7 @@ struct SpawnerThread {
     bell: Arc<OwnedFd>,
     events: Sender<Event>,
     /// Wakes the engine's main thread after an event.
-    wake: Box<dyn Fn() + Send>,
+    wake: Arc<dyn Fn() + Send + Sync>,
     binaries: Binaries,
     sandbox: Arc<Sandbox>,
     marker: WorkerMarker,
@@ -156,7 +157,7 @@ impl ThreadedSpawner {
         sandbox: Arc<Sandbox>,
         marker: WorkerMarker,
         memory_mib: u32,
-        wake: impl Fn() + Send + 'static,
+        wake: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<Self> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
         let bell = Arc::new(rustix::event::eventfd(0, flags)?);
@@ -167,7 +168,7 @@ impl ThreadedSpawner {
             orders: order_receiver,
             bell: Arc::clone(&bell),
             events: event_sender,
-            wake: Box::new(wake),
+            wake: Arc::new(wake),
             binaries,
             sandbox,
             marker,
@@ -291,6 +292,9 @@ impl SpawnerThread {
                         child.kill();
                     }
                 }
+                Order::Store { version, binary } if bundles::is_bundle(&binary) => {
+                    self.unpack(version, binary);
+                }
                 Order::Store { version, binary } => {
                     let outcome = self.binaries.store(version, &binary);
                     self.report(Event::Stored { version, outcome });
@@ -304,6 +308,20 @@ impl SpawnerThread {
             }
         }
         true
+    }
+
+    /// Stores a bundle on a thread of its own, because that takes seconds. Each such thread has a worker that
+    /// waits for it, so the pool bounds their number.
+    fn unpack(&self, version: Version, bundle: Vec<u8>) {
+        let (binaries, events) = (self.binaries.clone(), self.events.clone());
+        let wake = Arc::clone(&self.wake);
+        let unpack = move || {
+            events.send(Event::Stored { version, outcome: binaries.store(version, &bundle) }).ok();
+            wake();
+        };
+        if let Err(error) = std::thread::Builder::new().name("bundle".to_owned()).spawn(unpack) {
+            self.report(Event::Stored { version, outcome: Err(StoreError::Bundle(error.into())) });
+        }
     }
 
     fn report(&self, event: Event) {
@@ -336,8 +354,13 @@ impl SpawnerThread {
             environment.push((name.into(), value.into()));
         }
 
-        let (process, outputs) =
-            binaries::start(&self.sandbox, program, &environment, &channel.fds)?;
+        let (process, outputs) = binaries::start(
+            &self.sandbox,
+            &self.binaries.runtimes,
+            program,
+            &environment,
+            &channel.fds,
+        )?;
         Child::new(process, outputs, label, within)
     }
 

@@ -57,6 +57,8 @@ pub struct WorkerRequest {
     pub recursive: bool,
     /// How the function's invocations share processes.
     pub runs_as: RunsAs,
+    /// Whether the function is in a bundle, so that its process uses one processor.
+    pub interpreted: bool,
     /// The most invocations that the process may run, this one included; `None` means any number.
     pub invocations_max: Option<usize>,
 }

@@ -132,6 +132,9 @@ impl Engine {
         {
             self.require_version(SEEDS, "webhooks and variables are deployed").await?;
         }
+        if deploy.manifest.functions.iter().any(|spec| spec.interpreted) {
+            self.require_version(SEEDS, "bundles are deployed").await?;
+        }
         if prune {
             self.require_version(REMOVALS, "functions are removed").await?;
         }

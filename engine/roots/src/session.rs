@@ -310,6 +310,7 @@ fn worker_request(plan: &Plan) -> WorkerRequest {
         root: plan.callers.first().unwrap_or(name).clone(),
         recursive: plan.callers.contains(name),
         runs_as: spec.runs_as,
+        interpreted: spec.interpreted,
         invocations_max: plan.invocations_max,
     }
 }

@@ -49,6 +49,7 @@ use crate::temporary::TemporaryDirectory;
 use crate::view::ViewOptions;
 
 pub use crate::snapshot::Snapshot;
+pub use crate::start::Script;
 
 /// Whether functions run in a sandbox.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -33,6 +33,19 @@ pub(crate) struct Refusal {
     pub(crate) step: Option<Step>,
 }
 
+/// A program that an interpreter of the host runs. The sandbox must show the interpreter already.
+#[derive(Clone, Copy, Debug)]
+pub struct Script<'a> {
+    /// The interpreter.
+    pub interpreter: &'a Path,
+    /// The arguments before the entry.
+    pub options: &'a [&'a str],
+    /// The files of the program. All users must be able to read them.
+    pub directory: &'a Path,
+    /// The file in `directory` that the interpreter runs.
+    pub entry: &'a Path,
+}
+
 /// What to do about a path of the settings that cannot be mounted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IfNotShown {
@@ -64,26 +77,58 @@ impl Sandbox {
         &self,
         program: &Path,
         arguments: &[&OsStr],
-        mut environment: Vec<(OsString, OsString)>,
+        environment: Vec<(OsString, OsString)>,
         inherited: Vec<Arc<OwnedFd>>,
     ) -> io::Result<(Process, OutputPipes)> {
         if let Some(user) = self.user {
             make_runnable(program, user)?;
         }
 
+        let (path, _open) = self.reachable(program)?;
+        let arguments = [&[program.as_os_str()], arguments].concat();
+        self.start_with(program, &path, &arguments, environment, inherited)
+    }
+
+    /// Runs a script as [`Self::start`] runs a program.
+    pub fn start_script(
+        &self,
+        script: &Script<'_>,
+        environment: Vec<(OsString, OsString)>,
+        mut inherited: Vec<Arc<OwnedFd>>,
+    ) -> io::Result<(Process, OutputPipes)> {
+        let (directory, open) = self.reachable(script.directory)?;
+        inherited.extend(open.map(Arc::new));
+
+        let entry = directory.join(script.entry);
+        let mut arguments = vec![script.interpreter.as_os_str()];
+        arguments.extend(script.options.iter().map(OsStr::new).chain([entry.as_os_str()]));
+        self.start_with(script.directory, script.interpreter, &arguments, environment, inherited)
+    }
+
+    /// The path by which a function reaches its program. Without a view, the user that it becomes may have no
+    /// access to the directories above. But it can use a file that is open, which is returned, too.
+    fn reachable(&self, program: &Path) -> io::Result<(PathBuf, Option<OwnedFd>)> {
+        if matches!(self.files, FileProtection::ByView(_)) || self.user.is_none() {
+            return Ok((program.to_owned(), None));
+        }
+        let file = File::open(program)?;
+        Ok((format!("/proc/self/fd/{}", file.as_raw_fd()).into(), Some(file.into())))
+    }
+
+    /// Runs `executable` in a sandbox that also has `program`, a file or a directory.
+    fn start_with(
+        &self,
+        program: &Path,
+        executable: &Path,
+        arguments: &[&OsStr],
+        mut environment: Vec<(OsString, OsString)>,
+        inherited: Vec<Arc<OwnedFd>>,
+    ) -> io::Result<(Process, OutputPipes)> {
         let has_rules = matches!(self.files, FileProtection::ByRules);
         let temporary = has_rules.then(|| TemporaryDirectory::new(self.user)).transpose()?;
         environment.extend(temporary.iter().map(|own| ("TMPDIR".into(), own.path().into())));
-
-        // The user that the function becomes may have no access to the program's directory. But it can run a
-        // file that is open.
-        let file = (has_rules && self.user.is_some()).then(|| File::open(program)).transpose()?;
-        let path = match &file {
-            Some(file) => format!("/proc/self/fd/{}", file.as_raw_fd()).into(),
-            None => program.as_os_str().to_owned(),
-        };
-        let arguments = [&[program.as_os_str()], arguments].concat();
-        let (prepared, output_pipes) = Program::new(&path, &arguments, environment, inherited)?;
+        let (prepared, output_pipes) =
+            Program::new(executable.as_os_str(), arguments, environment, inherited)?;
 
         let restrict = |snapshot: &Snapshot| {
             let mut restrictions = self.restrictions(snapshot)?;

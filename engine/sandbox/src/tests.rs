@@ -383,6 +383,32 @@ fn functions_can_use_the_paths_that_are_opened_for_them_but_no_hidden_ones() {
 }
 
 #[test]
+fn a_script_reads_its_own_directory_and_nothing_beside_it() {
+    let resources = EngineResources::new();
+    let directory = &resources.directory.path().join("files");
+    let text = "own=${0%/*}; cat $own/data; cat $own/../key; echo changed > $own/data";
+    fs::create_dir(directory).unwrap();
+    fs::set_permissions(directory, Permissions::from_mode(0o755)).unwrap();
+    for (name, text) in [("main", text), ("data", "own data")] {
+        fs::write(directory.join(name), text).unwrap();
+        fs::set_permissions(directory.join(name), Permissions::from_mode(0o666)).unwrap();
+    }
+
+    let (interpreter, entry) = (Path::new("/bin/sh"), Path::new("main"));
+    let script = Script { interpreter, options: &["-u"], directory, entry };
+    for (without, needed) in [(&[][..], Part::View), (&[Part::View], Part::Landlock)] {
+        let sandbox = sandbox_without(without, &resources.options());
+        if is_skipped("a_script_reads_its_own_directory", &sandbox, &[needed]) {
+            continue;
+        }
+        let (process, [output, _errors]) = sandbox.start_script(&script, vec![], vec![]).unwrap();
+        assert_eq!(io::read_to_string(File::from(output)).unwrap(), "own data", "{needed:?}");
+        process.wait().unwrap();
+        assert_eq!(fs::read(directory.join("data")).unwrap(), b"own data");
+    }
+}
+
+#[test]
 fn an_engine_does_not_start_if_the_required_sandbox_is_unavailable() {
     let resources = EngineResources::new();
     let options = Options { mode: Mode::Required, ..resources.options() };

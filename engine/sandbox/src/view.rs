@@ -164,7 +164,7 @@ pub(crate) fn make_view(options: &ViewOptions, snapshot: &Snapshot) -> io::Resul
 }
 
 impl FileSystemView {
-    /// Adds one file to the view: the program that is run.
+    /// Adds the program that is run to the view: one file, or the directory of a script.
     pub(crate) fn with_program(self, program: &Path) -> io::Result<Self> {
         let mut plan = Plan::default();
         plan.show(program, Access::Read)?;

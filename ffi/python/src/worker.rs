@@ -3,7 +3,7 @@
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 
 use halfmoon::embed::{self, Event, Runner};
 use pyo3::exceptions::PyConnectionError;
@@ -20,10 +20,16 @@ pub(crate) struct Thread(SharedRunner);
 /// The events of all async functions. A thread without Python waits for them, and wakes the event loop.
 #[pyclass(frozen, module = "halfmoon._native")]
 pub(crate) struct Tasks {
-    /// The channel bounds their number: each is a message that an invocation waits for.
-    events: Arc<Mutex<Vec<(u32, Event)>>>,
+    handover: Arc<Handover>,
     /// Is readable while there are events.
     bell: UnixStream,
+}
+
+/// The events that the thread has received at once. It receives no more before the event loop has taken them.
+#[derive(Default)]
+struct Handover {
+    events: Mutex<Vec<(u32, Event)>>,
+    taken: Condvar,
 }
 
 /// An event as Python gets it: the attempt that begins, or else whether the slot's attempt is given up.
@@ -72,25 +78,25 @@ impl Tasks {
     fn start(mut tasks: embed::Tasks) -> io::Result<Self> {
         let (mut ringer, bell) = UnixStream::pair()?;
         bell.set_nonblocking(true)?;
-        let events = Arc::<Mutex<Vec<_>>>::default();
+        let handover = Arc::<Handover>::default();
 
-        let queue = Arc::clone(&events);
+        let shared = Arc::clone(&handover);
         // If the engine is gone, only this thread ends. The first thread notices it, and ends the process.
         let receive = move || {
-            while let Ok(mut received) = tasks.receive() {
-                let mut queue = lock(&queue);
-                let must_ring = queue.is_empty() && !received.is_empty();
-                queue.append(&mut received);
-                drop(queue);
-                if must_ring && ringer.write_all(&[0]).is_err() {
+            while let Ok(received) = tasks.receive() {
+                *lock(&shared.events) = received;
+                if ringer.write_all(&[0]).is_err() {
                     return;
                 }
+                // The engine sees whether this thread sleeps in the channel. If it does not, the engine knows
+                // that a function blocks the event loop, and does not blame the others for their delay.
+                drop(shared.taken.wait_while(lock(&shared.events), |events| !events.is_empty()));
             }
             // A closed socket would be readable for ever.
             std::mem::forget(ringer);
         };
         std::thread::Builder::new().name("messages".to_owned()).spawn(receive)?;
-        Ok(Self { events, bell })
+        Ok(Self { handover, bell })
     }
 }
 
@@ -104,7 +110,8 @@ impl Tasks {
     fn take(&self, py: Python<'_>) -> PyResult<Vec<(u32, SlotEvent)>> {
         // If the bell has not rung yet, it will, and the next call finds no events.
         drop((&self.bell).read(&mut [0; 16]));
-        let events = std::mem::take(&mut *lock(&self.events));
+        let events = std::mem::take(&mut *lock(&self.handover.events));
+        self.handover.taken.notify_one();
 
         let convert = |event| -> PyResult<_> {
             Ok(match event {

@@ -136,6 +136,17 @@ pub struct NodeSettings {
     )]
     pub sandbox_write: Paths,
 
+    /// Interpreters of Python for bundles, besides python3.N in /usr/bin and /usr/local/bin. Several are
+    /// separated by commas. `dev` adds the active one.
+    #[arg(
+        long,
+        default_value_t,
+        hide_default_value = true,
+        env = "HALFMOON_RUNTIMES",
+        value_name = "PATHS"
+    )]
+    pub runtimes: Paths,
+
     /// A directory that monitoring reads, such as the one for node_exporter's text files. Each node keeps its
     /// figures there in a file that all users can read. The node's own directory is closed to other users.
     #[arg(long, env = "HALFMOON_METRICS_DIR", value_parser = paths::path())]
@@ -187,6 +198,7 @@ impl NodeSettings {
             sandbox,
             sandbox_read,
             sandbox_write,
+            runtimes,
             metrics_dir,
             tokens,
             secrets_key,
@@ -210,6 +222,7 @@ impl NodeSettings {
             ("sandbox", json!(sandbox.name())),
             ("sandbox_read", json!(sandbox_read.to_string())),
             ("sandbox_write", json!(sandbox_write.to_string())),
+            ("runtimes", json!(runtimes.to_string())),
             ("metrics_dir", json!(shown(metrics_dir))),
             ("tokens", json!(shown(tokens))),
             ("secrets_key", json!(shown(secrets_key))),
@@ -270,6 +283,7 @@ impl NodeSettings {
         config.versions = Versions::up_to(self.lane_version);
         config.reactor.polling = self.polling.polling();
         config.sandbox = self.sandbox_options(&config.data_dir);
+        config.runtimes.0.clone_from(&self.runtimes.0);
         config.drain = self.drain();
         config.versions_kept = self.keep_versions.into();
         config.worker_memory_mib = self.worker_memory_mib;
@@ -436,7 +450,7 @@ mod tests {
                     --log-table-mib 3 --keep-results-s 4 --collect false --drain-s 5 \
                     --worker-memory-mib 6 --sandbox off --sandbox-read /a,/b --sandbox-write /c \
                     --metrics-dir /m --tokens /t --lane-version 3 --rdma-service-level 7 \
-                    --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k";
+                    --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k --runtimes /p";
         let settings = Node::parse_from(command.split_whitespace()).settings;
         let flags = command.matches("--").count();
         assert_eq!(settings.named().len(), flags, "a setting is missing in this test");

@@ -11,6 +11,7 @@ use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask_until};
 use super::bodies::{BodyMemory, ReceivedBody};
 use super::tokens::Right;
+use crate::bundles::{self, BundleError};
 use axum::Extension;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
@@ -37,6 +38,9 @@ pub trait ManifestReader: Send + Sync {
     /// Runs the executable at `path` so that it prints its manifest, and returns what it prints. Blocks for a
     /// few seconds at most, unless the machine is overloaded.
     fn read_manifest(&self, path: &Path) -> Result<Vec<u8>, ReadManifestError>;
+
+    /// Does the same for a bundle, which it unpacks for that.
+    fn read_manifest_of_bundle(&self, bundle: &[u8]) -> Result<Vec<u8>, ReadManifestError>;
 }
 
 /// Why a binary has given no manifest.
@@ -45,6 +49,9 @@ pub enum ReadManifestError {
     /// The binary could not be started.
     #[error("it cannot be run on this machine: {0}")]
     Start(std::io::Error),
+    /// The bundle cannot be unpacked or run.
+    #[error("the bundle is refused: {0}")]
+    Bundle(#[from] BundleError),
     /// The binary took too long.
     #[error("it did not describe itself within {0:?}")]
     Timeout(Duration),
@@ -116,6 +123,7 @@ async fn try_deploy(
     let binary: Arc<[u8]> = bytes.into();
     let version = Version::of(&binary);
     let mut manifest = read_manifest(context, Arc::clone(&binary)).await?;
+    manifest.functions.iter_mut().for_each(|spec| spec.interpreted = bundles::is_bundle(&binary));
     if manifest.public_webhook().is_some() {
         caller.check_right(Right::Publish)?;
     }
@@ -155,16 +163,18 @@ fn parse_protocol(name: &str) -> Result<Protocol, Problem> {
     })
 }
 
-/// Receives an executable.
+/// Receives an executable or a bundle.
 async fn receive(body_memory: &BodyMemory, request: Request) -> Result<ReceivedBody, Problem> {
     let received = body_memory.read(request, BINARY_MAX_BYTES).await;
     let body = received.map_err(|problem| {
         let is_too_large = *problem.code() == ErrorCode::TooLarge;
         if is_too_large { problem.hint("strip the binary of debug information") } else { problem }
     })?;
-    if !body.bytes.starts_with(b"\x7fELF") {
-        return Err(Problem::bad_request("the body is not an executable (ELF)")
-            .hint(format!("{HINT}; curl sends one with --data-binary @FILE")));
+    if !body.bytes.starts_with(b"\x7fELF") && !bundles::is_bundle(&body.bytes) {
+        return Err(Problem::bad_request(
+            "the body is not an executable (ELF), and not a bundle (zip)",
+        )
+        .hint(format!("{HINT}; curl sends one with --data-binary @FILE")));
     }
     Ok(body)
 }
@@ -172,7 +182,11 @@ async fn receive(body_memory: &BodyMemory, request: Request) -> Result<ReceivedB
 async fn read_manifest(context: &Context, binary: Arc<[u8]>) -> Result<Manifest, Problem> {
     let path = context.scratch.join(format!("deploy-{:032x}", context.random.draw()));
     let reader = Arc::clone(&context.manifest_reader);
+    let is_bundle = bundles::is_bundle(&binary);
     let read = tokio::task::spawn_blocking(move || {
+        if is_bundle {
+            return reader.read_manifest_of_bundle(&binary);
+        }
         let file = TemporaryBinary::write(path, &binary)?;
         reader.read_manifest(&file.0)
     });
@@ -180,6 +194,13 @@ async fn read_manifest(context: &Context, binary: Arc<[u8]>) -> Result<Manifest,
         Ok(Ok(printed)) => printed,
         Ok(Err(error @ ReadManifestError::Overloaded(_))) => {
             return Err(Problem::unavailable(error.to_string()));
+        }
+        Ok(Err(error @ ReadManifestError::Bundle(_))) => return Err(Problem::bad_request(error)),
+        Ok(Err(ReadManifestError::Failed { status, stderr })) if is_bundle => {
+            return Err(Problem::bad_request(format!("the bundle ended with {status}:\n{stderr}")));
+        }
+        Ok(Err(error)) if is_bundle => {
+            return Err(Problem::bad_request(format!("the bundle does not start: {error}")));
         }
         Ok(Err(error)) => {
             let why = format!("the binary does not describe itself: {error}");

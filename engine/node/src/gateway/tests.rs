@@ -41,6 +41,10 @@ impl ManifestReader for FakeManifestReader {
         }
         Ok(br#"{"functions":[{"name":"hello"}]}"#.to_vec())
     }
+
+    fn read_manifest_of_bundle(&self, _: &[u8]) -> Result<Vec<u8>, ReadManifestError> {
+        Err(crate::bundles::BundleError::TooLarge.into())
+    }
 }
 
 /// The settings of a gateway under test.

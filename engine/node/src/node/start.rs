@@ -43,6 +43,7 @@ pub(super) fn make_sandbox(config: &Config) -> Result<Sandbox, RunError> {
     Binaries::open(&config.data_dir)?;
     let mut options = config.sandbox.clone();
     options.hidden.push(config.data_dir.clone());
+    options.read.extend(config.runtimes.paths_to_show());
     let sandbox = Sandbox::new(&options)?;
 
     let protections = sandbox.protections();
@@ -61,7 +62,7 @@ impl Node {
         let reactor = Reactor::shared(config.reactor)?;
         let (waker, cluster) = (reactor.borrow().waker(), cluster::read(&*config.meta)?);
         let incarnation = nodes::next_incarnation(&*config.meta, config.node)?;
-        let binaries = Binaries::open(&config.data_dir)?;
+        let binaries = Binaries::open(&config.data_dir)?.with_runtimes(config.runtimes.clone());
         let metrics = Arc::new(Metrics::of(config.traffic.clone(), config.more_metrics.clone()));
         let random = Arc::new(seeded_random_source().map_err(system("read random numbers"))?);
 
@@ -102,7 +103,7 @@ impl Node {
             metrics,
             random,
             scratch: binaries.scratch().to_owned(),
-            manifest_reader: Arc::new(SandboxedManifestReader(Arc::clone(&sandbox))),
+            manifest_reader: Arc::new(SandboxedManifestReader(Arc::clone(&sandbox), binaries)),
             peers: Peers::new(Arc::clone(&config.meta), cluster.id(), config.node)
                 .with_certificates(config.certificates.clone()),
             nodes: config.nodes.clone(),

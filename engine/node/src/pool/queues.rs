@@ -21,6 +21,8 @@ pub(super) struct QueueKey {
     /// Whether a direct or indirect caller runs the same function.
     pub(super) recursive: bool,
     pub(super) runs_as: RunsAs,
+    /// Whether the function is in a bundle.
+    pub(super) interpreted: bool,
     /// The most invocations in the worker, this one included.
     pub(super) invocations_max: usize,
 }

@@ -71,6 +71,9 @@ impl Pool {
             let place = match placement {
                 Placement::Busy(id) => {
                     self.assign(&key, ticket, id);
+                    if key.interpreted {
+                        self.spawn_ahead(&key, version);
+                    }
                     continue;
                 }
                 Placement::Planned(index) => {
@@ -89,7 +92,7 @@ impl Pool {
 
             match starting.get_mut(&version) {
                 Some(count) if *count > 0 => *count -= 1,
-                Some(_) | None => missing.push(version),
+                Some(_) | None => missing.push((version, key.interpreted)),
             }
             let (root, capacity) = (key.root.clone(), Capacity::new(place));
             plan.workers.push(PlannedWorker {
@@ -114,8 +117,8 @@ impl Pool {
         }
 
         self.queues.forget_gone_functions();
-        for version in missing {
-            self.spawn(version);
+        for (version, interpreted) in missing {
+            if interpreted { self.spawn_in_turn(version) } else { self.spawn(version) }
         }
     }
 
@@ -178,8 +181,11 @@ impl Pool {
             Some(_) | None => false,
         };
         let open = self.open_workers.get(&version);
-        if let Some(id) = open.and_then(|open| open.iter().find(has_room)) {
-            return Some(Placement::Busy(*id));
+        let first = open.and_then(|open| open.iter().find(has_room)).copied();
+        if let Some(id) =
+            if key.interpreted { first.and_then(|_| self.least_busy(key, version)) } else { first }
+        {
+            return Some(Placement::Busy(id));
         }
 
         let planned = plan.workers.iter().position(|worker| {

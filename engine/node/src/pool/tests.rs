@@ -1,4 +1,4 @@
-//! Tests of the rules P1 to P7, one by one. `model` tests all of them together.
+//! Tests of the rules P1 to P9, one by one. `model` tests all of them together.
 
 mod model;
 
@@ -13,6 +13,7 @@ const CONFIG: PoolConfig = PoolConfig {
     workers_min: 1,
     queue_max: 64,
     idle_for: Duration::from_secs(10),
+    processors: 2,
 };
 
 /// A pool with as many workers as a machine with two cores has by default.
@@ -28,6 +29,7 @@ fn request(binary: u8, depth: usize) -> WorkerRequest {
         root: name("ns.f"),
         recursive: false,
         runs_as: RunsAs::Process,
+        interpreted: false,
         invocations_max: None,
     }
 }
@@ -464,4 +466,37 @@ fn retired_workers_end_when_they_are_idle_and_do_not_use_up_the_pool() {
         .for_each(|assignment| leave(&mut pool, *assignment));
     pool.retire(last);
     assert_eq!(take_actions(&mut pool), [Action::Stop(last)]);
+}
+
+#[test]
+fn invocations_of_a_bundle_are_spread_over_the_processors_and_wait_for_no_start() {
+    let mut pool = Pool::new(LARGER);
+    let request = WorkerRequest { interpreted: true, ..sharing_root("a", RunsAs::Thread) };
+    pool.request(Ticket(0), request.clone()).unwrap();
+    let [(_, first)] = settle(&mut pool)[..] else { panic!("one invocation is assigned") };
+
+    pool.request(Ticket(1), request.clone()).unwrap();
+    let [Action::Assign(_, shared), Action::Spawn(second, _)] = take_actions(&mut pool)[..] else {
+        panic!("the invocation runs at once, and a worker starts for later ones");
+    };
+    assert_eq!(shared, first);
+    pool.ready(second);
+
+    (2..16).for_each(|ticket| pool.request(Ticket(ticket), request.clone()).unwrap());
+    assert_eq!(settle(&mut pool).iter().filter(|(_, id)| *id == second).count(), 8);
+    assert_eq!(pool.worker_count(), 2);
+}
+
+#[test]
+fn workers_of_a_bundle_start_one_for_each_processor_at_a_time() {
+    let mut pool = Pool::new(LARGER);
+    let request = WorkerRequest { interpreted: true, ..root("a") };
+    (0..6).for_each(|ticket| pool.request(Ticket(ticket), request.clone()).unwrap());
+    let [Action::Spawn(first, _), Action::Spawn(second, _)] = take_actions(&mut pool)[..] else {
+        panic!("two workers start");
+    };
+
+    pool.ready(first);
+    pool.ready(second);
+    assert_eq!(settle(&mut pool).len(), 6);
 }

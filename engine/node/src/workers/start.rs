@@ -17,6 +17,7 @@ use halfmoon_roots::metrics::count;
 
 use super::process::WorkerProcess;
 use super::{Expose, Workers};
+use crate::bundles;
 use crate::pool::WorkerId;
 use crate::spawner::Label;
 
@@ -40,11 +41,13 @@ pub(super) struct SlowStarts {
     hellos: u32,
 }
 
-fn hello_within(slow_hellos: u32) -> Duration {
-    HELLO_WITHIN * (1 << slow_hellos)
-}
-
 impl Workers {
+    fn hello_within(&self, version: Version, slow_hellos: u32) -> Duration {
+        let is_bundle = self.binaries.find(version).is_some_and(|path| path.is_dir());
+        let at_least = if is_bundle { bundles::START_WITHIN } else { HELLO_WITHIN };
+        at_least.max(HELLO_WITHIN * (1 << slow_hellos))
+    }
+
     /// Makes a worker, and starts its process once its binary is here.
     pub(super) fn create(&self, id: WorkerId, version: Version, lanes: &mut impl Expose) {
         let process = match self.create_channel(version, lanes) {
@@ -80,8 +83,8 @@ impl Workers {
         let Some(process) = processes.get_mut(&id) else { return };
         count(&self.metrics.workers_started_total);
         process.slow_hellos = self.slow_starts_of(process.version).hellos;
-        let (label, within) = (process.label.clone(), hello_within(process.slow_hellos));
-        self.spawner.spawn(id, path, &process.channel, label, within);
+        let within = self.hello_within(process.version, process.slow_hellos);
+        self.spawner.spawn(id, path, &process.channel, process.label.clone(), within);
     }
 
     fn slow_starts_of(&self, version: Version) -> SlowStarts {
@@ -168,7 +171,8 @@ impl Workers {
         *hellos = HELLO_DOUBLINGS_MAX.min(slow_hellos + 1).max(*hellos);
         drop(slow_starts);
 
-        let why = format!("it sent no hello within {} s", hello_within(slow_hellos).as_secs());
+        let within = self.hello_within(version, slow_hellos);
+        let why = format!("it sent no hello within {} s", within.as_secs());
         tracing::warn!(worker = id.0, %version, why, "a worker is killed");
         self.start_errors.borrow_mut().insert(version, AcquireError::DoesNotStart(why));
         self.kill(id);

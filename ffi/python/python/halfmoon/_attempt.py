@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import os
 import sys
 import threading
@@ -16,7 +17,11 @@ from halfmoon._types import T, to_timedelta
 if TYPE_CHECKING:
     from halfmoon import _native
 
-PACKAGE_DIRECTORY = os.path.dirname(__file__) + os.sep
+# The files whose frames a traceback leaves out.
+OWN_FILES = (os.path.dirname(__file__) + os.sep, importlib.__file__, "<frozen importlib")
+
+# The beginnings of paths that a traceback leaves out.
+_hidden_prefixes: list[str] = []
 
 
 class Turn:
@@ -123,18 +128,23 @@ def ready(operation: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a thread blocks while it waits")
 
 
+def hide_in_tracebacks(bundle: str) -> None:
+    """Lets tracebacks name the files of a bundle as its author knows them."""
+    _hidden_prefixes.extend(os.path.join(bundle, folder, "") for folder in ("app", "lib"))
+
+
 def describe(error: BaseException) -> str:
     """The traceback of an exception, without the frames of this package."""
     report = traceback.TracebackException.from_exception(error)
     part: traceback.TracebackException | None = report
     while part:
-        part.stack[:] = [
-            frame
-            for frame in part.stack
-            if not frame.filename.startswith((PACKAGE_DIRECTORY, "<frozen importlib", "<frozen runpy"))
-        ]
+        part.stack[:] = [frame for frame in part.stack if not frame.filename.startswith(OWN_FILES)]
         part = part.__cause__ or part.__context__
-    return _printable("".join(report.format()).rstrip())
+
+    text = "".join(report.format()).rstrip()
+    for prefix in _hidden_prefixes:
+        text = text.replace(prefix, "")
+    return _printable(text)
 
 
 def shorten(text: str) -> str:

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 In = TypeVar("In")
 Out = TypeVar("Out")
+In_contra = TypeVar("In_contra", contravariant=True)
+Out_co = TypeVar("Out_co", covariant=True)
 
 Key = str | bytes
 # A number is in seconds.
@@ -68,14 +70,14 @@ class Table(Generic[T]):
             raise Invalid(f"key {key!r}: {error}") from None
 
 
-class Function(Generic[In, Out]):
+class Function(Generic[In_contra, Out_co]):
     """The name of a function, and the types of its input and its result.
 
     `App.function` returns one. Make one yourself to call a function of another program or language.
     """
 
     @overload
-    def __init__(self, name: str, takes: type[In], returns: type[Out]) -> None: ...
+    def __init__(self, name: str, takes: type[In_contra], returns: type[Out_co]) -> None: ...
     @overload
     def __init__(self: Function[Any, Any], name: str, takes: object, returns: object) -> None: ...
     def __init__(self, name: str, takes: object, returns: object) -> None:
@@ -89,11 +91,11 @@ class Function(Generic[In, Out]):
         return f"<function {self.name}>"
 
     @cached_property
-    def _input(self) -> Codec[In]:
+    def _input(self) -> Codec[In_contra]:
         return self._make_codecs()[0]
 
     @cached_property
-    def _output(self) -> Codec[Out]:
+    def _output(self) -> Codec[Out_co]:
         return self._make_codecs()[1]
 
 

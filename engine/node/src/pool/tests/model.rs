@@ -72,8 +72,9 @@ impl World {
         let binary = self.random.choose(&[0, 1, 2]);
         let runs_as = self.random.choose(&RunsAs::ALL);
         let invocations_max = self.random.choose(&[None, None, Some(3), Some(1)]);
+        let of_binary = WorkerRequest { interpreted: binary == 2, ..request(binary, 0) };
         let request =
-            WorkerRequest { function, depth, root, runs_as, invocations_max, ..request(binary, 0) };
+            WorkerRequest { function, depth, root, runs_as, invocations_max, ..of_binary };
         Invocation { request, calls_left, caller, worker: None, waits_for_callee: false }
     }
 

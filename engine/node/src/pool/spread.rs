@@ -1,0 +1,59 @@
+//! Rules P8 and P9, for functions whose worker uses only one processor.
+
+use halfmoon_roots::host::DEPTH_MAX;
+use halfmoon_roots::manifest::Version;
+
+use super::queues::QueueKey;
+use super::{Pool, Worker, WorkerId, WorkerState};
+
+impl Pool {
+    /// The workers that run a function or will, in any state but `Stopping`.
+    fn workers_for(
+        &self,
+        key: &QueueKey,
+        version: Version,
+    ) -> impl Iterator<Item = (&WorkerId, &Worker)> {
+        self.workers.iter().filter(move |(_, worker)| {
+            worker.version == version
+                && worker.state != WorkerState::Stopping
+                && worker.may_run(&key.function)
+        })
+    }
+
+    /// By P8, the busy worker that an invocation shares: the one that runs the fewest. `None` if none has
+    /// room, or if the invocation should take an idle worker.
+    pub(super) fn least_busy(&self, key: &QueueKey, version: Version) -> Option<WorkerId> {
+        let (mut least, mut busy, mut has_idle) = (None, 0, false);
+        for (id, worker) in self.workers_for(key, version) {
+            has_idle |= matches!(worker.state, WorkerState::Idle { .. });
+            if let WorkerState::Busy(assigned) = &worker.state
+                && assigned.capacity.free_for(key) > 0
+            {
+                busy += 1;
+                least = least.into_iter().chain([(assigned.len(), *id)]).min();
+            }
+        }
+
+        let takes_idle = has_idle
+            && busy < self.config.processors
+            && self.worker_shares.find(&key.root, key.depth).is_some();
+        least.filter(|_| !takes_idle).map(|(_, id)| id)
+    }
+
+    /// By P8, starts a further worker after an invocation had to share one. No invocation waits for it, and
+    /// no other worker makes room for it.
+    pub(super) fn spawn_ahead(&mut self, key: &QueueKey, version: Version) {
+        let has_room = self.workers.len() + DEPTH_MAX < self.config.workers_max;
+        if has_room && self.workers_for(key, version).count() < self.config.processors {
+            self.spawn_in_turn(version);
+        }
+    }
+
+    /// By P9, starts a worker unless enough are starting. When one of them is ready, `schedule` runs again.
+    pub(super) fn spawn_in_turn(&mut self, version: Version) {
+        let is_starting = |it: &&Worker| it.version == version && it.state == WorkerState::Starting;
+        if self.workers.values().filter(is_starting).count() < self.config.processors {
+            self.spawn(version);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+"""Packs a file or a project into a bundle, which engines can run. `halfmoon deploy` does this by itself.
+
+    python -m halfmoon.bundle shop.py shop.zip
+
+Equal sources and dependencies give equal bytes, and so the same version.
+"""
+
+import argparse
+import importlib.util
+import io
+import json
+import os
+import platform
+import py_compile
+import sys
+import tempfile
+import traceback
+import warnings
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from halfmoon._dependencies import install
+from halfmoon._sources import PackError, Program, read_program
+
+__all__ = ["PackError", "pack"]
+
+# The limit of engines.
+BUNDLE_MAX_BYTES = 256 * 2**20
+
+# The script that the engine runs. A process that `multiprocessing` starts imports it under another name.
+MAIN = """\
+if __name__ == "__main__":
+    import os, site, sys
+
+    bundle = os.path.dirname(__file__)
+    sys.path[:] = [path for path in sys.path if os.path.realpath(path) != os.path.realpath(bundle)]
+    site.addsitedir(os.path.join(bundle, "lib"))
+    from halfmoon._main import main
+
+    sys.path.insert(0, os.path.join(bundle, "app"))
+    main(bundle, {entry!r})
+"""
+
+
+def pack(source: Path) -> bytes:
+    """The bundle of a file, or of a directory with `pyproject.toml`. It is for this version of Python."""
+    if importlib.util.find_spec("halfmoon._native") is None or sys.platform != "linux":
+        raise PackError("a bundle needs the native module of the SDK, which is only for Linux")
+
+    program = read_program(source)
+    bundle = io.BytesIO()
+    with tempfile.TemporaryDirectory() as scratch, zipfile.ZipFile(bundle, "w") as archive:
+        for name, content, mode in _files(program, Path(scratch)):
+            entry = zipfile.ZipInfo(name)
+            entry.external_attr = (0o100000 | mode) << 16
+            archive.writestr(entry, content, zipfile.ZIP_DEFLATED)
+            if bundle.tell() > BUNDLE_MAX_BYTES:
+                raise PackError(f"the bundle has more than {BUNDLE_MAX_BYTES >> 20} MiB, at {name}")
+    return bundle.getvalue()
+
+
+def _files(program: Program, scratch: Path) -> Iterator[tuple[str, bytes, int]]:
+    """The name, the content and the mode of each file. The application is first, so its errors are, too."""
+    description = {
+        "runtime": f"python3.{sys.version_info.minor}",
+        "platform": f"linux-{platform.machine()}",
+        "entry": "__main__.py",
+    }
+    yield "halfmoon.json", json.dumps(description).encode(), 0o644
+    yield "__main__.py", MAIN.format(entry=program.entry).encode(), 0o644
+    yield from _with_bytecode("app", program.files, scratch)
+
+    sdk = Path(__file__).parent
+    libraries = install(program, scratch)
+    libraries |= {f"halfmoon/{it.name}": it for it in sdk.iterdir() if it.suffix in (".py", ".so")}
+    yield from _with_bytecode("lib", libraries, scratch)
+
+
+def _with_bytecode(folder: str, files: dict[str, Path], scratch: Path) -> Iterator[tuple[str, bytes, int]]:
+    """Workers cannot write bytecode, so each of them would compile all that it imports."""
+    compiled = scratch / "compiled"
+    for name, path in sorted(files.items()):
+        yield f"{folder}/{name}", path.read_bytes(), 0o755 if path.stat().st_mode & 0o100 else 0o644
+        if not name.endswith(".py"):
+            continue
+
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                mode = py_compile.PycInvalidationMode.UNCHECKED_HASH
+                py_compile.compile(str(path), str(compiled), name, True, optimize=0, invalidation_mode=mode)
+        except py_compile.PyCompileError as error:
+            # Packages have templates, and files for other versions of Python.
+            if folder == "app":
+                raise PackError("".join(traceback.format_exception_only(error.exc_value)).rstrip()) from None
+            continue
+
+        module = Path(folder, name)
+        cached = module.parent / "__pycache__" / f"{module.stem}.{sys.implementation.cache_tag}.pyc"
+        yield str(cached), compiled.read_bytes(), 0o644
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m halfmoon.bundle", description="Packs a bundle.")
+    parser.add_argument("source", type=Path, help="a file of Python, or a directory with pyproject.toml")
+    parser.add_argument("bundle", help="the zip to write; - is the standard output")
+    arguments = parser.parse_args()
+
+    try:
+        bundle = pack(arguments.source)
+        with open(os.dup(1) if arguments.bundle == "-" else arguments.bundle, "wb") as output:
+            output.write(bundle)
+    except (PackError, OSError) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main()

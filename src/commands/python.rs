@@ -1,0 +1,56 @@
+//! The user's Python: it packs bundles for `halfmoon deploy`, and runs them in `halfmoon dev`.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, ensure};
+
+/// Runs the SDK's module for bundles, or says why there is none. Any version of Python parses this.
+const PACK: &str = r#"
+import sys
+sys.path[:] = [path for path in sys.path if path]
+try:
+    from halfmoon.bundle import main
+except (ImportError, SyntaxError) as error:
+    sys.exit("%s cannot import the SDK (%s); install halfmoon with pip, in Python 3.11 or later"
+        % (sys.executable, error))
+main()
+"#;
+
+/// Whether a path that is deployed is a file or a project in Python.
+pub(crate) fn is_source(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("py"))
+        || path.join("pyproject.toml").exists()
+}
+
+/// The interpreter of the virtual environment in which this command is installed, or else that of `PATH`.
+fn active() -> PathBuf {
+    let own = std::env::current_exe().ok();
+    let environment = own.as_deref().and_then(|own| own.ancestors().nth(2));
+    match environment.filter(|environment| environment.join("pyvenv.cfg").exists()) {
+        Some(environment) => environment.join("bin/python"),
+        None => "python3".into(),
+    }
+}
+
+/// The installed interpreter behind the active one, which may be a script of pyenv or a copy in a virtual
+/// environment. `None` if there is no Python.
+pub(crate) fn active_runtime() -> Option<PathBuf> {
+    let script = "import sys; sys.stdout.write('%s/bin/python3.%d' % (sys.base_prefix, sys.version_info[1]))";
+    let output = Command::new(active()).args(["-I", "-c", script]).output().ok()?;
+    let path = PathBuf::from(OsString::from_vec(output.stdout));
+    // The setting separates paths by commas.
+    (path.is_absolute() && path.exists() && !path.to_str()?.contains(',')).then_some(path)
+}
+
+/// Packs a file or a project with its dependencies. Python prints why that fails.
+pub(crate) fn pack(source: &Path, python: Option<&Path>) -> anyhow::Result<Vec<u8>> {
+    let python = python.map_or_else(active, Path::to_owned);
+    let mut command = Command::new(&python);
+    command.args(["-c", PACK, "--"]).arg(source).arg("-").stderr(Stdio::inherit());
+    let output = command.output().with_context(|| format!("cannot run {}", python.display()))?;
+    ensure!(output.status.success(), "{} is not deployed", source.display());
+    Ok(output.stdout)
+}
