@@ -13,6 +13,10 @@ pub(crate) struct New {
     #[arg(value_parser = paths::path())]
     pub(crate) directory: PathBuf,
 
+    /// Write the functions in Python, and not in Rust.
+    #[arg(long, conflicts_with = "sdk")]
+    pub(crate) python: bool,
+
     /// The folder ffi/sdk in a clone of Halfmoon [default: the one that this command was built from].
     #[arg(long, value_parser = paths::path())]
     pub(crate) sdk: Option<PathBuf>,

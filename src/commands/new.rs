@@ -13,6 +13,9 @@ use crate::commands::print;
 const OWN_SDK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/ffi/sdk");
 /// The program. As an example of the SDK, it is built and tested with it.
 const MAIN: &str = include_str!("../../ffi/sdk/examples/start.rs");
+/// The same in Python, and its test. They are linted and tested with the Python SDK.
+const PYTHON_APP: &str = include_str!("../../ffi/python/template/app.py");
+const PYTHON_TEST: &str = include_str!("../../ffi/python/template/test_app.py");
 /// Cargo gives no binary one of these names, and `halfmoon` is that of the SDK.
 const TAKEN_NAMES: [&str; 5] = ["build", "deps", "examples", "incremental", "halfmoon"];
 
@@ -27,12 +30,32 @@ pub(crate) fn run(options: &New) -> anyhow::Result<ExitCode> {
     );
     ensure!(!TAKEN_NAMES.contains(&name), "a program cannot have the name {name}");
 
-    let sdk = options.sdk.as_deref().unwrap_or(Path::new(OWN_SDK));
+    let files =
+        if options.python { in_python(name) } else { in_rust(name, options.sdk.as_deref())? };
+    let is_empty = fs::read_dir(directory).map_or(true, |mut entries| entries.next().is_none());
+    ensure!(is_empty, "{} has files already", directory.display());
+    for (file, text) in files {
+        let file = directory.join(file);
+        fs::create_dir_all(file.parent().unwrap_or(directory))
+            .with_context(|| format!("cannot make {}", directory.display()))?;
+        fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
+    }
+
+    print(&format!("made {}; its README.md says how to go on", directory.display()));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The files of a project, each with its path.
+type Files = Vec<(&'static str, String)>;
+
+fn in_rust(name: &str, sdk: Option<&Path>) -> anyhow::Result<Files> {
+    let sdk = sdk.unwrap_or(Path::new(OWN_SDK));
     let sdk =
         sdk.canonicalize().ok().filter(|sdk| sdk.join("src/serve.rs").exists()).with_context(
             || {
                 format!(
-                    "{} is not the SDK; name the folder ffi/sdk of a clone of Halfmoon with --sdk",
+                    "{} is not the SDK; name the folder ffi/sdk of a clone of Halfmoon with --sdk, \
+                     or use --python",
                     sdk.display()
                 )
             },
@@ -40,22 +63,48 @@ pub(crate) fn run(options: &New) -> anyhow::Result<ExitCode> {
     // A string of JSON is also one of TOML.
     let sdk = serde_json::to_string(&sdk).context("cannot write the path of the SDK")?;
 
-    let is_empty = fs::read_dir(directory).map_or(true, |mut entries| entries.next().is_none());
-    ensure!(is_empty, "{} has files already", directory.display());
-    fs::create_dir_all(directory.join("src"))
-        .with_context(|| format!("cannot make {}", directory.display()))?;
-    for (file, text) in [
+    Ok(vec![
         ("Cargo.toml", manifest(name, &sdk)),
         ("README.md", readme(name)),
         (".gitignore", "/target\n".to_owned()),
         ("src/main.rs", MAIN.to_owned()),
-    ] {
-        let file = directory.join(file);
-        fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
-    }
+    ])
+}
 
-    print(&format!("made {}; its README.md says how to go on", directory.display()));
-    Ok(ExitCode::SUCCESS)
+fn in_python(name: &str) -> Files {
+    let project = format!(
+        r#"[project]
+name = "{name}"
+version = "0.1.0"
+requires-python = ">=3.11"
+
+[tool.halfmoon]
+app = "app"
+"#
+    );
+    let readme = format!(
+        r#"# {name}
+
+Functions for Halfmoon. They are in `app.py`, and their dependencies in `requirements.txt`.
+
+```sh
+pip install pytest; pytest         # run them in memory
+halfmoon dev &                     # start a cluster on this machine
+halfmoon deploy .
+halfmoon invoke count '{{"page": "home"}}'
+```
+
+`help(halfmoon.Ctx)` describes what a function can do.
+"#
+    );
+    vec![
+        ("pyproject.toml", project),
+        ("requirements.txt", "# One package on each line, such as numpy==2.3.0\n".to_owned()),
+        ("README.md", readme),
+        (".gitignore", "__pycache__/\n/.venv\n/.env\n".to_owned()),
+        ("app.py", PYTHON_APP.to_owned()),
+        ("test_app.py", PYTHON_TEST.to_owned()),
+    ]
 }
 
 fn manifest(name: &str, sdk: &str) -> String {

@@ -1,5 +1,5 @@
 //! Developer commands: `cargo xtask test`, `ci`, `tidy`, `mutants`, `power`, `rdma`, `chaos`, `sim`, `cost`,
-//! `monitoring`, `hosts`, `python`, `deb`.
+//! `monitoring`, `hosts`, `python`, `deb`, `wheels`.
 //!
 //! The tests of whole clusters are in `tests/faults`. They use the public modules here.
 
@@ -61,6 +61,8 @@ enum Command {
     Python,
     /// Make packages for Debian, and an archive for other systems
     Deb(deb::Arguments),
+    /// Make the wheels of the Python SDK and of the command
+    Wheels(python::Arguments),
 }
 
 /// Runs the command on the command line.
@@ -93,6 +95,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
         Command::Monitoring(arguments) => return faults::command("monitoring", &arguments),
         Command::Hosts(arguments) => return faults::command("hosts", &arguments),
         Command::Deb(arguments) => return deb::command(&arguments),
+        Command::Wheels(arguments) => return python::wheels(&arguments),
     };
     Ok(tally.failed.is_empty())
 }

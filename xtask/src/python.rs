@@ -1,14 +1,69 @@
 //! `cargo xtask python`: builds, lints and tests the Python SDK, in a virtual environment of its own.
+//! Also `cargo xtask wheels`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use anyhow::Context as _;
+
 use crate::build::{self, PROGRAM_UNDER_TEST};
 use crate::run::{Tally, announce, must_run, outside_package, root, succeeds, target};
 
 const NAME: &str = "the Python SDK";
+
+#[derive(clap::Args)]
+pub(crate) struct Arguments {
+    /// The profile of cargo; `dev` builds faster
+    #[arg(long, default_value = "release")]
+    profile: String,
+}
+
+/// Makes the wheels of the SDK and of the command, and one without native code for clients.
+pub(crate) fn wheels(Arguments { profile }: &Arguments) -> anyhow::Result<bool> {
+    install_tools()?;
+    let wheels = target().join("wheels");
+    let sdk = build_wheel(profile, &wheels)?;
+    make_pure_wheel(&sdk, &wheels.join("client"))?;
+
+    let mut maturin = tool("maturin");
+    maturin.current_dir(root()).env("CARGO_TARGET_DIR", target());
+    let is_built = succeeds(maturin.args(["build", "--profile", profile, "--out"]).arg(&wheels))?;
+    println!(
+        "to install: pip install --no-index --find-links {} 'halfmoon[dev]'",
+        wheels.display()
+    );
+    Ok(is_built)
+}
+
+/// Builds the SDK into a folder, which then has nothing else. Returns the path of the wheel.
+fn build_wheel(profile: &str, folder: &Path) -> anyhow::Result<PathBuf> {
+    // The folder may not exist yet.
+    fs::remove_dir_all(folder).ok();
+    must_run(
+        tool("maturin").args(["build", "--strip", "--profile", profile, "--out"]).arg(folder),
+    )?;
+    only_entry(folder)
+}
+
+fn make_pure_wheel(sdk: &Path, into: &Path) -> anyhow::Result<()> {
+    let unpacked = folder().join("unpacked");
+    fs::remove_dir_all(&unpacked).ok();
+    must_run(tool("wheel").args(["unpack", "--dest"]).args([&unpacked, sdk]))?;
+    let files = only_entry(&unpacked)?;
+    fs::remove_file(files.join("halfmoon/_native.abi3.so"))?;
+
+    fs::create_dir(into)?;
+    must_run(tool("wheel").args(["pack", "--dest-dir"]).args([into, &files]))?;
+    let tags = ["tags", "--remove", "--python-tag=py3", "--abi-tag=none", "--platform-tag=any"];
+    must_run(tool("wheel").args(tags).arg(only_entry(into)?))
+}
+
+fn only_entry(folder: &Path) -> anyhow::Result<PathBuf> {
+    let entry = fs::read_dir(folder)?.next().context("a tool has made no file")?;
+    Ok(entry?.path())
+}
 
 /// Lints and tests.
 pub(crate) fn run() -> anyhow::Result<Tally> {
@@ -64,14 +119,8 @@ fn with_sdk(checks: impl FnOnce() -> anyhow::Result<Tally>) -> anyhow::Result<Ta
 
 fn install() -> anyhow::Result<()> {
     install_tools()?;
-    let wheels = folder().join("wheels");
-    // The folder may not exist yet.
-    fs::remove_dir_all(&wheels).ok();
-    must_run(tool("maturin").args(["build", "--quiet", "--out"]).arg(&wheels))?;
-
-    let wheels = fs::read_dir(wheels)?.flatten().map(|wheel| wheel.path());
-    must_run(tool("pip").args(["install", "--quiet", "--force-reinstall"]).args(wheels))?;
-    Ok(())
+    let wheel = build_wheel("dev", &folder().join("wheels"))?;
+    must_run(tool("pip").args(["install", "--quiet", "--force-reinstall"]).arg(wheel))
 }
 
 fn install_tools() -> anyhow::Result<()> {

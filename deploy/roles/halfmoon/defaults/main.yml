@@ -42,6 +42,9 @@ halfmoon_engines: auto
 halfmoon_settings: {}
 halfmoon_role_settings: {}
 
+# The packages with the interpreters that hosts of engines get, for functions in Python: such as [python3].
+halfmoon_runtimes: []
+
 # Whether to install the libraries for RDMA.
 halfmoon_rdma: false
 

@@ -38,6 +38,14 @@
     lock_timeout: "{{ halfmoon_apt_wait_s }}"
   when: halfmoon_rdma
 
+- name: Install the interpreters for functions
+  ansible.builtin.apt:
+    name: "{{ halfmoon_runtimes }}"
+    update_cache: true
+    cache_valid_time: 86400
+    lock_timeout: "{{ halfmoon_apt_wait_s }}"
+  when: halfmoon_runtimes | length > 0 and 'engine' in group_names
+
 - name: Look for the mark
   ansible.builtin.stat: {path: /var/lib/halfmoon-unchecked}
   register: program_mark

@@ -1,0 +1,46 @@
+"""What a new user does first: the examples of the pages, and a new project."""
+
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+from conftest import Cluster, halfmoon
+
+ROOT = Path(__file__).parents[3]
+
+
+def examples(page: str) -> list[str]:
+    return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+
+
+def run(directory: Path, *arguments: str) -> None:
+    subprocess.run([sys.executable, "-m", *arguments], cwd=directory, check=True)
+
+
+def test_the_example_of_the_readme_runs(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "visits.py").write_text(examples("README.md")[0])
+    cluster.deploy(tmp_path / "visits.py", "readme")
+    assert [cluster.run("invoke", "readme.visit", '"home"').stdout for _ in range(2)] == ["1\n", "2\n"]
+
+
+def test_the_example_of_the_manual_passes_its_test_and_mypy(tmp_path: Path) -> None:
+    first, *others = examples("docs/python.md")
+    (tmp_path / "test_shop.py").write_text(first + next(it for it in others if it.startswith("def test_")))
+    run(tmp_path, "pytest")
+    run(tmp_path, "mypy", "--strict", "test_shop.py")
+
+
+def test_a_new_project_passes_its_test_and_is_deployed(cluster: Cluster, tmp_path: Path) -> None:
+    project = tmp_path / "counter"
+    assert halfmoon("new", "--python", project).returncode == 0
+    run(project, "pytest")
+    assert cluster.deploy(project, "new").call("count", {"page": "home"}) == 1
+
+
+def test_the_wheels_have_the_version_of_the_command() -> None:
+    version = halfmoon("--version").stdout.split()[1]
+    package, project = ((ROOT / "ffi/python" / name).read_text() for name in ("Cargo.toml", "pyproject.toml"))
+    assert tomllib.loads(package)["package"]["version"] == version
+    assert tomllib.loads(project)["project"]["optional-dependencies"]["dev"] == [f"halfmoon-cli=={version}"]
