@@ -9,9 +9,9 @@ import argparse
 import importlib.util
 import io
 import json
+import marshal
 import os
 import platform
-import py_compile
 import sys
 import tempfile
 import traceback
@@ -69,35 +69,46 @@ def _files(program: Program, scratch: Path) -> Iterator[tuple[str, bytes, int]]:
     }
     yield "halfmoon.json", json.dumps(description).encode(), 0o644
     yield "__main__.py", MAIN.format(entry=program.entry).encode(), 0o644
-    yield from _with_bytecode("app", program.files, scratch)
+    yield from _with_bytecode("app", program.files)
 
     sdk = Path(__file__).parent
     libraries = install(program, scratch)
     libraries |= {f"halfmoon/{it.name}": it for it in sdk.iterdir() if it.suffix in (".py", ".so")}
-    yield from _with_bytecode("lib", libraries, scratch)
+    yield from _with_bytecode("lib", libraries)
 
 
-def _with_bytecode(folder: str, files: dict[str, Path], scratch: Path) -> Iterator[tuple[str, bytes, int]]:
+def _with_bytecode(folder: str, files: dict[str, Path]) -> Iterator[tuple[str, bytes, int]]:
     """Workers cannot write bytecode, so each of them would compile all that it imports."""
-    compiled = scratch / "compiled"
     for name, path in sorted(files.items()):
-        yield f"{folder}/{name}", path.read_bytes(), 0o755 if path.stat().st_mode & 0o100 else 0o644
+        content = path.read_bytes()
+        yield f"{folder}/{name}", content, 0o755 if path.stat().st_mode & 0o100 else 0o644
         if not name.endswith(".py"):
             continue
 
         try:
-            with warnings.catch_warnings(action="ignore"):
-                mode = py_compile.PycInvalidationMode.UNCHECKED_HASH
-                py_compile.compile(str(path), str(compiled), name, True, optimize=0, invalidation_mode=mode)
-        except py_compile.PyCompileError as error:
+            bytecode = _compile(name, content)
+        except (SyntaxError, ValueError) as error:
             # Packages have templates, and files for other versions of Python.
-            if folder == "app":
-                raise PackError("".join(traceback.format_exception_only(error.exc_value)).rstrip()) from None
-            continue
+            if folder != "app":
+                continue
+            raise PackError(f"{name}:\n{''.join(traceback.format_exception_only(error))}".rstrip()) from None
 
         module = Path(folder, name)
         cached = module.parent / "__pycache__" / f"{module.stem}.{sys.implementation.cache_tag}.pyc"
-        yield str(cached), compiled.read_bytes(), 0o644
+        yield str(cached), bytecode, 0o644
+
+
+def _compile(name: str, source: bytes) -> bytes:
+    """A file of bytecode that is not checked against its source, as in PEP 552."""
+    with warnings.catch_warnings(action="ignore"):
+        code = compile(source, name, "exec", dont_inherit=True, optimize=0)
+    head = importlib.util.MAGIC_NUMBER + (1).to_bytes(4, "little") + importlib.util.source_hash(source)
+    try:
+        # Later formats say which objects are shared, and that depends on what this process has done before.
+        return head + marshal.dumps(code, 2)
+    except ValueError:
+        # From Python 3.14 on, a constant may be a slice, which needs a later format.
+        return head + marshal.dumps(code)
 
 
 def main() -> None:
