@@ -43,4 +43,10 @@ mod _native {
     const ROOM_PAUSE_S: f64 = halfmoon::embed::ROOM_PAUSE.as_secs_f64();
     #[pymodule_export]
     const TEXT_MAX_BYTES: usize = halfmoon::limits::TEXT_MAX_BYTES;
+    #[pymodule_export]
+    const TIMEOUT_MAX_MS: u64 = halfmoon::limits::TIMEOUT_MAX_MS;
+    #[pymodule_export]
+    const VALUE_MAX_BYTES: usize = halfmoon::limits::VALUE_MAX_BYTES;
+    #[pymodule_export]
+    const SQL_SCHEMA: &str = include_str!("../../postgres/schema.sql");
 }

@@ -34,7 +34,7 @@ from halfmoon._errors import (
     Unavailable,
     Unknown,
 )
-from halfmoon._types import Changed, Function, Page, Pending, Secret, Table, Until
+from halfmoon._types import Changed, Function, Page, Pending, Postgres, Secret, Table, Until
 from halfmoon._webhooks import Request, Response, Webhook
 
 __all__ = [
@@ -58,6 +58,7 @@ __all__ = [
     "Page",
     "Parked",
     "Pending",
+    "Postgres",
     "Refused",
     "Request",
     "Response",

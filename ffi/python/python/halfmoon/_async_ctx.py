@@ -12,7 +12,7 @@ from uuid import UUID
 
 from halfmoon._attempt import Attempt, Turn
 from halfmoon._effects import Effect
-from halfmoon._errors import Fail, Misuse
+from halfmoon._errors import Fail, Invalid, Misuse, Retry
 from halfmoon._types import (
     EPOCH,
     Changed,
@@ -23,6 +23,7 @@ from halfmoon._types import (
     Out,
     Page,
     Pending,
+    Postgres,
     Secret,
     T,
     Table,
@@ -34,6 +35,8 @@ from halfmoon._types import (
 )
 
 if TYPE_CHECKING:
+    from psycopg import AsyncConnection
+
     from halfmoon import _native
 
 P = ParamSpec("P")
@@ -291,14 +294,16 @@ class AsyncCtx(Handle):
     async def side_effect(self, effect: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T: ...
     async def side_effect(self, effect: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Calls `effect`, unless its result is recorded. If it is not `async`, it must not block."""
+        named = Effect(effect)
 
-        async def run() -> object:
+        async def run() -> bytes:
             result = effect(*args, **kwargs)
-            return await result if inspect.isawaitable(result) else result
+            return named.encode(await result if inspect.isawaitable(result) else result)
 
-        return await self._side_effect(Effect(effect), run)
+        return await self._side_effect(named, run)
 
-    async def _side_effect(self, effect: Effect, run: Callable[[], Awaitable[object]]) -> Any:
+    async def _side_effect(self, effect: Effect, run: Callable[[], Awaitable[bytes]]) -> Any:
+        """`run` makes the effect, and returns its record."""
         attempt = self._attempt
         with self._turn:
             # Y2. With its name, a side effect cannot get the result of another one.
@@ -306,7 +311,7 @@ class AsyncCtx(Handle):
             record = await attempt.do(self._operations.begin_side_effect(key_bytes(name)))
             if record is None:
                 try:
-                    record = effect.encode(await run())
+                    record = await run()
                 except Fail as failure:
                     record = effect.encode_failure(failure)
                 except BaseException as error:
@@ -314,7 +319,35 @@ class AsyncCtx(Handle):
                 record = await attempt.do(self._operations.end_side_effect(record))
 
         # Y5. The first attempt gets what a later one would.
-        return effect.decode(record)
+        try:
+            return effect.decode(record)
+        except Invalid as error:
+            # The effect has happened, so this must not look like its failure.
+            raise attempt.end_with(Retry(str(error))) from None
+
+    async def sql(self, database: Postgres, body: Callable[[AsyncConnection[Any]], Awaitable[T]]) -> T:
+        """Runs `body` in a transaction of PostgreSQL that commits exactly once."""
+        return await self._sql(database, body, only_reads=False, is_async=True)
+
+    async def sql_read(self, database: Postgres, body: Callable[[AsyncConnection[Any]], Awaitable[T]]) -> T:
+        """Runs `body` in a transaction of PostgreSQL that only reads, and records its result."""
+        return await self._sql(database, body, only_reads=True, is_async=True)
+
+    async def _sql(
+        self, database: Postgres, body: Callable[[Any], T | Awaitable[T]], *, only_reads: bool, is_async: bool
+    ) -> T:
+        from halfmoon import _sql
+
+        # Q2
+        step = None if only_reads else _sql.Step(await self.uuid(), await self.now_ns() // 10**9)
+        address, effect = await self.secret(database.secret), Effect(body)
+
+        async def run() -> bytes:
+            pool = _sql.pool_of(database, address.text().strip(), is_async=is_async)
+            return await _sql.Job(database, pool, step, self.time_limit, effect, body).run()
+
+        result: T = await self._side_effect(effect, run)
+        return result
 
     # Waits
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
-from typing import Any, Self, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 from uuid import UUID
 
 from halfmoon._async_ctx import AsyncCtx, AsyncTxn, Level, P
@@ -21,12 +21,16 @@ from halfmoon._types import (
     Out,
     Page,
     Pending,
+    Postgres,
     Secret,
     T,
     Table,
     Until,
     function_of,
 )
+
+if TYPE_CHECKING:
+    from psycopg import Connection
 
 
 class Txn:
@@ -269,12 +273,26 @@ class Ctx:
         The result is decoded by the return type of `effect`, or as plain JSON if it has none. The name of
         `effect` is recorded, too. If a later attempt has another name at this place, the call is parked.
         """
+        named = Effect(effect)
 
-        async def run() -> T:
-            return effect(*args, **kwargs)
+        async def run() -> bytes:
+            return named.encode(effect(*args, **kwargs))
 
-        result: T = ready(self._inner._side_effect(Effect(effect), run))
+        result: T = ready(self._inner._side_effect(named, run))
         return result
+
+    def sql(self, database: Postgres, body: Callable[[Connection[Any]], T]) -> T:
+        """Runs `body` in a transaction of PostgreSQL that commits exactly once. It gets psycopg's connection.
+
+        `body` may run several times, so it should have no effects but its statements. It must not end the
+        transaction. Its result is recorded like that of a side effect. `Fail` says that the transaction has
+        not happened, and never will: `body` has raised it, or the database has refused the data.
+        """
+        return ready(self._inner._sql(database, body, only_reads=False, is_async=False))
+
+    def sql_read(self, database: Postgres, body: Callable[[Connection[Any]], T]) -> T:
+        """Like `sql`, for a transaction that only reads. That costs less, and works on a standby."""
+        return ready(self._inner._sql(database, body, only_reads=True, is_async=False))
 
     # Waits. Only a function with `waits=True` may wait, and not in a transaction or while calls are not
     # joined. Each wait may raise `Cancelled`.

@@ -1,4 +1,4 @@
-"""The records of side effects. The first byte of a record says what follows."""
+"""The records of side effects. The first byte of a record says what follows, as in a SQL step."""
 
 import functools
 import inspect
@@ -10,9 +10,9 @@ from typing import Any
 from halfmoon._codec import Codec, codec_of
 from halfmoon._errors import Fail
 
-VALUE = b"="
+VALUE = b"+"
 BYTES = b"#"
-FAILURE = b"!"
+FAILURE = b"-"
 # The most functions whose codecs are kept. A program has a few side effects in each function.
 CODECS_MAX = 1024
 

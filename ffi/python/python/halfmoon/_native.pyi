@@ -11,7 +11,10 @@ _RequestParts: TypeAlias = tuple[str, str, Sequence[tuple[str, str]], bytes]
 _Outcome: TypeAlias = tuple[bytes, bool]
 
 ROOM_PAUSE_S: float
+SQL_SCHEMA: str
 TEXT_MAX_BYTES: int
+TIMEOUT_MAX_MS: int
+VALUE_MAX_BYTES: int
 
 def connect(app: App) -> tuple[Thread, Tasks | None] | None: ...
 def parse_request(input: bytes) -> _RequestParts: ...

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack, overload
@@ -147,6 +147,23 @@ class Page(NamedTuple):
     """The keys, in the order of their bytes. There may be few or none, although the scan goes on."""
     next: bytes | None
     """The key after which the next page begins. `None`: this page is the last one."""
+
+
+@dataclass(frozen=True)
+class Postgres:
+    """A database for `ctx.sql`. The application needs the package `psycopg` for that."""
+
+    secret: str
+    """The name of the secret with the database's address."""
+    _: KW_ONLY
+    serializable: bool = False
+    """Makes transactions serializable. Otherwise, they have the isolation level of the database."""
+    connections: int = 8
+    """The most connections of a worker's plain functions, and as many for its async ones."""
+
+    def __post_init__(self) -> None:
+        if self.connections < 1:
+            raise ValueError("a database needs one connection at least")
 
 
 class Secret:
