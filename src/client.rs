@@ -16,6 +16,8 @@ use crate::cli::Target;
 const REPEAT_FOR: Duration = Duration::from_secs(60);
 /// The pause before a request is repeated.
 const REPEAT_AFTER: Duration = Duration::from_millis(250);
+/// How long a command waits for a cluster that was started just before it. That usually takes a second.
+const START_WITHIN: Duration = Duration::from_secs(5);
 
 /// Sends many requests of one command, which are not calls, and keeps its connections.
 pub(crate) struct Session<'a> {
@@ -71,6 +73,18 @@ pub(crate) fn send<T>(target: &Target, request: &Request<T>) -> anyhow::Result<T
     let client = client(target, request.is_for_callers())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     explain(runtime.block_on(client.send(request)))
+}
+
+/// Waits a moment for an engine that serves. If none does, the next request says why.
+pub(crate) fn wait_for_start(target: &Target) {
+    let is_starting = |error: anyhow::Error| match error.downcast_ref::<Error>() {
+        Some(error) => matches!(error.code(), None | Some(ErrorCode::Unavailable)),
+        None => true,
+    };
+    let until = Instant::now() + START_WITHIN;
+    while send(target, &Request::functions()).is_err_and(is_starting) && Instant::now() < until {
+        std::thread::sleep(REPEAT_AFTER);
+    }
 }
 
 /// Says what to do if no engine was reached.

@@ -7,12 +7,15 @@ use halfmoon_api::functions::{DeployQuery, Deployment, KeptVersion, RollbackQuer
 use halfmoon_api::{Error, Request};
 
 use crate::cli::{Deploy, Rollback, Target, Undeploy};
-use crate::client::{print_answer, send};
+use crate::client::{print_answer, send, wait_for_start};
 use crate::commands::python;
 
 pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
     let binary = if python::is_source(&options.binary) {
-        python::pack(&options.binary, options.python.as_deref())?
+        let bundle = python::pack(&options.binary, options.python.as_deref())?;
+        // No compiler runs between `halfmoon dev &` and this command.
+        wait_for_start(&options.target);
+        bundle
     } else {
         std::fs::read(&options.binary).with_context(|| {
             format!(

@@ -19,10 +19,14 @@ def run(directory: Path, *arguments: str) -> None:
     subprocess.run([sys.executable, "-m", *arguments], cwd=directory, check=True)
 
 
-def test_the_example_of_the_readme_runs(cluster: Cluster, tmp_path: Path) -> None:
+def test_the_example_of_the_readme_runs_and_survives_a_kill(tmp_path: Path) -> None:
     (tmp_path / "visits.py").write_text(examples("README.md")[0])
-    cluster.deploy(tmp_path / "visits.py", "readme")
-    assert [cluster.run("invoke", "readme.visit", '"home"').stdout for _ in range(2)] == ["1\n", "2\n"]
+    data = tmp_path / "data"
+    with Cluster(data) as cluster:
+        cluster.ask("deploy", tmp_path / "visits.py")
+        assert cluster.run("invoke", "visit", '"home"').stdout == "1\n"
+    with Cluster(data) as cluster:
+        assert cluster.run("invoke", "visit", '"home"').stdout == "2\n"
 
 
 def test_the_example_of_the_manual_passes_its_test_and_mypy(tmp_path: Path) -> None:
