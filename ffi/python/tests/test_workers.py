@@ -48,7 +48,8 @@ def test_y9_y10_threads_keep_their_state_and_calls_are_spread_over_processes(cli
     def are_spread() -> bool:
         for process, thread, calls in pool.map(lambda _: client.call("count_in_thread", None), range(64)):
             seen[process, thread].append(calls)
-        return len({process for process, _ in seen}) >= processes and len(seen) > 4
+        reused_threads = sum(len(calls) > 1 for calls in seen.values())
+        return len({process for process, _ in seen}) >= processes and reused_threads > 4
 
     with ThreadPoolExecutor(16) as pool:
         until(are_spread)

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use halfmoon::{App, Function};
 use halfmoon_roots::command::{Invoked, RootStatus};
+use halfmoon_roots::manifest::Version;
 
 use super::{Gate, Setup, TestEngine, keyed, returned, unkeyed};
 use crate::pool::PoolConfig;
@@ -42,6 +43,20 @@ fn a_worker_that_is_slow_to_start_gets_more_time_at_each_start() {
     engine.control.start_takes.set(Duration::from_secs(30));
     assert_eq!(returned(&engine.call(unkeyed("f", b""))), Some(&b""[..]));
     assert_eq!(engine.counted(|m| &m.workers_killed_total), 2);
+}
+
+#[test]
+fn a_bundle_has_a_minute_for_its_first_start() {
+    let mut engine = TestEngine::new(App::new().function("f", |_, _| Ok(vec![])));
+    // A bundle is stored as a directory.
+    let stored =
+        engine.directory.path().join("binaries").join(Version::of(super::BINARY).to_string());
+    std::fs::remove_file(&stored).unwrap();
+    std::fs::create_dir(&stored).unwrap();
+
+    engine.control.start_takes.set(Duration::from_secs(59));
+    assert_eq!(returned(&engine.call(unkeyed("f", b""))), Some(&b""[..]));
+    assert_eq!(engine.counted(|m| &m.workers_killed_total), 0);
 }
 
 #[test]
