@@ -64,6 +64,8 @@ impl Binaries {
     /// Opens the directories in `data_dir`, or makes them. Removes files that an earlier process has left
     /// unfinished.
     pub fn open(data_dir: &Path) -> Result<Self, StoreError> {
+        // A sandbox shows a program under its path, and a worker may begin in another directory.
+        let data_dir = std::path::absolute(data_dir).map_err(io_error(data_dir))?;
         let (directory, scratch) = (data_dir.join("binaries"), data_dir.join("scratch"));
         if scratch.exists() {
             fs::remove_dir_all(&scratch).map_err(io_error(&scratch))?;
