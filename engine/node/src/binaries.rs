@@ -146,7 +146,8 @@ impl Binaries {
         self.scratch.join(NEXT.fetch_add(1, Ordering::Relaxed).to_string())
     }
 
-    /// Deletes all binaries but these. A worker whose binary is deleted keeps running. Blocks.
+    /// Deletes all binaries but these. A bundle must be among them while a worker runs it, since
+    /// the worker may still load its files. Blocks.
     pub fn keep(&self, binaries: &BTreeSet<Version>) -> Result<(), StoreError> {
         for entry in fs::read_dir(&self.directory).map_err(io_error(&self.directory))? {
             let entry = entry.map_err(io_error(&self.directory))?;

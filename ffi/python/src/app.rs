@@ -25,7 +25,7 @@ struct TableSettings {
     watched: bool,
 }
 
-/// The attributes of a `Settings` in Python.
+/// The attributes of a `Handler` in Python.
 #[derive(FromPyObject)]
 struct FunctionSettings {
     name: String,
