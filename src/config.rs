@@ -455,7 +455,7 @@ mod tests {
                    role = \"Storage\"\nnode = 1\nlisten = \"127.0.0.1:1\"\n\
                    advertise = \"127.0.0.1:2\"\nhttp = \"127.0.0.1:3\"\nsuspect_ms = 500\n\
                    admin = \"127.0.0.1:4\"\ntokens = \"tokens\"\ntoken = \"@t\"\nca = \"ca\"\n\
-                   log = \"warn\"\ntls_dir = \"tls\"\n";
+                   log = \"warn\"\ntls_dir = \"tls\"\nforward = \"127.0.0.1:5\"\n";
 
         let values = parse(all).unwrap();
         assert_eq!(values.len(), all.lines().count());

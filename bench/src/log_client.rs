@@ -40,10 +40,16 @@ impl LogClient {
     /// Joins the log of the cluster that `meta` describes, as the engine `node`.
     pub fn join(meta: Arc<dyn MetaStore>, node: NodeId, polling: Polling) -> anyhow::Result<Self> {
         let mut client = Self::dial(meta, node, Role::Engine, polling)?;
-        let log = client.driver.log();
-        let first_append = async move { append(&log, &[0; 16]).await };
-        client.run(UP_WITHIN, first_append)?.context("the log did not accept the first append")?;
+        client.wait_until_up()?;
         Ok(client)
+    }
+
+    /// Waits until the log has taken a first append.
+    pub(crate) fn wait_until_up(&mut self) -> anyhow::Result<()> {
+        let log = self.driver.log();
+        let first_append = async move { append(&log, &[0; 16]).await };
+        self.run(UP_WITHIN, first_append)?.context("the log did not accept the first append")?;
+        Ok(())
     }
 
     /// Connects a client, without waiting for any answer.

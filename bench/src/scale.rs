@@ -12,6 +12,7 @@ use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
 pub use command::Arguments;
 pub(crate) use command::{results, run};
+use costs::CHECKED_ENGINES;
 pub use costs::{Cluster, Costs, measure};
 use model::LimitInWords;
 pub use model::{Capacity, Limit, Size, capacity};
@@ -125,6 +126,13 @@ impl Figures for Simulated {
             us(store_ns),
             us(follow_ns)
         )];
+
+        lines.push(format!(
+            "With {CHECKED_ENGINES} engines that forward records, an append has cost the sequencer {} µs. \
+             The simulation assumes {} µs.",
+            us(self.costs.checked_ns),
+            us(model::sequencer_ns(&self.costs, CHECKED_ENGINES))
+        ));
 
         for clusters in self.by_logs() {
             let best = clusters

@@ -57,6 +57,9 @@ const ELSEWHERE: &[Rule] = &[
     Rule::RefilledFromTooFew,
     Rule::UsualSourcesAfterRemoval,
     Rule::RefillsEndEarly,
+    // `engine/client/tests/cluster/forwarders.rs`
+    Rule::LaggingForwarderKept,
+    Rule::ForwarderNotReplaced,
     // `sequencer/core/src/leases.rs`
     Rule::SeveralHeirsTooEarly,
     // `sequencer/core/src/takeover/tests.rs`

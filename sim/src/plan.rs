@@ -1,9 +1,10 @@
 //! The plan of a run: how many machines there are, how bad the network and the disks are, what fails, and how
 //! often.
 
+use std::num::NonZeroUsize;
 use std::ops::{Range, RangeInclusive};
 
-use halfmoon_sequencer::{LEASE_MS_DEFAULT, SUSPECT_MS_DEFAULT};
+use halfmoon_sequencer::{FAN_OUT, LEASE_MS_DEFAULT, SUSPECT_MS_DEFAULT};
 
 use crate::disk::DiskProfile;
 use crate::net::NetProfile;
@@ -119,6 +120,8 @@ pub struct Plan {
     pub sequencers: usize,
     /// The number of engines.
     pub engines: usize,
+    /// How many engines follow the sequencer, and each other engine. With 1, they form a chain.
+    pub fan_out: NonZeroUsize,
     /// The number of clients of each engine.
     pub clients: usize,
     /// A client has at most this many appends under way at once.
@@ -216,7 +219,9 @@ impl Plan {
             1 => 5,
             _ => 3,
         };
-        let plan = Self { members, ..plan };
+        let is_chain = Random::new(seed, Concern::Plan, scenario as u64 + 700).chance(400_000);
+        let fan_out = if is_chain { NonZeroUsize::MIN } else { FAN_OUT };
+        let plan = Self { members, fan_out, ..plan };
         if matches!(scenario, Scenario::Bulk | Scenario::Contention) {
             return plan;
         }
@@ -406,6 +411,7 @@ impl Plan {
         Self {
             scenario: Scenario::Log,
             engines: 1 + random.index(3),
+            fan_out: FAN_OUT,
             clients: 1 + random.index(4),
             burst: 1 + random.below(6),
             think_ns: [100 * MICRO, MILLI, 5 * MILLI][random.index(3)],

@@ -1,7 +1,8 @@
 //! Measures how much processor time one append costs each node of a cluster under load.
 //!
 //! The load comes from one client, which stands for an engine. A second measurement has *followers*: further
-//! clients that only follow the log, as all engines do.
+//! clients that only follow the log, as all engines do. A third one has so many that they forward records to
+//! each other. It checks what the simulation assumes of the sequencer.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use halfmoon_cluster::settings::NodeSettings;
 use halfmoon_cluster::supervisor::Usage;
 use halfmoon_meta::MetaStore;
 use halfmoon_reactor::Polling;
-use halfmoon_wire::{NodeId, encoded_len};
+use halfmoon_wire::{NodeId, Role, encoded_len};
 use serde::Serialize;
 
 use crate::floors::floors;
@@ -24,7 +25,10 @@ const DEPTH: usize = 128;
 const PAYLOAD_BYTES: usize = 256;
 /// The number of nodes that get each record without followers: the client and three storage nodes.
 const RECEIVERS: f64 = 4.0;
-const FOLLOWERS: u32 = 4;
+/// With the client, this many followers all get their records from the sequencer.
+const FOLLOWERS: u32 = 7;
+/// The number of engines in the check: the client and its followers.
+pub(super) const CHECKED_ENGINES: u32 = 16;
 /// The id of the client that appends.
 const CLIENT: NodeId = NodeId(99);
 /// The id of the first follower.
@@ -55,6 +59,8 @@ pub struct Costs {
     pub delay_us: f64,
     /// The time of a flush, in µs.
     pub flush_us: f64,
+    /// All that an append costs the sequencer with 16 engines. The simulation does not use this.
+    pub checked_ns: f64,
 }
 
 /// A cluster without engines, whose costs are measured.
@@ -97,7 +103,7 @@ struct Followers {
     is_over: AtomicBool,
 }
 
-/// Measures the costs of an append. There are two measurements, each of which takes the time `lasting`.
+/// Measures the costs of an append. There are three measurements, each of which takes the time `lasting`.
 pub fn measure(cluster: &Cluster<'_>, lasting: Duration) -> anyhow::Result<Costs> {
     let floors = floors(cluster.directory, Duration::ZERO, cluster.settings)?;
     let mut log = LogClient::join((cluster.meta)()?, CLIENT, Polling::Sleeping)?;
@@ -105,7 +111,8 @@ pub fn measure(cluster: &Cluster<'_>, lasting: Duration) -> anyhow::Result<Costs
     log.peak(DEPTH, PAYLOAD_BYTES, lasting / 4)?;
 
     let alone = load(cluster, &mut log, lasting)?.times;
-    let (with_followers, follow_ns) = load_with_followers(cluster, &mut log, lasting)?;
+    let (with_followers, follow_ns) = load_with_followers(cluster, &mut log, FOLLOWERS, lasting)?;
+    let (checked, _) = load_with_followers(cluster, &mut log, CHECKED_ENGINES - 1, lasting)?;
 
     // The additional work of the sequencer is to copy the records to the followers.
     let additional_ns = with_followers.sequencer_ns - alone.sequencer_ns;
@@ -119,6 +126,7 @@ pub fn measure(cluster: &Cluster<'_>, lasting: Duration) -> anyhow::Result<Costs
         record_bytes: f64::from(u32::try_from(encoded_len(1, PAYLOAD_BYTES))?),
         delay_us: floors.d_us,
         flush_us: floors.f_us,
+        checked_ns: checked.sequencer_ns,
     })
 }
 
@@ -142,18 +150,19 @@ fn load(cluster: &Cluster<'_>, log: &mut LogClient, lasting: Duration) -> anyhow
 fn load_with_followers(
     cluster: &Cluster<'_>,
     log: &mut LogClient,
+    followers: u32,
     lasting: Duration,
 ) -> anyhow::Result<(ProcessorTimes, f64)> {
     let shared = Followers::default();
     std::thread::scope(|scope| {
         let (shared, meta) = (&shared, cluster.meta);
         let mut threads = Vec::new();
-        for number in 0..FOLLOWERS {
+        for number in 0..followers {
             let node = NodeId(FIRST_FOLLOWER + number);
             threads.push(scope.spawn(move || follow(meta()?, node, shared)));
         }
 
-        let load = shared.wait_until_up().and_then(|()| load(cluster, log, lasting));
+        let load = shared.wait_until_up(followers).and_then(|()| load(cluster, log, lasting));
         shared.is_over.store(true, Ordering::Release);
         let mut all_ns = 0.0;
         for thread in threads {
@@ -161,13 +170,15 @@ fn load_with_followers(
         }
 
         let Load { appends, times } = load?;
-        Ok((times, all_ns / f64::from(FOLLOWERS) / appends))
+        Ok((times, all_ns / f64::from(followers) / appends))
     })
 }
 
 /// Follows the log until the load is over. Returns the processor time that this took, in ns.
 fn follow(meta: Arc<dyn MetaStore>, node: NodeId, shared: &Followers) -> anyhow::Result<f64> {
-    let mut log = LogClient::join(meta, node, Polling::Sleeping)?;
+    let mut log = LogClient::dial(meta, node, Role::Engine, Polling::Sleeping)?;
+    log.driver.forward_at("127.0.0.1:0")?;
+    log.wait_until_up()?;
     shared.up.fetch_add(1, Ordering::Release);
     let before_ns = processor_ns("thread-self")?;
     while !shared.is_over.load(Ordering::Acquire) {
@@ -178,9 +189,9 @@ fn follow(meta: Arc<dyn MetaStore>, node: NodeId, shared: &Followers) -> anyhow:
 }
 
 impl Followers {
-    fn wait_until_up(&self) -> anyhow::Result<()> {
+    fn wait_until_up(&self, followers: u32) -> anyhow::Result<()> {
         let deadline = Instant::now() + UP_WITHIN;
-        while self.up.load(Ordering::Acquire) < FOLLOWERS {
+        while self.up.load(Ordering::Acquire) < followers {
             anyhow::ensure!(Instant::now() < deadline, "the followers of the log did not come up");
             std::thread::sleep(Duration::from_millis(5));
         }

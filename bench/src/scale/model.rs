@@ -5,9 +5,13 @@
 //! engine ─ sequencer ─ its network ─ storage node ─ disk ─ network of an engine ─ engine
 //! ```
 //!
+//! The engine at the end is one that forwards records to as many others as any engine does. Records pass
+//! through forwarders while storage nodes flush them, so that way adds no delay.
+//!
 //! All logs have the same load, so one of them stands for all. Each stage takes all records that wait, does
 //! the work for all of them, and passes them on.
 
+use halfmoon_cluster::FAN_OUT;
 use serde::Serialize;
 
 use super::costs::Costs;
@@ -61,7 +65,7 @@ pub enum Limit {
     Storing,
     /// An engine makes appends of its own.
     Appending,
-    /// An engine follows the appends of others.
+    /// An engine follows the appends of others, and forwards them.
     Following,
     /// An engine's network carries the appends of others.
     Receiving,
@@ -108,17 +112,29 @@ impl Stage {
     }
 }
 
+/// The number of engines that follow the sequencer, and the most that follow one forwarder.
+fn followers(engines: u32) -> (f64, f64) {
+    let fan_out = u32::try_from(FAN_OUT.get()).unwrap_or(u32::MAX);
+    (engines.min(fan_out).into(), engines.saturating_sub(fan_out).min(fan_out).into())
+}
+
+/// What one append costs the sequencer of a cluster with so many engines, in ns.
+pub(super) fn sequencer_ns(costs: &Costs, engines: u32) -> f64 {
+    costs.order_ns + (STORAGE_NODES + followers(engines).0) * costs.copy_ns
+}
+
 /// The stages on the path of a record, in order. `gbit_per_s` is the bandwidth of each node's network.
 fn stages(costs: &Costs, size: Size, gbit_per_s: f64) -> [Stage; 6] {
     let (engines, logs) = (f64::from(size.engines), f64::from(size.logs));
-    let copies = STORAGE_NODES + engines;
+    let (of_sequencer, of_forwarder) = followers(size.engines);
+    let copies = STORAGE_NODES + of_sequencer;
     let copying_ns = copies * costs.copy_ns;
     let sequencer_limit =
         if costs.order_ns >= copying_ns { Limit::Ordering } else { Limit::Copying };
 
     // An engine follows the records of all logs, and appends its share of them.
     let appending_ns = logs * costs.append_ns / engines;
-    let following_ns = logs * costs.follow_ns;
+    let following_ns = logs * (costs.follow_ns + of_forwarder * costs.copy_ns);
     let engine_limit =
         if appending_ns >= following_ns { Limit::Appending } else { Limit::Following };
 
@@ -126,11 +142,11 @@ fn stages(costs: &Costs, size: Size, gbit_per_s: f64) -> [Stage; 6] {
     let delay_ns = costs.delay_us * 1e3;
     let flush_ns = costs.flush_us * 1e3;
     [
-        Stage::new(costs.order_ns + copying_ns, sequencer_limit),
+        Stage::new(sequencer_ns(costs, size.engines), sequencer_limit),
         Stage { delay_ns, ..Stage::new(copies * record_on_network_ns, Limit::Sending) },
         Stage::new(costs.store_ns, Limit::Storing),
         Stage { batch_ns: flush_ns, delay_ns, ..Stage::new(0.0, Limit::Storing) },
-        Stage::new(logs * record_on_network_ns, Limit::Receiving),
+        Stage::new(logs * of_forwarder.max(1.0) * record_on_network_ns, Limit::Receiving),
         Stage::new(appending_ns + following_ns, engine_limit),
     ]
 }
@@ -238,6 +254,7 @@ mod tests {
         record_bytes: 300.0,
         delay_us: 10.0,
         flush_us: 50.0,
+        checked_ns: 1600.0,
     };
 
     const GBIT_PER_S: f64 = 25.0;
@@ -250,7 +267,7 @@ mod tests {
     #[test]
     fn the_limit_is_the_work_that_takes_the_most_time() {
         assert_eq!(capacity_of(1, 1).limit, Limit::Appending);
-        // Each record goes to 103 nodes: 10.3 µs of the processor, and 9.9 µs of the network.
+        // Each record goes to 11 nodes: 1.1 µs of the processor, and 1.06 µs of the network.
         assert_eq!(capacity_of(100, 1).limit, Limit::Copying);
         // Each engine follows all 64 logs, so it handles 64 times as many records as one sequencer.
         assert_eq!(capacity_of(100, 64).limit, Limit::Following);
@@ -266,7 +283,7 @@ mod tests {
     #[test]
     fn the_highest_rate_is_close_to_what_the_slowest_stage_can_do() {
         let highest = capacity_of(100, 1).highest_per_s;
-        let bound = 1e9 / (500.0 + 103.0 * 100.0);
+        let bound = 1e9 / (500.0 + 11.0 * 100.0);
         assert!((bound * 0.8..=bound).contains(&highest), "{highest} of {bound}");
     }
 

@@ -18,6 +18,7 @@ pub mod variables;
 pub use cluster::{Cluster, Joining, LaneTraffic, Part};
 pub use gateways::{Gateways, engine_server, returned, wait_until_up};
 pub use halfmoon_api::http;
+pub use halfmoon_sequencer::FAN_OUT;
 pub use local::in_process::InProcess;
 pub use local::layout::{self, EnginePorts, Layout};
 pub use local::partition;

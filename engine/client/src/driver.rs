@@ -11,7 +11,8 @@ use halfmoon_index::Limits;
 use halfmoon_transport::endpoint::MAX_HELLO_BYTES;
 use halfmoon_transport::mailbox::DEFAULT_RING_BYTES;
 use halfmoon_transport::{
-    Access, Endpoint, EndpointOptions, ExposeError, Memory, PeerLane, RegionId, Transport,
+    Access, Endpoint, EndpointOptions, ExposeError, ListenError, Memory, PeerLane, RegionId,
+    Transport,
 };
 use halfmoon_wire::{Epoch, Hello, Incarnation, NodeId, Role, SeqNum, Versions};
 
@@ -133,6 +134,17 @@ impl<T: Transport, D: Directory> Driver<T, D> {
         State(self.core().clone())
     }
 
+    /// Takes connections of other engines at `address`, and forwards the records of the log to them. Call
+    /// this before the first turn. Returns the address with the actual port.
+    ///
+    /// # Errors
+    /// The address cannot be used.
+    pub fn forward_at(&mut self, address: &str) -> Result<String, ListenError> {
+        let address = self.endpoint.listen(address)?;
+        self.session.forward_at(address.clone());
+        Ok(address)
+    }
+
     /// Exposes memory to peers, for large values to land in.
     ///
     /// # Errors
@@ -151,7 +163,7 @@ impl<T: Transport, D: Directory> Driver<T, D> {
         &mut self.endpoint
     }
 
-    /// The lanes that are up: to sequencers, then to storage nodes.
+    /// The lanes that are up: to sequencers, then to storage nodes, then to other engines.
     pub fn lanes(&self) -> impl Iterator<Item = PeerLane> {
         self.session.lanes().map(move |(role, node, lane)| {
             let carrier = self.endpoint.transport().carrier(lane);

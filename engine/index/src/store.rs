@@ -82,6 +82,26 @@ impl Store {
         RecordRef::parse_again(chunk.get(location.offset as usize..)?).ok()
     }
 
+    /// The records from `from` on: as many as fit into `bytes_max`, at least one, and none from the next
+    /// chunk. Also returns the position after them. `None` if the record at `from` is not here.
+    pub(crate) fn span(&self, from: SeqNum, bytes_max: usize) -> Option<(&[u8], SeqNum)> {
+        let first = usize::try_from(from.0.checked_sub(self.first.0)?).ok()?;
+        let start = *self.locations.get(first)?;
+        let rest = &self.chunks[self.chunk_index(start)][start.offset as usize..];
+
+        // If the rest of the chunk is too long, the span ends where the last record within the limit begins.
+        let fits = rest.len() <= bytes_max;
+        let limit = (start.chunk.wrapping_sub(self.first_chunk), start.offset as usize + bytes_max);
+        let begun = self.locations.partition_point(|location| {
+            (location.chunk.wrapping_sub(self.first_chunk), location.offset as usize) <= limit
+        });
+        let next = if fits { begun } else { (begun - 1).max(first + 1) };
+
+        let end = self.locations.get(next).filter(|end| end.chunk == start.chunk);
+        let len = end.map_or(rest.len(), |end| (end.offset - start.offset) as usize);
+        Some((&rest[..len], SeqNum(self.first.0 + next as u64)))
+    }
+
     /// Drops the records after `seq`.
     pub(crate) fn truncate_after(&mut self, seq: SeqNum) {
         let keep = usize::try_from((seq.0 + 1).saturating_sub(self.first.0)).unwrap_or(usize::MAX);
@@ -128,6 +148,9 @@ mod tests {
     use super::*;
     use halfmoon_wire::{Epoch, NewRecord, Origin, RecordKind};
     use proptest::prelude::*;
+
+    /// Some records are longer than this, and some spans have several records.
+    const SPAN_BYTES: usize = 150_000;
 
     /// The bytes of a record with a payload of this length.
     fn bytes(seq: u64, len: usize) -> Vec<u8> {
@@ -204,6 +227,16 @@ mod tests {
                 }
 
                 prop_assert!(store.record(SeqNum(model.len() as u64 + 1)).is_none());
+
+                let mut from = SeqNum(dropped + 1);
+                while let Some((span, next)) = store.span(from, SPAN_BYTES) {
+                    let records = (from.0..next.0).map(|seq| store.record(SeqNum(seq)).unwrap());
+                    let records: Vec<_> = records.map(|record| record.bytes()).collect();
+                    prop_assert!(span == records.concat());
+                    prop_assert!(span.len() <= SPAN_BYTES || records.len() == 1);
+                    from = next;
+                }
+                prop_assert_eq!(from.0, model.len() as u64 + 1);
             }
         }
     }

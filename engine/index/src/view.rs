@@ -331,6 +331,14 @@ impl View {
         if seq <= self.applied() { self.store.record(seq) } else { None }
     }
 
+    /// Records of the current epoch's log from `from` on, for another engine. They need not be committed. The
+    /// result has at least one record, more if they fit into `bytes_max`, and the position after them.
+    /// `None` if the record at `from` is not in memory.
+    #[must_use]
+    pub fn span(&self, from: SeqNum, bytes_max: usize) -> Option<(&[u8], SeqNum)> {
+        self.store.span(from, bytes_max)
+    }
+
     /// Takes records of the log of `epoch`. The first one is at `first`. The view skips those that it has
     /// already.
     pub fn extend(

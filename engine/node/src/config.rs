@@ -43,6 +43,8 @@ pub struct Config {
     pub certificates: Option<Certificates>,
     /// The HTTP address that others use to reach this engine, if it differs from `http`.
     pub advertise: Option<SocketAddr>,
+    /// Where other engines connect to get the records of the log. `None`: this engine does not forward.
+    pub forward: Option<SocketAddr>,
     /// How many workers there may be.
     pub pool: PoolConfig,
     /// Memory that one worker may take, in MiB; 0 means no limit.
@@ -93,6 +95,7 @@ impl Config {
             tokens: None,
             certificates: None,
             advertise: None,
+            forward: None,
             pool: PoolConfig::for_cores(cores),
             worker_memory_mib: 0,
             sandbox: halfmoon_sandbox::Options::default(),

@@ -4,6 +4,7 @@
 //! - [`order`]: judges appends and gives each record its position. It judges them by its *tables*: what it
 //!   knows of the log's tags and engines.
 //! - [`window`]: keeps the newest records. Storage nodes, engines and standbys get their records from there.
+//! - [`sources`]: decides which engines get the records from the sequencer, and which from other engines.
 //! - [`leases`]: knows which engines are alive and which ones inherit from a dead engine, and moves the safe
 //!   point.
 //! - [`learner`]: follows a log record by record, for a standby or a recovery.
@@ -33,6 +34,7 @@ pub mod leases;
 mod logged;
 pub mod order;
 pub mod recovery;
+pub mod sources;
 mod tags;
 pub mod tails;
 pub mod takeover;
@@ -45,6 +47,7 @@ pub use learner::{LearnError, Learner};
 pub use leases::{EngineStatus, Leases, LogProgress, UnknownEngine};
 pub use order::{Order, ReplayError, Verdict};
 pub use recovery::{ReadProgress, Recovered, Recovery, RecoveryError, SealedLog};
+pub use sources::{FAN_OUT, Forwarder, Sources};
 pub use tails::{Tails, TailsFull};
 pub use window::{Span, Window};
 

@@ -1,7 +1,8 @@
 //! An open epoch: the state machines of the ordering core, and how they work together.
 
 use halfmoon_order::{
-    Commit, Folds, Leases, LogProgress, Order, Recovered, Tails, UnknownEngine, Verdict, Window,
+    Commit, Folds, Leases, LogProgress, Order, Recovered, Sources, Tails, UnknownEngine, Verdict,
+    Window,
 };
 use halfmoon_transport::LaneId;
 use halfmoon_wire::version::SEVERAL_HEIRS;
@@ -25,6 +26,7 @@ const PROGRESS_EVERY_NS: u64 = 20_000_000;
 pub(crate) struct OpenEpoch {
     pub(crate) order: Order,
     pub(crate) window: Window,
+    pub(crate) sources: Sources<LaneId>,
     pub(crate) leases: Leases,
     pub(crate) tails: Tails<TailAsker>,
     pub(crate) commit: Commit,
@@ -92,6 +94,7 @@ impl OpenEpoch {
         Self {
             order,
             window,
+            sources: Sources::new(options.fan_out),
             leases,
             tails: Tails::new(&members),
             commit: Commit::new(opening, &members),

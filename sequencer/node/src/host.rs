@@ -1,6 +1,8 @@
 //! The types that the role and its *host* exchange. The host is the code that runs the role: it passes in the
 //! time, and calls the metadata store.
 
+use std::num::NonZeroUsize;
+
 use halfmoon_order::{EngineStatus, ReadProgress, RecoveryError};
 use halfmoon_wire::{Epoch, NodeId, SeqNum, Versions};
 
@@ -18,6 +20,8 @@ pub struct Options {
     pub lease_ms: u32,
     /// The size of the window in bytes: the latest records, which are kept in memory.
     pub window_bytes: usize,
+    /// How many engines follow the sequencer, and each engine that forwards records.
+    pub fan_out: NonZeroUsize,
     /// A record has one *place* in each of its tags. The log may have at most this many places. Trimmed
     /// records do not count.
     pub places_max: u64,

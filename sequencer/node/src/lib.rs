@@ -27,7 +27,7 @@ mod standby;
 mod storage_lanes;
 
 pub use halfmoon_order::leases::SAFE_POINT_PERIOD_NS;
-pub use halfmoon_order::{EngineStatus, PLACE_BYTES, PLACES_MAX_DEFAULT, ReadProgress};
+pub use halfmoon_order::{EngineStatus, FAN_OUT, PLACE_BYTES, PLACES_MAX_DEFAULT, ReadProgress};
 pub use host::{
     ActiveSequencer, ClusterView, NewEpoch, Now, Options, Request, RoleError, StandbyStatus,
     Status, StorageStatus, Turn,

@@ -430,6 +430,7 @@ impl Core {
         self.peers.remove(lane);
         if let Stage::Open(open) = &mut self.stage {
             open.tails.forget(|asker| asker.lane == lane);
+            open.sources.remove(lane);
         }
 
         self.active_lane_down(now, lane);
@@ -493,6 +494,11 @@ impl Core {
             let version = self.peers.find(lane).map_or(0, |peer| peer.version).min(self.version);
             let time_ns = (version >= halfmoon_wire::version::SEEDS).then_some(now.wall_ns);
             self.peers.tell(lane, &Message::Tail { token, seq, time_ns });
+        }
+
+        while let Some((lane, source)) = open.sources.next_change() {
+            let forwarder = source.as_ref().map(|source| (source.node, source.address.as_str()));
+            self.peers.tell(lane, &Message::Source { forwarder });
         }
 
         if let Some(progress) = open.next_progress(now) {

@@ -204,6 +204,7 @@ fn role_options(config: &Config, cluster: u128) -> Result<Options, RunError> {
         waits_for_first_heartbeat: config.is_standby || has_others,
         lease_ms: config.lease_ms,
         window_bytes: config.window_bytes,
+        fan_out: halfmoon_order::FAN_OUT,
         places_max: config.places_max,
         collect: config.collect,
         safe_point_period_ns: SAFE_POINT_PERIOD_NS,

@@ -9,7 +9,7 @@ use halfmoon_meta::nodes;
 use halfmoon_roots::{Engine, Scratch};
 use halfmoon_wire::{Incarnation, NodeId, Role as WireRole, SeqNum};
 
-use super::{CLUSTER, Env, Identity, Machine, TurnResult};
+use super::{CLUSTER, Env, Identity, Machine, TurnResult, listen_at};
 use crate::check::log::History;
 use crate::disk::Crash;
 use crate::net::{Host, SimTransport};
@@ -140,6 +140,7 @@ impl EngineHost {
         let transport = env.transport(self.machine, self.host);
         let now_ns = self.clock.local_time(env.now());
         let mut driver = Driver::new(transport, directory, &options, now_ns);
+        driver.forward_at(&listen_at(self.host)).ok()?;
         let memory = Scratch::memory();
         let region = driver.expose(memory.clone()).ok()?;
         let process = EngineProcess {

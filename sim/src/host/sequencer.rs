@@ -173,6 +173,7 @@ impl SequencerHost {
             waits_for_first_heartbeat: nodes::list(&env.meta).ok()?.iter().any(is_other_sequencer),
             lease_ms: self.plan.lease_ms,
             window_bytes: WINDOW_BYTES,
+            fan_out: self.plan.fan_out,
             places_max: halfmoon_sequencer::PLACES_MAX_DEFAULT,
             collect: true,
             safe_point_period_ns: self.plan.collect.safe_point_ns,

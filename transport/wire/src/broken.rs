@@ -56,6 +56,10 @@ rules! {
     TornBatchAccepted,
     /// An engine that enters an epoch keeps the records that it held back.
     HeldBackKept,
+    /// An engine goes on following a forwarder that lags behind the committed log.
+    LaggingForwarderKept,
+    /// An engine that has lost its forwarder does not follow the sequencer again.
+    ForwarderNotReplaced,
     /// The sequencer takes every append for a duplicate whose id is not above the highest one that it has
     /// from that engine.
     DedupByHighest,

@@ -5,11 +5,13 @@
 //! | [`Message::Append`] | engine → sequencer | the engine has a record to append |
 //! | [`Message::Report`] | engine → sequencer | the engine renews its lease |
 //! | [`Message::Leave`] | engine → sequencer | the engine stops |
-//! | [`Message::Follow`] | engine, storage, standby → sequencer | a node wants the records of the log |
+//! | [`Message::Follow`] | engine, storage, standby → sequencer; engine → engine | a node wants the records of the log |
+//! | [`Message::AskSource`], [`Message::Source`] | engine ⇄ sequencer | an engine may get the records from another one |
+//! | [`Message::Unfollow`] | engine → sequencer | the engine gets the records from another one |
 //! | [`Message::AskTail`], [`Message::Tail`] | engine ⇄ sequencer | the engine needs the end of the log |
 //! | [`Message::Refused`] | sequencer → engine | an append was not ordered |
 //! | [`Message::Welcome`] | sequencer → all | a lane is new, or an epoch begins |
-//! | [`Message::Stream`] | sequencer → all | there are new records |
+//! | [`Message::Stream`] | sequencer → all; engine → engine | there are new records |
 //! | [`Message::Heartbeat`] | sequencer → standby, storage | regularly, as long as the sequencer works |
 //! | [`Message::AskContact`], [`Message::Contact`] | standby ⇄ storage | the standby misses the active sequencer |
 //! | [`Message::Seal`], [`Message::Sealed`] | sequencer ⇄ storage | an epoch begins |
@@ -41,6 +43,9 @@ pub struct EpochStart {
 
 /// The longest name of a transport, in bytes.
 const TRANSPORT_NAME_MAX: usize = 16;
+
+/// The longest address of a node, in bytes.
+const ADDRESS_MAX: usize = 128;
 
 /// The status of a storage node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -110,6 +115,18 @@ pub enum Message<'a> {
     Follow {
         /// The position of the first record.
         from: SeqNum,
+    },
+    /// Takes back `Follow`. Since version [`FORWARDING`](crate::version::FORWARDING), like the next two.
+    Unfollow,
+    /// An engine that follows the sequencer asks whether it is to follow another engine instead.
+    AskSource {
+        /// The address at which other engines can follow this one. `None`: it does not forward records.
+        forwards_at: Option<&'a str>,
+    },
+    /// Tells an engine that has sent `AskSource` whom to follow, whenever that changes.
+    Source {
+        /// The engine to follow, and its address. `None`: the sequencer itself.
+        forwarder: Option<(NodeId, &'a str)>,
     },
     /// Asks for the end of the log.
     AskTail {
@@ -436,6 +453,9 @@ const SEALED: u8 = 9;
 const READ_LOG: u8 = 12;
 const LOG_CHUNK: u8 = 13;
 const TAIL_WITH_TIME: u8 = 29;
+const UNFOLLOW: u8 = 44;
+const ASK_SOURCE: u8 = 45;
+const SOURCE: u8 = 46;
 
 impl<'a> Message<'a> {
     /// Appends the encoding to `out`.
@@ -446,9 +466,7 @@ impl<'a> Message<'a> {
             Self::Report { applied, least_horizon, answered } => {
                 out.u8(1).seq(*applied).seq(*least_horizon).u64(answered.0);
             }
-            Self::Leave => {
-                out.u8(22);
-            }
+            Self::Leave => drop(out.u8(22)),
             Self::Follow { from } => {
                 out.u8(2).seq(*from);
             }
@@ -505,6 +523,9 @@ impl<'a> Message<'a> {
             Self::Pace { flush_ns, transport } => drop(out.u8(43).u64(*flush_ns).text(transport)),
             Self::Welcome { .. }
             | Self::Stream { .. }
+            | Self::Unfollow
+            | Self::AskSource { .. }
+            | Self::Source { .. }
             | Self::Sealed { .. }
             | Self::ReadLog { .. }
             | Self::LogChunk { .. } => self.encode_log(&mut out),
@@ -532,6 +553,17 @@ impl<'a> Message<'a> {
             }
             Self::Stream { epoch, first, records } => {
                 out.u8(STREAM).epoch(*epoch).seq(*first).raw(records);
+            }
+            Self::Unfollow => drop(out.u8(UNFOLLOW)),
+            Self::AskSource { forwards_at } => {
+                out.u8(ASK_SOURCE).option(*forwards_at, |out, address| {
+                    out.text(address);
+                });
+            }
+            Self::Source { forwarder } => {
+                out.u8(SOURCE).option(*forwarder, |out, (node, address)| {
+                    out.node(node).text(address);
+                });
             }
             Self::Sealed { promised, history, end } => {
                 put_history(out.u8(SEALED).epoch(*promised), history);
@@ -612,7 +644,9 @@ impl<'a> Message<'a> {
             43 => {
                 Self::Pace { flush_ns: reader.u64()?, transport: reader.text(TRANSPORT_NAME_MAX)? }
             }
-            WELCOME | STREAM | SEALED | READ_LOG | LOG_CHUNK => Self::parse_log(kind, &mut reader)?,
+            WELCOME | STREAM | UNFOLLOW | ASK_SOURCE | SOURCE | SEALED | READ_LOG | LOG_CHUNK => {
+                Self::parse_log(kind, &mut reader)?
+            }
             other => {
                 return Err(DecodeError::Value { what: "message kind", value: u64::from(other) });
             }
@@ -642,6 +676,14 @@ impl<'a> Message<'a> {
                 epoch: reader.epoch()?,
                 first: reader.seq()?,
                 records: reader.take_rest(),
+            },
+            UNFOLLOW => Self::Unfollow,
+            ASK_SOURCE => {
+                Self::AskSource { forwards_at: reader.option(|reader| reader.text(ADDRESS_MAX))? }
+            }
+            SOURCE => Self::Source {
+                forwarder: reader
+                    .option(|reader| Ok((reader.node()?, reader.text(ADDRESS_MAX)?)))?,
             },
             SEALED => Self::Sealed {
                 promised: reader.epoch()?,

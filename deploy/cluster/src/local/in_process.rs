@@ -73,6 +73,7 @@ impl InProcess {
                 advertise: None,
                 http,
                 admin: None,
+                forward: None,
                 health: Health::new(Arc::default()),
                 settings: settings.clone(),
                 is_standby,

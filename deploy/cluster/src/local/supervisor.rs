@@ -413,6 +413,9 @@ impl Shared {
         command.args(["--listen", &listen.to_string()]);
         if node.kind == Kind::Engine {
             command.args(["--http", &node.http.to_string()]);
+            if self.options.ports.engines().count() > halfmoon_sequencer::FAN_OUT.get() {
+                command.args(["--forward", &listen.to_string()]);
+            }
         }
 
         if self.options.log_files {

@@ -47,11 +47,10 @@ pub(crate) fn check(options: &Run, listen: SocketAddr, info: &ClusterInfo) -> an
         return Ok(());
     }
 
-    // Other nodes do not connect to an engine. Its HTTP clients do, and the module `exposure` checks how
-    // those connections are protected.
-    if role == Role::Engine || listen.ip().is_loopback() {
-        return Ok(());
-    }
+    // Other nodes connect to an engine only if it forwards. The module `exposure` checks how the connections
+    // of its HTTP clients are protected.
+    let listen = if role == Role::Engine { options.forward } else { Some(listen) };
+    let Some(listen) = listen.filter(|listen| !listen.ip().is_loopback()) else { return Ok(()) };
 
     let danger = format!("this node would take connections at {listen} from any machine");
     anyhow::ensure!(

@@ -160,6 +160,12 @@ pub struct Run {
     #[arg(long, env = "HALFMOON_ADMIN", value_name = "ADDRESS:PORT")]
     pub admin: Option<std::net::SocketAddr>,
 
+    /// The address at which an engine takes connections from other engines, to pass the log on to them: an
+    /// address of this machine that they can reach, and a port (0: any). With more than 8 engines, this
+    /// relieves the sequencer [default: none].
+    #[arg(long, env = "HALFMOON_FORWARD", value_name = "ADDRESS:PORT")]
+    pub forward: Option<std::net::SocketAddr>,
+
     /// Give other sequencers time to become active before this one takes over. If another one is active
     /// already, this one is a standby in any case.
     #[arg(long)]

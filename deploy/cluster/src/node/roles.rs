@@ -79,6 +79,7 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
         advertise: options.advertise,
         http: options.http,
         admin: options.admin,
+        forward: options.forward,
         health: Arc::clone(&health),
         settings: options.settings.clone(),
         is_standby: options.standby,
@@ -113,6 +114,10 @@ fn check_before_start(
         RoleName::Engine => role_options.http.unwrap_or(ANY),
         RoleName::Sequencer | RoleName::Storage => role_options.listen,
     };
+    anyhow::ensure!(
+        options.forward.is_none_or(|address| !address.ip().is_unspecified()),
+        "other engines are told the address of --forward, so it has to name one address of this machine"
+    );
     reach::check(options, role_options.advertise.unwrap_or(own_address), meta)?;
     version::hold(meta, &options.settings)?;
     let info = cluster::read(meta)?;
@@ -239,6 +244,8 @@ pub(crate) struct RoleOptions {
     pub(crate) http: Option<SocketAddr>,
     /// Where an engine takes requests that show or change the cluster.
     pub(crate) admin: Option<SocketAddr>,
+    /// Where an engine takes the connections of other engines.
+    pub(crate) forward: Option<SocketAddr>,
     pub(crate) health: Arc<Health>,
     pub(crate) settings: NodeSettings,
     pub(crate) is_standby: bool,
@@ -378,6 +385,7 @@ fn run_engine(
     options.settings.set_up_engine(&mut config);
     config.advertise = options.advertise;
     config.admin = options.admin;
+    config.forward = options.forward;
     config.tokens = tokens;
     config.secrets_key =
         options.settings.secrets_key.as_deref().map(secrets_key::read).transpose()?;

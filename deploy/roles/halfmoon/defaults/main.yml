@@ -8,6 +8,10 @@ halfmoon_package: "{{ lookup('ansible.builtin.fileglob', playbook_dir ~ '/../tar
 # later.
 halfmoon_authentication: true
 
+# Whether engines pass the log on to each other, which relieves the sequencer if there are more than 8. They
+# then have to reach each other on any port.
+halfmoon_forward: false
+
 # The name of the cluster in certificates.
 halfmoon_cluster: halfmoon
 

@@ -1,8 +1,10 @@
 //! The lanes of a client. A [`Session`] dials peers, handles their messages, and sends what waits for them.
 
+mod followers;
 mod inbox;
 mod links;
 mod sequencers;
+mod source;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,6 +18,7 @@ use crate::core::{Core, Ended, Item, Outbox, bump};
 use crate::directory::{Addresses, Directory};
 use crate::requests::Peer;
 use crate::value::NewValue;
+use followers::Followers;
 use links::StorageLink;
 use sequencers::Sequencers;
 
@@ -43,6 +46,8 @@ pub(super) struct Session<D> {
     addresses: Addresses,
     sequencers: Sequencers,
     storage: Vec<StorageLink>,
+    source: source::Source,
+    followers: Followers,
     /// Lanes that have to be closed, for example because the peer broke the protocol.
     to_close: Vec<LaneId>,
     /// `None` while there is no active sequencer.
@@ -83,7 +88,13 @@ impl<D> Session<D> {
             let lane = storage.link.lane_up()?;
             Some((Role::Storage, storage.node, lane))
         });
-        sequencers.chain(storage)
+        let engines = self.source.followed().into_iter().chain(self.followers.lanes());
+        sequencers.chain(storage).chain(engines.map(|(node, lane)| (Role::Engine, node, lane)))
+    }
+
+    /// Lets other engines follow this one at an address where its endpoint listens.
+    pub(super) fn forward_at(&mut self, address: String) {
+        self.followers.address = Some(address);
     }
 }
 
@@ -98,6 +109,8 @@ impl<D: Directory> Session<D> {
             addresses: Addresses::default(),
             sequencers: Sequencers::default(),
             storage: Vec::new(),
+            source: source::Source::default(),
+            followers: Followers::default(),
             to_close: Vec::new(),
             report_times: None,
             is_lane_full: false,
@@ -206,6 +219,8 @@ impl<D: Directory> Session<D> {
             }
         }
 
+        self.followers.forward(&self.core.view.borrow(), endpoint);
+        self.tend_source(endpoint);
         self.report();
         self.is_lane_full = false;
         if let Some(lane) = self.sequencers.active() {
@@ -238,6 +253,7 @@ impl<D: Directory> Session<D> {
             core.executor.next_deadline_ns(),
             core.needs_sequencer().then_some(is_stalled_at_ns),
             self.sequencers.wake_at_ns(),
+            self.source.wake_at_ns(),
             reports.map(|report| report.next_ns),
             may_append.then(|| core.send_by_ns.get()),
             core.submissions.borrow().next_retry_ns().filter(|_| may_append),

@@ -32,6 +32,8 @@ pub struct Sequencer {
     pub lanes: Vec<LaneId>,
     /// The engine on each lane.
     engines: BTreeMap<LaneId, (NodeId, Incarnation)>,
+    /// The lanes of the engines that have asked for a source.
+    asked_for_source: Vec<LaneId>,
     pub reports: Vec<Report>,
     /// Whether an engine has said that it stops.
     pub has_heard_leave: bool,
@@ -71,6 +73,7 @@ impl Sequencer {
             followers: Vec::new(),
             lanes: Vec::new(),
             engines: BTreeMap::new(),
+            asked_for_source: Vec::new(),
             reports: Vec::new(),
             has_heard_leave: false,
             holds_tails: false,
@@ -104,6 +107,18 @@ impl Sequencer {
         let seq = SeqNum(self.log.borrow().records.len() as u64);
         let time_ns = (!self.log.borrow().has_old_node).then(|| self.log.borrow().clock_ns);
         self.endpoint.send(lane, &[&Message::Tail { token, seq, time_ns }.to_bytes()]).unwrap();
+    }
+
+    /// Tells an engine whom to follow. Returns `false` if the engine has not asked for that.
+    pub fn name_source(&mut self, engine: NodeId, forwarder: Option<(NodeId, &str)>) -> bool {
+        let lane = self.asked_for_source.iter().find(|lane| self.engines[lane].0 == engine);
+        let message = Message::Source { forwarder }.to_bytes();
+        lane.is_some_and(|lane| self.endpoint.send(*lane, &[&message]).is_ok())
+    }
+
+    /// Whether this engine gets the stream from this sequencer.
+    pub fn is_followed_by(&self, engine: NodeId) -> bool {
+        self.followers.iter().any(|(lane, _)| self.engines[lane].0 == engine)
     }
 
     /// Closes all lanes. The sequencer keeps running.
@@ -187,6 +202,8 @@ impl Sequencer {
 
         match Message::parse(bytes).unwrap() {
             Message::Follow { from } => self.followers.push((lane, from.0)),
+            Message::Unfollow => self.followers.retain(|(follower, _)| *follower != lane),
+            Message::AskSource { .. } => self.asked_for_source.push(lane),
             Message::Report { applied, least_horizon, answered } => {
                 self.reports.push(Report {
                     applied: applied.0,

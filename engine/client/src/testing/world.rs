@@ -193,6 +193,13 @@ impl World {
         self.driver = start_client(&self.reactor, directory, engine, limits, self.now_ns);
     }
 
+    /// Starts the client of a second engine. The test runs its turns.
+    pub fn other_engine(&self, node: NodeId) -> Driver<Tcp, FixedDirectory> {
+        let directory = FixedDirectory::new(self.directory.borrow().addresses.clone());
+        let options = Options::new(CLUSTER, Role::Engine, node, INCARNATION);
+        Driver::new(Tcp::new(self.reactor.clone()), directory, &options, self.now_ns)
+    }
+
     /// Ends the sequencer's process, with all its lanes.
     pub fn kill_sequencer(&mut self) {
         self.sequencer = None;

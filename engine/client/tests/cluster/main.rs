@@ -5,6 +5,7 @@
 mod appends;
 mod binaries;
 mod cells;
+mod forwarders;
 mod log;
 mod sequencers;
 mod slow;

@@ -3,7 +3,7 @@
 use halfmoon_meta::ClusterError;
 use halfmoon_reactor::ReactorError;
 use halfmoon_sandbox::SandboxError;
-use halfmoon_transport::ExposeError;
+use halfmoon_transport::{ExposeError, ListenError};
 use halfmoon_wire::NodeId;
 
 use crate::binaries::StoreError;
@@ -27,6 +27,9 @@ pub enum RunError {
     /// The gateway did not start.
     #[error(transparent)]
     Gateway(#[from] GatewayError),
+    /// The address for other engines cannot be used.
+    #[error("{0}; choose another address with --forward")]
+    Forward(ListenError),
     /// The operating system has refused a resource, such as a thread or a file.
     #[error("cannot {what}: {source}")]
     System {

@@ -168,7 +168,11 @@ fn make_lanes(
     let mut options = Options::new(cluster, Role::Engine, config.node, incarnation);
     options.versions = config.versions;
     let transport = wire(reactor.clone(), config.transport);
-    Ok(Driver::new(transport, directory, &options, 0))
+    let mut driver = Driver::new(transport, directory, &options, 0);
+    if let Some(address) = config.forward {
+        driver.forward_at(&address.to_string()).map_err(RunError::Forward)?;
+    }
+    Ok(driver)
 }
 
 /// Starts the thread that looks after worker processes. `marker_name` becomes part of each worker's mark, and

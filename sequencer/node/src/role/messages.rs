@@ -1,7 +1,7 @@
 //! Handles the messages of peers.
 
-use halfmoon_order::SealedLog;
 use halfmoon_order::takeover::Contact;
+use halfmoon_order::{Forwarder, SealedLog};
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{
     AppendView, DecodeError, Epoch, Incarnation, Message, NodeId, Role as WireRole, SeqNum,
@@ -63,6 +63,19 @@ impl Core {
             }
             (WireRole::Observer, Message::AskPace) => {
                 self.peers.tell(lane, &Message::Pace { flush_ns: 0, transport: "" });
+                Ok(())
+            }
+            (WireRole::Engine, Message::AskSource { forwards_at }) => {
+                if let Stage::Open(open) = &mut self.stage {
+                    let own = forwards_at.map(|at| Forwarder { node, address: at.to_owned() });
+                    open.sources.add(lane, own);
+                }
+                Ok(())
+            }
+            (WireRole::Engine, Message::Unfollow) => {
+                if let Some(peer) = self.peers.find_mut(lane) {
+                    peer.next_record = None;
+                }
                 Ok(())
             }
             (_, Message::Follow { from }) => self.follow(lane, from),

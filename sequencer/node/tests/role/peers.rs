@@ -402,6 +402,7 @@ pub fn start_standby(
         waits_for_first_heartbeat: true,
         lease_ms: u32::try_from(LEASE_MS).unwrap(),
         window_bytes,
+        fan_out: halfmoon_order::FAN_OUT,
         places_max: PLACES_MAX_DEFAULT,
         collect: true,
         safe_point_period_ns: SAFE_POINT_PERIOD_NS,

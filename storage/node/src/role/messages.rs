@@ -106,6 +106,7 @@ impl<D: Disk> Core<D> {
         }
     }
 
+    #[expect(clippy::wildcard_enum_match_arm, reason = "a storage node takes no other messages")]
     fn handle_message(&mut self, lane: LaneId, message: Message<'_>) {
         let Some(role) = self.lanes.get(lane).map(|lane| lane.hello.role) else { return };
         let from_sequencer = role == PeerRole::Sequencer;
@@ -155,27 +156,7 @@ impl<D: Disk> Core<D> {
                 self.add_copied_page(lane, token, &reply);
                 self.add_missed_page(lane, token, &reply);
             }
-            Message::Append { .. }
-            | Message::Report { .. }
-            | Message::Leave
-            | Message::Follow { .. }
-            | Message::AskTail { .. }
-            | Message::Tail { .. }
-            | Message::Refused { .. }
-            | Message::Welcome { .. }
-            | Message::Stream { .. }
-            | Message::Seal { .. }
-            | Message::Sealed { .. }
-            | Message::Heartbeat { .. }
-            | Message::Contact { .. }
-            | Message::Pace { .. }
-            | Message::Durable { .. }
-            | Message::Confirmed { .. }
-            | Message::Folded { .. }
-            | Message::Progress { .. }
-            | Message::Staging { .. }
-            | Message::StateAnswer { .. }
-            | Message::Status(_) => self.refuse_message(lane, &message),
+            _ => self.refuse_message(lane, &message),
         }
     }
 

@@ -73,7 +73,8 @@ impl<D: Directory> Session<D> {
                 }
                 self.sequencer_says(lane, message)
             }
-            None => Ok(()),
+            None if self.source.is_on(lane) => self.forwarder_says(lane, &Message::parse(bytes)?),
+            None => self.followers.hear(lane, bytes),
         }
     }
 
@@ -81,7 +82,12 @@ impl<D: Directory> Session<D> {
     fn sequencer_says(&mut self, lane: LaneId, message: Message<'_>) -> Result<(), Fault> {
         match message {
             Message::Stream { epoch, first, records } => {
+                self.source.note_stream();
                 Ok(self.core.view.borrow_mut().extend(epoch, first, records)?)
+            }
+            Message::Source { forwarder } => {
+                self.set_source(forwarder);
+                Ok(())
             }
             Message::Refused { epoch, local, refusal } => {
                 let now_ns = self.core.executor.now_ns();
@@ -158,6 +164,7 @@ impl<D: Directory> Session<D> {
         // members.
         self.set_members(welcome.members);
         self.set_active(lane);
+        self.forget_source();
         core.places_max.set(welcome.places_max);
 
         // Appends may have to be sent again.

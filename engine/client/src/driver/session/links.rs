@@ -283,7 +283,10 @@ impl<D: Directory> Session<D> {
 
     /// Handles a new lane. The peer's hello shows whether it is the node that was dialled.
     pub(super) fn up(&mut self, lane: LaneId, hello: &[u8], dialled: bool) {
-        let expected = self.dialled_node(lane).filter(|_| dialled);
+        if !dialled {
+            return self.follower_up(lane, hello);
+        }
+        let expected = self.dialled_node(lane);
         let Some((role, node)) = expected.filter(|peer| self.is_hello_of(hello, *peer)) else {
             self.to_close.push(lane);
             return;
@@ -296,13 +299,32 @@ impl<D: Directory> Session<D> {
                 storage.watermarks = None;
             }
             self.core.lane_up(Peer::Storage(node));
+        } else if role == Role::Engine {
+            self.source.note_up(lane);
         } else {
             self.sequencer_up(lane);
         }
     }
 
+    /// Handles a lane that a peer has dialled. Only an engine of this cluster may do that.
+    fn follower_up(&mut self, lane: LaneId, hello: &[u8]) {
+        let is_engine = |hello: &Hello| (hello.cluster, hello.role) == (self.cluster, Role::Engine);
+        let engine = Hello::parse(hello).ok().filter(is_engine);
+        if !engine.is_some_and(|engine| self.followers.add(engine.node, lane)) {
+            self.to_close.push(lane);
+        }
+    }
+
     /// Handles the end of a lane.
     pub(super) fn down(&mut self, lane: LaneId, reason: &DownReason) {
+        self.followers.remove(lane);
+        if self.source.is_on(lane) {
+            if reason.needs_operator() {
+                tracing::warn!(%reason, "the forwarder cannot be used");
+            }
+            return self.leave_forwarder();
+        }
+
         let peer = if self.sequencer_down(lane) {
             Peer::Sequencer
         } else {
@@ -331,6 +353,9 @@ impl<D: Directory> Session<D> {
     fn dialled_node(&self, lane: LaneId) -> Option<(Role, NodeId)> {
         if let Some(node) = self.sequencers.node_of(lane) {
             return Some((Role::Sequencer, node));
+        }
+        if let Some((node, _)) = self.source.lane().filter(|(_, own)| *own == lane) {
+            return Some((Role::Engine, node));
         }
         let storage = self.storage.iter().find(|storage| storage.link.lane() == Some(lane))?;
         Some((Role::Storage, storage.node))

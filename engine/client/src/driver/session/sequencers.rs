@@ -182,6 +182,7 @@ impl<D: Directory> Session<D> {
             sequencer.link.redial_soon();
         }
         self.report_times = None;
+        self.forget_source();
         self.sequencer_changes.set(self.sequencer_changes.get() + 1);
         self.core.submissions.borrow_mut().lane_lost();
         self.core.lane_lost(Peer::Sequencer);
