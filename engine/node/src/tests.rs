@@ -14,6 +14,7 @@ mod inherited;
 mod keys;
 mod large_values;
 mod launches;
+mod many;
 mod named_effects;
 mod neighbours;
 mod outages;

@@ -13,6 +13,10 @@ pub enum Broken {
     CommitBeforePut,
     /// A log-free read ignores the cursor, and reads at the end of the log.
     IgnoredCursor,
+    /// A log-free read of many objects makes no fence after a log-free write.
+    NoFenceBeforeReadMany,
+    /// Neither a transaction nor a checkpoint remembers what was read with many other objects.
+    ReadManyForgotten,
     /// A function answers while its batch is open.
     ReplyBeforeBatch,
     /// A function calls another one while its batch is open.

@@ -30,6 +30,7 @@
 //! | P | `kept_root`: results that outlive the log | Y | [`suspend`]: roots without an engine |
 //! | Z | [`wait`] | V | [`watch`]: tables on which functions wait |
 //! | D | [`outside`]: reads and writes without a function | Q | [`batch`]: writes that share a record |
+//! | N | `scan` | G | `many`: reads of many objects at once |
 //!
 //! [`broken`] lists what happens if a rule is broken. `cargo run -p halfmoon-protocol --features mutants
 //! --bin mutants` breaks each one, and shows that the tests notice.
@@ -80,6 +81,7 @@ pub mod ids;
 mod init;
 pub mod intents;
 mod kept_root;
+mod many;
 mod marker;
 pub mod ops;
 pub mod outside;

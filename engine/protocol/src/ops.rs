@@ -228,6 +228,21 @@ pub trait Ops {
     /// instance's steps.
     fn reservation(&self, steps: Tag) -> Self::Reservation;
 
+    /// Carries out operations that do not depend on each other, and returns their results in their order. An
+    /// engine has all of them under way at once.
+    fn all<T, E>(
+        &self,
+        operations: impl Iterator<Item: Future<Output = Result<T, E>>>,
+    ) -> impl Future<Output = Result<Vec<T>, E>> {
+        async {
+            let mut results = Vec::new();
+            for operation in operations {
+                results.push(operation.await?);
+            }
+            Ok(results)
+        }
+    }
+
     /// Makes a value from bytes that were inside a record.
     fn inline(&self, bytes: &[u8]) -> Self::Value;
 

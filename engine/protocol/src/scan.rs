@@ -31,23 +31,34 @@ impl<O: Ops> Attempt<O> {
         if table.effective() == Protocol::HalfmoonRead && table.switching.is_none() {
             fence::before_read(self, table.order).await?; // N2
         }
+        let look = async |ops: &O| Ok(ops.inline(&look().await?.encode()));
+        self.page(hash_of(&table.name, prefix, after), "a scan", look).await
+    }
+
+    /// Makes a step with what `look` finds, and returns what the step has. `asked` is a hash of the question,
+    /// and `what` names the operation.
+    pub(crate) async fn page(
+        &mut self,
+        asked: u64,
+        what: &'static str,
+        look: impl AsyncFn(&O) -> ProtocolResult<O::Value, O>,
+    ) -> ProtocolResult<O::Value, O> {
         self.before_step().await?;
 
-        let asked = hash_of(&table.name, prefix, after);
         let (run, instance) = (self.identity.run, self.identity.instance);
         let own = Object::of_instance(instance);
         let step = self.step(async |attempt, place| {
-            let page = attempt.ops.inline(&look().await?.encode());
+            let page = look(&attempt.ops).await?;
             let id = ids::unique_value_id(run, instance, place, attempt.ops.nonce());
             Ok(Body::Page { asked, page: attempt.store_value(&own, id, &page).await? })
         });
 
         let body = step.await?.body;
         let Body::Page { asked: recorded, page } = &body else {
-            return self.nondeterministic(&body, "a scan");
+            return self.nondeterministic(&body, what);
         };
         if *recorded != asked {
-            return self.nondeterministic(&body, "a scan of other keys");
+            return self.nondeterministic(&body, "a scan or a read of other keys");
         }
         self.load(&own, page).await
     }

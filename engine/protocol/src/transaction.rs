@@ -188,16 +188,21 @@ pub(crate) async fn read<O: Ops>(
 
     let cursor = open.frame.cursor;
     let value = halfmoon_read::read(attempt, object.clone(), cursor).await?;
-    if let Some(open) = &mut attempt.transaction
-        && !(broken!(UncheckedAbsence) && value.is_none())
-    {
-        if open.frame.reads.len() == TXN_READS_MAX && !open.frame.reads.contains(object) {
-            return Err(Refused::TransactionTooLarge.into());
-        }
-        open.frame.reads.insert(object.clone());
+    if !(broken!(UncheckedAbsence) && value.is_none()) {
+        note_read(attempt, object)?;
     }
 
     Ok(value)
+}
+
+/// If a transaction is under way, makes its commit depend on this object.
+pub(crate) fn note_read<O: Ops>(attempt: &mut Attempt<O>, object: &Object) -> Result<(), Refused> {
+    let Some(Open { frame, .. }) = &mut attempt.transaction else { return Ok(()) };
+    if frame.reads.len() == TXN_READS_MAX && !frame.reads.contains(object) {
+        return Err(Refused::TransactionTooLarge);
+    }
+    frame.reads.insert(object.clone());
+    Ok(())
 }
 
 /// Buffers a write.

@@ -132,9 +132,12 @@ impl Asked {
     /// effect that is under way.
     pub(crate) fn of(operation: &Operation, effect_name: Option<&[u8]>) -> Option<Self> {
         let of_object =
-            |table: &str, key| hash(Some(table.as_bytes())).rotate_left(1) ^ hash(Some(key));
+            |table: &str, key: &[u8]| hash(Some(table.as_bytes())).rotate_left(1) ^ hash(Some(key));
         let (kind, names) = match operation {
             Operation::Read { table, key } => (Kind::Read, of_object(table, key)),
+            Operation::ReadMany { table, keys } => {
+                (Kind::Read, of_object(table, &keys.bytes()).rotate_left(1))
+            }
             Operation::Scan { table, prefix, .. } => (Kind::Read, !of_object(table, prefix)),
             Operation::Write { table, key, .. } => (Kind::Write, of_object(table, key)),
             Operation::TxnBegin => (Kind::Begin, 0),

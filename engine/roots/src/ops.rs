@@ -436,6 +436,13 @@ impl Ops for EngineOps {
         FairReservation::new(io, Rc::clone(&self.engine.reservations), steps)
     }
 
+    async fn all<T, E>(
+        &self,
+        operations: impl Iterator<Item: Future<Output = Result<T, E>>>,
+    ) -> Result<Vec<T>, E> {
+        futures_util::future::try_join_all(operations).await
+    }
+
     fn inline(&self, bytes: &[u8]) -> Value {
         bytes.to_vec().into()
     }

@@ -240,6 +240,12 @@ int32_t hm_retry(hm_ctx *ctx, const char *why, uint64_t after_ms);
  * reads finds the same value for ever. Use hm_read_latest in such a loop. */
 int32_t hm_read(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key_len, hm_value **out);
 
+/* Reads `count` objects of one table at once. `keys`, `key_lens` and `out` each have `count`
+ * entries. On HM_OK, an entry of `out` is a value, or null if the object does not exist. Up to 256
+ * objects take one round trip to storage and at most one step, and may have 8 MiB together. */
+int32_t hm_read_many(hm_ctx *ctx, const char *table, const uint8_t *const *keys,
+    const size_t *key_lens, size_t count, hm_value **out);
+
 /* Gives the value of a secret of the function's namespace. The value is not recorded, so a later
  * attempt may get another one. Returns HM_RETRY if the secret is not set. */
 int32_t hm_secret(hm_ctx *ctx, const char *name, hm_value **out);

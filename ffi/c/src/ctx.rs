@@ -392,6 +392,41 @@ pub unsafe extern "C" fn hm_read(
     )
 }
 
+/// Reads `count` objects of one table at once. `keys`, `key_lens` and `out` each have `count`
+/// entries. On HM_OK, an entry of `out` is a value, or null if the object does not exist. Up to 256
+/// objects take one round trip to storage and at most one step, and may have 8 MiB together.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_read_many(
+    ctx: *mut hm_ctx<'_>,
+    table: *const c_char,
+    keys: *const *const u8,
+    key_lens: *const usize,
+    count: usize,
+    out: *mut *mut hm_value,
+) -> i32 {
+    if count > 0 && (keys.is_null() || key_lens.is_null() || out.is_null()) {
+        return HM_INVALID;
+    }
+    let (table, mut wanted) = (parse!(text(table)), Vec::new());
+    for index in 0..count {
+        // SAFETY: by the header's rules both arrays have `count` entries.
+        let (key, len) = unsafe { (*keys.add(index), *key_lens.add(index)) };
+        wanted.push(parse!(bytes(key, len)));
+    }
+
+    context!(ctx).run(
+        |ctx| ctx.read_many(table, &wanted),
+        |values| {
+            for (index, value) in values.into_iter().enumerate() {
+                let value = value.map(|value| Box::into_raw(Box::new(hm_value(value))));
+                // SAFETY: by the header's rules `out` has room for one entry for each key.
+                unsafe { out.add(index).write(value.unwrap_or_default()) };
+            }
+            HM_OK
+        },
+    )
+}
+
 /// Gives the value of a secret of the function's namespace. The value is not recorded, so a later
 /// attempt may get another one. Returns HM_RETRY if the secret is not set.
 #[unsafe(no_mangle)]

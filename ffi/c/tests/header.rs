@@ -97,7 +97,10 @@ fn is_fn(code: &str) -> bool {
 fn c_type(rust: &str) -> String {
     let rust = rust.trim();
     if let Some(inner) = rust.strip_prefix("*const ") {
-        return format!("const {}*", c_type_before_name(inner));
+        let inner = c_type_before_name(inner);
+        // A pointer that is constant itself has the word behind it.
+        let is_pointer = inner.ends_with('*');
+        return if is_pointer { format!("{inner}const *") } else { format!("const {inner}*") };
     }
     if let Some(inner) = rust.strip_prefix("*mut ") {
         return format!("{}*", c_type_before_name(inner));

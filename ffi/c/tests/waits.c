@@ -58,6 +58,18 @@ static int32_t nightly(hm_ctx *ctx, const uint8_t *input, size_t input_len, void
     }
     hm_value_free(value);
 
+    /* The promise has the value "paid" by now, and there is no object "q". */
+    const uint8_t *keys[] = {(const uint8_t *)"q", (const uint8_t *)"p"};
+    const size_t key_lens[] = {1, 1};
+    hm_value *values[2];
+    if ((status = hm_read_many(ctx, "promises", keys, key_lens, 2, values)) != HM_OK) {
+        return status;
+    }
+    if (values[0] != NULL || hm_value_len(values[1]) != 4) {
+        return HM_INVALID;
+    }
+    hm_value_free(values[1]);
+
     while ((status = hm_scan(ctx, "promises", NULL, 0, &page)) == HM_OK) {
         const uint8_t *key = hm_page_key(page, 0, &len);
         if (key != NULL && hm_page_key(page, 1, NULL) == NULL) {

@@ -25,6 +25,14 @@ pub enum OperationOf<Name, Key, Value> {
         /// The key.
         key: Key,
     },
+    /// Reads several objects of a table at once. → `Value`, with their
+    /// [values](halfmoon_wire::many::encode_values).
+    ReadMany {
+        /// The table.
+        table: Name,
+        /// The encoded [keys](halfmoon_wire::many::encode_keys).
+        keys: Value,
+    },
     /// Writes an object. → `Done`. If the value is in a buffer, the engine releases the buffer, perhaps long
     /// after the answer.
     Write {
@@ -173,6 +181,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::SpawnAt { input, .. } => Some(input),
             Self::SideEffectDone { result } => Some(result),
             Self::Wait { request } => Some(request),
+            Self::ReadMany { keys, .. } => Some(keys),
             Self::Read { .. }
             | Self::TxnBegin
             | Self::TxnCommit
@@ -198,6 +207,9 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
         match self {
             Self::Read { table, key } => {
                 OperationOf::Read { table: to_name(table), key: to_key(key) }
+            }
+            Self::ReadMany { table, keys } => {
+                OperationOf::ReadMany { table: to_name(table), keys: to_value(keys) }
             }
             Self::Write { table, key, value } => OperationOf::Write {
                 table: to_name(table),
@@ -284,6 +296,11 @@ impl<'a> Operation<'a> {
                 to.0.u8(20);
                 return to.table(name);
             }
+            Self::ReadMany { table, keys } => {
+                to.0.u8(21);
+                to.table(table)?;
+                return to.data(keys);
+            }
         };
         Ok(())
     }
@@ -322,6 +339,7 @@ impl<'a> Operation<'a> {
                 Self::Scan { table, prefix, after }
             }
             20 => Self::Secret { name: from.table()? },
+            21 => Self::ReadMany { table: from.table()?, keys: from.data()? },
             other => return from.invalid_value(other),
         })
     }

@@ -93,6 +93,7 @@ impl Parts {
             Operation::Now,
             Operation::Random,
             Operation::Secret { name: "key" },
+            Operation::ReadMany { table, keys: self.data() },
         ];
 
         let level = Level::ALL[self.code % Level::ALL.len()];

@@ -472,6 +472,22 @@ fn an_async_function_records_a_side_effect_and_reads_the_latest_value_in_json() 
     assert_eq!(harness(&app).unwrap().invoke("f", b"21").unwrap(), returned(b"42"));
 }
 
+#[test]
+fn many_objects_are_read_in_the_order_of_their_keys_also_beyond_one_request() {
+    async fn find(ctx: &mut AsyncCtx, count: usize) -> Result<Vec<(usize, u8)>> {
+        let keys: Vec<_> = (0..count).rev().map(|number| number.to_string()).collect();
+        let values = ctx.read_many("t", &keys).await?.into_iter().enumerate();
+        Ok(values.filter_map(|(place, value)| Some((place, value?[0]))).collect())
+    }
+
+    let app = App::new().table("t").async_function("f", halfmoon::json_async(find));
+    let mut engine = harness(&app).unwrap();
+    engine.set_object("t", b"0", &[1]);
+    engine.set_object("t", b"599", &[2]);
+    assert_eq!(engine.invoke("f", b"600").unwrap(), returned(b"[[0,2],[599,1]]"));
+    assert_eq!(engine.invoke("f", b"0").unwrap(), returned(b"[]"));
+}
+
 /// The names of the public methods of a type, according to the sources in a folder and below it.
 fn methods(handle: &str, folder: &Path) -> BTreeSet<String> {
     let mut names = BTreeSet::new();

@@ -11,10 +11,10 @@ use std::task::Poll;
 use halfmoon_channel::{Data, Outcome, OutcomeOf, Refusal};
 use halfmoon_client::Executor;
 use halfmoon_roots::operation::{Message, Operation};
-use halfmoon_wire::InstanceId;
 use halfmoon_wire::payload::Waited;
 use halfmoon_wire::scan::Page;
 use halfmoon_wire::wait::Request;
+use halfmoon_wire::{InstanceId, many};
 
 /// One invocation, as its program sees it. The program asks for operations. The worker sends them to the
 /// engine, and brings back the answers.
@@ -120,6 +120,21 @@ impl Caller {
         match self.ask(Operation::Read { table, key }).await? {
             Answer::Value(value) => Ok(Some(value)),
             Answer::Absent => Ok(None),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    pub(super) async fn read_many(
+        &self,
+        table: &str,
+        keys: &[&[u8]],
+    ) -> ProgramResult<Vec<Option<Vec<u8>>>> {
+        let (table, keys) = (table.to_owned(), many::encode_keys(keys).into());
+        match self.ask(Operation::ReadMany { table, keys }).await? {
+            Answer::Value(values) => match many::decode_values(&values) {
+                Ok(values) => Ok(values.iter().map(|value| value.map(<[u8]>::to_vec)).collect()),
+                Err(error) => Err(Stopped::Failed(error.to_string())),
+            },
             other => Err(unexpected(other)),
         }
     }

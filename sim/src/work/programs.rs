@@ -380,7 +380,11 @@ async fn copier(caller: &Caller, table: u8, ms: u8) -> ProgramResult<Reply> {
     caller.now().await?;
     caller.sleep(pause_ns).await;
 
-    let found = [caller.read(&table, &key(0)).await?, caller.read(&table, &key(1)).await?];
+    let found = if ms.is_multiple_of(2) {
+        caller.read_many(&table, &[&key(0), &key(1)]).await?
+    } else {
+        vec![caller.read(&table, &key(0)).await?, caller.read(&table, &key(1)).await?]
+    };
     if found != [None, Some(encode_number(count))] {
         return Err(Stopped::Failed(format!("{count} was copied as {found:?}")));
     }

@@ -179,6 +179,7 @@ impl Run {
                 let (table, key) = self.place(object);
                 self.see(object, ctx.read_latest(table, key)?)?;
             }
+            Op::ReadMany(table, keys) => self.read_many(ctx, table, &keys)?,
             Op::WriteDraft(object, stamp) => {
                 let ((table, key), value) = (self.place(object), stamp.value());
                 let mut draft = ctx.draft(value.len())?;
@@ -226,6 +227,15 @@ impl Run {
                 let time = ctx.after(Duration::from_millis(ms.into()))?;
                 ctx.spawn_at(time, "receive_at", serde_json::to_vec(&(self.client, time))?)?;
             }
+        }
+        Ok(())
+    }
+
+    fn read_many(&mut self, ctx: &mut Ctx, table: Table, keys: &[u8]) -> Result<()> {
+        let objects = keys.iter().map(|key| Object(table, *key));
+        let keys: Vec<_> = objects.clone().map(|object| self.place(object).1).collect();
+        for (object, value) in objects.zip(ctx.read_many(table.name(), &keys)?) {
+            self.see(object, value)?;
         }
         Ok(())
     }

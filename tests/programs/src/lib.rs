@@ -125,6 +125,8 @@ pub enum Op {
     Access(Access),
     /// Reads an object with `read_latest`.
     ReadLatest(Object),
+    /// Reads these keys of a table with `read_many`.
+    ReadMany(Table, Vec<u8>),
     /// Writes an object from a draft.
     WriteDraft(Object, Stamp),
     /// Appends a fence.

@@ -13,6 +13,7 @@ mod hello;
 mod ids;
 pub mod limits;
 pub mod loads;
+pub mod many;
 mod message;
 pub mod payload;
 mod record;

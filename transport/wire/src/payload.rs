@@ -710,7 +710,7 @@ impl Body {
             Self::Marker { .. } => "a marker before a call",
             Self::Import { .. } => "an import",
             Self::Waited(_) => "a wait",
-            Self::Page { .. } => "a scan",
+            Self::Page { .. } => "a scan or a read of many objects",
             Self::Start { .. } => "the start of a child",
             Self::Suspend { .. } => "a suspension",
             Self::Ask => "a request to cancel at a wait",

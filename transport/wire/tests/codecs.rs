@@ -133,11 +133,6 @@ fn samples() -> Vec<Message<'static>> {
         Message::WatermarkHere { epoch: Epoch(4), region: 7 },
         Message::Staging { region: 4, len: 1 << 24 },
         Message::Leave,
-        Message::Unfollow,
-        Message::AskSource { forwards_at: None },
-        Message::AskSource { forwards_at: Some("10.0.0.7:7103") },
-        Message::Source { forwarder: None },
-        Message::Source { forwarder: Some((NodeId(107), "10.0.0.7:7103")) },
         Message::Folded { epoch: Epoch(4), seq: SeqNum(10) },
         Message::Progress { epoch: Epoch(4), committed: SeqNum(10), folded_by_all: SeqNum(8) },
         Message::AskStatus,
@@ -155,9 +150,14 @@ fn samples() -> Vec<Message<'static>> {
     samples
 }
 
-/// A request to read the log, and its answer.
+/// Requests for records of the log, and their answers.
 fn read_samples() -> Vec<Message<'static>> {
     vec![
+        Message::Unfollow,
+        Message::AskSource { forwards_at: None },
+        Message::AskSource { forwards_at: Some("10.0.0.7:7103") },
+        Message::Source { forwarder: None },
+        Message::Source { forwarder: Some((NodeId(107), "10.0.0.7:7103")) },
         Message::ReadLog {
             token: 1,
             epoch: Epoch(4),

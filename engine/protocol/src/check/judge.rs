@@ -64,7 +64,7 @@ impl PartialOrder<'_> {
             let index = u8::try_from(index).expect("programs are short");
             let place = (function, index);
             front = match *op {
-                Op::Read(object) => self.add_read(place, object, front),
+                Op::Read(object) | Op::ReadMany(object) => self.add_read(place, object, front),
                 Op::Write(object, _) | Op::Delete(object) => self.add_write(place, object, front),
                 Op::Transaction(_) => self.add(place, Ordered::ByStep, front),
                 Op::Call(callee) | Op::CallReadOnly(callee) => self.add_function(callee, front),

@@ -51,6 +51,8 @@ const MUTANTS: &[(Broken, &str)] = &[
     (Broken::SideEffectBeforeInit, "side effect: large result"),
     (Broken::CursorBelowInit, "write: a later root"),
     (Broken::NoFenceBeforeRead, "mixed: write, then log-free read"),
+    (Broken::NoFenceBeforeReadMany, "many: write, then log-free read"),
+    (Broken::ReadManyForgotten, "many: in a transaction"),
     (Broken::NoFenceBeforeWrite, "write: two objects"),
     (Broken::UncheckedReads, "transaction: increment"),
     (Broken::UncheckedAbsence, "transaction: increment"),

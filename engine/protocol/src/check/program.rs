@@ -13,6 +13,8 @@ use crate::{Mode, TableSpec};
 pub(crate) enum Op {
     /// Reads an object.
     Read(u8),
+    /// Reads an object together with one that does not exist.
+    ReadMany(u8),
     /// Writes an object. The number is part of the value.
     Write(u8, u32),
     /// Deletes an object.
@@ -46,6 +48,8 @@ pub(crate) enum Op {
 pub(crate) enum TransactionBody {
     /// Adds one to an object.
     Increment(u8),
+    /// Like `Increment`, but reads the object together with one that does not exist.
+    IncrementAmongMany(u8),
     /// Writes an object if it is 0, as one takes a free seat.
     TakeSeat(u8),
     /// Reads the first two objects. If both are 0, writes the third, which is one of the two. If two

@@ -17,10 +17,11 @@
 
 use super::program::Op::{
     Call, CallAndWrite, CallBoth, CallFirstOf, CallReadOnly, Delete, Detach, Fence, Now, Random,
-    Read, SideEffect, Transaction, Write,
+    Read, ReadMany, SideEffect, Transaction, Write,
 };
 use super::program::TransactionBody::{
-    CopyTo, Increment, ReadBoth, TakeSeat, ThroughCallee, WriteRandom, WriteSkew,
+    CopyTo, Increment, IncrementAmongMany, ReadBoth, TakeSeat, ThroughCallee, WriteRandom,
+    WriteSkew,
 };
 use super::program::{Op, RootSpec, Scenario, WantedCheckpoints, root_id};
 use super::stage::When;
@@ -219,7 +220,7 @@ pub(crate) fn all() -> Vec<Scenario> {
     let mut all =
         [reads(), writes(), mixed(), relaxed(), boki(), transactions(), reservations()].concat();
     all.extend([garbage(), checkpoints(), checkpoints_and_calls(), others()].concat());
-    all.extend([batches(), batches_and_more()].concat());
+    all.extend([batches(), batches_and_more(), many()].concat());
     all.extend(switching());
     all.extend(emptying());
     all
@@ -918,4 +919,40 @@ fn emptying() -> Vec<Scenario> {
         ]);
     }
     all
+}
+
+/// Reads of many objects at once.
+fn many() -> Vec<Scenario> {
+    let taken_over = || root(0, false, &[When::AtTail, When::Init(root_id(0))]);
+    vec![
+        case(
+            "many: cells",
+            &[&[Write(X, 1), ReadMany(X), Write(X, 5)], &[Read(X), Write(X, 3)]],
+            &[rivals(0), lagging(1)],
+        ),
+        case(
+            "many: write, then log-free read",
+            &[&[Write(X, 1), ReadMany(A)], &[Write(A, 2), ReadMany(X)]],
+            &[rivals(0), lagging(1)],
+        ),
+        case(
+            "many: in a transaction",
+            &[&[Transaction(IncrementAmongMany(S))], &[Transaction(Increment(S))]],
+            &[rivals(0), lagging(1)],
+        ),
+        case(
+            "many: after a batch",
+            &[&[Write(A, 1), ReadMany(B), Write(A, 4)], &[Write(B, 2), Read(A)]],
+            &[rivals(0), lagging(1)],
+        )
+        .batched(&[WritesAndReads, Off]),
+        case("many: during a switch", &[&[Write(C, 1)], &[ReadMany(C)]], &[lagging(0), lagging(1)])
+            .switched(C, &[Complete]),
+        case(
+            "many: before a checkpoint",
+            &[&[ReadMany(A), Write(B, 1), ReadMany(A)], &[Write(A, 3)]],
+            &[taken_over(), lagging(1)],
+        )
+        .checkpoints(1, 1),
+    ]
 }

@@ -421,6 +421,7 @@ impl Session<'_> {
 
         match op {
             Op::Read(object) => self.read(attempt, at, object).await.map(drop),
+            Op::ReadMany(object) => self.read_many(attempt, at, object).await.map(drop),
             Op::Write(object, add) => {
                 let value = add + 10 * (self.seen % 1000);
                 self.write(attempt, at, object, Some(value)).await
@@ -500,6 +501,21 @@ impl Session<'_> {
         self.seen = value;
         self.note_read(at, object, value);
         Ok(value)
+    }
+
+    async fn read_many(
+        &mut self,
+        attempt: &mut Attempt<Mock>,
+        at: u8,
+        object: u8,
+    ) -> Result<u32, Stopped> {
+        let table = self.table(attempt, object);
+        let values = attempt.read_many(&table, &[b"j", b"k"]).await?;
+        let values = halfmoon_wire::many::decode_values(&values.bytes).unwrap_or_default();
+        let [None, value] = values[..] else { unreachable!("the key j is never written") };
+        self.seen = number(value.map(TestValue::small).as_ref());
+        self.note_read(at, object, self.seen);
+        Ok(self.seen)
     }
 
     async fn write(
@@ -707,6 +723,9 @@ impl Session<'_> {
         let (object, value) = match body {
             TransactionBody::Increment(object) => {
                 (object, self.read(attempt, at, object).await? + 1)
+            }
+            TransactionBody::IncrementAmongMany(object) => {
+                (object, self.read_many(attempt, at, object).await? + 1)
             }
             TransactionBody::TakeSeat(object) => {
                 let taken = self.read(attempt, at, object).await?;

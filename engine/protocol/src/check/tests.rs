@@ -52,6 +52,11 @@ fn mixed_protocols_hold_in_every_interleaving() {
 }
 
 #[test]
+fn reads_of_many_objects_hold_in_every_interleaving() {
+    all_hold("many:");
+}
+
+#[test]
 fn relaxed_order_keeps_its_weaker_promise() {
     all_hold("relaxed:");
 }

@@ -205,6 +205,7 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         | Operation::SideEffectDone { .. }
         | Operation::Wait { .. } => true,
         Operation::Read { .. }
+        | Operation::ReadMany { .. }
         | Operation::Scan { .. }
         | Operation::CancelChild { .. }
         | Operation::TxnBegin

@@ -2,18 +2,19 @@
 //! logged.
 
 use std::borrow::Cow;
+use std::sync::atomic::Ordering;
 
 use halfmoon_channel::{Outcome as Answer, Refusal};
-use halfmoon_protocol::attempt::{BeginTransaction, SideEffect};
+use halfmoon_protocol::attempt::{BeginTransaction, Progress, SideEffect};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::payload::Launch;
 use halfmoon_protocol::transaction::Commit;
 use halfmoon_protocol::{INLINE_MAX_BYTES, Protocol, Refused, Stop, TableSpec};
 use halfmoon_wire::wait::child;
-use halfmoon_wire::{broken, tag};
+use halfmoon_wire::{broken, many, tag};
 
 use super::calls::cut_text;
-use super::{Session, Unanswered};
+use super::{Halt, Session, Unanswered};
 use crate::host::{ValueAnswer, WorkerLost};
 use crate::journal::{Recorded, Recorder};
 use crate::metrics::count;
@@ -40,6 +41,9 @@ impl Session {
     ) -> Result<(), Unanswered> {
         match operation {
             Operation::Read { table, key } => self.read(id, &table, &key).await,
+            Operation::ReadMany { table, keys } => {
+                Box::pin(self.read_many(id, &table, &keys)).await
+            }
             Operation::Write { table, key, value } => self.write(id, &table, &key, value).await,
             Operation::TxnBegin => self.begin_transaction(id).await,
             Operation::TxnCommit => {
@@ -119,6 +123,53 @@ impl Session {
         Ok(())
     }
 
+    async fn read_many(&mut self, id: u64, table: &str, keys: &Value) -> Result<(), Unanswered> {
+        let Some(spec) = self.table(table) else { return Ok(self.refuse_undeclared(id, table)?) };
+        let keys = keys.bytes();
+        let keys = match many::decode_keys(&keys) {
+            Ok(keys) => keys,
+            Err(error) => return Ok(self.refuse(id, Refusal::NotAllowed, &error.to_string())?),
+        };
+        self.check_lane_version()?;
+        self.engine.metrics.reads_total.fetch_add(keys.len() as u64, Ordering::Relaxed);
+
+        let progress_before = self.attempt.progress();
+        let values = match self.attempt.read_many(&spec, &keys).await {
+            Err(Stop::Refused(Refused::NotTransactional)) => {
+                return Ok(self.refuse_plain_table(id, table)?);
+            }
+            Err(Stop::Refused(Refused::ValueTooLong)) => {
+                return Ok(self.refuse(id, Refusal::TooLong, many::TOO_LONG)?);
+            }
+            values => values,
+        };
+
+        // The objects cost as much together as a single one.
+        self.last_written = None;
+        if let (Ok(values), false) = (&values, spec.transactional) {
+            self.engine.switches.meter.read(&spec.name, values.len_bytes(), &mut self.tables_read);
+        }
+        self.reply_found(id, values, progress_before)
+    }
+
+    /// Answers with what an operation has found. As after a read, the function may make room for that, and
+    /// ask again.
+    fn reply_found(
+        &mut self,
+        id: u64,
+        found: Result<Value, Halt>,
+        progress_before: Progress,
+    ) -> Result<(), Unanswered> {
+        let has_room = match &found {
+            Ok(value) => self.worker.reply_value(id, value, ValueAnswer::Value)?,
+            Err(stop) => !matches!(stop, Stop::Ops(OpsError::ArenaFull)),
+        };
+        if !has_room {
+            self.attempt.go_back(progress_before);
+        }
+        Ok(found.map(drop)?)
+    }
+
     async fn scan(
         &mut self,
         id: u64,
@@ -136,17 +187,9 @@ impl Session {
             scans::page(engine, &spec, prefix, after).await
         };
 
-        // As after a read, the function may make room for the page, and ask again.
         let progress_before = self.attempt.progress();
         let page = self.attempt.scan(&spec, (prefix, after), look).await;
-        let has_room = match &page {
-            Ok(page) => self.worker.reply_value(id, page, ValueAnswer::Value)?,
-            Err(stop) => !matches!(stop, Stop::Ops(OpsError::ArenaFull)),
-        };
-        if !has_room {
-            self.attempt.go_back(progress_before);
-        }
-        Ok(page.map(drop)?)
+        self.reply_found(id, page, progress_before)
     }
 
     async fn write(

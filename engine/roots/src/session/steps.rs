@@ -56,10 +56,11 @@ impl Steps {
         }
 
         let is_in_effect = self.is_in_effect.take();
-        let object = |table: &String, key| Detail::of(&[table.as_bytes(), b"/", key]);
+        let object = |table: &String, key: &[u8]| Detail::of(&[table.as_bytes(), b"/", key]);
         let step = match operation {
             Operation::Read { table, .. } if table == child::TABLE => return,
             Operation::Read { table, key } => Some((StepKind::Read, object(table, key))),
+            Operation::ReadMany { table, .. } => Some((StepKind::Read, object(table, b"*"))),
             Operation::Write { table, key, value } => {
                 let kind = if value.is_some() { StepKind::Write } else { StepKind::Delete };
                 Some((kind, object(table, key)))

@@ -54,7 +54,8 @@ impl Session {
     }
 
     fn sequencer_time_ns(&self) -> Result<u64, Unanswered> {
-        let why = "no function waits or scans until all nodes speak lane version 7";
+        let why =
+            "no function waits, scans or reads many objects until all nodes speak lane version 7";
         let outage = || Unanswered::Attempt(AttemptLost::Outage(why.to_owned()));
         self.engine.log.sequencer_time_ns().ok_or_else(outage)
     }

@@ -8,6 +8,7 @@ use halfmoon_wire::wait::child;
 use super::{Attempt, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run, Worker};
 use crate::engine::{ChannelError, SendError};
 use crate::limits::TXN_WRITES_MAX;
+use crate::many;
 use crate::message::{EndReason, Refusal};
 use crate::operation::{Operation, OperationOf, Outcome};
 
@@ -101,6 +102,7 @@ impl FakeEngine {
     ) -> Result<OwnedOutcome, FakeError> {
         Ok(match operation {
             OwnedOperation::Read { table, key } => self.read(attempt, &(table, key)),
+            OwnedOperation::ReadMany { table, keys } => self.read_many(attempt, &table, &keys),
             OwnedOperation::Write { table, key, value } => self.write(attempt, (table, key), value),
             OwnedOperation::TxnBegin => {
                 attempt.transaction = Some(BTreeMap::new());
@@ -181,6 +183,27 @@ impl FakeEngine {
         let own_write = attempt.transaction.as_ref().and_then(|writes| writes.get(object));
         let value = own_write.map_or_else(|| self.objects.get(object), Option::as_ref);
         value.map_or(OwnedOutcome::Absent, |value| OwnedOutcome::Value(value.clone()))
+    }
+
+    fn read_many(&self, attempt: &Attempt<'_>, table: &str, keys: &[u8]) -> OwnedOutcome {
+        let keys = match many::decode_keys(keys) {
+            Ok(keys) => keys,
+            Err(error) => return OwnedOutcome::Refused(Refusal::NotAllowed, error.to_string()),
+        };
+
+        let mut values = Vec::new();
+        for key in keys {
+            let outcome = self.read(attempt, &(table.to_owned(), key.to_vec()));
+            if matches!(outcome, OwnedOutcome::Refused(..)) {
+                return outcome;
+            }
+            values.push(if let OwnedOutcome::Value(value) = outcome { Some(value) } else { None });
+        }
+
+        if values.iter().flatten().map(Vec::len).sum::<usize>() > many::VALUES_MAX_BYTES {
+            return OwnedOutcome::Refused(Refusal::TooLong, many::TOO_LONG.to_owned());
+        }
+        OwnedOutcome::Value(many::encode_values(values.into_iter()))
     }
 
     fn scan(

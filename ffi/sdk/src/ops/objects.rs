@@ -1,6 +1,7 @@
 //! Reads and writes of objects.
 
-use halfmoon_channel::{Answer, Draft, Operation};
+use halfmoon_channel::limits::KEY_MAX_BYTES;
+use halfmoon_channel::{Answer, Draft, Operation, TooLong, many};
 
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
@@ -12,6 +13,35 @@ impl Ops {
     pub(super) async fn read(&mut self, table: &str, key: &[u8]) -> Result<Option<Value>> {
         let id = self.link.send(&Operation::Read { table, key }).await?;
         self.value(id).await
+    }
+
+    pub(super) async fn read_many(
+        &mut self,
+        table: &str,
+        keys: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<Option<Value>>> {
+        self.check_engine_knows("reads of many objects")?;
+        let keys: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
+        if let Some(len) = keys.iter().map(|key| key.len()).find(|len| *len > KEY_MAX_BYTES) {
+            return Err(TooLong { what: "the key", len, limit: KEY_MAX_BYTES }.into());
+        }
+
+        let mut values = Vec::with_capacity(keys.len());
+        for part in keys.chunks(many::KEYS_MAX).map(many::encode_keys) {
+            let payload = self.link.payload(&part).await?;
+            let read = |keys| Operation::ReadMany { table, keys };
+            let id = self.link.send_payload(payload, read).await?;
+
+            let answer = self.link.answer(id).await?;
+            let found = if let Answer::Value(found) = &answer {
+                many::decode_values(found).ok()
+            } else {
+                None
+            };
+            let found = found.ok_or_else(|| unexpected("a read of many objects", &answer))?;
+            values.extend(found.into_iter().map(|value| value.map(Value::copy_of)));
+        }
+        Ok(values)
     }
 
     async fn read_latest(&mut self, table: &str, key: &[u8]) -> Result<Option<Value>> {
@@ -108,6 +138,26 @@ impl Ctx {
         ready(self.ops.read(table, key.as_ref()))
     }
 
+    /// Reads objects of one table at once. Returns their values in the order of the keys.
+    ///
+    /// Up to 256 objects take one round trip to storage, and at most one step. Their values are copied, and
+    /// may have 8 MiB together. The reads have no order among each other.
+    ///
+    /// ```no_run
+    /// # fn total(ctx: &mut halfmoon::Ctx) -> halfmoon::Result<usize> {
+    /// let stock = ctx.read_many("stock", &["apples", "pears", "plums"])?;
+    /// let known = stock.iter().flatten().count();
+    /// # Ok(known)
+    /// # }
+    /// ```
+    pub fn read_many(
+        &mut self,
+        table: &str,
+        keys: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<Option<Value>>> {
+        ready(self.ops.read_many(table, keys))
+    }
+
     /// Reads an object as it is now, with everything that was written before this call.
     ///
     /// This is a [`Ctx::fence`] and a [`Ctx::read`], so it costs one record of the log. A loop that waits for
@@ -164,6 +214,15 @@ impl AsyncCtx {
     /// Reads an object.
     pub async fn read(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
         self.ops.read(table, key.as_ref()).await
+    }
+
+    /// Reads objects of one table at once. Returns their values in the order of the keys.
+    pub async fn read_many(
+        &mut self,
+        table: &str,
+        keys: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<Option<Value>>> {
+        self.ops.read_many(table, keys).await
     }
 
     /// Reads an object as it is now, with everything that was written before this call.

@@ -147,6 +147,15 @@ impl Txn<'_> {
         ready(self.ops.read(table, key.as_ref()))
     }
 
+    /// Reads objects of one table at once, as [`Ctx::read_many`] does.
+    pub fn read_many(
+        &mut self,
+        table: &str,
+        keys: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<Option<Value>>> {
+        ready(self.ops.read_many(table, keys))
+    }
+
     /// Writes an object when the transaction commits. If the write fails, the error may not be reported
     /// before the body has ended.
     pub fn write(
@@ -220,6 +229,15 @@ impl AsyncTxn<'_> {
     /// Reads an object: what this body has written, or otherwise the value in the transaction's snapshot.
     pub async fn read(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
         self.ops.read(table, key.as_ref()).await
+    }
+
+    /// Reads objects of one table at once, as [`Ctx::read_many`] does.
+    pub async fn read_many(
+        &mut self,
+        table: &str,
+        keys: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<Option<Value>>> {
+        self.ops.read_many(table, keys).await
     }
 
     /// Writes an object when the transaction commits. If the write fails, the error may not be reported

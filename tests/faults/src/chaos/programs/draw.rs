@@ -37,8 +37,8 @@ impl Dice {
         self.list(|dice| dice.op(0))
     }
 
-    /// Puts operations among the others that a release without waits lacks: often a scan, and a wait one time
-    /// in two.
+    /// Puts operations among the others that a release without waits lacks: a scan, a read of many objects,
+    /// and a wait, each one time in two.
     pub(super) fn add_wait(&mut self, ops: &mut Vec<Op>) {
         // One wait in eight is long enough for the log to be trimmed meanwhile.
         let ms_max = if self.one_in(8) { 4000 } else { 400 };
@@ -46,6 +46,11 @@ impl Dice {
         if self.one_in(2) {
             let scan = Op::Scan(self.object(0..KEYS).0);
             ops.insert(self.0.index(ops.len() + 1), scan);
+        }
+        if self.one_in(2) {
+            let keys = [(); 3].map(|()| self.object(0..KEYS).1).to_vec();
+            let read = Op::ReadMany(self.object(0..KEYS).0, keys);
+            ops.insert(self.0.index(ops.len() + 1), read);
         }
 
         let wait = match self.0.below(14) {

@@ -20,6 +20,10 @@ impl Model {
             values.extend(match op {
                 Op::Access(access) => self.access(&[*access]),
                 Op::ReadLatest(object) => self.access(&[(*object, Action::Read)]),
+                Op::ReadMany(table, keys) => {
+                    let reads = keys.iter().map(|key| (Object(*table, *key), Action::Read));
+                    self.access(&reads.collect::<Vec<_>>())
+                }
                 Op::WriteDraft(object, stamp) => self.access(&[(*object, Action::Write(*stamp))]),
                 Op::Transaction(accesses) => {
                     self.transactions += 1;

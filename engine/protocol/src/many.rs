@@ -1,0 +1,106 @@
+//! Reads of many objects at once. All look-ups are under way at the same time.
+//!
+//! - G1. Log-free reads are all at one cursor. So they find what single reads would, and are remembered like
+//!   those, for the commit of a transaction and for a checkpoint.
+//! - G2. Logged reads are one step, with all values. Each cell is read at a moment of its own, so the result
+//!   is that of single reads in some order.
+
+use halfmoon_wire::many::{self, VALUES_MAX_BYTES};
+use halfmoon_wire::wait::digest;
+
+use crate::ops::Value as _;
+use crate::{
+    Attempt, Object, Ops, Protocol, ProtocolResult, Refused, Switching, TableSpec, fence,
+    halfmoon_read, switching, transaction,
+};
+
+impl<O: Ops> Attempt<O> {
+    /// Reads objects of one table. Returns their [encoded](many::encode_values) values, or
+    /// [`Refused::ValueTooLong`] if those are too long together.
+    pub async fn read_many(
+        &mut self,
+        table: &TableSpec,
+        keys: &[&[u8]],
+    ) -> ProtocolResult<O::Value, O> {
+        let objects = keys.iter().map(|key| self.object(table, key));
+        let objects = objects.collect::<Result<Vec<_>, _>>()?;
+        self.end_batch().await?;
+
+        let values = if self.transaction.is_some() || table.is_in_log() {
+            let values = self.read_many_log_free(table, objects).await?;
+            encoded(&self.ops, &values)
+        } else if table.effective() == Protocol::Unlogged {
+            read_cells(&self.ops, table, &objects).await?
+        } else {
+            let names = many::encode_keys(&[&[table.name.as_bytes()], keys].concat());
+            let look = async |ops: &O| read_cells(ops, table, &objects).await;
+            self.page(digest(Some(&names)) as u64, "a read of many objects", look).await? // G2
+        };
+
+        if values.len_bytes() == 0 { Err(Refused::ValueTooLong.into()) } else { Ok(values) }
+    }
+
+    async fn read_many_log_free(
+        &mut self,
+        table: &TableSpec,
+        objects: Vec<Object>,
+    ) -> ProtocolResult<Vec<Option<O::Value>>, O> {
+        if self.transaction.is_none() && !broken!(NoFenceBeforeReadMany) {
+            fence::before_read(self, table.order).await?;
+        }
+        let frame = self.transaction.as_ref().map(|open| &open.frame);
+        let cursor = frame.map_or(self.point.cursor, |frame| frame.cursor);
+
+        // The history of a checkpoint, or the transaction itself, may have the answer to a read.
+        let looks = objects.iter().map(async |object| {
+            let is_known = self.is_before_checkpoint()
+                || frame.is_some_and(|frame| frame.writes.contains_key(object));
+            match is_known {
+                true => Ok(None),
+                false => halfmoon_read::read_at(self, object, cursor).await.map(Some),
+            }
+        });
+        let found = self.ops.all(looks).await?;
+
+        let mut values = Vec::with_capacity(objects.len());
+        for (object, found) in objects.into_iter().zip(found) {
+            values.push(match found {
+                Some(value) if broken!(ReadManyForgotten) => value,
+                Some(value) => {
+                    transaction::note_read(self, &object)?; // G1
+                    self.note_read(object, cursor);
+                    value
+                }
+                None if self.transaction.is_some() => transaction::read(self, &object).await?,
+                None => halfmoon_read::read(self, object, cursor).await?,
+            });
+        }
+        Ok(values)
+    }
+}
+
+/// Reads the present values of objects that are in cells, or whose table is being switched.
+async fn read_cells<O: Ops>(
+    ops: &O,
+    table: &TableSpec,
+    objects: &[Object],
+) -> ProtocolResult<O::Value, O> {
+    let (protocol, switching) = match table.switching {
+        Some(switching) => (table.effective(), switching),
+        None => (Protocol::HalfmoonWrite, Switching::Over),
+    };
+    let looks = objects.iter().map(async |object| {
+        let cell = switching::newest(ops, object, protocol, switching).await;
+        cell.map(|cell| cell.and_then(|cell| cell.value))
+    });
+    Ok(encoded(ops, &ops.all(looks).await?))
+}
+
+/// Encodes values. If they are too long, the result is empty. So a step can record that, too.
+fn encoded<O: Ops>(ops: &O, values: &[Option<O::Value>]) -> O::Value {
+    if values.iter().flatten().map(O::Value::len_bytes).sum::<usize>() > VALUES_MAX_BYTES {
+        return ops.inline(&[]);
+    }
+    let values = values.iter().map(|value| value.as_ref().map(O::Value::to_vec));
+    ops.inline(&many::encode_values(values))
+}
