@@ -188,8 +188,11 @@ const NODE_PACKAGES: [&str; 8] = [
 const PURE_MAY_USE: &[&str] =
     &["blake3", "bytemuck", "bytes", "crc-fast", "rustc-hash", "thiserror", "xxhash-rust"];
 
+/// The Python SDK is not part of the workspace. This is its manifest, and the most files with unsafe code.
+const PYTHON: (&str, usize) = ("ffi/python/Cargo.toml", 1);
+
 pub(super) fn check(metadata: &Value, files: &[TextFile]) -> anyhow::Result<Vec<Violation>> {
-    let mut violations = Vec::new();
+    let mut violations = Vec::from_iter(count_unsafe_files(PYTHON.0, PYTHON.1, files));
     for member in members(metadata)? {
         let name = member["name"].as_str().context("a package without a name")?;
         let manifest = relative(member["manifest_path"].as_str().unwrap_or_default());
@@ -257,37 +260,40 @@ fn check_unsafe_code(
     manifest: &str,
     files: &[TextFile],
 ) -> Vec<Violation> {
-    let folder = manifest.strip_suffix("Cargo.toml").unwrap_or(manifest);
-    let is_in_src =
-        |path: &str| path.strip_prefix(folder).is_some_and(|rest| rest.starts_with("src/"));
-
     if let Unsafe { files: files_max } = package.kind {
-        let unsafe_files: Vec<&str> = files
-            .iter()
-            .filter(|file| is_in_src(&file.path) && file.path.ends_with(".rs"))
-            .filter(|file| !is_test_file(&file.path) && has_unsafe_code(&file.text))
-            .map(|file| file.path.as_str())
-            .collect();
-        if unsafe_files.len() > files_max {
-            let list = unsafe_files.join(", ");
-            let message = format!("unsafe code in more than {files_max} files: {list}");
-            return vec![Violation::new(manifest, 0, message)];
-        }
-        return vec![];
+        return Vec::from_iter(count_unsafe_files(manifest, files_max, files));
     }
 
     let mut violations = Vec::new();
     for target in member["targets"].as_array().into_iter().flatten() {
         let path = relative(target["src_path"].as_str().unwrap_or_default());
         let Some(file) = files.iter().find(|file| file.path == path) else { continue };
-        if is_in_src(&path) && !file.text.contains("#![forbid(unsafe_code)]") {
+        if is_in_src(manifest, &path) && !file.text.contains("#![forbid(unsafe_code)]") {
             violations.push(Violation::new(&path, 1, "#![forbid(unsafe_code)] is missing"));
         }
-        if !is_in_src(&path) && has_unsafe_code(&file.text) {
+        if !is_in_src(manifest, &path) && has_unsafe_code(&file.text) {
             violations.push(Violation::new(&path, 1, "unsafe code"));
         }
     }
     violations
+}
+
+fn count_unsafe_files(manifest: &str, files_max: usize, files: &[TextFile]) -> Option<Violation> {
+    let unsafe_files: Vec<&str> = files
+        .iter()
+        .filter(|file| is_in_src(manifest, &file.path) && file.path.ends_with(".rs"))
+        .filter(|file| !is_test_file(&file.path) && has_unsafe_code(&file.text))
+        .map(|file| file.path.as_str())
+        .collect();
+    let message =
+        format!("unsafe code in more than {files_max} files: {}", unsafe_files.join(", "));
+    (unsafe_files.len() > files_max).then(|| Violation::new(manifest, 0, message))
+}
+
+/// Whether a file is in the folder `src` beside this manifest.
+fn is_in_src(manifest: &str, path: &str) -> bool {
+    let folder = manifest.strip_suffix("Cargo.toml").unwrap_or(manifest);
+    path.strip_prefix(folder).is_some_and(|rest| rest.starts_with("src/"))
 }
 
 /// Checks that a pure package has the `clippy.toml` that bans clocks, locks and files. The file is the same
@@ -323,6 +329,17 @@ mod tests {
             let is_pure = |name: &str| PACKAGES.iter().any(|p| p.name == name && p.kind == Pure);
             assert!(package.kind != Pure || package.may_use.iter().all(|name| is_pure(name)));
         }
+    }
+
+    #[test]
+    fn the_python_sdk_has_a_limit_for_unsafe_code_too() {
+        let no_members = serde_json::json!({"workspace_members": [], "packages": []});
+        let files = ["buffers", "step"].map(|name| TextFile {
+            path: format!("ffi/python/src/{name}.rs"),
+            text: "unsafe { read() }".to_owned(),
+        });
+        assert_eq!(check(&no_members, &files[..1]).unwrap().len(), 0);
+        assert_eq!(check(&no_members, &files).unwrap().len(), 1);
     }
 
     #[test]
