@@ -167,14 +167,32 @@ struct Attempt<'a> {
     is_root: bool,
     /// The encoded request of the wait that has ended the attempt.
     waits_for: Option<Vec<u8>>,
-    /// The writes of a transaction that is open.
-    transaction: Option<BTreeMap<Object, Option<Vec<u8>>>>,
-    /// Whether the open transaction has called a function.
-    has_callee_in_transaction: bool,
+    transaction: Option<Transaction>,
     /// Whether the attempt was interrupted.
     is_over: bool,
     /// The number of operations so far.
     operations: usize,
+}
+
+/// A transaction that is open.
+#[derive(Clone)]
+struct Transaction {
+    /// `None`: the object is deleted.
+    writes: BTreeMap<Object, Option<Vec<u8>>>,
+    /// Whether a caller has begun the transaction.
+    is_inherited: bool,
+    /// The id of the last instance when this function entered the transaction. If its part runs again, its
+    /// callees get the same ids again.
+    last_instance: u128,
+}
+
+/// Who has started an instance.
+enum Caller<'a> {
+    /// The instance is a root.
+    Outside,
+    Function,
+    /// The instance takes part in this transaction of its caller.
+    InTransaction(&'a mut Transaction),
 }
 
 /// How the attempts of an instance have ended.
@@ -294,13 +312,13 @@ impl FakeEngine {
         &mut self,
         instance: &Instance,
         journal: &mut Journal,
-        is_root: bool,
+        mut caller: Caller<'_>,
     ) -> Result<Run, FakeError> {
         let mut last_failure = String::new();
         for attempt in 1..=ATTEMPTS_MAX {
             self.attempts += 1;
             let mut worker = self.worker()?;
-            match self.attempt(&mut worker, instance, attempt, journal, is_root)? {
+            match self.attempt(&mut worker, instance, attempt, journal, &mut caller)? {
                 AttemptEnd::Ended(ended) => {
                     self.idle.push(worker);
                     return Ok(Run::Ended(ended));
@@ -337,7 +355,7 @@ impl FakeEngine {
         instance: &Instance,
         number: u32,
         journal: &mut Journal,
-        is_root: bool,
+        caller: &mut Caller<'_>,
     ) -> Result<AttemptEnd, FakeError> {
         let input = worker.side.place(&instance.input).map_err(SendError::from)?;
         worker.side.invoke(&Invoke {
@@ -348,14 +366,21 @@ impl FakeEngine {
             input,
         })?;
 
+        let mut transaction = None;
+        if let Caller::InTransaction(Transaction { writes, .. }) = caller {
+            // A callee in a transaction records nothing, so each attempt begins anew.
+            *journal = Journal::default();
+            let (writes, last_instance) = (writes.clone(), self.last_instance);
+            transaction = Some(Transaction { writes, is_inherited: true, last_instance });
+        }
+
         journal.rewind();
         let mut attempt = Attempt {
             journal,
             instance,
-            is_root,
+            is_root: matches!(caller, Caller::Outside),
             waits_for: None,
-            transaction: None,
-            has_callee_in_transaction: false,
+            transaction,
             is_over: false,
             operations: 0,
         };
@@ -379,6 +404,13 @@ impl FakeEngine {
         };
 
         self.inbox = inbox;
+        match (attempt.transaction, &end_of_attempt, caller) {
+            (Some(open), AttemptEnd::Ended(_), Caller::InTransaction(of_caller)) => {
+                of_caller.writes = open.writes;
+            }
+            (Some(open), ..) => self.last_instance = open.last_instance,
+            (None, ..) => {}
+        }
         Ok(attempt.waits_for.map_or(end_of_attempt, AttemptEnd::Waits))
     }
 
@@ -407,7 +439,7 @@ impl FakeEngine {
                 Ok(None)
             }
             Request::Finish(finish) => Ok(Some(match handle_finish(worker, finish)? {
-                AttemptEnd::Ended(_) if self.crashes_now(attempt) => AttemptEnd::Unwound,
+                AttemptEnd::Ended(_) if self.crashes_now() => AttemptEnd::Unwound,
                 end @ (AttemptEnd::Ended(_)
                 | AttemptEnd::Waits(_)
                 | AttemptEnd::Unwound
@@ -435,7 +467,7 @@ impl FakeEngine {
     ) -> Result<OwnedOutcome, FakeError> {
         let index = attempt.operations;
         attempt.operations += 1;
-        if attempt.is_over || self.interrupt_at == Some(index) || self.crashes_now(attempt) {
+        if attempt.is_over || self.interrupt_at == Some(index) || self.crashes_now() {
             self.interrupt_at = None;
             attempt.is_over = true;
             return Ok(OwnedOutcome::Ended(EndReason::Restart));
@@ -462,10 +494,7 @@ impl FakeEngine {
             return Ok(entry.outcome.clone());
         }
 
-        let is_call = matches!(operation, OwnedOperation::Call { .. });
         let outcome = self.execute(attempt, operation)?;
-        attempt.has_callee_in_transaction =
-            attempt.transaction.is_some() && (attempt.has_callee_in_transaction || is_call);
         if attempt.is_over {
             return Ok(outcome);
         }

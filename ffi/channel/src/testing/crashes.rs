@@ -94,10 +94,8 @@ impl FakeEngine {
     }
 
     /// Counts an operation. Returns whether the attempt crashes before it.
-    pub(super) fn crashes_now(&mut self, attempt: &Attempt<'_>) -> bool {
-        // This engine does not take back what the callee of an open transaction has written.
-        let may_crash = !attempt.has_callee_in_transaction;
-        let Some(trial) = self.trial.as_mut().filter(|_| may_crash) else { return false };
+    pub(super) fn crashes_now(&mut self) -> bool {
+        let Some(trial) = &mut self.trial else { return false };
         trial.operations += 1;
         trial.crash_at == Some(trial.operations - 1)
     }

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use halfmoon_wire::scan;
 use halfmoon_wire::wait::child;
 
-use super::{Attempt, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run, Worker};
+use super::{
+    Attempt, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run, Transaction,
+    Worker,
+};
 use crate::engine::{ChannelError, SendError};
 use crate::limits::TXN_WRITES_MAX;
 use crate::many;
@@ -101,11 +104,26 @@ impl FakeEngine {
         operation: OwnedOperation,
     ) -> Result<OwnedOutcome, FakeError> {
         Ok(match operation {
+            OwnedOperation::TxnBegin
+            | OwnedOperation::TxnCommit
+            | OwnedOperation::TxnAbort
+            | OwnedOperation::Spawn { .. }
+            | OwnedOperation::SpawnAt { .. }
+            | OwnedOperation::SideEffectBegin
+            | OwnedOperation::NamedEffectBegin { .. }
+            | OwnedOperation::Fence
+                if attempt.transaction.as_ref().is_some_and(|open| open.is_inherited) =>
+            {
+                let text = "this operation is not allowed inside a transaction";
+                OwnedOutcome::Refused(Refusal::NotAllowed, text.to_owned())
+            }
             OwnedOperation::Read { table, key } => self.read(attempt, &(table, key)),
             OwnedOperation::ReadMany { table, keys } => self.read_many(attempt, &table, &keys),
             OwnedOperation::Write { table, key, value } => self.write(attempt, (table, key), value),
             OwnedOperation::TxnBegin => {
-                attempt.transaction = Some(BTreeMap::new());
+                let (writes, last_instance) = (BTreeMap::new(), self.last_instance);
+                attempt.transaction =
+                    Some(Transaction { writes, is_inherited: false, last_instance });
                 OwnedOutcome::Done
             }
             OwnedOperation::TxnCommit => self.commit(attempt),
@@ -122,9 +140,9 @@ impl FakeEngine {
             {
                 self.start_child(attempt, function, input)
             }
-            OwnedOperation::Call { function, input } => self.call(function, input)?,
+            OwnedOperation::Call { function, input } => self.call(attempt, function, input)?,
             OwnedOperation::CallBegin { function, input } => {
-                OwnedOutcome::Begun(Box::new(self.call(function, input)?))
+                OwnedOutcome::Begun(Box::new(self.call(attempt, function, input)?))
             }
             OwnedOperation::Join { call } => attempt.journal.call_result(call),
             OwnedOperation::Spawn { function, input } => {
@@ -158,9 +176,15 @@ impl FakeEngine {
     }
 
     /// Runs a callee to its end.
-    fn call(&mut self, function: String, input: Vec<u8>) -> Result<OwnedOutcome, FakeError> {
+    fn call(
+        &mut self,
+        attempt: &mut Attempt<'_>,
+        function: String,
+        input: Vec<u8>,
+    ) -> Result<OwnedOutcome, FakeError> {
         let id = self.next_instance();
-        Ok(match self.run(&Instance { id, function, input }, &mut Journal::default(), false)? {
+        let caller = attempt.transaction.as_mut().map_or(Caller::Function, Caller::InTransaction);
+        Ok(match self.run(&Instance { id, function, input }, &mut Journal::default(), caller)? {
             Run::Ended(Ended::Returned(bytes)) => OwnedOutcome::Value(bytes),
             Run::Ended(Ended::Failed(bytes)) => OwnedOutcome::CalleeFailed(bytes),
             Run::Waits(_) => return Err(FakeError::Waits),
@@ -180,7 +204,7 @@ impl FakeEngine {
             return refused;
         }
         // A transaction reads what it has written itself.
-        let own_write = attempt.transaction.as_ref().and_then(|writes| writes.get(object));
+        let own_write = attempt.transaction.as_ref().and_then(|open| open.writes.get(object));
         let value = own_write.map_or_else(|| self.objects.get(object), Option::as_ref);
         value.map_or(OwnedOutcome::Absent, |value| OwnedOutcome::Value(value.clone()))
     }
@@ -239,7 +263,7 @@ impl FakeEngine {
         if let Some(refused) = self.refuse_undeclared(&object.0) {
             return refused;
         }
-        match &mut attempt.transaction {
+        match attempt.transaction.as_mut().map(|open| &mut open.writes) {
             Some(writes) if writes.len() == TXN_WRITES_MAX && !writes.contains_key(&object) => {
                 let text = format!("a transaction may write {TXN_WRITES_MAX} objects");
                 return OwnedOutcome::Refused(Refusal::TransactionTooLarge, text);
@@ -260,9 +284,12 @@ impl FakeEngine {
     }
 
     fn commit(&mut self, attempt: &mut Attempt<'_>) -> OwnedOutcome {
-        let writes = attempt.transaction.take().unwrap_or_default();
+        let Some(Transaction { writes, last_instance, .. }) = attempt.transaction.take() else {
+            return OwnedOutcome::Refused(Refusal::NotAllowed, "no transaction is open".to_owned());
+        };
         if self.conflicts > 0 {
             self.conflicts -= 1;
+            self.last_instance = last_instance;
             return OwnedOutcome::Conflict;
         }
         for (object, value) in writes {

@@ -7,7 +7,7 @@ use halfmoon_wire::payload::Status;
 use halfmoon_wire::wait::{Request, Until, child, digest};
 
 use super::{
-    Attempt, Ended, FakeEngine, FakeError, Instance, Journal, Object, OwnedOutcome, Run,
+    Attempt, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, OwnedOutcome, Run,
     TIME_AT_START_NS,
 };
 use crate::message::{EndReason, Refusal};
@@ -113,7 +113,7 @@ impl FakeEngine {
                 (None, None) => return Ok(()),
             };
 
-            match self.run(&instance, &mut journal, true)? {
+            match self.run(&instance, &mut journal, Caller::Outside)? {
                 Run::Ended(ended) => self.end(instance.id, ended),
                 Run::Waits(request) => self.sleepers.push(Sleeper { instance, journal, request }),
             }
