@@ -176,8 +176,7 @@ fn an_outage_stops_only_its_calls_and_an_expired_key_pays_again() {
     // Other calls go on, and those that wait do not hold the log.
     block_on(async { until_trimmed(&dev, count(&dev, "others").await.position).await });
     server.restart(&[]);
-    // This only shortens the pauses. It fails for a call whose next attempt has just begun.
-    halfmoon(&["invocations", "resume", "--function", "give", "--server", &dev.server()]);
+    run(&dev, &["invocations", "resume", "--function", "give"]);
     until_all_calls_have_ended(&dev);
     assert_eq!(server.sql("select count(*), count(distinct name) from payments"), "40|40");
     assert!(!dev.log().contains("sesame"));

@@ -131,16 +131,29 @@ pub enum Output {
     Bytes(Vec<u8>),
 }
 
+impl Output {
+    /// The result with all its bytes, even if it is JSON.
+    #[must_use]
+    pub fn exact(result: &[u8]) -> Self {
+        let text = std::str::from_utf8(result);
+        text.map_or_else(|_| Self::Bytes(result.to_vec()), |text| Self::Text(text.to_owned()))
+    }
+}
+
 impl From<&[u8]> for Output {
     fn from(result: &[u8]) -> Self {
-        if let Ok(json) = serde_json::from_slice(result) {
-            Self::Json(json)
-        } else if let Ok(text) = std::str::from_utf8(result) {
-            Self::Text(text.to_owned())
-        } else {
-            Self::Bytes(result.to_vec())
-        }
+        serde_json::from_slice(result).map_or_else(|_| Self::exact(result), Self::Json)
     }
+}
+
+/// The query of a request to show an invocation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ShowQuery {
+    /// Gives a result that is JSON as `result_text`. So it keeps the order of its keys, and all digits.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub exact: bool,
 }
 
 /// The query of a request to resume an invocation.

@@ -129,7 +129,7 @@ def test_a_call_that_still_runs_gives_a_handle(server: Server) -> None:
         assert isinstance(running, hm.Call)
         assert running.result(timeout=0) is running
         assert running.result() == 4
-    assert server.requests[-1] == ("/v1/invocations/ab", None)
+    assert server.requests[-1] == ("/v1/invocations/ab?exact=true", None)
 
 
 def test_a_client_needs_no_native_module(server: Server) -> None:

@@ -369,6 +369,7 @@ fn add_invocations(document: &mut Document) {
     document
         .request(("get", path::INVOCATION), "invocation", "invoke", "Show an invocation")
         .id()
+        .query::<crate::invocations::ShowQuery>()
         .answer::<FlatInvocation>(200, "The invocation, even if it has failed.")
         .add();
     document

@@ -21,7 +21,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::invocations::{
-    CancelQuery, Invocation, Output, Progress, ResumeQuery, ResumeVersion,
+    CancelQuery, Invocation, Output, Progress, ResumeQuery, ResumeVersion, ShowQuery,
 };
 use halfmoon_api::{ErrorCode, path};
 use halfmoon_roots::command::{
@@ -97,20 +97,24 @@ fn relay(id: InstanceId, reply: Reply) -> Response {
 pub(super) async fn show(
     State(context): State<Arc<Context>>,
     InPath(id): InPath,
+    query: Result<Query<ShowQuery>, QueryRejection>,
     requester: Requester,
-) -> Response {
-    match try_show(&context, &id, &requester).await {
-        Ok(response) => response,
-        Err(problem) => problem.into_response(),
-    }
+) -> Result<Response, Problem> {
+    let Query(query) = query.map_err(|error| Problem::bad_request(error.body_text()))?;
+    try_show(&context, &id, query, &requester).await
 }
 
-async fn try_show(context: &Context, id: &str, requester: &Requester) -> Result<Response, Problem> {
+async fn try_show(
+    context: &Context,
+    id: &str,
+    query: ShowQuery,
+    requester: &Requester,
+) -> Result<Response, Problem> {
     let id = whole_id(context, requester, id).await?;
     let (engine, function, why) = match find(context, requester, id).await? {
-        Location::ThisEngine(status) => return Ok(answer_status(context, id, status)),
+        Location::ThisEngine(status) => return Ok(answer_status(context, id, status, query)),
         Location::OtherEngine(peer) => {
-            let path = path_of(path::INVOCATION, id);
+            let path = path_of(path::INVOCATION, id) + if query.exact { "?exact=true" } else { "" };
             match context.peers.ask(peer, Method::GET, &path, &requester.headers).await {
                 Ok(reply) => return Ok(relay(id, reply)),
                 Err(why) => (peer.engine, None, why),
@@ -122,7 +126,7 @@ async fn try_show(context: &Context, id: &str, requester: &Requester) -> Result<
     // The engine that has the invocation cannot be asked. It is shown as running, with the reason.
     let trouble = Some(no_answer(engine, &why));
     let status = RootStatus::Running { function, attempts: 0, here: false, trouble };
-    Ok(answer_status(context, id, status))
+    Ok(answer_status(context, id, status, query))
 }
 
 fn no_answer(engine: NodeId, why: &PeerError) -> String {
@@ -238,7 +242,9 @@ async fn try_cancel(
     // Cancelling works even if the invocation's engine does not answer. This engine appends the request to
     // the log. The invocation's engine finds it there, or else its heir does.
     let end = match ask(context, |reply| command(id, reply)).await? {
-        Cancelled::Ended(status) => return Ok(answer_status(context, id, status)),
+        Cancelled::Ended(status) => {
+            return Ok(answer_status(context, id, status, ShowQuery::default()));
+        }
         Cancelled::Unknown => return Err(unknown(id)),
         Cancelled::Unavailable(why) => return Err(Problem::unavailable(why)),
         Cancelled::Asked(None) => return Ok(answer::invocation(id, Invoked::Running)),
@@ -248,7 +254,8 @@ async fn try_cancel(
     let Ok(Ok(Invoked::Ended { ended, cursor, .. })) = timeout(CANCEL_WITHIN, end).await else {
         return Ok(answer::invocation(id, Invoked::Running));
     };
-    let mut response = answer_status(context, id, RootStatus::Ended { ended, cursor });
+    let mut response =
+        answer_status(context, id, RootStatus::Ended { ended, cursor }, ShowQuery::default());
     *response.status_mut() = StatusCode::ACCEPTED;
     Ok(response)
 }
@@ -314,7 +321,12 @@ fn unknown(id: InstanceId) -> Problem {
 }
 
 /// The answer to a request for a root's status. The HTTP status is 200 even if the root has failed.
-fn answer_status(context: &Context, id: InstanceId, status: RootStatus) -> Response {
+fn answer_status(
+    context: &Context,
+    id: InstanceId,
+    status: RootStatus,
+    query: ShowQuery,
+) -> Response {
     let progress = match status {
         RootStatus::Unknown => return unknown(id).into_response(),
         RootStatus::Unavailable(why) => return Problem::unavailable(why).into_response(),
@@ -335,6 +347,7 @@ fn answer_status(context: &Context, id: InstanceId, status: RootStatus) -> Respo
         }
         RootStatus::Ended { ended, cursor } => {
             let end = match ended {
+                Ended::Returned(result) if query.exact => Ok(Output::exact(&result)),
                 Ended::Returned(result) => Ok(Output::from(&result[..])),
                 Ended::Failed(message) => Err(answer::failed(message).error),
                 Ended::Cancelled => Err(answer::cancelled().error),

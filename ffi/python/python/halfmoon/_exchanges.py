@@ -95,10 +95,11 @@ class Cluster:
 
     def result(self, call: Running, timeout: Duration | None) -> Exchange[bytes | None]:
         """Asks until a call has ended. Sending it again would repeat it if its key has expired."""
+        path = f"/v1/invocations/{call.id}?exact=true"
         end, pause_s = _end_after(timeout), PAUSE_FIRST_S
         while True:
             try:
-                answer = yield from self._send("GET", f"/v1/invocations/{call.id}", {}, b"", 0.0, end)
+                answer = yield from self._send("GET", path, {}, b"", 0.0, end)
             except (Unavailable, Unknown) as error:
                 raise Unknown(error.args[0], call.key) from None
 
@@ -180,6 +181,7 @@ def _result_of(status: dict[str, Any]) -> bytes:
         )
     if "result_text" in status:
         return str(status["result_text"]).encode()
+    # An engine of an earlier release parses a result that is JSON.
     return bytes(status["result_bytes"]) if "result_bytes" in status else encode_json(status.get("result"))
 
 

@@ -8,14 +8,14 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use halfmoon_api::invocations::{
-    CancelQuery, Handled, HandledInvocation, Invocations, ListQuery, ResumeQuery, ResumeVersion,
-    Selection, State as RootState,
+    CancelQuery, Handled, HandledInvocation, Invocation, Invocations, ListQuery, Progress,
+    ResumeQuery, ResumeVersion, Selection, ShowQuery, State as RootState,
 };
 use halfmoon_api::{ErrorAnswer, ErrorCode};
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 
 use super::list::{LISTED_MAX, gather};
-use super::{Requester, choice_of, is_forced, try_cancel, try_resume};
+use super::{Requester, choice_of, is_forced, try_cancel, try_resume, try_show};
 use crate::gateway::Context;
 use crate::gateway::answer::{self, Problem};
 
@@ -24,6 +24,11 @@ use crate::gateway::answer::{self, Problem};
 const AT_ONCE_MAX: usize = 32;
 /// After this time, a request begins with no further invocations. The client is told that there are more.
 const BEGIN_WITHIN: Duration = Duration::from_secs(10);
+
+/// How often an invocation is resumed while its state changes, and the pause between two tries. A root that
+/// was woken runs on an engine within that time.
+const RESUME_TRIES_MAX: u32 = 5;
+const RESUME_PAUSE: Duration = Duration::from_millis(50);
 
 /// What is done to each invocation.
 #[derive(Clone)]
@@ -96,11 +101,12 @@ async fn handle_all(
             break;
         }
 
-        let start = |id: &str| {
+        let start = |id: &str, state: &RootState| {
             let (context, requester) = (Arc::clone(context), requester.clone());
-            tokio::spawn(handle(context, id.to_owned(), act.clone(), requester))
+            tokio::spawn(handle(context, id.to_owned(), state.clone(), act.clone(), requester))
         };
-        let tasks: Vec<_> = some.iter().map(|listed| (&listed.id, start(&listed.id))).collect();
+        let tasks: Vec<_> =
+            some.iter().map(|listed| (&listed.id, start(&listed.id, &listed.state))).collect();
         for (id, task) in tasks {
             let stopped = |_| Some(Problem::unsure_of_change("this engine is stopping").error);
             let error = task.await.unwrap_or_else(stopped);
@@ -110,18 +116,62 @@ async fn handle_all(
     Ok(answer::document(StatusCode::OK, &handled))
 }
 
-/// Resumes or cancels one invocation. Returns the error, if there is one.
+/// Resumes or cancels one invocation, which was listed with this state. Returns the error, if there is one.
 async fn handle(
     context: Arc<Context>,
     id: String,
+    listed_as: RootState,
     act: Act,
     requester: Requester,
 ) -> Option<halfmoon_api::Problem> {
-    let answer = match act {
-        Act::Resume(version) => try_resume(&context, &id, version, &requester).await,
-        Act::Cancel { force } => try_cancel(&context, &id, force, &requester).await,
-    };
+    match act {
+        Act::Resume(version) if matches!(listed_as, RootState::Retrying | RootState::Parked) => {
+            resume_failed(&context, &id, version, &requester).await
+        }
+        Act::Resume(version) => {
+            error_of(try_resume(&context, &id, version, &requester).await).await
+        }
+        Act::Cancel { force } => error_of(try_cancel(&context, &id, force, &requester).await).await,
+    }
+}
 
+/// Resumes an invocation that had failed when it was listed. Its next attempt may have begun since. That is
+/// no error if the attempt has ended the invocation, or got past the failure.
+async fn resume_failed(
+    context: &Context,
+    id: &str,
+    version: Option<ResumeVersion>,
+    requester: &Requester,
+) -> Option<halfmoon_api::Problem> {
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        let error = error_of(try_resume(context, id, version.clone(), requester).await).await?;
+        let is_last = tries == RESUME_TRIES_MAX;
+        match progress_of(context, id, requester).await {
+            Some(Progress::Finished { .. } | Progress::Waiting { .. }) => return None,
+            Some(Progress::Running { trouble: None, .. })
+                if is_last && error.code == ErrorCode::NotParked =>
+            {
+                return None;
+            }
+            Some(Progress::Running { .. } | Progress::Retrying { .. }) if !is_last => {
+                tokio::time::sleep(RESUME_PAUSE).await;
+            }
+            Some(_) | None => return Some(error),
+        }
+    }
+}
+
+async fn progress_of(context: &Context, id: &str, requester: &Requester) -> Option<Progress> {
+    let shown = try_show(context, id, ShowQuery::default(), requester).await.ok()?;
+    let body = shown.status().is_success().then(|| shown.into_body())?;
+    // The body is in memory already.
+    let body = axum::body::to_bytes(body, usize::MAX).await.ok()?;
+    serde_json::from_slice(&body).ok().map(|Invocation { progress, .. }| progress)
+}
+
+async fn error_of(answer: Result<Response, Problem>) -> Option<halfmoon_api::Problem> {
     match answer {
         Ok(response) if response.status().is_success() => None,
         Ok(response) => {

@@ -14,7 +14,7 @@ use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_wire::InstanceId;
 
 use super::list::gather;
-use super::{Requester, try_show};
+use super::{Requester, ShowQuery, try_show};
 use crate::gateway::Context;
 use crate::gateway::answer::Problem;
 use crate::gateway::headers::{IDEMPOTENCY_KEY, Key};
@@ -102,7 +102,7 @@ pub(in crate::gateway) async fn by_key(
     let full_name = format!("{}.{}", function.namespace(), function.name());
     for form in forms.unwrap_or_default() {
         let id = halfmoon_protocol::ids::root(&full_name, &form).to_string();
-        match try_show(&context, &id, &requester).await {
+        match try_show(&context, &id, ShowQuery::default(), &requester).await {
             Ok(response) if response.status() == ErrorCode::UnknownInvocation.status() => {}
             Err(problem) if *problem.code() == ErrorCode::UnknownInvocation => {}
             answer => return answer,

@@ -86,6 +86,47 @@ fn requests_to_resume_and_cancel_are_answered_with_their_outcome() {
     assert_eq!((unknown.status, unknown.code().as_str()), (404, "unknown_invocation"));
 }
 
+#[test]
+fn resuming_many_does_not_fail_for_those_whose_next_attempt_has_just_begun() {
+    let resumed = Mutex::new(Vec::new());
+    let fixture = Fixture::new(move |command| {
+        if let Command::List(_, reply) = command {
+            let listed = (1..=4).map(|id| listed(id, 0, 0)).collect();
+            reply
+                .send(Listing { listed, more: false, unfinished: [].into(), trouble: None })
+                .unwrap();
+        } else if let Command::Status(id, reply) = command {
+            let function = "f".to_owned();
+            let status = match id.0 {
+                2 => RootStatus::Ended { ended: Ended::Cancelled, cursor: SeqNum(5) },
+                4 => RootStatus::Parked { function, attempts: 1, error: "set aside".into() },
+                _ => RootStatus::Running {
+                    function: Some(function),
+                    attempts: 1,
+                    here: true,
+                    trouble: None,
+                },
+            };
+            reply.send(status).unwrap();
+        } else if let Command::Resume(id, _, reply) = command {
+            let mut resumed = resumed.lock().unwrap();
+            let outcome = match id.0 {
+                1 if resumed.contains(&id) => Resumed::Yes,
+                1 => Resumed::Unavailable("the next attempt has just begun".into()),
+                2 => Resumed::NotHere,
+                3 => Resumed::Runs,
+                _ => Resumed::SetAside,
+            };
+            resumed.push(id);
+            reply.send(outcome).unwrap();
+        }
+    });
+
+    let handled = fixture.send("POST", "/v1/invocations/resume?function=f", "", "").json();
+    let have_failed = [0, 1, 2, 3].map(|index| handled["invocations"][index]["error"].is_object());
+    assert_eq!(have_failed, [false, false, false, true], "{handled}");
+}
+
 /// Invocation 1 ends when it is cancelled, 2 goes on for a while, 3 had ended before, and others are unknown.
 fn cancel_outcome(id: InstanceId) -> Cancelled {
     match id.0 {
