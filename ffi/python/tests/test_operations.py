@@ -221,13 +221,10 @@ def test_a_webhook_gets_its_headers_and_a_schedule_its_time(engine: hm.testing.E
     assert engine.call(hm.Function("nightly", bytes, int), b"2027-03-29T02:30:00+02:00") == 2
 
 
-def test_a_wrong_input_or_value_is_the_result_and_names_its_place(engine: hm.testing.Engine) -> None:
+def test_a_wrong_input_or_key_is_the_result_and_names_its_place(engine: hm.testing.Engine) -> None:
     with pytest.raises(hm.Fail, match=r'input of trip is not valid: \[0\].count: expected int, got "2"'):
         engine.call(hm.Function("trip", bytes, bytes), b'[{"flight": "LH1", "count": "2"}]')
 
-    engine.write(hm.Table("seats", str), "LH1", "many")
-    with pytest.raises(hm.Fail, match="key 'LH1': a value of table seats is not valid"):
-        engine.call(reserve, Order("LH1"))
     with pytest.raises(hm.Fail, match="1025 bytes"):
         engine.call(reserve, Order("x" * 1025))
 

@@ -112,6 +112,23 @@ def test_y3_a_side_effect_records_a_failure_and_no_other_exception() -> None:
     assert engine.attempts == 3
 
 
+def test_y3_a_stored_value_that_does_not_parse_is_no_result() -> None:
+    def reads(ctx: hm.Ctx) -> object:
+        return ctx.read(numbers, "k")
+
+    def updates(ctx: hm.Ctx) -> object:
+        return ctx.update(numbers, "k", lambda old: 1)
+
+    def resolves(ctx: hm.Ctx) -> object:
+        return ctx.resolve(numbers, "k", 1)
+
+    for body in (reads, updates, resolves):
+        engine, function = engine_of(body)
+        engine.write(hm.Table("numbers", str), "k", "one")
+        with pytest.raises(hm.Parked, match="key 'k': a value of table numbers is not valid"):
+            engine.call(function, None)
+
+
 def test_y4_a_second_operation_at_the_same_time_is_refused() -> None:
     async def gathers(ctx: hm.AsyncCtx) -> None:
         await asyncio.gather(ctx.read(numbers, "a"), ctx.read(numbers, "b"), return_exceptions=True)

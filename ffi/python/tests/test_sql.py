@@ -1,5 +1,6 @@
 """SQL steps in a real PostgreSQL. `ffi/postgres` has the tests of the rules in the schema."""
 
+import asyncio
 import contextlib
 import os
 import shutil
@@ -7,6 +8,7 @@ import signal
 import socket
 import subprocess
 import tempfile
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -16,7 +18,8 @@ import psycopg
 import pytest
 
 import halfmoon as hm
-from conftest import APPS, Cluster, until
+from conftest import APPS, TIMEOUT_S, Cluster, until
+from halfmoon._sql import pool_of
 
 Sql = psycopg.Connection[Any]
 TILL = hm.Postgres("till_db", serializable=True)
@@ -165,6 +168,74 @@ def test_a_read_writes_nothing(address: str) -> None:
     with pytest.raises(hm.Parked, match="read-only transaction"):
         engine.call(read, "delete from payments returning id")
     assert query(address, "select to_regnamespace('halfmoon')") == [None]
+
+
+def engine_of_backends(address: str, before: Callable[[int], object]) -> hm.testing.Engine:
+    """Its functions call `before` with the id of their server process, ask it, and return the id."""
+    app = hm.App()
+
+    @app.function
+    def blocking(ctx: hm.Ctx) -> int:
+        def body(sql: Sql) -> int:
+            before(sql.info.backend_pid)
+            return sql.execute("select").connection.info.backend_pid
+
+        return ctx.sql_read(TILL, body)
+
+    @app.function
+    async def with_asyncio(ctx: hm.AsyncCtx) -> int:
+        async def body(sql: psycopg.AsyncConnection[Any]) -> int:
+            before(sql.info.backend_pid)
+            return (await sql.execute("select")).connection.info.backend_pid
+
+        return await ctx.sql_read(TILL, body)
+
+    engine = hm.testing.Engine(app)
+    engine.set_secret("till_db", address)
+    return engine
+
+
+@pytest.mark.parametrize("name", ["blocking", "with_asyncio"])
+def test_an_idle_connection_that_the_server_has_closed_costs_no_attempt(address: str, name: str) -> None:
+    engine, function = engine_of_backends(address, int), hm.Function(name, None, int)
+    first = engine.call(function, None)
+    assert engine.call(function, None) == first
+    assert query(address, f"select pg_terminate_backend({first}, {TIMEOUT_S * 1000})") == [True]
+    assert engine.call(function, None) != first
+    assert engine.attempts == 3
+
+
+@pytest.mark.parametrize("name", ["blocking", "with_asyncio"])
+def test_a_server_that_hangs_ends_the_attempt(
+    address: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stopped: list[int] = []
+
+    def stop_the_first(backend: int) -> None:
+        if not stopped:
+            stopped.append(backend)
+            os.kill(backend, signal.SIGSTOP)
+            monkeypatch.undo()
+
+    monkeypatch.setattr("halfmoon._native.TIMEOUT_MAX_MS", 500)
+    try:
+        backend = engine_of_backends(address, stop_the_first).call(hm.Function(name, None, int), None)
+        assert backend != stopped[0]
+    finally:
+        for backend in stopped:
+            os.kill(backend, signal.SIGCONT)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_wait_for_a_connection_ends_at_the_deadline(address: str, is_async: bool) -> None:
+    async def lease_twice() -> None:
+        pool = pool_of(hm.Postgres("till_db", connections=1), address, is_async=is_async)
+        async with pool.lease(time.monotonic() + TIMEOUT_S) as connection:
+            with pytest.raises(psycopg.OperationalError, match="all connections are in use"):
+                await pool.lease(time.monotonic()).__aenter__()
+            connection.pgconn.finish()
+
+    asyncio.run(lease_twice())
 
 
 def test_a_worker_that_dies_after_its_commit_pays_once(

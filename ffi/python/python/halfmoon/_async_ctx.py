@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, cast, overload
 from uuid import UUID
 
 from halfmoon._attempt import Attempt, Turn
@@ -390,7 +390,7 @@ class AsyncCtx(Handle):
         async def body(txn: AsyncTxn) -> T:
             first = await txn._do(self._operations.read, table.name, key_bytes(key))
             if first is not None:
-                return table._codec.decode(first)
+                return cast("T", table._decode(key, first))
             await txn.write(table, key, value)
             return value
 

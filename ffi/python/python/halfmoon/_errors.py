@@ -27,7 +27,7 @@ class Refused(Fail):
 
 
 class Invalid(Fail):
-    """An input or a value does not have the type that was asked for."""
+    """An input or a result does not have the type that was asked for."""
 
 
 class Cancelled(Fail):

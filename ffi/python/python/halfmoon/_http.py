@@ -98,7 +98,7 @@ class Connections:
 
     def _connection(self, server: Server) -> http.client.HTTPConnection:
         while connection := self._take_idle(server):
-            if not _has_ended(connection):
+            if not has_ended(connection.sock.fileno()):
                 return connection
             connection.close()
 
@@ -123,12 +123,12 @@ class Connections:
                 connection.close()
 
 
-def _has_ended(connection: http.client.HTTPConnection) -> bool:
+def has_ended(socket: int) -> bool:
     """Whether the other side has closed an idle connection. Nothing else makes it readable."""
     if not hasattr(select, "poll"):
-        return bool(select.select([connection.sock], [], [], 0)[0])
+        return bool(select.select([socket], [], [], 0)[0])
     poll = select.poll()
-    poll.register(connection.sock, select.POLLIN)
+    poll.register(socket, select.POLLIN)
     return bool(poll.poll(0))
 
 

@@ -6,11 +6,13 @@ Blocking and async functions share this code. For the first kind, nothing here s
 import asyncio
 import contextlib
 import inspect
+import os
 import random
+import socket
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -24,6 +26,7 @@ from psycopg.rows import tuple_row
 from halfmoon import _native
 from halfmoon._effects import Effect
 from halfmoon._errors import Fail, Invalid, Retry
+from halfmoon._http import has_ended
 from halfmoon._types import Postgres
 
 # The classes of SQLSTATE that are about the data. All other errors are about the server, its rights or the
@@ -71,18 +74,23 @@ class Pool:
         self.address = address
         self.loop = loop
         self._database = database
-        self._room = (asyncio.Semaphore if loop else threading.Semaphore)(database.connections)
+        count = database.connections
+        self._room = asyncio.Semaphore(count) if loop else threading.Semaphore(count)
         self._idle: list[tuple[Connection, float]] = []
         self._prune_at = 0.0
 
     @contextlib.asynccontextmanager
-    async def lease(self) -> AsyncIterator[Connection]:
-        """Lends a connection. One whose transaction has not ended is closed, and the server rolls back."""
-        await _done(self._room.acquire())
+    async def lease(self, deadline: float) -> AsyncIterator[Connection]:
+        """Lends a connection. One whose transaction has not ended is closed, and the server rolls back.
+
+        `deadline` is a time of `time.monotonic`. From then on, the connection fails.
+        """
+        await self._wait_for_room(deadline)
         try:
             connection = await self._take()
             try:
-                yield connection
+                with self._cut_at(deadline, connection):
+                    yield connection
             finally:
                 if connection.info.transaction_status == TransactionStatus.IDLE:
                     self._idle.append((connection, time.monotonic()))
@@ -91,11 +99,42 @@ class Pool:
         finally:
             self._room.release()
 
+    async def _wait_for_room(self, deadline: float) -> None:
+        left_s = max(deadline - time.monotonic(), 0)
+        if isinstance(self._room, asyncio.Semaphore):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(left_s):
+                    await self._room.acquire()
+                return
+        elif self._room.acquire(timeout=left_s):
+            return
+        raise psycopg.OperationalError("all connections are in use")
+
+    @contextlib.contextmanager
+    def _cut_at(self, deadline: float, connection: Connection) -> Iterator[None]:
+        """A timeout would not do, because psycopg answers it by waiting for the server."""
+        with socket.socket(fileno=os.dup(connection.fileno())) as own:
+
+            def cut() -> None:
+                with contextlib.suppress(OSError):
+                    own.shutdown(socket.SHUT_RDWR)
+
+            left_s = deadline - time.monotonic()
+            timer = self.loop.call_later(left_s, cut) if self.loop else threading.Timer(left_s, cut)
+            if isinstance(timer, threading.Timer):
+                timer.start()
+            try:
+                yield
+            finally:
+                timer.cancel()
+                if isinstance(timer, threading.Timer):
+                    timer.join()
+
     async def _take(self) -> Connection:
         with contextlib.suppress(IndexError):
             while True:
                 idle, since = self._idle.pop()
-                if time.monotonic() - since < IDLE_MAX_S:
+                if time.monotonic() - since < IDLE_MAX_S and not has_ended(idle.fileno()):
                     return idle
                 idle.pgconn.finish()
 
@@ -165,9 +204,10 @@ class Job:
 
     async def run(self) -> bytes:
         """Returns the record of the outcome once it is final. An exception ends the attempt."""
+        deadline = time.monotonic() + self._limit_ms() / 1000
         for run in range(1, RUNS_MAX + 1):
             try:
-                async with self.pool.lease() as connection:
+                async with self.pool.lease(deadline) as connection:
                     record = await self._transact(connection)
             except (Fail, psycopg.Error) as error:
                 trouble = _text(error) if isinstance(error, psycopg.Error) else str(error)
@@ -185,7 +225,14 @@ class Job:
                 if self.step:
                     self.pool.prune_now_and_then(self.step.at_s)
                 return record
-        raise Retry(f"PostgreSQL {self.database.secret}: {trouble}")
+
+        late = "the time for the step is over: " if time.monotonic() >= deadline else ""
+        raise Retry(f"PostgreSQL {self.database.secret}: {late}{trouble}")
+
+    def _limit_ms(self) -> int:
+        """A little less than the attempt may take, so that the error usually names the database."""
+        limit = self.time_limit or timedelta(milliseconds=_native.TIMEOUT_MAX_MS)
+        return max(int(limit.total_seconds() * 900), 1)
 
     async def _transact(self, connection: Connection) -> bytes:
         try:
@@ -212,9 +259,7 @@ class Job:
 
     async def _begin(self, connection: Connection) -> bytes | None:
         """Returns the record that an earlier attempt has stored."""
-        # That is a little less than the attempt may take, so that the error usually names the database.
-        limit = self.time_limit or timedelta(milliseconds=_native.TIMEOUT_MAX_MS)
-        limit_ms = max(int(limit.total_seconds() * 900), 1)
+        limit_ms = self._limit_ms()
         if self.step is None:
             await _first_row(connection, BEGIN_READ, {"ms": str(limit_ms)})
             return None

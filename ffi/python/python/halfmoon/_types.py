@@ -67,7 +67,8 @@ class Table(Generic[T]):
         try:
             return None if data is None else self._codec.decode(data)
         except Invalid as error:
-            raise Invalid(f"key {key!r}: {error}") from None
+            # Another version has written the value. The call can be resumed with one that reads it.
+            raise Retry(f"key {key!r}: {error}") from None
 
 
 class Function(Generic[In_contra, Out_co]):

@@ -67,7 +67,8 @@ class Engine:
 
     def read(self, table: Table[T], key: Key) -> T | None:
         """The value of an object."""
-        return table._decode(key, self._native.read(table.name, key_bytes(key)))
+        data = self._native.read(table.name, key_bytes(key))
+        return None if data is None else table._codec.decode(data)
 
     def write(self, table: Table[T], key: Key, value: T) -> None:
         """Sets the value of an object. Functions that wait for it go on at the next `advance`."""
