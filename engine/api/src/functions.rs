@@ -82,6 +82,15 @@ pub struct Undeployed {
     pub cursor: u64,
 }
 
+/// The interpreters with which an engine runs bundles.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Runtimes {
+    /// Their names, such as `python3.12`.
+    pub runtimes: Vec<String>,
+}
+
 /// The versions that the caller may see. The latest deployment comes first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -36,6 +36,8 @@ pub const ROLLBACK: &str = "/v1/rollback";
 pub const UNDEPLOY: &str = "/v1/functions/{name}/undeploy";
 /// `GET`: lists the versions that are kept.
 pub const VERSIONS: &str = "/v1/versions";
+/// `GET`: lists the interpreters with which an engine runs bundles.
+pub const RUNTIMES: &str = "/v1/runtimes";
 /// `GET`: lists the secrets of a namespace.
 pub const SECRETS: &str = "/v1/secrets";
 /// `POST`: sets a secret.

@@ -33,7 +33,17 @@ pub struct Binaries {
     pub(crate) runtimes: Runtimes,
 }
 
-/// A bundle among the files that are not complete. It is removed when this is dropped.
+/// A binary on this engine's disk.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Program {
+    /// The file of an executable.
+    Executable(PathBuf),
+    /// The directory of a bundle.
+    Bundle(PathBuf),
+}
+
+/// A bundle among the files that are not complete. When this is dropped, a thread of its own removes it.
+#[derive(Debug)]
 pub(crate) struct Unpacked(pub(crate) PathBuf);
 
 /// Why a binary was not stored.
@@ -62,7 +72,7 @@ pub enum StoreError {
 
 impl Binaries {
     /// Opens the directories in `data_dir`, or makes them. Removes files that an earlier process has left
-    /// unfinished.
+    /// unfinished, or has not flushed.
     pub fn open(data_dir: &Path) -> Result<Self, StoreError> {
         // A sandbox shows a program under its path, and a worker may begin in another directory.
         let data_dir = std::path::absolute(data_dir).map_err(io_error(data_dir))?;
@@ -74,7 +84,16 @@ impl Binaries {
             let mut builder = fs::DirBuilder::new();
             builder.recursive(true).mode(0o700).create(path).map_err(io_error(path))?;
         }
-        Ok(Self { directory, scratch, runtimes: Runtimes::default() })
+
+        let binaries = Self { directory, scratch, runtimes: Runtimes::default() };
+        for version in binaries.versions()? {
+            if let Some(Program::Bundle(path)) = binaries.find(version)
+                && !bundles::is_flushed(&path)
+            {
+                fs::remove_dir_all(&path).map_err(io_error(&path))?;
+            }
+        }
+        Ok(binaries)
     }
 
     /// Sets the interpreters that run bundles.
@@ -89,54 +108,64 @@ impl Binaries {
         &self.scratch
     }
 
-    /// The path of the executable, if it is stored here.
-    #[must_use]
-    pub fn find(&self, version: Version) -> Option<PathBuf> {
+    /// A binary, if it is stored here. Blocks.
+    pub(crate) fn find(&self, version: Version) -> Option<Program> {
         let path = self.path(version);
-        path.exists().then_some(path)
+        let is_directory = path.metadata().ok()?.is_dir();
+        Some(if is_directory { Program::Bundle(path) } else { Program::Executable(path) })
     }
 
     /// Stores a binary, after comparing its hash. Blocks.
-    pub fn store(&self, version: Version, binary: &[u8]) -> Result<PathBuf, StoreError> {
+    pub fn store(&self, version: Version, binary: &[u8]) -> Result<(), StoreError> {
         let found = Version::of(binary);
         if found != version {
             return Err(StoreError::WrongHash { wanted: version, found });
         }
         let path = self.path(version);
         if path.exists() {
-            return Ok(path);
+            return Ok(());
+        }
+        if bundles::is_bundle(binary) {
+            return self.store_unpacked(version, &self.unpack(binary)?);
         }
 
-        if bundles::is_bundle(binary) {
-            self.store_bundle(binary, &path)?;
-        } else {
-            let temporary = self.new_scratch_path();
-            write_executable(&temporary, binary).map_err(io_error(&path))?;
-            fs::rename(&temporary, &path).map_err(io_error(&path))?;
-        }
+        let temporary = self.new_scratch_path();
+        write_executable(&temporary, binary).map_err(io_error(&path))?;
+        fs::rename(&temporary, &path).map_err(io_error(&path))?;
 
         // The file's name must survive a loss of power, too. After a restart, roots in the log need the
         // binary at once.
         let directory = fs::File::open(&self.directory).map_err(io_error(&path))?;
-        directory.sync_all().map_err(io_error(&path))?;
-        Ok(path)
-    }
-
-    fn store_bundle(&self, bundle: &[u8], path: &Path) -> Result<(), StoreError> {
-        let unpacked = self.unpack(bundle)?;
-        // One flush of the file system is much quicker than one for each of thousands of files.
-        let flushed = fs::File::open(&unpacked.0).and_then(|it| Ok(rustix::fs::syncfs(it)?));
-        match flushed.and_then(|()| fs::rename(&unpacked.0, path)) {
-            // Another thread was first.
-            Err(_) if path.exists() => Ok(()),
-            stored => stored.map_err(io_error(path)),
-        }
+        directory.sync_all().map_err(io_error(&path))
     }
 
     /// Unpacks a bundle for the moment. Blocks.
     pub(crate) fn unpack(&self, bundle: &[u8]) -> Result<Unpacked, BundleError> {
         let unpacked = Unpacked(self.new_scratch_path());
         bundles::unpack(bundle, &unpacked.0).map(|()| unpacked)
+    }
+
+    /// Makes an unpacked bundle the binary of this version. Workers can use it at once, while a thread of its
+    /// own flushes it. Blocks.
+    pub(crate) fn store_unpacked(
+        &self,
+        version: Version,
+        unpacked: &Unpacked,
+    ) -> Result<(), StoreError> {
+        let path = self.path(version);
+        let directory = fs::File::open(&unpacked.0).map_err(io_error(&unpacked.0))?;
+        match fs::rename(&unpacked.0, &path) {
+            // Another thread was first.
+            Err(_) if path.exists() => return Ok(()),
+            renamed => renamed.map_err(io_error(&path))?,
+        }
+
+        in_background(move || {
+            if let Err(error) = bundles::flush(&directory) {
+                tracing::debug!(%error, %version, "a bundle is not flushed, so a restart fetches it again");
+            }
+        });
+        Ok(())
     }
 
     /// Two threads may store the same binary at once. Each needs a path of its own, because the first rename
@@ -149,29 +178,33 @@ impl Binaries {
     /// Deletes all binaries but these. A bundle must be among them while a worker runs it, since
     /// the worker may still load its files. Blocks.
     pub fn keep(&self, binaries: &BTreeSet<Version>) -> Result<(), StoreError> {
-        for entry in fs::read_dir(&self.directory).map_err(io_error(&self.directory))? {
-            let entry = entry.map_err(io_error(&self.directory))?;
-            let version = entry.file_name().to_str().and_then(|name| name.parse().ok());
-            if version.is_some_and(|version| !binaries.contains(&version)) {
-                self.remove(&entry.path()).map_err(io_error(&self.directory))?;
+        for version in self.versions()? {
+            if let Some(program) = self.find(version).filter(|_| !binaries.contains(&version)) {
+                self.remove(&program).map_err(io_error(&self.directory))?;
             }
         }
         Ok(())
     }
 
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        if !path.is_dir() {
-            return fs::remove_file(path);
+    fn versions(&self) -> Result<Vec<Version>, StoreError> {
+        let mut versions = Vec::new();
+        for entry in fs::read_dir(&self.directory).map_err(io_error(&self.directory))? {
+            let name = entry.map_err(io_error(&self.directory))?.file_name();
+            versions.extend(name.to_str().and_then(|name| name.parse::<Version>().ok()));
         }
+        Ok(versions)
+    }
 
-        // Nobody finds a part of the bundle, and nobody waits until its many files are deleted.
-        let unpacked = Unpacked(self.new_scratch_path());
-        fs::rename(path, &unpacked.0)?;
-        fs::File::open(&self.directory)?.sync_all()?;
-        std::thread::Builder::new()
-            .name("bundle".to_owned())
-            .spawn(move || drop(unpacked))
-            .map(drop)
+    fn remove(&self, program: &Program) -> io::Result<()> {
+        match program {
+            Program::Executable(file) => fs::remove_file(file),
+            Program::Bundle(directory) => {
+                // Nobody finds a part of the bundle, and nobody waits until its many files are deleted.
+                let unpacked = Unpacked(self.new_scratch_path());
+                fs::rename(directory, &unpacked.0)?;
+                fs::File::open(&self.directory)?.sync_all()
+            }
+        }
     }
 
     fn path(&self, version: Version) -> PathBuf {
@@ -181,11 +214,21 @@ impl Binaries {
 
 impl Drop for Unpacked {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.0)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!(%error, path = %self.0.display(), "cannot remove a bundle");
-        }
+        let path = std::mem::take(&mut self.0);
+        in_background(move || {
+            if let Err(error) = fs::remove_dir_all(&path)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                tracing::warn!(%error, path = %path.display(), "cannot remove a bundle");
+            }
+        });
+    }
+}
+
+/// Works on the files of a bundle. If there is no thread for that, the next start of the engine removes them.
+fn in_background(work: impl FnOnce() + Send + 'static) {
+    if let Err(error) = std::thread::Builder::new().name("bundle".to_owned()).spawn(work) {
+        tracing::warn!(%error, "cannot start a thread for the files of a bundle");
     }
 }
 
@@ -202,30 +245,55 @@ pub(crate) fn write_executable(path: &Path, binary: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// The variables that were deployed with a binary. Blocks.
-pub(crate) fn variables_of(binary: &Path) -> io::Result<Variables> {
-    let path = if binary.is_dir() { &bundles::variables_file(binary) } else { binary };
-    let (mut file, mut end) = (fs::File::open(path)?, Vec::new());
-    let start = file.metadata()?.len().saturating_sub(TRAILER_MAX_BYTES as u64);
-    file.seek(SeekFrom::Start(start))?;
-    file.read_to_end(&mut end)?;
-    Ok(variables::of(&end))
+impl Program {
+    /// The variables that were deployed with the binary. Blocks.
+    pub(crate) fn variables(&self) -> io::Result<Variables> {
+        let mut file = match self {
+            Self::Executable(file) => fs::File::open(file)?,
+            Self::Bundle(directory) => fs::File::open(bundles::variables_file(directory))?,
+        };
+        let start = file.metadata()?.len().saturating_sub(TRAILER_MAX_BYTES as u64);
+        file.seek(SeekFrom::Start(start))?;
+
+        let mut end = Vec::new();
+        file.read_to_end(&mut end)?;
+        Ok(variables::of(&end))
+    }
+
+    /// The time for the start of this program, if an executable gets the time `usual`.
+    pub(crate) fn start_within(&self, usual: Duration) -> Duration {
+        match self {
+            Self::Executable(_) => usual,
+            Self::Bundle(_) => usual.max(bundles::START_WITHIN),
+        }
+    }
+
+    /// Starts the program in a sandbox, with this environment and these descriptors. Returns the process, and
+    /// the pipes of its standard output and standard error. Blocks.
+    pub(crate) fn start(
+        &self,
+        sandbox: &Sandbox,
+        runtimes: &Runtimes,
+        environment: &[(OsString, OsString)],
+        inherited: &[Arc<OwnedFd>],
+    ) -> io::Result<(Process, [OwnedFd; 2])> {
+        match self {
+            Self::Executable(file) => start_executable(sandbox, file, environment, inherited),
+            Self::Bundle(directory) => {
+                let bundle = Runnable::open(directory, runtimes).map_err(io::Error::other)?;
+                bundle.start(sandbox, environment, inherited)
+            }
+        }
+    }
 }
 
-/// Starts a binary in a sandbox, with this environment and these descriptors. Returns the process, and the
-/// pipes of its standard output and standard error. Blocks.
-pub(crate) fn start(
+/// [`Program::start`] for an executable.
+pub(crate) fn start_executable(
     sandbox: &Sandbox,
-    runtimes: &Runtimes,
     binary: &Path,
     environment: &[(OsString, OsString)],
     inherited: &[Arc<OwnedFd>],
 ) -> io::Result<(Process, [OwnedFd; 2])> {
-    if binary.is_dir() {
-        let bundle = Runnable::open(binary, runtimes).map_err(io::Error::other)?;
-        return bundle.start(sandbox, environment, inherited);
-    }
-
     let mut pause = Duration::from_millis(2);
     for _ in 0..BUSY_RETRIES_MAX {
         match sandbox.start(binary, &[], environment.to_vec(), inherited.to_vec()) {
@@ -255,9 +323,12 @@ mod tests {
         assert!(matches!(binaries.store(version, b"other"), Err(StoreError::WrongHash { .. })));
         assert!(binaries.find(version).is_none());
 
-        let path = binaries.store(version, b"code").unwrap();
-        assert_eq!(binaries.find(version).as_ref(), Some(&path));
-        assert_eq!(binaries.store(version, b"code").unwrap(), path, "it is stored already");
+        binaries.store(version, b"code").unwrap();
+        let Some(Program::Executable(path)) = binaries.find(version) else {
+            panic!("it is not stored")
+        };
+        binaries.store(version, b"code").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"code");
         assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o700);
         assert_eq!(fs::read_dir(binaries.scratch()).unwrap().count(), 0);
     }

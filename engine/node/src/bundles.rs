@@ -6,6 +6,7 @@
 //! ```text
 //! VERSION/variables    the variables of the deployment, as they follow a binary
 //! VERSION/files/…      what the zip has. Workers see this, and cannot change it
+//! VERSION/flushed      says that all this survives a loss of power. Without it, a restart removes the bundle
 //! ```
 
 mod runtimes;
@@ -24,7 +25,9 @@ use std::time::Duration;
 
 use halfmoon_roots::variables::TRAILER_MAX_BYTES;
 use halfmoon_sandbox::{Process, Sandbox, Script};
+use halfmoon_wire::NodeId;
 use rawzip::{CompressionMethod, ZipArchive, ZipFileHeaderRecord, ZipSliceArchive};
+use rustix::fs::{Dir, Mode, OFlags, openat};
 use serde::Deserialize;
 
 pub use runtimes::Runtimes;
@@ -42,6 +45,7 @@ const DESCRIPTION: &str = "halfmoon.json";
 const DESCRIPTION_MAX_BYTES: u64 = 64 * 1024;
 const FILES: &str = "files";
 const VARIABLES: &str = "variables";
+const FLUSHED: &str = "flushed";
 
 /// Python does not use the packages of the host, which may differ between engines.
 const PYTHON_OPTIONS: [&str; 1] = ["-S"];
@@ -76,16 +80,20 @@ pub enum BundleError {
     /// The bundle's native code is for other machines.
     #[error("it is for {0:?}, and this engine runs on {own}", own = platform())]
     Platform(String),
-    /// This machine lacks the interpreter.
+    /// An engine lacks the interpreter.
     #[error(
-        "it needs the runtime {wanted:?}, and this engine has {found}; install that one, name it in the \
-         setting `runtimes`, or deploy with --python"
+        "it needs the runtime {wanted:?}, and {} has {}; install that one, name it in the setting \
+         `runtimes`, or deploy with --python",
+        engine.map_or_else(|| "this engine".to_owned(), |engine| format!("engine {engine}")),
+        if found.is_empty() { "none".to_owned() } else { found.join(", ") }
     )]
     Runtime {
         /// The runtime that the bundle names.
         wanted: String,
-        /// The runtimes of this machine.
-        found: String,
+        /// The engine, unless it is this one.
+        engine: Option<NodeId>,
+        /// The runtimes of the engine.
+        found: Vec<String>,
     },
     /// A file operation has failed.
     #[error("it cannot be unpacked: {0}")]
@@ -217,6 +225,35 @@ fn write_file(
     file.set_permissions(Permissions::from_mode(if is_executable { 0o755 } else { 0o644 }))
 }
 
+/// Flushes an unpacked bundle, and notes that it has. Blocks, for many seconds if the bundle is large.
+///
+/// One flush of the whole file system would be quicker. But a storage node may use the same disk, and its
+/// appends would wait for that flush.
+pub(crate) fn flush(directory: &File) -> io::Result<()> {
+    flush_tree(directory)?;
+    openat(directory, FLUSHED, OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RUSR)?;
+    directory.sync_all()
+}
+
+/// Uses no paths, because the bundle may be deleted and unpacked again meanwhile.
+fn flush_tree(file: &File) -> io::Result<()> {
+    if file.metadata()?.is_dir() {
+        for entry in Dir::read_from(file)? {
+            let entry = entry?;
+            if ![c".", c".."].contains(&entry.file_name()) {
+                let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+                flush_tree(&openat(file, entry.file_name(), flags, Mode::empty())?.into())?;
+            }
+        }
+    }
+    file.sync_all()
+}
+
+/// Whether [`flush`] has ended for the bundle in this directory. Blocks.
+pub(crate) fn is_flushed(directory: &Path) -> bool {
+    directory.join(FLUSHED).exists()
+}
+
 /// The file that ends with the variables of an unpacked bundle.
 pub(crate) fn variables_file(directory: &Path) -> PathBuf {
     directory.join(VARIABLES)
@@ -224,7 +261,9 @@ pub(crate) fn variables_file(directory: &Path) -> PathBuf {
 
 /// An unpacked bundle that this machine can run.
 #[derive(Debug)]
-pub(crate) struct Runnable {
+pub struct Runnable {
+    /// The name of the interpreter.
+    pub(crate) runtime: String,
     interpreter: PathBuf,
     files: PathBuf,
     entry: PathBuf,
@@ -249,7 +288,7 @@ impl Runnable {
         if wanted != platform() {
             return Err(BundleError::Platform(wanted));
         }
-        Ok(Self { interpreter: runtimes.find(&runtime)?, files, entry })
+        Ok(Self { interpreter: runtimes.find(&runtime)?, runtime, files, entry })
     }
 
     /// Starts the interpreter in a sandbox, as [`Sandbox::start`] starts a binary. Blocks.
@@ -263,7 +302,7 @@ impl Runnable {
         environment.retain(|(name, _)| PYTHON_VARIABLES.iter().all(|(fixed, _)| name != fixed));
         environment.extend(PYTHON_VARIABLES.map(|(name, value)| (name.into(), value.into())));
 
-        let Self { interpreter, files: directory, entry } = self;
+        let Self { interpreter, files: directory, entry, .. } = self;
         let script = Script { interpreter, options: &PYTHON_OPTIONS, directory, entry };
         sandbox.start_script(&script, environment, inherited.to_vec()).map_err(|error| {
             io::Error::new(error.kind(), format!("{}: {error}", interpreter.display()))

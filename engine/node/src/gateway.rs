@@ -26,6 +26,7 @@ mod page;
 mod peers;
 mod releases;
 mod routes;
+mod runtimes;
 mod secrets;
 pub mod secure;
 mod tables;
@@ -34,7 +35,6 @@ mod webhooks;
 
 use std::net::SocketAddr;
 use std::num::NonZero;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +58,7 @@ use self::connection::{Limits, Service};
 use self::ending::EngineState;
 use self::routes::RouteSet;
 use self::tokens::Tokens;
+use crate::binaries::Binaries;
 
 /// The most threads of the gateway.
 const THREADS_MAX: usize = 2;
@@ -78,8 +79,8 @@ pub struct Context {
     pub lines: Arc<Lines>,
     /// The source of random ids for invocations.
     pub random: Arc<RandomSource>,
-    /// The directory for binaries while their manifests are read.
-    pub scratch: PathBuf,
+    /// The binaries on this engine's disk.
+    pub binaries: Binaries,
     /// Gets the manifests of binaries.
     pub manifest_reader: Arc<dyn ManifestReader>,
     /// The other engines.

@@ -9,11 +9,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use halfmoon_roots::manifest::DEPLOY_MAX_BYTES;
-use halfmoon_roots::variables;
+use halfmoon_roots::variables::Variables;
 use halfmoon_sandbox::{Process, Sandbox};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
-use crate::binaries::Binaries;
 use crate::bundles::{self, Runnable};
 use crate::gateway::{ManifestReader, ReadManifestError};
 use crate::own_time::OwnTime;
@@ -34,28 +33,27 @@ const TRACEBACK_MAX_BYTES: usize = 4096;
 
 /// Runs each binary in a process of its own.
 #[derive(Clone, Debug)]
-pub(crate) struct SandboxedManifestReader(pub(crate) Arc<Sandbox>, pub(crate) Binaries);
+pub(crate) struct SandboxedManifestReader(pub(crate) Arc<Sandbox>);
 
 impl ManifestReader for SandboxedManifestReader {
     fn read_manifest(&self, path: &Path) -> Result<Vec<u8>, ReadManifestError> {
-        let Self(sandbox, binaries) = self;
         let environment = [(DESCRIBE_ENV.into(), "1".into())];
-        let started = binaries::start(sandbox, &binaries.runtimes, path, &environment, &[]);
+        let started = binaries::start_executable(&self.0, path, &environment, &[]);
         let (process, [output, errors]) = started.map_err(ReadManifestError::Start)?;
         collect(&process, output, read_on_thread(errors, ERRORS_MAX_BYTES), PRINT_WITHIN)
     }
 
-    fn read_manifest_of_bundle(&self, bundle: &[u8]) -> Result<Vec<u8>, ReadManifestError> {
-        let Self(sandbox, binaries) = self;
-        let unpacked = binaries.unpack(bundle)?;
+    fn read_manifest_of_bundle(
+        &self,
+        bundle: &Runnable,
+        variables: Variables,
+    ) -> Result<Vec<u8>, ReadManifestError> {
         // A module may read a variable when it is imported.
-        let variables =
-            variables::of(bundle).into_iter().chain([(DESCRIBE_ENV.into(), "1".into())]);
+        let variables = variables.into_iter().chain([(DESCRIBE_ENV.into(), "1".into())]);
         let environment: Vec<_> =
             variables.map(|(name, value)| (name.into(), value.into())).collect();
 
-        let started =
-            Runnable::open(&unpacked.0, &binaries.runtimes)?.start(sandbox, &environment, &[]);
+        let started = bundle.start(&self.0, &environment, &[]);
         let (process, [output, errors]) = started.map_err(ReadManifestError::Start)?;
         collect(&process, output, read_end_on_thread(errors), bundles::START_WITHIN)
     }
@@ -148,8 +146,7 @@ mod tests {
 
     fn reader() -> SandboxedManifestReader {
         let options = halfmoon_sandbox::Options::default();
-        let binaries = Binaries::open(tempfile::tempdir().unwrap().path()).unwrap();
-        SandboxedManifestReader(Arc::new(Sandbox::new(&options).unwrap()), binaries)
+        SandboxedManifestReader(Arc::new(Sandbox::new(&options).unwrap()))
     }
 
     #[test]

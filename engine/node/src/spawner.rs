@@ -17,7 +17,6 @@ use std::ffi::OsString;
 use std::io;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
@@ -28,7 +27,7 @@ use halfmoon_roots::manifest::Version;
 use halfmoon_sandbox::Sandbox;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 
-use crate::binaries::{self, Binaries, StoreError};
+use crate::binaries::{Binaries, Program, StoreError};
 use crate::bundles;
 use crate::descendants::WorkerMarker;
 use crate::pool::WorkerId;
@@ -50,12 +49,12 @@ const INHERITED_VARIABLES: [&str; 6] =
 
 /// Starts and ends the processes of workers. No call blocks. [`Spawner::poll`] reports the results.
 pub(crate) trait Spawner {
-    /// Starts a worker from the program at `path`. The worker connects to `channel`. Once it has had the
-    /// [own time](crate::own_time) `within`, [`Event::StartIsOver`] follows.
+    /// Starts a worker from a binary. The worker connects to `channel`. Once it has had the
+    /// [own time](crate::own_time) `within`, or more if it is a bundle, [`Event::StartIsOver`] follows.
     fn spawn(
         &self,
         id: WorkerId,
-        path: PathBuf,
+        version: Version,
         channel: &EngineSide,
         label: Label,
         within: Duration,
@@ -92,8 +91,13 @@ pub(crate) enum Event {
         id: WorkerId,
         error: io::Error,
     },
+    /// The worker was not started, because its binary is not on disk.
+    NoBinary(WorkerId),
     /// The worker has had all the time that it gets for its start.
-    StartIsOver(WorkerId),
+    StartIsOver {
+        id: WorkerId,
+        within: Duration,
+    },
     /// A path of the sandbox leads to another file than when the worker started. This is reported again and
     /// again, until the worker is gone.
     Outdated(WorkerId),
@@ -106,7 +110,7 @@ pub(crate) enum Event {
     },
     Stored {
         version: Version,
-        outcome: Result<PathBuf, StoreError>,
+        outcome: Result<(), StoreError>,
     },
 }
 
@@ -122,7 +126,7 @@ pub(crate) struct ThreadedSpawner {
 
 /// An order to the spawner thread.
 enum Order {
-    Spawn { id: WorkerId, program: PathBuf, channel: Inheritance, label: Label, within: Duration },
+    Spawn { id: WorkerId, version: Version, channel: Inheritance, label: Label, within: Duration },
     LookForDescendants { id: WorkerId, begun: Range<Instant> },
     Kill(WorkerId),
     Store { version: Version, binary: Vec<u8> },
@@ -206,12 +210,12 @@ impl Spawner for ThreadedSpawner {
     fn spawn(
         &self,
         id: WorkerId,
-        program: PathBuf,
+        version: Version,
         channel: &EngineSide,
         label: Label,
         within: Duration,
     ) {
-        self.order(Order::Spawn { id, program, channel: channel.inheritance(), label, within });
+        self.order(Order::Spawn { id, version, channel: channel.inheritance(), label, within });
     }
 
     fn look_for_descendants(&self, id: WorkerId, oldest: Duration, youngest: Duration) {
@@ -276,7 +280,11 @@ impl SpawnerThread {
     fn carry_out_orders(&mut self) -> bool {
         while let Ok(order) = self.orders.try_recv() {
             match order {
-                Order::Spawn { id, program, channel, label, within } => {
+                Order::Spawn { id, version, channel, label, within } => {
+                    let Some(program) = self.binaries.find(version) else {
+                        self.report(Event::NoBinary(id));
+                        continue;
+                    };
                     match self.start_child(id, &program, channel, label, within) {
                         Ok(child) => {
                             let pid = child.pid().as_raw_nonzero().get().unsigned_abs();
@@ -334,7 +342,7 @@ impl SpawnerThread {
     fn start_child(
         &self,
         id: WorkerId,
-        program: &Path,
+        program: &Program,
         channel: Inheritance,
         label: Label,
         within: Duration,
@@ -346,7 +354,7 @@ impl SpawnerThread {
                 environment.push((name.into(), value));
             }
         }
-        for (name, value) in binaries::variables_of(program)? {
+        for (name, value) in program.variables()? {
             environment.retain(|(inherited, _)| *inherited != *name);
             environment.push((name.into(), value.into()));
         }
@@ -354,14 +362,9 @@ impl SpawnerThread {
             environment.push((name.into(), value.into()));
         }
 
-        let (process, outputs) = binaries::start(
-            &self.sandbox,
-            &self.binaries.runtimes,
-            program,
-            &environment,
-            &channel.fds,
-        )?;
-        Child::new(process, outputs, label, within)
+        let (process, outputs) =
+            program.start(&self.sandbox, &self.binaries.runtimes, &environment, &channel.fds)?;
+        Child::new(process, outputs, label, program.start_within(within))
     }
 
     /// Waits for an order, for something that a worker prints, or for the end of a worker. If there are
@@ -436,8 +439,8 @@ impl SpawnerThread {
             {
                 child.kill_for(excess);
             }
-            if child.has_used_up_start(Instant::now()) {
-                events.push(Event::StartIsOver(*id));
+            if let Some(within) = child.used_up_start(Instant::now()) {
+                events.push(Event::StartIsOver { id: *id, within });
             }
         }
 

@@ -31,7 +31,6 @@ mod workers;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -146,15 +145,19 @@ impl Spawner for ThreadWorkers {
     fn spawn(
         &self,
         id: WorkerId,
-        _path: PathBuf,
+        version: Version,
         channel: &EngineSide,
         _label: Label,
         within: Duration,
     ) {
         let (events, app) = (self.event_sender.clone(), self.app.clone());
+        let Some(program) = self.binaries.find(version) else {
+            return events.send(Event::NoBinary(id)).unwrap();
+        };
         events.send(Event::Started { id, pid: 1 }).unwrap();
+        let within = program.start_within(within);
         if within <= self.control.start_takes.get() {
-            return events.send(Event::StartIsOver(id)).unwrap();
+            return events.send(Event::StartIsOver { id, within }).unwrap();
         }
         let [memory, doorbell] = channel.spawn_fds().map(|fd| fd.try_clone_to_owned().unwrap());
         std::thread::spawn(move || {
@@ -274,7 +277,7 @@ impl TestEngine {
         let (event_sender, events) = channel();
         let threads = ThreadWorkers {
             app: app.clone(),
-            binaries: binaries.clone(),
+            binaries,
             control: Rc::clone(&control),
             event_sender,
             events,
@@ -284,8 +287,7 @@ impl TestEngine {
         let memory = Scratch::memory();
         let region = world.driver.expose(memory.clone()).unwrap();
         let (metrics, doorbell) = (Arc::new(Metrics::default()), Doorbell::new().unwrap());
-        let workers =
-            Workers::new(pool, Box::new(threads), doorbell, binaries, Arc::clone(&metrics));
+        let workers = Workers::new(pool, Box::new(threads), doorbell, Arc::clone(&metrics));
         let inner = Engine::new(Parts {
             me: Owner { engine, incarnation },
             executor: world.driver.executor(),

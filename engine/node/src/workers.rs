@@ -41,7 +41,6 @@ use halfmoon_roots::operation::Message;
 use halfmoon_roots::sync::SlotSender;
 use halfmoon_transport::{ExposeError, Memory, RegionId};
 
-use crate::binaries::Binaries;
 use crate::lines::{Author, Lines};
 use crate::pool::{Action, Pool, PoolConfig, Ticket, WorkerId};
 use crate::spawner::{Event, Spawner};
@@ -122,7 +121,6 @@ pub(crate) struct Workers {
     inbox: RefCell<Inbox>,
     spawner: Box<dyn Spawner>,
     doorbell: Doorbell,
-    binaries: Binaries,
     metrics: Arc<Metrics>,
     /// What the functions have logged or printed.
     pub(crate) lines: Arc<Lines>,
@@ -133,7 +131,6 @@ impl Workers {
         config: PoolConfig,
         spawner: Box<dyn Spawner>,
         doorbell: Doorbell,
-        binaries: Binaries,
         metrics: Arc<Metrics>,
     ) -> Rc<Self> {
         Rc::new(Self {
@@ -158,7 +155,6 @@ impl Workers {
             inbox: RefCell::new(Inbox::default()),
             spawner,
             doorbell,
-            binaries,
             metrics,
             lines: Arc::default(),
         })
@@ -202,7 +198,8 @@ impl Workers {
         match event {
             Event::Started { id, pid } => self.note_started(id, pid),
             Event::NotStarted { id, error } => self.handle_failed_start(id, &error),
-            Event::StartIsOver(id) => self.note_start_is_over(id),
+            Event::NoBinary(id) => self.await_binary(id),
+            Event::StartIsOver { id, within } => self.note_start_is_over(id, within),
             Event::Outdated(id) => self.pool.borrow_mut().retire(id),
             Event::HasDescendant(id) => self.kill_for_descendant(id),
             Event::Exited { id, how } => self.handle_exit(id, how),
@@ -231,10 +228,7 @@ impl Workers {
                 self.take_messages(*id, process).and_then(|()| process.send_delayed_answers(now));
             match result {
                 Ok(()) if !was_greeted && process.channel.is_greeted() => greeted.push(*id),
-                Ok(()) if process.is_silent() => {
-                    silent.push((*id, process.version, process.slow_hellos))
-                }
-                Ok(()) => {}
+                Ok(()) => silent.extend(process.silent_for().map(|time| (*id, time))),
                 Err(error) => broken.push((*id, error)),
             }
         }
@@ -242,8 +236,8 @@ impl Workers {
         for id in greeted {
             self.pool.borrow_mut().ready(id);
         }
-        for (id, version, slow_hellos) in silent {
-            self.kill_silent(id, version, slow_hellos);
+        for (id, time) in silent {
+            self.kill_silent(id, time);
         }
         for (id, error) in broken {
             self.kill_broken(id, &error);

@@ -4,13 +4,15 @@ import io
 import json
 import platform
 import struct
+import subprocess
 import sys
 import zipfile
 from pathlib import Path
 
 import pytest
 
-from conftest import Cluster, halfmoon, until
+import halfmoon as hm
+from conftest import PROGRAM, Cluster, halfmoon, until
 from halfmoon.bundle import PackError, pack
 
 APP = """\
@@ -136,16 +138,20 @@ def test_a_bad_bundle_is_refused(cluster: Cluster, tmp_path: Path) -> None:
 
     (tmp_path / "cut.zip").write_bytes((tmp_path / "bad.zip").read_bytes()[:50])
     assert "not a valid zip" in cluster.refusal(tmp_path / "cut.zip")
-    assert not list(cluster.data.glob("engine*/scratch/*"))
+    until(lambda: not list(cluster.data.glob("engine*/scratch/*")))
 
 
-def test_a_bundle_waits_for_the_upgrade_is_restored_and_is_deleted_when_it_is_old(tmp_path: Path) -> None:
-    data, restored, backups = tmp_path / "data", tmp_path / "restored", tmp_path / "backups"
+def test_a_bundle_waits_for_the_upgrade(tmp_path: Path) -> None:
     with Cluster(tmp_path / "old", "--lane-version=6", "--engines=1") as cluster:
         assert "bundles are deployed" in cluster.refusal(script(tmp_path, 1))
 
+
+def test_a_bundle_is_restored_and_is_deleted_when_it_is_old(tmp_path: Path) -> None:
+    data, restored, backups = tmp_path / "data", tmp_path / "restored", tmp_path / "backups"
     with Cluster(data, "--engines=1") as cluster:
         cluster.deploy(script(tmp_path, 1), "shop")
+        # The engine keeps what it has unpacked for the deployment.
+        assert list(data.glob("engine*/binaries/*/files/app/shop.py"))
         assert cluster.deploy(script(tmp_path, 2), "shop").call("answer", None) == 2
         cluster.ask("backup", backups)
 
@@ -163,3 +169,35 @@ def test_a_bundle_waits_for_the_upgrade_is_restored_and_is_deleted_when_it_is_ol
     with Cluster(restored, "--keep-versions=1", "--engines=1") as cluster:
         assert cluster.deploy(script(tmp_path, 4), "shop").call("answer", None) == 4
         until(lambda: not second.exists() and not list(restored.glob("engine*/scratch/*")))
+
+
+def test_an_engine_without_the_runtime_refuses_a_deployment_and_leaves_calls(tmp_path: Path) -> None:
+    runtime = tmp_path / "python/bin/python3.99"
+    write(runtime.parent, {runtime.name: f'#!/bin/sh\nexec {Path(sys.executable).resolve()} "$@"'})
+    runtime.chmod(0o755)
+    bundle = tmp_path / "shop.zip"
+    with zipfile.ZipFile(io.BytesIO(pack(script(tmp_path, 7)))) as old, zipfile.ZipFile(bundle, "w") as new:
+        description = json.dumps(DESCRIPTION | {"runtime": runtime.name, "entry": "__main__.py"})
+        for entry in old.infolist():
+            new.writestr(entry, description if entry.filename == "halfmoon.json" else old.read(entry))
+
+    with Cluster(tmp_path / "data", "--engines=1", f"--runtimes={runtime}") as cluster:
+        cluster.deploy(bundle, "shop")
+        places = [f"--meta={cluster.data / 'meta'}", f"--data-dir={tmp_path / 'late'}"]
+        command = [str(PROGRAM), "run", "--role=engine", "--node=30", "--http=127.0.0.1:0", *places]
+        with subprocess.Popen(command) as engine:
+            try:
+                late = until(lambda: gateway_of(cluster, 30))
+                with pytest.raises(hm.Unavailable, match=r'needs the runtime "python3\.99"'):
+                    hm.Client(late, retry_for=0).call("shop.answer", None, key="once")
+                assert cluster.client("shop").call("answer", None, key="once") == 7
+
+                refusal = halfmoon("deploy", bundle, f"--server={cluster.engines[0]}").stderr
+                assert 'needs the runtime "python3.99", and engine 30 has' in refusal
+            finally:
+                engine.kill()
+
+
+def gateway_of(cluster: Cluster, engine: int) -> str | None:
+    nodes = cluster.ask("node", "list")["nodes"]
+    return next((it["gateway"] for it in nodes if it["node"] == engine and it["state"] == "up"), None)

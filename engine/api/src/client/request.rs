@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 use super::{Error, NotSent};
 use crate::functions::{
-    DeployQuery, Deployment, Functions, RollbackQuery, Schedules, Undeployed, Versions,
+    DeployQuery, Deployment, Functions, RollbackQuery, Runtimes, Schedules, Undeployed, Versions,
 };
 use crate::history::History;
 use crate::http::{self, Call, Reply};
@@ -259,6 +259,13 @@ impl Request<Undeployed> {
     /// Removes a function, NAME or NAMESPACE.NAME. Its calls that have begun go on.
     pub fn undeploy(function: &str) -> Self {
         Self::new(Method::POST, path::fill(path::UNDEPLOY, function), json).timeout(DEPLOY_WITHIN)
+    }
+}
+
+impl Request<Runtimes> {
+    /// Lists the runtimes of an engine.
+    pub fn runtimes() -> Self {
+        Self::new(Method::GET, path::RUNTIMES.to_owned(), json)
     }
 }
 

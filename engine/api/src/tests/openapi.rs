@@ -463,6 +463,10 @@ fn add_deployments(document: &mut Document) {
         .answer::<Versions>(200, "The versions.")
         .add();
     document
+        .request(("get", path::RUNTIMES), "runtimes", "deploy", "List this engine's runtimes")
+        .answer::<crate::functions::Runtimes>(200, "The runtimes.")
+        .add();
+    document
         .request(("get", path::FUNCTIONS), "functions", "deploy", "List the deployed functions")
         .answer::<Functions>(200, "The functions.")
         .add();

@@ -17,8 +17,18 @@ const PARTS_OF_PREFIX: [&str; 4] = ["lib", "lib64", "ssl", "share/zoneinfo"];
 pub struct Runtimes(pub Vec<PathBuf>);
 
 impl Runtimes {
-    /// The interpreter of a runtime. One that was installed after the engine's start is found, too.
+    /// The interpreter of a runtime. Blocks.
     pub(super) fn find(&self, wanted: &str) -> Result<PathBuf, BundleError> {
+        let mut all = self.all();
+        all.remove(wanted).ok_or_else(|| BundleError::Runtime {
+            wanted: wanted.to_owned(),
+            engine: None,
+            found: all.into_keys().collect(),
+        })
+    }
+
+    /// The interpreter of each runtime, also of one that was installed after the engine's start. Blocks.
+    pub(crate) fn all(&self) -> BTreeMap<String, PathBuf> {
         let of_system = SYSTEM_DIRECTORIES.iter().flat_map(fs::read_dir).flatten().flatten();
         let of_system = of_system.map(|entry| entry.path()).filter(|path| name_of(path).is_some());
 
@@ -30,12 +40,7 @@ impl Runtimes {
                 found.entry(name.to_owned()).or_insert_with(|| real.clone());
             }
         }
-
-        found.get(wanted).cloned().ok_or_else(|| {
-            let names: Vec<String> = found.into_keys().collect();
-            let found = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-            BundleError::Runtime { wanted: wanted.to_owned(), found }
-        })
+        found
     }
 
     /// What a sandbox has to show for the interpreters of the settings. It shows `/usr` anyway.

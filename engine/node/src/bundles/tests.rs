@@ -7,7 +7,16 @@ use halfmoon_roots::manifest::Version;
 use halfmoon_roots::variables;
 
 use super::*;
-use crate::binaries::{self, Binaries};
+use crate::binaries::{Binaries, Program};
+
+/// Waits for a thread that flushes or removes a bundle.
+fn until(is_done: impl Fn() -> bool) {
+    let end = std::time::Instant::now() + Duration::from_secs(120);
+    while !is_done() {
+        assert!(std::time::Instant::now() < end);
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
 
 fn zip(files: &[(&str, &str)]) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -31,16 +40,33 @@ fn a_bundle_is_stored_unpacked_with_its_variables_and_deleted_as_a_whole() {
     bundle.extend(variables::trailer(["MODE=test"].into_iter()).unwrap());
     let version = Version::of(&bundle);
 
-    let path = binaries.store(version, &bundle).unwrap();
-    assert_eq!(binaries.store(version, &bundle).unwrap(), path);
+    (0..2).for_each(|_| binaries.store(version, &bundle).unwrap());
+    let program = binaries.find(version).unwrap();
+    let Program::Bundle(path) = &program else { panic!("{program:?}") };
     assert_eq!(fs::read(path.join("files/app/shop/main.py")).unwrap(), b"code");
-    assert_eq!(binaries::variables_of(&path).unwrap()["MODE"], "test");
+    assert_eq!(program.variables().unwrap()["MODE"], "test");
 
     binaries.keep(&BTreeSet::from([version])).unwrap();
     assert!(binaries.find(version).is_some());
     binaries.keep(&BTreeSet::new()).unwrap();
     assert!(binaries.find(version).is_none());
-    assert_eq!(binaries.store(version, &bundle).unwrap(), path);
+    binaries.store(version, &bundle).unwrap();
+    assert_eq!(binaries.find(version), Some(program));
+}
+
+#[test]
+fn a_restart_keeps_a_bundle_only_if_it_was_flushed() {
+    let directory = tempfile::tempdir().unwrap();
+    let restart = || Binaries::open(directory.path()).unwrap();
+    let bundle = zip(&[("app/shop/main.py", "code")]);
+    let (binaries, version) = (restart(), Version::of(&bundle));
+    binaries.store(version, &bundle).unwrap();
+
+    let Some(Program::Bundle(path)) = binaries.find(version) else { panic!("it is not stored") };
+    until(|| is_flushed(&path));
+    assert!(restart().find(version).is_some());
+    fs::remove_file(path.join(FLUSHED)).unwrap();
+    assert!(restart().find(version).is_none());
 }
 
 #[test]
@@ -52,7 +78,7 @@ fn a_bundle_that_is_unpacked_only_in_part_leaves_nothing_behind() {
     let error = binaries.store(Version::of(&bundle), &bundle).unwrap_err().to_string();
     assert!(error.contains("\"a/b\" cannot be unpacked"), "{error}");
     assert!(binaries.find(Version::of(&bundle)).is_none());
-    assert_eq!(fs::read_dir(binaries.scratch()).unwrap().count(), 0);
+    until(|| fs::read_dir(binaries.scratch()).unwrap().count() == 0);
 }
 
 #[test]

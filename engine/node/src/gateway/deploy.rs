@@ -5,17 +5,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask_until};
 use super::bodies::{BodyMemory, ReceivedBody};
 use super::tokens::Right;
-use crate::bundles::{self, BundleError};
+use super::{Context, runtimes};
+use crate::binaries::Unpacked;
+use crate::bundles::{self, BundleError, Runnable};
 use axum::Extension;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use halfmoon_api::ErrorCode;
 use halfmoon_api::functions::DeployQuery;
@@ -23,7 +24,7 @@ use halfmoon_roots::command::{Command, DeployBinary, DeployFailed, Released};
 use halfmoon_roots::describe_deployment;
 use halfmoon_roots::manifest::{Manifest, ManifestError, Protocol, Version};
 use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
-use halfmoon_roots::variables;
+use halfmoon_roots::variables::{self, Variables};
 
 /// The largest function binary, in bytes.
 pub(super) const BINARY_MAX_BYTES: usize = 256 * 1024 * 1024;
@@ -39,8 +40,12 @@ pub trait ManifestReader: Send + Sync {
     /// few seconds at most, unless the machine is overloaded.
     fn read_manifest(&self, path: &Path) -> Result<Vec<u8>, ReadManifestError>;
 
-    /// Does the same for a bundle, which it unpacks for that.
-    fn read_manifest_of_bundle(&self, bundle: &[u8]) -> Result<Vec<u8>, ReadManifestError>;
+    /// Does the same for a bundle, which gets these variables.
+    fn read_manifest_of_bundle(
+        &self,
+        bundle: &Runnable,
+        variables: Variables,
+    ) -> Result<Vec<u8>, ReadManifestError>;
 }
 
 /// Why a binary has given no manifest.
@@ -49,9 +54,6 @@ pub enum ReadManifestError {
     /// The binary could not be started.
     #[error("it cannot be run on this machine: {0}")]
     Start(std::io::Error),
-    /// The bundle cannot be unpacked or run.
-    #[error("the bundle is refused: {0}")]
-    Bundle(#[from] BundleError),
     /// The binary took too long.
     #[error("it did not describe itself within {0:?}")]
     Timeout(Duration),
@@ -106,6 +108,7 @@ async fn try_deploy(
     let deadline = Instant::now() + DEPLOY_WITHIN;
     let parameters =
         Query::<Vec<(String, String)>>::try_from_uri(request.uri()).unwrap_or_default();
+    let headers = request.headers().clone();
     // The binary is read before the names in the query are checked, because many clients read no answer
     // before they have sent everything.
     let received = tokio::time::timeout_at(deadline.into(), receive(body_memory, request)).await;
@@ -122,8 +125,15 @@ async fn try_deploy(
 
     let binary: Arc<[u8]> = bytes.into();
     let version = Version::of(&binary);
-    let mut manifest = read_manifest(context, Arc::clone(&binary)).await?;
-    manifest.functions.iter_mut().for_each(|spec| spec.interpreted = bundles::is_bundle(&binary));
+    let (printed, unpacked) = if bundles::is_bundle(&binary) {
+        let (printed, unpacked) = describe_bundle(context, Arc::clone(&binary), &headers).await?;
+        (printed, Some(unpacked))
+    } else {
+        (describe_executable(context, Arc::clone(&binary)).await?, None)
+    };
+
+    let mut manifest = parse_manifest(&printed)?;
+    manifest.functions.iter_mut().for_each(|spec| spec.interpreted = unpacked.is_some());
     if manifest.public_webhook().is_some() {
         caller.check_right(Right::Publish)?;
     }
@@ -135,6 +145,13 @@ async fn try_deploy(
     let deploy = DeployBinary { namespace, protocol, reach, manifest, version, binary, prune };
     let command = |reply| Command::Deploy(Box::new(deploy), reply);
     let released = ask_until(context, deadline, command).await.map_err(Unanswered::of_change)??;
+    if let Some(unpacked) = unpacked {
+        let binaries = context.binaries.clone();
+        if let Ok(Err(error)) = blocking(move || binaries.store_unpacked(version, &unpacked)).await
+        {
+            tracing::warn!(%error, "a bundle is not kept, so its first call fetches it");
+        }
+    }
     Ok(answer_with(released))
 }
 
@@ -179,37 +196,58 @@ async fn receive(body_memory: &BodyMemory, request: Request) -> Result<ReceivedB
     Ok(body)
 }
 
-async fn read_manifest(context: &Context, binary: Arc<[u8]>) -> Result<Manifest, Problem> {
-    let path = context.scratch.join(format!("deploy-{:032x}", context.random.draw()));
+/// Returns what an executable prints as its manifest.
+async fn describe_executable(context: &Context, binary: Arc<[u8]>) -> Result<Vec<u8>, Problem> {
+    let path = context.binaries.scratch().join(format!("deploy-{:032x}", context.random.draw()));
     let reader = Arc::clone(&context.manifest_reader);
-    let is_bundle = bundles::is_bundle(&binary);
-    let read = tokio::task::spawn_blocking(move || {
-        if is_bundle {
-            return reader.read_manifest_of_bundle(&binary);
+    let read = move || reader.read_manifest(&TemporaryBinary::write(path, &binary)?.0);
+    blocking(read).await?.map_err(|error| {
+        if matches!(error, ReadManifestError::Overloaded(_)) {
+            return Problem::unavailable(error.to_string());
         }
-        let file = TemporaryBinary::write(path, &binary)?;
-        reader.read_manifest(&file.0)
-    });
-    let printed = match read.await {
-        Ok(Ok(printed)) => printed,
-        Ok(Err(error @ ReadManifestError::Overloaded(_))) => {
-            return Err(Problem::unavailable(error.to_string()));
-        }
-        Ok(Err(error @ ReadManifestError::Bundle(_))) => return Err(Problem::bad_request(error)),
-        Ok(Err(ReadManifestError::Failed { status, stderr })) if is_bundle => {
-            return Err(Problem::bad_request(format!("the bundle ended with {status}:\n{stderr}")));
-        }
-        Ok(Err(error)) if is_bundle => {
-            return Err(Problem::bad_request(format!("the bundle does not start: {error}")));
-        }
-        Ok(Err(error)) => {
-            let why = format!("the binary does not describe itself: {error}");
-            return Err(Problem::bad_request(why).hint(HINT));
-        }
-        Err(_) => return Err(Problem::unavailable("the engine is stopping")),
-    };
+        Problem::bad_request(format!("the binary does not describe itself: {error}")).hint(HINT)
+    })
+}
 
-    Manifest::parse(&printed).map_err(|error| {
+/// Unpacks a bundle, and returns what it prints as its manifest. `headers` are those of the deployment.
+async fn describe_bundle(
+    context: &Context,
+    bundle: Arc<[u8]>,
+    headers: &HeaderMap,
+) -> Result<(Vec<u8>, Unpacked), Problem> {
+    let refused =
+        |error: BundleError| Problem::bad_request(format!("the bundle is refused: {error}"));
+    let (binaries, variables) = (context.binaries.clone(), variables::of(&bundle));
+    let unpack = move || {
+        let unpacked = binaries.unpack(&bundle)?;
+        Ok((Runnable::open(&unpacked.0, &binaries.runtimes)?, unpacked))
+    };
+    let (runnable, unpacked) = blocking(unpack).await?.map_err(refused)?;
+    runtimes::check_peers(context, &runnable.runtime, headers).await.map_err(refused)?;
+
+    let reader = Arc::clone(&context.manifest_reader);
+    let read = move || Ok((reader.read_manifest_of_bundle(&runnable, variables)?, unpacked));
+    blocking(read).await?.map_err(|error| match error {
+        ReadManifestError::Overloaded(_) => Problem::unavailable(error.to_string()),
+        ReadManifestError::Failed { status, stderr } => {
+            Problem::bad_request(format!("the bundle ended with {status}:\n{stderr}"))
+        }
+        ReadManifestError::Start(_) | ReadManifestError::Timeout(_) => {
+            Problem::bad_request(format!("the bundle does not start: {error}"))
+        }
+    })
+}
+
+/// Does work that blocks on a thread of its own.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Problem> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|_| Problem::unavailable("the engine is stopping"))
+}
+
+fn parse_manifest(printed: &[u8]) -> Result<Manifest, Problem> {
+    Manifest::parse(printed).map_err(|error| {
         let why = format!("the binary's description of its functions cannot be used: {error}");
         let problem = Problem::bad_request(why);
         // If the output is not even JSON, the file is probably not a function binary.

@@ -53,7 +53,7 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 37] = [
+pub(super) const ROUTES: [Route; 38] = [
     route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
     route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
@@ -73,6 +73,7 @@ pub(super) const ROUTES: [Route; 37] = [
     route(POST, path::ROLLBACK, InNamespace(Right::Deploy), || post(releases::rollback)),
     route(POST, path::UNDEPLOY, InNamespace(Right::Deploy), || post(releases::undeploy)),
     route(GET, path::VERSIONS, InNamespace(Right::Deploy), || get(releases::versions)),
+    route(GET, path::RUNTIMES, InNamespace(Right::Deploy), || get(super::runtimes::list)),
     route(POST, path::SECRET, InNamespace(Right::Deploy), || post(secrets::set)),
     route(POST, path::REMOVE_SECRET, InNamespace(Right::Deploy), || post(secrets::remove)),
     route(GET, path::SECRETS, InNamespace(Right::Deploy), || get(secrets::list)),

@@ -19,10 +19,12 @@ use halfmoon_roots::command::{
     Appends, Command, Consistency, DeployFailed, Ended, Invoke, Invoked, RootStatus, Wait,
 };
 use halfmoon_roots::manifest::Deploy;
+use halfmoon_roots::variables::Variables;
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, Role, SeqNum};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::bundles::Runnable;
 
 const INVOKE: &str = "/v1/functions/travel.search/invoke";
 
@@ -42,8 +44,12 @@ impl ManifestReader for FakeManifestReader {
         Ok(br#"{"functions":[{"name":"hello"}]}"#.to_vec())
     }
 
-    fn read_manifest_of_bundle(&self, _: &[u8]) -> Result<Vec<u8>, ReadManifestError> {
-        Err(crate::bundles::BundleError::TooLarge.into())
+    fn read_manifest_of_bundle(
+        &self,
+        _: &Runnable,
+        _: Variables,
+    ) -> Result<Vec<u8>, ReadManifestError> {
+        Err(ReadManifestError::Timeout(Duration::from_secs(60)))
     }
 }
 
@@ -163,7 +169,7 @@ fn context(commands: Arc<Commands>, scratch: &Path) -> Context {
         lines: Arc::default(),
         metrics: Arc::new(Metrics::default()),
         random: Arc::new(RandomSource::seeded([1; 32])),
-        scratch: scratch.to_owned(),
+        binaries: Binaries::open(scratch).unwrap(),
         manifest_reader: Arc::new(FakeManifestReader),
         peers: Peers::default(),
         nodes: NodeLister::new(|| Ok(halfmoon_api::nodes::Nodes::default())),

@@ -75,7 +75,6 @@ impl Node {
             config.pool,
             Box::new(start_spawner(&config, &sandbox, &binaries, random.draw(), waker.clone())?),
             doorbell.clone(),
-            binaries.clone(),
             Arc::clone(&metrics),
         );
 
@@ -102,8 +101,8 @@ impl Node {
             lines: Arc::clone(&workers.lines),
             metrics,
             random,
-            scratch: binaries.scratch().to_owned(),
-            manifest_reader: Arc::new(SandboxedManifestReader(Arc::clone(&sandbox), binaries)),
+            binaries,
+            manifest_reader: Arc::new(SandboxedManifestReader(Arc::clone(&sandbox))),
             peers: Peers::new(Arc::clone(&config.meta), cluster.id(), config.node)
                 .with_certificates(config.certificates.clone()),
             nodes: config.nodes.clone(),

@@ -57,9 +57,11 @@ impl Child {
         self.kill();
     }
 
-    /// Returns true once: when the process has used up the time for its start.
-    pub(super) fn has_used_up_start(&mut self, now: Instant) -> bool {
-        self.start.take_if(|(own_time, limit)| own_time.measure(now) >= *limit).is_some()
+    /// Returns the time for the start once: when the process has used it up.
+    pub(super) fn used_up_start(&mut self, now: Instant) -> Option<Duration> {
+        self.start
+            .take_if(|(own_time, limit)| own_time.measure(now) >= *limit)
+            .map(|(_, limit)| limit)
     }
 
     /// What the paths of the sandbox meant when the process started.

@@ -3,7 +3,6 @@
 use std::fs;
 use std::io::{self, BufRead as _, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use halfmoon_channel::{ChannelConfig, Doorbell};
@@ -17,6 +16,7 @@ const MEMORY_MIB: u32 = 64;
 
 struct Fixture {
     spawner: ThreadedSpawner,
+    binaries: Binaries,
     /// Gets a message with each event.
     wakes: Receiver<()>,
     directory: tempfile::TempDir,
@@ -39,8 +39,9 @@ impl Fixture {
         let wake = move || {
             wake.send(()).ok();
         };
-        let spawner = ThreadedSpawner::start(binaries, sandbox, marker, MEMORY_MIB, wake).unwrap();
-        Self { spawner, wakes, directory }
+        let spawner =
+            ThreadedSpawner::start(binaries.clone(), sandbox, marker, MEMORY_MIB, wake).unwrap();
+        Self { spawner, binaries, wakes, directory }
     }
 
     fn next_event(&self) -> Event {
@@ -49,16 +50,16 @@ impl Fixture {
     }
 
     fn spawn_script(&self, id: u64, script: &str) {
-        let program = self.directory.path().join(format!("program-{id}"));
         let script = format!("#!/bin/sh\n{script}\n");
-        binaries::write_executable(&program, script.as_bytes()).unwrap();
-        self.spawn(id, program);
+        let version = Version::of(script.as_bytes());
+        self.binaries.store(version, script.as_bytes()).unwrap();
+        self.spawn(id, version);
     }
 
-    fn spawn(&self, id: u64, program: PathBuf) {
+    fn spawn(&self, id: u64, version: Version) {
         let doorbell = Doorbell::new().unwrap();
         let channel = EngineSide::create(&ChannelConfig::default(), &doorbell).unwrap();
-        self.spawner.spawn(WorkerId(id), program, &channel, Label::default(), Duration::MAX);
+        self.spawner.spawn(WorkerId(id), version, &channel, Label::default(), Duration::MAX);
     }
 
     /// Waits until a worker has started.
@@ -144,9 +145,14 @@ fn a_worker_that_ends_by_itself_is_noticed() {
 }
 
 #[test]
-fn a_program_that_does_not_exist_does_not_start() {
+fn a_binary_that_is_not_here_or_is_no_program_does_not_start() {
     let fixture = Fixture::new();
-    fixture.spawn(1, "/nonexistent".into());
+    let version = Version::of(b"no program");
+    fixture.spawn(1, version);
+    assert!(matches!(fixture.next_event(), Event::NoBinary(WorkerId(1))));
+
+    fixture.binaries.store(version, b"no program").unwrap();
+    fixture.spawn(1, version);
     assert!(matches!(fixture.next_event(), Event::NotStarted { .. }));
 }
 

@@ -44,8 +44,8 @@ pub(super) struct WorkerProcess {
     /// The name by which storage nodes write to the channel's memory.
     pub(super) region: Option<RegionId>,
     pub(super) pid: Option<u32>,
-    /// Whether the time for the worker's first message, its *hello*, is over.
-    pub(super) is_hello_due: bool,
+    /// The time for the worker's first message, its *hello*, once that time is over.
+    pub(super) hello_was_due_in: Option<Duration>,
     /// How often that time was doubled for this worker.
     pub(super) slow_hellos: u32,
     /// When the present turn of the main thread began.
@@ -151,7 +151,7 @@ impl WorkerProcess {
             channel,
             region: Some(region),
             pid: None,
-            is_hello_due: false,
+            hello_was_due_in: None,
             slow_hellos: 0,
             now: started,
             started,
@@ -174,9 +174,9 @@ impl WorkerProcess {
         self.messages_taken_this_turn = 0;
     }
 
-    /// Whether the process should have said hello by now.
-    pub(super) const fn is_silent(&self) -> bool {
-        self.is_hello_due && !self.channel.is_greeted()
+    /// The time in which the process should have said hello, if it has not.
+    pub(super) fn silent_for(&self) -> Option<Duration> {
+        self.hello_was_due_in.filter(|_| !self.channel.is_greeted())
     }
 
     /// Takes messages for the sessions of this worker. Abandoned invocations that have ended are added to

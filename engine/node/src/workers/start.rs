@@ -4,7 +4,6 @@
 //! sent its first message, the *hello*.
 
 use std::io;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +16,6 @@ use halfmoon_roots::metrics::count;
 
 use super::process::WorkerProcess;
 use super::{Expose, Workers};
-use crate::bundles;
 use crate::pool::WorkerId;
 use crate::spawner::Label;
 
@@ -42,12 +40,6 @@ pub(super) struct SlowStarts {
 }
 
 impl Workers {
-    fn hello_within(&self, version: Version, slow_hellos: u32) -> Duration {
-        let is_bundle = self.binaries.find(version).is_some_and(|path| path.is_dir());
-        let at_least = if is_bundle { bundles::START_WITHIN } else { HELLO_WITHIN };
-        at_least.max(HELLO_WITHIN * (1 << slow_hellos))
-    }
-
     /// Makes a worker, and starts its process once its binary is here.
     pub(super) fn create(&self, id: WorkerId, version: Version, lanes: &mut impl Expose) {
         let process = match self.create_channel(version, lanes) {
@@ -57,11 +49,7 @@ impl Workers {
             }
         };
         self.processes.borrow_mut().insert(id, process);
-
-        match self.binaries.find(version) {
-            Some(path) => self.spawn(id, path),
-            None => self.await_binary(id, version),
-        }
+        self.spawn(id);
     }
 
     /// Makes the memory that the engine shares with a worker, and lets storage nodes write to it.
@@ -77,14 +65,14 @@ impl Workers {
         Ok(WorkerProcess::new(channel, region, version, label, self.now.get()))
     }
 
-    /// Starts the process of a worker.
-    fn spawn(&self, id: WorkerId, path: PathBuf) {
+    /// Starts the process of a worker. Only the spawner asks the disk, so it may answer that the binary is
+    /// missing.
+    fn spawn(&self, id: WorkerId) {
         let mut processes = self.processes.borrow_mut();
         let Some(process) = processes.get_mut(&id) else { return };
-        count(&self.metrics.workers_started_total);
         process.slow_hellos = self.slow_starts_of(process.version).hellos;
-        let within = self.hello_within(process.version, process.slow_hellos);
-        self.spawner.spawn(id, path, &process.channel, process.label.clone(), within);
+        let within = HELLO_WITHIN * (1 << process.slow_hellos);
+        self.spawner.spawn(id, process.version, &process.channel, process.label.clone(), within);
     }
 
     fn slow_starts_of(&self, version: Version) -> SlowStarts {
@@ -92,7 +80,8 @@ impl Workers {
     }
 
     /// Lets a worker wait until its binary is fetched.
-    fn await_binary(&self, id: WorkerId, version: Version) {
+    pub(super) fn await_binary(&self, id: WorkerId) {
+        let Some(version) = self.version_of(id) else { return };
         let mut without_binary = self.without_binary.borrow_mut();
         let waiting = without_binary.entry(version).or_default();
         if waiting.is_empty() {
@@ -119,11 +108,11 @@ impl Workers {
     }
 
     /// Starts the workers that wait for a binary, or removes them if there is none.
-    pub(super) fn start_waiting(&self, version: Version, binary: Result<PathBuf, AcquireError>) {
+    pub(super) fn start_waiting(&self, version: Version, binary: Result<(), AcquireError>) {
         let waiting = self.without_binary.borrow_mut().remove(&version).unwrap_or_default();
         for id in waiting {
             match &binary {
-                Ok(path) => self.spawn(id, path.clone()),
+                Ok(()) => self.spawn(id),
                 Err(error) => self.remove_not_started(id, version, error.clone()),
             }
         }
@@ -131,29 +120,27 @@ impl Workers {
 
     /// Notes that the process of a worker runs.
     pub(super) fn note_started(&self, id: WorkerId, pid: u32) {
+        count(&self.metrics.workers_started_total);
         if let Some(process) = self.processes.borrow_mut().get_mut(&id) {
             process.pid = Some(pid);
         }
     }
 
     /// Notes that a worker has had all the time for its hello.
-    pub(super) fn note_start_is_over(&self, id: WorkerId) {
+    pub(super) fn note_start_is_over(&self, id: WorkerId, within: Duration) {
         if let Some(process) = self.processes.borrow_mut().get_mut(&id) {
-            process.is_hello_due = true;
+            process.hello_was_due_in = Some(within);
         }
     }
 
-    /// Handles a start that has failed. If the binary was deleted since the engine looked for it, the worker
-    /// waits until it is fetched again.
     pub(super) fn handle_failed_start(&self, id: WorkerId, error: &io::Error) {
-        let version = self.processes.borrow().get(&id).map(|process| process.version);
-        let Some(version) = version else { return };
-        if self.binaries.find(version).is_none() {
-            self.await_binary(id, version);
-        } else {
-            let error = AcquireError::DoesNotStart(error.to_string());
-            self.remove_not_started(id, version, error);
+        if let Some(version) = self.version_of(id) {
+            self.remove_not_started(id, version, AcquireError::DoesNotStart(error.to_string()));
         }
+    }
+
+    fn version_of(&self, id: WorkerId) -> Option<Version> {
+        self.processes.borrow().get(&id).map(|process| process.version)
     }
 
     /// Removes a worker that does not start, and notes why.
@@ -165,13 +152,16 @@ impl Workers {
     }
 
     /// Kills a worker that should have said hello by now.
-    pub(super) fn kill_silent(&self, id: WorkerId, version: Version, slow_hellos: u32) {
+    pub(super) fn kill_silent(&self, id: WorkerId, within: Duration) {
+        let of_process = |process: &WorkerProcess| (process.version, process.slow_hellos);
+        let Some((version, slow_hellos)) = self.processes.borrow().get(&id).map(of_process) else {
+            return;
+        };
         let mut slow_starts = self.slow_starts.borrow_mut();
         let hellos = &mut slow_starts.entry(version).or_default().hellos;
         *hellos = HELLO_DOUBLINGS_MAX.min(slow_hellos + 1).max(*hellos);
         drop(slow_starts);
 
-        let within = self.hello_within(version, slow_hellos);
         let why = format!("it sent no hello within {} s", within.as_secs());
         tracing::warn!(worker = id.0, %version, why, "a worker is killed");
         self.start_errors.borrow_mut().insert(version, AcquireError::DoesNotStart(why));

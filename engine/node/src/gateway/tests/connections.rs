@@ -197,7 +197,8 @@ fn a_gateway_that_stops_closes_idle_connections() {
 #[test]
 fn a_port_in_use_is_named_as_the_reason() {
     let fixture = Fixture::new(drop);
-    let context = context(Commands::new(|| {}), Path::new(""));
+    let directory = tempfile::tempdir().unwrap();
+    let context = context(Commands::new(|| {}), directory.path());
     let error = Gateway::start(fixture.addresses(), context).unwrap_err();
     assert!(matches!(error, GatewayError::InUse { .. }), "{error}");
 }
