@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use halfmoon_api::Request;
 use halfmoon_cluster::Gateways;
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,6 @@ use serde_json::Value;
 
 use crate::apps::Application;
 use crate::apps::audit::{ClientAnswer, Findings};
-use crate::benchmark::own_binary;
 use crate::faults::{Faults, Plan, carry_out};
 use crate::load::{Calls, quantile_ms};
 use crate::report::page::digits;
@@ -54,6 +54,8 @@ pub enum Protocol {
 pub struct Options {
     /// The application.
     pub app: &'static dyn Application,
+    /// The binary or the bundle that has the application's functions.
+    pub program: Bytes,
     /// The protocols. The mix is measured in slices of time. The protocols take turns in this order, one
     /// slice each.
     pub protocols: Vec<Protocol>,
@@ -157,15 +159,13 @@ async fn run_protocols(
     options: &Options,
     say: Say<'_>,
 ) -> anyhow::Result<Vec<Outcome>> {
-    let binary = own_binary()?;
     let mut outcomes = Vec::new();
     for &protocol in &options.protocols {
-        deploy(gateways, protocol, binary.clone()).await?;
+        deploy(gateways, protocol, options.program.clone()).await?;
         populate(gateways, options.app, protocol).await?;
         say(format!("{}: deployed and populated", protocol.name()));
         outcomes.push(Outcome::new(protocol));
     }
-    drop(binary);
 
     measure_latencies(gateways, options, &mut outcomes, say).await;
     for outcome in &mut outcomes {

@@ -16,6 +16,7 @@ use halfmoon_verify::Report;
 use serde_json::json;
 
 use super::{Options, Outcome, Protocol, results, run_protocols};
+use crate::benchmark::own_binary;
 use crate::calls::{CLUSTER_OPTION, Running};
 use crate::cluster::{OwnCluster, Shape, UP_WITHIN, run_until_interrupted, verify};
 use crate::faults::{Nodes, Plan};
@@ -37,6 +38,10 @@ pub struct Arguments {
     #[arg(long, default_value = "travel", ignore_case = true,
         value_parser = ["travel", "movie", "retwis", "bank"])]
     app: String,
+
+    /// A binary or a bundle that has the functions of the application, in place of the built-in ones.
+    #[arg(long, value_name = "FILE", value_parser = paths::path())]
+    program: Option<PathBuf>,
 
     /// The number of clients that send changes while parts of the cluster are killed.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=80))]
@@ -293,9 +298,17 @@ fn options(arguments: &Arguments) -> anyhow::Result<Options> {
         false => arguments.reservations,
     };
 
+    let program = match &arguments.program {
+        Some(path) => {
+            std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?.into()
+        }
+        None => own_binary()?,
+    };
+
     let app = apps::ALL.into_iter().find(|app| app.name().eq_ignore_ascii_case(&arguments.app));
     Ok(Options {
         app: app.context("there is no such application")?,
+        program,
         protocols,
         slices: arguments.slices,
         slice: if arguments.quick {

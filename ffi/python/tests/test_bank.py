@@ -1,67 +1,36 @@
-"""The bank of the demo, while workers and nodes are killed."""
+"""The demo with its bank in Python: it kills workers and nodes, and then audits each transfer."""
 
-import os
-import random
-import signal
-import threading
-from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+import json
+import sys
 from pathlib import Path
 
+import halfmoon as hm
 from apps import bank
-from conftest import APPS, Cluster, until
-
-CLIENTS = 8
-# So many transfers are answered between two kills.
-TRANSFERS_BETWEEN_KILLS = 60
+from conftest import APPS, halfmoon
+from halfmoon.bundle import pack
 
 
-def test_each_transfer_happens_once_under_kills(tmp_path: Path) -> None:
-    answers: dict[str, bank.Row | None] = {}
-    is_over = threading.Event()
+def test_the_audit_of_the_demo_is_clean(tmp_path: Path) -> None:
+    bundle = tmp_path / "bank.zip"
+    bundle.write_bytes(pack(APPS / "bank.py"))
+    runtime = Path(sys.base_prefix, f"bin/python3.{sys.version_info.minor}")
 
-    def send(number: int) -> None:
-        chance, count = random.Random(number), 0
-        while not is_over.is_set():
-            payer, payee = chance.sample(range(bank.ACCOUNTS), 2)
-            id, count = f"{number}-{count}", count + 1
-            transfer = bank.Transfer(id, payer, payee, chance.randint(1, 5000), atomic=number % 4 != 0)
-            answers[id] = client.call(bank.bank, transfer)
+    options = [f"--program={bundle}", f"--runtimes={runtime}", "--protocols=halfmoon-read"]
+    done = halfmoon("demo", "--app=bank", "--quick", "--slices=1", "--json", f"--output={tmp_path}", *options)
+    assert done.returncode == 0, done.stderr
 
-    def let_transfers_pass() -> None:
-        enough = len(answers) + TRANSFERS_BETWEEN_KILLS
-        until(lambda: len(answers) >= enough or any(sender.done() for sender in senders))
+    found = json.loads(done.stdout)["protocols"]["halfmoon-read"]
+    assert (found["lost"], found["doubled"], found["contradicted"]) == (0, 0, 0)
+    assert found["effects"] > 0
+    assert all(found["kills_by_role"][role] > 0 for role in ("workers", "engines", "storage", "sequencers"))
 
-    with Cluster(tmp_path / "data") as cluster, ThreadPoolExecutor(CLIENTS) as pool:
-        client = cluster.deploy(APPS / "bank.py", "bank")
-        client.call(bank.populate, None)
-        senders = [pool.submit(send, number) for number in range(CLIENTS)]
-        try:
-            for role in ("engine", "sequencer", "storage"):
-                let_transfers_pass()
-                nodes = cluster.ask("node", "list")["nodes"]
-                os.kill(next(node["pid"] for node in nodes if node["role"] == role), signal.SIGKILL)
-            let_transfers_pass()
-        finally:
-            is_over.set()
-        for sender in senders:
-            sender.result()
 
-    # All processes were killed, perhaps before the last orders had run.
-    with Cluster(tmp_path / "data") as cluster:
-        client = cluster.client("bank")
-        ids, expected_orders = list(answers), [1 if row else None for row in answers.values()]
-        until(lambda: client.call(bank.inspect, ids)[2] == expected_orders)
-        accounts, rows, _ = client.call(bank.inspect, ids)
+def test_a_transfer_without_a_transaction_happens_once_wherever_it_crashes() -> None:
+    engine = hm.testing.Engine(bank.app)
+    for key in ("1", "2"):
+        engine.write(bank.accounts, key, bank.Account(100))
 
-    assert rows == list(answers.values())
-    numbers: dict[int, list[int]] = {account: [] for account in range(bank.ACCOUNTS)}
-    cents = Counter(dict.fromkeys(numbers, bank.START_CENTS))
-    for row in filter(None, rows):
-        for account, number, sign in zip(
-            (row.transfer.payer, row.transfer.payee), row.numbers, (-1, 1), strict=True
-        ):
-            numbers[account].append(number)
-            cents[account] += sign * row.transfer.cents
-    assert accounts == [bank.Account(cents[account], len(changes)) for account, changes in numbers.items()]
-    assert all(sorted(changes) == list(range(1, len(changes) + 1)) for changes in numbers.values())
+    engine.call_with_crashes(bank.bank, {"id": "t", "from": 1, "to": 2, "cents": 30, "atomic": False})
+    accounts = [engine.read(bank.accounts, key) for key in ("1", "2")]
+    assert accounts == [bank.Account(70, changes=1), bank.Account(130, changes=1)]
+    assert engine.read(bank.orders, "t") == 1
