@@ -97,6 +97,8 @@ pub(crate) fn lint() -> anyhow::Result<Tally> {
 pub(crate) fn test(program: &Path) -> anyhow::Result<Tally> {
     let mut pytest = tool("pytest");
     pytest.args(["--quiet", "-rfEs"]).env(PROGRAM_UNDER_TEST, program);
+    // The tests with clusters mostly wait, so there are more of them than processors.
+    pytest.args(["--numprocesses=3", "--dist=worksteal"]);
     with_sdk(|| Ok(Tally::of("pytest", succeeds(&mut pytest)?)))
 }
 

@@ -100,6 +100,15 @@ def main() -> None:
         medians = f"{statistics.median(rates):8.0f} {statistics.median(latencies_ms):8.2f}"
         print(f"{title:8} {clients:7} {medians} {sum(errors):6.0f} ", *(f"{rate:.0f}" for rate in rates))
 
+    # Each ratio is the median of those of the rounds.
+    def ratio(first: str, second: str, clients: int, column: int) -> float:
+        pairs = zip(results[first, clients], results[second, clients], strict=True)
+        return statistics.median(one[column] / other[column] for one, other in pairs)
+
+    for title in ("Python", "asyncio"):
+        latency, rate = ratio(title, "Rust", CLIENTS[0], 1), ratio(title, "DBOS", CLIENTS[-1], 0)
+        print(f"{title}: {latency:.2f} times the latency of Rust, {rate:.1f} times the calls of DBOS")
+
 
 if __name__ == "__main__":
     main()

@@ -17,8 +17,9 @@ import halfmoon as hm
 T = TypeVar("T")
 
 APPS = Path(__file__).parent / "apps"
+ROOT = Path(__file__).parents[3]
 # `cargo xtask` names the command. Its examples are beside it.
-PROGRAM = Path(os.environ.get("PROGRAM_UNDER_TEST", Path(__file__).parents[3] / "target/debug/halfmoon"))
+PROGRAM = Path(os.environ.get("PROGRAM_UNDER_TEST", ROOT / "target/debug/halfmoon")).absolute()
 # How long anything may take before a test gives up, in seconds.
 TIMEOUT_S = 120
 # The interpreter of the tests is the active one.
@@ -42,22 +43,22 @@ def halfmoon(*arguments: object, input: str = "") -> subprocess.CompletedProcess
 
 
 class Cluster:
-    """A `halfmoon dev` with all processes that it has started."""
+    """A `halfmoon dev` with all processes that it has started. It runs in the directory above `data`."""
 
     def __init__(self, data: Path, *options: str) -> None:
         self.data = data
         self.log = data.with_suffix(".log")
         with self.log.open("a") as log:
-            command = [str(PROGRAM), "dev", "--port=0", f"--data-dir={data}", *options]
+            command = [str(PROGRAM), "dev", "--port=0", f"--data-dir={data.name}", *options]
             self.process = subprocess.Popen(
-                command, env=ENVIRONMENT, stdout=subprocess.PIPE, stderr=log, text=True
+                command, cwd=data.parent, env=ENVIRONMENT, stdout=subprocess.PIPE, stderr=log, text=True
             )
 
         assert self.process.stdout
         self.engines: list[str] = []
         while not (line := self.process.stdout.readline()).startswith("next:"):
             assert line, self.log.read_text()
-            self.engines += [word for word in line.split() if word.startswith("http://")]
+            self.engines += [word for word in line.split() if word.startswith(("http://", "https://"))]
 
     def __enter__(self) -> "Cluster":
         return self

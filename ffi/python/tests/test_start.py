@@ -6,9 +6,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from conftest import Cluster, halfmoon
-
-ROOT = Path(__file__).parents[3]
+from conftest import ROOT, Cluster, halfmoon
 
 
 def examples(page: str) -> list[str]:
@@ -22,7 +20,8 @@ def run(directory: Path, *arguments: str) -> None:
 def test_the_example_of_the_readme_runs_and_survives_a_kill(tmp_path: Path) -> None:
     (tmp_path / "visits.py").write_text(examples("README.md")[0])
     data = tmp_path / "data"
-    with Cluster(data) as cluster:
+    # The data directory is relative to one that functions see, as with an interpreter in a home directory.
+    with Cluster(data, f"--sandbox-read={tmp_path}") as cluster:
         cluster.ask("deploy", tmp_path / "visits.py")
         assert cluster.run("invoke", "visit", '"home"').stdout == "1\n"
     with Cluster(data) as cluster:

@@ -1,14 +1,17 @@
 """Functions in the workers of a real cluster."""
 
 import asyncio
+import functools
 import os
 from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
 import halfmoon as hm
-from conftest import APPS, PROGRAM, Cluster, until
+from conftest import APPS, PROGRAM, TIMEOUT_S, Cluster, until
+
+PROCESSORS = len(os.sched_getaffinity(0))
 
 
 @pytest.fixture(scope="module")
@@ -41,38 +44,75 @@ def test_y3_the_status_of_a_call_shows_the_traceback(cluster: Cluster, client: h
         call.result()
 
 
-def test_y9_y10_threads_keep_their_state_and_calls_are_spread_over_processes(client: hm.Client) -> None:
-    processes = min(len(os.sched_getaffinity(0)), 2)
+def together(cluster: Cluster, function: str, count: int, meanwhile: str | None = None) -> list[Any]:
+    """Makes calls that wait for each other at a gate. While they wait, `meanwhile` is called."""
+
+    async def call_all() -> list[Any]:
+        arrived: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+        gate = await asyncio.start_server(lambda _, it: arrived.put_nowait(it), "127.0.0.1", backlog=count)
+        port = gate.sockets[0].getsockname()[1]
+        async with gate, asyncio.timeout(TIMEOUT_S), hm.AsyncClient(cluster.engines[0]) as client:
+            calls = asyncio.gather(*(client.call(f"workers.{function}", port) for _ in range(count)))
+            waiting = [await arrived.get() for _ in range(count)]
+            others = [await client.call(f"workers.{meanwhile}", None)] if meanwhile else []
+            for connection in waiting:
+                connection.close()
+            return [*await calls, *others]
+
+    return asyncio.run(call_all())
+
+
+@pytest.mark.usefixtures("client")
+def test_y9_each_thread_keeps_its_state(cluster: Cluster) -> None:
+    # Each call of a round has a thread of its own, and each further round needs few new ones.
     seen: defaultdict[tuple[int, str], list[int]] = defaultdict(list)
-
-    def are_spread() -> bool:
-        for process, thread, calls in pool.map(lambda _: client.call("count_in_thread", None), range(64)):
+    for _ in range(min(PROCESSORS, 16) + 2):
+        for process, thread, calls in together(cluster, "count_in_thread", 32):
             seen[process, thread].append(calls)
-        reused_threads = sum(len(calls) > 1 for calls in seen.values())
-        return len({process for process, _ in seen}) >= processes and reused_threads > 4
 
-    with ThreadPoolExecutor(16) as pool:
-        until(are_spread)
-    assert all(sorted(calls) == list(range(1, len(calls) + 1)) for calls in seen.values())
+    assert sum(len(calls) > 1 for calls in seen.values()) > len({process for process, _ in seen})
+    assert all(calls == list(range(calls[0], calls[0] + len(calls))) for calls in seen.values())
 
 
-def test_async_calls_share_a_worker_and_its_room_and_one_is_cancelled_at_its_timeout(
-    cluster: Cluster, client: hm.Client
-) -> None:
-    processors = len(os.sched_getaffinity(0))
+@pytest.mark.usefixtures("client")
+def test_y10_calls_are_spread_over_processes(cluster: Cluster) -> None:
+    until(lambda: len({it[0] for it in together(cluster, "count_in_thread", 4)}) >= min(PROCESSORS, 2))
 
-    async def call(functions: list[str]) -> list[int]:
-        async with hm.AsyncClient(cluster.engines[0], namespace="workers") as client:
-            return await asyncio.gather(
-                *(client.call(hm.Function(it, object, int), None) for it in functions)
-            )
 
-    # A worker has 64 threads. The engine would kill one in which the function that hangs is alone.
-    *found, attempt = asyncio.run(call(["crowd"] * min(100 * processors, 900) + ["hang_once"]))
-    assert max(found) > min(64, 900 // processors - 1)
-    assert attempt > 1
-    until(lambda: "the first attempt is cancelled" in cluster.log.read_text())
-    assert asyncio.run(call(["hold_room"] * 8)) == [1] * 8
+@pytest.mark.usefixtures("client")
+def test_async_calls_share_a_worker_and_one_is_cancelled_at_its_timeout(cluster: Cluster) -> None:
+    def is_cancelled() -> bool:
+        # A worker has 64 threads. The engine kills one in which the function that hangs is alone.
+        *found, attempt = together(cluster, "crowd", min(65 * PROCESSORS, 900), meanwhile="hang_once")
+        assert max(found) > min(64, 900 // PROCESSORS - 1)
+        assert attempt > 1
+        return "the first attempt is cancelled" in cluster.log.read_text()
+
+    until(is_cancelled)
+
+
+@pytest.mark.usefixtures("client")
+def test_async_calls_wait_for_room_in_their_worker(cluster: Cluster) -> None:
+    assert set(together(cluster, "hold_room", 3 * PROCESSORS)) == {1}
+
+
+def test_a_started_call_has_its_result_byte_for_byte(cluster: Cluster, client: hm.Client) -> None:
+    for data in (b'{"b": 1,  "a": %d}' % (2**70 + 1), b"\xff", b""):
+        assert client.start(hm.Function("echo", bytes, bytes), data).result() == data
+
+
+def test_calls_count_once_while_their_table_is_switched(cluster: Cluster, client: hm.Client) -> None:
+    numbers: list[int] = []
+
+    def has_switched(protocol: str) -> bool:
+        numbers.extend(client.call("count", "k") for _ in range(10))
+        [table] = [it for it in cluster.ask("table", "list") if it["name"] == "workers/plain"]
+        return bool(table["protocol"] == protocol and table["switching_to"] is None)
+
+    for protocol in ("halfmoon-write", "halfmoon-read", "halfmoon-write"):
+        cluster.ask("table", "set", "workers.plain", f"--protocol={protocol}")
+        until(functools.partial(has_switched, protocol))
+    assert numbers == list(range(1, len(numbers) + 1))
 
 
 def test_an_isolated_async_function_sleeps_and_gets_its_promise(cluster: Cluster, client: hm.Client) -> None:

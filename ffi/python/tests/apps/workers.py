@@ -3,8 +3,8 @@
 import asyncio
 import multiprocessing
 import os
+import socket
 import threading
-import time
 
 import halfmoon as hm
 
@@ -13,10 +13,21 @@ GREETING = os.environ.get("GREETING")
 
 app = hm.App()
 counts = app.table("counts", int, transactional=True)
+plain = app.table("plain", int)
 blobs = app.table("blobs", bytes)
 answers = app.table("answers", int, watched=True)
 local = threading.local()
+# The calls of `crowd` that run in this process, and those of `hold_room` that have not asked for room yet.
 running = 0
+before_draft = 0
+all_have_asked = asyncio.Event()
+
+
+async def pass_gate(port: int) -> None:
+    """The test closes the connection when all its calls have come."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    await reader.read()
+    writer.close()
 
 
 @app.function
@@ -40,15 +51,30 @@ def mail_all(ctx: hm.Ctx) -> list[tuple[str, str]]:
 
 
 @app.function
+def echo(ctx: hm.Ctx, data: bytes) -> bytes:
+    return data
+
+
+@app.function
+def count(ctx: hm.Ctx, key: str) -> int:
+    """Every tenth call is attempted again after its write."""
+    number = (ctx.read(plain, key) or 0) + 1
+    ctx.write(plain, key, number)
+    if number % 10 == 0 and ctx.attempt == 1:
+        raise hm.Retry("once more")
+    return number
+
+
+@app.function
 def divide(ctx: hm.Ctx, by: int) -> float:
     return 1 / by
 
 
 @app.function
-def count_in_thread(ctx: hm.Ctx) -> tuple[int, str, int]:
+def count_in_thread(ctx: hm.Ctx, gate: int) -> tuple[int, str, int]:
     local.calls = getattr(local, "calls", 0) + 1
-    # The pause lets calls overlap.
-    time.sleep(0.01)
+    with socket.create_connection(("127.0.0.1", gate)) as connection:
+        connection.recv(1)
     return os.getpid(), f"{threading.get_native_id()}", local.calls
 
 
@@ -71,25 +97,32 @@ def refuse(ctx: hm.Ctx) -> None:
 
 
 @app.function
-async def crowd(ctx: hm.AsyncCtx) -> int:
+async def crowd(ctx: hm.AsyncCtx, gate: int) -> int:
     """Returns how many calls it has found in its process."""
     global running
     running += 1
     found = running
-    await asyncio.sleep(4)
+    await pass_gate(gate)
     running -= 1
     return await ctx.side_effect(lambda: found)
 
 
 @app.function
-async def hold_room(ctx: hm.AsyncCtx) -> int:
+async def hold_room(ctx: hm.AsyncCtx, gate: int) -> int:
     """A worker has room for two such drafts."""
+    global before_draft
+    before_draft += 1
+    await pass_gate(gate)
+    before_draft -= 1
+    if before_draft == 0:
+        all_have_asked.set()
+
     with await ctx.draft(12 * 2**20):
-        await asyncio.sleep(0.02)
+        await all_have_asked.wait()
     return ctx.attempt
 
 
-@app.function(timeout=1)
+@app.function(timeout=0.5)
 async def hang_once(ctx: hm.AsyncCtx) -> int:
     if ctx.attempt == 1:
         try:
