@@ -66,6 +66,13 @@ impl Operations {
         self.0.get().begin(async move |mut it| Ok(it.ctx.read(&table, key).await?.map(Copied)))
     }
 
+    fn read_many(&self, table: Text, keys: Vec<Bytes>) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| {
+            let values = it.ctx.read_many(&table, &keys).await?;
+            Ok(values.into_iter().map(|value| value.map(Copied)).collect::<Vec<_>>())
+        })
+    }
+
     fn read_latest(&self, table: Text, key: Bytes) -> PyResult<Step> {
         let attempt = self.0.get();
         attempt.begin(async move |mut it| Ok(it.ctx.read_latest(&table, key).await?.map(Copied)))

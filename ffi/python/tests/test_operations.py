@@ -82,6 +82,32 @@ def objects(ctx: hm.Ctx) -> list[str]:
 
 
 @app.function
+def left_on(ctx: hm.Ctx, flights: list[str]) -> list[int | None]:
+    return ctx.read_many(seats, flights)
+
+
+@app.function
+def swap(ctx: hm.Ctx) -> list[int | None]:
+    def body(txn: hm.Txn) -> list[int | None]:
+        txn.write(seats, "new", txn.read(seats, "old") or 0)
+        txn.delete(seats, "old")
+        return txn.read_many(seats, ("old", b"new"))
+
+    return ctx.transaction(body)
+
+
+@app.function
+async def left_twice(ctx: hm.AsyncCtx, flights: list[str]) -> list[int | None]:
+    first = await ctx.read_many(seats, iter(flights))
+    return first + await ctx.transaction(lambda txn: txn.read_many(seats, flights))
+
+
+@app.function
+def left_on_one(ctx: hm.Ctx, flight: str) -> list[int | None]:
+    return ctx.read_many(seats, flight)
+
+
+@app.function
 def draw(ctx: hm.Ctx) -> tuple[datetime, int, str, UUID, str]:
     drawn = ctx.now(), ctx.random(), ctx.random_bytes().hex(), ctx.uuid(), ctx.secret("key").text()
     ctx.write(blobs, "drawn", repr(drawn).encode())
@@ -171,6 +197,21 @@ def test_a_failure_undoes_and_a_join_returns_each_error(engine: hm.testing.Engin
 def test_objects_are_written_deleted_and_listed(engine: hm.testing.Engine) -> None:
     assert engine.call_with_crashes(objects, None) == ["a/1", "a/3"]
     assert engine.lines == [("warning", "written")]
+
+
+def test_many_objects_are_read_in_the_order_of_their_keys(engine: hm.testing.Engine) -> None:
+    engine.write(seats, "old", 7)
+    engine.write(seats, "299", 9)
+    assert engine.call_with_crashes(swap, None) == [None, 7]
+    assert engine.call_with_crashes(left_twice, ["new", "old", "299", "new"]) == [7, None, 9, 7] * 2
+
+    # These take two requests.
+    assert engine.call(left_on, [str(number) for number in range(300)]) == [None] * 299 + [9]
+    assert engine.call(left_on, []) == []
+    with pytest.raises(hm.Fail, match="1025 bytes"):
+        engine.call(left_on, ["new", "x" * 1025])
+    with pytest.raises(hm.Parked, match="read_many takes several keys"):
+        engine.call(left_on_one, "new")
 
 
 def test_time_and_chance_are_the_same_in_each_attempt_and_a_secret_is_waited_for(

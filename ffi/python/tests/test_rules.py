@@ -116,13 +116,16 @@ def test_y3_a_stored_value_that_does_not_parse_is_no_result() -> None:
     def reads(ctx: hm.Ctx) -> object:
         return ctx.read(numbers, "k")
 
+    def reads_many(ctx: hm.Ctx) -> object:
+        return ctx.read_many(numbers, ["other", "k"])
+
     def updates(ctx: hm.Ctx) -> object:
         return ctx.update(numbers, "k", lambda old: 1)
 
     def resolves(ctx: hm.Ctx) -> object:
         return ctx.resolve(numbers, "k", 1)
 
-    for body in (reads, updates, resolves):
+    for body in (reads, reads_many, updates, resolves):
         engine, function = engine_of(body)
         engine.write(hm.Table("numbers", str), "k", "one")
         with pytest.raises(hm.Parked, match="key 'k': a value of table numbers is not valid"):
@@ -232,6 +235,7 @@ def caller(ctx: hm.Ctx) -> None:
     ctx.write(counts, "k", ctx.call(double, 1))
     ctx.call(double, "one")  # wrong
     ctx.write(counts, "k", "one")  # wrong
+    ctx.read_many(counts, [1])  # wrong
     ctx.side_effect(len, 1)  # wrong
     ctx.call(double, 1).upper()  # wrong
 hm.Client().call(double, "one")  # wrong

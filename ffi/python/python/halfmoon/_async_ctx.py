@@ -59,6 +59,14 @@ class Handle:
         """Reads an object."""
         return table._decode(key, await self._do(self._operations.read, table.name, key_bytes(key)))
 
+    async def read_many(self, table: Table[T], keys: Iterable[Key]) -> list[T | None]:
+        """Reads objects of one table at once. Returns their values in the order of the keys."""
+        if isinstance(keys, str | bytes):
+            raise TypeError("read_many takes several keys, such as a list; read takes one")
+        listed = list(keys)
+        values = await self._do(self._operations.read_many, table.name, [key_bytes(key) for key in listed])
+        return [table._decode(key, data) for key, data in zip(listed, values, strict=True)]
+
     @overload
     async def call(self, function: Function[In, Out], input: In) -> Out: ...
     @overload

@@ -43,6 +43,10 @@ class Txn:
         """Reads an object: what this body has written, or otherwise the value in the snapshot."""
         return ready(self._inner.read(table, key))
 
+    def read_many(self, table: Table[T], keys: Iterable[Key]) -> list[T | None]:
+        """Reads objects of one table at once, as `Ctx.read_many` does."""
+        return ready(self._inner.read_many(table, keys))
+
     def write(self, table: Table[T], key: Key, value: T) -> None:
         """Writes an object when the transaction commits."""
         ready(self._inner.write(table, key, value))
@@ -107,6 +111,13 @@ class Ctx:
         A loop that only reads finds the same value for ever. `read_latest` sees what others write.
         """
         return ready(self._inner.read(table, key))
+
+    def read_many(self, table: Table[T], keys: Iterable[Key]) -> list[T | None]:
+        """Reads objects of one table at once. Returns their values in the order of the keys.
+
+        Up to 256 objects take one round trip to storage, and may have 8 MiB together.
+        """
+        return ready(self._inner.read_many(table, keys))
 
     def read_latest(self, table: Table[T], key: Key) -> T | None:
         """Reads an object as it is now. This costs one record of the log."""

@@ -83,7 +83,7 @@ def row_of(transfer: Transfer, numbers: tuple[int, int]) -> Row:
 
 def move(txn: hm.Txn, transfer: Transfer) -> Row | None:
     first, second, cents = str(transfer["from"]), str(transfer["to"]), transfer["cents"]
-    payer, payee = txn.read(accounts, first), txn.read(accounts, second)
+    payer, payee = txn.read_many(accounts, [first, second])
     if not payer or not payee or payer.cents < cents:
         return None
 
@@ -137,7 +137,8 @@ def bank_populate(ctx: hm.Ctx, input: Part) -> None:
 @app.function(read_only=True)
 def bank_inspect(ctx: hm.Ctx, input: Inspect) -> dict[str, dict[str, Any]]:
     def found(table: hm.Table[Any], keys: list[str]) -> dict[str, Any]:
-        return {key: value for key in keys if (value := ctx.read(table, key)) is not None}
+        values = zip(keys, ctx.read_many(table, keys), strict=True)
+        return {key: value for key, value in values if value is not None}
 
     numbers = [str(number) for number in range(ACCOUNTS)] if input.objects else []
     rows, counts = found(transfers, input.ids), found(orders, input.ids)
