@@ -30,7 +30,8 @@ def test_a_transfer_without_a_transaction_happens_once_wherever_it_crashes() -> 
     for key in ("1", "2"):
         engine.write(bank.accounts, key, bank.Account(100))
 
-    engine.call_with_crashes(bank.bank, {"id": "t", "from": 1, "to": 2, "cents": 30, "atomic": False})
+    transfer: bank.Transfer = {"id": "t", "from": 1, "to": 2, "cents": 30, "atomic": False}
+    engine.call_with_crashes(bank.bank, transfer)
     accounts = [engine.read(bank.accounts, key) for key in ("1", "2")]
     assert accounts == [bank.Account(70, changes=1), bank.Account(130, changes=1)]
     assert engine.read(bank.orders, "t") == 1
