@@ -1,8 +1,6 @@
 //! Why a transaction has not committed, and what follows from that.
 
-use std::error::Error as _;
-use std::fmt::Write as _;
-
+pub(crate) use halfmoon_connections::describe;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
@@ -54,19 +52,6 @@ impl Failure {
 /// that users have defined.
 pub(crate) fn is_of_pooler(error: &DbError) -> bool {
     [SqlState::UNDEFINED_PSTATEMENT, SqlState::DUPLICATE_PSTATEMENT].contains(error.code())
-}
-
-/// The error with its causes. It leaves out the details of the database, because they quote users' rows.
-pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
-    if let Some(error) = error.as_db_error() {
-        return format!("{} (SQLSTATE {})", error.message(), error.code().code());
-    }
-
-    let mut text = error.to_string();
-    for cause in std::iter::successors(error.source(), |cause| (*cause).source()) {
-        write!(text, ": {cause}").expect("a string takes any text");
-    }
-    text
 }
 
 /// Waits for the database, but not beyond the deadline.

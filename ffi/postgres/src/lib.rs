@@ -20,7 +20,6 @@
 //! Q7. `docs/sql.md` is the manual.
 #![forbid(unsafe_code)]
 
-mod address;
 mod failure;
 mod outcome;
 mod parameter;
@@ -30,7 +29,6 @@ mod statement;
 mod step;
 #[cfg(test)]
 mod tests;
-mod tls;
 
 use std::time::Duration;
 

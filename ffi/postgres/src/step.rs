@@ -94,7 +94,7 @@ impl Job<'_> {
                 Err(Stop::Failed(failure)) => break failure.text(),
             }
         };
-        Err(Error::retry(format!("PostgreSQL {name} at {}: {trouble}", pool.address.place())))
+        Err(Error::retry(format!("PostgreSQL {name} at {}: {trouble}", pool.connections.address().place())))
     }
 
     async fn run_once(
@@ -103,7 +103,7 @@ impl Job<'_> {
         deadline: Instant,
         body: impl AsyncFnOnce(&mut AsyncSql<'_>) -> Result<Vec<u8>>,
     ) -> Result<Vec<u8>, Stop> {
-        let mut lease = in_time(deadline, pool.lease()).await?.map_err(Failure::Trouble)?;
+        let mut lease = in_time(deadline, pool.connections.lease()).await?.map_err(Failure::Trouble)?;
         let (outcome, is_spoiled) = self.transact(&mut lease, deadline, body).await;
 
         let is_usable = match &outcome {
@@ -116,7 +116,7 @@ impl Job<'_> {
             }
         };
         if is_usable {
-            pool.give_back(lease);
+            pool.connections.give_back(lease);
         }
 
         if let Some(step) = self.step.filter(|_| outcome.is_ok() && pool.take_turn_to_prune()) {
@@ -230,9 +230,9 @@ async fn prune(pool: Arc<Pool>, name: &str, now_s: u64) {
     let prune_all = async {
         let began = Instant::now();
         loop {
-            let lease = pool.lease().await.map_err(Failure::Trouble)?;
+            let lease = pool.connections.lease().await.map_err(Failure::Trouble)?;
             let answer = lease.connection.client.simple_query(&prune).await?;
-            pool.give_back(lease);
+            pool.connections.give_back(lease);
             if value_of(&answer) != Some("t") || began.elapsed() > PRUNE_TIME_MAX {
                 return Ok(());
             }

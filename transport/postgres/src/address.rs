@@ -4,21 +4,23 @@ use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
-use crate::failure::describe;
+use crate::describe;
 use crate::tls::Check;
 
 const FORM: &str = "postgres://USER:PASSWORD@HOST:PORT/DATABASE";
 const PORT_DEFAULT: u16 = 5432;
 
-pub(crate) struct Address {
+/// Where a database is, and how to connect to it.
+pub struct Address {
     pub(crate) config: Config,
     pub(crate) check: Check,
     /// The file with the authorities; `None`: those of the machine.
-    pub(crate) authorities: Option<String>,
+    pub authorities: Option<String>,
 }
 
 impl Address {
-    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
+    /// Parses the value of a secret.
+    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let text = str::from_utf8(bytes).unwrap_or_default().trim_start_matches('\u{feff}').trim();
         let (scheme, rest) = text.split_once("://").unwrap_or_default();
         if !["postgres", "postgresql"].contains(&&*scheme.to_ascii_lowercase()) {
@@ -59,8 +61,15 @@ impl Address {
         Ok(Self { config, check, authorities: root.filter(|root| root != "system") })
     }
 
+    /// Whether one of the hosts is a Unix socket.
+    #[must_use]
+    pub fn has_unix_socket(&self) -> bool {
+        self.config.get_hosts().iter().any(|host| matches!(host, Host::Unix(_)))
+    }
+
     /// The hosts and ports, for messages.
-    pub(crate) fn place(&self) -> String {
+    #[must_use]
+    pub fn place(&self) -> String {
         let ports = self.config.get_ports();
         let place = |(index, host): (usize, &Host)| {
             let port = ports.get(index).or(ports.first()).unwrap_or(&PORT_DEFAULT);
