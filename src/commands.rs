@@ -58,7 +58,8 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Undeploy(options) => deploy::undeploy(&options),
         Command::Secret(options) => secret::run(&options),
         Command::Sql(Sql::Schema) => {
-            print(include_str!("../ffi/postgres/schema.sql").trim_end());
+            print(include_str!("../ffi/postgres/schema.sql"));
+            print(include_str!("../engine/node/src/stores/schema.sql").trim_end());
             Ok(ExitCode::SUCCESS)
         }
         Command::Invoke(options) => invoke::run(&options),

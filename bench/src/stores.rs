@@ -1,7 +1,6 @@
 //! The benchmark `stores`: what it costs that a transaction in PostgreSQL commits exactly once.
 //!
-//! The functions are a program of their own, `ffi/postgres/examples/accounts.rs`. So the command does not
-//! link a driver, which would make everybody's first build longer.
+//! The functions are a program of their own, `ffi/postgres/examples/accounts.rs`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

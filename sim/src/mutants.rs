@@ -101,6 +101,16 @@ const ELSEWHERE: &[Rule] = &[
     Rule::OutageIsFailure,
     Rule::FinishUnnoticed,
     Rule::CancelEndsPause,
+    // `engine/roots/src/tests/stores.rs`. The simulator has one cluster, and restores none.
+    Rule::StoreListedFirst,
+    Rule::RowNewerThanCursor,
+    Rule::OwnerUnchecked,
+    Rule::RestoredUsesTable,
+    Rule::AdoptedUndrained,
+    Rule::DrainedBelowFloor,
+    Rule::RestoredBaseExported,
+    Rule::OlderStoreAdopted,
+    Rule::CallOutlivesAdoption,
     // `engine/roots/src/journal/tests.rs`
     Rule::JournalOfLastAttempt,
     Rule::JournalLacksWrite,

@@ -23,6 +23,8 @@ pub enum Concern {
     Workload,
     /// Which workers die, and when.
     Workers,
+    /// Delays and failures of the store of external tables.
+    Store,
 }
 
 /// SplitMix64: small, quick, and good enough to choose faults with.

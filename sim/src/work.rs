@@ -6,5 +6,6 @@ pub(crate) mod functions;
 pub(crate) mod log;
 mod operations;
 mod programs;
+mod store;
 mod waits;
 mod workers;

@@ -35,6 +35,11 @@ pub(crate) enum Table {
     /// way round. The command returns once the decision is durable; `halfmoon table show` tells when the
     /// switch is over.
     Set(TableSet),
+    /// Make this cluster the owner of an external table, for example after a restore.
+    ///
+    /// Stop the earlier cluster first. The table keeps what its database has. Calls that began before the
+    /// adoption are parked when they use the table.
+    Adopt(TableShow),
     /// Give a promise a value, unless it has one. The functions that wait for it go on.
     Resolve(TableResolve),
 }
@@ -50,7 +55,7 @@ impl Table {
             Self::Export(export) => &mut export.target,
             Self::Import(import) => &mut import.target,
             Self::Drop(drop) => &mut drop.target,
-            Self::Show(show) => &mut show.target,
+            Self::Show(show) | Self::Adopt(show) => &mut show.target,
             Self::Set(set) => &mut set.target,
             Self::Resolve(resolve) => &mut resolve.target,
         }

@@ -41,6 +41,11 @@ pub(crate) fn run(options: &Table) -> anyhow::Result<ExitCode> {
         Table::Drop(options) => objects::drop_table(options)?,
         Table::Show(options) => show(options)?,
         Table::Set(options) => set(options)?,
+        Table::Adopt(options) => {
+            print_answer(&options.target, Request::adopt(&options.table), |adopted| {
+                vec![format!("{} belongs to this cluster, in era {}", adopted.name, adopted.era)]
+            })?;
+        }
         Table::Resolve(options) => {
             let request = Request::resolve(&options.table, &options.key, options.value.clone());
             print_answer(&options.target, request, |_| vec!["resolved".to_owned()])?;
@@ -150,7 +155,10 @@ fn protocol_text(table: &api::Table) -> String {
     match (&table.switching_to, &table.waits_for) {
         (Some(to), None) => format!("{now}, on the way to {to}"),
         (Some(to), Some(_)) => format!("{now}, waits to be switched to {to}"),
-        (None, _) => now.to_string(),
+        (None, _) => match &table.store {
+            Some(store) => format!("{now}, in the store {store}"),
+            None => now.to_string(),
+        },
     }
 }
 
@@ -169,6 +177,7 @@ fn describe(table: &api::Table) -> Vec<String> {
         (false, _) => "its declaration says how it is logged".to_owned(),
     });
 
+    lines.extend(table.store_problem.as_ref().map(|why| format!("it cannot be used: {why}")));
     lines.extend(table.waits_for.as_ref().map(|why| format!("the switch waits: {why}")));
     lines.extend(table.progress.as_ref().map(describe_progress));
     lines.extend(describe_load(table));

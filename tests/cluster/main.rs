@@ -38,6 +38,7 @@ mod settings;
 mod sleepers;
 mod sql;
 mod stops;
+mod stored;
 mod support;
 mod tables;
 mod tokens;

@@ -64,6 +64,8 @@ pub const TABLE_WRITE: &str = "/v1/tables/{name}/write";
 pub const TABLE_DROP: &str = "/v1/tables/{name}/drop";
 /// `POST`: gives a promise a value.
 pub const RESOLVE: &str = "/v1/tables/{name}/resolve";
+/// `POST`: makes this cluster the owner of an external table.
+pub const ADOPT: &str = "/v1/tables/{name}/adopt";
 /// `GET`: shows what an engine does.
 pub const STATUS: &str = "/v1/status";
 /// `GET`: lists the nodes of the cluster.

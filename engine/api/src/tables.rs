@@ -79,6 +79,17 @@ pub struct TableSet {
     pub protocol: Protocol,
 }
 
+/// An external table that belongs to this cluster now.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Adopted {
+    /// The table's name: NAMESPACE/NAME.
+    pub name: String,
+    /// The table's era. It is 1 at first, and rises whenever the owner changes.
+    pub era: u32,
+}
+
 /// The declared tables that the caller may see.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -119,6 +130,12 @@ pub struct Table {
     /// What the system expects an operation to cost, by protocol.
     #[cfg_attr(test, schemars(with = "Option<BTreeMap<String, Estimate>>"))]
     pub estimates: Option<BTreeMap<Protocol, Estimate>>,
+    /// The name of the secret with the address of the table's store, if the table is external.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub store: Option<String>,
+    /// Why the engine that answers cannot use the table's store now.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub store_problem: Option<String>,
     /// The latest switches, the oldest first.
     pub switches: Vec<Switch>,
 }

@@ -32,6 +32,7 @@ pub mod pool;
 mod process_stat;
 mod spawner;
 mod status;
+mod stores;
 mod successor;
 #[cfg(test)]
 mod tests;

@@ -51,6 +51,7 @@ use halfmoon_roots::ids::RandomSource;
 use halfmoon_roots::manifest::{Manifest, Protocol, Version};
 use halfmoon_roots::metrics::Metrics;
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
+use halfmoon_roots::stores::{StoreParts, memory};
 use halfmoon_roots::{Engine, Parts, Scratch, carry_out};
 use halfmoon_transport::{ExposeError, Memory, RegionId};
 use halfmoon_wire::payload::{Body, Entry};
@@ -305,6 +306,11 @@ impl TestEngine {
             spans: None,
             versions_kept: 0,
             secrets_key: None,
+            stores: StoreParts {
+                store: Rc::new(memory::Memory::default()),
+                cluster: 1,
+                tend_every_ns: 1,
+            },
         });
         let arenas = Arenas::default();
         Self { world, inner, workers, app, control, arenas, directory }

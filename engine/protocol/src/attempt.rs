@@ -31,8 +31,8 @@ use crate::step_log::StepLog;
 use crate::transaction::{Commit, Frame, Open, Run, Writes};
 use crate::{
     Fault, Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, call,
-    fence, finish, halfmoon_read, halfmoon_write, ids, root, switching, transaction, unlogged,
-    watch,
+    external, fence, finish, halfmoon_read, halfmoon_write, ids, root, switching, transaction,
+    unlogged, watch,
 };
 
 /// The outcome of a callee's start.
@@ -359,6 +359,14 @@ impl<O: Ops> Attempt<O> {
         table: &TableSpec,
         key: &[u8],
     ) -> ProtocolResult<Option<O::Value>, O> {
+        Ok(external::from_log(table, self.read_as_stored(table, key).await?))
+    }
+
+    async fn read_as_stored(
+        &mut self,
+        table: &TableSpec,
+        key: &[u8],
+    ) -> ProtocolResult<Option<O::Value>, O> {
         let object = self.object(table, key)?;
         if self.transaction.is_some() {
             return transaction::read(self, &object).await;
@@ -407,6 +415,7 @@ impl<O: Ops> Attempt<O> {
         if value.as_ref().is_some_and(|value| value.len_bytes() > VALUE_MAX_BYTES) {
             return Err(Refused::ValueTooLong.into());
         }
+        let value = external::to_log(&self.ops, table, value)?;
 
         if table.watched || !table.is_in_log() && !broken!(CellBeforeBatch) {
             self.end_batch().await?;

@@ -144,6 +144,9 @@ pub enum Refused {
     /// A value is longer than [`halfmoon_wire::limits::VALUE_MAX_BYTES`].
     #[error("the value is too long")]
     ValueTooLong,
+    /// The value is [`DELETION`](crate::external::DELETION).
+    #[error("this value stands for a deletion in an external table, and cannot be written")]
+    ReservedValue,
     /// The call with this number was never begun, or was joined already.
     #[error("no such call is outstanding")]
     NoSuchCall,

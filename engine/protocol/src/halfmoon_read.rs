@@ -38,8 +38,27 @@ pub(crate) async fn read_at<O: Ops>(
     Ok(written.and_then(|written| written.value))
 }
 
-/// The last write of `object` up to `cursor`, from the log or from the object's base. `None`: there was none.
+/// The last write of `object` up to `cursor`, from the cluster or from the table's store. `None`: there was
+/// none.
 pub(crate) async fn last_written<O: Ops>(
+    ops: &O,
+    object: &Object,
+    cursor: SeqNum,
+) -> ProtocolResult<Option<Written<O::Value>>, O> {
+    let written = in_cluster(ops, object, cursor).await?;
+    if written.as_ref().is_some_and(|written| written.value.is_some()) {
+        return Ok(written);
+    }
+
+    match ops.exported(object, cursor).await.map_err(Stop::Ops)? {
+        None => Ok(written),
+        Some(Base::Value(exported)) => Ok(exported),
+        Some(Base::TooOld) => Err(Stop::SnapshotTooOld),
+    }
+}
+
+/// The last write of `object` up to `cursor`, from the log or from the object's base. `None`: there was none.
+pub async fn in_cluster<O: Ops>(
     ops: &O,
     object: &Object,
     cursor: SeqNum,
@@ -128,7 +147,7 @@ pub(crate) async fn reserve_to_write<O: Ops>(
 
 /// The last write record of `object` at or before `max`: its position, and the value. The value is `None` if
 /// the write has deleted the object.
-async fn last_record<O: Ops>(
+pub(crate) async fn last_record<O: Ops>(
     ops: &O,
     object: &Object,
     mut max: SeqNum,

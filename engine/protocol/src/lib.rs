@@ -71,6 +71,7 @@ pub mod check;
 mod checkpoint;
 pub mod detached;
 mod error;
+pub mod external;
 pub mod failure;
 mod fence;
 pub mod finish;

@@ -10,7 +10,7 @@ use halfmoon_wire::wait::digest;
 
 use crate::ops::Value as _;
 use crate::{
-    Attempt, Object, Ops, Protocol, ProtocolResult, Refused, Switching, TableSpec, fence,
+    Attempt, Object, Ops, Protocol, ProtocolResult, Refused, Switching, TableSpec, external, fence,
     halfmoon_read, switching, transaction,
 };
 
@@ -64,7 +64,7 @@ impl<O: Ops> Attempt<O> {
 
         let mut values = Vec::with_capacity(objects.len());
         for (object, found) in objects.into_iter().zip(found) {
-            values.push(match found {
+            let value = match found {
                 Some(value) if broken!(ReadManyForgotten) => value,
                 Some(value) => {
                     transaction::note_read(self, &object)?; // G1
@@ -73,7 +73,8 @@ impl<O: Ops> Attempt<O> {
                 }
                 None if self.transaction.is_some() => transaction::read(self, &object).await?,
                 None => halfmoon_read::read(self, object, cursor).await?,
-            });
+            };
+            values.push(external::from_log(table, value));
         }
         Ok(values)
     }

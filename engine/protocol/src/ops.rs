@@ -219,6 +219,16 @@ pub trait Ops {
         cursor: SeqNum,
     ) -> impl Future<Output = Result<Base<Self::Value>, Self::Error>>;
 
+    /// Reads an object from the store of its table, for a reader at `cursor` that has found no value in the
+    /// cluster. `None`: the table is not [external](crate::external).
+    fn exported(
+        &self,
+        _object: &Object,
+        _cursor: SeqNum,
+    ) -> impl Future<Output = Result<Option<Base<Self::Value>>, Self::Error>> {
+        std::future::ready(Ok(None))
+    }
+
     /// Asks what is kept of a root whose Init is trimmed. The question is sent at once, even if the returned
     /// future is never polled. The answer is an encoded [`KeptRoot`](crate::payload::KeptRoot). The storage
     /// node that answers has folded the log at least up to where the local index begins now.

@@ -18,7 +18,7 @@ use crate::payload::Body;
 use crate::step_log::store;
 use crate::{
     INLINE_MAX_BYTES, Object, Ops, Protocol, ProtocolResult, Stop, TXN_WRITES_MAX, TableSpec,
-    switching, watch,
+    external, switching, watch,
 };
 
 /// The most objects of a table that [`begin_writes`] takes at once.
@@ -35,7 +35,8 @@ pub async fn read<O: Ops>(
     at: SeqNum,
 ) -> ProtocolResult<Option<O::Value>, O> {
     if table.is_in_log() {
-        return Ok(last_written(ops, object, at).await?.and_then(|written| written.value));
+        let value = last_written(ops, object, at).await?.and_then(|written| written.value);
+        return Ok(external::from_log(table, value));
     }
 
     let cell = match table.switching {
@@ -65,7 +66,7 @@ pub async fn begin_writes<O: Ops>(
     let mut writes = Writes::new();
     for (object, value) in objects {
         let id = ValueId(ops.nonce());
-        let stored = match value {
+        let stored = match &external::to_log(ops, table, value.clone())? {
             Some(value) => Some(store(ops, INLINE_MAX_BYTES, object, id, value).await?), // R2
             None => None,
         };

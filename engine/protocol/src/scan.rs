@@ -4,11 +4,12 @@
 //! - N2. A scan of a `halfmoon-read` table makes the fence that a read would make.
 
 use halfmoon_wire::wait::digest;
-use halfmoon_wire::{Writer, scan};
+use halfmoon_wire::{SeqNum, Writer, scan};
 
 use crate::payload::Body;
 use crate::{
-    Attempt, Object, Ops, Protocol, ProtocolResult, Switching, TableSpec, fence, ids, switching,
+    Attempt, Object, Ops, Protocol, ProtocolResult, Switching, TableSpec, fence, ids, outside,
+    switching,
 };
 
 impl<O: Ops> Attempt<O> {
@@ -71,9 +72,18 @@ fn hash_of(table: &str, prefix: &[u8], after: Option<&[u8]>) -> u64 {
 }
 
 /// Whether an object exists now, in a table whose cells count. This is for the keys about which the lists of
-/// a scan disagree.
-pub async fn exists<O: Ops>(ops: &O, table: &TableSpec, key: &[u8]) -> ProtocolResult<bool, O> {
+/// a scan disagree. An exported table is read at the position `at` instead.
+pub async fn exists<O: Ops>(
+    ops: &O,
+    table: &TableSpec,
+    key: &[u8],
+    at: SeqNum,
+) -> ProtocolResult<bool, O> {
     let object = Object { table: table.name.clone(), key: key.to_vec() };
+    if table.is_exported() {
+        return Ok(outside::read(ops, table, &object, at).await?.is_some());
+    }
+
     let (protocol, switching) = match table.switching {
         Some(switching) => (table.effective(), switching),
         None => (Protocol::HalfmoonWrite, Switching::Over),

@@ -50,6 +50,8 @@ pub struct TableSpec {
     pub transactional: bool,
     /// Whether functions can wait on the table's objects. Such a table is transactional.
     pub watched: bool,
+    /// Whether the table's objects are in a store outside the cluster. Such a table is never switched.
+    pub is_external: bool,
     /// Whether the system chooses the protocol that leaves fewer bytes in the log, rather than the faster
     /// one.
     pub prefers_space: bool,
@@ -81,6 +83,12 @@ impl TableSpec {
         self.effective() == Protocol::HalfmoonRead && self.switching.is_none()
     }
 
+    /// Whether the table's writes go to the log, and [from there](crate::external) to a store.
+    #[must_use]
+    pub fn is_exported(&self) -> bool {
+        self.is_external && self.is_in_log()
+    }
+
     /// A table of this protocol, sequential, not used by transactions.
     #[must_use]
     pub fn new(name: &str, protocol: Protocol) -> Self {
@@ -90,6 +98,7 @@ impl TableSpec {
             order: Order::Sequential,
             transactional: false,
             watched: false,
+            is_external: false,
             prefers_space: false,
             switching: None,
         }

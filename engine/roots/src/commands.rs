@@ -21,6 +21,7 @@ use crate::schedules;
 use crate::secrets;
 use crate::sleepers::{self, Look};
 use crate::status;
+use crate::stores;
 use crate::switching;
 use crate::tree::Tree;
 use crate::webhooks;
@@ -90,6 +91,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         }
         Command::SetTable(table, policy, reply) => {
             answer_later(engine, reply, async move { switching::set(&own, &table, policy).await });
+        }
+        Command::Adopt(table, reply) => {
+            answer_later(engine, reply, async move { Box::pin(stores::adopt(&own, &table)).await });
         }
         Command::Deploy(binary, reply) => {
             answer_later(engine, reply, own.deploy(*binary));

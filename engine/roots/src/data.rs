@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use crate::engine::Engine;
 use crate::ops::EngineOps;
 use crate::session::Halt;
+use crate::stores::External;
 use crate::tail_lease;
 use crate::tree::Tree;
 pub use snapshots::Snapshot;
@@ -106,6 +107,8 @@ pub enum DataFailed {
     UnknownTable,
     /// The moment of the earlier pages is not kept any more.
     SnapshotGone,
+    /// The table or the value does not allow this. Nothing was written.
+    Refused(String),
     /// The engine or the log has no room now. Nothing was written.
     Busy(String),
     /// The cluster cannot serve now. Nothing was written.
@@ -182,25 +185,32 @@ async fn wait_while(
 }
 
 /// Whether half of the log's places are taken. The other half is for functions.
-fn is_log_crowded(engine: &Engine) -> bool {
+pub(crate) fn is_log_crowded(engine: &Engine) -> bool {
     let places = engine.log.places();
     places.taken >= places.max / 2
 }
 
 /// A table as a root uses it that began at `at`.
-fn table_at(engine: &Engine, name: &str, at: SeqNum) -> Result<TableSpec, DataFailed> {
+fn table_at(engine: &Rc<Engine>, name: &str, at: SeqNum) -> Result<TableSpec, DataFailed> {
+    check_owner(engine, name)?;
     let (namespace, table) = name.split_once('/').ok_or(DataFailed::UnknownTable)?;
     engine.registry.borrow().table_for(namespace, table, at, at).ok_or(DataFailed::UnknownTable)
 }
 
+/// Checks that a table is not an external one of another cluster.
+fn check_owner(engine: &Rc<Engine>, name: &str) -> Result<(), DataFailed> {
+    let checked = External::of(engine, name).map_or(Ok(()), |table| table.check_owner());
+    checked.map_err(|error| DataFailed::Refused(error.to_string()))
+}
+
 /// Access to the log and the state store for many objects at once. Their long values may take `room_bytes`.
-fn batch_ops(engine: &Rc<Engine>, room_bytes: usize) -> EngineOps {
+pub(crate) fn batch_ops(engine: &Rc<Engine>, room_bytes: usize) -> EngineOps {
     let tree = Rc::new(Tree::default());
     tree.batch_room.set(Some(room_bytes));
     EngineOps::new(Rc::clone(engine), tree)
 }
 
-fn describe(stop: &Halt) -> String {
+pub(crate) fn describe(stop: &Halt) -> String {
     if let Halt::Ops(error) = stop { error.to_string() } else { stop.to_string() }
 }
 

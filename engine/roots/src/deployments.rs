@@ -47,7 +47,9 @@ impl Engine {
             return self.registry.borrow_mut().raise_walls(seq);
         }
 
+        self.stores.changed.notify();
         match self.registry.borrow_mut().apply(seq, payload) {
+            Ok(Applied::Claimed(table)) => tracing::info!(table, "a table is claimed"),
             Ok(Applied::Removed(function)) => tracing::info!(%function, "a function is removed"),
             Ok(Applied::TableRemoved(table)) => tracing::info!(table, "a table is removed"),
             Ok(Applied::Deployed(deploy)) => tracing::info!(

@@ -31,6 +31,7 @@ use crate::seats::{Seat, Seats};
 use crate::secrets::SecretsKey;
 use crate::session::Wary;
 use crate::sleepers::{self, Sleepers};
+use crate::stores::{self, StoreParts, Stores};
 use crate::switching::{self, Switches};
 use crate::tail_lease::{self, TailLease};
 use crate::takeovers::Takeovers;
@@ -79,6 +80,8 @@ pub struct Engine {
     pub(crate) switches: Switches,
     /// The keys of the tables that are scanned.
     pub(crate) scans: Scans,
+    /// The stores of external tables.
+    pub(crate) stores: Stores,
     /// The requests from outside for the objects of tables.
     pub(crate) data: Data,
     /// The queues of the transactions that want to change the same objects.
@@ -159,6 +162,8 @@ pub struct Parts {
     pub versions_kept: usize,
     /// The key with which secrets are encrypted. Without one, no secret is set or read here.
     pub secrets_key: Option<SecretsKey>,
+    /// What external tables need.
+    pub stores: StoreParts,
 }
 
 impl Engine {
@@ -205,6 +210,7 @@ impl Engine {
             paused: RefCell::default(),
             sleepers: Sleepers::default(),
             scans: Scans::default(),
+            stores: Stores::new(parts.stores),
             data: Data::default(),
         });
 
@@ -224,13 +230,19 @@ impl Engine {
         }
 
         engine.follow_log();
-        engine.executor.spawn_reserved(sleepers::serve(Rc::clone(&engine))).map(drop).ok();
-        engine.executor.spawn_reserved(tail_lease::run(Rc::clone(&engine))).map(drop).ok();
-        engine.executor.spawn_reserved(switching::run(Rc::clone(&engine))).map(drop).ok();
-        engine.executor.spawn_reserved(roots::serve_resting(Rc::clone(&engine))).map(drop).ok();
-        engine.executor.spawn_reserved(crate::schedules::serve(Rc::clone(&engine))).map(drop).ok();
-        engine.executor.spawn(crate::walls::raise_after_upgrade(Rc::clone(&engine))).map(drop).ok();
+        engine.start_tasks();
         engine
+    }
+
+    /// Starts the tasks that run for as long as the engine lives.
+    fn start_tasks(self: &Rc<Self>) {
+        self.executor.spawn_reserved(sleepers::serve(Rc::clone(self))).map(drop).ok();
+        self.executor.spawn_reserved(tail_lease::run(Rc::clone(self))).map(drop).ok();
+        self.executor.spawn_reserved(switching::run(Rc::clone(self))).map(drop).ok();
+        self.executor.spawn_reserved(roots::serve_resting(Rc::clone(self))).map(drop).ok();
+        self.executor.spawn_reserved(crate::schedules::serve(Rc::clone(self))).map(drop).ok();
+        self.executor.spawn(crate::walls::raise_after_upgrade(Rc::clone(self))).map(drop).ok();
+        self.executor.spawn_reserved(stores::run(Rc::clone(self))).map(drop).ok();
     }
 
     /// Runs the engine's tasks.

@@ -59,6 +59,7 @@ mod session;
 pub mod shares;
 mod sleepers;
 mod status;
+pub mod stores;
 mod switching;
 pub mod sync;
 mod table_keys;

@@ -137,6 +137,9 @@ pub struct TableDecl {
     /// What the system minimizes if it chooses the protocol.
     #[serde(default)]
     pub prefer: Prefer,
+    /// The name of the secret with the address of the table's store, if the table is external.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<String>,
 }
 
 /// The description that a binary prints when it is asked for it.
@@ -240,6 +243,9 @@ pub enum ManifestError {
     /// A write of a watched table is a commit.
     #[error("table {0:?} is watched, so it has to be transactional")]
     Watched(String),
+    /// A wait would take an eviction for a write.
+    #[error("table {0:?} is watched, so it cannot be in a store")]
+    WatchedInStore(String),
     /// A function of this name is declared as a webhook that cannot work.
     #[error("the webhook {0:?}: {1}")]
     Webhook(String, String),
@@ -317,6 +323,10 @@ impl Manifest {
             if table.watched && !table.transactional {
                 return Err(ManifestError::Watched(table.name.clone()));
             }
+            if table.watched && table.store.is_some() {
+                return Err(ManifestError::WatchedInStore(table.name.clone()));
+            }
+            table.store.as_deref().map(names::check).transpose()?;
         }
         Ok(())
     }
@@ -524,6 +534,9 @@ mod tests {
             r#"{"functions":[{"name":"a"}],"tables":[{"name":"t","protocol":"raft"}]}"#,
             r#"{"functions":[{"name":"a"}],
                 "tables":[{"name":"t","protocol":"boki","transactional":true}]}"#,
+            r#"{"functions":[{"name":"a"}],"tables":[{"name":"t","store":"postgres://db"}]}"#,
+            r#"{"functions":[{"name":"a"}],
+                "tables":[{"name":"t","store":"db","transactional":true,"watched":true}]}"#,
         ] {
             assert!(parse(bad).is_err(), "{bad}");
         }

@@ -2,6 +2,7 @@
 //! only as the trait [`Ops`], which [`EngineOps`] implements.
 
 mod error;
+mod external;
 mod kept;
 mod posted;
 mod reservation;
@@ -27,8 +28,9 @@ use crate::engine::Engine;
 use crate::host::Arena;
 use crate::ids;
 use crate::metrics::count;
+use crate::stores::External;
 use crate::switching::WaitKind;
-use crate::tree::{Put, Tree, UnderWay};
+use crate::tree::{Pressure, Put, Tree, UnderWay};
 use crate::value::Value;
 
 pub(crate) use error::OpsError;
@@ -71,6 +73,11 @@ impl EngineOps {
             match self.put(&object, rank, value).await {
                 // The function has changed the only copy of the value. So the value cannot be put any more.
                 Ok(()) | Err(OpsError::State(StateError::Changed)) => {}
+                // The root must not hold a full log for as long as a store is away. The put is left like
+                // that of a dead engine: it may take effect, but never over a later write.
+                Err(OpsError::Store(_)) if self.tree.pressure.get() == Pressure::Leave => {
+                    self.tree.end_put(&object, rank);
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -85,6 +92,10 @@ impl EngineOps {
         rank: WriteRank,
         value: Option<Value>,
     ) -> Result<(), OpsError> {
+        if let Some(table) = External::of(&self.engine, &object.table) {
+            return Box::pin(self.put_row(table, object, rank, value)).await;
+        }
+
         let _under_way = self.begin_operation();
         let Object { table, key } = object;
         let to_put = value.as_ref().map(Value::to_new_value);
@@ -100,6 +111,28 @@ impl EngineOps {
             self.tree.end_put(object, rank);
         }
         after_put(result, value.as_ref())
+    }
+
+    /// Reads a base from a storage node that has folded the log at least up to `min_folded`.
+    pub(crate) async fn base_from(
+        &self,
+        object: &Object,
+        min_folded: SeqNum,
+        cursor: SeqNum,
+    ) -> Result<Base<Value>, OpsError> {
+        let Object { table, key } = object;
+        let deadline_ns = self.deadline_ns();
+        let read = |lent| self.engine.state.base(table, key, min_folded, cursor, lent, deadline_ns);
+        let (base, room) = self.read_with_room(read).await?;
+        Ok(match base {
+            BaseAnswer::Absent => Base::Value(None),
+            BaseAnswer::Present(base) => {
+                let value = base.value.map(|value| received(&self.engine.metrics, value, room));
+                Base::Value(Some(Written { seq: base.seq, value }))
+            }
+            BaseAnswer::TooOld if broken!(TooOldIsAbsent) => Base::Value(None),
+            BaseAnswer::TooOld => Base::TooOld,
+        })
     }
 
     /// Measures the latency of an operation that began at `began_ns` and has just been answered.
@@ -340,6 +373,10 @@ impl Ops for EngineOps {
     }
 
     async fn get_cell(&self, object: &Object) -> Result<Option<ProtocolCell<Value>>, OpsError> {
+        if let Some(table) = External::of(&self.engine, &object.table) {
+            return Box::pin(self.get_row(table, object)).await;
+        }
+
         let _under_way = self.begin_operation();
         let Object { table, key } = object;
         let deadline_ns = self.deadline_ns();
@@ -394,19 +431,16 @@ impl Ops for EngineOps {
         if min_folded == SeqNum::ZERO {
             return Ok(Base::Value(None));
         }
-        let Object { table, key } = object;
-        let deadline_ns = self.deadline_ns();
-        let read = |lent| self.engine.state.base(table, key, min_folded, cursor, lent, deadline_ns);
-        let (base, room) = self.read_with_room(read).await?;
-        Ok(match base {
-            BaseAnswer::Absent => Base::Value(None),
-            BaseAnswer::Present(base) => {
-                let value = base.value.map(|value| received(&self.engine.metrics, value, room));
-                Base::Value(Some(Written { seq: base.seq, value }))
-            }
-            BaseAnswer::TooOld if broken!(TooOldIsAbsent) => Base::Value(None),
-            BaseAnswer::TooOld => Base::TooOld,
-        })
+        self.base_from(object, min_folded, cursor).await
+    }
+
+    async fn exported(
+        &self,
+        object: &Object,
+        cursor: SeqNum,
+    ) -> Result<Option<Base<Value>>, OpsError> {
+        let Some(table) = External::of(&self.engine, &object.table) else { return Ok(None) };
+        Box::pin(self.get_exported(table, object, cursor)).await.map(Some)
     }
 
     fn kept_root(&self, root: InstanceId) -> KeptResult {

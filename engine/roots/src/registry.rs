@@ -17,9 +17,11 @@
 //!   Later roots do not see a table that is removed, until it is declared again. G2 still holds for it.
 //! - G4. A record that does not parse, or that breaks G2, is skipped. All engines skip the same ones.
 
+mod claims;
 mod releases;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use halfmoon_protocol::{self as protocol, Mode, TableSpec, Transitions};
 use halfmoon_wire::registry::Deployment;
@@ -33,6 +35,7 @@ use crate::manifest::{
 use crate::names::{self, BadName, FunctionName};
 use crate::schedules::Calendar;
 use crate::walls::Reach;
+pub(crate) use claims::Claim;
 pub use releases::{Changes, Release};
 
 /// The most functions of a cluster. A deployment beyond that is refused.
@@ -78,6 +81,8 @@ pub struct Registry {
     reaches: BTreeMap<SeqNum, Reach>,
     /// The position from which on reaches count.
     walls_from: Option<SeqNum>,
+    /// The last claim of each table that has one, by the table's full name.
+    claims: BTreeMap<String, Rc<Claim>>,
 }
 
 /// What a record of the registry has done.
@@ -89,6 +94,8 @@ pub enum Applied {
     Removed(FunctionName),
     /// The table with this full name is removed.
     TableRemoved(String),
+    /// The owner of the external table with this full name is known.
+    Claimed(String),
 }
 
 /// Why a deployment cannot be made.
@@ -149,6 +156,25 @@ pub enum DeployError {
         /// The table's full name.
         table: String,
     },
+    /// The table was first declared with another store, or without one.
+    #[error(
+        "table {table:?} is in {current}, and cannot move to {wanted}. Declare a table with a new name; \
+         `halfmoon table export` and `import` copy the objects"
+    )]
+    Store {
+        /// The table's full name.
+        table: String,
+        /// Where the table is.
+        current: String,
+        /// Where the declaration wants it.
+        wanted: String,
+    },
+    /// The table was not made in its store.
+    #[error("another deployment has just named another store for table {table:?}")]
+    Unclaimed {
+        /// The table's full name.
+        table: String,
+    },
     /// The namespace's protocol allows no waits.
     #[error(
         "no function can wait or have a schedule in a namespace that is logged by {protocol}. Deploy into \
@@ -200,6 +226,12 @@ impl Registry {
             self.note_record(seq, unused);
             self.table_removals.entry(drop_table.clone()).or_default().push(seq);
             return Ok(Applied::TableRemoved(drop_table));
+        }
+        if let Some(claim) = Claim::parse(text, seq) {
+            let table = claim.table.clone();
+            self.apply_claim(claim)?;
+            self.note_record(seq, unused);
+            return Ok(Applied::Claimed(table));
         }
 
         let deploy = Deploy::parse(text)?;
@@ -320,6 +352,8 @@ impl Registry {
                 return Err(DeployError::Table { table: full, current, wanted });
             }
         }
+
+        self.check_stores(deploy)?;
 
         // Functions and tables that exist already are counted twice. That only matters close to the limits.
         let Deploy { manifest, .. } = deploy;
@@ -547,6 +581,7 @@ fn table_spec(name: String, declared: &TableDecl, inherited: Protocol) -> TableS
         order: declared.order.into(),
         transactional: declared.transactional && !lacks_transactions,
         watched: declared.watched,
+        is_external: declared.store.is_some(),
         prefers_space: declared.prefer == Prefer::Space,
         switching: None,
     }

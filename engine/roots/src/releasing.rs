@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use halfmoon_client::{AppendRequest, Appended, LogError};
 use halfmoon_wire::registry::Deployment;
-use halfmoon_wire::version::{REMOVALS, SEEDS, WAITING};
+use halfmoon_wire::version::{EXTERNAL_TABLES, REMOVALS, SEEDS, WAITING};
 use halfmoon_wire::{Condition, SeqNum, broken, tag};
 
 use crate::command::{DeployBinary, DeployFailed, Deployed, Released, Rollback, Undeployed};
@@ -17,8 +17,8 @@ use crate::deployments::HeldSafePoint;
 use crate::engine::Engine;
 use crate::manifest::{Deploy, DropTable, Protocol, Undeploy, Version};
 use crate::names::FunctionName;
-use crate::registry::Registry;
-use crate::{names, switching, tail_lease, variables, walls};
+use crate::registry::{Claim, Registry};
+use crate::{names, stores, switching, tail_lease, variables, walls};
 
 /// How long storing a binary may take, in ns.
 const BINARY_WITHIN_NS: u64 = 60_000_000_000;
@@ -117,6 +117,15 @@ impl Engine {
         appended.await.map(|_| None)
     }
 
+    /// Logs who owns an external table.
+    pub(crate) async fn log_claim(&self, claim: &Claim) -> Result<(), DeployFailed> {
+        let appended = self.append_to_registry(SeqNum::MAX, |registry| {
+            registry.check_claim(claim).map_err(refused)?;
+            Ok((Record { text: claim.to_bytes(), unused: Vec::new() }, ()))
+        });
+        appended.await.map(drop)
+    }
+
     /// Makes the cluster ready for a deployment.
     async fn prepare_for(
         self: &Rc<Self>,
@@ -140,6 +149,11 @@ impl Engine {
         }
         if deploy.reach.is_some() {
             walls::raise_for_deployment(self).await.map_err(unavailable)?;
+        }
+
+        if deploy.manifest.tables.iter().any(|table| table.store.is_some()) {
+            self.require_version(EXTERNAL_TABLES, "tables are in a store").await?;
+            stores::claim_tables(self, deploy).await?;
         }
 
         // A table may have to be switched before transactions can use it, and the switch may wait for the

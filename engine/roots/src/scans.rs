@@ -4,6 +4,8 @@
 //!   the table: it keeps the keys that the log writes, in order. It does so only while the table is scanned.
 //! - In cells, a key counts if all nodes of a quorum have a value for it. If only some have, it is read.
 //! - During a switch, a key counts if both places have it. If only one has, it is read.
+//! - In an external table, the rows count. If the cluster has a value, it is read, because it may stand for a
+//!   deletion.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -18,8 +20,10 @@ use halfmoon_wire::scan::{self, Page};
 use halfmoon_wire::{RecordRef, SeqNum, broken};
 
 use crate::engine::Engine;
+use crate::horizons::Horizon;
 use crate::ops::{EngineOps, OpsError};
 use crate::session::Halt;
+use crate::stores::External;
 use crate::sync::give_way;
 use crate::table_keys::{LIST_WITHIN_NS, TableKeys};
 
@@ -131,14 +135,17 @@ pub(crate) async fn page(
     if range.is_empty() {
         return Ok(Page::default());
     }
-    let found = list(engine, table, &range.start[..]..&range.end[..], SeqNum::MAX).await;
+    // An exported table is read at one position: the list has all keys that existed there.
+    let held = table.is_exported().then(|| engine.hold(engine.log.applied()));
+    let at = held.as_ref().map_or(SeqNum::MAX, Horizon::get);
+    let found = list(engine, table, &range.start[..]..&range.end[..], at).await;
     let found = found.map_err(Stop::Ops)?;
 
     let mut next = last_looked_at(&found.end, &range.end);
     let (ops, mut keys, mut reads) =
         (EngineOps::new(Rc::clone(engine), Rc::default()), Vec::new(), 0);
     for (key, is_sure) in found.keys {
-        if is_sure || halfmoon_protocol::scan::exists(&ops, table, &key).await? {
+        if is_sure || halfmoon_protocol::scan::exists(&ops, table, &key, at).await? {
             keys.push(key.clone());
         }
         reads += usize::from(!is_sure);
@@ -159,11 +166,15 @@ pub(crate) fn last_looked_at(end_of_list: &[u8], end_of_range: &[u8]) -> Option<
 /// The first keys in a range that may exist, each with whether that is sure. Keys that the log has deleted
 /// after the position `at` are listed as if they existed.
 pub(crate) async fn list(
-    engine: &Engine,
+    engine: &Rc<Engine>,
     table: &TableSpec,
     range: Range<&[u8]>,
     at: SeqNum,
 ) -> Result<CellsPage, OpsError> {
+    if let Some(external) = External::of(engine, &table.name) {
+        return Box::pin(list_external(engine, table, &external, range, at)).await;
+    }
+
     let is_switching = matches!(table.switching, Some(Switching::Since(_)));
     if table.effective() == Protocol::HalfmoonRead && !is_switching {
         let RangePage { keys, end } = list_log(engine, &table.name, range, at).await?;
@@ -186,7 +197,35 @@ pub(crate) async fn list(
     Ok(found)
 }
 
-async fn list_log(
+async fn list_external(
+    engine: &Engine,
+    table: &TableSpec,
+    external: &External<'_>,
+    range: Range<&[u8]>,
+    at: SeqNum,
+) -> Result<CellsPage, OpsError> {
+    let early = match broken!(StoreListedFirst) {
+        true => Some(external.keys(range.clone()).await?),
+        false => None,
+    };
+    let in_cluster = match table.is_in_log() {
+        true => list_log(engine, &table.name, range.clone(), at).await?,
+        false => RangePage { keys: Vec::new(), end: range.end.to_vec() },
+    };
+    let rows = match early {
+        Some(rows) => rows,
+        None => external.keys(range.start..&in_cluster.end[..]).await?, // E5
+    };
+
+    let end = rows.end.min(in_cluster.end);
+    let mut keys: BTreeMap<_, _> = rows.keys.into_iter().map(|key| (key, true)).collect();
+    keys.extend(in_cluster.keys.into_iter().map(|key| (key, false)));
+    keys.split_off(&end);
+    Ok(CellsPage { keys, end })
+}
+
+/// The first keys in a range that have a value in the log, or as a base.
+pub(crate) async fn list_log(
     engine: &Engine,
     table: &str,
     range: Range<&[u8]>,

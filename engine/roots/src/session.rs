@@ -9,6 +9,7 @@ mod declined;
 mod detached;
 mod operations;
 mod steps;
+mod stores;
 mod unjoined;
 mod waits;
 
@@ -404,7 +405,10 @@ impl Session {
     async fn answer(&mut self, id: u64, operation: Operation) -> Result<(), Unanswered> {
         // The journal has the start of a call, too, but does not answer it.
         let is_in_journal = self.has_entries_ahead();
-        let sent = if batches::may_join(&operation) { Ok(()) } else { self.send_batch().await };
+        let mut sent = if batches::may_join(&operation) { Ok(()) } else { self.send_batch().await };
+        if sent.is_ok() && !is_in_journal && self.engine.registry.borrow().has_claims() {
+            sent = Box::pin(self.admit(&operation)).await;
+        }
         let replayed = sent.map_err(Unanswered::Stop).and_then(|()| self.replay(id, &operation));
         self.steps.note_asked(&operation, is_in_journal || matches!(replayed, Ok(true)));
         let done = match replayed {
@@ -574,6 +578,7 @@ const fn refusal(refused: Refused) -> Refusal {
         | Refused::NoTransaction
         | Refused::LoggedTable
         | Refused::CannotWait
+        | Refused::ReservedValue
         | Refused::CallsOutstanding => Refusal::NotAllowed,
         Refused::NotTransactional => Refusal::NotTransactional,
         Refused::TransactionTooLarge => Refusal::TransactionTooLarge,

@@ -375,7 +375,9 @@ pub(crate) async fn ready_for_transactions(
 
 /// Why the protocol of a table cannot change.
 fn refusal(declared: &TableSpec) -> SetFailed {
-    let why = if declared.transactional {
+    let why = if declared.is_external {
+        "a table in a store keeps its protocol"
+    } else if declared.transactional {
         "transactions use the table, and need halfmoon-read"
     } else {
         "only tables that are logged by halfmoon-read or halfmoon-write can be switched"

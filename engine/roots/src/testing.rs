@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use halfmoon_channel::Outcome;
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_protocol::intents::Owner;
-use halfmoon_wire::{InstanceId, SeqNum};
+use halfmoon_wire::{Incarnation, InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
 use crate::command::{Command, Consistency, DeployBinary, Deployed, Invoke, Wait};
@@ -21,6 +21,8 @@ use crate::ids::RandomSource;
 use crate::manifest::{Manifest, Version};
 use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::operation::Message;
+use crate::stores::StoreParts;
+use crate::stores::memory::Memory;
 use crate::value::Value;
 use crate::{Engine, Parts, Scratch, carry_out};
 
@@ -41,11 +43,24 @@ impl TestEngine {
     /// Starts an engine with the functions of this manifest, which `host` runs. Returns once the engine can
     /// serve.
     #[must_use]
-    pub fn new(mut world: World, host: Rc<dyn Host>, manifest: &[u8]) -> Self {
+    pub fn new(world: World, host: Rc<dyn Host>, manifest: &[u8]) -> Self {
+        let stores = StoreParts { store: Rc::new(Memory::default()), cluster: 1, tend_every_ns: 1 };
+        let mut engine = Self::start(world, INCARNATION, host, stores);
+        engine.deploy(manifest, b"binary");
+        engine
+    }
+
+    /// Starts an engine, and deploys nothing.
+    pub(crate) fn start(
+        mut world: World,
+        incarnation: Incarnation,
+        host: Rc<dyn Host>,
+        stores: StoreParts,
+    ) -> Self {
         let memory = Scratch::memory();
         let region = world.driver.expose(memory.clone()).expect("the memory is exposed once");
         let inner = Engine::new(Parts {
-            me: Owner { engine: ENGINE, incarnation: INCARNATION },
+            me: Owner { engine: ENGINE, incarnation },
             executor: world.driver.executor(),
             log: world.driver.log(),
             state: world.driver.state(),
@@ -56,14 +71,14 @@ impl TestEngine {
             clock_ns: Box::new(|| 0),
             spans: None,
             versions_kept: 1,
-            secrets_key: None,
+            secrets_key: "07".repeat(32).parse().ok(),
+            stores,
         });
 
         let mut engine = Self { world, inner, last_request: Cell::new(0) };
         while !engine.inner.is_caught_up() {
             engine.round();
         }
-        engine.deploy(manifest, b"binary");
         engine
     }
 

@@ -4,6 +4,7 @@
 mod deployments;
 mod long;
 mod resting;
+mod stores;
 mod walls;
 
 use std::rc::Rc;
@@ -11,6 +12,7 @@ use std::sync::atomic::Ordering;
 
 use halfmoon_client::Limits;
 use halfmoon_client::testing::{SharedLog, World};
+use halfmoon_wire::broken::{self, Broken};
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use halfmoon_wire::{RecordKind, Tag};
 
@@ -96,9 +98,7 @@ fn the_engine_refuses_a_call_and_a_spawn_whose_input_is_too_long() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::{self, Broken};
-    // Each bug, and the test that has to fail with it.
-    let bugs: [(Broken, fn()); 10] = [
+    assert_found(&[
         (Broken::TooOldIsAbsent, long::an_invocation_whose_snapshot_is_trimmed_starts_over),
         (Broken::DeploymentTooLate, deployments::a_late_deployment_is_refused),
         (
@@ -118,8 +118,39 @@ fn each_planted_bug_is_found() {
         (Broken::OutageIsFailure, every_event_in_every_stage_keeps_the_rules),
         (Broken::FinishUnnoticed, every_event_in_every_stage_keeps_the_rules),
         (Broken::CancelEndsPause, every_event_in_every_stage_keeps_the_rules),
-    ];
-    for (bug, test) in bugs {
+    ]);
+}
+
+#[test]
+fn each_planted_bug_of_external_tables_is_found() {
+    let restore = stores::a_restored_cluster_adopts_the_newest_value_of_each_object;
+    assert_found(&[
+        (Broken::ExportBeyondSafePoint, stores::an_export_leaves_later_writes_in_the_cluster),
+        (Broken::ExportFromLaggingNode, stores::an_export_waits_for_a_node_that_has_folded_the_log),
+        (Broken::EvictedAfterWrite, stores::an_export_leaves_later_writes_in_the_cluster),
+        (
+            Broken::EvictedBeforePut,
+            stores::an_object_stays_in_the_cluster_while_the_store_does_not_take_it,
+        ),
+        (Broken::DeletionNotExported, stores::objects_move_to_the_store_and_deletions_follow),
+        (Broken::StoreListedFirst, stores::a_scan_finds_an_object_that_moves_meanwhile),
+        (Broken::RowNewerThanCursor, stores::a_reader_gets_nothing_that_is_newer_than_its_cursor),
+        (Broken::RowRankIgnored, stores::the_store_in_memory_conforms),
+        (Broken::RowBelowFloor, stores::the_store_in_memory_conforms),
+        (Broken::OwnerUnchecked, stores::the_store_in_memory_conforms),
+        (Broken::FloorBeyondSafePoint, stores::the_floor_lets_running_calls_write),
+        (Broken::RestoredUsesTable, restore),
+        (Broken::AdoptedUndrained, restore),
+        (Broken::DrainedBelowFloor, restore),
+        (Broken::RestoredBaseExported, stores::a_restored_base_does_not_overwrite_a_newer_row),
+        (Broken::OlderStoreAdopted, stores::a_store_that_lacks_evicted_objects_is_not_adopted),
+        (Broken::CallOutlivesAdoption, stores::a_call_from_before_an_adoption_is_parked),
+    ]);
+}
+
+/// Plants each bug, and checks that the test beside it fails.
+fn assert_found(bugs: &[(Broken, fn())]) {
+    for &(bug, test) in bugs {
         broken::set(Some(bug));
         let passed = std::panic::catch_unwind(test).is_ok();
         broken::set(None);

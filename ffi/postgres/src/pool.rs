@@ -35,7 +35,8 @@ impl Pool {
         }
 
         let connections = halfmoon_connections::Pool::new(Address::parse(secret)?, name.1);
-        let pool = Arc::new(Self { secret: secret.to_vec(), connections, pruned: Mutex::default() });
+        let pool =
+            Arc::new(Self { secret: secret.to_vec(), connections, pruned: Mutex::default() });
         pools.insert(name, Arc::clone(&pool));
         Ok(pool)
     }

@@ -94,7 +94,10 @@ impl Job<'_> {
                 Err(Stop::Failed(failure)) => break failure.text(),
             }
         };
-        Err(Error::retry(format!("PostgreSQL {name} at {}: {trouble}", pool.connections.address().place())))
+        Err(Error::retry(format!(
+            "PostgreSQL {name} at {}: {trouble}",
+            pool.connections.address().place()
+        )))
     }
 
     async fn run_once(
@@ -103,7 +106,8 @@ impl Job<'_> {
         deadline: Instant,
         body: impl AsyncFnOnce(&mut AsyncSql<'_>) -> Result<Vec<u8>>,
     ) -> Result<Vec<u8>, Stop> {
-        let mut lease = in_time(deadline, pool.connections.lease()).await?.map_err(Failure::Trouble)?;
+        let mut lease =
+            in_time(deadline, pool.connections.lease()).await?.map_err(Failure::Trouble)?;
         let (outcome, is_spoiled) = self.transact(&mut lease, deadline, body).await;
 
         let is_usable = match &outcome {

@@ -73,6 +73,7 @@ pub struct Table {
     pub(crate) transactional: bool,
     pub(crate) watched: bool,
     pub(crate) prefer: Prefer,
+    pub(crate) store: Option<String>,
 }
 
 impl Table {
@@ -86,6 +87,7 @@ impl Table {
             transactional: false,
             watched: false,
             prefer: Prefer::default(),
+            store: None,
         }
     }
 
@@ -120,6 +122,13 @@ impl Table {
     #[must_use]
     pub fn watched(self) -> Self {
         Self { watched: true, ..self.transactional() }
+    }
+
+    /// Keeps the table's objects in PostgreSQL. The secret with this name has the address, and must be set
+    /// before the table is first deployed. The table keeps its store and its protocol, and cannot be watched.
+    #[must_use]
+    pub fn store(self, secret: &str) -> Self {
+        Self { store: Some(secret.to_owned()), ..self }
     }
 }
 

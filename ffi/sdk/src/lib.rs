@@ -112,6 +112,9 @@ mod pages {
     #[doc = include_str!("../../../docs/waiting.md")]
     struct Waiting;
 
+    #[doc = include_str!("../../../docs/external-tables.md")]
+    struct ExternalTables;
+
     #[doc = include_str!("../../../docs/secrets.md")]
     struct Secrets;
 

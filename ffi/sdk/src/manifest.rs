@@ -86,13 +86,14 @@ fn table(table: &Table) -> String {
         Prefer::Space => "space",
     };
     format!(
-        "{{\"name\":{},\"protocol\":{},\"order\":{},\"transactional\":{},\"prefer\":{}{}}}",
+        "{{\"name\":{},\"protocol\":{},\"order\":{},\"transactional\":{},\"prefer\":{}{}{}}}",
         text(&table.name),
         text(table.protocol.name()),
         text(order),
         table.transactional,
         text(prefer),
         if table.watched { ",\"watched\":true" } else { "" },
+        table.store.as_ref().map(|store| format!(",\"store\":{}", text(store))).unwrap_or_default(),
     )
 }
 

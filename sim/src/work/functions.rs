@@ -16,17 +16,21 @@ use halfmoon_roots::command::{
     State, Wait,
 };
 use halfmoon_roots::ids::RandomSource;
+use halfmoon_roots::secrets::Change;
+use halfmoon_roots::stores::StoreParts;
 use halfmoon_roots::{Engine, Parts, Scratch, SetFailed, carry_out};
 use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
 use super::caller::MostTries;
-use super::programs::{self, BANK, Program};
+use super::programs::{self, BANK, OWN_TABLES, Program};
+use super::store::{Connections, Database};
 use super::workers::Workers;
 use crate::check::Judge;
 use crate::check::functions::{Ledger, Task, decode};
 use crate::check::log::History;
+use crate::host::CLUSTER;
 use crate::host::engine::{EngineProcess, Work};
 use crate::plan::{Plan, Scenario};
 use crate::random::{Concern, Random};
@@ -43,6 +47,9 @@ const AUDIT_WITHOUT_KEY_CHANCE: u64 = 500_000;
 const SWITCHED_CHANCE: u64 = 150_000;
 /// The chance, in millionths, that a client does not wait for long.
 const IMPATIENT_CHANCE: u64 = 100_000;
+
+/// The chance, in millionths, that accounts and counters are in an external table.
+const BANK_STORED_CHANCE: u64 = 250_000;
 
 /// How long a client waits for an answer, in ns.
 const TIMEOUT_NS: u64 = 10 * SECOND;
@@ -100,6 +107,7 @@ pub(crate) struct FunctionWork {
     history: Rc<RefCell<History>>,
     ledger: RefCell<Ledger>,
     plan: Plan,
+    database: Rc<Database>,
     /// The programs that clients ask for, by the ids of their roots.
     programs: RefCell<BTreeMap<InstanceId, Program>>,
     /// Roots that were accepted, or started by other roots. Clients ask for their results by their ids.
@@ -140,6 +148,7 @@ impl FunctionWork {
 
         Rc::new(Self {
             seed,
+            database: Database::new(seed, shared.clone()),
             shared,
             judge,
             history: Rc::new(RefCell::new(history)),
@@ -198,7 +207,7 @@ impl FunctionWork {
             }
             _ => {
                 let (first, second) = (counter(random), counter(random));
-                let table = u8::try_from(random.below(3)).unwrap_or(0);
+                let table = u8::try_from(random.below(OWN_TABLES.into())).unwrap_or(0);
                 (Program::Workflow { first, second, table }, Task::Workflow { first, second })
             }
         }
@@ -271,6 +280,17 @@ impl FunctionWork {
         let (work, engine, counted) =
             (Rc::clone(self), Rc::clone(engine), Some(Rc::clone(&self.clients)));
         Client { work, engine, random, cursor: SeqNum::ZERO, counted }
+    }
+
+    /// What a process of an engine needs for external tables.
+    fn stores(&self, process: &EngineProcess) -> StoreParts {
+        let (database, executor) = (Rc::clone(&self.database), process.executor.clone());
+        let store = Rc::new(Connections { database, executor });
+        StoreParts {
+            store,
+            cluster: CLUSTER,
+            tend_every_ns: self.plan.collect.fold_ns.max(10 * MILLI),
+        }
     }
 
     /// The number of clients that have yet to end.
@@ -463,15 +483,21 @@ impl Client {
     /// Deploys the programs. A random salt makes the binaries differ from those of every other process.
     async fn deploy(mut self) {
         let salt = format!("{:x}", self.random.draw());
-        for application in
-            programs::applications(&salt).into_iter().chain([programs::beating(true, &salt)])
-        {
+        let is_bank_stored =
+            Random::new(self.work.seed, Concern::Store, 1).chance(BANK_STORED_CHANCE);
+        let applications = programs::applications(&salt, is_bank_stored);
+        for application in applications.into_iter().chain([programs::beating(true, &salt)]) {
+            if application.manifest.tables.iter().any(|table| table.store.is_some()) {
+                self.set_address(&application.namespace).await;
+            }
             loop {
                 let deploy = Box::new(application.clone());
                 let deployed: Option<Deployed> =
                     self.ask(|reply| Command::Deploy(deploy, reply)).await;
                 match deployed {
                     Some(Ok(_)) => break,
+                    // The store is away.
+                    Some(Err(DeployFailed::Refused(why))) if why.contains("in the store") => {}
                     Some(Err(DeployFailed::Refused(why))) => {
                         return self.work.report(DEPLOYED, why);
                     }
@@ -482,6 +508,18 @@ impl Client {
         }
 
         self.work.is_deployed.set(true);
+    }
+
+    /// Sets the secret with the address of the store.
+    async fn set_address(&mut self, namespace: &str) {
+        loop {
+            let (namespace, name) = (namespace.to_owned(), programs::STORE.to_owned());
+            let change = Box::new(Change { namespace, name, value: Some(b"address".to_vec()) });
+            if let Some(Ok(_)) = self.ask(|reply| Command::ChangeSecret(change, reply)).await {
+                return;
+            }
+            self.engine.executor().sleep(MILLI).await;
+        }
     }
 
     /// Checks what is stored, once everything has ended.
@@ -568,7 +606,8 @@ impl Work for FunctionWork {
             clock_ns: Box::new(move || shared.now()),
             spans: None,
             versions_kept: 0,
-            secrets_key: None,
+            secrets_key: "07".repeat(32).parse().ok(),
+            stores: self.stores(process),
         });
 
         self.engines.borrow_mut().insert(process.number, Rc::downgrade(&engine));
@@ -597,6 +636,7 @@ impl Work for FunctionWork {
 
     fn stop(&self) {
         self.is_stopped.set(true);
+        self.database.end_faults();
     }
 
     fn running(&self) -> usize {

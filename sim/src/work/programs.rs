@@ -19,6 +19,14 @@ pub(super) const BANK: Bank = Bank { accounts: 5, balance: 100, counters: 3 };
 /// The namespace whose tables use the protocol `boki`.
 const BOKI: &str = "boki";
 
+/// The namespace whose tables are external.
+pub(super) const STORED: &str = "stored";
+/// The number of the first table for objects of workflows in that namespace, and of all such tables.
+pub(super) const FIRST_STORED: u8 = 3;
+pub(super) const OWN_TABLES: u8 = 6;
+/// The name of the secret with the address of the store.
+pub(super) const STORE: &str = "db";
+
 /// The table of accounts and counters. Transactions use it.
 const SHARED: &str = "shared";
 
@@ -77,8 +85,14 @@ type ProgramResult<T> = Result<T, Stopped>;
 impl Program {
     /// The function that runs the program.
     pub(super) fn function(self) -> FunctionName {
-        // The table `own-2` is in the namespace `boki`. All other tables are in the default one.
+        // The table `own-2` is in the namespace `boki`, and later ones are external. All other tables are in
+        // the default namespace.
         let (namespace, name) = match self {
+            Self::Workflow { table: FIRST_STORED.., .. } => (STORED, "workflow"),
+            Self::Lister { table: FIRST_STORED.., .. } => (STORED, "lister"),
+            Self::Copier { table: FIRST_STORED.., .. } => (STORED, "copier"),
+            Self::ReadObject { table: FIRST_STORED.., .. } => (STORED, "read-object"),
+            Self::WriteObject { table: FIRST_STORED.., .. } => (STORED, "write-object"),
             Self::Transfer { .. } => (DEFAULT_NAMESPACE, "transfer"),
             Self::Audit => (DEFAULT_NAMESPACE, "audit"),
             Self::Increment { .. } => (DEFAULT_NAMESPACE, "increment"),
@@ -135,10 +149,11 @@ pub(super) fn final_value(workflow: InstanceId) -> i64 {
     if (workflow.0 >> 8).is_multiple_of(4) { 0 } else { 2 }
 }
 
-/// The applications to deploy: one in the default namespace, one in `boki`, and one that waits. The last one
-/// needs the newest lane version, and the others run before that is active. Different texts in `salt` make
-/// different binaries.
-pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
+/// The applications to deploy: one in the default namespace, one in `boki`, one that waits, and one with
+/// external tables. The last two need the newest lane version, and the others run before that is active.
+/// Different texts in `salt` make different binaries. With `is_bank_stored`, accounts and counters are
+/// external, too.
+pub(super) fn applications(salt: &str, is_bank_stored: bool) -> Vec<DeployBinary> {
     let shared_functions = r#"
         {"name":"transfer"},
         {"name":"increment"},
@@ -150,10 +165,22 @@ pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
         {"name":"workflow","batched":true},
         {"name":"write-object","batched":true},
         {"name":"read-object","read_only":true}"#;
-    let tables = r#"
-        {"name":"shared","transactional":true},
-        {"name":"own-0"},
-        {"name":"own-1","protocol":"halfmoon-write"}"#;
+    let store = if is_bank_stored { r#","store":"db""# } else { "" };
+    let tables = format!(
+        r#"{{"name":"shared","transactional":true{store}}},
+        {{"name":"own-0"}},
+        {{"name":"own-1","protocol":"halfmoon-write"}}"#
+    );
+    let stored_manifest = format!(
+        r#"{{"functions":[{workflow_functions},
+        {{"name":"lister","waits":true,"batched":true}},
+        {{"name":"copier","batched":true}}],"tables":[
+        {{"name":"promises","transactional":true,"watched":true}},
+        {{"name":"shared","store":"db"}},
+        {{"name":"own-3","store":"db"}},
+        {{"name":"own-4","store":"db","protocol":"halfmoon-write"}},
+        {{"name":"own-5","store":"db","protocol":"boki"}}]}}"#
+    );
     let waiting_manifest = r#"{"functions":[
         {"name":"sleeper","waits":true,"batched":true},
         {"name":"flaky-sleeper","waits":true,"batched":true},
@@ -178,6 +205,7 @@ pub(super) fn applications(salt: &str) -> Vec<DeployBinary> {
         application(DEFAULT_NAMESPACE, Protocol::Auto, &default_manifest, salt),
         application(BOKI, Protocol::Boki, &boki_manifest, salt),
         application(DEFAULT_NAMESPACE, Protocol::Auto, waiting_manifest, &format!("{salt}, waits")),
+        application(STORED, Protocol::Auto, &stored_manifest, salt),
     ]
 }
 
@@ -210,7 +238,12 @@ pub(super) fn own_table(table: u8) -> String {
 
 /// The full name of such a table.
 pub(super) fn full_own_table(table: u8) -> String {
-    format!("{}/{}", if table == 2 { BOKI } else { DEFAULT_NAMESPACE }, own_table(table))
+    let namespace = match table {
+        0 | 1 => DEFAULT_NAMESPACE,
+        2 => BOKI,
+        FIRST_STORED.. => STORED,
+    };
+    format!("{namespace}/{}", own_table(table))
 }
 
 /// The key of an account.
@@ -434,7 +467,7 @@ mod tests {
 
     #[test]
     fn the_function_of_every_program_is_deployed() {
-        let applications = applications("of a test");
+        let applications = applications("of a test", true);
         let (counter, first, second, workflow) = (0, 0, 0, InstanceId(7));
         for program in [
             Program::Transfer { from: 0, to: 1, amount: 1 },
@@ -450,6 +483,8 @@ mod tests {
             Program::Workflow { first, second, table: 0 },
             Program::Workflow { first, second, table: 1 },
             Program::Workflow { first, second, table: 2 },
+            Program::Workflow { first, second, table: FIRST_STORED },
+            Program::Lister { table: FIRST_STORED, ms: 1 },
             Program::ReadObject { workflow, table: 0 },
             Program::ReadObject { workflow, table: 2 },
             Program::WriteObject { key: workflow, table: 0, number: 1 },

@@ -259,6 +259,40 @@ rules! {
     CutBeyondViews,
     /// A backup has writes of engines that knew more of the log than the backup has.
     CutBeforeWrites,
+    /// An engine exports the last write of an object, although a running call may need an earlier one.
+    ExportBeyondSafePoint,
+    /// An engine exports the bases of a storage node that has not folded the log up to its start.
+    ExportFromLaggingNode,
+    /// An object is evicted before its row is durable.
+    EvictedBeforePut,
+    /// An object is evicted although it was written after the exported base.
+    EvictedAfterWrite,
+    /// A deletion in an external table is an ordinary one, and so looks like an eviction.
+    DeletionNotExported,
+    /// A scan of an external table asks the store first, and then the cluster.
+    StoreListedFirst,
+    /// A reader takes a row that is newer than its cursor.
+    RowNewerThanCursor,
+    /// A store takes a put whatever its rank is.
+    RowRankIgnored,
+    /// A store takes a put that is dated below the floor.
+    RowBelowFloor,
+    /// The floor of a table with cells passes the safe point.
+    FloorBeyondSafePoint,
+    /// A store takes the requests of any cluster.
+    OwnerUnchecked,
+    /// A restored cluster uses what it has of an external table, until the store refuses a request.
+    RestoredUsesTable,
+    /// An adoption leaves the restored values in the cluster.
+    AdoptedUndrained,
+    /// An adoption exports a value that is below the floor.
+    DrainedBelowFloor,
+    /// A base that an adoption has evicted is exported in the new era.
+    RestoredBaseExported,
+    /// A store is adopted although it lacks objects that were evicted.
+    OlderStoreAdopted,
+    /// A call from before an adoption goes on using the table.
+    CallOutlivesAdoption,
 }
 
 #[cfg(feature = "mutants")]

@@ -107,6 +107,7 @@ const PACKAGES: &[Package] = &[
             "halfmoon-client",
             "halfmoon-roots",
             "halfmoon-sandbox",
+            "halfmoon-connections",
         ],
     ),
     node("halfmoon-cluster", &["halfmoon-sequencer", "halfmoon-storage", "halfmoon-engine"]),

@@ -22,7 +22,7 @@ use crate::nodes::Nodes;
 use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
-use crate::tables::{ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
+use crate::tables::{Adopted, ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
 use crate::{header, path};
 
 /// How long an engine may take to answer most requests. It may ask the other engines first.
@@ -364,6 +364,13 @@ impl Request<Dropped> {
     pub fn drop_table(table: &str, query: &AfterQuery) -> Self {
         let path = with_query(&path::fill(path::TABLE_DROP, table), query);
         Self::new(Method::POST, path, json).timeout(OBJECTS_WITHIN)
+    }
+}
+
+impl Request<Adopted> {
+    /// Makes the cluster the owner of an external table, which is NAME or NAMESPACE/NAME.
+    pub fn adopt(table: &str) -> Self {
+        Self::new(Method::POST, path::fill(path::ADOPT, table), json)
     }
 }
 

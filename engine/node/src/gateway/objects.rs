@@ -242,6 +242,7 @@ async fn ask<T>(
              is half full, or an engine has failed",
         )
         .hint("begin again"),
+        DataFailed::Refused(why) => Problem::new(ErrorCode::TableRefused, why),
         DataFailed::Busy(why) => Problem::new(ErrorCode::Overloaded, why).repeatable(),
         DataFailed::Unavailable(why) => Problem::unavailable(why),
         DataFailed::Unsure(why) => Problem::unsure_of_change(why),

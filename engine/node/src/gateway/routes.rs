@@ -53,7 +53,7 @@ const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 38] = [
+pub(super) const ROUTES: [Route; 39] = [
     route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
     route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
@@ -64,6 +64,7 @@ pub(super) const ROUTES: [Route; 38] = [
     route(GET, path::HISTORY, InNamespace(Right::Admin), || get(invocations::history)),
     route(GET, path::LOGS, InNamespace(Right::Admin), || get(invocations::logs)),
     route(GET, path::INVOCATIONS, InNamespace(Right::Admin), || get(invocations::list)),
+    route(POST, path::ADOPT, InNamespace(Right::Admin), || post(tables::adopt)),
     route(POST, path::RESUME, InNamespace(Right::Admin), || post(invocations::resume)),
     route(POST, path::CANCEL, InNamespace(Right::Admin), || post(invocations::cancel)),
     route(POST, path::RESUME_MANY, InNamespace(Right::Admin), || post(invocations::resume_many)),

@@ -1,4 +1,5 @@
-//! Handles requests about a table: to set how its reads and writes are logged, and to resolve a promise.
+//! Handles requests about a table: to set how its reads and writes are logged, to adopt it, and to resolve
+//! a promise.
 
 use std::sync::Arc;
 
@@ -48,15 +49,30 @@ async fn try_set(
     let policy = parse_policy(&protocol, &prefer)?;
 
     let command = |reply| Command::SetTable(name.clone(), policy, reply);
-    match ask(context, command).await.map_err(Unanswered::of_change)? {
-        Ok(()) => {
-            let set = TableSet { name, protocol: protocol.as_str().into() };
-            Ok(answer::document(StatusCode::ACCEPTED, &set))
-        }
-        Err(SetFailed::Unknown) => Err(unknown(&name)),
-        Err(SetFailed::Refused(why)) => Err(Problem::new(ErrorCode::TableRefused, why)),
-        Err(SetFailed::Unavailable(why)) => Err(Problem::unavailable(why)),
-        Err(SetFailed::Unsure(why)) => Err(Problem::unsure_of_change(why)),
+    let set = ask(context, command).await.map_err(Unanswered::of_change)?;
+    set.map_err(|failed| problem(failed, &name))?;
+    let set = TableSet { name, protocol: protocol.as_str().into() };
+    Ok(answer::document(StatusCode::ACCEPTED, &set))
+}
+
+/// Makes this cluster the owner of an external table.
+pub(super) async fn adopt(
+    State(context): State<Arc<Context>>,
+    Extension(caller): Extension<Caller>,
+    InPath(table): InPath,
+) -> Result<Response, Problem> {
+    let name = full_name(&caller, &table)?;
+    let adopted = ask(&context, |reply| Command::Adopt(name.clone(), reply)).await;
+    let era = adopted.map_err(Unanswered::of_change)?.map_err(|failed| problem(failed, &name))?;
+    Ok(answer::document(StatusCode::OK, &api::Adopted { name, era }))
+}
+
+fn problem(failed: SetFailed, table: &str) -> Problem {
+    match failed {
+        SetFailed::Unknown => unknown(table),
+        SetFailed::Refused(why) => Problem::new(ErrorCode::TableRefused, why),
+        SetFailed::Unavailable(why) => Problem::unavailable(why),
+        SetFailed::Unsure(why) => Problem::unsure_of_change(why),
     }
 }
 

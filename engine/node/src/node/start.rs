@@ -34,6 +34,7 @@ use crate::gateway::{Addresses, Context, Gateway, Peers};
 use crate::manifest_reader::SandboxedManifestReader;
 use crate::spawner::ThreadedSpawner;
 use crate::status::Constants;
+use crate::stores;
 use crate::successor::SuccessorWatch;
 use crate::workers::Workers;
 
@@ -91,6 +92,7 @@ impl Node {
             spans: config.spans.clone(),
             versions_kept: config.versions_kept,
             secrets_key: config.secrets_key.clone(),
+            stores: stores::parts(cluster.id(), &config.sandbox, waker.clone()),
         });
         let began = Instant::now();
         engine.executor().limit_runs(nanos(WORK_MAX), move || nanos(began.elapsed()));
@@ -118,9 +120,8 @@ impl Node {
         let successor = SuccessorWatch::new(Arc::clone(&config.meta), config.node, incarnation)
             .map_err(system("start a thread"))?;
 
-        let pause = pause_if_restored_so(&config, &engine)?;
-
         Ok(Self {
+            pause: pause_if_restored_so(&config, &engine)?,
             config,
             reactor,
             bell,
@@ -133,7 +134,6 @@ impl Node {
             began,
             publication,
             successor,
-            pause,
         })
     }
 }

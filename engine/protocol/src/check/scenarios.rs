@@ -50,6 +50,7 @@ fn tables(order: Order) -> Vec<TableSpec> {
         order,
         transactional,
         watched: false,
+        is_external: false,
         prefers_space: false,
         switching: None,
     };

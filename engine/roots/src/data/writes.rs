@@ -5,13 +5,13 @@ use std::rc::Rc;
 
 use futures_util::future::join_all;
 use halfmoon_api::objects::Object;
-use halfmoon_protocol::{Ops as _, Protocol, Stop, TableSpec, outside};
+use halfmoon_protocol::{Ops as _, Protocol, Stop, TableSpec, external, outside};
 use halfmoon_wire::version::OUTSIDE_WRITES;
 use halfmoon_wire::{SeqNum, broken, payload};
 
 use super::{
-    DataFailed, Dropped, Left, batch_ops, describe, is_log_crowded, table_at, unavailable,
-    wait_while,
+    DataFailed, Dropped, Left, batch_ops, check_owner, describe, is_log_crowded, table_at,
+    unavailable, wait_while,
 };
 use crate::command::DeployFailed;
 use crate::engine::Engine;
@@ -43,6 +43,7 @@ pub(super) async fn drop_some(
     name: &str,
     after: Option<Vec<u8>>,
 ) -> Result<Dropped, DataFailed> {
+    check_owner(engine, name)?;
     // Calls that began before a table was removed may have written to it since.
     let held = engine.hold(engine.log.applied());
     let declared = engine.registry.borrow().declared(name);
@@ -88,6 +89,12 @@ async fn write_all(
     let writes: Vec<Write> =
         last.into_iter().map(|(key, value)| (object(key), value.map(Value::from))).collect();
 
+    let ops = batch_ops(engine, 0);
+    for (_, value) in &writes {
+        let checked = external::to_log(&ops, declared, value.clone());
+        checked.map_err(|refused| DataFailed::Refused(refused.to_string()))?;
+    }
+
     for (index, some) in writes.chunks(AT_ONCE_MAX).enumerate() {
         match wait_while(engine, || shortage(engine, declared, some)).await {
             Err(DataFailed::Busy(why)) if index > 0 => return Err(DataFailed::Unsure(why)),
@@ -120,7 +127,8 @@ fn shortage(engine: &Engine, declared: &TableSpec, writes: &[Write]) -> Option<&
     }
 
     let table = as_logged(engine, declared, engine.log.applied());
-    let deletes_cells = !table.is_in_log() && writes.iter().any(|(_, value)| value.is_none());
+    let has_cells = !table.is_in_log() && !table.is_external;
+    let deletes_cells = has_cells && writes.iter().any(|(_, value)| value.is_none());
     if deletes_cells && engine.state.tombstones_under_way() >= TOMBSTONES_MAX {
         return Some("a storage node has not confirmed the last deletions");
     }

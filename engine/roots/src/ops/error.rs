@@ -3,7 +3,7 @@
 use halfmoon_client::{LogError, StateError};
 
 /// Why the engine failed to carry out an operation. Whether the operation took effect is unknown.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum OpsError {
     #[error(transparent)]
     Log(#[from] LogError),
@@ -15,12 +15,21 @@ pub(crate) enum OpsError {
     Invalid,
     #[error("no state buffer is free for a value")]
     ArenaFull,
+    /// The store of an external table has failed. That counts as a failure of the function, and not as an
+    /// outage. So the root is suspended, and does not hold the log for as long as the store is away.
+    #[error("{0}")]
+    Store(String),
+    #[error(
+        "table {0} was adopted after this call began. The call may have run in the earlier cluster, and \
+         would then overwrite newer values. Resume it if it has not, or cancel it"
+    )]
+    Adopted(String),
 }
 
 impl OpsError {
     /// Whether the function sent something too large for the log or the state store. Every attempt would do
     /// the same.
-    pub(crate) const fn is_too_large(self) -> bool {
+    pub(crate) const fn is_too_large(&self) -> bool {
         matches!(
             self,
             Self::Log(LogError::TooLarge { .. }) | Self::State(StateError::TooLarge { .. })
@@ -29,20 +38,20 @@ impl OpsError {
 
     /// Whether the operation needed a record that is trimmed. This does not happen to records that unfinished
     /// roots need, unless their engine was silent for too long.
-    pub(crate) const fn is_trimmed(self) -> bool {
+    pub(crate) const fn is_trimmed(&self) -> bool {
         matches!(self, Self::Log(LogError::Trimmed))
     }
 
     /// Whether the log or the store cannot serve now. This is not the function's fault, and no reason to give
     /// up.
-    pub(crate) const fn is_outage(self) -> bool {
+    pub(crate) const fn is_outage(&self) -> bool {
         match self {
             Self::Log(error) => !matches!(error, LogError::TooLarge { .. }),
             Self::State(error) => {
                 matches!(error, StateError::Unknown | StateError::Unavailable | StateError::Closed)
             }
             Self::Evicted => true,
-            Self::Invalid | Self::ArenaFull => false,
+            Self::Invalid | Self::ArenaFull | Self::Store(_) | Self::Adopted(_) => false,
         }
     }
 }

@@ -146,7 +146,7 @@ impl Session {
 
         // The objects cost as much together as a single one.
         self.last_written = None;
-        if let (Ok(values), false) = (&values, spec.transactional) {
+        if let (Ok(values), false) = (&values, spec.transactional || spec.is_external) {
             self.engine.switches.meter.read(&spec.name, values.len_bytes(), &mut self.tables_read);
         }
         self.reply_found(id, values, progress_before)
@@ -216,7 +216,7 @@ impl Session {
 
         let object = tag::object(&spec.name, key);
         let written_before = self.last_written.replace(object);
-        if !spec.transactional {
+        if !spec.transactional && !spec.is_external {
             let follows_other = written_before.is_some_and(|before| before != object);
             let only_after = is_first.then_some(self.tables_read);
             self.engine.switches.meter.write(&spec.name, len_bytes, follows_other, only_after);
@@ -239,7 +239,7 @@ impl Session {
     /// Counts and measures a read. This helps the system to choose how the table is logged.
     fn measure_read(&mut self, table: &TableSpec, len_bytes: usize, began_ns: u64) {
         self.last_written = None;
-        if table.transactional {
+        if table.transactional || table.is_external {
             return;
         }
         let meter = &self.engine.switches.meter;

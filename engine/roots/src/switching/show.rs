@@ -32,7 +32,10 @@ pub(crate) fn describe(engine: &Engine, declared: &TableSpec) -> Table {
     let protocol =
         state.as_ref().map_or(by_declaration, |state| protocol_name(before_switch(state.phase)));
 
+    let claim = engine.registry.borrow().external(&declared.name);
     let mut table = Table {
+        store: claim.as_ref().map(|claim| claim.store.clone()),
+        store_problem: claim.and_then(|claim| engine.stores.problem(&claim)),
         name: declared.name.to_string(),
         protocol: protocol.into(),
         order: order.to_owned(),

@@ -46,7 +46,7 @@ impl TableState {
         declared: &TableSpec,
         change: Option<Transition>,
     ) -> Option<Self> {
-        if declared.transactional {
+        if declared.transactional || declared.is_external {
             return None;
         }
         let first_phase = match declared.effective() {

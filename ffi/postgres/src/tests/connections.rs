@@ -137,7 +137,8 @@ fn calls_that_wait_for_a_silent_server_fail_with_the_first_one() {
     let address = format!("postgres://ada@{}/shop?connect_timeout=1", silent.local_addr().unwrap());
     let pool = Pool::of(&SHOP.connections(2), address.as_bytes()).unwrap();
 
-    let lease = |pool: Arc<Pool>| RUNTIME.spawn(async move { pool.connections.lease().await.err() });
+    let lease =
+        |pool: Arc<Pool>| RUNTIME.spawn(async move { pool.connections.lease().await.err() });
     for call in (0..20).map(|_| lease(Arc::clone(&pool))).collect::<Vec<_>>() {
         assert_eq!(RUNTIME.block_on(call).unwrap().unwrap(), "no connection within 2s");
     }

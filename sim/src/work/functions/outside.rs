@@ -60,7 +60,7 @@ impl Client {
 
     /// Writes a new object several times, from outside or by a function, and reads it after each write.
     async fn write_in_turns(&mut self) -> Option<()> {
-        let table = u8::try_from(self.random.below(3)).ok()?;
+        let table = u8::try_from(self.random.below(programs::OWN_TABLES.into())).ok()?;
         let mut written = Written { table, key: InstanceId(self.random.draw().into()), number: 0 };
         for number in 1..=4 {
             written.number = if self.random.chance(200_000) { 0 } else { number };

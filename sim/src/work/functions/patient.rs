@@ -10,7 +10,7 @@ use crate::check::functions::Task;
 use crate::check::waits::PROMISES;
 use crate::random::Random;
 use crate::time::MILLI;
-use crate::work::programs::{self, BANK, Program, encode_number};
+use crate::work::programs::{self, BANK, FIRST_STORED, Program, encode_number};
 
 /// The longest pause before a client turns to the next order, in ns.
 const NUDGE_WITHIN_NS: u64 = 40 * MILLI;
@@ -20,6 +20,8 @@ const ONE_VALUE: &str = "a promise has the value that was acknowledged";
 /// Draws a root that is likely to be suspended.
 pub(super) fn draw_patient(random: &mut Random) -> (Program, Task) {
     let mut below = |end: u64| u8::try_from(random.below(end)).unwrap_or(0);
+    // A table that is switched, or an external one.
+    let table = [0, 0, 1, 1, FIRST_STORED, FIRST_STORED, FIRST_STORED + 1][usize::from(below(7))];
     match below(17) {
         kind @ 0..4 => {
             let (counter, table, ms) = (below(BANK.counters.into()), below(2), 1 + below(250));
@@ -27,12 +29,9 @@ pub(super) fn draw_patient(random: &mut Random) -> (Program, Task) {
         }
         4 | 5 => (Program::Order { ms: below(30) * below(2) }, Task::Order),
         6 | 7 => (Program::Listener { pause: below(256) >> below(6) }, Task::ChecksItself),
-        8..11 => (
-            Program::Lister { table: below(2), ms: 1 + (below(255) >> below(6)) },
-            Task::ChecksItself,
-        ),
+        8..11 => (Program::Lister { table, ms: 1 + (below(255) >> below(6)) }, Task::ChecksItself),
         11 | 12 => (Program::Parent { child_ms: 1 + below(60), ms: below(40) }, Task::ChecksItself),
-        13..16 => (Program::Copier { table: below(2), ms: below(10) }, Task::ChecksItself),
+        13..16 => (Program::Copier { table, ms: below(10) }, Task::ChecksItself),
         _ => (Program::Postpone { ms: below(256) >> below(6) }, Task::ChecksItself),
     }
 }

@@ -1,0 +1,176 @@
+//! Carries out a request with the functions of `schema.sql`. Each takes one round trip. No statement has a
+//! name, so they also work through a pooler.
+
+use bytes::Bytes;
+use halfmoon_connections::describe;
+use halfmoon_roots::stores::contract::{
+    Action, Answer, Header, KEYS_MAX, Owner, Rank, Request, Row, StoreError,
+};
+use halfmoon_wire::SeqNum;
+use halfmoon_wire::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{FromSql, ToSql, Type};
+use tokio_postgres::{Client, Error};
+
+pub(super) const SCHEMA: &str = include_str!("schema.sql");
+
+/// Begins a transaction that writes. Its commit is flushed, also on synchronous standbys, whatever the
+/// settings of the server are. The server ends it if the engine hangs or is gone.
+const BEGIN: &str = "begin isolation level read committed; set local statement_timeout = 10000; \
+    set local idle_in_transaction_session_timeout = 10000; \
+    select set_config('synchronous_commit', 'on', true) \
+    where current_setting('synchronous_commit') not in ('on', 'remote_apply')";
+
+type Argument<'a> = (&'a (dyn ToSql + Sync), Type);
+
+/// The calls of functions for one request.
+struct Calls<'a> {
+    client: &'a Client,
+    table: &'a str,
+    /// `None`: the owner is not checked.
+    cluster: Option<String>,
+    era: i64,
+}
+
+/// After [`StoreError::Unavailable`], the connection may be in a transaction.
+pub(super) async fn carry_out(client: &Client, request: &Request) -> Result<Answer, StoreError> {
+    let Request { table, owner, action } = request;
+    let cluster = (*action != Action::Look).then(|| hex(owner.cluster));
+    let calls = Calls { client, table, cluster, era: owner.era.into() };
+
+    let mut found = calls.of_action(action).await;
+    if *action == Action::Create && found.as_ref().is_err_and(lacks_schema) {
+        client.batch_execute(&format!("{BEGIN}; {SCHEMA} commit")).await.map_err(|error| {
+            StoreError::Unavailable(format!(
+                "cannot create the schema halfmoon: {}; `halfmoon sql schema` prints it for an \
+                 administrator",
+                describe(&error)
+            ))
+        })?;
+        found = calls.of_action(action).await;
+    }
+
+    let damaged = || StoreError::Unavailable("a row is not as Halfmoon has written it".to_owned());
+    parse(&found.map_err(|error| refusal(&error))?, action).ok_or_else(damaged)
+}
+
+impl Calls<'_> {
+    async fn of_action(&self, action: &Action) -> Result<tokio_postgres::Row, Error> {
+        match action {
+            Action::Look => self.call("header", &[]).await,
+            Action::Create => self.commit("create_table", &[]).await,
+            Action::Transfer(Owner { cluster, era }) => {
+                let (cluster, era) = (hex(*cluster), i64::from(*era));
+                self.commit("transfer_table", &[(&cluster, Type::TEXT), (&era, Type::INT8)]).await
+            }
+            Action::Get(key) => self.call("get_row", &[(key, Type::BYTEA)]).await,
+            Action::Keys(range) => {
+                let (from, end, max) = (&range.start, &range.end, KEYS_MAX as i64);
+                let arguments: [Argument<'_>; 3] =
+                    [(from, Type::BYTEA), (end, Type::BYTEA), (&max, Type::INT8)];
+                self.call("list_keys", &arguments).await
+            }
+            Action::Put { rows, as_of, is_export } => {
+                let keys: Vec<&[u8]> = rows.iter().map(|row| &row.key[..]).collect();
+                let ranks: Vec<Vec<u8>> = rows.iter().map(|row| row.rank.to_bytes()).collect();
+                let values: Vec<Option<&[u8]>> =
+                    rows.iter().map(|row| row.value.as_deref()).collect();
+                let arguments: [Argument<'_>; 5] = [
+                    (&keys, Type::BYTEA_ARRAY),
+                    (&ranks, Type::BYTEA_ARRAY),
+                    (&values, Type::BYTEA_ARRAY),
+                    (&bigint(*as_of), Type::INT8),
+                    (is_export, Type::BOOL),
+                ];
+                self.commit("put_rows", &arguments).await
+            }
+            Action::Prune { floor, below } => {
+                let (floor, below) = (bigint(*floor), below.to_bytes());
+                self.commit("prune_rows", &[(&floor, Type::INT8), (&below, Type::BYTEA)]).await
+            }
+        }
+    }
+
+    /// Calls a function in a transaction of its own. The driver sends each statement when it is first polled.
+    /// So all three are on their way at once, and in order.
+    async fn commit(
+        &self,
+        function: &str,
+        arguments: &[Argument<'_>],
+    ) -> Result<tokio_postgres::Row, Error> {
+        let (begun, found, committed) = tokio::join!(
+            biased;
+            self.client.batch_execute(BEGIN),
+            self.call(function, arguments),
+            self.client.batch_execute("commit"),
+        );
+        begun.and(committed).and(found)
+    }
+
+    /// Calls a function with the table, the owner, and further arguments.
+    async fn call(
+        &self,
+        function: &str,
+        arguments: &[Argument<'_>],
+    ) -> Result<tokio_postgres::Row, Error> {
+        let usual: [Argument<'_>; 3] =
+            [(&self.table, Type::TEXT), (&self.cluster, Type::TEXT), (&self.era, Type::INT8)];
+        let all = [&usual[..], arguments].concat();
+        let places: Vec<String> = (1..=all.len()).map(|number| format!("${number}")).collect();
+        let statement = format!("select * from halfmoon.{function}({})", places.join(", "));
+        self.client.query_typed_one(&statement, &all).await
+    }
+}
+
+/// Parses the result of a function. Anybody with access to the database may have changed its rows.
+fn parse(found: &tokio_postgres::Row, action: &Action) -> Option<Answer> {
+    let number = |name| u64::try_from(column::<i64>(found, name)?).ok();
+    let cluster = u128::from_str_radix(column(found, "cluster")?, 16).ok()?;
+    let owner = Owner { cluster, era: number("era")?.try_into().ok()? };
+    let (floor, exports) = (SeqNum(number("floor")?), number("exports")?);
+    let mut answer = Answer::of(Header { owner, floor, exports });
+
+    if let Action::Get(key) = action
+        && let Some(rank) = column::<Option<&[u8]>>(found, "rank")?
+    {
+        let value: Option<&[u8]> = column(found, "value")?;
+        if value.is_some_and(|value| value.len() > VALUE_MAX_BYTES) {
+            return None;
+        }
+        let (rank, value) = (Rank::parse(rank)?, value.map(Bytes::copy_from_slice));
+        answer.row = Some(Row { key: key.clone(), rank, value });
+    }
+    if let Action::Keys(range) = action {
+        answer.keys = column(found, "keys")?;
+        let fits = |key: &Vec<u8>| key.len() <= KEY_MAX_BYTES && range.contains(key);
+        return (answer.keys.iter().all(fits) && answer.keys.is_sorted()).then_some(answer);
+    }
+    Some(answer)
+}
+
+fn column<'a, T: FromSql<'a>>(row: &'a tokio_postgres::Row, name: &str) -> Option<T> {
+    row.try_get(name).ok()
+}
+
+fn refusal(error: &Error) -> StoreError {
+    match error.code().map(SqlState::code) {
+        Some("HM002") => StoreError::Missing,
+        Some("HM003") => StoreError::Foreign,
+        Some("HM004") => StoreError::Late,
+        _ if lacks_schema(error) => StoreError::Missing,
+        _ => StoreError::Unavailable(describe(error)),
+    }
+}
+
+fn lacks_schema(error: &Error) -> bool {
+    let missing = [SqlState::UNDEFINED_SCHEMA, SqlState::UNDEFINED_FUNCTION];
+    error.code().is_some_and(|code| missing.contains(code))
+}
+
+fn hex(cluster: u128) -> String {
+    format!("{cluster:032x}")
+}
+
+fn bigint(position: SeqNum) -> i64 {
+    i64::try_from(position.0).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,160 @@
+//! The store in a real PostgreSQL. A planted bug is a change of the text of `schema.sql`.
+
+#[path = "../../../../ffi/postgres/src/tests/server.rs"]
+#[expect(dead_code, reason = "other packages use the rest")]
+mod server;
+
+use std::io::Write as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::Stdio;
+
+use halfmoon_connections::RUNTIME;
+use halfmoon_roots::stores::conformance;
+use halfmoon_roots::stores::contract::{
+    Action, Answer, Answering, Owner, Rank, Request, Row, Store as _, StoreError,
+};
+use halfmoon_wire::SeqNum;
+
+use self::server::Server;
+use super::Postgres;
+use super::statements::SCHEMA;
+
+const OWNER: Owner = Owner { cluster: 1, era: 1 };
+
+fn store() -> Postgres {
+    Postgres::new(halfmoon_sandbox::Options::default(), || {})
+}
+
+/// Sends a request about the table `a/t`.
+fn send(address: &str, action: Action) -> Answering {
+    store().send(address.as_bytes(), Request { table: "a/t".to_owned(), owner: OWNER, action })
+}
+
+fn ask(address: &str, action: Action) -> Result<Answer, StoreError> {
+    RUNTIME.block_on(send(address, action))
+}
+
+fn put(key: &[u8], cursor: u64, value: Option<&'static [u8]>) -> Action {
+    let (as_of, value) = (SeqNum(cursor), value.map(Into::into));
+    let rows = vec![Row { key: key.to_vec(), rank: Rank::at(1, as_of), value }];
+    Action::Put { rows, as_of, is_export: false }
+}
+
+/// Runs statements in a transaction, and `meanwhile` before its commit.
+fn during<T>(server: &Server, statements: &str, meanwhile: impl FnOnce() -> T) -> T {
+    let mut psql = server.psql().stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    let mut input = psql.stdin.take().unwrap();
+    writeln!(input, "begin isolation level read committed; {statements}; select 'done';").unwrap();
+    server.until("select count(*) = 1 from pg_stat_activity where query = 'select ''done'';'");
+
+    let result = meanwhile();
+    writeln!(input, "commit;").unwrap();
+    drop(input);
+    assert!(psql.wait().unwrap().success());
+    result
+}
+
+/// Sends a put while a transaction is open that it has to wait for. Returns its outcome.
+fn put_behind(server: &Server, statements: &str, put: Action) -> Result<(), StoreError> {
+    let answer = during(server, statements, || {
+        let answer = send(&server.address(), put);
+        server.until(
+            "select exists (select from pg_locks where not granted) \
+             or exists (select from halfmoon.rows where value = 'late')",
+        );
+        answer
+    });
+    RUNTIME.block_on(answer).map(drop)
+}
+
+fn conforms(server: &Server) {
+    RUNTIME.block_on(conformance::run(&store(), server.address().as_bytes()));
+}
+
+/// E8 and E9: a put notices a prune or a transfer that commits while the put runs.
+fn a_put_does_not_slip_through(server: &Server) {
+    let (address, owner) = (server.address(), format!("'a/t', '{:032x}', 1", OWNER.cluster));
+    ask(&address, Action::Create).unwrap();
+    ask(&address, put(b"k", 5, None)).unwrap();
+
+    let prune = format!("select halfmoon.prune_rows({owner}, 9, '\\xff')");
+    assert_eq!(put_behind(server, &prune, put(b"k", 4, Some(b"late"))), Err(StoreError::Late));
+    let transfer = format!("select halfmoon.transfer_table({owner}, 'other', 2)");
+    let foreign = put_behind(server, &transfer, put(b"k", 9, Some(b"late")));
+    assert_eq!(foreign, Err(StoreError::Foreign));
+    assert_eq!(server.sql("select count(*) from halfmoon.rows where value = 'late'"), "0");
+}
+
+#[test]
+fn postgres_conforms_and_each_planted_bug_is_found() {
+    let Some(mut server) = Server::start() else { return };
+    server.restart(&["default_transaction_isolation=serializable"]);
+    conforms(&server);
+    a_put_does_not_slip_through(&server);
+
+    let check_again = "    header := halfmoon.header(of_table, of_cluster, of_era);\n    if as_of";
+    let shared_lock = "perform pg_advisory_xact_lock_shared(1751215206, header.id); -- E9\n\n";
+    type Test = fn(&Server);
+    let bugs: [(&str, &str, Test); 6] = [
+        ("where kept.rank < excluded.rank", "", conforms),
+        ("if as_of < header.floor", "if false", conforms),
+        ("tombstone < below", "tombstone <= below", conforms),
+        ("elsif of_cluster is not null", "elsif false", conforms),
+        (check_again, "if as_of", a_put_does_not_slip_through),
+        (shared_lock, "", a_put_does_not_slip_through),
+    ];
+    for (right, wrong, test) in bugs {
+        assert!(SCHEMA.contains(right), "{right}");
+        server.sql(&format!("drop schema halfmoon cascade; {}", SCHEMA.replace(right, wrong)));
+        assert!(catch_unwind(AssertUnwindSafe(|| test(&server))).is_err(), "{right}");
+    }
+}
+
+#[test]
+fn a_put_survives_a_crash_and_the_view_decodes_what_it_can() {
+    let Some(mut server) = Server::start() else { return };
+    let address = server.address();
+    server.restart(&["synchronous_commit=off", "wal_writer_delay=10s"]);
+    ask(&address, Action::Create).unwrap();
+    for action in [
+        put(b"ada", 1, Some(br#"{"cents": 7}"#)),
+        put(b"deleted", 1, None),
+        put(b"text", 1, Some(b"no JSON")),
+        put(b"\xff", 1, Some(b"\0")),
+    ] {
+        ask(&address, action).unwrap();
+    }
+
+    server.restart(&[]);
+    let view = "select table_name, key, value -> 'cents', length(value_bytes) \
+        from halfmoon.objects order by key_bytes";
+    assert_eq!(server.sql(view), "a/t|ada|7|12\na/t|text||7\na/t|||1");
+}
+
+#[test]
+fn what_is_wrong_with_an_address_is_named_without_its_password() {
+    let Some(server) = Server::start() else { return };
+    server.sql("create role ada login password 'sesame'");
+    let ada = server.address().replace("//postgres@", "//ada:sesame@");
+    let not_shown = server.directory.path().join("log");
+
+    for (address, words) in [
+        (ada.clone(), "`halfmoon sql schema` prints it"),
+        (ada.replace("sesame", "sesame2"), "password authentication failed"),
+        (ada.replace("postgres://", "mysql://"), "not of the form"),
+        (format!("{ada}?sslmode=require"), "TLS"),
+        (format!("{ada}?sslrootcert={}", not_shown.display()), "`sandbox_read`"),
+        (format!("{ada}?host={}", server.directory.path().display()), "Unix socket"),
+    ] {
+        let error = ask(&address, Action::Create).unwrap_err().to_string();
+        assert!(error.contains(words) && !error.contains("sesame"), "{error}");
+    }
+
+    // These are the rights that the manual names.
+    server.sql(SCHEMA);
+    server.sql(
+        "grant usage on schema halfmoon to ada; \
+         grant select, insert, update, delete on halfmoon.tables, halfmoon.rows to ada",
+    );
+    RUNTIME.block_on(conformance::run(&store(), ada.as_bytes()));
+}

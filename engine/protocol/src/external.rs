@@ -1,0 +1,88 @@
+//! `halfmoon-read` for *external* tables, whose objects move from the cluster to a store outside. The engine
+//! exports them, and `stores.rs` in `engine/roots` has the rules, E1 to E11.
+//!
+//! In such a table, a record without a value *evicts* its object: from there on, the store has the value. So
+//! storage nodes free its room as after any deletion. A real deletion is a write of [`DELETION`], and so
+//! stays in the cluster until it is exported (E4).
+
+use halfmoon_wire::{Condition, SeqNum, tag};
+
+pub use crate::halfmoon_read::in_cluster;
+use crate::halfmoon_read::last_record;
+use crate::ops::Value;
+use crate::payload::{Body, Stored};
+use crate::{Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, TableSpec, change};
+
+/// The value that stands for a deletion. No function can write it.
+pub const DELETION: &[u8; 32] =
+    b"\xffhalfmoon deleted\x00\x9c\x41\xe7\x0b\xd2\x68\x35\xfa\x8e\x17\xb3\x5d\xc4\xff";
+
+/// The most objects that [`evict`] takes at once.
+pub const EVICTIONS_MAX: usize = TXN_WRITES_MAX - 1;
+
+/// The table that has the number of exports of each external table, as of its last eviction.
+const EXPORTS: &str = "halfmoon.exports";
+
+/// Whether a value of an external table stands for a deletion.
+pub fn is_deletion(value: &impl Value) -> bool {
+    value.len_bytes() == DELETION.len() && value.to_vec() == DELETION
+}
+
+/// What the log gets for a write of this value, or for a deletion.
+pub fn to_log<O: Ops>(
+    ops: &O,
+    table: &TableSpec,
+    value: Option<O::Value>,
+) -> Result<Option<O::Value>, Refused> {
+    match value {
+        value if !table.is_exported() => Ok(value),
+        Some(value) if is_deletion(&value) => Err(Refused::ReservedValue),
+        None if !halfmoon_wire::broken!(DeletionNotExported) => Ok(Some(ops.inline(DELETION))),
+        value => Ok(value),
+    }
+}
+
+/// What a reader gets for a value from the log.
+pub(crate) fn from_log<V: Value>(table: &TableSpec, value: Option<V>) -> Option<V> {
+    value.filter(|value| !(table.is_exported() && is_deletion(value)))
+}
+
+/// Evicts objects of one table, unless one of them was written after the position `at` (E7). The record also
+/// notes that the store has counted this many `exports`. Returns whether it is in the log. The caller holds
+/// the log from `at` on.
+///
+/// While a table is adopted, the registry must not have changed either: another adoption may be complete.
+pub async fn evict<O: Ops>(
+    ops: &O,
+    objects: &[&Object],
+    exports: u64,
+    at: SeqNum,
+    is_adopting: bool,
+) -> ProtocolResult<bool, O> {
+    let Some(first) = objects.first() else { return Ok(true) };
+    let mut writes: change::Writes =
+        objects.iter().map(|object| (Object::clone(object), None)).collect();
+    writes.push((counter(&first.table), Some(Stored::Inline(exports.to_le_bytes().to_vec()))));
+
+    let mut conditions: Vec<_> =
+        objects.iter().map(|object| change::unchanged(object, at)).collect();
+    conditions
+        .extend(is_adopting.then(|| Condition::NothingAfter { tag: tag::registry(), after: at }));
+    Ok(change::append(ops, Body::Change { writes }, conditions, at).await?.is_some())
+}
+
+/// Whether the last record of an object up to `at` is an eviction.
+pub async fn is_evicted<O: Ops>(ops: &O, object: &Object, at: SeqNum) -> ProtocolResult<bool, O> {
+    Ok(matches!(last_record(ops, object, at).await?, Some((_, None))))
+}
+
+/// The number of exports that a table's store had counted before the last eviction up to `at`. A store with
+/// a lower number lacks objects.
+pub async fn exports<O: Ops>(ops: &O, table: &str, at: SeqNum) -> ProtocolResult<u64, O> {
+    let value = in_cluster(ops, &counter(table), at).await?.and_then(|written| written.value);
+    Ok(value.and_then(|value| value.to_vec().try_into().ok()).map_or(0, u64::from_le_bytes))
+}
+
+fn counter(table: &str) -> Object {
+    Object { table: EXPORTS.to_owned(), key: table.into() }
+}

@@ -1,0 +1,133 @@
+//! The part of the registry that is about [external tables](crate::stores).
+//!
+//! - G5. A table is external from its first declaration on, or never, and keeps its store. A *claim* comes
+//!   before that declaration, and names the table's owner. Each adoption makes a new claim.
+
+use std::rc::Rc;
+
+use halfmoon_wire::SeqNum;
+use serde::{Deserialize, Serialize};
+
+use super::{DeployError, Registry};
+use crate::manifest::{Deploy, TableDecl};
+use crate::names;
+use crate::stores::contract::Owner;
+
+/// The most external tables of a cluster. Each engine asks their stores about each of them twice a second.
+const EXTERNAL_TABLES_MAX: usize = 1024;
+
+/// Who owns a table in a store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Claim {
+    /// The table's full name.
+    pub(crate) table: String,
+    /// The name of the secret that has the store's address.
+    pub(crate) store: String,
+    pub(crate) owner: Owner,
+    /// The position of the record.
+    pub(crate) since: SeqNum,
+}
+
+/// The payload of a claim's record.
+#[derive(Serialize, Deserialize)]
+struct Record {
+    claim_table: String,
+    store: String,
+    /// In hexadecimal digits.
+    cluster: String,
+    era: u32,
+}
+
+impl Claim {
+    pub(crate) fn namespace(&self) -> &str {
+        self.table.split('/').next().unwrap_or_default()
+    }
+
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        let (claim_table, store) = (self.table.clone(), self.store.clone());
+        let (cluster, era) = (format!("{:032x}", self.owner.cluster), self.owner.era);
+        serde_json::to_vec(&Record { claim_table, store, cluster, era })
+            .expect("a claim has only texts and numbers")
+    }
+
+    pub(super) fn parse(text: &[u8], since: SeqNum) -> Option<Self> {
+        let Record { claim_table, store, cluster, era } = serde_json::from_slice(text).ok()?;
+        let owner = Owner { cluster: u128::from_str_radix(&cluster, 16).ok()?, era };
+        Some(Self { table: claim_table, store, owner, since })
+    }
+}
+
+impl Registry {
+    /// The last claim of a table, even if no deployment has followed it.
+    pub(crate) fn claim(&self, table: &str) -> Option<Rc<Claim>> {
+        self.claims.get(table).filter(|_| self.store_of(table) != Some(None)).cloned()
+    }
+
+    /// The claim of a table that is declared as external, even if the table is removed.
+    pub(crate) fn external(&self, table: &str) -> Option<Rc<Claim>> {
+        self.claims.get(table).filter(|_| self.store_of(table).flatten().is_some()).cloned()
+    }
+
+    /// The claims of all external tables.
+    pub(crate) fn externals(&self) -> Vec<Rc<Claim>> {
+        self.claims.keys().filter_map(|table| self.external(table)).collect()
+    }
+
+    /// Whether any table may be external.
+    pub(crate) fn has_claims(&self) -> bool {
+        !self.claims.is_empty()
+    }
+
+    /// The store in the declaration of a table. `None`: the table was never declared.
+    fn store_of(&self, table: &str) -> Option<Option<&str>> {
+        self.tables.get(table)?.last().map(|(_, declared)| declared.store.as_deref())
+    }
+
+    /// Applies a claim. One that says nothing new is left out, because it would park the calls under way.
+    pub(super) fn apply_claim(&mut self, claim: Claim) -> Result<(), DeployError> {
+        self.check_claim(&claim)?;
+        let is_known = self.claims.get(&claim.table).is_some_and(|last| {
+            let is_earlier = claim.owner == last.owner || claim.owner.era < last.owner.era;
+            last.store == claim.store && is_earlier && self.store_of(&claim.table).is_some()
+        });
+        if !is_known {
+            self.claims.insert(claim.table.clone(), Rc::new(claim));
+        }
+        Ok(())
+    }
+
+    /// Checks that a claim keeps to G5 and to the limit.
+    pub(crate) fn check_claim(
+        &self,
+        Claim { table, store, .. }: &Claim,
+    ) -> Result<(), DeployError> {
+        if self.claims.len() >= EXTERNAL_TABLES_MAX && !self.claims.contains_key(table) {
+            return Err(DeployError::Full { what: "external tables", limit: EXTERNAL_TABLES_MAX });
+        }
+        self.check_store(table, Some(store))
+    }
+
+    /// Checks that the tables of a deployment keep to G5.
+    pub(super) fn check_stores(&self, deploy: &Deploy) -> Result<(), DeployError> {
+        for TableDecl { name, store, .. } in &deploy.manifest.tables {
+            let table = names::table(&deploy.namespace, name);
+            self.check_store(&table, store.as_deref())?;
+
+            let claimed = self.claims.get(&table).map(|claim| &claim.store);
+            if store.is_some() && store.as_ref() != claimed {
+                return Err(DeployError::Unclaimed { table });
+            }
+        }
+        Ok(())
+    }
+
+    fn check_store(&self, table: &str, wanted: Option<&str>) -> Result<(), DeployError> {
+        let Some(current) = self.store_of(table).filter(|current| *current != wanted) else {
+            return Ok(());
+        };
+        let [current, wanted] = [current, wanted].map(|store| {
+            store.map_or_else(|| "the cluster".to_owned(), |store| format!("the store {store}"))
+        });
+        Err(DeployError::Store { table: table.to_owned(), current, wanted })
+    }
+}

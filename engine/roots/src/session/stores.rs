@@ -1,0 +1,33 @@
+//! What a session checks before its function uses an [external table](crate::stores).
+
+use super::{Halt, Session};
+use crate::operation::Operation;
+use crate::stores::External;
+
+impl Session {
+    /// Stops the attempt if an operation is on an external table that it cannot use now. This comes before
+    /// the journal notes that the operation may have an effect. So the root can be suspended.
+    pub(super) async fn admit(&mut self, operation: &Operation) -> Result<(), Halt> {
+        #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation uses such a table")]
+        let (table, is_write) = match operation {
+            Operation::Read { table, .. }
+            | Operation::ReadMany { table, .. }
+            | Operation::Scan { table, .. } => (table, false),
+            Operation::Write { table, .. } => (table, true),
+            _ => return Ok(()),
+        };
+        let Some(table) = self.table(table) else { return Ok(()) };
+        let Some(external) = External::of(&self.engine, &table.name) else { return Ok(()) };
+
+        let mut admitted = external.admit(self.plan.declared_at);
+        if is_write && !table.is_in_log() {
+            admitted = admitted.and_then(|()| external.check_link());
+        }
+
+        // An attempt that fails with an open batch leaves a journal that is not whole.
+        if admitted.is_err() || !is_write {
+            self.send_batch().await?;
+        }
+        admitted.map_err(Halt::Ops)
+    }
+}

@@ -1,0 +1,178 @@
+//! What an engine needs of a *store*: a database outside the cluster that holds external tables.
+//!
+//! A table has a [`Header`], and one [`Row`] for each object. A store keeps these rules, which the module
+//! `conformance` tests:
+//!
+//! - An answer is sent only when the request's effect is durable. A read sees all answered requests.
+//! - A row keeps the write with the highest rank (E3).
+//! - A put that is dated below the floor changes nothing, even if a prune runs at the same time (E3, E8).
+//! - A request of another owner changes nothing. Once a transfer is answered, no request of the earlier owner
+//!   takes effect (E9).
+//! - After [`StoreError::Unavailable`], or without an answer, a request may take effect at any later time.
+
+use std::future::Future;
+use std::ops::Range;
+use std::pin::Pin;
+
+use bytes::Bytes;
+use halfmoon_wire::{InstanceId, SeqNum, WriteRank};
+
+/// The most keys in the answer to [`Action::Keys`].
+pub const KEYS_MAX: usize = 1024;
+
+/// Carries out requests in the databases of one kind.
+pub trait Store {
+    /// Sends a request to the database at `address`, which is the value of a secret. No error quotes it.
+    fn send(&self, address: &[u8], request: Request) -> Answering;
+}
+
+/// The wait for an answer. Dropping it frees what the request has taken.
+pub type Answering = Pin<Box<dyn Future<Output = Result<Answer, StoreError>>>>;
+
+/// A request about one table.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Request {
+    /// The table's full name.
+    pub table: String,
+    /// Who asks. Only [`Action::Look`] and [`Action::Create`] work for others than the table's owner.
+    pub owner: Owner,
+    /// What the store has to do.
+    pub action: Action,
+}
+
+/// What a request asks for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Action {
+    /// Only answer with the header.
+    Look,
+    /// Make the table, with the request's owner, unless it exists.
+    Create,
+    /// Give the table to this owner. If the era changes, the floor begins at 0 again.
+    Transfer(Owner),
+    /// Answer with the row of this key, if there is one. The row and the header are of one moment.
+    Get(Vec<u8>),
+    /// Answer with the first [`KEYS_MAX`] keys in this range that have a value, in order.
+    Keys(Range<Vec<u8>>),
+    /// Write rows, all or none. Their keys ascend.
+    Put {
+        /// The rows.
+        rows: Vec<Row>,
+        /// The position that must not be below the floor.
+        as_of: SeqNum,
+        /// Whether the put counts in [`Header::exports`].
+        is_export: bool,
+    },
+    /// Raise the floor, and delete tombstones. The store may leave some for the next prune.
+    Prune {
+        /// The new floor, unless it is higher already.
+        floor: SeqNum,
+        /// The tombstones with a lower rank are deleted.
+        below: Rank,
+    },
+}
+
+/// The cluster that a table belongs to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Owner {
+    /// The cluster's id.
+    pub cluster: u128,
+    /// The *era* is 1 at first, and rises with each adoption. Positions of different eras are unrelated.
+    pub era: u32,
+}
+
+/// What a store knows of a table, besides its rows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Header {
+    /// The only one whose requests count.
+    pub owner: Owner,
+    /// The *floor*: tombstones from before this position may be deleted.
+    pub floor: SeqNum,
+    /// The number of puts that were exports, in all eras.
+    pub exports: u64,
+}
+
+/// An object in a store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Row {
+    /// The object's key.
+    pub key: Vec<u8>,
+    /// The rank of the write.
+    pub rank: Rank,
+    /// The value. `None`: the row is a tombstone.
+    pub value: Option<Bytes>,
+}
+
+/// The place of a write among all writes to its row.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Rank {
+    /// The era of the writer.
+    pub era: u32,
+    /// The rank within that era.
+    pub write: WriteRank,
+}
+
+/// The answer to a request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Answer {
+    /// The header, after the request.
+    pub header: Header,
+    /// The row that [`Action::Get`] has found.
+    pub row: Option<Row>,
+    /// The keys that [`Action::Keys`] has found.
+    pub keys: Vec<Vec<u8>>,
+}
+
+/// Why a request has no answer.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum StoreError {
+    /// The store does not have the table. Nothing was changed.
+    #[error("the database does not have the table; does the secret name another database?")]
+    Missing,
+    /// The table has another owner. Nothing was changed.
+    #[error("another cluster owns the table; `halfmoon table adopt` takes it over")]
+    Foreign,
+    /// The put is dated below the floor. Nothing was changed.
+    #[error("a write has come too late")]
+    Late,
+    /// The store cannot be used now, for this reason. The request may take effect.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl Rank {
+    /// The lowest rank at a position.
+    #[must_use]
+    pub const fn at(era: u32, cursor: SeqNum) -> Self {
+        Self { era, write: WriteRank { cursor, counter: 0, instance: InstanceId(0) } }
+    }
+
+    /// Bytes that sort as the ranks do.
+    #[must_use]
+    pub fn to_bytes(self) -> Vec<u8> {
+        let WriteRank { cursor, counter, instance } = self.write;
+        let (era, cursor) = (self.era.to_be_bytes(), cursor.0.to_be_bytes());
+        [&era[..], &cursor, &counter.to_be_bytes(), &instance.0.to_be_bytes()].concat()
+    }
+
+    /// Parses what [`Self::to_bytes`] has returned.
+    #[must_use]
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let (era, rest) = bytes.split_first_chunk()?;
+        let (cursor, rest) = rest.split_first_chunk()?;
+        let (counter, instance) = rest.split_first_chunk()?;
+        let write = WriteRank {
+            cursor: SeqNum(u64::from_be_bytes(*cursor)),
+            counter: u32::from_be_bytes(*counter),
+            instance: InstanceId(u128::from_be_bytes(instance.try_into().ok()?)),
+        };
+        Some(Self { era: u32::from_be_bytes(*era), write })
+    }
+}
+
+impl Answer {
+    /// An answer that has only the header.
+    #[must_use]
+    pub const fn of(header: Header) -> Self {
+        Self { header, row: None, keys: Vec::new() }
+    }
+}

@@ -1,0 +1,77 @@
+//! A store in memory, for tests and the simulator.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use halfmoon_wire::{SeqNum, broken};
+
+use super::contract::{
+    Action, Answer, Answering, Header, KEYS_MAX, Request, Row, Store, StoreError,
+};
+
+/// One database, whatever the address is.
+#[derive(Clone, Default, Debug)]
+pub struct Memory(RefCell<BTreeMap<String, Table>>);
+
+#[derive(Clone, Debug)]
+struct Table {
+    header: Header,
+    rows: BTreeMap<Vec<u8>, Row>,
+}
+
+impl Store for Memory {
+    fn send(&self, _address: &[u8], request: Request) -> Answering {
+        Box::pin(std::future::ready(self.carry_out(request)))
+    }
+}
+
+impl Memory {
+    /// Carries out a request at once.
+    pub fn carry_out(&self, request: Request) -> Result<Answer, StoreError> {
+        let (Request { table, owner, action }, mut tables) = (request, self.0.borrow_mut());
+        if action == Action::Create {
+            let header = Header { owner, floor: SeqNum::ZERO, exports: 0 };
+            tables.entry(table.clone()).or_insert(Table { header, rows: BTreeMap::new() });
+        }
+
+        let table = tables.get_mut(&table).ok_or(StoreError::Missing)?;
+        let is_open = matches!(action, Action::Look | Action::Create) || broken!(OwnerUnchecked);
+        if table.header.owner != owner && !is_open {
+            return Err(StoreError::Foreign);
+        }
+        table.carry_out(action)
+    }
+}
+
+impl Table {
+    fn carry_out(&mut self, action: Action) -> Result<Answer, StoreError> {
+        let (Self { header, rows }, mut row, mut keys) = (self, None, Vec::new());
+        match action {
+            Action::Look | Action::Create => {}
+            Action::Transfer(owner) if owner.era == header.owner.era => header.owner = owner,
+            Action::Transfer(owner) => (header.owner, header.floor) = (owner, SeqNum::ZERO),
+            Action::Get(key) => row = rows.get(&key).cloned(),
+            Action::Keys(range) => {
+                let found = rows.range(range).filter(|(_, row)| row.value.is_some());
+                keys.extend(found.take(KEYS_MAX).map(|(key, _)| key.clone()));
+            }
+            Action::Put { as_of, .. } if as_of < header.floor && !broken!(RowBelowFloor) => {
+                return Err(StoreError::Late);
+            }
+            Action::Put { rows: new, is_export, .. } => {
+                header.exports += u64::from(is_export);
+                for new in new {
+                    let is_higher = rows.get(&new.key).is_none_or(|old| old.rank < new.rank);
+                    if is_higher || broken!(RowRankIgnored) {
+                        rows.insert(new.key.clone(), new);
+                    }
+                }
+            }
+            Action::Prune { floor, below } => {
+                header.floor = header.floor.max(floor);
+                rows.retain(|_, row| row.value.is_some() || row.rank >= below);
+            }
+        }
+        Ok(Answer { header: *header, row, keys })
+    }
+}

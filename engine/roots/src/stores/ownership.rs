@@ -1,0 +1,179 @@
+//! How a cluster becomes the owner of an external table: by its first deployment, or by an adoption.
+
+use std::collections::VecDeque;
+use std::fmt::Display;
+use std::rc::Rc;
+
+use halfmoon_protocol::{Stop, external};
+use halfmoon_wire::{SeqNum, broken, scan};
+
+use super::External;
+use super::contract::{Action, Header, Owner, Request, StoreError};
+use super::export::Outgoing;
+use super::link::Link;
+use crate::command::DeployFailed;
+use crate::data::{batch_ops, describe};
+use crate::engine::Engine;
+use crate::manifest::{Deploy, TableDecl};
+use crate::ops::EngineOps;
+use crate::registry::Claim;
+use crate::session::Halt;
+use crate::switching::SetFailed;
+use crate::{names, scans, tail_lease};
+
+/// Makes the new external tables of a deployment in their stores. For a table that was declared before, the
+/// store is not asked. It would make an empty table if the secret named the wrong database.
+pub(crate) async fn claim_tables(engine: &Rc<Engine>, deploy: &Deploy) -> Result<(), DeployFailed> {
+    let mut foreign = Vec::new();
+    for TableDecl { name, store, .. } in &deploy.manifest.tables {
+        let (Some(store), table) = (store, names::table(&deploy.namespace, name)) else { continue };
+        let is_new = engine.registry.borrow().declared(&table).is_none();
+        if is_new && !claim(engine, &table, store).await? {
+            foreign.push(table);
+        }
+    }
+
+    if foreign.is_empty() {
+        return Ok(());
+    }
+    Err(DeployFailed::Refused(format!(
+        "another cluster owns these tables in their store: {}. Use another database or namespace, or take \
+         each over with `halfmoon table adopt`, and deploy again",
+        foreign.join(", ")
+    )))
+}
+
+/// Makes a table unless its store has it, and logs who owns it. Returns whether that is this cluster.
+async fn claim(engine: &Rc<Engine>, table: &str, store: &str) -> Result<bool, DeployFailed> {
+    let owner = Owner { cluster: engine.stores.parts.cluster, era: 1 };
+    let own = Claim { table: table.into(), store: store.into(), owner, since: SeqNum::ZERO };
+    let request = Request { table: table.into(), owner, action: Action::Create };
+    let answer = Link::new(own.namespace(), store).send(engine, request).await;
+    let refused =
+        |error| DeployFailed::Refused(format!("table {table} in the store {store}: {error}"));
+    let found = answer.map_err(refused)?.header.owner;
+
+    // An adoption needs this record to find the store.
+    engine.log_claim(&Claim { owner: found, ..own }).await?;
+    Ok(found.cluster == owner.cluster)
+}
+
+/// Makes this cluster the owner of a table (E11). Returns the era. An adoption that has broken off can be
+/// repeated, and one that is complete changes nothing.
+pub(crate) async fn adopt(engine: &Rc<Engine>, table: &str) -> Result<u32, SetFailed> {
+    tail_lease::renew(engine).await.map_err(|error| SetFailed::Unavailable(error.to_string()))?;
+    let Some(claim) = engine.registry.borrow().claim(table) else {
+        let declared = engine.registry.borrow().declared(table).ok_or(SetFailed::Unknown)?;
+        return Err(SetFailed::Refused(format!("table {} is not in a store", declared.name)));
+    };
+
+    let link = Link::new(claim.namespace(), &claim.store);
+    let adoption = Adoption { table: External { engine, claim }, link };
+    let mut header = match adoption.send(adoption.table.claim.owner, Action::Look).await {
+        Ok(header) => header,
+        Err(StoreError::Unavailable(why)) => return Err(SetFailed::Unavailable(why)),
+        Err(error) => return Err(SetFailed::Refused(error.to_string())),
+    };
+
+    let cluster = engine.stores.parts.cluster;
+    if header.owner.cluster != cluster {
+        adoption.check_nothing_is_lost(header).await?;
+        // No cluster has this id, so nobody uses the table until the adoption is complete.
+        let heir = Owner { cluster: !cluster, era: header.owner.era };
+        header = adoption.send(header.owner, Action::Transfer(heir)).await.map_err(unsure)?;
+        adoption.drain(header).await.map_err(|stop| unsure(describe(&stop)))?;
+
+        let owner = Owner { cluster, era: heir.era.saturating_add(1) };
+        header = adoption.send(heir, Action::Transfer(owner)).await.map_err(unsure)?;
+    }
+
+    let claim = Claim { owner: header.owner, ..Claim::clone(&adoption.table.claim) };
+    match engine.log_claim(&claim).await {
+        Ok(()) => Ok(header.owner.era),
+        Err(
+            DeployFailed::Refused(why) | DeployFailed::Unavailable(why) | DeployFailed::Unsure(why),
+        ) => Err(unsure(why)),
+    }
+}
+
+struct Adoption<'a> {
+    /// The table, with the owner that the log names.
+    table: External<'a>,
+    link: Link,
+}
+
+impl Adoption<'_> {
+    async fn send(&self, owner: Owner, action: Action) -> Result<Header, StoreError> {
+        let request = Request { table: self.table.claim.table.clone(), owner, action };
+        Ok(self.link.send(self.table.engine, request).await?.header)
+    }
+
+    /// Checks that the store has all that the cluster has evicted.
+    async fn check_nothing_is_lost(&self, header: Header) -> Result<(), SetFailed> {
+        let External { engine, claim } = &self.table;
+        let held = engine.hold(engine.log.applied());
+        let exports = external::exports(&batch_ops(engine, 0), &claim.table, held.get()).await;
+        let exports = exports.map_err(|stop| SetFailed::Unavailable(describe(&stop)))?;
+
+        let is_older = header.exports < exports || header.owner.era < claim.owner.era;
+        if is_older && !broken!(OlderStoreAdopted) {
+            return Err(SetFailed::Refused(
+                "the database is older than the cluster, and lacks objects that the cluster no longer has. \
+                 Restore a later state of the database, or an earlier backup of the cluster"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Exports and evicts all that the cluster has of the table. `header` names the heir.
+    async fn drain(&self, header: Header) -> Result<(), Halt> {
+        let External { engine, claim } = &self.table;
+        let mut range = scan::range(&[], None);
+        while !range.is_empty() && !broken!(AdoptedUndrained) {
+            let left = &range.start[..]..&range.end[..];
+            let page = scans::list_log(engine, &claim.table, left, SeqNum::MAX).await;
+            let page = page.map_err(Stop::Ops)?;
+
+            let mut keys = VecDeque::from(page.keys);
+            while !keys.is_empty() {
+                self.drain_some(&mut keys, header).await?;
+            }
+            range.start = page.end;
+        }
+        Ok(())
+    }
+
+    async fn drain_some(&self, keys: &mut VecDeque<Vec<u8>>, header: Header) -> Result<(), Halt> {
+        let External { engine, claim } = &self.table;
+        let failed = |error: StoreError| Stop::Ops(self.table.error(&error));
+        let overtaken = || failed(StoreError::Unavailable("the table has changed".to_owned()));
+
+        // Once another adoption is complete, the cluster has new writes. They must stay.
+        let held = engine.hold(engine.log.applied());
+        if engine.registry.borrow().claim(&claim.table).as_ref() != Some(claim) {
+            return Err(overtaken());
+        }
+        let read = async |ops: &EngineOps, object| {
+            let written = external::in_cluster(ops, &object, held.get()).await?;
+            Ok(written.map(|written| Outgoing { object, written, is_last: true }))
+        };
+        let outgoing = self.table.read_some(keys, read).await?;
+
+        // The store has all that is below its floor, and may have pruned a later deletion.
+        let (era, floor) = (claim.owner.era, header.floor);
+        let may_lack = |outgoing: &&Outgoing| {
+            era == header.owner.era && outgoing.written.seq >= floor || broken!(DrainedBelowFloor)
+        };
+        let rows = outgoing.iter().filter(may_lack).map(|outgoing| outgoing.row(era)).collect();
+        let put = Action::Put { rows, as_of: floor, is_export: true };
+        let exports = self.send(header.owner, put).await.map_err(failed)?.exports;
+
+        let is_done = self.table.evict(&outgoing, exports, held.get(), true).await?;
+        if is_done { Ok(()) } else { Err(overtaken()) }
+    }
+}
+
+fn unsure(why: impl Display) -> SetFailed {
+    SetFailed::Unsure(format!("the adoption has broken off: {why}"))
+}

@@ -1,0 +1,505 @@
+//! External tables, with a store in memory. The simulator tests them under faults.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use futures_util::FutureExt as _;
+use halfmoon_api::objects::Object;
+use halfmoon_client::testing::{ENGINE, INCARNATION, World};
+use halfmoon_protocol::external::DELETION;
+use halfmoon_protocol::ops::Base;
+use halfmoon_wire::version::EXTERNAL_TABLES;
+use halfmoon_wire::{Incarnation, SeqNum, many};
+
+use crate::command::{Command, DeployFailed, Deployed, Invoke, Invoked, Resumed, RootStatus};
+use crate::data::{DataCommand, DataFailed, Moment, Reply, Scan};
+use crate::operation::{Finished, Message, Operation};
+use crate::secrets::Change;
+use crate::stores::contract::{Action, Answering, Owner, Rank, Request, Row, Store, StoreError};
+use crate::stores::memory::Memory;
+use crate::stores::{External, StoreParts, conformance};
+use crate::testing::{Scripted, TestEngine, deployment};
+use crate::value::Value;
+use crate::{SetFailed, scans};
+
+const MANIFEST: &[u8] = br#"{"functions":[{"name":"write","max_attempts":99}],"tables":[
+    {"name":"log","store":"db"},{"name":"cells","store":"db","protocol":"halfmoon-write"},
+    {"name":"own"}]}"#;
+const LOG: &str = "default/log";
+const CELLS: &str = "default/cells";
+const FIRST: Owner = Owner { cluster: 1, era: 1 };
+
+/// A store that can be away.
+#[derive(Default)]
+struct Database {
+    memory: Memory,
+    is_away: Cell<bool>,
+    /// Whether it takes no puts, although it answers all else.
+    is_full: Cell<bool>,
+    /// Whether the answers to lists wait.
+    holds_lists: Rc<Cell<bool>>,
+}
+
+impl Store for Database {
+    fn send(&self, _address: &[u8], request: Request) -> Answering {
+        let is_put = matches!(request.action, Action::Put { .. });
+        let is_list = matches!(request.action, Action::Keys(_));
+        let mut answer = Some(match self.is_away.get() || self.is_full.get() && is_put {
+            true => Err(StoreError::Unavailable("it is away".to_owned())),
+            false => self.memory.carry_out(request),
+        });
+
+        let holds_lists = Rc::clone(&self.holds_lists);
+        Box::pin(std::future::poll_fn(move |context| {
+            context.waker().wake_by_ref();
+            let answer = answer.take_if(|_| !(is_list && holds_lists.get()));
+            answer.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
+        }))
+    }
+}
+
+/// A function that writes an object of the cluster, and then one of the table in its input. With the input
+/// `many`, it reads many objects of the table `log` instead.
+fn write(input: &Value, messages_before: u64) -> Message {
+    let table = match messages_before {
+        0 => "own".to_owned(),
+        1 if input.bytes() == b"many"[..] => {
+            let keys = many::encode_keys(&[&b"a"[..], b"b"]).into();
+            return Message::Ask(1, Operation::ReadMany { table: "log".to_owned(), keys });
+        }
+        1 => String::from_utf8_lossy(&input.bytes()).into_owned(),
+        _ => return Message::Finish(Finished::Returned(input.clone())),
+    };
+    let (key, value) = (b"called".to_vec(), Some(input.clone()));
+    Message::Ask(messages_before, Operation::Write { table, key, value })
+}
+
+struct Cluster {
+    engine: TestEngine,
+    database: Rc<Database>,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self::undeployed(FIRST.cluster, Rc::default());
+        cluster.deploy(MANIFEST).unwrap();
+        cluster
+    }
+
+    /// A new cluster with this id, whose secret names the database.
+    fn undeployed(id: u128, database: Rc<Database>) -> Self {
+        let mut world = World::new();
+        world.set_version(EXTERNAL_TABLES);
+        let mut cluster = Self::start(world, INCARNATION, id, database);
+        let (namespace, name, value) = ("default".into(), "db".into(), Some(b"address".into()));
+        let change = Box::new(Change { namespace, name, value });
+        cluster.engine.ask(|reply| Command::ChangeSecret(change, reply)).unwrap();
+        cluster
+    }
+
+    fn start(world: World, incarnation: Incarnation, id: u128, database: Rc<Database>) -> Self {
+        let store = Rc::clone(&database);
+        let stores = StoreParts { store, cluster: id, tend_every_ns: 5_000_000 };
+        let engine = TestEngine::start(world, incarnation, Rc::new(Scripted(write)), stores);
+        Self { engine, database }
+    }
+
+    /// The cluster as a restore leaves it: with the same log, and another id.
+    fn restored(self) -> Self {
+        let Self { engine: TestEngine { mut world, inner, .. }, database } = self;
+        inner.executor().clear();
+        drop(inner);
+        let incarnation = Incarnation(INCARNATION.0 + 1);
+        world.replace_engine((ENGINE, incarnation));
+        Self::start(world, incarnation, 2, database)
+    }
+
+    fn deploy(&mut self, manifest: &[u8]) -> Deployed {
+        self.engine.ask(|reply| Command::Deploy(deployment(manifest, manifest), reply))
+    }
+
+    fn adopt(&mut self, table: &str) -> Result<u32, SetFailed> {
+        self.engine.ask(|reply| Command::Adopt(table.to_owned(), reply))
+    }
+
+    fn data<T>(&mut self, command: impl FnOnce(Reply<T>) -> DataCommand) -> Result<T, DataFailed> {
+        self.engine.ask(|reply| Command::Data(Box::new(command(reply))))
+    }
+
+    fn try_put(
+        &mut self,
+        table: &str,
+        key: &str,
+        value: Option<&[u8]>,
+    ) -> Result<SeqNum, DataFailed> {
+        let object = Object { key: key.into(), value: value.map(Vec::from) };
+        self.data(|reply| DataCommand::Write(table.to_owned(), vec![object], reply))
+    }
+
+    /// Writes an object, and returns the position. An empty value deletes it.
+    fn put(&mut self, table: &str, key: &str, value: &str) -> SeqNum {
+        self.try_put(table, key, (!value.is_empty()).then_some(value.as_bytes())).unwrap()
+    }
+
+    /// All objects of a table, each as `key=value`.
+    fn objects(&mut self, table: &str) -> Vec<String> {
+        let scan = Scan { prefix: Vec::new(), after: None, limit: 100, moment: Moment::Now };
+        let page = self.data(|reply| DataCommand::Scan(table.to_owned(), scan, reply)).unwrap();
+        let text = |Object { key, value }| [key, value.unwrap()].join(&b'=');
+        page.objects.into_iter().map(|object| String::from_utf8(text(object)).unwrap()).collect()
+    }
+
+    /// The keys of the table `log` for which the cluster has a value.
+    fn in_cluster(&mut self) -> Vec<Vec<u8>> {
+        let engine = Rc::clone(&self.engine.inner);
+        let list = async move { scans::list_log(&engine, LOG, &b""[..]..b"z", SeqNum::MAX).await };
+        self.engine.world.run(list).unwrap().keys
+    }
+
+    /// Trims the whole log, and returns its new start.
+    fn trim(&mut self) -> SeqNum {
+        let end = self.engine.world.log.borrow().records.len() as u64;
+        self.engine.world.log.borrow_mut().trim(end + 1);
+        self.engine.until("the trim", |engine| engine.inner.log.start().0 == end);
+        SeqNum(end)
+    }
+
+    /// Trims the whole log, and waits until the engine has exported and pruned a table.
+    fn tend(&mut self, table: &str) {
+        let start = self.trim();
+        self.until_floor(table, start);
+    }
+
+    fn until_floor(&mut self, table: &str, start: SeqNum) {
+        let database = Rc::clone(&self.database);
+        let look = Request { table: table.to_owned(), owner: FIRST, action: Action::Look };
+        let floor = || database.memory.carry_out(look.clone()).unwrap().header.floor;
+        self.engine.until("the floor", |_| floor() >= start);
+    }
+
+    /// Makes a request as the first cluster.
+    fn as_first(&self, table: &str, action: Action) -> Option<Row> {
+        let request = Request { table: table.to_owned(), owner: FIRST, action };
+        self.database.memory.carry_out(request).unwrap().row
+    }
+
+    fn until_problem(&mut self, table: &str, is_there: bool) {
+        let claim = self.engine.inner.registry.borrow().external(table).unwrap();
+        self.engine
+            .until("news", |engine| engine.inner.stores.problem(&claim).is_some() == is_there);
+    }
+}
+
+#[test]
+pub(super) fn the_store_in_memory_conforms() {
+    conformance::run(&Memory::default(), b"").now_or_never().unwrap();
+}
+
+#[test]
+pub(super) fn objects_move_to_the_store_and_deletions_follow() {
+    let mut cluster = Cluster::new();
+    let long = "x".repeat(5000);
+    for table in [LOG, CELLS] {
+        for (key, value) in [("a", "1"), ("b", "2"), ("c", &long)] {
+            cluster.put(table, key, value);
+        }
+        cluster.tend(table);
+        assert!(cluster.in_cluster().is_empty());
+
+        cluster.put(table, "a", "");
+        cluster.put(table, "b", "3");
+        let expected = ["b=3".to_owned(), format!("c={long}")];
+        assert_eq!(cluster.objects(table), expected);
+
+        cluster.put("default/own", "other", "1");
+        cluster.tend(table);
+        assert_eq!(cluster.objects(table), expected);
+        assert_eq!(cluster.as_first(table, Action::Get(b"a".into())), None, "it is pruned");
+    }
+
+    let refused = cluster.try_put(LOG, "a", Some(DELETION));
+    assert!(matches!(refused, Err(DataFailed::Refused(_))), "{refused:?}");
+}
+
+#[test]
+pub(super) fn an_export_leaves_later_writes_in_the_cluster() {
+    let mut cluster = Cluster::new();
+    cluster.database.is_away.set(true);
+    let exported = cluster.put(LOG, "a", "1");
+    cluster.trim();
+    cluster.put(LOG, "a", "2");
+
+    cluster.database.is_away.set(false);
+    cluster.engine.world.rounds(300);
+    let row = cluster.as_first(LOG, Action::Get(b"a".into())).unwrap();
+    assert_eq!(row.rank, Rank::at(1, exported));
+    assert_eq!(cluster.objects(LOG), ["a=2"]);
+}
+
+#[test]
+pub(super) fn an_export_waits_for_a_node_that_has_folded_the_log() {
+    let mut cluster = Cluster::new();
+    cluster.database.is_away.set(true);
+    let written = cluster.put(LOG, "a", "1");
+    let start = cluster.trim();
+
+    // For a while, only nodes that lag answer.
+    let folded =
+        std::mem::replace(&mut cluster.engine.world.log.borrow_mut().safe_point, written.0);
+    cluster.database.is_away.set(false);
+    cluster.until_problem(LOG, false);
+    cluster.engine.world.rounds(300);
+    cluster.engine.world.log.borrow_mut().safe_point = folded;
+
+    cluster.until_floor(LOG, start);
+    assert!(cluster.as_first(LOG, Action::Get(b"a".into())).is_some());
+}
+
+#[test]
+pub(super) fn an_object_stays_in_the_cluster_while_the_store_does_not_take_it() {
+    let mut cluster = Cluster::new();
+    cluster.database.is_full.set(true);
+    cluster.put(LOG, "a", "1");
+    cluster.trim();
+    cluster.until_problem(LOG, true);
+    assert_eq!(cluster.in_cluster(), [b"a"]);
+}
+
+#[test]
+pub(super) fn a_scan_finds_an_object_that_moves_meanwhile() {
+    let mut cluster = Cluster::new();
+    cluster.put(LOG, "a", "1");
+    cluster.database.holds_lists.set(true);
+    let engine = Rc::clone(&cluster.engine.inner);
+    let (table, found) =
+        (engine.registry.borrow().declared(LOG).unwrap(), Rc::new(Cell::new(None)));
+
+    let keys = Rc::clone(&found);
+    let list = async move {
+        let listed = scans::list(&engine, &table, &b""[..]..b"z", SeqNum::MAX).await;
+        keys.set(Some(listed.unwrap().keys.len()));
+    };
+    cluster.engine.inner.executor.spawn(list).unwrap();
+    cluster.engine.world.rounds(20);
+    cluster.tend(LOG);
+
+    cluster.database.holds_lists.set(false);
+    cluster.engine.until("the list", |_| found.get().is_some());
+    assert_eq!(found.get(), Some(1));
+}
+
+#[test]
+pub(super) fn a_reader_gets_nothing_that_is_newer_than_its_cursor() {
+    let mut cluster = Cluster::new();
+    let written = cluster.put(LOG, "a", "1");
+    cluster.tend(LOG);
+
+    for (key, cursor, is_too_old) in
+        [(b"a", written, false), (b"a", written.prev(), true), (b"b", written.prev(), true)]
+    {
+        let engine = Rc::clone(&cluster.engine.inner);
+        let read = async move { External::of(&engine, LOG).unwrap().exported(key, cursor).await };
+        let found = cluster.engine.world.run(read).unwrap();
+        assert_eq!(matches!(found, Base::TooOld), is_too_old);
+    }
+}
+
+#[test]
+pub(super) fn the_floor_lets_running_calls_write() {
+    let mut cluster = Cluster::new();
+    let start = cluster.trim();
+    cluster.tend(CELLS);
+    let rows = vec![Row { key: b"a".into(), rank: Rank::at(1, start.next()), value: None }];
+    cluster.as_first(CELLS, Action::Put { rows, as_of: start.next(), is_export: false });
+}
+
+#[test]
+fn a_call_is_suspended_while_the_store_is_away() {
+    let mut cluster = Cluster::new();
+    cluster.database.is_away.set(true);
+    cluster.until_problem(CELLS, true);
+    // The writes of the other table do not wait for the store.
+    let invoke = cluster.engine.request("write", b"log");
+    let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
+    assert!(matches!(answer, Invoked::Ended { .. }), "{answer:?}");
+
+    let invoke = cluster.engine.request("write", b"cells");
+    let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
+    assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+    cluster.engine.until("the suspension", |engine| {
+        let suspensions = engine.inner.metrics.suspensions_total.load(Ordering::Relaxed);
+        suspensions > 0 && engine.inner.least_horizon().is_none()
+    });
+}
+
+#[test]
+fn a_call_whose_write_is_unknown_leaves_a_log_that_fills_up() {
+    let mut cluster = Cluster::new();
+    cluster.database.is_full.set(true);
+    let invoke = Invoke { keyed: true, ..cluster.engine.request("write", b"cells") };
+    let id = invoke.id;
+    let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
+    assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+    cluster.database.is_away.set(true);
+
+    // After a suspension, the write would be made again with a higher rank.
+    cluster.engine.pass(20);
+    assert!(cluster.engine.inner.least_horizon().is_some());
+
+    for number in 0..20 {
+        cluster.put("default/own", &number.to_string(), "filler");
+    }
+    let engine = &mut cluster.engine;
+    engine.world.kill_sequencer();
+    engine.world.log.borrow_mut().places_max = Some(engine.inner.log.places().taken * 5 / 4);
+    engine.world.start_sequencer();
+
+    engine.pass(20);
+    engine.until("the suspension", |engine| engine.inner.least_horizon().is_none());
+    assert_eq!(engine.ask(|reply| Command::Resume(id, None, reply)), Resumed::SetAside);
+}
+
+#[test]
+pub(super) fn a_restored_cluster_adopts_the_newest_value_of_each_object() {
+    let mut cluster = Cluster::new();
+    for key in ["deleted", "newer", "only-restored"] {
+        cluster.put(LOG, key, "restored");
+    }
+    // The backup has the first write, which is exported, and deleted later.
+    let floor = cluster.put(LOG, "only-restored", "restored");
+    let mut cluster = cluster.restored();
+
+    // The first cluster has gone on after its backup.
+    let late = |key: &str| Row {
+        key: key.into(),
+        rank: Rank::at(1, SeqNum(900)),
+        value: Some("late".into()),
+    };
+    for table in [LOG, CELLS] {
+        let rows = vec![late("newer"), late("only-stored")];
+        cluster.as_first(table, Action::Put { rows, as_of: floor, is_export: true });
+        cluster.as_first(table, Action::Prune { floor, below: Rank::at(1, floor) });
+
+        let refused = cluster.try_put(table, "a", Some(b"1"));
+        assert!(matches!(refused, Err(DataFailed::Refused(_))), "{refused:?}");
+        assert_eq!([cluster.adopt(table), cluster.adopt(table)], [Ok(2), Ok(2)]);
+    }
+
+    assert_eq!(cluster.objects(LOG), ["newer=late", "only-restored=restored", "only-stored=late"]);
+    for table in [LOG, CELLS] {
+        cluster.put(table, "newer", "adopted");
+        cluster.tend(table);
+        assert_eq!(cluster.objects(table)[0], "newer=adopted");
+    }
+}
+
+#[test]
+pub(super) fn a_restored_base_does_not_overwrite_a_newer_row() {
+    let mut cluster = Cluster::new();
+    let keys = ["unchanged", "written"];
+    for key in keys {
+        cluster.put(LOG, key, "restored");
+    }
+    let mut cluster = cluster.restored();
+    let start = cluster.trim();
+
+    let (rank, value) = (Rank::at(1, SeqNum(900)), Some("late".into()));
+    let rows = keys.map(|key| Row { key: key.into(), rank, value: value.clone() }).into();
+    cluster.as_first(LOG, Action::Put { rows, as_of: start, is_export: true });
+    assert_eq!(cluster.adopt(LOG), Ok(2));
+
+    // The evictions are not folded, so the next export finds both bases.
+    cluster.database.is_away.set(true);
+    cluster.put(LOG, "written", "adopted");
+    cluster.database.is_away.set(false);
+    cluster.until_floor(LOG, start);
+
+    for key in keys {
+        let (owner, action) = (Owner { cluster: 2, era: 2 }, Action::Get(key.into()));
+        let answer =
+            cluster.database.memory.carry_out(Request { table: LOG.into(), owner, action });
+        assert_eq!(answer.unwrap().row.unwrap().value, value);
+    }
+}
+
+#[test]
+pub(super) fn a_store_that_lacks_evicted_objects_is_not_adopted() {
+    let mut cluster = Cluster::new();
+    let earlier = Database { memory: cluster.database.memory.clone(), ..Database::default() };
+    cluster.put(LOG, "a", "1");
+    cluster.tend(LOG);
+
+    let mut cluster = Cluster { database: Rc::new(earlier), ..cluster }.restored();
+    assert!(matches!(cluster.adopt(LOG), Err(SetFailed::Refused(why)) if why.contains("older")));
+    assert!(matches!(cluster.adopt("default/own"), Err(SetFailed::Refused(_))));
+    assert_eq!(cluster.adopt("default/none"), Err(SetFailed::Unknown));
+}
+
+#[test]
+pub(super) fn a_call_from_before_an_adoption_is_parked() {
+    assert_eq!(park_and_resume(CELLS, b"cells").objects(CELLS), ["called=cells"]);
+    park_and_resume(LOG, b"many");
+}
+
+/// Checks that a call with this input is parked by the adoption of a table, and ends once it is resumed.
+fn park_and_resume(table: &str, input: &[u8]) -> Cluster {
+    let mut cluster = Cluster::new().restored();
+    let invoke = Invoke { keyed: true, ..cluster.engine.request("write", input) };
+    let id = invoke.id;
+    let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
+    assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+
+    cluster.adopt(table).unwrap();
+    let settle = |engine: &mut TestEngine| loop {
+        engine.pass(1);
+        let status = engine.ask(|reply| Command::Status(id, reply));
+        if matches!(status, RootStatus::Parked { .. } | RootStatus::Ended { .. }) {
+            break format!("{status:?}");
+        }
+    };
+    assert!(settle(&mut cluster.engine).contains("was adopted"));
+
+    cluster.engine.resume(id);
+    assert!(settle(&mut cluster.engine).starts_with("Ended"));
+    cluster
+}
+
+#[test]
+fn a_second_cluster_is_refused_until_it_adopts_and_then_the_first_one_is() {
+    let mut first = Cluster::new();
+    first.put(CELLS, "a", "1");
+    let mut second = Cluster::undeployed(2, Rc::clone(&first.database));
+    for table in [LOG, CELLS] {
+        let refused = second.deploy(MANIFEST).err();
+        assert!(matches!(refused, Some(DeployFailed::Refused(why)) if why.contains(table)));
+        assert_eq!(second.adopt(table), Ok(2));
+    }
+    second.deploy(MANIFEST).unwrap();
+    assert_eq!(second.objects(CELLS), ["a=1"]);
+
+    first.until_problem(LOG, true);
+    assert!(matches!(first.try_put(LOG, "a", None), Err(DataFailed::Refused(_))));
+}
+
+#[test]
+fn a_table_keeps_its_store() {
+    let mut cluster = Cluster::new();
+    for (table, words) in [
+        (r#"{"name":"log"}"#, "cannot move to the cluster"),
+        (r#"{"name":"log","store":"other"}"#, "cannot move to the store other"),
+        (r#"{"name":"own","store":"db"}"#, "is in the cluster"),
+        (r#"{"name":"new","store":"other"}"#, "the secret other is not set"),
+    ] {
+        let manifest = format!(r#"{{"functions":[{{"name":"f"}}],"tables":[{table}]}}"#);
+        let refused = cluster.deploy(manifest.as_bytes()).err();
+        assert!(
+            matches!(&refused, Some(DeployFailed::Refused(why)) if why.contains(words)),
+            "{refused:?}"
+        );
+    }
+
+    let policy = halfmoon_wire::transition::LoggingPolicy::Write;
+    let set = cluster.engine.ask(|reply| Command::SetTable(LOG.to_owned(), policy, reply));
+    assert!(matches!(set, Err(SetFailed::Refused(_))), "{set:?}");
+}

@@ -1,0 +1,98 @@
+//! The store of external tables. It is slow, is away now and then, loses answers, and carries out requests
+//! long after their engines have given up.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use halfmoon_client::Executor;
+use halfmoon_roots::stores::contract::{Answering, Request, Store, StoreError};
+use halfmoon_roots::stores::memory::Memory;
+
+use crate::random::{Concern, Random};
+use crate::shared::Shared;
+use crate::time::{MICRO, MILLI};
+
+/// The chance, in millionths, that an outage begins with a request.
+const OUTAGE_CHANCE: u64 = 2_000;
+/// The chance, in millionths, that a connection breaks. Its request is still carried out, at some time.
+const BROKEN_CHANCE: u64 = 40_000;
+/// The chance, in millionths, that a request or its answer takes long.
+const SLOW_CHANCE: u64 = 50_000;
+
+/// The one database of a run.
+pub(super) struct Database {
+    shared: Rc<Shared>,
+    memory: Memory,
+    state: RefCell<State>,
+}
+
+struct State {
+    random: Random,
+    has_faults: bool,
+    /// The end of the last outage, in ns.
+    away_until_ns: u64,
+    /// The requests of broken connections, by the time at which they are carried out.
+    late: BTreeMap<u64, Request>,
+}
+
+/// The connections of one engine's process.
+pub(super) struct Connections {
+    pub(super) database: Rc<Database>,
+    pub(super) executor: Executor,
+}
+
+impl Database {
+    pub(super) fn new(seed: u64, shared: Rc<Shared>) -> Rc<Self> {
+        let random = Random::new(seed, Concern::Store, 0);
+        let state = State { random, has_faults: true, away_until_ns: 0, late: BTreeMap::new() };
+        Rc::new(Self { shared, memory: Memory::default(), state: RefCell::new(state) })
+    }
+
+    pub(super) fn end_faults(&self) {
+        self.state.borrow_mut().has_faults = false;
+    }
+
+    /// The time that a request or an answer is on its way, in ns.
+    fn draw_delay_ns(&self) -> u64 {
+        let random = &mut self.state.borrow_mut().random;
+        let longest_ns = if random.chance(SLOW_CHANCE) { 40 * MILLI } else { 500 * MICRO };
+        random.within(20 * MICRO..=longest_ns)
+    }
+
+    /// Takes a request that has arrived. Returns it if it is carried out now, and answered.
+    fn accept(&self, request: Request) -> Option<Request> {
+        let now_ns = self.shared.now();
+        let State { random, has_faults, away_until_ns, late } = &mut *self.state.borrow_mut();
+        while let Some(due) = late.first_entry().filter(|due| *due.key() <= now_ns) {
+            self.memory.carry_out(due.remove()).ok();
+        }
+
+        if *has_faults && random.chance(OUTAGE_CHANCE) {
+            *away_until_ns = now_ns + random.skewed(MILLI..=150 * MILLI);
+        }
+        if now_ns < *away_until_ns {
+            return None;
+        }
+        if *has_faults && random.chance(BROKEN_CHANCE) {
+            late.insert(now_ns + random.skewed(1..=400 * MILLI), request);
+            return None;
+        }
+        Some(request)
+    }
+}
+
+impl Store for Connections {
+    fn send(&self, _address: &[u8], request: Request) -> Answering {
+        let (database, executor) = (Rc::clone(&self.database), self.executor.clone());
+        Box::pin(async move {
+            executor.sleep(database.draw_delay_ns()).await;
+            let answer = match database.accept(request) {
+                Some(request) => database.memory.carry_out(request),
+                None => Err(StoreError::Unavailable("the connection is lost".to_owned())),
+            };
+            executor.sleep(database.draw_delay_ns()).await;
+            answer
+        })
+    }
+}
