@@ -1,5 +1,6 @@
 //! Gets the manifest of a function binary, by running the binary in the sandbox of functions.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::fd::OwnedFd;
@@ -36,9 +37,12 @@ const TRACEBACK_MAX_BYTES: usize = 4096;
 pub(crate) struct SandboxedManifestReader(pub(crate) Arc<Sandbox>);
 
 impl ManifestReader for SandboxedManifestReader {
-    fn read_manifest(&self, path: &Path) -> Result<Vec<u8>, ReadManifestError> {
-        let environment = [(DESCRIBE_ENV.into(), "1".into())];
-        let started = binaries::start_executable(&self.0, path, &environment, &[]);
+    fn read_manifest(
+        &self,
+        path: &Path,
+        variables: Variables,
+    ) -> Result<Vec<u8>, ReadManifestError> {
+        let started = binaries::start_executable(&self.0, path, &environment(variables), &[]);
         let (process, [output, errors]) = started.map_err(ReadManifestError::Start)?;
         collect(&process, output, read_on_thread(errors, ERRORS_MAX_BYTES), PRINT_WITHIN)
     }
@@ -48,15 +52,16 @@ impl ManifestReader for SandboxedManifestReader {
         bundle: &Runnable,
         variables: Variables,
     ) -> Result<Vec<u8>, ReadManifestError> {
-        // A module may read a variable when it is imported.
-        let variables = variables.into_iter().chain([(DESCRIBE_ENV.into(), "1".into())]);
-        let environment: Vec<_> =
-            variables.map(|(name, value)| (name.into(), value.into())).collect();
-
-        let started = bundle.start(&self.0, &environment, &[]);
+        let started = bundle.start(&self.0, &environment(variables), &[]);
         let (process, [output, errors]) = started.map_err(ReadManifestError::Start)?;
         collect(&process, output, read_end_on_thread(errors), bundles::START_WITHIN)
     }
+}
+
+/// The environment in which a program describes itself. Its functions and tables may depend on its variables.
+fn environment(variables: Variables) -> Vec<(OsString, OsString)> {
+    let all = variables.into_iter().chain([(DESCRIBE_ENV.into(), "1".into())]);
+    all.map(|(name, value)| (name.into(), value.into())).collect()
 }
 
 /// Waits for a process that describes itself, and returns its output.
@@ -151,26 +156,27 @@ mod tests {
 
     #[test]
     fn what_a_binary_prints_is_its_manifest() {
-        let (_directory, path) = write_script("echo manifest $HALFMOON_DESCRIBE");
-        assert_eq!(reader().read_manifest(&path).unwrap(), b"manifest 1\n");
+        let (_directory, path) = write_script("echo manifest $HALFMOON_DESCRIBE $MODE");
+        let variables = [("MODE".to_owned(), "test".to_owned())].into();
+        assert_eq!(reader().read_manifest(&path, variables).unwrap(), b"manifest 1 test\n");
     }
 
     #[test]
     fn a_process_that_a_binary_leaves_behind_is_not_waited_for() {
         let (_directory, path) = write_script("sleep 1000 & echo manifest");
-        assert_eq!(reader().read_manifest(&path).unwrap(), b"manifest\n");
+        assert_eq!(reader().read_manifest(&path, Variables::new()).unwrap(), b"manifest\n");
     }
 
     #[test]
     fn the_error_has_the_status_and_the_error_output_of_a_binary_that_fails() {
         let (_directory, path) = write_script("echo no such thing >&2; exit 3");
-        let error = reader().read_manifest(&path).unwrap_err().to_string();
+        let error = reader().read_manifest(&path, Variables::new()).unwrap_err().to_string();
         assert!(error.contains("no such thing") && error.contains('3'), "{error}");
     }
 
     #[test]
     fn a_binary_that_does_not_exist_does_not_start() {
-        let outcome = reader().read_manifest(Path::new("/nonexistent"));
+        let outcome = reader().read_manifest(Path::new("/nonexistent"), Variables::new());
         assert!(matches!(outcome, Err(ReadManifestError::Start(_))));
     }
 }

@@ -38,9 +38,13 @@ pub(super) const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
 pub trait ManifestReader: Send + Sync {
     /// Runs the executable at `path` so that it prints its manifest, and returns what it prints. Blocks for a
     /// few seconds at most, unless the machine is overloaded.
-    fn read_manifest(&self, path: &Path) -> Result<Vec<u8>, ReadManifestError>;
+    fn read_manifest(
+        &self,
+        path: &Path,
+        variables: Variables,
+    ) -> Result<Vec<u8>, ReadManifestError>;
 
-    /// Does the same for a bundle, which gets these variables.
+    /// Does the same for a bundle.
     fn read_manifest_of_bundle(
         &self,
         bundle: &Runnable,
@@ -199,8 +203,8 @@ async fn receive(body_memory: &BodyMemory, request: Request) -> Result<ReceivedB
 /// Returns what an executable prints as its manifest.
 async fn describe_executable(context: &Context, binary: Arc<[u8]>) -> Result<Vec<u8>, Problem> {
     let path = context.binaries.scratch().join(format!("deploy-{:032x}", context.random.draw()));
-    let reader = Arc::clone(&context.manifest_reader);
-    let read = move || reader.read_manifest(&TemporaryBinary::write(path, &binary)?.0);
+    let (reader, variables) = (Arc::clone(&context.manifest_reader), variables::of(&binary));
+    let read = move || reader.read_manifest(&TemporaryBinary::write(path, &binary)?.0, variables);
     blocking(read).await?.map_err(|error| {
         if matches!(error, ReadManifestError::Overloaded(_)) {
             return Problem::unavailable(error.to_string());

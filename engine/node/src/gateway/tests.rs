@@ -36,7 +36,7 @@ const ANY_PORT: SocketAddr =
 struct FakeManifestReader;
 
 impl ManifestReader for FakeManifestReader {
-    fn read_manifest(&self, path: &Path) -> Result<Vec<u8>, ReadManifestError> {
+    fn read_manifest(&self, path: &Path, _: Variables) -> Result<Vec<u8>, ReadManifestError> {
         let binary = std::fs::read(path).map_err(ReadManifestError::Start)?;
         if binary.ends_with(b"mute") {
             return Err(ReadManifestError::Timeout(Duration::from_secs(5)));
