@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use anyhow::Context as _;
-use halfmoon::{Ctx, Result};
+use halfmoon::{Ctx, Result, Table};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -34,10 +34,19 @@ const PARTS: u32 = 8;
 /// The most requests whose rows one inspection reads.
 const INSPECT_MAX: usize = 100;
 
+/// The variable of a deployment that names its external tables, with commas between them.
+pub(crate) const STORED_ENV: &str = "STORED_TABLES";
+
+/// The secret with the address of the store of these tables.
+pub(crate) const STORE_SECRET: &str = "store";
+
 /// An application whose effects can be counted, because it follows the rules in [`audit`].
 pub trait Application: Debug + Send + Sync {
     /// The name in `--app`.
     fn name(&self) -> &'static str;
+
+    /// The tables that the application uses.
+    fn tables(&self) -> Vec<&'static str>;
 
     /// What the application does, as the title of its report.
     fn title(&self) -> &'static str;
@@ -132,6 +141,13 @@ impl State {
         }
         Ok(objects)
     }
+}
+
+/// Declares a table. It is external if [`STORED_ENV`] names it.
+pub(crate) fn declare(name: &str) -> Table {
+    let stored = std::env::var(STORED_ENV).unwrap_or_default();
+    let is_stored = stored.split(',').any(|stored| stored == name);
+    if is_stored { Table::new(name).store(STORE_SECRET) } else { Table::new(name) }
 }
 
 /// Parses the rows in the answers into the application's own type `R`.

@@ -28,7 +28,8 @@ use crate::report::page::digits;
 use crate::takeover::Watch;
 pub use command::{Arguments, run};
 pub(crate) use requests::{
-    ChangingClient, SharedAnswers, audit, deploy, fresh_seed, populate, send_mix_request,
+    ChangingClient, SharedAnswers, audit, deploy, deploy_stored, fresh_seed, populate,
+    send_mix_request,
 };
 use requests::{MeasuredMix, measure_mix};
 use time_line::TimeLine;
@@ -74,6 +75,8 @@ pub struct Options {
     pub changes_per_s: f64,
     /// What happens to the cluster under each protocol.
     pub faults: Plan,
+    /// The address of the database that has the application's tables, if the cluster does not have them.
+    pub store: Option<String>,
 }
 
 /// The results for one protocol.
@@ -161,7 +164,11 @@ async fn run_protocols(
 ) -> anyhow::Result<Vec<Outcome>> {
     let mut outcomes = Vec::new();
     for &protocol in &options.protocols {
-        deploy(gateways, protocol, options.program.clone()).await?;
+        let (binary, tables) = (options.program.clone(), options.app.tables());
+        match &options.store {
+            Some(address) => deploy_stored(gateways, protocol, binary, &tables, address).await?,
+            None => deploy(gateways, protocol, binary).await?,
+        }
         populate(gateways, options.app, protocol).await?;
         say(format!("{}: deployed and populated", protocol.name()));
         outcomes.push(Outcome::new(protocol));

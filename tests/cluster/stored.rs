@@ -1,7 +1,9 @@
 //! External tables on a cluster, with a real PostgreSQL.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -14,7 +16,7 @@ use crate::long_calls::{COLLECTING, count, kill_engine, until_trimmed};
 use crate::sleepers::run;
 use crate::sql::server::{Server, relay};
 use crate::sql::set_secret;
-use crate::support::{Dev, Scratch, block_on, example, halfmoon, post, text};
+use crate::support::{Dev, HALFMOON, Scratch, block_on, example, halfmoon, post, text};
 use crate::waiting::until;
 
 /// The tables in which each effect happens once.
@@ -142,4 +144,34 @@ fn a_restored_cluster_is_refused_until_it_adopts_the_tables() {
     }
     block_on(add(&dev.engines, "ada", 2));
     server.until(&all_are(3));
+}
+
+#[test]
+fn the_demo_loses_nothing_while_the_database_crashes_and_takes_over_earlier_tables() {
+    let Some(mut server) = Server::start() else { return };
+    server.sql(include_str!("../../engine/node/src/stores/schema.sql"));
+    server.sql("select halfmoon.create_table('halfmoon-write/orders', repeat('a', 32), 1)");
+
+    let scratch = Scratch::new();
+    let mut demo = Command::new(HALFMOON);
+    demo.args(["demo", "--quick", "--json", "--slices=1", "--protocols=halfmoon-write", "--store"]);
+    demo.arg(server.address()).arg("--output").arg(scratch.path("report"));
+    let mut demo = demo.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+
+    let mut progress = String::new();
+    for line in BufReader::new(demo.stderr.take().unwrap()).lines().map(Result::unwrap) {
+        if line.contains("kills under") && !progress.contains("kills under") {
+            server.restart(&[]);
+        }
+        progress.extend([&line, "\n"]);
+    }
+    let output = demo.wait_with_output().unwrap();
+    assert!(output.status.success() && progress.contains("kills under"), "{progress}");
+
+    // An order is a cell, so the view has it at once.
+    let result: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let acknowledged = result["protocols"]["halfmoon-write"]["acknowledged"].as_u64().unwrap();
+    let orders = "from halfmoon.objects where table_name = 'halfmoon-write/orders' and value = '1'";
+    let orders: u64 = server.sql(&format!("select count(*) {orders}")).parse().unwrap();
+    assert!(acknowledged > 0 && orders >= acknowledged, "{orders} orders: {result}");
 }

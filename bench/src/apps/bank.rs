@@ -8,13 +8,13 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon::{App, Ctx, Function, Result, Table, json as handler};
+use halfmoon::{App, Ctx, Function, Result, json as handler};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    Application, Choice, Functions, GROUPS, Inspect, Objects, Populate, State, spawn_order,
-    with_typed_rows,
+    Application, Choice, Functions, GROUPS, Inspect, Objects, Populate, State, declare,
+    spawn_order, with_typed_rows,
 };
 use crate::apps::audit::{Change, ClientAnswers, Findings, check_changes, check_rows};
 use crate::apps::travel::PAUSE_IN_CHANGE;
@@ -84,8 +84,8 @@ struct Row {
 
 /// Adds the tables and functions to an application.
 pub(crate) fn add_to(app: App) -> App {
-    app.table(Table::new(ACCOUNTS_TABLE).transactional())
-        .table(Table::new(TRANSFERS_TABLE).transactional())
+    app.table(declare(ACCOUNTS_TABLE).transactional())
+        .table(declare(TRANSFERS_TABLE).transactional())
         .function("bank", handler(bank))
         .function_with(Function::new("bank_balance", handler(balance)).read_only())
         .function("bank_transfer", handler(transfer))
@@ -190,6 +190,10 @@ fn inspect(ctx: &mut Ctx, input: Inspect) -> Result<State> {
 impl Application for Bank {
     fn name(&self) -> &'static str {
         "bank"
+    }
+
+    fn tables(&self) -> Vec<&'static str> {
+        vec![ACCOUNTS_TABLE, TRANSFERS_TABLE, "orders"]
     }
 
     fn title(&self) -> &'static str {

@@ -12,13 +12,13 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon::{App, Ctx, Error, Function, Result, Table, json as handler};
+use halfmoon::{App, Ctx, Error, Function, Result, json as handler};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    Application, Choice, Feed, Functions, GROUPS, Inspect, Objects, Populate, State, spawn_order,
-    with_typed_rows,
+    Application, Choice, Feed, Functions, GROUPS, Inspect, Objects, Populate, State, declare,
+    spawn_order, with_typed_rows,
 };
 use crate::apps::audit::{Change, ClientAnswers, Findings, check_changes, check_rows};
 use crate::apps::travel::PAUSE_IN_CHANGE;
@@ -100,12 +100,12 @@ struct Stamp {
 
 /// Adds the tables and functions to an application.
 pub(crate) fn add_to(app: App) -> App {
-    app.table(Table::new(TITLES))
-        .table(Table::new(ABOUT))
-        .table(Table::new(USER_NAMES))
-        .table(Table::new(MOVIE_REVIEWS).transactional())
-        .table(Table::new(USER_REVIEWS).transactional())
-        .table(Table::new(REVIEWS).transactional())
+    app.table(declare(TITLES))
+        .table(declare(ABOUT))
+        .table(declare(USER_NAMES))
+        .table(declare(MOVIE_REVIEWS).transactional())
+        .table(declare(USER_REVIEWS).transactional())
+        .table(declare(REVIEWS).transactional())
         .function("movie", handler(movie))
         .function_with(Function::new("movie_page", handler(page)).read_only())
         .function_with(Function::new("movie_find", handler(find)).read_only())
@@ -325,6 +325,10 @@ fn inspect(ctx: &mut Ctx, input: Inspect) -> Result<State> {
 impl Application for Movie {
     fn name(&self) -> &'static str {
         "movie"
+    }
+
+    fn tables(&self) -> Vec<&'static str> {
+        vec![TITLES, ABOUT, USER_NAMES, MOVIE_REVIEWS, USER_REVIEWS, REVIEWS, "orders"]
     }
 
     fn title(&self) -> &'static str {

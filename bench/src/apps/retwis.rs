@@ -12,13 +12,13 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon::{App, Ctx, Function, Result, Table, json as handler};
+use halfmoon::{App, Ctx, Function, Result, json as handler};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    Application, Choice, Feed, Functions, GROUPS, Inspect, Objects, Populate, State, spawn_order,
-    with_typed_rows,
+    Application, Choice, Feed, Functions, GROUPS, Inspect, Objects, Populate, State, declare,
+    spawn_order, with_typed_rows,
 };
 use crate::apps::audit::{Change, ClientAnswers, Findings, check_changes, check_rows};
 use crate::apps::travel::PAUSE_IN_CHANGE;
@@ -69,9 +69,9 @@ struct Row {
 
 /// Adds the tables and functions to an application.
 pub(crate) fn add_to(app: App) -> App {
-    app.table(Table::new(PASSWORDS))
-        .table(Table::new(FEEDS).transactional())
-        .table(Table::new(POSTS).transactional())
+    app.table(declare(PASSWORDS))
+        .table(declare(FEEDS).transactional())
+        .table(declare(POSTS).transactional())
         .function("retwis", handler(retwis))
         .function_with(Function::new("retwis_login", handler(login)).read_only())
         .function_with(Function::new("retwis_profile", handler(profile)).read_only())
@@ -184,6 +184,10 @@ fn inspect(ctx: &mut Ctx, input: Inspect) -> Result<State> {
 impl Application for Retwis {
     fn name(&self) -> &'static str {
         "retwis"
+    }
+
+    fn tables(&self) -> Vec<&'static str> {
+        vec![PASSWORDS, FEEDS, POSTS, "orders"]
     }
 
     fn title(&self) -> &'static str {

@@ -88,6 +88,10 @@ impl Application for Travel {
         "travel"
     }
 
+    fn tables(&self) -> Vec<&'static str> {
+        functions::table_names()
+    }
+
     fn title(&self) -> &'static str {
         "Travel reservations"
     }

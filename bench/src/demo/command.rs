@@ -31,7 +31,7 @@ const BASELINES: &str = "under boki and unlogged, which have no transactions, ob
 /// The options of the command.
 #[derive(Debug, clap::Args)]
 #[command(mut_arg(CLUSTER_OPTION, |cluster| {
-    cluster.conflicts_with_all(["chaos", "segment_mib", "transport"])
+    cluster.conflicts_with_all(["chaos", "segment_mib", "store", "transport"])
 }))]
 pub struct Arguments {
     /// The application: travel reservations, movie reviews, short messages, or the accounts of a bank.
@@ -85,6 +85,11 @@ pub struct Arguments {
     /// `--transport rdma` there are no relays, and no node is cut off.
     #[arg(long)]
     chaos: bool,
+
+    /// Keep the application's tables in the PostgreSQL at this address, as external tables. They stay there,
+    /// and the next demo takes them over.
+    #[arg(long, value_name = "postgres://…", conflicts_with = "program")]
+    store: Option<String>,
 
     #[command(flatten)]
     running: Running,
@@ -321,6 +326,7 @@ fn options(arguments: &Arguments) -> anyhow::Result<Options> {
         changes,
         changes_per_s: 40.0,
         faults: plan(arguments),
+        store: arguments.store.clone(),
     })
 }
 
@@ -366,8 +372,9 @@ const fn transport_text(transport: Transport, through_relays: bool) -> &'static 
 }
 
 fn load_text(options: &Options) -> String {
+    let tables = if options.store.is_some() { "; tables in PostgreSQL" } else { "" };
     format!(
-        "mix at {} requests/s in slices of {} s, alternating; audited changes at {}/s",
+        "mix at {} requests/s in slices of {} s, alternating; audited changes at {}/s{tables}",
         options.rate_per_s,
         options.slice.as_secs(),
         options.changes_per_s

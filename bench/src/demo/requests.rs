@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use halfmoon_api::Returned;
 use halfmoon_api::functions::DeployQuery;
+use halfmoon_api::{Request, Returned};
 use halfmoon_cluster::{Gateways, returned};
 use serde_json::Value;
 
 use super::{Options, Protocol};
 use crate::apps::audit::{ClientAnswer, ClientAnswers, Findings};
-use crate::apps::{Application, Choice, GROUPS, State, inspect_inputs, populate_inputs};
+use crate::apps::{
+    Application, Choice, GROUPS, STORE_SECRET, STORED_ENV, State, inspect_inputs, populate_inputs,
+};
 use crate::load::{Calls, Schedule, open_loop};
 use crate::random::random_from;
 
@@ -60,13 +62,40 @@ pub(crate) async fn deploy(
     protocol: Protocol,
     binary: Bytes,
 ) -> anyhow::Result<()> {
-    let query = DeployQuery {
+    gateways.deploy(&deploy_query(protocol), binary).await
+}
+
+/// Like [`deploy`], but these tables are in the database at `address`.
+pub(crate) async fn deploy_stored(
+    gateways: &Gateways,
+    protocol: Protocol,
+    binary: Bytes,
+    tables: &[&str],
+    address: &str,
+) -> anyhow::Result<()> {
+    let secret = format!("{}.{STORE_SECRET}", protocol.name());
+    gateways.ask(&Request::set_secret(&secret, address.to_owned())).await?;
+
+    let variable = format!("{STORED_ENV}={}", tables.join(","));
+    let request = Request::deploy(binary, &deploy_query(protocol)).env(&variable);
+    let Err(refusal) = gateways.send_deployment(request.clone()).await else { return Ok(()) };
+
+    // The cluster of an earlier run may own the tables.
+    for table in tables {
+        if gateways.ask(&Request::adopt(&format!("{}/{table}", protocol.name()))).await.is_err() {
+            return Err(refusal);
+        }
+    }
+    gateways.send_deployment(request).await
+}
+
+fn deploy_query(protocol: Protocol) -> DeployQuery {
+    DeployQuery {
         namespace: Some(protocol.name().to_owned()),
         protocol: Some(protocol.name().into()),
         without_transactions: !protocol.has_transactions(),
         prune: false,
-    };
-    gateways.deploy(&query, binary).await
+    }
 }
 
 /// Fills the tables of an application, in the namespace of this protocol.

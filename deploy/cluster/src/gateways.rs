@@ -120,7 +120,12 @@ impl Gateways {
 
     /// Deploys the functions of a binary.
     pub async fn deploy(&self, query: &DeployQuery, binary: Bytes) -> anyhow::Result<()> {
-        let request = Request::deploy(binary, query).timeout(DEPLOY_WITHIN);
+        self.send_deployment(Request::deploy(binary, query)).await
+    }
+
+    /// Sends a deployment until an engine has made or refused it.
+    pub async fn send_deployment<T>(&self, request: Request<T>) -> anyhow::Result<()> {
+        let request = request.timeout(DEPLOY_WITHIN);
         self.until_final(&request, DEPLOY_WITHIN, |_| true).await.map(drop)
     }
 }

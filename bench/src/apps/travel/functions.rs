@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use halfmoon::{App, Ctx, Function, Result, Table, json as handler};
+use halfmoon::{App, Ctx, Function, Result, json as handler};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::data::{self, Candidate, FLIGHTS, HOTELS, Place, Profile, Rate, USERS};
 use super::{Criterion, Request};
 use crate::apps::audit::{CAPACITY, Row};
-use crate::apps::{self, Inspect, Objects, Populate, State};
+use crate::apps::{self, Inspect, Objects, Populate, State, declare};
 
 /// The number of hotels that a search or a recommendation returns.
 const HOTELS_IN_RESULT: usize = 5;
@@ -32,6 +32,13 @@ const ATOMIC: Tables = Tables { rooms: "rooms", seats: "seats", reservations: "r
 const PLAIN: Tables =
     Tables { rooms: "plain_rooms", seats: "plain_seats", reservations: "plain_reservations" };
 
+const OTHER_TABLES: [&str; 5] = ["places", "rates", "profiles", "users", "orders"];
+
+pub(super) fn table_names() -> Vec<&'static str> {
+    let written = [ATOMIC, PLAIN].map(|tables| [tables.rooms, tables.seats, tables.reservations]);
+    [&OTHER_TABLES, written.as_flattened()].concat()
+}
+
 const fn tables(is_atomic: bool) -> Tables {
     if is_atomic { ATOMIC } else { PLAIN }
 }
@@ -40,16 +47,16 @@ const fn tables(is_atomic: bool) -> Tables {
 #[must_use]
 pub fn app() -> App {
     let mut app = App::new();
-    for table in ["places", "rates", "profiles", "users", "orders"] {
-        app = app.table(Table::new(table));
+    for table in OTHER_TABLES {
+        app = app.table(declare(table));
     }
 
     for table in [ATOMIC.rooms, ATOMIC.seats, ATOMIC.reservations] {
-        app = app.table(Table::new(table).transactional());
+        app = app.table(declare(table).transactional());
     }
 
     for table in [PLAIN.rooms, PLAIN.seats, PLAIN.reservations] {
-        app = app.table(Table::new(table));
+        app = app.table(declare(table));
     }
 
     app.function("frontend", handler(frontend))
