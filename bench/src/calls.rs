@@ -78,7 +78,7 @@ pub struct FunctionBenchmark<Options: Args> {
     pub(crate) options: Options,
 
     #[command(flatten)]
-    report: Report,
+    pub(crate) report: Report,
 
     #[command(flatten)]
     pub(crate) running: Running,
@@ -96,12 +96,21 @@ impl<B: Benchmark + Args + Debug> FunctionBenchmark<B> {
 
     /// Runs the benchmark.
     pub(crate) fn results(&self, common: &Common) -> anyhow::Result<(Results, Provenance)> {
-        if let Some(measured) = self.running.measure(|cluster| measure(&self.options, cluster))? {
+        self.on_cluster(common, |cluster| measure(&self.options, cluster))
+    }
+
+    /// Calls `measure` with the cluster that the options name, or with a new one.
+    pub(crate) fn on_cluster<R>(
+        &self,
+        common: &Common,
+        measure: impl Fn(Arc<dyn Cluster>) -> anyhow::Result<R>,
+    ) -> anyhow::Result<(R, Provenance)> {
+        if let Some(measured) = self.running.measure(&measure)? {
             return Ok(measured);
         }
 
         self.local.with_cluster(Shape::new(ENGINES, 0), common, |own| {
-            let results = measure(&self.options, own.supervisor.cluster())?;
+            let results = measure(own.supervisor.cluster())?;
             let carried = own.supervisor.cluster().lane_traffic();
             Ok((results, Provenance { carried, ..local_provenance("in turn".to_owned()) }))
         })

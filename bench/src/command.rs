@@ -67,7 +67,8 @@ pub enum Bench {
     /// Each system runs with settings that flush data before it is acknowledged. All of them are measured in
     /// turn.
     Peers(peers::Arguments),
-    /// How long a call with a SQL step takes, beside the plain transaction and an empty call.
+    /// How long a call with a SQL step takes, beside the plain transaction and an empty call; and what
+    /// each protocol costs on an external table.
     ///
     /// The command starts PostgreSQL on this machine, or says how to install it. So the engines of --cluster
     /// have to be on this machine, too.

@@ -5,6 +5,7 @@
 
 mod paper;
 mod published;
+pub(crate) mod stored;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,6 +102,17 @@ impl Benchmark for Options {
         }
 
         let deployed = Deployed::new(gateways, &Protocol::FIXED, Values::RELAXED, say).await?;
+        Ok(self.sweep(&deployed, say).await)
+    }
+}
+
+impl Options {
+    /// Measures each protocol at each share of reads.
+    async fn sweep(
+        &self,
+        deployed: &Arc<Deployed>,
+        say: &(dyn Fn(String) + Send + Sync),
+    ) -> Measured {
         let mut loads = Vec::new();
         for store_us in self.store_us.iter().copied() {
             for reads_percent in self.reads.iter().copied() {
@@ -116,20 +128,18 @@ impl Benchmark for Options {
 
         for protocol in Protocol::FIXED {
             let warm_up = Kind { store_us: 0, reads_percent: 50, protocol };
-            self.load(&deployed, warm_up, 0, Duration::from_secs(1)).await;
+            self.load(deployed, warm_up, 0, Duration::from_secs(1)).await;
         }
         for round in 1..=self.repeats.rounds {
             for rounds in &mut loads {
                 let lasting = self.repeats.lasting();
-                rounds.add(self.load(&deployed, rounds.kind, round, lasting).await);
+                rounds.add(self.load(deployed, rounds.kind, round, lasting).await);
             }
             say(format!("round {round} of {}", self.repeats.rounds));
         }
-        Ok(Measured::new(&loads, None))
+        Measured::new(&loads, None)
     }
-}
 
-impl Options {
     async fn load(
         &self,
         deployed: &Arc<Deployed>,
@@ -180,8 +190,8 @@ impl Measured {
             .into()
     }
 
-    /// What the figures say about one store.
-    fn summary_of(&self, store_us: u64) -> Vec<String> {
+    /// Compares the better of Halfmoon's protocols with the baselines.
+    fn comparison(&self, store_us: u64) -> String {
         let [read, write, boki, unlogged] =
             Protocol::FIXED.map(|protocol| self.latencies_of(store_us, protocol));
 
@@ -193,14 +203,21 @@ impl Measured {
             less_than_boki.push(format!("{:.0}", 100.0 * (1.0 - better_ms / boki[index].y)));
         }
 
-        let mut lines = vec![format!(
-            "{}. With {} % reads, the better of Halfmoon's two protocols takes {} times as long as \
+        format!(
+            "With {} % reads, the better of Halfmoon's two protocols takes {} times as long as \
              unlogged, and {} % less than boki.",
-            describe_store(store_us),
             shares.join(", "),
             times_unlogged.join(", "),
             less_than_boki.join(", ")
-        )];
+        )
+    }
+
+    /// What the figures say about one store.
+    fn summary_of(&self, store_us: u64) -> Vec<String> {
+        let [read, write, ..] =
+            Protocol::FIXED.map(|protocol| self.latencies_of(store_us, protocol));
+        let mut lines =
+            vec![format!("{}. {}", describe_store(store_us), self.comparison(store_us))];
         if let Some(share) = crossing(&read, &write) {
             lines.push(format!("With {share:.0} % reads or more, halfmoon-read is faster."));
         }

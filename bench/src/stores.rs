@@ -1,4 +1,5 @@
-//! The benchmark `stores`: what it costs that a transaction in PostgreSQL commits exactly once.
+//! The benchmark `stores`: what it costs that a transaction in PostgreSQL commits exactly once. Its second
+//! part, on external tables, is in `overhead/stored.rs`.
 //!
 //! The functions are a program of their own, `ffi/postgres/examples/accounts.rs`.
 
@@ -16,14 +17,17 @@ use serde::Serialize;
 use tokio::sync::Mutex;
 
 use crate::benchmark::{Benchmark, Figures, Name};
-use crate::calls::FunctionBenchmark;
+use crate::calls::{FunctionBenchmark, measure};
 use crate::demo::fresh_seed;
 use crate::load::{Calls, closed_loop};
+use crate::overhead::stored::Sweep;
+use crate::overhead::{self, Layout};
 use crate::peers::Peer;
 use crate::peers::connection::{Address, Socket};
 use crate::peers::server::{Server, find_program};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Bar, Bars};
+use crate::report::publish;
 use crate::rounds::{self, COLUMNS, Interval, Load, Repeats, Rounds, first_failure};
 
 const NAMESPACE: &str = "bench-stores";
@@ -34,7 +38,20 @@ const CALL_WITHIN: Duration = Duration::from_secs(30);
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Number of concurrent clients; may be given several times.
+    /// Measure only one of the two parts.
+    #[arg(long, value_enum)]
+    only: Option<Part>,
+
+    /// Percentage of operations on an external table that are reads; may be given several times.
+    #[arg(long, value_delimiter = ',', default_values_t = [10, 30, 50, 70, 90],
+        value_parser = clap::value_parser!(u32).range(0..=100))]
+    reads: Vec<u32>,
+
+    /// Calls on an external table that are started per second. Each has ten operations.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    rate: u32,
+
+    /// Number of concurrent clients of SQL steps; may be given several times.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64],
         value_parser = clap::value_parser!(u32).range(1..=1000))]
     clients: Vec<u32>,
@@ -45,6 +62,14 @@ pub struct Options {
     /// The program with the functions [default: examples/accounts beside this command].
     #[arg(long, value_parser = paths::path())]
     program: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+enum Part {
+    /// SQL steps.
+    Steps,
+    /// External tables.
+    Tables,
 }
 
 /// The results: one for each number of clients and each kind of work.
@@ -85,8 +110,24 @@ pub(crate) fn run(
 ) -> anyhow::Result<ExitCode> {
     let install = Peer::Postgres.install_command();
     find_program("initdb").with_context(|| format!("PostgreSQL is not installed: {install}"))?;
-    benchmark.options.program()?;
-    benchmark.run(common)
+
+    let options = &benchmark.options;
+    let [has_steps, has_tables] =
+        [Part::Steps, Part::Tables].map(|part| options.only.is_none_or(|only| only == part));
+    if has_steps {
+        options.program()?;
+    }
+    anyhow::ensure!(
+        !has_tables || benchmark.running.cluster.is_none(),
+        "with --cluster, add `--only steps`: external tables would stay, and their database would not"
+    );
+
+    let (results, provenance) = benchmark.on_cluster(common, |cluster| {
+        let steps = has_steps.then(|| measure(options, Arc::clone(&cluster))).transpose()?;
+        let tables = has_tables.then(|| measure(&options.sweep(), cluster)).transpose()?;
+        Ok(steps.into_iter().chain(tables).collect::<Vec<_>>())
+    })?;
+    publish("PostgreSQL", &results, &provenance, &benchmark.report)
 }
 
 impl Benchmark for Options {
@@ -99,20 +140,21 @@ impl Benchmark for Options {
         gateways: Arc<Gateways>,
         say: &(dyn Fn(String) + Send + Sync),
     ) -> anyhow::Result<Measured> {
-        // On many machines, /tmp is in memory, where a flush costs nothing.
-        let name = format!("halfmoon-postgres-{}", std::process::id());
-        let directory = Temporary(std::env::current_dir()?.join(name));
-        let server = Server::start(Peer::Postgres, &directory.0)
-            .await
-            .with_context(|| format!("cannot start PostgreSQL in {}", directory.0.display()))?;
-
+        let database = Database::start().await?;
         let most_clients = self.clients.iter().copied().max().unwrap_or(1);
-        let bank = Bank::open(gateways, &server, &self.program()?, most_clients).await?;
+        let bank = Bank::open(gateways, &database, &self.program()?, most_clients).await?;
         self.measure(&bank, most_clients, say).await
     }
 }
 
 impl Options {
+    /// The calls are those of the paper.
+    fn sweep(&self) -> Sweep {
+        let (reads, rate, repeats) = (self.reads.clone(), self.rate, self.repeats);
+        let (layout, store_us) = (Layout::Own, vec![0]);
+        Sweep(overhead::Options { layout, reads, store_us, rate, operations: 10, repeats })
+    }
+
     fn program(&self) -> anyhow::Result<PathBuf> {
         let beside = std::env::current_exe()?.with_file_name("examples/accounts");
         let program = self.program.clone().unwrap_or(beside);
@@ -152,6 +194,31 @@ impl Options {
     }
 }
 
+/// A PostgreSQL of this machine. It ends with this value.
+pub(crate) struct Database {
+    server: Server,
+    _directory: Temporary,
+}
+
+impl Database {
+    pub(crate) async fn start() -> anyhow::Result<Self> {
+        // On many machines, /tmp is in memory, where a flush costs nothing.
+        let name = format!("halfmoon-postgres-{}", std::process::id());
+        let directory = Temporary(std::env::current_dir()?.join(name));
+        let server = Server::start(Peer::Postgres, &directory.0)
+            .await
+            .with_context(|| format!("cannot start PostgreSQL in {}", directory.0.display()))?;
+        Ok(Self { server, _directory: directory })
+    }
+
+    pub(crate) fn address(&self) -> String {
+        let Address::Tcp(address) = self.server.address else {
+            unreachable!("PostgreSQL has a port")
+        };
+        format!("postgres://postgres@{address}/postgres")
+    }
+}
+
 /// A directory that is removed with this value.
 struct Temporary(PathBuf);
 
@@ -171,13 +238,13 @@ struct Bank {
 impl Bank {
     async fn open(
         gateways: Arc<Gateways>,
-        server: &Server,
+        database: &Database,
         program: &Path,
         clients: u32,
     ) -> anyhow::Result<Arc<Self>> {
         let mut sockets = Vec::new();
         for _ in 0..clients {
-            let mut socket = Socket::connect(&server.address).await?;
+            let mut socket = Socket::connect(&database.server.address).await?;
             socket.log_in().await?;
             sockets.push(Mutex::new(socket));
         }
@@ -189,8 +256,7 @@ impl Bank {
 
         let query = DeployQuery { namespace: Some(NAMESPACE.to_owned()), ..DeployQuery::default() };
         gateways.deploy(&query, std::fs::read(program)?.into()).await?;
-        let Address::Tcp(address) = server.address else { unreachable!("PostgreSQL has a port") };
-        let address = format!("postgres://postgres@{address}/postgres");
+        let address = database.address();
         gateways.ask(&Request::set_secret(&format!("{NAMESPACE}.bank"), address)).await?;
         Ok(Arc::new(Self { gateways, sockets }))
     }

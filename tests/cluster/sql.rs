@@ -240,14 +240,15 @@ fn a_restored_call_finds_the_step_that_it_has_committed_after_a_checkpoint() {
 }
 
 #[test]
-fn the_benchmark_compares_a_step_with_its_parts() {
+fn the_benchmark_compares_a_step_with_its_parts_and_the_protocols_on_an_external_table() {
     let Some(_) = server::installed("initdb", "postgresql") else { return };
     // The user `postgres` may not reach the directory of the build.
     let directory = tempfile::tempdir().unwrap();
     fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
     let bench = |program: &str| {
         let mut bench = Command::new(HALFMOON);
-        bench.args(["bench", "stores", "--clients=2", "--rounds=1", "--seconds=1", "--program"]);
+        bench.args(["bench", "stores", "--clients=2", "--rounds=1", "--seconds=1"]);
+        bench.args(["--reads=50", "--rate=10", "--program"]);
         bench.arg(program).current_dir(directory.path()).output().unwrap()
     };
 
@@ -255,4 +256,7 @@ fn the_benchmark_compares_a_step_with_its_parts() {
     let output = bench(&example("accounts"));
     assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
     assert!(text(&output.stdout).contains("With 2 at once, a call with a SQL step takes"));
+    assert!(
+        text(&output.stdout).contains("With 50 % reads, the better of Halfmoon's two protocols")
+    );
 }

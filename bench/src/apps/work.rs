@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
+use super::declare;
 use crate::benchmark::own_binary;
-use crate::demo::{Protocol, fresh_seed};
+use crate::demo::{Protocol, deploy_stored, fresh_seed};
 use crate::random::random_from;
 
 /// The table of values.
@@ -157,7 +158,7 @@ impl Values {
 /// Adds the tables and the functions to an application.
 pub(crate) fn add_to(app: App) -> App {
     app.table(Table::new(VALUES))
-        .table(Table::new(RELAXED).order(Order::Relaxed))
+        .table(declare(RELAXED).order(Order::Relaxed))
         .table(Table::new(UPDATED).transactional())
         .async_function("nothing", async |_: &mut AsyncCtx, _: &[u8]| Ok(Vec::new()))
         .async_function("read_and_write", json_async(read_and_write))
@@ -336,6 +337,21 @@ impl Deployed {
         for protocol in protocols {
             crate::demo::deploy(&gateways, *protocol, binary.clone()).await?;
             fill_all(&gateways, *protocol, values).await?;
+            say(format!("{}: deployed, and {VALUE_COUNT} values written", protocol.name()));
+        }
+        Ok(Arc::new(Self { gateways, seed: fresh_seed() }))
+    }
+
+    /// Like [`Self::new`] with all protocols, but [`Values::RELAXED`] are in the database at `address`.
+    pub(crate) async fn stored(
+        gateways: Arc<Gateways>,
+        address: &str,
+        say: &(dyn Fn(String) + Send + Sync),
+    ) -> anyhow::Result<Arc<Self>> {
+        let binary = own_binary()?;
+        for protocol in Protocol::FIXED {
+            deploy_stored(&gateways, protocol, binary.clone(), &[RELAXED], address).await?;
+            fill_all(&gateways, protocol, Values::RELAXED).await?;
             say(format!("{}: deployed, and {VALUE_COUNT} values written", protocol.name()));
         }
         Ok(Arc::new(Self { gateways, seed: fresh_seed() }))
