@@ -147,6 +147,10 @@ void hm_app_free(hm_app *app);
 int32_t hm_app_table(hm_app *app, const char *name, int32_t protocol, bool relaxed,
     bool transactional);
 
+/* Keeps tables in PostgreSQL. The secret with this name has the address. This applies to tables
+ * that hm_app_table adds after this call. Null, the default, keeps them in the cluster. */
+int32_t hm_app_store(hm_app *app, const char *secret);
+
 /* Adds a watched table: functions can wait on its objects. It is transactional, too. */
 int32_t hm_app_watched_table(hm_app *app, const char *name);
 

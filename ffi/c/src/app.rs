@@ -54,6 +54,8 @@ pub struct hm_app {
     waits: bool,
     /// Whether the writes of a function are batched. This applies to functions that are added from now on.
     batched: bool,
+    /// The secret with the address of a store. This applies to tables that are added from now on.
+    store: Option<String>,
     /// The cron expression and the time zone for the next function.
     schedule: Option<(String, String)>,
     /// What makes the next function a webhook.
@@ -95,6 +97,7 @@ pub extern "C" fn hm_app_new() -> *mut hm_app {
         thread_safe: false,
         waits: false,
         batched: false,
+        store: None,
         schedule: None,
         webhook: None,
     }))
@@ -139,7 +142,23 @@ pub unsafe extern "C" fn hm_app_table(
     let order = if relaxed { Order::Relaxed } else { Order::Sequential };
     let table = Table::new(name).protocol(protocol).prefer(prefer).order(order);
     let table = if transactional { table.transactional() } else { table };
+    let table = if let Some(secret) = &app.store { table.store(secret) } else { table };
     app.app = std::mem::take(&mut app.app).table(table);
+    HM_OK
+}
+
+/// Keeps tables in PostgreSQL. The secret with this name has the address. This applies to tables
+/// that hm_app_table adds after this call. Null, the default, keeps them in the cluster.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_store(app: *mut hm_app, secret: *const c_char) -> i32 {
+    // SAFETY: as in `hm_app_table`.
+    let (Some(app), name) = (unsafe { app.as_mut() }, unsafe { text(secret) }) else {
+        return HM_INVALID;
+    };
+    if name.is_none() && !secret.is_null() {
+        return HM_INVALID;
+    }
+    app.store = name.map(str::to_owned);
     HM_OK
 }
 

@@ -97,6 +97,7 @@ fn a_c_function_sleeps_waits_for_a_promise_and_is_undone() {
     assert_eq!(manifest.matches("\"waits\":true").count(), 2, "{manifest}");
     assert_eq!(manifest.matches("Europe/Berlin").count(), 1, "{manifest}");
     assert!(manifest.contains("\"watched\":true"), "{manifest}");
+    assert_eq!(manifest.matches("\"store\":\"db\"").count(), 1, "{manifest}");
 
     let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
     engine.declare_table("promises");

@@ -81,7 +81,10 @@ static int32_t nightly(hm_ctx *ctx, const uint8_t *input, size_t input_len, void
 
 int main(void) {
     hm_app *app = hm_app_new();
-    if (hm_app_watched_table(app, "promises") != HM_OK ||
+    if (hm_app_watched_table(app, "promises") != HM_OK || hm_app_store(app, "db") != HM_OK ||
+        hm_app_table(app, "carts", HM_PROTOCOL_AUTO, false, false) != HM_OK ||
+        hm_app_store(app, NULL) != HM_OK ||
+        hm_app_table(app, "notes", HM_PROTOCOL_AUTO, false, false) != HM_OK ||
         hm_app_function(app, "pay", pay, NULL, NULL) != HM_OK || hm_app_waits(app, true) != HM_OK ||
         hm_app_function(app, "order", order, NULL, NULL) != HM_OK ||
         hm_app_schedule(app, "30 2 * * *", "Europe/Berlin") != HM_OK ||
