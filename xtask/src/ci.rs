@@ -1,5 +1,6 @@
 //! `cargo xtask ci`: all that must pass before a change lands.
 
+use std::path::Path;
 use std::process::Command;
 
 use crate::run::{self, Tally, cargo, side_by_side, succeeds};
@@ -42,8 +43,13 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
 
 fn tests() -> anyhow::Result<Tally> {
     let mut tally = test::run(&test::Arguments::default())?;
-    tally.stage("tests of Python", || python::test(&build::program()?))?;
-    tally.check("halfmoon bench endless", endless)?;
+
+    // Both mostly wait.
+    let program = build::program()?;
+    tally.add(side_by_side(
+        || Tally::of_stage("tests of Python", || python::test(&program)),
+        || Tally::of_stage("halfmoon bench endless", || endless(&program)),
+    )?);
     Ok(tally)
 }
 
@@ -78,10 +84,10 @@ fn lint(name: &str, options: &[&str]) -> anyhow::Result<Tally> {
 
 /// Runs the benchmark `endless` for a short time. It fails if disks or memory grow, if a call is lost or
 /// takes effect twice, or if a disk has a flaw.
-fn endless() -> anyhow::Result<bool> {
-    let mut command = Command::new(build::program()?);
+fn endless(program: &Path) -> anyhow::Result<Tally> {
+    let mut command = Command::new(program);
     command.args(["bench", "endless", "--minutes", ENDLESS_MINUTES]).current_dir(run::target());
-    succeeds(&mut command)
+    Ok(Tally::of("halfmoon bench endless", succeeds(&mut command)?))
 }
 
 /// Plants the bugs that tests have to find, and returns whether every bug was caught.

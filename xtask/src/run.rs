@@ -56,15 +56,24 @@ impl Tally {
         self.times.extend(other.times);
     }
 
+    /// Runs a stage of checks. Returns its results and its time.
+    pub(crate) fn of_stage(
+        name: &'static str,
+        checks: impl FnOnce() -> anyhow::Result<Self>,
+    ) -> anyhow::Result<Self> {
+        let began = Instant::now();
+        let mut tally = checks()?;
+        tally.times.push((name, began.elapsed()));
+        Ok(tally)
+    }
+
     /// Runs a stage of checks, and adds its results and its time.
     pub(crate) fn stage(
         &mut self,
         name: &'static str,
         checks: impl FnOnce() -> anyhow::Result<Self>,
     ) -> anyhow::Result<()> {
-        let began = Instant::now();
-        self.add(checks()?);
-        self.times.push((name, began.elapsed()));
+        self.add(Self::of_stage(name, checks)?);
         Ok(())
     }
 
