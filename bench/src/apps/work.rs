@@ -243,18 +243,24 @@ async fn update(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
     ctx.update(UPDATED, key(random_from(seed)), |_| vec![7; VALUE_BYTES]).await.map(drop)
 }
 
+/// The keys of ten values that belong together, like the state of a virtual object in Restate. The seed
+/// chooses one of [`VALUE_COUNT`] such groups.
+fn group(seed: u64) -> impl Iterator<Item = String> {
+    let group = key(random_from(seed));
+    (0..10).map(move |number| format!("{group}/{number}"))
+}
+
 /// Writes ten values, one after the other.
 async fn ten_writes(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
-    for number in 0..10 {
-        ctx.write(VALUES, key(random_from(seed ^ number)), [7; VALUE_BYTES]).await?;
+    for key in group(seed) {
+        ctx.write(VALUES, key, [7; VALUE_BYTES]).await?;
     }
     Ok(())
 }
 
 /// Reads a value and then writes it, ten times.
 async fn ten_reads_and_writes(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
-    for number in 0..10 {
-        let key = key(random_from(seed ^ number));
+    for key in group(seed) {
         ctx.read(VALUES, &key).await?;
         ctx.write(VALUES, &key, [7; VALUE_BYTES]).await?;
     }
