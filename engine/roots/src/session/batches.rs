@@ -16,25 +16,53 @@ use crate::tree::Tree;
 /// A batch is sent if its function has asked for nothing for this long, in ns. A function that only waits for
 /// a processor is back sooner.
 const SILENT_MAX_NS: u64 = 5_000_000;
-/// After a batch of a function was refused, this many of its attempts do not read ahead. So at most one in as
-/// many is in vain, however many calls use the same objects.
-const WARY_FOR: u32 = 64;
+/// A refused batch adds this much to the debt of its function, and each attempt pays off 1. So the debt grows
+/// if more than one batch in as many is refused. Below that share, reading ahead saves more than it wastes.
+const DEBT_PER_LOSS: u32 = 4;
+/// With this debt, a function stops reading ahead.
+const DEBT_MAX: u32 = 32;
+/// It then does not read ahead for this many attempts. So few attempts are in vain, however many calls use
+/// the same objects.
+const WARY_FOR: u32 = 256;
 
-/// The functions whose batches were refused lately, each with the attempts for which that still counts. An
-/// entry is a few bytes, and only a deployed function gets one.
+/// The functions whose batches were refused lately. An entry is a few bytes, and only a deployed function
+/// gets one.
 #[derive(Default)]
-pub(crate) struct Wary(RefCell<BTreeMap<FunctionName, u32>>);
+pub(crate) struct Wary(RefCell<BTreeMap<FunctionName, Losses>>);
+
+/// What follows from the refused batches of a function. Each attempt lowers the number, and at 0 the losses
+/// are forgotten.
+enum Losses {
+    /// The function still reads ahead.
+    Few { debt: u32 },
+    /// The function does not read ahead.
+    Many { attempts_left: u32 },
+}
 
 impl Wary {
     /// Whether the next attempt of a function may read ahead.
     fn lets_read_ahead(&self, function: &FunctionName) -> bool {
         let mut all = self.0.borrow_mut();
-        let Some(left) = all.get_mut(function) else { return true };
+        let Some(losses) = all.get_mut(function) else { return true };
+        let reads_ahead = matches!(losses, Losses::Few { .. });
+
+        let (Losses::Few { debt: left } | Losses::Many { attempts_left: left }) = losses;
         *left -= 1;
         if *left == 0 {
             all.remove(function);
         }
-        false
+        reads_ahead
+    }
+
+    fn note_loss(&self, function: FunctionName) {
+        let mut all = self.0.borrow_mut();
+        let losses = all.entry(function).or_insert(Losses::Few { debt: 0 });
+        if let Losses::Few { debt } = losses {
+            *debt += DEBT_PER_LOSS;
+            if *debt >= DEBT_MAX {
+                *losses = Losses::Many { attempts_left: WARY_FOR };
+            }
+        }
     }
 }
 
@@ -53,7 +81,7 @@ pub(super) fn choose(engine: &Engine, tree: &Tree, Plan { function, .. }: &Plan)
 pub(super) fn note_loss(engine: &Engine, tree: &Tree, function: FunctionName, lost: &AttemptLost) {
     if matches!(lost, AttemptLost::Stop(Stop::RunLost)) && !tree.has_lost_batch.replace(true) {
         count(&engine.metrics.batches_lost_total);
-        engine.wary.0.borrow_mut().insert(function, WARY_FOR);
+        engine.wary.note_loss(function);
     }
 }
 
@@ -96,5 +124,32 @@ impl Session {
                 self.next_message().await
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How many of 10,000 attempts read ahead, if each `nth` of those is refused.
+    fn reading_ahead(nth: u32) -> u32 {
+        let (wary, function) = (Wary::default(), FunctionName::or_unknown(None));
+        let mut count = 0;
+        for _ in 0..10_000 {
+            if wary.lets_read_ahead(&function) {
+                count += 1;
+                if count % nth == 0 {
+                    wary.note_loss(function.clone());
+                }
+            }
+        }
+        count
+    }
+
+    #[test]
+    fn a_function_reads_ahead_unless_many_of_its_batches_are_refused() {
+        assert_eq!(reading_ahead(DEBT_PER_LOSS), 10_000);
+        // It keeps trying, because the conflicts may end.
+        assert!((100..500).contains(&reading_ahead(1)));
     }
 }
