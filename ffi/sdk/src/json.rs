@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::link::ready;
 #[cfg(feature = "async")]
 use crate::{AsyncCtx, AsyncTxn};
 use crate::{Ctx, Error, Result, Txn, Value};
@@ -74,6 +75,11 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
     Ok(serde_json::to_vec(value)?)
 }
 
+/// A value together with its JSON.
+pub(crate) fn with_json<T: Serialize>(value: T) -> Result<(T, Vec<u8>)> {
+    encode(&value).map(|json| (value, json))
+}
+
 impl Value {
     /// The value, parsed as JSON.
     ///
@@ -130,11 +136,8 @@ impl Ctx {
         mut change: impl FnMut(Option<T>) -> T,
     ) -> Result<T> {
         let key = key.as_ref();
-        self.transaction(|txn| {
-            let new = change(txn.read_json(table, key)?);
-            txn.write_json(table, key, &new)?;
-            Ok(new)
-        })
+        let change = |old| with_json(change(parse_stored(old, table, key)?));
+        Ok(ready(self.ops.update(table, key, change))?.0)
     }
 
     /// Calls a function and waits for its result.
@@ -235,12 +238,8 @@ impl AsyncCtx {
         mut change: impl FnMut(Option<T>) -> T,
     ) -> Result<T> {
         let key = key.as_ref();
-        self.transaction(async |txn| {
-            let new = change(txn.read_json(table, key).await?);
-            txn.write_json(table, key, &new).await?;
-            Ok(new)
-        })
-        .await
+        let change = |old| with_json(change(parse_stored(old, table, key)?));
+        Ok(self.ops.update(table, key, change).await?.0)
     }
 
     /// Calls a function and waits for its result.

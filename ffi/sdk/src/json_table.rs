@@ -6,7 +6,8 @@ use std::marker::PhantomData;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::json::parse_stored;
+use crate::json::{parse_stored, with_json};
+use crate::link::ready;
 #[cfg(feature = "async")]
 use crate::{AsyncCtx, AsyncTxn};
 use crate::{Ctx, Error, Result, Table, Txn, Value};
@@ -92,11 +93,8 @@ impl Ctx {
         mut change: impl FnMut(Option<T>) -> T,
     ) -> Result<T> {
         let key = key.as_ref();
-        self.transaction(|txn| {
-            let new = change(txn.get(table, key)?);
-            txn.put(table, key, &new)?;
-            Ok(new)
-        })
+        let change = |old| with_json(change(table.parse(old, key)?));
+        Ok(ready(self.ops.update(table.name, key, change))?.0)
     }
 }
 
@@ -152,12 +150,8 @@ impl AsyncCtx {
         mut change: impl FnMut(Option<T>) -> T,
     ) -> Result<T> {
         let key = key.as_ref();
-        self.transaction(async |txn| {
-            let new = change(txn.get(table, key).await?);
-            txn.put(table, key, &new).await?;
-            Ok(new)
-        })
-        .await
+        let change = |old| with_json(change(table.parse(old, key)?));
+        Ok(self.ops.update(table.name, key, change).await?.0)
     }
 }
 

@@ -36,6 +36,25 @@ fn concurrent_calls_on_one_counter_all_count() {
     assert_eq!(counts, (1..=40).collect::<Vec<u8>>());
 }
 
+#[test]
+fn an_update_whose_begin_or_write_is_refused_fails_and_changes_nothing() {
+    let around = |ctx: &mut Ctx, _: &[u8]| {
+        ctx.transaction(|txn| {
+            txn.write("counters", "k", [10])?;
+            Ok(vec![u8::from(txn.call("count", []).is_err())])
+        })
+    };
+    let only_reading = |ctx: &mut Ctx, _: &[u8]| Ok(vec![u8::from(count(ctx, &[]).is_err())]);
+    let only_reading = Function::new("only_reading", only_reading).read_only();
+    let mut engine =
+        TestEngine::new(counters().function("around", around).function_with(only_reading));
+
+    // The update of the callee must not end the transaction of its caller, nor write in it.
+    assert_eq!(engine.result("around", "1", b""), [1]);
+    assert_eq!(engine.result("only_reading", "2", b""), [1]);
+    assert_eq!(engine.result("count", "3", b""), [11]);
+}
+
 /// A call with a slow transaction, whose body runs twice. The first run ends in a conflict. So the second one
 /// has a reservation: other calls that change the counter wait in the queue until it ends.
 struct SlowCall {

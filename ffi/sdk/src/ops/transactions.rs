@@ -97,6 +97,38 @@ impl Ops {
             other => Err(unexpected("a commit", &other)),
         }
     }
+
+    /// Replaces an object in a transaction of its own. `change` returns a result, and the bytes to write.
+    ///
+    /// This waits for the engine only twice: the read travels with the begin, and the write with the commit.
+    /// If the write is refused, the commit has nothing to write, and so does what an abort would.
+    pub(crate) async fn update<T>(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        mut change: impl FnMut(Option<Value>) -> Result<(T, Vec<u8>)>,
+    ) -> Result<(T, Vec<u8>)> {
+        loop {
+            let begin = self.link.send(&Operation::TxnBegin).await?;
+            let old = self.read(table, key).await;
+            self.wait_until_done(begin).await?;
+
+            let sent = match old.and_then(&mut change) {
+                Ok(new) => self.begin_write(table, key, &new.1).await.map(|write| (new, write)),
+                Err(error) => Err(error),
+            };
+            let write = sent.as_ref().ok().map(|(_, write)| *write);
+            let ended = self.end_transaction(Writes::default(), sent).await;
+            let written = match write {
+                Some(write) => self.wait_until_done(write).await,
+                None => Ok(()),
+            };
+
+            if let Some((new, _)) = ended? {
+                return written.map(|()| new);
+            }
+        }
+    }
 }
 
 /// Transactions.
@@ -109,14 +141,8 @@ impl Ctx {
         key: impl AsRef<[u8]>,
         mut change: impl FnMut(Option<&[u8]>) -> Vec<u8>,
     ) -> Result<Vec<u8>> {
-        let key = key.as_ref();
-        self.transaction(|txn| {
-            let old = txn.read(table, key)?;
-            let new = change(old.as_deref());
-            drop(old);
-            txn.write(table, key, &new)?;
-            Ok(new)
-        })
+        let change = |old: Option<Value>| Ok(((), change(old.as_deref())));
+        Ok(ready(self.ops.update(table, key.as_ref(), change))?.1)
     }
 
     /// Runs `body` so that all its reads and writes happen at one moment, or not at all.
@@ -195,15 +221,8 @@ impl AsyncCtx {
         key: impl AsRef<[u8]>,
         mut change: impl FnMut(Option<&[u8]>) -> Vec<u8>,
     ) -> Result<Vec<u8>> {
-        let key = key.as_ref();
-        self.transaction(async |txn| {
-            let old = txn.read(table, key).await?;
-            let new = change(old.as_deref());
-            drop(old);
-            txn.write(table, key, &new).await?;
-            Ok(new)
-        })
-        .await
+        let change = |old: Option<Value>| Ok(((), change(old.as_deref())));
+        Ok(self.ops.update(table, key.as_ref(), change).await?.1)
     }
 
     /// Runs `body` so that all its reads and writes happen at one moment, or not at all. It may run more than
