@@ -643,20 +643,21 @@ impl<O: Ops> Attempt<O> {
     /// Ends the attempt after the function has returned (`Ok`) or failed (`Err`). All calls must have been
     /// joined, and no transaction may be open. Otherwise, the attempt is lost with [`Stop::Refused`].
     pub async fn finish(
-        mut self,
+        mut self: Box<Self>,
         result: Result<O::Value, O::Value>,
     ) -> ProtocolResult<Ending<O>, O> {
         if !broken!(ReplyBeforeBatch) {
             self.end_batch().await?;
         }
-        match result {
-            Ok(value) => finish::finish(self, Status::Returned, value).await,
-            Err(value) => finish::finish(self, Status::Failed, value).await,
-        }
+        let (status, value) = match result {
+            Ok(value) => (Status::Returned, value),
+            Err(value) => (Status::Failed, value),
+        };
+        finish::finish(self, status, value).await
     }
 
     /// Ends the attempt after [`Stop::Cancelled`].
-    pub async fn finish_cancelled(self) -> ProtocolResult<Ending<O>, O> {
+    pub async fn finish_cancelled(self: Box<Self>) -> ProtocolResult<Ending<O>, O> {
         let nothing = self.ops.inline(&[]);
         finish::finish(self, Status::Cancelled, nothing).await
     }
@@ -664,7 +665,7 @@ impl<O: Ops> Attempt<O> {
     /// Ends a cancelled root without running its function. Its steps are skipped. Call this on a new attempt,
     /// once this engine has applied the log up to the request to cancel. Neither the root nor its callees
     /// have a step after that request.
-    pub async fn cancel_without_running(mut self) -> ProtocolResult<Ending<O>, O> {
+    pub async fn cancel_without_running(mut self: Box<Self>) -> ProtocolResult<Ending<O>, O> {
         self.go_on_after_checkpoint();
         while self.replay().await?.is_some() {}
         self.finish_cancelled().await

@@ -32,7 +32,7 @@ pub struct Ending<O: Ops> {
 
 /// A Finish that is still to be appended. Before that, the sessions of all callees must have ended.
 pub struct Finish<O: Ops> {
-    attempt: Attempt<O>,
+    attempt: Box<Attempt<O>>,
     ended: Ended<O::Value>,
     /// Whether the record repeats the root's Init.
     repeats_init: bool,
@@ -44,7 +44,7 @@ pub struct Finish<O: Ops> {
 
 /// Ends an instance.
 pub(crate) async fn finish<O: Ops>(
-    mut attempt: Attempt<O>,
+    mut attempt: Box<Attempt<O>>,
     status: Status,
     result: O::Value,
 ) -> ProtocolResult<Ending<O>, O> {
@@ -99,7 +99,7 @@ pub(crate) async fn finish<O: Ops>(
         failure: None,
     });
     if is_awaited && let Some(mut finish) = finish.take() {
-        finish.append().await?;
+        Box::pin(finish.append()).await?;
     }
 
     Ok(Ending { outcome, finish })
@@ -122,7 +122,7 @@ impl<O: Ops> Finish<O> {
     /// `is_readable` says whether the engine knows that all nodes can read a Finish with writes. A seed shows
     /// that, too. But a root has none if the root that has started it began before an upgrade.
     pub fn list_as(&mut self, failure: Failure, is_readable: bool) -> bool {
-        let Attempt { identity, carried, .. } = &self.attempt;
+        let Attempt { identity, carried, .. } = &*self.attempt;
         let is_known = matches!(identity.launch, Launch::ChildOf(_))
             || carried.cancellation == Cancellation::Told;
         let is_readable = is_readable || identity.seed.is_some();
@@ -158,7 +158,7 @@ impl<O: Ops> Finish<O> {
             if !*repeats_init {
                 return Ok(());
             }
-            attempt.ensure_init().await?;
+            Box::pin(attempt.ensure_init()).await?;
         }
 
         loop {
@@ -245,7 +245,7 @@ impl<O: Ops> Attempt<O> {
 
         let mut entry = self.entry(Body::Finish { status: ended.status, result, point, writes });
         if repeats_init {
-            entry.init = Some(self.init_for_run(identity.run, identity.horizon).await?);
+            entry.init = Some(Box::pin(self.init_for_run(identity.run, identity.horizon)).await?);
         }
         Ok(Append { tags, conditions, horizon: identity.horizon, payload: entry.encode() })
     }

@@ -338,10 +338,10 @@ impl Session {
         self.worker.invoke(&invocation)?;
 
         match self.serve_operations().await {
-            Ok(finished) => Box::pin(self.finish(finished)).await,
+            Ok(finished) => self.finish(finished).await,
             Err(Unanswered::Worker(lost)) => Err(lost.into()),
             Err(Unanswered::Attempt(AttemptLost::Stop(stop)) | Unanswered::Stop(stop)) => {
-                Box::pin(self.end_stopped(stop)).await
+                self.end_stopped(stop).await
             }
             Err(Unanswered::Attempt(lost)) => {
                 unwind(&self.engine, self.worker.into_inner(), EndReason::Restart);
@@ -480,8 +480,8 @@ impl Session {
         // The function ends only when all of its calls have ended, including those that it did not join.
         for call in std::mem::take(&mut self.calls).into_values() {
             let Call::Live(call) = call else { continue };
-            let joined = match self.wait_for_callee(call).await {
-                Ok(outcome) => self.attempt.join_calls(vec![outcome]).await.map(drop),
+            let joined = match Box::pin(self.wait_for_callee(call)).await {
+                Ok(outcome) => Box::pin(self.attempt.join_calls(vec![outcome])).await.map(drop),
                 Err(Unanswered::Stop(stop)) => Err(stop),
                 Err(Unanswered::Attempt(lost)) => return Err(lost),
                 Err(Unanswered::Worker(lost)) => return Err(lost.into()),
@@ -496,7 +496,7 @@ impl Session {
         // The body of the transaction has panicked, and the function has caught the panic. Every attempt
         // would end like this, so the error is the function's answer.
         if self.attempt.has_open_transaction() {
-            self.attempt.abandon().await.map_err(AttemptLost::Stop)?;
+            Box::pin(self.attempt.abandon()).await.map_err(AttemptLost::Stop)?;
             let why = "the function ended inside a transaction, whose writes are forgotten";
             result = Err(Value::from(why.as_bytes().to_vec()));
         }
@@ -510,7 +510,7 @@ impl Session {
     /// Ends a cancelled instance whose function has ended.
     async fn end_cancelled(mut self) -> Result<Ending<EngineOps>, AttemptLost> {
         self.handles = Handles::default();
-        Box::pin(self.attempt.finish_cancelled()).await.map_err(AttemptLost::Stop)
+        self.attempt.finish_cancelled().await.map_err(AttemptLost::Stop)
     }
 
     /// Ends an attempt that the protocols have stopped. If its root is cancelled, that becomes the end of the
