@@ -22,6 +22,14 @@ use crate::value::Value;
 /// also limits the memory that such values take.
 const OBJECTS_MAX: usize = 128;
 
+/// The keys of a page that are still to be read.
+pub(super) struct Unread {
+    keys: VecDeque<Vec<u8>>,
+    /// How many are read at once. A storage node reads a long value from its disk even if there is no room
+    /// for it. So this follows the number that has fitted.
+    at_once: usize,
+}
+
 /// An object on its way to the store.
 pub(super) struct Outgoing {
     pub(super) object: Object,
@@ -44,7 +52,7 @@ impl External<'_> {
             let page = engine.state.bases_in(table, left, min_folded, deadline_ns).await;
             let page = page.map_err(|error| Stop::Ops(error.into()))?;
 
-            let mut keys = VecDeque::from(page.keys);
+            let mut keys = Unread::new(page.keys);
             while !keys.is_empty() {
                 self.export_some(&mut keys, upto).await?;
             }
@@ -54,7 +62,7 @@ impl External<'_> {
     }
 
     /// Exports the bases of the first keys, and takes these keys away.
-    async fn export_some(&self, keys: &mut VecDeque<Vec<u8>>, upto: SeqNum) -> Result<(), Halt> {
+    async fn export_some(&self, keys: &mut Unread, upto: SeqNum) -> Result<(), Halt> {
         let held = self.engine.hold(self.engine.log.applied());
         let read = async |ops: &EngineOps, object| self.base(ops, object, held.get()).await;
         let outgoing = self.read_some(keys, read).await?;
@@ -115,16 +123,19 @@ impl External<'_> {
     /// those that the cluster has, in the order of their keys.
     pub(super) async fn read_some(
         &self,
-        keys: &mut VecDeque<Vec<u8>>,
+        Unread { keys, at_once }: &mut Unread,
         read: impl AsyncFn(&EngineOps, Object) -> Result<Option<Outgoing>, Halt>,
     ) -> Result<Vec<Outgoing>, Halt> {
-        let some: Vec<Vec<u8>> = keys.drain(..keys.len().min(OBJECTS_MAX)).collect();
+        let some: Vec<Vec<u8>> = keys.drain(..keys.len().min(*at_once)).collect();
         let ops = batch_ops(self.engine, VALUE_MAX_BYTES);
         let object = |key: &Vec<u8>| Object { table: self.claim.table.clone(), key: key.clone() };
         let results = join_all(some.iter().map(|key| read(&ops, object(key)))).await;
 
         // Without room for any object, it would be of no use to go on.
-        let has_progress = results.iter().any(Result::is_ok);
+        let fitted = results.iter().filter(|result| result.is_ok()).count();
+        let has_progress = fitted > 0;
+        *at_once = (fitted + fitted / 4 + 1).min(OBJECTS_MAX);
+
         let mut outgoing = Vec::new();
         for (key, result) in some.into_iter().zip(results).rev() {
             match result {
@@ -162,10 +173,63 @@ impl External<'_> {
     }
 }
 
+impl Unread {
+    pub(super) fn new(keys: Vec<Vec<u8>>) -> Self {
+        Self { keys: keys.into(), at_once: OBJECTS_MAX }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+}
+
 impl Outgoing {
     pub(super) fn row(&self, era: u32) -> Row {
         let value = self.written.value.as_ref().filter(|value| !external::is_deletion(*value));
         let (key, rank) = (self.object.key.clone(), Rank::at(era, self.written.seq));
         Row { key, rank, value: value.map(Value::bytes) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::rc::Rc;
+
+    use futures_util::FutureExt as _;
+    use halfmoon_client::testing::World;
+
+    use super::*;
+    use crate::operation::{Finished, Message};
+    use crate::registry::Claim;
+    use crate::stores::contract::Owner;
+    use crate::testing::{Scripted, TestEngine};
+
+    #[test]
+    fn long_values_are_all_read_in_order_and_few_of_them_in_vain() {
+        let host = Scripted(|input, _| Message::Finish(Finished::Returned(input.clone())));
+        let engine =
+            TestEngine::new(World::new(), Rc::new(host), br#"{"functions":[{"name":"f"}]}"#);
+        let (owner, since) = (Owner { cluster: 1, era: 1 }, SeqNum::ZERO);
+        let claim = Rc::new(Claim { table: "default/t".into(), store: "db".into(), owner, since });
+        let table = External { engine: &engine.inner, claim };
+
+        let (room, reads) = (Cell::new(0_u32), Cell::new(0));
+        let read = async |_: &EngineOps, object| {
+            reads.set(reads.get() + 1);
+            room.set(room.get().checked_sub(1).ok_or(Stop::Ops(OpsError::ArenaFull))?);
+            let written = Written { seq: since, value: Some(Value::from(vec![1])) };
+            Ok(Some(Outgoing { object, written, is_last: true }))
+        };
+
+        let keys: Vec<Vec<u8>> = (0..=255).map(|number| vec![number]).collect();
+        let (mut unread, mut found) = (Unread::new(keys.clone()), Vec::new());
+        while !unread.is_empty() {
+            room.set(8);
+            let some = table.read_some(&mut unread, &read).now_or_never().unwrap().ok().unwrap();
+            found.extend(some.into_iter().map(|outgoing| outgoing.object.key));
+        }
+        assert_eq!(found, keys);
+        assert!(reads.get() < 2 * keys.len(), "{} reads", reads.get());
     }
 }

@@ -1,6 +1,5 @@
 //! How a cluster becomes the owner of an external table: by its first deployment, or by an adoption.
 
-use std::collections::VecDeque;
 use std::fmt::Display;
 use std::rc::Rc;
 
@@ -9,7 +8,7 @@ use halfmoon_wire::{SeqNum, broken, scan};
 
 use super::External;
 use super::contract::{Action, Header, Owner, Request, StoreError};
-use super::export::Outgoing;
+use super::export::{Outgoing, Unread};
 use super::link::Link;
 use crate::command::DeployFailed;
 use crate::data::{batch_ops, describe};
@@ -135,7 +134,7 @@ impl Adoption<'_> {
             let page = scans::list_log(engine, &claim.table, left, SeqNum::MAX).await;
             let page = page.map_err(Stop::Ops)?;
 
-            let mut keys = VecDeque::from(page.keys);
+            let mut keys = Unread::new(page.keys);
             while !keys.is_empty() {
                 self.drain_some(&mut keys, header).await?;
             }
@@ -144,7 +143,7 @@ impl Adoption<'_> {
         Ok(())
     }
 
-    async fn drain_some(&self, keys: &mut VecDeque<Vec<u8>>, header: Header) -> Result<(), Halt> {
+    async fn drain_some(&self, keys: &mut Unread, header: Header) -> Result<(), Halt> {
         let External { engine, claim } = &self.table;
         let failed = |error: StoreError| Stop::Ops(self.table.error(&error));
         let overtaken = || failed(StoreError::Unavailable("the table has changed".to_owned()));
