@@ -11,8 +11,12 @@ use crate::support::{HALFMOON, Scratch, TIMEOUT, halfmoon, process, text};
 
 /// Each setting that opens a port, with a loopback address of its own. So a test can tell from an address
 /// which setting has opened the port.
-pub const ADDRESSES: [(&str, &str); 3] =
-    [("listen", "127.0.0.1"), ("http", "127.0.0.2"), ("admin", "127.0.0.3")];
+pub const ADDRESSES: [(&str, &str); 4] = [
+    ("listen", "127.0.0.1"),
+    ("http", "127.0.0.2"),
+    ("admin", "127.0.0.3"),
+    ("forward", "127.0.0.4"),
+];
 
 /// The role and the number of each node of a small cluster.
 pub const NODES: [(&str, &str); 5] =

@@ -151,7 +151,7 @@ impl Protected {
         let tokens = self.cluster.path("tokens");
         let mut arguments = vec!["--tokens".to_owned(), tokens];
         for (setting, address) in ADDRESSES {
-            if setting != "admin" || role == "engine" {
+            if role == "engine" || !["admin", "forward"].contains(&setting) {
                 arguments.extend([format!("--{setting}"), format!("{address}:0")]);
             }
         }
@@ -280,7 +280,7 @@ fn every_port_refuses_other_nodes_and_clients_and_says_why() {
     for node in &nodes {
         for port in ports(node) {
             open.insert((port.role.clone(), port.setting.clone()));
-            if port.setting == "listen" {
+            if ["listen", "forward"].contains(&port.setting.as_str()) {
                 check_lanes(&protected, node, &port, id);
             } else {
                 check_requests(&protected, &port);
