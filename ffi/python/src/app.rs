@@ -23,6 +23,7 @@ struct TableSettings {
     prefer: String,
     transactional: bool,
     watched: bool,
+    store: Option<String>,
 }
 
 /// The attributes of a `Handler` in Python.
@@ -82,6 +83,7 @@ fn table(settings: &TableSettings) -> PyResult<Table> {
         .order(choose(&settings.order, &orders)?)
         .prefer(choose(&settings.prefer, &[("time", Prefer::Time), ("space", Prefer::Space)])?);
     let table = if settings.transactional { table.transactional() } else { table };
+    let table = if let Some(secret) = &settings.store { table.store(secret) } else { table };
     Ok(if settings.watched { table.watched() } else { table })
 }
 

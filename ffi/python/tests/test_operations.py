@@ -282,3 +282,14 @@ def test_wrong_declarations_are_refused_before_any_call() -> None:
         hm.testing.Engine(with_type)
     with pytest.raises(ValueError, match="is not a name"):
         hm.testing.Engine(with_name)
+
+
+def test_a_table_names_its_store() -> None:
+    stored = hm.App()
+    stored.table("carts", bytes, store="shop_db")
+    stored.table("notes", bytes)
+
+    @stored.function
+    def nothing(ctx: hm.Ctx, _: bytes) -> None: ...
+
+    assert stored._bind().manifest().count('"store":"shop_db"') == 1

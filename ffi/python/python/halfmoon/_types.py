@@ -33,6 +33,8 @@ class TableOptions(TypedDict, total=False):
     """Lets transactions and `update` use the table."""
     watched: bool
     """Lets functions wait on the table's objects. The table is then transactional, too."""
+    store: str
+    """Keeps the table in PostgreSQL. The secret with this name has the address."""
     protocol: Literal["auto", "halfmoon-read", "halfmoon-write", "boki", "unlogged"]
     order: Literal["sequential", "relaxed"]
     prefer: Literal["time", "space"]
@@ -51,6 +53,7 @@ class Table(Generic[T]):
         self.name = name
         self.transactional = options.get("transactional", False)
         self.watched = options.get("watched", False)
+        self.store = options.get("store")
         self.protocol = options.get("protocol", "auto")
         self.order = options.get("order", "sequential")
         self.prefer = options.get("prefer", "time")
