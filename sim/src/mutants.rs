@@ -97,6 +97,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::WallsBeforeUpgrade,
     Rule::OldBinaryAsked,
     Rule::UnaskedEffect,
+    Rule::TrimmedChangeMissed,
     Rule::GivenUpWithEffects,
     Rule::OutageIsFailure,
     Rule::FinishUnnoticed,

@@ -28,7 +28,7 @@ use crate::roots::{self, EndedRoots, Origin, RestTable, Root, Surplus, Unsuccess
 use crate::scans::Scans;
 use crate::scratch::Scratch;
 use crate::seats::{Seat, Seats};
-use crate::secrets::SecretsKey;
+use crate::secrets::{self, SecretsKey};
 use crate::session::Wary;
 use crate::sleepers::{self, Sleepers};
 use crate::stores::{self, StoreParts, Stores};
@@ -69,6 +69,7 @@ pub struct Engine {
 
     // What the applied log says.
     pub(crate) registry: RefCell<Registry>,
+    pub(crate) secrets: secrets::Cache,
     /// The deployments that the log still has. They wait here until the engine also knows those that were
     /// trimmed from the log. Until then, the registry is empty. After that, this is `None`.
     pub(crate) early_deployments: RefCell<Option<BTreeMap<SeqNum, Vec<u8>>>>,
@@ -184,6 +185,7 @@ impl Engine {
             versions_kept: parts.versions_kept,
             secrets_key: parts.secrets_key,
             registry: RefCell::default(),
+            secrets: secrets::Cache::default(),
             early_deployments: RefCell::new(Some(BTreeMap::new())),
             safe_point_holds: RefCell::default(),
             horizons: Rc::default(),

@@ -4,6 +4,7 @@
 //! secrets, as JSON. The list is the [guard](halfmoon_protocol::guarded) of every change. So the limit of
 //! secrets holds, however many engines set some at once.
 
+mod cache;
 mod key;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use crate::session::Halt;
 use crate::sleepers::Look;
 use crate::tail_lease;
 use crate::value::Value;
+pub(crate) use cache::Cache;
 use key::Unopened;
 pub use key::{BadKey, SecretsKey};
 
@@ -131,15 +133,10 @@ pub(crate) async fn reveal(
     name: &str,
 ) -> Result<Result<Vec<u8>, String>, Halt> {
     let secret = secret_object(namespace, name);
-    let read = async || {
-        let look = Look::new(engine);
-        guarded::read(&look.ops, &secret, look.at()).await
-    };
-
-    let mut sealed = read().await?;
+    let mut sealed = engine.secrets.read(engine, &secret).await?;
     // The secret may have been set through another engine a moment ago.
     if sealed.is_none() && tail_lease::renew(engine).await.is_ok() {
-        sealed = read().await?;
+        sealed = engine.secrets.read(engine, &secret).await?;
     }
 
     let set = format!("`halfmoon secret set {name} --namespace {namespace}`");
@@ -147,7 +144,7 @@ pub(crate) async fn reveal(
         return Ok(Err(format!("the secret {name} is not set; {set} sets it")));
     };
     let Some(key) = &engine.secrets_key else { return Ok(Err(NO_KEY.to_owned())) };
-    Ok(key.open(&secret.key, &sealed.bytes()).map_err(|unopened| match unopened {
+    Ok(key.open(&secret.key, &sealed).map_err(|unopened| match unopened {
         Unopened::OtherKey => format!(
             "the secret {name} was encrypted with another key than this engine's; name the file of that \
              key with the setting `secrets_key`, or set the secret again with {set}"

@@ -4,6 +4,7 @@
 mod deployments;
 mod long;
 mod resting;
+mod secrets;
 mod stores;
 mod walls;
 
@@ -14,7 +15,7 @@ use halfmoon_client::Limits;
 use halfmoon_client::testing::{SharedLog, World};
 use halfmoon_wire::broken::{self, Broken};
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
-use halfmoon_wire::{RecordKind, Tag};
+use halfmoon_wire::{RecordKind, SeqNum, Tag};
 
 use crate::command::{Command, Ended, Invoked};
 use crate::host::Host;
@@ -46,6 +47,14 @@ impl TestEngine {
             log.trim(3);
         };
         Self::new(World::with(prepare, Limits::default()), host, manifest)
+    }
+
+    /// Trims the whole log, and returns its new start.
+    fn trim_all(&mut self) -> SeqNum {
+        let end = self.world.log.borrow().records.len() as u64;
+        self.world.log.borrow_mut().trim(end + 1);
+        self.until("the trim", |engine| engine.inner.log.start().0 == end);
+        SeqNum(end)
     }
 
     fn invoke(&mut self, function: &str) -> Invoked {
@@ -114,6 +123,7 @@ fn each_planted_bug_is_found() {
             walls::a_reach_counts_once_no_engine_of_an_older_release_is_left,
         ),
         (Broken::UnaskedEffect, long::side_effects_made_without_asking_are_replayed),
+        (Broken::TrimmedChangeMissed, secrets::a_change_is_seen_before_and_after_its_trim),
         (Broken::GivenUpWithEffects, every_event_in_every_stage_keeps_the_rules),
         (Broken::OutageIsFailure, every_event_in_every_stage_keeps_the_rules),
         (Broken::FinishUnnoticed, every_event_in_every_stage_keeps_the_rules),

@@ -204,6 +204,8 @@ rules! {
     /// does not make up for that. Another attempt does ask, so the answers in a checkpoint do not match its
     /// operations.
     UnaskedEffect,
+    /// An engine keeps a secret in its cache, although the record of a change may have been trimmed.
+    TrimmedChangeMissed,
     /// The sequencer orders an append before the time that the append names.
     NotBeforeUnchecked,
     /// A binary is deleted although a suspended root may run it.

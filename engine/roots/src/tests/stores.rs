@@ -157,17 +157,9 @@ impl Cluster {
         self.engine.world.run(list).unwrap().keys
     }
 
-    /// Trims the whole log, and returns its new start.
-    fn trim(&mut self) -> SeqNum {
-        let end = self.engine.world.log.borrow().records.len() as u64;
-        self.engine.world.log.borrow_mut().trim(end + 1);
-        self.engine.until("the trim", |engine| engine.inner.log.start().0 == end);
-        SeqNum(end)
-    }
-
     /// Trims the whole log, and waits until the engine has exported and pruned a table.
     fn tend(&mut self, table: &str) {
-        let start = self.trim();
+        let start = self.engine.trim_all();
         self.until_floor(table, start);
     }
 
@@ -227,7 +219,7 @@ pub(super) fn an_export_leaves_later_writes_in_the_cluster() {
     let mut cluster = Cluster::new();
     cluster.database.is_away.set(true);
     let exported = cluster.put(LOG, "a", "1");
-    cluster.trim();
+    cluster.engine.trim_all();
     cluster.put(LOG, "a", "2");
 
     cluster.database.is_away.set(false);
@@ -242,7 +234,7 @@ pub(super) fn an_export_waits_for_a_node_that_has_folded_the_log() {
     let mut cluster = Cluster::new();
     cluster.database.is_away.set(true);
     let written = cluster.put(LOG, "a", "1");
-    let start = cluster.trim();
+    let start = cluster.engine.trim_all();
 
     // For a while, only nodes that lag answer.
     let folded =
@@ -261,7 +253,7 @@ pub(super) fn an_object_stays_in_the_cluster_while_the_store_does_not_take_it() 
     let mut cluster = Cluster::new();
     cluster.database.is_full.set(true);
     cluster.put(LOG, "a", "1");
-    cluster.trim();
+    cluster.engine.trim_all();
     cluster.until_problem(LOG, true);
     assert_eq!(cluster.in_cluster(), [b"a"]);
 }
@@ -308,7 +300,7 @@ pub(super) fn a_reader_gets_nothing_that_is_newer_than_its_cursor() {
 #[test]
 pub(super) fn the_floor_lets_running_calls_write() {
     let mut cluster = Cluster::new();
-    let start = cluster.trim();
+    let start = cluster.engine.trim_all();
     cluster.tend(CELLS);
     let rows = vec![Row { key: b"a".into(), rank: Rank::at(1, start.next()), value: None }];
     cluster.as_first(CELLS, Action::Put { rows, as_of: start.next(), is_export: false });
@@ -402,7 +394,7 @@ pub(super) fn a_restored_base_does_not_overwrite_a_newer_row() {
         cluster.put(LOG, key, "restored");
     }
     let mut cluster = cluster.restored();
-    let start = cluster.trim();
+    let start = cluster.engine.trim_all();
 
     let (rank, value) = (Rank::at(1, SeqNum(900)), Some("late".into()));
     let rows = keys.map(|key| Row { key: key.into(), rank, value: value.clone() }).into();
