@@ -1,6 +1,7 @@
 //! Checks the rules that a run must keep, while it runs. The checks draw no random numbers and change
 //! nothing. So a run is the same with and without them.
 
+pub(crate) mod external;
 pub(crate) mod functions;
 pub mod log;
 pub mod registers;

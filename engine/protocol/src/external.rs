@@ -21,7 +21,7 @@ pub const DELETION: &[u8; 32] =
 pub const EVICTIONS_MAX: usize = TXN_WRITES_MAX - 1;
 
 /// The table that has the number of exports of each external table, as of its last eviction.
-const EXPORTS: &str = "halfmoon.exports";
+pub const EXPORTS: &str = "halfmoon.exports";
 
 /// Whether a value of an external table stands for a deletion.
 pub fn is_deletion(value: &impl Value) -> bool {

@@ -28,6 +28,7 @@ use super::programs::{self, BANK, OWN_TABLES, Program};
 use super::store::{Connections, Database};
 use super::workers::Workers;
 use crate::check::Judge;
+use crate::check::external::ExternalLedger;
 use crate::check::functions::{Ledger, Task, decode};
 use crate::check::log::History;
 use crate::host::CLUSTER;
@@ -108,6 +109,8 @@ pub(crate) struct FunctionWork {
     ledger: RefCell<Ledger>,
     plan: Plan,
     database: Rc<Database>,
+    /// Whether accounts and counters are in an external table.
+    is_bank_stored: bool,
     /// The programs that clients ask for, by the ids of their roots.
     programs: RefCell<BTreeMap<InstanceId, Program>>,
     /// Roots that were accepted, or started by other roots. Clients ask for their results by their ids.
@@ -145,10 +148,13 @@ impl FunctionWork {
         let history = History::of_functions(shared.clone(), judge.clone());
         let keep_ns = plan.collect.keep_results_ns;
         let ledger = Ledger::new(shared.clone(), judge.clone(), keep_ns, BANK);
+        let is_bank_stored = Random::new(seed, Concern::Store, 1).chance(BANK_STORED_CHANCE);
+        let external = ExternalLedger::new(programs::exported_tables(is_bank_stored));
 
         Rc::new(Self {
             seed,
-            database: Database::new(seed, shared.clone()),
+            database: Database::new(seed, shared.clone(), judge.clone(), external),
+            is_bank_stored,
             shared,
             judge,
             history: Rc::new(RefCell::new(history)),
@@ -483,9 +489,7 @@ impl Client {
     /// Deploys the programs. A random salt makes the binaries differ from those of every other process.
     async fn deploy(mut self) {
         let salt = format!("{:x}", self.random.draw());
-        let is_bank_stored =
-            Random::new(self.work.seed, Concern::Store, 1).chance(BANK_STORED_CHANCE);
-        let applications = programs::applications(&salt, is_bank_stored);
+        let applications = programs::applications(&salt, self.work.is_bank_stored);
         for application in applications.into_iter().chain([programs::beating(true, &salt)]) {
             if application.manifest.tables.iter().any(|table| table.store.is_some()) {
                 self.set_address(&application.namespace).await;
@@ -583,6 +587,7 @@ impl Work for FunctionWork {
             history.apply(last_applied.replace(Some(record.seq())), &record);
             if is_new {
                 work.ledger.borrow_mut().judge_record(&record);
+                work.database.judge_record(&record, history.safe_point());
             }
         });
 

@@ -209,6 +209,12 @@ pub(super) fn applications(salt: &str, is_bank_stored: bool) -> Vec<DeployBinary
     ]
 }
 
+/// The full names of the external tables under `halfmoon-read`.
+pub(super) fn exported_tables(is_bank_stored: bool) -> impl Iterator<Item = String> {
+    let bank = is_bank_stored.then(|| format!("{DEFAULT_NAMESPACE}/{SHARED}"));
+    [format!("{STORED}/{SHARED}"), full_own_table(FIRST_STORED)].into_iter().chain(bank)
+}
+
 /// The application with the function `beat`, which runs every second if it `is_scheduled`.
 pub(super) fn beating(is_scheduled: bool, salt: &str) -> DeployBinary {
     let schedule = if is_scheduled { r#"{"cron":"* * * * * *","zone":"UTC"}"# } else { "null" };

@@ -6,9 +6,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use halfmoon_client::Executor;
-use halfmoon_roots::stores::contract::{Answering, Request, Store, StoreError};
+use halfmoon_roots::stores::contract::{Action, Answer, Answering, Request, Store, StoreError};
 use halfmoon_roots::stores::memory::Memory;
+use halfmoon_wire::{RecordRef, SeqNum};
 
+use crate::check::Judge;
+use crate::check::external::ExternalLedger;
+use crate::check::waits::Finding;
 use crate::random::{Concern, Random};
 use crate::shared::Shared;
 use crate::time::{MICRO, MILLI};
@@ -23,6 +27,8 @@ const SLOW_CHANCE: u64 = 50_000;
 /// The one database of a run.
 pub(super) struct Database {
     shared: Rc<Shared>,
+    judge: Judge,
+    ledger: RefCell<ExternalLedger>,
     memory: Memory,
     state: RefCell<State>,
 }
@@ -43,10 +49,23 @@ pub(super) struct Connections {
 }
 
 impl Database {
-    pub(super) fn new(seed: u64, shared: Rc<Shared>) -> Rc<Self> {
+    pub(super) fn new(
+        seed: u64,
+        shared: Rc<Shared>,
+        judge: Judge,
+        ledger: ExternalLedger,
+    ) -> Rc<Self> {
         let random = Random::new(seed, Concern::Store, 0);
         let state = State { random, has_faults: true, away_until_ns: 0, late: BTreeMap::new() };
-        Rc::new(Self { shared, memory: Memory::default(), state: RefCell::new(state) })
+        let (ledger, state) = (RefCell::new(ledger), RefCell::new(state));
+        Rc::new(Self { shared, judge, ledger, memory: Memory::default(), state })
+    }
+
+    /// Judges the next record of the log. `safe_point` is the last one that any engine has applied.
+    pub(super) fn judge_record(&self, record: &RecordRef<'_>, safe_point: SeqNum) {
+        // A later safe point may have been trimmed before any engine applied it.
+        let safe_point = safe_point.max(self.shared.folded_by_quorum());
+        self.report(self.ledger.borrow_mut().judge_record(record, safe_point));
     }
 
     pub(super) fn end_faults(&self) {
@@ -65,7 +84,7 @@ impl Database {
         let now_ns = self.shared.now();
         let State { random, has_faults, away_until_ns, late } = &mut *self.state.borrow_mut();
         while let Some(due) = late.first_entry().filter(|due| *due.key() <= now_ns) {
-            self.memory.carry_out(due.remove()).ok();
+            self.carry_out(due.remove()).ok();
         }
 
         if *has_faults && random.chance(OUTAGE_CHANCE) {
@@ -80,6 +99,30 @@ impl Database {
         }
         Some(request)
     }
+
+    /// Carries out a request, and judges what it has changed.
+    fn carry_out(&self, request: Request) -> Result<Answer, StoreError> {
+        let answer = self.memory.carry_out(request.clone())?;
+        let (Request { table, owner, action }, mut ledger) = (request, self.ledger.borrow_mut());
+
+        if let Action::Put { rows, .. } = action {
+            for row in rows {
+                let get = Request { table: table.clone(), owner, action: Action::Get(row.key) };
+                let row = self.memory.carry_out(get)?.row.expect("a put leaves a row");
+                self.report(ledger.judge_row(&table, &row));
+            }
+        } else if let Action::Prune { .. } = action {
+            let start = self.shared.folded_by_quorum();
+            self.report(ledger.judge_floor(&table, answer.header.floor, start));
+        }
+        Ok(answer)
+    }
+
+    fn report(&self, found: Result<(), Finding>) {
+        if let Err((rule, what)) = found {
+            self.judge.report(self.shared.now(), rule, what);
+        }
+    }
 }
 
 impl Store for Connections {
@@ -88,7 +131,7 @@ impl Store for Connections {
         Box::pin(async move {
             executor.sleep(database.draw_delay_ns()).await;
             let answer = match database.accept(request) {
-                Some(request) => database.memory.carry_out(request),
+                Some(request) => database.carry_out(request),
                 None => Err(StoreError::Unavailable("the connection is lost".to_owned())),
             };
             executor.sleep(database.draw_delay_ns()).await;
