@@ -58,7 +58,8 @@ begin
     foreach setting in array
         array['statement_timeout', 'lock_timeout', 'idle_in_transaction_session_timeout']
     loop
-        if extract(epoch from current_setting(setting)::interval) * 1000 not between 1 and limit_ms then
+        if current_setting(setting) = '0' or current_setting(setting)::interval > limit_ms * interval '1 ms'
+        then
             setting := set_config(setting, limit_ms::text, true);
         end if;
     end loop;
