@@ -35,7 +35,7 @@ const CLIENT: NodeId = NodeId(99);
 const FIRST_FOLLOWER: u32 = 80;
 /// How long followers may take to come up.
 const UP_WITHIN: Duration = Duration::from_secs(30);
-/// How often followers check whether the load has ended, in ns.
+/// How often clients that only follow the log check whether they have to go on, in ns.
 const POLL_EVERY_NS: u64 = 50_000_000;
 /// The unit of processor times in `/proc`, in ns. It is the same on all Linux machines.
 const TICK_NS: f64 = 1e7;
@@ -162,7 +162,7 @@ fn load_with_followers(
             threads.push(scope.spawn(move || follow(meta()?, node, shared)));
         }
 
-        let load = shared.wait_until_up(followers).and_then(|()| load(cluster, log, lasting));
+        let load = shared.wait_until_up(followers, log).and_then(|()| load(cluster, log, lasting));
         shared.is_over.store(true, Ordering::Release);
         let mut all_ns = 0.0;
         for thread in threads {
@@ -182,18 +182,23 @@ fn follow(meta: Arc<dyn MetaStore>, node: NodeId, shared: &Followers) -> anyhow:
     shared.up.fetch_add(1, Ordering::Release);
     let before_ns = processor_ns("thread-self")?;
     while !shared.is_over.load(Ordering::Acquire) {
-        let executor = log.driver.executor();
-        log.run(UP_WITHIN, async move { executor.sleep(POLL_EVERY_NS).await })?;
+        follow_briefly(&mut log)?;
     }
     Ok(processor_ns("thread-self")? - before_ns)
 }
 
+fn follow_briefly(log: &mut LogClient) -> anyhow::Result<()> {
+    let executor = log.driver.executor();
+    log.run(UP_WITHIN, async move { executor.sleep(POLL_EVERY_NS).await })
+}
+
 impl Followers {
-    fn wait_until_up(&self, followers: u32) -> anyhow::Result<()> {
+    /// The client goes on meanwhile. Otherwise, its lease could end.
+    fn wait_until_up(&self, followers: u32, log: &mut LogClient) -> anyhow::Result<()> {
         let deadline = Instant::now() + UP_WITHIN;
         while self.up.load(Ordering::Acquire) < followers {
             anyhow::ensure!(Instant::now() < deadline, "the followers of the log did not come up");
-            std::thread::sleep(Duration::from_millis(5));
+            follow_briefly(log)?;
         }
         Ok(())
     }
