@@ -152,7 +152,8 @@ fn table<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Table {
 impl Change {
     /// Says whether the second run is `better` or `worse`. The text is empty if the change is only noise.
     fn verdict(&self) -> &'static str {
-        if !self.is_clear {
+        // The number of calls only says how many were measured.
+        if !self.is_clear || self.figure == "calls" {
             return "";
         }
         // Rates should be high, and times should be low.
@@ -238,6 +239,13 @@ mod tests {
         assert_eq!(verdicts(&run("120", "108–130", "5.4")), unclear);
         let clear = [("calls/s".to_owned(), "better"), ("p99 ms".to_owned(), "worse")];
         assert_eq!(verdicts(&run("120", "111–130", "5.6")), clear);
+    }
+
+    #[test]
+    fn more_calls_are_not_worse() {
+        let rate = compare(&run("100", "90–110", "5"), &run("200", "190–210", "5")).remove(0);
+        assert_eq!(rate.verdict(), "better");
+        assert_eq!(Change { figure: "calls".to_owned(), ..rate }.verdict(), "");
     }
 
     #[test]
