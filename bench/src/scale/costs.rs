@@ -25,7 +25,7 @@ const DEPTH: usize = 128;
 const PAYLOAD_BYTES: usize = 256;
 /// The number of nodes that get each record without followers: the client and three storage nodes.
 const RECEIVERS: f64 = 4.0;
-/// With the client, this many followers all get their records from the sequencer.
+/// This many followers do not forward. So they all get their records from the sequencer.
 const FOLLOWERS: u32 = 7;
 /// The number of engines in the check: the client and its followers.
 pub(super) const CHECKED_ENGINES: u32 = 16;
@@ -97,6 +97,8 @@ struct Load {
 /// The state that the threads of the followers share.
 #[derive(Default)]
 struct Followers {
+    /// Whether they pass records on to each other.
+    are_forwarders: bool,
     /// The number of followers that have come up.
     up: AtomicU32,
     /// Whether the load has ended.
@@ -153,7 +155,7 @@ fn load_with_followers(
     followers: u32,
     lasting: Duration,
 ) -> anyhow::Result<(ProcessorTimes, f64)> {
-    let shared = Followers::default();
+    let shared = Followers { are_forwarders: followers > FOLLOWERS, ..Followers::default() };
     std::thread::scope(|scope| {
         let (shared, meta) = (&shared, cluster.meta);
         let mut threads = Vec::new();
@@ -177,7 +179,9 @@ fn load_with_followers(
 /// Follows the log until the load is over. Returns the processor time that this took, in ns.
 fn follow(meta: Arc<dyn MetaStore>, node: NodeId, shared: &Followers) -> anyhow::Result<f64> {
     let mut log = LogClient::dial(meta, node, Role::Engine, Polling::Sleeping)?;
-    log.driver.forward_at("127.0.0.1:0")?;
+    if shared.are_forwarders {
+        log.driver.forward_at("127.0.0.1:0")?;
+    }
     log.wait_until_up()?;
     shared.up.fetch_add(1, Ordering::Release);
     let before_ns = processor_ns("thread-self")?;

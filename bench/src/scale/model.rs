@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn the_highest_rate_is_close_to_what_the_slowest_stage_can_do() {
         let highest = capacity_of(100, 1).highest_per_s;
-        let bound = 1e9 / (500.0 + 11.0 * 100.0);
+        let bound = 1e9 / (500.0 + 7.0 * 100.0);
         assert!((bound * 0.8..=bound).contains(&highest), "{highest} of {bound}");
     }
 

@@ -11,9 +11,9 @@ use std::num::NonZeroUsize;
 
 use halfmoon_wire::NodeId;
 
-/// How many engines follow the sequencer, and each forwarder. At 25 Gbit/s, a node can send 400,000 small
-/// records a second to about twenty others, and the sequencer also serves storage nodes and standbys.
-pub const FAN_OUT: NonZeroUsize = NonZeroUsize::new(8).unwrap();
+/// How many engines follow the sequencer, and each forwarder. Six copies of a record cost the sequencer about
+/// as much as ordering it, and it also serves storage nodes and standbys. A hundred engines form four levels.
+pub const FAN_OUT: NonZeroUsize = NonZeroUsize::new(4).unwrap();
 
 /// An engine that passes the stream on.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn the_engines_of_a_small_cluster_are_told_nothing() {
         let mut cluster = Cluster::new(FAN_OUT.get());
-        (0..8).for_each(|engine| cluster.add(engine, true));
+        (0..4).for_each(|engine| cluster.add(engine, true));
         assert_eq!(cluster.tell(), 0);
     }
 
@@ -164,11 +164,11 @@ mod tests {
     fn the_loss_of_one_engine_in_a_hundred_moves_only_its_followers_and_the_last_engine() {
         let mut cluster = Cluster::new(FAN_OUT.get());
         (0..100).for_each(|engine| cluster.add(engine, true));
-        assert_eq!((cluster.tell(), cluster.followers_of(None)), (92, 8));
-        assert_eq!((0..100).map(|engine| cluster.depth_of(engine)).max(), Some(2));
+        assert_eq!((cluster.tell(), cluster.followers_of(None)), (96, 4));
+        assert_eq!((0..100).map(|engine| cluster.depth_of(engine)).max(), Some(3));
 
         cluster.remove(3);
-        assert_eq!((cluster.tell(), cluster.followers_of(None)), (9, 8));
+        assert_eq!((cluster.tell(), cluster.followers_of(None)), (5, 4));
     }
 
     proptest! {

@@ -161,7 +161,7 @@ pub struct Run {
     pub admin: Option<std::net::SocketAddr>,
 
     /// The address at which an engine takes connections from other engines, to pass the log on to them: an
-    /// address of this machine that they can reach, and a port (0: any). With more than 8 engines, this
+    /// address of this machine that they can reach, and a port (0: any). With more than 4 engines, this
     /// relieves the sequencer [default: none].
     #[arg(long, env = "HALFMOON_FORWARD", value_name = "ADDRESS:PORT")]
     pub forward: Option<std::net::SocketAddr>,
