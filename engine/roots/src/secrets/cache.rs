@@ -1,5 +1,5 @@
-//! The sealed secrets that an engine has read. The record of a secret is soon trimmed. Without this cache,
-//! each later use would wait for a storage node.
+//! The sealed secrets that an engine has read. Newer records push that of a secret out of the engine's
+//! memory. Without this cache, each later use would wait for a storage node.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
