@@ -24,8 +24,9 @@ pub type AppendRequest<'a> = NewAppend<'a>;
 /// The number of bytes to ask for when one record is wanted. The first record always comes whole.
 const READ_ONE_BYTES: u32 = 4 * 1024;
 
-/// How long an append by [`Log::append_later`] waits for another one with which it can be sent, in ns.
-const GATHER_NS: u64 = 2_000_000;
+/// How long an append by [`Log::append_later`] waits for another one with which it can be sent, in ns. If
+/// it is sent alone, the appends of other engines wait for its flush. So this is longer than a short call.
+const GATHER_NS: u64 = 10_000_000;
 
 /// A handle to the log, for tasks of one thread. Its clones belong to the same client.
 #[derive(Clone)]
@@ -136,7 +137,7 @@ impl Log {
     }
 
     /// Appends a record that no caller waits for. It is sent together with the next append of this client, or
-    /// after 2 ms at the latest. So while there are other appends, it costs neither a message nor a flush of
+    /// after 10 ms at the latest. So while there are other appends, it costs neither a message nor a flush of
     /// its own.
     pub fn append_later(&self, request: &AppendRequest<'_>) -> PendingAppend {
         let by_ns = self.0.executor.now_ns().saturating_add(GATHER_NS);

@@ -108,8 +108,9 @@ pub(crate) async fn finish<O: Ops>(
 impl<O: Ops> Finish<O> {
     /// Makes storage nodes keep the result of this root, because its client did not get it (F4). An Init says
     /// whether a result is kept. If the root's Init does not ask for that, the Finish carries a copy of the
-    /// Init that does.
+    /// Init that does. The Finish is sent at once, because a parent or a client may wait for it.
     pub fn keep_result(&mut self) {
+        self.is_awaited = true;
         if self.attempt.is_root() && !self.attempt.keeps_result {
             self.attempt.keeps_result = true;
             self.repeats_init = true;

@@ -17,7 +17,7 @@ use halfmoon_wire::broken::{self, Broken};
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use halfmoon_wire::{RecordKind, SeqNum, Tag};
 
-use crate::command::{Command, Ended, Invoked};
+use crate::command::{Command, Ended, Invoked, Wait};
 use crate::host::Host;
 use crate::operation::{Finished, Message, Operation};
 use crate::roots::life::tests::every_event_in_every_stage_keeps_the_rules;
@@ -77,6 +77,27 @@ fn a_function_with_as_many_roots_as_it_may_have_leaves_room_for_others() {
     assert!(has_returned(&engine.invoke("g")));
     drop(seats);
     assert!(has_returned(&engine.invoke("f")));
+}
+
+#[test]
+fn a_finish_waits_for_other_appends_only_if_the_caller_has_the_result() {
+    let rounds_until_finished = |wait| {
+        let mut engine = TestEngine::with_echo();
+        let mut invoke = engine.request("f", b"in");
+        (invoke.keyed, invoke.wait) = (true, wait);
+        engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
+
+        let mut rounds = 0;
+        engine.until("the Finish", |engine| {
+            rounds += 1;
+            engine.inner.unfinished() == 0
+        });
+        rounds
+    };
+
+    // A round takes 1 ms of virtual time.
+    assert!(rounds_until_finished(Wait::Result) >= 10);
+    assert!(rounds_until_finished(Wait::Accepted) < 10);
 }
 
 #[test]

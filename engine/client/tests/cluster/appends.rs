@@ -167,7 +167,7 @@ fn a_deferred_append_is_sent_with_the_next_one_or_alone_after_a_short_wait() {
     let waiting = log.append_later(&request(&[], &[]));
     let first = world.start(waiting);
     for _ in 0..10 {
-        // A round takes 1 ms, and a deferred append waits only 2 ms. So the clock is set back in each round.
+        // A round takes 1 ms, and a deferred append waits only 10 ms. So the clock is set back in each round.
         world.now_ns = now_ns;
         world.round();
     }
