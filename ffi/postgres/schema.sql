@@ -12,6 +12,15 @@
 -- good, the client rolls back, and makes the step again: without the body, and with the error as its RESULT.
 -- A result counts only once `commit` has succeeded. The body must not end the transaction.
 --
+-- Most steps have no row yet. So a client may first make an *optimistic* run, which costs the server less:
+--
+--   begin; set local statement_timeout = LIMIT_MS; set local idle_in_transaction_session_timeout = LIMIT_MS;
+--   ...                                                       -- the body
+--   call halfmoon.add_step(ID, AT_S, RESULT); commit;
+--
+-- If any of that fails, the client rolls back, and makes the step as above. Only a client whose bodies cannot
+-- commit by themselves may do this, because no later attempt would notice such a commit.
+--
 -- Now and then, a client deletes old rows, until this returns false:
 --
 --   begin isolation level read committed; select halfmoon.prune(AT_S); commit;
@@ -45,7 +54,7 @@ create index if not exists steps_at on halfmoon.steps (at);
 -- In seconds since 1970. It only rises.
 create sequence if not exists halfmoon.floor minvalue 0;
 
--- Both functions of a step reach its row by an upsert. Unlike a search, that takes no predicate lock, which
+-- A step reaches its row by an insert or an upsert. Unlike a search, that takes no predicate lock, which
 -- would let serializable steps conflict with each other.
 create or replace function halfmoon.begin_step(step uuid, at_s bigint, limit_ms bigint)
 returns bytea language plpgsql as $$
@@ -93,6 +102,25 @@ returns void language plpgsql as $$
 begin
     insert into halfmoon.steps (id, at, result) values (step, to_timestamp(at_s), outcome)
     on conflict (id) do update set result = excluded.result; -- Q1, Q3
+end $$;
+
+-- Fails if the step has a row, or may have had one. `begin_step` then tells which it is.
+create or replace procedure halfmoon.add_step(step uuid, at_s bigint, outcome bytea)
+language plpgsql as $$
+declare
+    floor_s bigint;
+begin
+    if current_setting('synchronous_commit') not in ('on', 'remote_apply') then
+        set local synchronous_commit = on; -- Q6
+    end if;
+
+    -- It waits for a rival that has inserted the row.
+    insert into halfmoon.steps (id, at, result) values (step, to_timestamp(at_s), outcome); -- Q1, Q3
+
+    select f.last_value into floor_s from halfmoon.floor f; -- Q5
+    if floor_s > at_s then -- Q4
+        raise serialization_failure;
+    end if;
 end $$;
 
 -- Deletes some rows that are older than seven days. Returns whether there may be more.

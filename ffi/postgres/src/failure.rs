@@ -29,7 +29,7 @@ impl From<tokio_postgres::Error> for Failure {
 
         if error.parsed_severity() != Some(Severity::Error) {
             Self::Trouble(text)
-        } else if class == CLASS_OF_CONFLICTS || is_of_pooler(error) {
+        } else if class == CLASS_OF_CONFLICTS || is_of_pooler(error) || has_found_step(error) {
             Self::Conflict(text)
         } else if CLASSES_OF_DATA.contains(&class) {
             Self::Refused(text.into_bytes())
@@ -52,6 +52,11 @@ impl Failure {
 /// that users have defined.
 pub(crate) fn is_of_pooler(error: &DbError) -> bool {
     [SqlState::UNDEFINED_PSTATEMENT, SqlState::DUPLICATE_PSTATEMENT].contains(error.code())
+}
+
+/// Whether an optimistic run has met the row of its step. The next run finds the outcome there.
+fn has_found_step(error: &DbError) -> bool {
+    *error.code() == SqlState::UNIQUE_VIOLATION && error.schema() == Some("halfmoon")
 }
 
 /// Waits for the database, but not beyond the deadline.

@@ -16,10 +16,11 @@
 //! ```
 //!
 //! A step is a side effect whose transaction also stores its own result, in the table `halfmoon.steps`. An
-//! attempt that finds the result there does not run the body. `schema.sql` has the table and the rules, Q1 to
+//! attempt that finds the result there commits nothing else. `schema.sql` has the table and the rules, Q1 to
 //! Q7. `docs/sql.md` is the manual.
 #![forbid(unsafe_code)]
 
+mod early;
 mod failure;
 mod outcome;
 mod parameter;
@@ -27,18 +28,21 @@ mod pool;
 mod sql;
 mod statement;
 mod step;
+mod survey;
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
+use halfmoon::embed::{Given, Needs, in_database, in_database_async};
 use halfmoon::limits::TIMEOUT_MAX_MS;
 use halfmoon::{AsyncCtx, Ctx, Result};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 pub use tokio_postgres::{Row, types};
 
-use crate::pool::RUNTIME;
+use crate::early::Early;
+use crate::pool::{Pool, RUNTIME};
 pub use crate::sql::{AsyncSql, Parameters, Sql};
 use crate::step::{Job, Step};
 
@@ -91,8 +95,7 @@ impl Postgres {
         ctx: &mut Ctx,
         body: impl FnMut(&mut Sql<'_, '_>) -> Result<T>,
     ) -> Result<T> {
-        let step = Step::new(ctx.uuid()?, ctx.now_ns()?);
-        self.run(ctx, Some(step), body)
+        self.run(ctx, Needs { secret: self.secret, stamp: true }, body)
     }
 
     /// Runs `body` in a transaction that only reads, and records its result. That costs less than
@@ -102,7 +105,7 @@ impl Postgres {
         ctx: &mut Ctx,
         body: impl FnMut(&mut Sql<'_, '_>) -> Result<T>,
     ) -> Result<T> {
-        self.run(ctx, None, body)
+        self.run(ctx, Needs { secret: self.secret, stamp: false }, body)
     }
 
     /// [`Postgres::transaction`] for async functions.
@@ -111,8 +114,7 @@ impl Postgres {
         ctx: &mut AsyncCtx,
         body: impl AsyncFnMut(&mut AsyncSql<'_>) -> Result<T>,
     ) -> Result<T> {
-        let step = Step::new(ctx.uuid().await?, ctx.now_ns().await?);
-        self.run_async(ctx, Some(step), body).await
+        self.run_async(ctx, Needs { secret: self.secret, stamp: true }, body).await
     }
 
     /// [`Postgres::read`] for async functions.
@@ -121,37 +123,54 @@ impl Postgres {
         ctx: &mut AsyncCtx,
         body: impl AsyncFnMut(&mut AsyncSql<'_>) -> Result<T>,
     ) -> Result<T> {
-        self.run_async(ctx, None, body).await
+        self.run_async(ctx, Needs { secret: self.secret, stamp: false }, body).await
     }
 
     fn run<T: Serialize + DeserializeOwned>(
         &self,
         ctx: &mut Ctx,
-        step: Option<Step>,
+        needs: Needs<'_>,
         mut body: impl FnMut(&mut Sql<'_, '_>) -> Result<T>,
     ) -> Result<T> {
-        let (address, limit) = (ctx.secret(self.secret)?, time_limit(ctx.time_limit()));
+        let prepare = self.preparation(ctx.attempt(), ctx.time_limit());
         let body = async |sql: &mut AsyncSql<'_>| {
             outcome::of_value(&tokio::task::block_in_place(|| body(&mut Sql::new(sql)))?)
         };
 
-        let job = Job { database: self, address: address.bytes(), step, limit };
-        outcome::parse(&ctx.try_side_effect(|| RUNTIME.block_on(job.run(body)))?)
+        let run = |(job, early): Prepared| RUNTIME.block_on(job.run(early, body));
+        outcome::parse(&in_database(ctx, needs, prepare, run)?)
     }
 
     async fn run_async<T: Serialize + DeserializeOwned>(
         &self,
         ctx: &mut AsyncCtx,
-        step: Option<Step>,
+        needs: Needs<'_>,
         mut body: impl AsyncFnMut(&mut AsyncSql<'_>) -> Result<T>,
     ) -> Result<T> {
-        let (address, limit) = (ctx.secret(self.secret).await?, time_limit(ctx.time_limit()));
+        let prepare = self.preparation(ctx.attempt(), ctx.time_limit());
         let body = async |sql: &mut AsyncSql<'_>| outcome::of_value(&body(sql).await?);
 
-        let job = Job { database: self, address: address.bytes(), step, limit };
-        outcome::parse(&ctx.try_side_effect(Box::pin(job.run(body))).await?)
+        let run = async |(job, early): Prepared| Box::pin(job.run(early, body)).await;
+        outcome::parse(&in_database_async(ctx, needs, prepare, run).await?)
+    }
+
+    /// What happens before the engine has said whether the transaction has to run.
+    fn preparation(
+        self,
+        attempt: u32,
+        of_attempt: Option<Duration>,
+    ) -> impl FnOnce(Given) -> Prepared {
+        move |Given { secret, stamp, is_first }| {
+            let (pool, limit) = (Pool::of(&self, secret.bytes()), time_limit(of_attempt));
+            let step = stamp.map(|(id, now_ns)| Step::new(id, now_ns));
+            let job = Job { database: self, pool, step, limit, attempt };
+            let early = is_first.then(|| job.begin_early()).flatten();
+            (job, early)
+        }
     }
 }
+
+type Prepared = (Job, Option<Early>);
 
 /// How long a step may take. That is a little less than its attempt may, so that the error usually names the
 /// database, and the engine need not end the worker.

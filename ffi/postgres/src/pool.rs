@@ -7,8 +7,10 @@ use std::time::Duration;
 use halfmoon_connections::Address;
 pub(crate) use halfmoon_connections::{Connection, Lease, RUNTIME};
 use tokio::time::Instant;
+use tokio_postgres::{Client, Error};
 
 use crate::Postgres;
+use crate::survey::Survey;
 
 /// How often a worker deletes old steps.
 const PRUNE_PAUSE: Duration = Duration::from_secs(60);
@@ -24,6 +26,7 @@ pub(crate) struct Pool {
     secret: Vec<u8>,
     pub(crate) connections: Arc<halfmoon_connections::Pool>,
     pruned: Mutex<Option<Instant>>,
+    survey: Mutex<Option<Survey>>,
 }
 
 impl Pool {
@@ -35,10 +38,30 @@ impl Pool {
         }
 
         let connections = halfmoon_connections::Pool::new(Address::parse(secret)?, name.1);
-        let pool =
-            Arc::new(Self { secret: secret.to_vec(), connections, pruned: Mutex::default() });
+        let (pruned, survey) = Default::default();
+        let pool = Arc::new(Self { secret: secret.to_vec(), connections, pruned, survey });
         pools.insert(name, Arc::clone(&pool));
         Ok(pool)
+    }
+
+    /// A recent survey of the server. If the schema is needed, a survey that has missed it does not count.
+    pub(crate) async fn survey(
+        &self,
+        client: &Client,
+        needs_schema: bool,
+    ) -> Result<Survey, Error> {
+        if let Some(last) = self.last_survey(needs_schema) {
+            return Ok(last);
+        }
+
+        let survey = Survey::take(client).await?;
+        *lock(&self.survey) = Some(survey);
+        Ok(survey)
+    }
+
+    /// Like [`Self::survey`], without asking the server.
+    pub(crate) fn last_survey(&self, needs_schema: bool) -> Option<Survey> {
+        lock(&self.survey).filter(|last| last.is_recent() && (last.has_schema || !needs_schema))
     }
 
     /// Whether it is time to delete old steps. If so, the caller has to do that.

@@ -11,8 +11,10 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
+use crate::early::{Early, has_run};
 use crate::failure::{Failure, describe, in_time};
-use crate::pool::{Lease, Pool, RUNTIME};
+use crate::pool::{Connection, Pool, RUNTIME};
+use crate::survey::Survey;
 use crate::{AsyncSql, Postgres, outcome};
 
 pub(crate) const SCHEMA: &str = include_str!("../schema.sql");
@@ -38,12 +40,34 @@ impl Step {
 }
 
 /// A transaction that an attempt has to make.
-pub(crate) struct Job<'a> {
-    pub(crate) database: &'a Postgres,
-    pub(crate) address: &'a [u8],
+pub(crate) struct Job {
+    pub(crate) database: Postgres,
+    /// An error says what is wrong with the address.
+    pub(crate) pool: Result<Arc<Pool>, String>,
     /// `None`: the transaction only reads.
     pub(crate) step: Option<Step>,
     pub(crate) limit: Duration,
+    /// The number of the attempt. It begins again at 1 on another engine, so it is only a hint.
+    pub(crate) attempt: u32,
+}
+
+/// How a transaction runs.
+#[derive(Clone, Copy)]
+enum Run {
+    /// It only reads.
+    Read,
+    /// It adds the step's row after the body, and fails if there is one.
+    Optimistic(Step),
+    /// It locks the step's row first, and skips the body if the row has an outcome.
+    Pessimistic(Step),
+}
+
+/// How a transaction has begun.
+enum Begun {
+    /// The body has to run.
+    Anew(Run),
+    /// An earlier attempt has stored this outcome.
+    Stored(Vec<u8>),
 }
 
 /// Why a run of a transaction has no outcome.
@@ -59,15 +83,27 @@ impl From<Failure> for Stop {
     }
 }
 
-impl Job<'_> {
+impl Job {
+    /// Begins the first run in the background, if that needs only one message.
+    pub(crate) fn begin_early(&self) -> Option<Early> {
+        let pool = self.pool.as_ref().ok()?;
+        let survey = match self.first_run() {
+            Run::Read => pool.last_survey(false)?,
+            Run::Optimistic(_) => pool.last_survey(true)?,
+            Run::Pessimistic(_) => return None,
+        };
+        Early::begin(Arc::clone(pool), self.plain_begin(survey), Instant::now() + self.limit)
+    }
+
     /// Returns the outcome once it is final. An error ends the attempt.
     pub(crate) async fn run(
         &self,
+        mut early: Option<Early>,
         mut body: impl AsyncFnMut(&mut AsyncSql<'_>) -> Result<Vec<u8>>,
     ) -> Result<Vec<u8>> {
         let name = self.database.secret;
-        let pool = Pool::of(self.database, self.address)
-            .map_err(|why| Error::retry(format!("the secret {name}: {why}")))?;
+        let wrong_address = |why| Error::retry(format!("the secret {name}: {why}"));
+        let pool = self.pool.as_ref().map_err(wrong_address)?;
         let deadline = Instant::now() + self.limit;
 
         let (mut refusal, mut runs): (Option<Vec<u8>>, u32) = (None, 0);
@@ -79,7 +115,11 @@ impl Job<'_> {
             };
 
             runs += 1;
-            match self.run_once(&pool, deadline, body).await {
+            let run = match self.step {
+                Some(step) if runs > 1 => Run::Pessimistic(step),
+                Some(_) | None => self.first_run(),
+            };
+            match self.run_once(pool, run, early.take(), deadline, body).await {
                 Ok(outcome) => return Ok(outcome),
                 Err(Stop::Ended(error)) => return Err(error),
                 Err(Stop::Failed(Failure::Refused(error))) if self.step.is_none() => {
@@ -100,24 +140,41 @@ impl Job<'_> {
         )))
     }
 
+    /// In a later attempt, the step may well have happened. Its body might then fail for ever.
+    const fn first_run(&self) -> Run {
+        match self.step {
+            None => Run::Read,
+            Some(step) if self.attempt == 1 => Run::Optimistic(step),
+            Some(step) => Run::Pessimistic(step),
+        }
+    }
+
     async fn run_once(
         &self,
         pool: &Arc<Pool>,
+        run: Run,
+        early: Option<Early>,
         deadline: Instant,
         body: impl AsyncFnOnce(&mut AsyncSql<'_>) -> Result<Vec<u8>>,
     ) -> Result<Vec<u8>, Stop> {
-        let mut lease =
-            in_time(deadline, pool.connections.lease()).await?.map_err(Failure::Trouble)?;
-        let (outcome, is_spoiled) = self.transact(&mut lease, deadline, body).await;
+        let open = async {
+            if let Some(early) = early
+                && let Some(lease) = early.take().await
+            {
+                return Ok((lease, Ok(Begun::Anew(run))));
+            }
+            let lease = pool.connections.lease().await.map_err(Failure::Trouble)?;
+            let begun = self.begin(pool, &lease.connection.client, run).await;
+            Ok((lease, begun))
+        };
+        let (mut lease, begun) = in_time(deadline, open).await.flatten()?;
+        let (outcome, is_spoiled) = transact(&mut lease.connection, begun, deadline, body).await;
 
         let is_usable = match &outcome {
             Ok(_) => true,
             Err(Stop::Failed(Failure::Trouble(_))) => false,
             Err(_) if is_spoiled => false,
-            Err(_) => {
-                let rollback = lease.connection.client.batch_execute("rollback");
-                matches!(in_time(deadline, rollback).await, Ok(Ok(())))
-            }
+            Err(_) => has_run(&lease, "rollback", deadline).await,
         };
         if is_usable {
             pool.connections.give_back(lease);
@@ -129,51 +186,21 @@ impl Job<'_> {
         outcome
     }
 
-    /// Also returns whether the body has spoiled the connection.
-    async fn transact(
-        &self,
-        lease: &mut Lease,
-        deadline: Instant,
-        body: impl AsyncFnOnce(&mut AsyncSql<'_>) -> Result<Vec<u8>>,
-    ) -> (Result<Vec<u8>, Stop>, bool) {
-        let connection = &mut lease.connection;
-        match in_time(deadline, self.begin(&connection.client)).await.flatten() {
-            Ok(None) => {}
-            // Q7
-            Ok(Some(stored)) => {
-                let committed = commit(&connection.client, "commit", deadline).await;
-                return (committed.map(|()| stored), false);
+    /// Begins the transaction. An optimistic run becomes a pessimistic one if the schema is missing.
+    async fn begin(&self, pool: &Pool, client: &Client, run: Run) -> Result<Begun, Failure> {
+        let step = match run {
+            Run::Read | Run::Optimistic(_) => {
+                let survey = pool.survey(client, self.step.is_some()).await?;
+                let Some(step) = self.step.filter(|_| !survey.has_schema) else {
+                    client.batch_execute(&self.plain_begin(survey)).await?;
+                    return Ok(Begun::Anew(run));
+                };
+                step
             }
-            Err(failure) => return (Err(failure.into()), false),
-        }
-
-        let mut sql = AsyncSql::new(connection, deadline);
-        let returned = body(&mut sql).await;
-        let AsyncSql { failure, is_spoiled, .. } = sql;
-        let outcome = match judge(returned, failure) {
-            Ok(outcome) => outcome,
-            Err(stop) => return (Err(stop), is_spoiled),
+            Run::Pessimistic(step) => step,
         };
 
-        // Q1
-        let end = self.step.map_or_else(String::new, |Step { id, at_s }| {
-            format!("select halfmoon.end_step('{id}', {at_s}, decode('{}', 'hex'));", hex(&outcome))
-        });
-        (commit(&connection.client, &(end + "commit"), deadline).await.map(|()| outcome), false)
-    }
-
-    /// Begins the transaction. Returns the outcome that an earlier attempt has stored.
-    async fn begin(&self, client: &Client) -> Result<Option<Vec<u8>>, Failure> {
-        let level = if self.database.is_serializable { "isolation level serializable" } else { "" };
-        let limit_ms = self.limit.as_millis().max(1);
-        let Some(Step { id, at_s }) = self.step else {
-            let begin = format!(
-                "begin {level} read only; set local statement_timeout = {limit_ms}; \
-                 set local idle_in_transaction_session_timeout = {limit_ms}"
-            );
-            return Ok(client.batch_execute(&begin).await.map(|()| None)?);
-        };
-
+        let (Step { id, at_s }, level, limit_ms) = (step, self.level(), self.limit_ms());
         let begin = format!(
             "begin {level}; select encode(halfmoon.begin_step('{id}', {at_s}, {limit_ms}), 'hex')"
         );
@@ -184,9 +211,64 @@ impl Job<'_> {
             answer = client.simple_query(&begin).await;
         }
 
-        let not_hex = || Failure::Trouble("the stored result is damaged".to_owned());
-        value_of(&answer?).map(|text| unhex(text).ok_or_else(not_hex)).transpose()
+        match value_of(&answer?).map(unhex) {
+            None => Ok(Begun::Anew(Run::Pessimistic(step))),
+            Some(Some(stored)) => Ok(Begun::Stored(stored)),
+            Some(None) => Err(Failure::Trouble("the stored result is damaged".to_owned())),
+        }
     }
+
+    /// The statements that begin a read or an optimistic run.
+    fn plain_begin(&self, survey: Survey) -> String {
+        let access = if self.step.is_none() { "read only" } else { "" };
+        format!("begin {} {access}; {}", self.level(), survey.set_limits(self.limit_ms()))
+    }
+
+    const fn level(&self) -> &'static str {
+        if self.database.is_serializable { "isolation level serializable" } else { "" }
+    }
+
+    fn limit_ms(&self) -> i64 {
+        i64::try_from(self.limit.as_millis()).unwrap_or(i64::MAX).max(1)
+    }
+}
+
+/// Runs the body if that is needed, and commits. Also returns whether the body has spoiled the connection.
+async fn transact(
+    connection: &mut Connection,
+    begun: Result<Begun, Failure>,
+    deadline: Instant,
+    body: impl AsyncFnOnce(&mut AsyncSql<'_>) -> Result<Vec<u8>>,
+) -> (Result<Vec<u8>, Stop>, bool) {
+    let run = match begun {
+        Ok(Begun::Anew(run)) => run,
+        // Q7
+        Ok(Begun::Stored(stored)) => {
+            let committed = commit(&connection.client, "commit", deadline).await;
+            return (committed.map(|()| stored), false);
+        }
+        Err(failure) => return (Err(failure.into()), false),
+    };
+
+    let mut sql = AsyncSql::new(connection, deadline);
+    let returned = body(&mut sql).await;
+    let AsyncSql { failure, is_spoiled, .. } = sql;
+    let outcome = match judge(returned, failure) {
+        Ok(outcome) => outcome,
+        Err(stop) => return (Err(stop), is_spoiled),
+    };
+
+    // Q1
+    let arguments =
+        |Step { id, at_s }| format!("'{id}', {at_s}, decode('{}', 'hex')", hex(&outcome));
+    let end = match run {
+        Run::Read => "commit".to_owned(),
+        Run::Optimistic(step) => format!("call halfmoon.add_step({}); commit", arguments(step)),
+        Run::Pessimistic(step) => {
+            format!("select halfmoon.end_step({}); commit", arguments(step))
+        }
+    };
+    (commit(&connection.client, &end, deadline).await.map(|()| outcome), false)
 }
 
 /// Decides what a body has come to. The failure of a statement counts even if the body has ignored it. The

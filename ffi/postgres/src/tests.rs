@@ -9,7 +9,7 @@ mod server;
 mod transactions;
 
 use halfmoon::testing::{Ended, FakeEngine, FakeError, harness};
-use halfmoon::{App, Ctx, Result};
+use halfmoon::{App, Ctx, Error, Result};
 use serde::Serialize;
 
 use self::server::Server;
@@ -84,6 +84,11 @@ const PAY: &str = "insert into payments (cents) values ($1) returning cents";
 
 fn pay(ctx: &mut Ctx) -> Result<i32> {
     SHOP.transaction(ctx, |sql| Ok(sql.query_one(PAY, &[&7])?.get(0)))
+}
+
+/// The database, once the call has come to this attempt. Only the first one makes an optimistic run.
+fn from_attempt(attempt: u32, ctx: &Ctx) -> Result<Postgres> {
+    if ctx.attempt() < attempt { Err(Error::retry("not yet")) } else { Ok(SHOP) }
 }
 
 fn payments(server: &Server) -> u32 {

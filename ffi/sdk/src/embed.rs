@@ -1,6 +1,7 @@
 //! What the SDK of another language needs, if that language has its own threads and its own event loop.
 //!
-//! This module is for `ffi/python`. It is not part of the public API, and may change in any release.
+//! This module is for `ffi/python`, and [`in_database`] is for `ffi/postgres`. It is not part of the public
+//! API, and may change in any release.
 //!
 //! The other language takes invocations from a [`Runner`] or from [`Tasks`], runs the function, and calls
 //! [`Runner::finish`]. The futures of a thread's runner block, and are never pending. Those of a task are
@@ -17,6 +18,7 @@ use crate::link::{Link, Port};
 pub use crate::mailbox::ROOM_PAUSE;
 use crate::mailbox::{self, Mailbox, Timer};
 use crate::ops::Ops;
+pub use crate::ops::databases::{Given, Needs, in_database, in_database_async};
 use crate::ops::transactions::Writes;
 use crate::serve::{Threads, conclude};
 use crate::webhook::{Request, Response, Webhook};

@@ -15,6 +15,8 @@
 
 pub(crate) mod calls;
 mod children;
+#[cfg(feature = "async")]
+pub(crate) mod databases;
 mod objects;
 pub(crate) mod outside;
 mod scans;
@@ -47,6 +49,8 @@ pub(crate) struct Ops {
     children: Vec<children::Child>,
     /// The name that the function has given to its next side effect.
     effect_name: Option<Vec<u8>>,
+    /// Whether this attempt has begun a side effect.
+    has_begun_effect: bool,
     /// The calls to make if the function fails, in the order in which they were noted.
     undos: Vec<waits::Undo>,
 }
@@ -63,6 +67,7 @@ impl Ops {
             written_tables: None,
             children: Vec::new(),
             effect_name: None,
+            has_begun_effect: false,
             undos: Vec::new(),
         }
     }
@@ -75,6 +80,7 @@ impl Ops {
         self.begun_calls.clear();
         self.children.clear();
         self.effect_name = None;
+        self.has_begun_effect = false;
         self.undos.clear();
     }
 

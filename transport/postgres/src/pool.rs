@@ -32,6 +32,7 @@ pub struct Pool {
     address: Address,
     /// A permit for each connection that is not in use.
     permits: Arc<Semaphore>,
+    connections_max: usize,
     state: Mutex<State>,
 }
 
@@ -63,8 +64,9 @@ impl Pool {
     /// A pool of at most this many connections. It has none yet.
     #[must_use]
     pub fn new(address: Address, connections: u16) -> Arc<Self> {
-        let permits = Arc::new(Semaphore::new(connections.into()));
-        Arc::new(Self { address, permits, state: Mutex::default() })
+        let connections_max = connections.into();
+        let permits = Arc::new(Semaphore::new(connections_max));
+        Arc::new(Self { address, permits, connections_max, state: Mutex::default() })
     }
 
     /// The address of the database.
@@ -91,6 +93,15 @@ impl Pool {
             Ok(Lease { connection: connected?, _permit: permit })
         });
         connect.await.map_err(|panic| panic.to_string())?
+    }
+
+    /// A connection that is open already, if none is in use, and it is not the only one that there may be.
+    pub fn lease_if_unused(&self) -> Option<Lease> {
+        if self.permits.available_permits() < self.connections_max.max(2) {
+            return None;
+        }
+        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
+        Some(Lease { connection: self.take_idle(Instant::now()).ok()??, _permit: permit })
     }
 
     /// Takes back a connection that is in no transaction.

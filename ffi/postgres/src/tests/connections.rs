@@ -12,6 +12,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use super::server::{Server, becomes_true, free_port, installed, unprivileged};
 use super::{End, PAY, SHOP, call, engine, pay, payments, returned, shop};
+use crate::Postgres;
 use crate::pool::{Pool, RUNTIME};
 use crate::step::SCHEMA;
 
@@ -42,6 +43,12 @@ fn a_wrong_address_is_named_without_the_password() {
     ] {
         assert_named(address, words);
     }
+}
+
+#[test]
+fn a_step_without_its_secret_ends_the_attempt_even_if_the_function_goes_on() {
+    let end = call("", |ctx| Ok(Postgres::new("other").transaction(ctx, |_| Ok(())).is_ok()));
+    assert!(end.is_parked_with("other"), "{end:?}");
 }
 
 #[test]

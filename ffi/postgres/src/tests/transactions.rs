@@ -8,9 +8,11 @@ use std::time::{Duration, SystemTime};
 use halfmoon::limits::VALUE_MAX_BYTES;
 use halfmoon::{App, AsyncCtx, Ctx, Error, Result};
 
-use super::{End, PAY, SHOP, call, call_anew, engine, pay, payments, returned, shop};
+use super::server::becomes_true;
+use super::{End, PAY, SHOP, call, call_anew, engine, from_attempt, pay, payments, returned, shop};
+use crate::pool::Pool;
 use crate::step::{Job, Step};
-use crate::{AsyncSql, RUNTIME};
+use crate::{AsyncSql, Postgres, RUNTIME, Sql};
 
 async fn pay_twice(ctx: &mut AsyncCtx, (): ()) -> Result<i64> {
     for cents in [1, 2] {
@@ -88,8 +90,7 @@ fn a_result_that_cannot_be_recorded_rolls_back() {
     server.sql(crate::step::SCHEMA);
     let text = |len: usize| {
         move |ctx: &mut Ctx| {
-            let body =
-                |sql: &mut crate::Sql<'_, '_>| sql.execute(PAY, &[&7]).map(|_| "x".repeat(len));
+            let body = |sql: &mut Sql<'_, '_>| sql.execute(PAY, &[&7]).map(|_| "x".repeat(len));
             Ok(SHOP.transaction(ctx, body)?.len())
         }
     };
@@ -176,16 +177,119 @@ fn the_server_ends_the_transaction_of_a_worker_that_hangs() {
     server.sql(crate::step::SCHEMA);
     server.sql("alter database postgres set idle_in_transaction_session_timeout = '1d'");
 
-    let (address, step) = (server.address(), Some(Step::new(halfmoon::Uuid(1), 0)));
-    let limit = Duration::from_secs(2);
+    let (step, limit) = (Some(Step::new(halfmoon::Uuid(1), 0)), Duration::from_secs(2));
     let hang = async |sql: &mut AsyncSql<'_>| {
         sql.execute(PAY, &[&7]).await?;
         server.sql("set lock_timeout = '1min'; begin; lock payments; commit");
         Ok(b"+null".to_vec())
     };
-    let job = Job { database: &SHOP, address: address.as_bytes(), step, limit };
-    assert!(matches!(RUNTIME.block_on(job.run(hang)), Err(Error::Retry { .. })));
-    assert_eq!(payments(&server), 0);
+    for attempt in [1, 2] {
+        let pool = Pool::of(&SHOP, server.address().as_bytes());
+        let job = Job { database: SHOP, pool, step, limit, attempt };
+        assert!(matches!(RUNTIME.block_on(job.run(None, hang)), Err(Error::Retry { .. })));
+        assert_eq!(payments(&server), 0);
+    }
+}
+
+#[test]
+fn stricter_limits_of_the_server_stay() {
+    const LIMITS: &str = "select current_setting('statement_timeout'), \
+                          current_setting('idle_in_transaction_session_timeout') <> '0'";
+    let Some(server) = shop() else { return };
+    server.sql(crate::step::SCHEMA);
+    server.sql("alter database postgres set statement_timeout = '9s'");
+
+    let limits = |sql: &mut Sql<'_, '_>| {
+        sql.query_one(LIMITS, &[]).map(|row| (row.get::<_, String>(0), row.get::<_, bool>(1)))
+    };
+    let expected = returned(r#"["9s",true]"#);
+    assert_eq!(call(&server.address(), move |ctx| SHOP.read(ctx, limits)), expected);
+    for attempt in [1, 2] {
+        let step = move |ctx: &mut Ctx| from_attempt(attempt, ctx)?.transaction(ctx, limits);
+        assert_eq!(call_anew(&server, step), expected);
+    }
+}
+
+#[test]
+fn only_a_first_attempt_runs_the_body_of_a_step_that_has_happened() {
+    let Some(server) = shop() else { return };
+    for (attempt, draws) in [(1, "1"), (1, "2"), (2, "2")] {
+        let pay = move |ctx: &mut Ctx| {
+            from_attempt(attempt, ctx)?.transaction(ctx, |sql| sql.execute(PAY, &[&7]))
+        };
+        assert_eq!((call(&server.address(), pay), payments(&server)), (returned("1"), 1));
+        assert_eq!(server.sql("select last_value from payments_id_seq"), draws);
+    }
+}
+
+#[test]
+fn of_two_rivals_that_run_the_body_at_once_one_commits() {
+    let Some(server) = shop() else { return };
+    server.sql(crate::step::SCHEMA);
+    let both_have_paid = Arc::new(Barrier::new(2));
+
+    let rivals = [7, 8].map(|cents| {
+        let (address, both_have_paid) = (server.address(), Arc::clone(&both_have_paid));
+        let pay = move |ctx: &mut Ctx| {
+            SHOP.transaction(ctx, |sql| {
+                sql.execute(PAY, &[&cents])?;
+                both_have_paid.wait();
+                Ok(cents)
+            })
+        };
+        thread::spawn(move || call(&address, pay))
+    });
+
+    let ends = rivals.map(|rival| rival.join().unwrap());
+    let paid = server.sql("select cents from payments");
+    assert_eq!(ends, [returned(&paid), returned(&paid)]);
+}
+
+#[test]
+fn a_transaction_that_began_early_is_used_or_rolled_back_or_replaced() {
+    // No other test has this pool.
+    const OWN: Postgres = SHOP.connections(3);
+    const SESSIONS: &str = "from pg_stat_activity where application_name = 'early'";
+    let Some(server) = shop() else { return };
+    let address = server.address() + "?application_name=early";
+    let pool = Pool::of(&OWN, address.as_bytes()).unwrap();
+    assert!(pool.take_turn_to_prune());
+    server.sql(crate::step::SCHEMA);
+
+    let (step, limit) = (Some(Step::new(halfmoon::Uuid(1), 1 << 31)), Duration::from_secs(600));
+    let job = Job { database: OWN, pool: Ok(pool), step, limit, attempt: 1 };
+    assert!(job.begin_early().is_none(), "there is no connection yet");
+    assert_eq!(call(&address, |ctx| OWN.transaction(ctx, |_| Ok(()))), returned("null"));
+    let session = server.sql(&format!("select pid {SESSIONS}"));
+    let until = |state: &str| {
+        server.until(&format!("select state = '{state}' and pid = {session} {SESSIONS}"));
+    };
+
+    let early = job.begin_early().unwrap();
+    until("idle in transaction");
+    assert!(job.begin_early().is_none(), "the pool is in use");
+    drop(early);
+    until("idle");
+
+    let mut early = None;
+    assert!(becomes_true(|| {
+        early = job.begin_early();
+        early.is_some()
+    }));
+    let pay = async |sql: &mut AsyncSql<'_>| {
+        let pid: i32 = sql.query_one("select pg_backend_pid()", &[]).await?.get(0);
+        sql.execute(PAY, &[&7]).await?;
+        Ok(format!("+{pid}").into_bytes())
+    };
+    let outcome = RUNTIME.block_on(job.run(early, pay)).unwrap();
+    assert_eq!((outcome, payments(&server)), (format!("+{session}").into_bytes(), 1));
+
+    // The server may lose patience before the log answers.
+    let early = job.begin_early();
+    until("idle in transaction");
+    server.sql(&format!("select pg_terminate_backend({session})"));
+    server.until(&format!("select count(*) = 0 {SESSIONS}"));
+    assert_eq!(RUNTIME.block_on(job.run(early, pay)).unwrap(), format!("+{session}").as_bytes());
 }
 
 #[test]

@@ -17,6 +17,17 @@ use crate::{Ctx, Result, Value};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Uuid(pub u128);
 
+impl Uuid {
+    pub(super) fn of_draw(bytes: [u8; 32]) -> Self {
+        let bits = u128::from_le_bytes(*bytes.first_chunk().expect("32 bytes have 16"));
+        // The standard for UUIDs fixes four bits for the version, and two for the variant.
+        let version = 0x4 << 76;
+        let variant = 0x2 << 62;
+        let fixed_bits = (0xf << 76) | (0x3 << 62);
+        Self((bits & !fixed_bits) | version | variant)
+    }
+}
+
 impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hex = format!("{:032x}", self.0);
@@ -27,14 +38,24 @@ impl fmt::Display for Uuid {
 
 impl Ops {
     pub(super) async fn now_ns(&mut self) -> Result<u64> {
-        match self.link.request(&Operation::Now).await? {
+        let request = self.link.send(&Operation::Now).await?;
+        self.take_time(request).await
+    }
+
+    pub(super) async fn take_time(&mut self, request: u64) -> Result<u64> {
+        match self.link.answer(request).await? {
             Answer::Time(ns) => Ok(ns),
             other => Err(unexpected("the time", &other)),
         }
     }
 
     async fn random_bytes(&mut self) -> Result<[u8; 32]> {
-        match self.link.request(&Operation::Random).await? {
+        let request = self.link.send(&Operation::Random).await?;
+        self.take_draw(request).await
+    }
+
+    pub(super) async fn take_draw(&mut self, request: u64) -> Result<[u8; 32]> {
+        match self.link.answer(request).await? {
             Answer::Draw(bytes) => Ok(bytes),
             other => Err(unexpected("a draw", &other)),
         }
@@ -46,18 +67,19 @@ impl Ops {
     }
 
     async fn uuid(&mut self) -> Result<Uuid> {
-        let bytes = self.random_bytes().await?;
-        let bits = u128::from_le_bytes(*bytes.first_chunk().expect("32 bytes have 16"));
-        // The standard for UUIDs fixes four bits for the version, and two for the variant.
-        let version = 0x4 << 76;
-        let variant = 0x2 << 62;
-        let fixed_bits = (0xf << 76) | (0x3 << 62);
-        Ok(Uuid((bits & !fixed_bits) | version | variant))
+        self.random_bytes().await.map(Uuid::of_draw)
     }
 
     /// Begins a side effect. Returns its result if that is recorded already. Otherwise, the caller has to
     /// make the effect, and to pass its result to [`Self::end_side_effect`].
     pub(crate) async fn begin_side_effect(&mut self) -> Result<Option<Value>> {
+        let request = self.ask_for_side_effect().await?;
+        self.take_side_effect(request).await
+    }
+
+    /// Returns the id of the request; `None` if there is no need to ask.
+    pub(super) async fn ask_for_side_effect(&mut self) -> Result<Option<u64>> {
+        self.has_begun_effect = true;
         let name = self.effect_name.take();
         let begin = match name.as_deref() {
             // This does not depend on the engine, so all attempts get the error.
@@ -69,8 +91,12 @@ impl Ops {
             Some(_) | None if self.link.is_ahead()? => return Ok(None),
             Some(_) | None => Operation::SideEffectBegin,
         };
+        self.link.send(&begin).await.map(Some)
+    }
 
-        match self.link.request(&begin).await? {
+    pub(super) async fn take_side_effect(&mut self, request: Option<u64>) -> Result<Option<Value>> {
+        let Some(request) = request else { return Ok(None) };
+        match self.link.answer(request).await? {
             Answer::Value(recorded) => Ok(Some(Value::new(recorded))),
             Answer::Go => Ok(None),
             other => Err(unexpected("a side effect", &other)),

@@ -43,22 +43,31 @@ impl fmt::Debug for Secret {
 
 impl Ops {
     async fn secret(&mut self, name: &str) -> Result<Secret> {
+        let request = self.ask_for_secret(name).await?;
+        self.take_secret(request).await
+    }
+
+    /// Returns the id of the request.
+    pub(super) async fn ask_for_secret(&mut self, name: &str) -> Result<u64> {
         // Every attempt gets this error, so it may be the function's result.
         names::check(name).map_err(|error| Error::app(format!("a secret: {error}")))?;
 
-        match self.ask_for_secret(name).await {
-            // A later attempt may get the value. So this one must not go on without it.
-            Err(refused @ Error::Refused { .. }) => Err(self.link.end_with(refused)),
-            answer => answer,
-        }
+        self.check_engine_knows("secrets").map_err(|error| self.end_if_refused(error))?;
+        self.link.send(&Operation::Secret { name }).await
     }
 
-    async fn ask_for_secret(&mut self, name: &str) -> Result<Secret> {
-        self.check_engine_knows("secrets")?;
-        match self.link.request(&Operation::Secret { name }).await? {
-            Answer::Value(value) => Ok(Secret(Value::new(value))),
-            other => Err(unexpected("a secret", &other)),
-        }
+    pub(super) async fn take_secret(&mut self, request: u64) -> Result<Secret> {
+        let error = match self.link.answer(request).await {
+            Ok(Answer::Value(value)) => return Ok(Secret(Value::new(value))),
+            Ok(other) => unexpected("a secret", &other),
+            Err(error) => error,
+        };
+        Err(self.end_if_refused(error))
+    }
+
+    /// A later attempt may get the value. So this one must not go on without it.
+    fn end_if_refused(&mut self, error: Error) -> Error {
+        if matches!(error, Error::Refused { .. }) { self.link.end_with(error) } else { error }
     }
 }
 

@@ -1,0 +1,84 @@
+//! Side effects in a database, for `ffi/postgres`. Each needs a secret, and most need an id and the time.
+//! These functions ask for all of that at once, so the engine is woken once and not four times.
+
+use halfmoon_channel::Operation;
+
+use super::Ops;
+use crate::link::ready;
+use crate::{AsyncCtx, Ctx, Result, Secret, Uuid, Value};
+
+/// What a side effect in a database needs.
+#[derive(Clone, Copy)]
+pub struct Needs<'a> {
+    /// The name of a secret.
+    pub secret: &'a str,
+    /// Whether it needs a [`Given::stamp`].
+    pub stamp: bool,
+}
+
+/// What a side effect in a database gets.
+pub struct Given {
+    /// The result of [`Ctx::secret`].
+    pub secret: Secret,
+    /// The results of [`Ctx::uuid`] and [`Ctx::now_ns`].
+    pub stamp: Option<(Uuid, u64)>,
+    /// Whether this is the attempt's first side effect. No later one waits for the log before it runs.
+    pub is_first: bool,
+}
+
+/// [`Ctx::try_side_effect`], after the operations that the effect needs. `prepare` runs before the engine has
+/// said whether `effect` runs, so it must have no effect, and must not wait.
+pub fn in_database<P>(
+    ctx: &mut Ctx,
+    needs: Needs<'_>,
+    prepare: impl FnOnce(Given) -> P,
+    effect: impl FnOnce(P) -> Result<Vec<u8>>,
+) -> Result<Value> {
+    ready(ctx.ops.in_database(needs, prepare, async |prepared| effect(prepared)))
+}
+
+/// [`in_database`] for async functions.
+pub async fn in_database_async<P>(
+    ctx: &mut AsyncCtx,
+    needs: Needs<'_>,
+    prepare: impl FnOnce(Given) -> P,
+    effect: impl AsyncFnOnce(P) -> Result<Vec<u8>>,
+) -> Result<Value> {
+    ctx.ops.in_database(needs, prepare, effect).await
+}
+
+impl Ops {
+    async fn in_database<P>(
+        &mut self,
+        needs: Needs<'_>,
+        prepare: impl FnOnce(Given) -> P,
+        effect: impl AsyncFnOnce(P) -> Result<Vec<u8>>,
+    ) -> Result<Value> {
+        let is_first = !self.has_begun_effect;
+        let secret = self.ask_for_secret(needs.secret).await?;
+        let stamp = match needs.stamp {
+            true => Some((
+                self.link.send(&Operation::Random).await?,
+                self.link.send(&Operation::Now).await?,
+            )),
+            false => None,
+        };
+        let begin = self.ask_for_side_effect().await?;
+
+        let secret = self.take_secret(secret).await?;
+        let stamp = match stamp {
+            Some((draw, time)) => {
+                Some((Uuid::of_draw(self.take_draw(draw).await?), self.take_time(time).await?))
+            }
+            None => None,
+        };
+
+        let prepared = prepare(Given { secret, stamp, is_first });
+        if let Some(recorded) = self.take_side_effect(begin).await? {
+            return Ok(recorded);
+        }
+
+        let result = effect(prepared).await;
+        self.end_side_effect(result).await
+    }
+}
