@@ -33,6 +33,9 @@ use crate::rounds::{self, COLUMNS, Interval, Load, Repeats, Rounds, first_failur
 const NAMESPACE: &str = "bench-stores";
 const BUILD_COMMAND: &str = "cargo build --release -p halfmoon-postgres --example accounts";
 const WORK: [Work; 3] = [Work::Transaction, Work::EmptyCall, Work::Step];
+/// Each load first runs this long without being measured. Workers and connections start only when they are
+/// needed. And storage nodes fold the log once a second, so a load would pay for the one before it.
+const WARM_UP: Duration = Duration::from_secs(1);
 const CALL_WITHIN: Duration = Duration::from_secs(30);
 
 /// Options of the benchmark.
@@ -143,7 +146,7 @@ impl Benchmark for Options {
         let database = Database::start().await?;
         let most_clients = self.clients.iter().copied().max().unwrap_or(1);
         let bank = Bank::open(gateways, &database, &self.program()?, most_clients).await?;
-        self.measure(&bank, most_clients, say).await
+        self.measure(&bank, say).await
     }
 }
 
@@ -170,14 +173,8 @@ impl Options {
     async fn measure(
         &self,
         bank: &Arc<Bank>,
-        most_clients: u32,
         say: &(dyn Fn(String) + Send + Sync),
     ) -> anyhow::Result<Measured> {
-        // Warm up without measuring, because workers and their connections start only when they are needed.
-        for work in WORK {
-            bank.load(Kind { work, clients: most_clients }, Duration::from_secs(1)).await?;
-        }
-
         let mut loads = Vec::new();
         for clients in self.clients.iter().copied() {
             let name = |work: Work| format!("{}, {clients} at once", work.name());
@@ -186,6 +183,7 @@ impl Options {
 
         for round in 1..=self.repeats.rounds {
             for rounds in &mut loads {
+                bank.load(rounds.kind, WARM_UP).await?;
                 rounds.add(bank.load(rounds.kind, self.repeats.lasting()).await?);
             }
             say(format!("round {round} of {}", self.repeats.rounds));
@@ -296,8 +294,11 @@ impl Bank {
             Work::Step => format!("{NAMESPACE}.deposit"),
         };
 
+        // A client keeps its engine, as it keeps its connection to the database.
+        let engine = client as usize % self.gateways.cluster().engines();
+        let gateway = self.gateways.client(engine).context("an engine is down")?;
         let call = Request::invoke(&function, client.to_string()).key(key).timeout(CALL_WITHIN);
-        returned(self.gateways.ask(&call).await?).map(drop)
+        returned(gateway.ask(&call).await?).map(drop)
     }
 }
 
