@@ -1,5 +1,5 @@
-//! What a worker has to know of a server before it begins a transaction with plain statements. To let the
-//! server find that out in each transaction would take longer than many a body.
+//! What a worker has to know of a server before it begins a transaction with plain statements. Those cost
+//! the server less than a procedure that finds it out in each transaction.
 
 use std::time::Duration;
 

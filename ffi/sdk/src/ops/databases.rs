@@ -22,7 +22,7 @@ pub struct Given {
     pub secret: Secret,
     /// The results of [`Ctx::uuid`] and [`Ctx::now_ns`].
     pub stamp: Option<(Uuid, u64)>,
-    /// Whether this is the attempt's first side effect. No later one waits for the log before it runs.
+    /// Whether this is the attempt's first side effect. No later one has to wait for the Init.
     pub is_first: bool,
 }
 
