@@ -71,6 +71,9 @@ fn effects_happen_once_while_answers_are_lost_and_an_engine_and_the_database_cra
         block_on(kill_engine(dev.engines[1], &data));
     });
 
+    // The other engine may still have to take over calls, and would write again under `unlogged`.
+    until_all_calls_have_ended(&dev);
+
     // The cluster is idle, and the view still catches up.
     let complete =
         format!("from halfmoon.objects where {LOGGED} and value::int = {CALLS_OF_CLIENT}");
@@ -80,8 +83,12 @@ fn effects_happen_once_while_answers_are_lost_and_an_engine_and_the_database_cra
     assert_eq!(run(&dev, &["table", "export", "accounts"]).lines().count(), CLIENTS + 1);
     assert!(run(&dev, &["table", "list"]).contains("boki, in the store db"));
 
+    // Under `unlogged`, each attempt adds one. A read still finds what the store has.
+    let of_unlogged = "where table_name = 'default/unlogged' and key = 'client-1'";
+    let attempts = server.sql(&format!("select value from halfmoon.objects {of_unlogged}"));
+    let counts = [CALLS_OF_CLIENT, CALLS_OF_CLIENT, CALLS_OF_CLIENT, attempts.parse().unwrap()];
     let found = block_on(dev.result("delete", &json!(["client-0", "client-1"]), None));
-    assert_eq!(found, json!([0, CALLS_OF_CLIENT].repeat(4)));
+    assert_eq!(found, json!(counts.map(|count| [0, count]).as_flattened()));
     assert_eq!(block_on(dev.result("keys", &json!(null), None)), json!([3, 3, 3, 3]));
     run(&dev, &["table", "drop", "accounts", "--yes"]);
     server.until("select count(*) = 12 from halfmoon.objects");
