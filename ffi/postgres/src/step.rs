@@ -3,9 +3,11 @@
 //! These statements have only numbers and hexadecimal digits as values. So they need no parameters, and
 //! several of them fit into one message.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use halfmoon::{Error, Result, Uuid};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
@@ -108,19 +110,30 @@ impl Job {
 
         let (mut refusal, mut runs): (Option<Vec<u8>>, u32) = (None, 0);
         let trouble = loop {
-            // Q3. A rival may have succeeded since the rollback. Then this finds the rival's outcome.
-            let body = async |sql: &mut AsyncSql<'_>| match &refusal {
-                Some(error) => Ok(outcome::of_error(error)),
-                None => body(sql).await,
-            };
-
             runs += 1;
             let run = match self.step {
                 Some(step) if runs > 1 => Run::Pessimistic(step),
                 Some(_) | None => self.first_run(),
             };
+
+            // An optimistic body may fail only because it meets the changes of its own step.
+            let mut is_in_doubt = false;
+            let body = async |sql: &mut AsyncSql<'_>| match (&refusal, run) {
+                // Q3. A rival may have succeeded since the rollback. Then this finds the rival's outcome.
+                (Some(error), _) => Ok(outcome::of_error(error)),
+                (None, Run::Read | Run::Pessimistic(_)) => body(sql).await,
+                (None, Run::Optimistic(_)) => {
+                    let returned = AssertUnwindSafe(body(sql)).catch_unwind().await;
+                    let returned = returned.unwrap_or_else(|_| Err(Error::retry("a panic")));
+                    is_in_doubt = returned.is_err() || sql.failure.is_some();
+                    returned
+                }
+            };
+
             match self.run_once(pool, run, early.take(), deadline, body).await {
                 Ok(outcome) => return Ok(outcome),
+                Err(Stop::Ended(Error::Retry { .. }) | Stop::Failed(Failure::Trouble(_)))
+                    if is_in_doubt && Instant::now() < deadline => {}
                 Err(Stop::Ended(error)) => return Err(error),
                 Err(Stop::Failed(Failure::Refused(error))) if self.step.is_none() => {
                     return Ok(outcome::of_error(&error));
@@ -140,7 +153,7 @@ impl Job {
         )))
     }
 
-    /// In a later attempt, the step may well have happened. Its body might then fail for ever.
+    /// In a later attempt, the step may well have happened. Its body need not run then.
     const fn first_run(&self) -> Run {
         match self.step {
             None => Run::Read,

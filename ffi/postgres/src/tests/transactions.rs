@@ -223,6 +223,35 @@ fn only_a_first_attempt_runs_the_body_of_a_step_that_has_happened() {
 }
 
 #[test]
+fn a_body_that_fails_at_the_changes_of_its_own_step_costs_no_attempt() {
+    let Some(server) = shop() else { return };
+    server.sql(crate::step::SCHEMA);
+    let failures: [fn(&mut Sql<'_, '_>) -> Result<u64>; 4] = [
+        |_| panic!("there is a payment"),
+        |_| Err(Error::retry("there is a payment")),
+        |sql| sql.execute("create table payments ()", &[]),
+        |sql| sql.execute("create table payments ()", &[]).or(Ok(0)),
+    ];
+
+    for fail in failures {
+        let pay_first = move |ctx: &mut Ctx| {
+            let paid = SHOP.transaction(ctx, |sql| match sql.execute("table payments", &[])? {
+                0 => sql.execute(PAY, &[&7]),
+                _ => fail(sql),
+            })?;
+            Ok((paid, ctx.attempt()))
+        };
+        assert_eq!(call_anew(&server, pay_first), returned("[1,1]"));
+        assert_eq!(call(&server.address(), pay_first), returned("[1,1]"));
+
+        // The payment of another step is a real cause.
+        server.sql("delete from halfmoon.steps");
+        assert!(call(&server.address(), pay_first).is_parked_with("payment"));
+        assert_eq!(payments(&server), 1);
+    }
+}
+
+#[test]
 fn of_two_rivals_that_run_the_body_at_once_one_commits() {
     let Some(server) = shop() else { return };
     server.sql(crate::step::SCHEMA);
