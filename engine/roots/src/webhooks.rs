@@ -78,6 +78,11 @@ impl Rates {
     /// Counts a request, unless it is one too many. The requests of a whole second may come at once.
     fn admit(&self, function: &FunctionName, per_s: u32, now_ns: u64) -> bool {
         let mut all = self.0.borrow_mut();
+        if !all.contains_key(function) {
+            // An entry of the past changes nothing, and its webhook may be gone.
+            all.retain(|_, made_up_ns| *made_up_ns > now_ns);
+        }
+
         let made_up_ns = all.entry(function.clone()).or_default();
         let next_ns = now_ns.max(*made_up_ns) + SECOND_NS / u64::from(per_s.max(1));
         let is_admitted = next_ns <= now_ns + SECOND_NS;
@@ -136,5 +141,8 @@ mod tests {
         };
         assert_eq!([admitted("a", 0), admitted("b", 0), admitted("a", 0)], [10, 10, 0]);
         assert_eq!([admitted("a", SECOND_NS / 2), admitted("a", 60 * SECOND_NS)], [5, 10]);
+
+        assert_eq!(admitted("c", 60 * SECOND_NS), 10);
+        assert_eq!(rates.0.borrow().len(), 2, "b is forgotten");
     }
 }
