@@ -20,7 +20,7 @@ use serde_json::json;
 use self::server::{Server, relay};
 use crate::backup::{backup, restore};
 use crate::billing::until_all_calls_have_ended;
-use crate::long_calls::{COLLECTING, count, open_gate, until_trimmed};
+use crate::long_calls::{COLLECTING, count, kill_engine, open_gate, until_trimmed};
 use crate::sleepers::run;
 use crate::support::{
     Dev, HALFMOON, Scratch, TIMEOUT, block_on, children, example, halfmoon, post, process_of, text,
@@ -237,6 +237,48 @@ fn a_restored_call_finds_the_step_that_it_has_committed_after_a_checkpoint() {
     until_all_calls_have_ended(&dev);
     assert_eq!(run(&dev, &call), "[1,2,3]\n");
     assert_eq!(server.sql("select count(*) from payments"), "3");
+}
+
+#[test]
+fn calls_in_two_namespaces_pay_before_and_after_a_wait_a_switch_and_the_end_of_their_engine() {
+    let Some(server) = bank() else { return };
+    let scratch = Scratch::new();
+    let data = scratch.path("data");
+    let dev = Dev::start_with(&data, &[&COLLECTING[..], &["--engines", "2"]].concat());
+
+    // The answer to every other commit is lost.
+    let commits = AtomicUsize::new(0);
+    let is_answered = move || !commits.fetch_add(1, Ordering::SeqCst).is_multiple_of(2);
+    let address = relay(server.port, is_answered);
+
+    // Both calls have the same key, and the same database.
+    let namespaces = ["north", "south"];
+    let call = |namespace: &str, engine: usize, action: &str| {
+        let path = format!("/v1/functions/{namespace}.subscribe/{action}");
+        let headers = [("idempotency-key", "key")];
+        block_on(post(dev.engines[engine], &path, &headers, "\"ada\"")).unwrap()
+    };
+    for namespace in namespaces {
+        run(&dev, &["deploy", &example("cashier"), "--namespace", namespace]);
+        set_secret(&dev, &format!("{namespace}.bank"), &address);
+        assert_eq!(call(namespace, 1, "start").status, 202);
+    }
+    let both_wait = async || run(&dev, &["invocations"]).matches("waits for").count() == 2;
+    block_on(until("the waits", both_wait));
+
+    run(&dev, &["table", "set", "north/paid", "--protocol", "halfmoon-write"]);
+    block_on(kill_engine(dev.engines[1], &data));
+
+    let mut receipts: Vec<i32> = Vec::new();
+    for namespace in namespaces {
+        run(&dev, &["table", "resolve", &format!("{namespace}/renewals"), "ada", "yes"]);
+        let reply = call(namespace, 0, "invoke");
+        receipts.extend(serde_json::from_slice::<[i32; 2]>(&reply.body).unwrap());
+        assert_eq!(run(&dev, &["table", "get", &format!("{namespace}/paid"), "ada"]).trim(), "xx");
+    }
+    receipts.sort_unstable();
+    let rows = server.sql("select json_agg(receipt order by receipt) from payments");
+    assert_eq!(serde_json::from_str::<Vec<i32>>(&rows).unwrap(), receipts);
 }
 
 #[test]

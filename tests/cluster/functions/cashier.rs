@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
-use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Result, json, json_async};
+use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Result, Table, json, json_async};
 use halfmoon_postgres::Postgres;
 
 const BANK: Postgres = Postgres::new("bank");
@@ -49,9 +49,26 @@ fn instalments(ctx: &mut Ctx, gates: String) -> Result<Vec<i32>> {
     Ok(receipts)
 }
 
+/// Pays, waits for its promise in `renewals`, and pays again. Counts its payments in `paid`.
+fn subscribe(ctx: &mut Ctx, name: String) -> Result<[i32; 2]> {
+    let pay = |ctx: &mut Ctx| -> Result<i32> {
+        let receipt = give(ctx, name.clone())?;
+        let paid = ctx.read("paid", &name)?.map_or(Vec::new(), |paid| paid.to_vec());
+        ctx.write("paid", &name, [&paid[..], b"x"].concat())?;
+        Ok(receipt)
+    };
+
+    let first = pay(ctx)?;
+    ctx.promise("renewals", &name, None)?;
+    Ok([first, pay(ctx)?])
+}
+
 fn main() {
     let instalments = Function::new("instalments", json(instalments));
     let app = App::new()
+        .table("paid")
+        .table(Table::new("renewals").watched())
+        .function_with(Function::new("subscribe", json(subscribe)).waits())
         .function("pay", json(pay))
         .async_function("pay_async", json_async(pay_async))
         .function("give", json(give))

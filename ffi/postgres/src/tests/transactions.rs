@@ -235,10 +235,11 @@ fn a_body_that_fails_at_the_changes_of_its_own_step_costs_no_attempt() {
 
     for fail in failures {
         let pay_first = move |ctx: &mut Ctx| {
-            let paid = SHOP.transaction(ctx, |sql| match sql.execute("table payments", &[])? {
-                0 => sql.execute(PAY, &[&7]),
-                _ => fail(sql),
-            })?;
+            let paid =
+                SHOP.transaction(ctx, |sql| match sql.execute("table payments", &[])? {
+                    0 => sql.execute(PAY, &[&7]),
+                    _ => fail(sql),
+                })?;
             Ok((paid, ctx.attempt()))
         };
         assert_eq!(call_anew(&server, pay_first), returned("[1,1]"));
