@@ -15,6 +15,8 @@ use halfmoon_cluster::options::Common;
 use halfmoon_cluster::{Gateways, paths, returned};
 use serde::Serialize;
 use tokio::sync::Mutex;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, NoTls};
 
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::calls::{FunctionBenchmark, measure};
@@ -32,7 +34,9 @@ use crate::rounds::{self, COLUMNS, Interval, Load, Repeats, Rounds, first_failur
 
 const NAMESPACE: &str = "bench-stores";
 const BUILD_COMMAND: &str = "cargo build --release -p halfmoon-postgres --example accounts";
-const WORK: [Work; 3] = [Work::Transaction, Work::EmptyCall, Work::Step];
+/// The statement of the functions, up to its parameter.
+const DEPOSIT: &str = "update accounts set cents = cents + 1 where id =";
+const WORK: [Work; 4] = [Work::Floor, Work::Transaction, Work::EmptyCall, Work::Step];
 /// Each load first runs this long without being measured. Workers and connections start only when they are
 /// needed. And storage nodes fold the log once a second, so a load would pay for the one before it.
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -88,7 +92,9 @@ pub struct Kind {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Work {
-    /// A client changes a row by itself.
+    /// A client changes a row by itself, as cheaply as it can: over a bare socket, and without a parameter.
+    Floor,
+    /// A client changes the row by itself, with the driver and the statement of the function.
     Transaction,
     /// A function does nothing.
     EmptyCall,
@@ -99,6 +105,7 @@ enum Work {
 impl Work {
     const fn name(self) -> &'static str {
         match self {
+            Self::Floor => "floor: no driver, no parameter",
             Self::Transaction => "plain transaction",
             Self::EmptyCall => "empty keyed call",
             Self::Step => "keyed call with a SQL step",
@@ -229,8 +236,9 @@ impl Drop for Temporary {
 /// A database in which each client has an account, and a cluster with functions for it.
 struct Bank {
     gateways: Arc<Gateways>,
-    /// A connection to the database for each client.
+    /// For each client, a bare connection to the database, and one with a driver.
     sockets: Vec<Mutex<Socket>>,
+    drivers: Vec<Client>,
 }
 
 impl Bank {
@@ -240,11 +248,15 @@ impl Bank {
         program: &Path,
         clients: u32,
     ) -> anyhow::Result<Arc<Self>> {
-        let mut sockets = Vec::new();
+        let (mut sockets, mut drivers) = (Vec::new(), Vec::new());
         for _ in 0..clients {
             let mut socket = Socket::connect(&database.server.address).await?;
             socket.log_in().await?;
             sockets.push(Mutex::new(socket));
+
+            let (driver, connection) = tokio_postgres::connect(&database.address(), NoTls).await?;
+            tokio::spawn(connection);
+            drivers.push(driver);
         }
         let create = format!(
             "create table accounts (id int primary key, cents bigint default 0); \
@@ -256,7 +268,7 @@ impl Bank {
         gateways.deploy(&query, std::fs::read(program)?.into()).await?;
         let address = database.address();
         gateways.ask(&Request::set_secret(&format!("{NAMESPACE}.bank"), address)).await?;
-        Ok(Arc::new(Self { gateways, sockets }))
+        Ok(Arc::new(Self { gateways, sockets, drivers }))
     }
 
     /// Runs a load. Fails unless each of its deposits has happened once.
@@ -283,12 +295,18 @@ impl Bank {
 
     async fn request(&self, work: Work, client: u32, key: &str) -> anyhow::Result<()> {
         let function = match work {
-            Work::Transaction => {
+            Work::Floor => {
                 let mut socket = self.sockets[client as usize].lock().await;
-                let deposit = "update accounts set cents = cents + 1 where id =";
                 socket.query("begin").await?;
-                socket.query(&format!("{deposit} {client} returning cents")).await?;
+                socket.query(&format!("{DEPOSIT} {client} returning cents")).await?;
                 return socket.query("commit").await;
+            }
+            Work::Transaction => {
+                let (driver, account) = (&self.drivers[client as usize], client.cast_signed());
+                driver.batch_execute("begin").await?;
+                let deposit = format!("{DEPOSIT} $1 returning cents");
+                driver.query_typed_one(&deposit, &[(&account, Type::INT4)]).await?;
+                return Ok(driver.batch_execute("commit").await?);
             }
             Work::EmptyCall => format!("{NAMESPACE}.nothing"),
             Work::Step => format!("{NAMESPACE}.deposit"),
@@ -333,15 +351,17 @@ impl Figures for Measured {
     }
 
     fn summary(&self) -> Vec<String> {
-        let compare = |[transaction, empty_call, step]: &[Load<Kind>; WORK.len()]| {
-            let parts_ms = transaction.medians.p50_ms + empty_call.medians.p50_ms;
+        let compare = |[floor, transaction, empty_call, step]: &[Load<Kind>; WORK.len()]| {
+            let [least_ms, parts_ms] =
+                [floor, transaction].map(|load| load.medians.p50_ms + empty_call.medians.p50_ms);
             format!(
                 "With {} at once, a call with a SQL step takes {} ms. That is {} times a plain \
-                 transaction plus an empty keyed call, {} ms.",
+                 transaction plus an empty keyed call, {} ms, and {} times the floor plus such a call.",
                 step.kind.clients,
                 digits(step.medians.p50_ms),
                 digits(step.medians.p50_ms / parts_ms),
-                digits(parts_ms)
+                digits(parts_ms),
+                digits(step.medians.p50_ms / least_ms)
             )
         };
         let failure = first_failure(self.loads.iter().map(|load| &load.medians));

@@ -174,7 +174,7 @@ fn postgres(directory: &Path, address: SocketAddr) -> anyhow::Result<Command> {
     let mut command = postgres_program("postgres")?;
     command.current_dir("/").arg("-D").arg(&data);
     command.args(["-h", &address.ip().to_string(), "-p", &address.port().to_string()]);
-    command.args(["-c", "unix_socket_directories=", "-c", "max_connections=1100"]);
+    command.args(["-c", "unix_socket_directories=", "-c", "max_connections=2200"]);
     Ok(command)
 }
 
