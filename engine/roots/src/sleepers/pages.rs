@@ -95,6 +95,21 @@ impl Pages {
         })
     }
 
+    /// The first key from `from` on at which a list may find a root in this state. `None`: there is no such
+    /// root. The keys before it are deleted, and the state store would be slow at them (K2).
+    pub(super) fn skip_deleted(&self, state: State, from: Vec<u8>) -> Option<Vec<u8>> {
+        if !self.are_all_found || state >= State::Parked {
+            return Some(from);
+        }
+
+        let is_of_state = |topic| matches!(topic, Topic::Times(queue) if queue.state == state);
+        self.all.iter().filter(|(topic, _)| is_of_state(**topic)).find_map(|(_, page)| {
+            let known = page.keys.range(from.clone()..).next().map(|(key, _)| key);
+            let first = known.unwrap_or((&page.known_before).max(&from));
+            (*first < page.end).then(|| first.clone())
+        })
+    }
+
     /// Notes a write of the log, whose record has this timestamp.
     pub(super) fn note(&mut self, key: &[u8], exists: bool, is_own: bool, written_ns: u64) {
         let Some(page) = Topic::of(key).map(|topic| self.of(topic)) else { return };
@@ -239,6 +254,28 @@ mod tests {
 
         page.finish(&key(20, ME), |tries| later_ns + u64::from(tries));
         assert_eq!(page.take_ripe(later_ns, 9, 0).next_ns, Some(later_ns + 1));
+    }
+
+    #[test]
+    fn a_list_skips_the_keys_that_are_known_to_be_deleted_and_no_others() {
+        let mut pages = found();
+        let all: Vec<_> = (0..PAGE_KEYS_MAX as u64 + 2).map(|at_ns| key(at_ns, ME)).collect();
+        let (kept, dropped) = all.split_at(PAGE_KEYS_MAX);
+        let skip = |pages: &Pages, from: &[u8]| pages.skip_deleted(State::Waiting, from.to_vec());
+        assert_eq!(skip(&pages, &[]), None);
+        assert_eq!(skip(&Pages::default(), &[]), Some(Vec::new()), "nothing is known yet");
+        assert_eq!(pages.skip_deleted(State::Parked, Vec::new()), Some(Vec::new()));
+
+        all.iter().for_each(|key| pages.note(key, true, true, 0));
+        pages.note(&kept[0], false, true, 0);
+        assert_eq!(skip(&pages, &[]).unwrap(), kept[1]);
+        assert_eq!(skip(&pages, &kept[7]).unwrap(), kept[7]);
+        assert_eq!(pages.skip_deleted(State::Retrying, Vec::new()), None);
+
+        kept.iter().for_each(|key| pages.note(key, false, true, 0));
+        assert_eq!(skip(&pages, &[]).unwrap(), dropped[0]);
+        assert_eq!(skip(&pages, &dropped[1]).unwrap(), dropped[1]);
+        assert_eq!(skip(&pages, &end_of(&queue().prefix())), None);
     }
 
     #[test]

@@ -86,7 +86,10 @@ fn describe_object(object: &halfmoon_protocol::Object) -> String {
 pub(crate) fn counts(engine: &Engine) -> Suspended {
     let metrics = &engine.metrics;
     let pages = engine.sleepers.pages.borrow();
-    let times = pages.all.iter().filter(|(topic, _)| **topic != Topic::Marks);
+    let budgets = engine.sleepers.budgets.borrow();
+    let is_meant_to_be_on_time =
+        |topic| matches!(topic, Topic::Times(it) if !budgets.holds_back(it));
+    let times = pages.all.iter().filter(|(topic, _)| is_meant_to_be_on_time(**topic));
     let first_ns = times.filter_map(|(_, page)| page.first_ns()).min().unwrap_or(u64::MAX);
 
     Suspended {
@@ -187,7 +190,8 @@ async fn choose(
     let mut from = vec![wait::DUE, state as u8];
     let end = end_of(&from);
     while from < end && chosen.len() <= filter.limit {
-        let page = keys::list(engine, &from, &end).await.map_err(Stop::Ops)?;
+        let Some(first) = engine.sleepers.pages.borrow().skip_deleted(state, from) else { break };
+        let page = keys::list(engine, &first, &end).await.map_err(Stop::Ops)?;
         from = page.end;
         for due in page.keys.iter().filter_map(|key| Due::parse(key)) {
             if wanted.contains(&due.queue) {
