@@ -21,6 +21,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const HOLDS_LOG_S: u64 = 10;
 /// The beginning of the trouble of an invocation that waits for a worker.
 const WAITS: &str = "waits for a worker";
+/// The most invocations that get a line of their own.
+const ROOTS_SHOWN_MAX: usize = 20;
 
 pub(crate) fn functions(target: &Target) -> anyhow::Result<ExitCode> {
     print_answer(target, Request::functions().timeout(STATUS_TIMEOUT), describe_functions)?;
@@ -204,7 +206,9 @@ fn describe_roots(status: &Status) -> Vec<String> {
         lines.push(format!("  {count} of {function}, each {why}"));
     }
 
-    for root in status.roots.iter().filter(|root| !waits(root)) {
+    let mut others: Vec<&Root> = status.roots.iter().filter(|root| !waits(root)).collect();
+    others.sort_by_key(|root| root.cursor);
+    for root in others.iter().take(ROOTS_SHOWN_MAX) {
         let trouble = match (&root.parked, &root.trouble) {
             (Some(error), _) => format!("parked: {error}"),
             (None, Some(trouble)) => trouble.clone(),
@@ -217,6 +221,9 @@ fn describe_roots(status: &Status) -> Vec<String> {
             root.attempts,
             root.cursor
         ));
+    }
+    if others.len() > ROOTS_SHOWN_MAX {
+        lines.push("  and more: `halfmoon invocations`".to_owned());
     }
 
     lines
@@ -299,5 +306,10 @@ mod tests {
         let status = from_value(answer).unwrap();
         assert_eq!(describe(&status, true), expected);
         assert_eq!(describe(&status, false), [&expected[..4], &expected[7..]].concat());
+
+        let roots = (0..100).rev().map(|cursor| Root { cursor, ..Root::default() }).collect();
+        let lines = describe_roots(&Status { roots, ..Status::default() });
+        assert_eq!(lines.len(), ROOTS_SHOWN_MAX + 1);
+        assert!(lines[0].contains("position 0:") && lines[ROOTS_SHOWN_MAX].contains("and more"));
     }
 }
