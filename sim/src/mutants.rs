@@ -96,6 +96,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::ReachOfLatestDeployment,
     Rule::WallsBeforeUpgrade,
     Rule::OldBinaryAsked,
+    Rule::StreakOutlastsSuccess,
     Rule::UnaskedEffect,
     Rule::TrimmedChangeMissed,
     Rule::GivenUpWithEffects,

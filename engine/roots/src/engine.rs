@@ -24,7 +24,9 @@ use crate::ids::RandomSource;
 use crate::metrics::Metrics;
 use crate::names::FunctionName;
 use crate::registry::Registry;
-use crate::roots::{self, EndedRoots, Origin, RestTable, Root, Surplus, Unsuccessful, Whereabouts};
+use crate::roots::{
+    self, EndedRoots, Origin, RestTable, Root, Streaks, Surplus, Unsuccessful, Whereabouts,
+};
 use crate::scans::Scans;
 use crate::scratch::Scratch;
 use crate::seats::{Seat, Seats};
@@ -121,6 +123,8 @@ pub struct Engine {
     pub(crate) ended_roots: RefCell<EndedRoots>,
     /// The latest roots that failed or were cancelled, for lists.
     pub(crate) unsuccessful: RefCell<Unsuccessful>,
+    /// The functions whose attempts fail here.
+    pub(crate) streaks: RefCell<Streaks>,
     /// How many requests public webhooks have had here.
     pub(crate) webhook_rates: Rates,
     /// The functions that do not read ahead for a while.
@@ -204,6 +208,7 @@ impl Engine {
             switches: Switches::default(),
             ended_roots: RefCell::default(),
             unsuccessful: RefCell::default(),
+            streaks: RefCell::default(),
             webhook_rates: Rates::default(),
             wary: Wary::default(),
             trails: RefCell::default(),

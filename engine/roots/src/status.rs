@@ -189,6 +189,9 @@ fn problems(engine: &Engine, stalled: u64) -> Vec<String> {
     if parked > 0 {
         problems.push(format!("engine {me} has parked calls ({parked})"));
     }
+    for function in engine.streaks.borrow().failing(engine.executor.now_ns()) {
+        problems.push(format!("attempts of {function} keep failing"));
+    }
     if stalled > 0 {
         problems.push(format!(
             "engine {me} has calls that wait for the log or the state store ({stalled})"

@@ -143,6 +143,7 @@ fn each_planted_bug_is_found() {
             Broken::WallsBeforeUpgrade,
             walls::a_reach_counts_once_no_engine_of_an_older_release_is_left,
         ),
+        (Broken::StreakOutlastsSuccess, resting::a_failing_function_makes_no_quick_attempts),
         (Broken::UnaskedEffect, long::side_effects_made_without_asking_are_replayed),
         (Broken::TrimmedChangeMissed, secrets::a_change_is_seen_before_and_after_its_trim),
         (Broken::GivenUpWithEffects, every_event_in_every_stage_keeps_the_rules),

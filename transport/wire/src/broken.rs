@@ -236,6 +236,8 @@ rules! {
     RunsOverlap,
     /// A woken root earns tokens of its function's retry budget although it has failed again.
     FailureRewarded,
+    /// A function still counts as failing after one of its attempts has succeeded.
+    StreakOutlastsSuccess,
     /// A failed root is suspended with the journal of its last attempt, although an earlier one got further.
     JournalOfLastAttempt,
     /// A failed root is suspended although a write is missing from its journal, and may have taken effect.

@@ -20,7 +20,7 @@ pub(crate) mod tests;
 
 use halfmoon_wire::{SeqNum, broken};
 
-use super::limits::{Failures, Limits, Verdict, backoff_ns};
+use super::limits::{Failures, Limits, Pause, Verdict, backoff_ns};
 use crate::host;
 
 /// How long a caller waits for a root whose attempts keep failing, in ns. After that, the caller is told of
@@ -149,6 +149,8 @@ pub(super) struct Circumstances {
     pub(super) now_ns: u64,
     /// The limits that the root's function declares now.
     pub(super) limits: Limits,
+    /// Whether that function is [failing](super::streaks).
+    pub(super) is_failing: bool,
     /// The position of the root's last Init, if the log has one.
     pub(super) init: Option<SeqNum>,
     /// Spreads the next attempts of roots that failed together.
@@ -276,7 +278,9 @@ impl Life {
         now: Circumstances,
     ) -> Option<Action> {
         let failures = &mut self.tally.failures;
-        let verdict = failures.note(now.now_ns, after_ns, now.limits, now.random);
+        let usual = if now.is_failing { Pause::Long } else { Pause::Growing };
+        let pause = after_ns.map_or(usual, Pause::Asked);
+        let verdict = failures.note(now.now_ns, pause, now.limits, now.random);
         self.tally.outages = 0;
         self.trouble = Some(error.clone());
 

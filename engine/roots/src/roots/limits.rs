@@ -9,6 +9,8 @@ const PAUSE_FIRST_NS: u64 = 5_000_000;
 /// The longest pause, in ns. The end of an outage is noticed at most this late, and a function that always
 /// fails costs only about two worker processes a minute.
 const PAUSE_MAX_NS: u64 = 30_000_000_000;
+/// After so many failures, a pause is over a second. A root that rests this long is suspended.
+const FAILURES_OF_LONG_PAUSE: u32 = 10;
 /// The longest pause after trouble that is not a function's fault, in ns.
 const BACKOFF_MAX_NS: u64 = 5_000_000_000;
 /// The shortest pause that a function gets when it asks for one, in ns. The minimum keeps a function that
@@ -35,6 +37,17 @@ pub(crate) struct Failures {
     first_ns: Option<u64>,
     /// For how long they had gone on by then, in ns.
     earlier_ns: u64,
+}
+
+/// The kind of pause after a failure.
+#[derive(Clone, Copy)]
+pub(crate) enum Pause {
+    /// It doubles with each failure.
+    Growing,
+    /// Likewise, but the short pauses are left out.
+    Long,
+    /// The function asks for this time, in ns.
+    Asked(u64),
 }
 
 /// The decision after a failure.
@@ -85,12 +98,12 @@ impl Failures {
         self.count
     }
 
-    /// Counts an attempt that failed at `now_ns`, and decides what follows. `asked_ns` is the pause that the
-    /// function asks for. `random` spreads the next attempts of roots that failed together.
+    /// Counts an attempt that failed at `now_ns`, and decides what follows. `random` spreads the next
+    /// attempts of roots that failed together.
     pub(crate) fn note(
         &mut self,
         now_ns: u64,
-        asked_ns: Option<u64>,
+        pause: Pause,
         limits: Limits,
         random: u128,
     ) -> Verdict {
@@ -103,11 +116,15 @@ impl Failures {
         if was_too_often || was_too_long {
             return Verdict::Over;
         }
-        if let Some(asked_ns) = asked_ns {
-            return Verdict::Again(now_ns + asked_ns.clamp(ASKED_MIN_NS, ASKED_MAX_NS));
-        }
+        let failures = match pause {
+            Pause::Growing => self.count,
+            Pause::Long => self.count.max(FAILURES_OF_LONG_PAUSE),
+            Pause::Asked(asked_ns) => {
+                return Verdict::Again(now_ns + asked_ns.clamp(ASKED_MIN_NS, ASKED_MAX_NS));
+            }
+        };
 
-        let at_ns = now_ns + pause_ns(self.count, PAUSE_MAX_NS, random);
+        let at_ns = now_ns + pause_ns(failures, PAUSE_MAX_NS, random);
         // No pause goes beyond the time limit, so the last attempt is made exactly at the limit.
         Verdict::Again(end_ns.map_or(at_ns, |end_ns| at_ns.min(end_ns)))
     }
@@ -159,7 +176,7 @@ mod tests {
     /// The times of all attempts of a root, in ns, if each attempt fails at once.
     fn attempt_times(limits: Limits, random: u128) -> Vec<u64> {
         let (mut failures, mut now_ns, mut times) = (Failures::default(), START_NS, vec![START_NS]);
-        while let Verdict::Again(at_ns) = failures.note(now_ns, None, limits, random) {
+        while let Verdict::Again(at_ns) = failures.note(now_ns, Pause::Growing, limits, random) {
             assert!(at_ns > now_ns);
             now_ns = at_ns;
             times.push(at_ns);
@@ -199,7 +216,7 @@ mod tests {
     fn the_last_attempt_is_known_before_it_is_made() {
         for limits in [limits(3, None), limits(0, Some(2)), limits(5, Some(1))] {
             let (mut failures, mut now_ns, mut was_last) = (Failures::default(), START_NS, false);
-            while let Verdict::Again(at_ns) = failures.note(now_ns, None, limits, 9) {
+            while let Verdict::Again(at_ns) = failures.note(now_ns, Pause::Growing, limits, 9) {
                 assert!(!was_last, "an attempt follows the last one");
                 (now_ns, was_last) = (at_ns, failures.is_last(at_ns, limits));
             }
@@ -209,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_function_gets_the_pause_that_it_asks_for_within_bounds() {
-        let next = |asked| Failures::default().note(0, Some(asked), limits(0, Some(1)), 9);
+        let next = |asked| Failures::default().note(0, Pause::Asked(asked), limits(0, Some(1)), 9);
         assert_eq!(next(90 * SECOND), Verdict::Again(90 * SECOND));
         assert_eq!(next(0), Verdict::Again(ASKED_MIN_NS));
         assert_eq!(next(u64::MAX), Verdict::Again(ASKED_MAX_NS));

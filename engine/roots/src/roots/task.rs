@@ -8,6 +8,7 @@ use super::dismiss::answer_when_leaving;
 use super::life::{Action, Circumstances, Event, Setback};
 use super::limits::Limits;
 use super::rest::is_cancelled;
+use super::streaks::FAILING_FROM;
 use super::{Origin, Root, invoke, rest, suspension};
 use crate::command::Invoked;
 use crate::engine::Engine;
@@ -99,7 +100,10 @@ async fn make_due_attempts(engine: &Rc<Engine>, root: &Rc<Root>) -> Halted {
         };
 
         root.tree.prune();
-        let Next::After(setback) = next else { return Halted::Left };
+        let Next::After(setback) = next else {
+            engine.streaks.borrow_mut().note_success(|| root.function_name());
+            return Halted::Left;
+        };
         if !Box::pin(goes_on_after(engine, root, setback)).await {
             return Halted::Left;
         }
@@ -121,9 +125,7 @@ fn can_be_dropped(engine: &Engine, root: &Root) -> bool {
 async fn goes_on_after(engine: &Rc<Engine>, root: &Root, setback: Setback) -> bool {
     let (id, attempt) = (root.id, root.attempts.get());
     match &setback {
-        Setback::Failed { error, .. } => {
-            tracing::info!(root = %id, attempt, error, "an attempt failed")
-        }
+        Setback::Failed { error, .. } => note_failure(engine, root, error),
         Setback::Outage(why) | Setback::SharedWorker { why, .. } => {
             tracing::info!(root = %id, attempt, why, "an attempt was cut short");
         }
@@ -171,10 +173,24 @@ async fn goes_on_after(engine: &Rc<Engine>, root: &Root, setback: Setback) -> bo
     false
 }
 
+/// Counts a failure of a root's function, and logs it.
+fn note_failure(engine: &Engine, root: &Root, error: &str) {
+    let (function, attempt) = (root.function_name(), root.attempts.get());
+    let in_a_row = engine.streaks.borrow_mut().note_failure(function, engine.executor.now_ns());
+    if in_a_row < FAILING_FROM {
+        tracing::info!(root = %root.id, attempt, error, "an attempt failed");
+    } else if in_a_row.is_multiple_of(FAILING_FROM) {
+        let function = root.function_name();
+        tracing::warn!(%function, in_a_row, error, "attempts keep failing");
+    }
+}
+
 pub(super) fn circumstances(engine: &Engine, root: &Root) -> Circumstances {
+    let (function, now_ns) = (root.function_name(), engine.executor.now_ns());
     Circumstances {
-        now_ns: engine.executor.now_ns(),
-        limits: Limits::declared(engine, &root.function_name()),
+        now_ns,
+        limits: Limits::declared(engine, &function),
+        is_failing: engine.streaks.borrow().is_failing(&function, now_ns),
         init: engine.intents.borrow().find(root.id).map(|unfinished| unfinished.init),
         random: engine.random.draw(),
     }

@@ -1,12 +1,15 @@
 //! Roots that rest take no task and no seat, and keep only their own function from getting requests.
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
 use halfmoon_client::TASKS_MAX;
 use halfmoon_client::testing::World;
+use tokio::sync::oneshot;
 
 use super::{echo, has_returned};
 use crate::command::{Command, Invoked};
+use crate::commands::carry_out;
 use crate::engine::OWN_BEDS;
 use crate::operation::{Finished, Message};
 use crate::seats::Seat;
@@ -82,4 +85,41 @@ fn a_function_with_very_many_resting_roots_leaves_room_for_others() {
 
     drop(beds);
     assert!(has_returned(&engine.invoke("f")));
+}
+
+#[test]
+pub(super) fn a_failing_function_makes_no_quick_attempts() {
+    fn fail(input: &Value, messages_before: u64) -> Message {
+        match &input.bytes()[..] {
+            b"away" => Message::Finish(Finished::Retry { why: String::new(), after_ms: 0 }),
+            _ => echo(input, messages_before),
+        }
+    }
+
+    let manifest = br#"{"functions":[{"name":"f"},{"name":"g"}]}"#;
+    let mut engine = TestEngine::new(World::new(), Rc::new(Scripted(fail)), manifest);
+    // Makes calls at once. Each is attempted until its caller has waited long enough.
+    let attempts = |engine: &mut TestEngine, function, calls| {
+        let total =
+            |engine: &TestEngine| engine.inner.metrics.attempts_total.load(Ordering::Relaxed);
+        let before = total(engine);
+        let call = |_| {
+            let (invoke, (reply, answer)) = (engine.request(function, b"away"), oneshot::channel());
+            carry_out(&engine.inner, Command::Invoke(Box::new(invoke), reply), |_| {});
+            answer
+        };
+        let answers: Vec<_> = (0..calls).map(call).collect();
+        engine.until("the answers", |_| answers.iter().all(|answer| !answer.is_empty()));
+        total(engine) - before
+    };
+    let problems = |engine: &mut TestEngine| engine.ask(Command::Describe).problems;
+
+    assert!(attempts(&mut engine, "f", 200) < 200 * 10);
+    assert_eq!(problems(&mut engine), ["attempts of f keep failing"]);
+    assert!(attempts(&mut engine, "f", 1) <= 4);
+    assert!(attempts(&mut engine, "g", 1) >= 10);
+
+    assert!(has_returned(&engine.invoke("f")));
+    assert!(problems(&mut engine).is_empty());
+    assert!(attempts(&mut engine, "f", 1) >= 10);
 }

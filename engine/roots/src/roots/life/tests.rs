@@ -29,7 +29,8 @@ impl Watched {
     }
 
     fn circumstances(&self) -> Circumstances {
-        Circumstances { now_ns: self.now_ns, limits: self.limits, init: None, random: 7 }
+        let (now_ns, limits) = (self.now_ns, self.limits);
+        Circumstances { now_ns, limits, is_failing: false, init: None, random: 7 }
     }
 
     fn events(&self) -> Vec<Event> {
