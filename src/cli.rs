@@ -76,7 +76,7 @@ pub(crate) enum Command {
     Cert(Cert),
     /// Make a project with a function and a test.
     New(New),
-    /// Deploy the functions of a native binary.
+    /// Deploy the functions of a native binary, or of a file, a project or a bundle of Python.
     Deploy(Deploy),
     /// List the versions that functions have, and those that are kept for a rollback.
     Versions(Target),

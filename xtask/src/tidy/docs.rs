@@ -49,6 +49,7 @@ pub(super) fn check(metadata: &Value, files: &[TextFile]) -> anyhow::Result<Vec<
 
     for file in files.iter().filter(|file| file.path.ends_with(".md")) {
         violations.extend(check_links(file));
+        violations.extend(check_table_rows(file));
         violations.extend(check_source_paths(file));
         let other = OTHER_DOCTESTS.iter().find(|(package, _)| file.text.contains(package));
         let doctests = other.map_or(DOCTESTS, |(_, doctests)| doctests);
@@ -100,6 +101,21 @@ fn check_links(file: &TextFile) -> Vec<Violation> {
                 let message = format!("links to {target}, which is not there");
                 violations.push(Violation::new(&file.path, index + 1, message));
             }
+        }
+    }
+    violations
+}
+
+/// Finds lines that end like a row of a table, but do not begin like one. Blocks of code are exempt.
+fn check_table_rows(file: &TextFile) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    let mut is_code = false;
+    for (index, line) in file.text.lines().map(str::trim).enumerate() {
+        if line.starts_with("```") {
+            is_code = !is_code;
+        } else if !is_code && line.ends_with('|') && !line.starts_with('|') {
+            let message = "ends with `|` like a row of a table, but does not begin with one";
+            violations.push(Violation::new(&file.path, index + 1, message));
         }
     }
     violations
@@ -220,6 +236,17 @@ mod tests {
         let violations = check_header(&file(HEADER, header), &[file("ffi/c/src/lib.rs", source)]);
         let messages: Vec<_> = violations.iter().map(|violation| &*violation.message).collect();
         assert_eq!(messages, ["hm_write is exported and not in it", "hm_gone is not exported"]);
+    }
+
+    #[test]
+    fn a_line_that_ends_like_a_row_of_a_table_has_to_begin_like_one() {
+        let lines = |text: &str| -> Vec<usize> {
+            let file = TextFile { path: "a.md".into(), text: text.into() };
+            check_table_rows(&file).iter().map(|violation| violation.line).collect()
+        };
+        assert_eq!(lines("| a | b |\n|---|---|\n\nText. The end of a row |\n"), [4]);
+        assert_eq!(lines("1. A list\n\n   | a | b |\n   c | d |\n"), [4]);
+        assert_eq!(lines("```text\nsize | kind |\n```\ntext |\n"), [4]);
     }
 
     #[test]
