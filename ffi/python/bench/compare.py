@@ -1,4 +1,4 @@
-"""Measures one update in Rust, in Python and in DBOS, in turns. docs/python.md says what it needs."""
+"""Measures one update in Rust, in Python and in DBOS, in turns. docs/figures.md says what it needs."""
 
 import argparse
 import contextlib
