@@ -42,6 +42,7 @@ tests:
       - { series: 'halfmoon_parked{job="halfmoon",instance="e1"}', values: '0x1000' }
       - { series: 'halfmoon_suspended_parked{job="halfmoon",instance="e1"}', values: '0x1000' }
       - { series: 'halfmoon_wake_backlog_seconds{job="halfmoon",instance="e1"}', values: '0 90 0 2x997' }
+      - { series: 'halfmoon_schedules_blocked{job="halfmoon",instance="e1"}', values: '0 1 1 0x997' }
       - { series: 'halfmoon_roots_failed_total{job="halfmoon",instance="e1"}', values: '0+1x1000' }
       - { series: 'halfmoon_roots_finished_total{job="halfmoon",instance="e1"}', values: '0+100x1000' }
       - { series: 'halfmoon_roots_taken_over_unfinished{job="halfmoon",instance="e1"}', values: '0x1000' }
@@ -269,6 +270,17 @@ tests:
         exp_samples:
           - { labels: 'ALERTS{alertname="HalfmoonWakesLate",alertstate="firing",severity="warning"}', value: 1 }
           - { labels: 'ALERTS{alertname="HalfmoonCallsParked",alertstate="firing",severity="warning"}', value: 1 }
+
+  - name: a schedule is blocked
+    interval: 15s
+    input_series:
+      - { series: 'halfmoon_schedules_blocked{job="halfmoon",instance="e1"}', values: '0x20 1x100' }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 9m }
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 11m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="HalfmoonScheduleBlocked",alertstate="firing",severity="warning"}', value: 1 }
 
   - name: calls fail, and functions crash
     interval: 15s

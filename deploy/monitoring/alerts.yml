@@ -182,6 +182,14 @@ groups:
           summary: Suspended calls are woken {{ $value | humanizeDuration }} late.
           help: docs/operating/alerts.md#halfmoonwakeslate
 
+      - alert: HalfmoonScheduleBlocked
+        expr: max by (cluster) (halfmoon_schedules_blocked) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $value }} schedules wait for the end of their last run.'
+          help: docs/operating/alerts.md#halfmoonscheduleblocked
+
       - alert: HalfmoonCallsFail
         expr: |
           sum by (cluster) (rate(halfmoon_roots_failed_total[10m]))

@@ -3,6 +3,7 @@
 
 pub(crate) mod external;
 pub(crate) mod functions;
+pub(crate) mod lineage;
 pub mod log;
 pub mod registers;
 pub(crate) mod schedule;

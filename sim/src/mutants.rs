@@ -40,6 +40,7 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::ChildEndsWithoutMark,
     ProtocolRule::ScheduleUnconditional,
     ProtocolRule::ScheduleByEngineClock,
+    ProtocolRule::NamesFollowRun,
 ];
 
 /// The bugs that the simulator seldom or never finds. `cargo xtask mutants` plants them, and the tests in the
@@ -123,6 +124,17 @@ const ELSEWHERE: &[Rule] = &[
     Rule::HeirSuspends,
     Rule::RivalUnannounced,
     Rule::UnmarkBeforeWake,
+    // `engine/roots/src/schedules/plan/tests.rs`. No simulated cluster runs for days.
+    Rule::PlanByEngineClock,
+    Rule::TimesForgotten,
+    // `engine/node/src/tests/lineages.rs`, `backlogs.rs` and `webhooks.rs`
+    Rule::ScheduleSeedDrawn,
+    Rule::GuardNotInherited,
+    Rule::SecretNotKept,
+    Rule::RepeatFailsForCall,
+    Rule::MarkWaitsForRoom,
+    Rule::JoinsOtherRun,
+    Rule::KeyFreedAfterEffect,
 ];
 
 /// Plants every bug in turn, each in a process of its own, and prints what has found it. Succeeds if all bugs

@@ -205,11 +205,17 @@ impl Log {
     /// not, the directory is asked again, so a later call may have another result.
     #[must_use]
     pub fn is_version_active(&self, version: u16) -> bool {
-        let is_known = self.0.lane_version.get() >= version;
+        let is_known = self.lane_version() >= version;
         if !is_known {
             self.0.needs_look_up.set(true);
         }
         is_known
+    }
+
+    /// The active lane version when the directory was last asked.
+    #[must_use]
+    pub fn lane_version(&self) -> u16 {
+        self.0.lane_version.get()
     }
 
     /// Whether the opening record of the current epoch is applied. From then on, appends are sent.

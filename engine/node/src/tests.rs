@@ -4,6 +4,7 @@
 //! Workers are threads that run real functions over real channels. A thread cannot be killed, so a killed
 //! worker only loses its channel, and its thread goes on.
 
+mod backlogs;
 mod batches;
 mod cancelled;
 mod contention;
@@ -11,9 +12,11 @@ mod effects;
 mod failing;
 mod greedy;
 mod inherited;
+mod kept;
 mod keys;
 mod large_values;
 mod launches;
+mod lineages;
 mod many;
 mod named_effects;
 mod neighbours;
@@ -27,6 +30,7 @@ mod tables;
 mod tail_lease;
 mod trimmed;
 mod trimmed_roots;
+mod webhooks;
 mod workers;
 
 use std::cell::{Cell, RefCell};
@@ -54,6 +58,7 @@ use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_roots::stores::{StoreParts, memory};
 use halfmoon_roots::{Engine, Parts, Scratch, carry_out};
 use halfmoon_transport::{ExposeError, Memory, RegionId};
+use halfmoon_wire::broken::{self, Broken};
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::{Condition, Incarnation, InstanceId, NodeId, RunId, SeqNum, Tag, tag};
 use tokio::sync::oneshot;
@@ -65,6 +70,8 @@ use crate::workers::{Expose, Workers};
 
 /// The most rounds that a test waits for something. After that, the test fails.
 const ROUNDS_MAX: usize = 200_000;
+/// The most roots of one function that are woken at once. It is small, so that few roots make a backlog.
+const AWAKE_MAX: usize = 16;
 /// The binary of all workers. Only its hash matters, because the workers are threads of the test.
 const BINARY: &[u8] = b"what every worker of a test runs";
 
@@ -305,7 +312,8 @@ impl TestEngine {
             }),
             spans: None,
             versions_kept: 0,
-            secrets_key: None,
+            awake_max: AWAKE_MAX,
+            secrets_key: "07".repeat(32).parse().ok(),
             stores: StoreParts {
                 store: Rc::new(memory::Memory::default()),
                 cluster: 1,
@@ -503,6 +511,16 @@ fn keyed(function: &str, key: &str, input: &[u8]) -> Invoke {
 /// A client's request without a key.
 fn unkeyed(function: &str, input: &[u8]) -> Invoke {
     Invoke { keyed: false, ..keyed(function, "drawn", input) }
+}
+
+/// Plants each bug, and checks that the test beside it fails.
+fn assert_found(bugs: &[(Broken, fn())]) {
+    for &(bug, test) in bugs {
+        broken::set(Some(bug));
+        let passed = std::panic::catch_unwind(test).is_ok();
+        broken::set(None);
+        assert!(!passed, "{bug:?} is not found");
+    }
 }
 
 fn assert_cancelled(outcome: &Invoked) {

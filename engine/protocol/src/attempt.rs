@@ -25,7 +25,7 @@ use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::marker::LastMarker;
 use crate::ops::Value;
-use crate::payload::{Body, Launch, Provenance, Stored};
+use crate::payload::{Body, Launch, Lineage, Provenance, Stored};
 use crate::root::Identity;
 use crate::step_log::StepLog;
 use crate::transaction::{Commit, Frame, Open, Run, Writes};
@@ -75,6 +75,8 @@ pub struct Attempt<O: Ops> {
     pub(crate) keyed: bool,
     /// Whether storage nodes keep the result of this root after its records are trimmed.
     pub(crate) keeps_result: bool,
+    /// Whether the root's idempotency key is free again once its records are trimmed.
+    pub(crate) frees_key: bool,
     /// The position at which the root began, or was last woken. It uses tables under the protocols that they
     /// had there.
     pub(crate) began: SeqNum,
@@ -102,8 +104,10 @@ pub struct Attempt<O: Ops> {
     /// The number of events that may have moved the cursor. Between two of them, all log-free reads of an
     /// object have the same answer.
     pub(crate) cursor_moves: u32,
-    /// The number of calls that were begun.
+    /// The number of calls that were begun in this run.
     pub(crate) calls: u32,
+    /// The number of calls of earlier runs that the function has passed.
+    pub(crate) replayed_calls: u32,
     /// Calls that were begun and not joined.
     pub(crate) outstanding: BTreeSet<u32>,
     /// The number of random draws.
@@ -158,6 +162,7 @@ impl<O: Ops> Attempt<O> {
             input,
             keyed: false,
             keeps_result: false,
+            frees_key: false,
             call: 0,
             point,
             last_written: None,
@@ -179,6 +184,7 @@ impl<O: Ops> Attempt<O> {
             answers: Answers::default(),
             last_checkpoint: None,
             calls: 0,
+            replayed_calls: 0,
             outstanding: BTreeSet::new(),
             draws: 0,
             transactions: 0,
@@ -217,6 +223,7 @@ impl<O: Ops> Attempt<O> {
             seed: envelope.seed,
             launch: Launch::Plain,
             provenance: Provenance::default(),
+            lineage: Lineage { first_run: envelope.first_run, ..Lineage::default() },
         };
 
         let input = Input { value: envelope.input, fingerprint: 0 };
@@ -306,10 +313,9 @@ impl<O: Ops> Attempt<O> {
         self.began
     }
 
-    /// The position at which the root first began. The root sees functions and tables as they were declared
-    /// there, unless an operator has resumed it with a later version.
+    /// The position at which the root first began.
     #[must_use]
-    pub fn declared_at(&self) -> SeqNum {
+    pub fn first_began(&self) -> SeqNum {
         self.first_began.unwrap_or(self.began)
     }
 
@@ -638,6 +644,12 @@ impl<O: Ops> Attempt<O> {
         if matches!(self.init, InitState::Unknown) {
             self.keeps_result = true;
         }
+    }
+
+    /// Lets a later request with this root's idempotency key be a new call (F5). The driver knows that the
+    /// tree has had no effect. Before all nodes know lineages, this does nothing.
+    pub fn free_key(&mut self) {
+        self.frees_key = self.keeps_result && self.ops.has_lineages();
     }
 
     /// Ends the attempt after the function has returned (`Ok`) or failed (`Err`). All calls must have been

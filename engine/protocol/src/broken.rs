@@ -181,6 +181,8 @@ pub enum Broken {
     HistoryWithoutCalls,
     /// After a checkpoint, log-free writes from before it are made again.
     HistoryWrittenAgain,
+    /// The names of callees and of detached roots follow from the present run, and not from the first one.
+    NamesFollowRun,
     /// A table is converted while roots that began before its change still run.
     NotDrained,
     /// A converted value gets into the log, although the object was written meanwhile.

@@ -34,6 +34,8 @@ pub struct Envelope<V> {
     pub root: InstanceId,
     /// The root's run.
     pub run: RunId,
+    /// See [`Lineage::first_run`](crate::payload::Lineage::first_run).
+    pub first_run: Option<RunId>,
     /// The root's initial cursor: the horizon of every append of the tree.
     pub horizon: SeqNum,
     /// The root's seed.
@@ -154,12 +156,12 @@ pub(crate) async fn begin<O: Ops>(
         point.counter = 0;
     }
 
-    let instance = ids::callee(identity.run, identity.instance, call);
     Ok(BeginCall::Run(Box::new(Envelope {
-        instance,
-        known_as: instance,
+        instance: ids::callee(identity.run, identity.instance, call),
+        known_as: attempt.name_of_call(call),
         root: identity.root,
         run: identity.run,
+        first_run: identity.lineage.first_run,
         horizon: identity.horizon,
         seed: identity.seed,
         began: attempt.began,

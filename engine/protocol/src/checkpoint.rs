@@ -30,11 +30,11 @@ use crate::call::{Ended, Outcome, Point};
 use crate::init::InitState;
 use crate::marker::LastMarker;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
-use crate::payload::{Body, Entry, Stored, Woken};
+use crate::payload::{Body, Entry, Init, Lineage, Stored, Woken};
 use crate::step_log::{StepLog, parse};
 use crate::{
     Attempt, Fault, HISTORY_MAX_BYTES, INPUT_INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult,
-    REMEMBERED_MAX, Stop, halfmoon_read, ids, root,
+    REMEMBERED_MAX, Stop, halfmoon_read, ids, lineage, root,
 };
 
 use history::History;
@@ -384,7 +384,7 @@ impl<O: Ops> Attempt<O> {
         assert_rule!(self.outstanding.is_empty(), "C4: no callee is under way at a checkpoint");
         assert_rule!(self.transaction.is_none(), "T7: a checkpoint goes before a transaction");
 
-        let Draft { run, append } = match self.draft_checkpoint(&mut history).await {
+        let Draft { run, lineage, append } = match self.draft_checkpoint(&mut history).await {
             Ok(draft) => draft,
             Err(Stop::Ops(_)) => return Ok(false),
             Err(stop) => return Err(stop),
@@ -395,6 +395,7 @@ impl<O: Ops> Attempt<O> {
             AppendOutcome::Appended(seq) => {
                 let place = self.log.next;
                 (self.identity.run, self.identity.horizon) = (run, horizon);
+                self.identity.lineage = lineage;
                 (self.init, self.earliest_now_ns) =
                     (InitState::Known(seq), history.earliest_now_ns);
                 (self.log, self.last_marker) = (StepLog::at(place + 1), LastMarker::at(seq));
@@ -424,7 +425,8 @@ impl<O: Ops> Attempt<O> {
         let resume_seq = root::chosen_version(self).await?;
         self.read_inbox().await?;
         let (root, run) = (self.identity.root, ids::run_after(run_before, horizon));
-        let init = self.init_for_run(run, horizon).await?;
+        let lineage = lineage::after_run(&self.ops, self.identity.lineage, run_before);
+        let init = Init { lineage, ..self.init_for_run(run, horizon).await? };
 
         history.carried = self.carried.clone();
         let value = self.ops.inline(&history.encode());
@@ -447,7 +449,7 @@ impl<O: Ops> Attempt<O> {
             payload: entry.encode(),
         };
 
-        Ok(Draft { run, append })
+        Ok(Draft { run, lineage, append })
     }
 
     /// Collects the history up to now. `None`: it is too long for a checkpoint.
@@ -577,5 +579,6 @@ pub fn history_encoded_again(bytes: &[u8]) -> Option<Vec<u8>> {
 struct Draft {
     /// The run that begins with the checkpoint.
     run: RunId,
+    lineage: Lineage,
     append: Append,
 }

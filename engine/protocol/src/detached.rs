@@ -14,7 +14,7 @@ use halfmoon_wire::{InstanceId, SeqNum, ValueId};
 use crate::call::Ended;
 use crate::change::{self, Writes};
 use crate::ops::Value as _;
-use crate::payload::{Body, Init, Launch, Stored};
+use crate::payload::{Body, Init, Launch, Lineage, Stored};
 use crate::root::Request;
 use crate::step_log::store;
 use crate::{
@@ -40,7 +40,7 @@ impl<O: Ops> Attempt<O> {
         }
         self.before_step().await?;
 
-        let callee = ids::callee(self.identity.run, self.identity.instance, self.calls);
+        let (call, callee) = (self.calls, self.name_of_call(self.calls));
         self.calls += 1;
         if self.identity.mode == Mode::Unlogged {
             return Ok(callee);
@@ -55,7 +55,8 @@ impl<O: Ops> Attempt<O> {
             return Ok(init.root);
         }
 
-        let run = ids::detached_run(callee);
+        // Another run may give the same root another input. So the id of the stored input names this run.
+        let run = ids::detached_run(ids::callee(self.identity.run, self.identity.instance, call));
         let input = self.keep_input(callee, run, &request.input).await?;
         let init = Init {
             root: callee,
@@ -71,6 +72,7 @@ impl<O: Ops> Attempt<O> {
             seed: self.identity.seed.map(|above| ids::detached_seed(above, callee)),
             launch: request.launch,
             provenance: self.identity.seed.map(|_| request.provenance).unwrap_or_default(),
+            lineage: if self.ops.has_lineages() { request.lineage } else { Lineage::default() },
         };
 
         let step = self.step(async |_, _| Ok(start_of(init.clone()))).await?;

@@ -37,7 +37,7 @@ impl<O: Ops> Attempt<O> {
             init: self.init_with(horizon, Stored::Inline(self.input.value.to_vec())),
             run: self.identity.run,
             engine,
-            declared_at: self.declared_at(),
+            declared_at: self.first_began(),
             chosen_version: None,
             needs: Vec::new(),
             now_ns: self.ops.timestamp(horizon, at).await.map_err(crate::Stop::Ops)?,

@@ -8,6 +8,8 @@
 //!   unfinished until it has replied.
 //! - F4. If no client has got the reply, the result is kept, so that a client can ask for it later. A root
 //!   without an Init gets one for this purpose.
+//! - F5. A root that has had no effect may free its idempotency key. Its Finish then repeats the Init, and
+//!   says that the result is not kept. Requests get the result until the Finish is trimmed.
 
 use halfmoon_wire::wait::Cancellation;
 use halfmoon_wire::{Condition, SeqNum, tag};
@@ -90,14 +92,10 @@ pub(crate) async fn finish<O: Ops>(
         Mode::Halfmoon | Mode::Boki => attempt.is_root() || attempt.has_effects,
     };
 
-    let is_awaited = attempt.identity.mode == Mode::Boki;
-    let mut finish = needs_finish.then_some(Finish {
-        attempt,
-        ended,
-        repeats_init: false,
-        is_awaited,
-        failure: None,
-    });
+    let (is_awaited, repeats_init) = (attempt.identity.mode == Mode::Boki, attempt.frees_key);
+    attempt.keeps_result &= !attempt.frees_key;
+    let mut finish =
+        needs_finish.then_some(Finish { attempt, ended, repeats_init, is_awaited, failure: None });
     if is_awaited && let Some(mut finish) = finish.take() {
         Box::pin(finish.append()).await?;
     }
@@ -111,7 +109,7 @@ impl<O: Ops> Finish<O> {
     /// Init that does. The Finish is sent at once, because a parent or a client may wait for it.
     pub fn keep_result(&mut self) {
         self.is_awaited = true;
-        if self.attempt.is_root() && !self.attempt.keeps_result {
+        if self.attempt.is_root() && !self.attempt.keeps_result && !self.attempt.frees_key {
             self.attempt.keeps_result = true;
             self.repeats_init = true;
         }
@@ -209,7 +207,8 @@ impl<O: Ops> Attempt<O> {
         assert_rule!(is_alone, "F2: a Finish follows the ends of all callees");
         let has_init = self.known_init().is_some();
         assert_rule!(has_init || !self.is_root(), "F3: only a root with an Init gets a Finish");
-        assert_rule!(self.keeps_result || !repeats_init, "F4: a repeated Init keeps the result");
+        let decides = self.keeps_result || self.frees_key;
+        assert_rule!(decides || !repeats_init, "F4, F5: a repeated Init decides on the result");
 
         let identity = &self.identity;
         let object = Object::of_instance(identity.instance);

@@ -114,6 +114,13 @@ pub(crate) fn detached_seed(above: Seed, root: InstanceId) -> Seed {
     Seed { secret, began_ns: 0, has_key: false }
 }
 
+/// The id and the seed of the run that a schedule with this secret has at the time `at_ns`.
+#[must_use]
+pub fn scheduled(secret: u128, at_ns: u64) -> (InstanceId, Seed) {
+    let root = InstanceId(Hasher::new("halfmoon schedule").u128(secret).u64(at_ns).id());
+    (root, detached_seed(Seed { secret, began_ns: 0, has_key: false }, root))
+}
+
 /// The id of the root that is started when the root `failed`, which has this seed, is started again.
 ///
 /// A later call may have the same key as `failed`, and so the same id. The seed tells the two apart. Without

@@ -185,6 +185,7 @@ impl<O: Ops> Attempt<O> {
             seed: identity.seed,
             launch: identity.launch,
             provenance: identity.provenance.clone(),
+            lineage: identity.lineage,
         }
     }
 

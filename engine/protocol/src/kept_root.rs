@@ -31,7 +31,7 @@ pub(crate) enum KeptRootState<Q> {
 impl<O: Ops> Attempt<O> {
     /// Waits until it is known whether anything is kept of this root. If so, the root has ended before, and
     /// the attempt stops with that result.
-    pub(crate) async fn stop_if_root_has_ended(&mut self) -> ProtocolResult<(), O> {
+    pub async fn stop_if_root_has_ended(&mut self) -> ProtocolResult<(), O> {
         let root = self.identity.root;
         loop {
             match &mut self.kept_root {

@@ -82,6 +82,7 @@ pub mod ids;
 mod init;
 pub mod intents;
 mod kept_root;
+pub mod lineage;
 mod many;
 mod marker;
 pub mod ops;

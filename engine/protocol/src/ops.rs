@@ -165,6 +165,9 @@ pub trait Ops {
     /// The position up to which the local index has applied the committed log.
     fn applied(&self) -> SeqNum;
 
+    /// Whether all nodes are known to speak the version [`LINEAGES`](halfmoon_wire::version::LINEAGES).
+    fn has_lineages(&self) -> bool;
+
     /// The safe point, according to the log that the local index has applied.
     fn safe_point(&self) -> SeqNum;
 

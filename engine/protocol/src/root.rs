@@ -10,7 +10,7 @@ use crate::checkpoint::LastCheckpoint;
 use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
-use crate::payload::{Body, Entry, Init, Launch, Provenance, Seed, Stored, Trace};
+use crate::payload::{Body, Entry, Init, Launch, Lineage, Provenance, Seed, Stored, Trace};
 use crate::step_log::{collision, parse};
 use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids, kept_root, step_log};
 
@@ -35,6 +35,8 @@ pub struct Request<V> {
     pub launch: Launch,
     /// Who starts the root.
     pub provenance: Provenance,
+    /// What the root takes over from the one that starts it.
+    pub lineage: Lineage,
 }
 
 /// What a request asks for. Two requests with the same idempotency key must agree on this.
@@ -88,8 +90,8 @@ pub enum Reload<V> {
 pub struct Identity {
     /// The id of the instance.
     pub instance: InstanceId,
-    /// The id that the function is told, and from which its random numbers follow. It is `instance`, except
-    /// in a callee that goes on after its root was suspended. That one keeps the id of its first run.
+    /// The id that the function is told, and from which its random numbers follow. It is `instance` in a
+    /// root and in a first run. Unlike `instance`, it is the same in all runs (N1 in [`crate::lineage`]).
     pub known_as: InstanceId,
     /// The root of its tree.
     pub root: InstanceId,
@@ -113,6 +115,8 @@ pub struct Identity {
     pub launch: Launch,
     /// Who has started a root that has a seed. In a callee, this is empty.
     pub provenance: Provenance,
+    /// What a root has taken over. A callee has only the first run.
+    pub lineage: Lineage,
 }
 
 /// How a root began.
@@ -413,6 +417,7 @@ fn attempt_of_new_run<O: Ops>(
         launch: request.launch,
         // Nodes that do not know seeds could not parse it.
         provenance: seed.map(|_| request.provenance).unwrap_or_default(),
+        lineage: request.lineage,
     };
 
     let mut attempt = Attempt::new(ops, identity, request.input, Point { cursor, counter: 0 });
@@ -450,6 +455,7 @@ async fn attempt_of_logged_run<O: Ops>(
         seed: init.seed,
         launch: init.launch,
         provenance: init.provenance,
+        lineage: init.lineage,
     };
 
     let input = Input { value, fingerprint: init.fingerprint };

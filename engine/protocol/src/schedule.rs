@@ -21,14 +21,14 @@ pub struct Run {
     pub at_ns: u64,
 }
 
-/// The plan of the function with this full name, at the position `at`.
+/// The plan of the function with this full name at the position `at`, and the position of its record.
 pub async fn read<O: Ops>(
     ops: &O,
     function: &str,
     at: SeqNum,
-) -> ProtocolResult<Option<Vec<u8>>, O> {
+) -> ProtocolResult<Option<(Vec<u8>, SeqNum)>, O> {
     let written = halfmoon_read::last_written(ops, &wait::schedule(function), at).await?;
-    Ok(written.and_then(|written| written.value).map(|value| value.to_vec()))
+    Ok(written.and_then(|written| Some((written.value?.to_vec(), written.seq))))
 }
 
 /// Replaces the plan that was read at the position `at`, or deletes it. The same record starts `run`. Returns

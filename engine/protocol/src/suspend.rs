@@ -31,7 +31,7 @@ use crate::payload::{Body, Entry, Init, Launch, Stored, Woken};
 use crate::step_log::{Logged, store, tags_of};
 use crate::{
     Attempt, Fault, INPUT_INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Stop, halfmoon_read, ids,
-    root,
+    lineage, root,
 };
 
 /// What the driver adds to the image of a root.
@@ -66,7 +66,7 @@ pub struct Asleep {
     /// The position of the Suspend.
     pub since: SeqNum,
     /// The position at which the image was read.
-    seen_at: SeqNum,
+    pub(crate) seen_at: SeqNum,
 }
 
 /// Why a root is woken.
@@ -218,7 +218,7 @@ impl<O: Ops> Attempt<O> {
             init,
             run: self.identity.run,
             engine,
-            declared_at: self.declared_at(),
+            declared_at: self.first_began(),
             chosen_version,
             needs,
             now_ns: now_ns.max(self.earliest_now_ns),
@@ -296,7 +296,8 @@ async fn wake_record<O: Ops>(ops: &O, image: Image, horizon: SeqNum) -> Protocol
     let deleted = std::iter::once(wait::image(root)).chain(image.other_objects());
     let writes = deleted.map(|object| (object, None)).collect();
 
-    let mut init = Init { cursor: Some(horizon), ..image.init };
+    let lineage = lineage::after_run(ops, image.init.lineage, image.run);
+    let mut init = Init { cursor: Some(horizon), lineage, ..image.init };
     if let Stored::Inline(input) = &init.input {
         let (id, input) = (ids::input_value_id(run), ops.inline(input));
         init.input = store(ops, INPUT_INLINE_MAX_BYTES, &own, id, &input).await?;

@@ -5,13 +5,18 @@
 //!   a commit.
 //! - V2. An engine wakes each watcher that was suspended before the mark. Only then does it delete the mark,
 //!   on the condition that the mark was not written again.
+//! - V3. A watcher whose function has no room is not woken, but becomes *ready*: one record replaces the key
+//!   by which it watches with a key in a queue of its function, on the condition that it still sleeps. That
+//!   key is a mark for this root alone. So no function's backlog keeps a mark from being deleted.
 
+use halfmoon_wire::wait::Ready;
 use halfmoon_wire::{SeqNum, ValueId, wait};
 
 use crate::change::{self, Writes};
 use crate::ops::Written;
 use crate::payload::{Body, Stored};
 use crate::step_log::store;
+use crate::suspend::Asleep;
 use crate::{
     Attempt, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, halfmoon_read,
     ids, transaction,
@@ -103,6 +108,23 @@ pub async fn marked_at<O: Ops>(
 pub async fn unmark<O: Ops>(ops: &O, mark: &Object, at: SeqNum) -> ProtocolResult<(), O> {
     let unchanged = (!broken!(UnmarkUnconditional)).then_some(mark);
     change(ops, vec![(mark.clone(), None)], unchanged, at).await.map(drop)
+}
+
+/// Makes a root ready at this time, in place of its key `watch` (V3). Nothing happens if it was woken since
+/// it was found.
+pub async fn make_ready<O: Ops>(
+    ops: &O,
+    asleep: &Asleep,
+    watch: Vec<u8>,
+    at_ns: u64,
+) -> ProtocolResult<(), O> {
+    let due = asleep.image.due();
+    let ready = Ready { function: due.queue.function, at_ns, root: due.root };
+    let writes = vec![
+        (wait::object(watch), None),
+        (wait::object(ready.key()), Some(Stored::Inline(Vec::new()))),
+    ];
+    change(ops, writes, Some(&wait::image(due.root)), asleep.seen_at).await.map(drop)
 }
 
 pub(crate) fn with_mark(object: Object, value: Option<Stored>) -> Writes {

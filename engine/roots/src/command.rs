@@ -191,6 +191,14 @@ pub enum Invoked {
     Unavailable(String),
 }
 
+impl Invoked {
+    /// The answer if a caller cannot wait any longer, and the root's Init is not known to be durable.
+    #[must_use]
+    pub fn not_taken() -> Self {
+        Self::Unsure("the log has not taken the invocation yet; it may still run".to_owned())
+    }
+}
+
 /// The state of a root that has failed, and is attempted again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Retry {
@@ -421,6 +429,9 @@ pub enum DeployFailed {
 pub enum Command {
     /// Run a function.
     Invoke(Box<Invoke>, oneshot::Sender<Invoked>),
+    /// Make a root sure to run, because its caller stops waiting. The answer is [`Invoked::Accepted`], unless
+    /// the root has ended first, or the log does not take it.
+    Keep(InstanceId, oneshot::Sender<Invoked>),
     /// Find a webhook for a request. The flag says whether the request has a token that may call it.
     FindWebhook(FunctionName, bool, oneshot::Sender<webhooks::Found>),
     /// Report the state of a root.

@@ -46,6 +46,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
             }
             Some(_) | None => roots::invoke(engine, *invoke, reply),
         },
+        Command::Keep(id, reply) => {
+            answer_later(engine, reply, async move { roots::keep(&own, id).await });
+        }
         Command::FindWebhook(function, has_right, reply) => {
             answer_later(
                 engine,

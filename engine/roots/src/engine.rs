@@ -13,6 +13,7 @@ use halfmoon_protocol::intents::{Intents, Owner, Unfinished};
 use halfmoon_protocol::payload::{self, Intent};
 use halfmoon_protocol::reservations::Reservations;
 use halfmoon_protocol::root::{self, Request, Requested};
+use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{Evict, InstanceId, NodeId, RecordKind, RecordRef, SeqNum, tag};
 
 use crate::command::Ended;
@@ -28,6 +29,7 @@ use crate::roots::{
     self, EndedRoots, Origin, RestTable, Root, Streaks, Surplus, Unsuccessful, Whereabouts,
 };
 use crate::scans::Scans;
+use crate::schedules::Overdue;
 use crate::scratch::Scratch;
 use crate::seats::{Seat, Seats};
 use crate::secrets::{self, SecretsKey};
@@ -52,6 +54,10 @@ const LOG_RESERVE: u64 = 8;
 const BEDS: usize = 384 * 1024;
 /// A function may have this many beds, even if others have taken all. They may have inherited their roots.
 pub(crate) const OWN_BEDS: usize = 256;
+/// The usual value of [`Parts::awake_max`]. It is enough to keep all workers busy.
+pub const AWAKE_MAX: usize = 1024;
+/// How often an engine asks at the least whether an upgrade has ended, in ns.
+const UPGRADE_CHECK_NS: u64 = 1_000_000_000;
 
 /// One incarnation of an engine. All of its tasks run on one thread, the engine's.
 pub struct Engine {
@@ -65,6 +71,7 @@ pub struct Engine {
     pub(crate) clock_ns: Box<dyn Fn() -> u64>,
     pub(crate) spans: Option<Arc<Spans>>,
     pub(crate) versions_kept: usize,
+    pub(crate) awake_max: usize,
     pub(crate) secrets_key: Option<SecretsKey>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) random: Arc<RandomSource>,
@@ -119,6 +126,8 @@ pub struct Engine {
     paused: RefCell<Option<Vec<InstanceId>>>,
     /// The suspended roots of the cluster.
     pub(crate) sleepers: Sleepers,
+    /// The schedules whose planned time has passed without a run.
+    pub(crate) overdue: Overdue,
     /// The latest roots that have ended, with their results.
     pub(crate) ended_roots: RefCell<EndedRoots>,
     /// The latest roots that failed or were cancelled, for lists.
@@ -165,6 +174,9 @@ pub struct Parts {
     pub spans: Option<Arc<Spans>>,
     /// How many earlier versions of each function this engine's deployments keep for a rollback.
     pub versions_kept: usize,
+    /// No root of a function is woken while this many of its roots have seats, or wait for one. Usually
+    /// [`AWAKE_MAX`].
+    pub awake_max: usize,
     /// The key with which secrets are encrypted. Without one, no secret is set or read here.
     pub secrets_key: Option<SecretsKey>,
     /// What external tables need.
@@ -187,6 +199,7 @@ impl Engine {
             clock_ns: parts.clock_ns,
             spans: parts.spans,
             versions_kept: parts.versions_kept,
+            awake_max: parts.awake_max,
             secrets_key: parts.secrets_key,
             registry: RefCell::default(),
             secrets: secrets::Cache::default(),
@@ -216,6 +229,7 @@ impl Engine {
             surplus: Surplus::default(),
             paused: RefCell::default(),
             sleepers: Sleepers::default(),
+            overdue: Overdue::default(),
             scans: Scans::default(),
             stores: Stores::new(parts.stores),
             data: Data::default(),
@@ -250,6 +264,22 @@ impl Engine {
         self.executor.spawn_reserved(crate::schedules::serve(Rc::clone(self))).map(drop).ok();
         self.executor.spawn(crate::walls::raise_after_upgrade(Rc::clone(self))).map(drop).ok();
         self.executor.spawn_reserved(stores::run(Rc::clone(self))).map(drop).ok();
+        self.executor.spawn(Rc::clone(self).wait_for_upgrade()).map(drop).ok();
+    }
+
+    /// Asks for the active lane version until it is the one with lineages. The first pauses are short,
+    /// because a new cluster gets that version a moment after its start.
+    async fn wait_for_upgrade(self: Rc<Self>) {
+        let mut tries = 0;
+        while !self.log.is_version_active(LINEAGES) {
+            self.executor.sleep(self.backoff_ns(tries).min(UPGRADE_CHECK_NS)).await;
+            tries = tries.saturating_add(1);
+        }
+    }
+
+    /// Whether all nodes are known to speak the version [`LINEAGES`].
+    pub(crate) fn has_lineages(&self) -> bool {
+        self.log.lane_version() >= LINEAGES
     }
 
     /// Runs the engine's tasks.

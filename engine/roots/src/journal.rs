@@ -7,12 +7,14 @@
 //! ```
 //!
 //! - J1. A side effect is one entry. Random draws have none, because each attempt can compute them.
-//!   Secrets have none, because journals are stored without encryption.
+//!   Secrets have none, because a replay gets the present value.
 //! - J2. Of a transaction, the journal has only the run of the body that has counted.
 //! - J3. The entry of a call only says that it was begun. Its result, or else its own journal, is kept beside
 //!   the caller's ([`Journals`]). So it does not matter when the caller joins it. A call in a transaction is
 //!   an ordinary entry with its result, and the start of a child is one with the child's id.
 //! - J4. The entries of a batch count only once the log is known to have it.
+//! - J5. Beside its entries, a journal keeps the secrets that the function has read, sealed as they are in
+//!   their table. A replay gets one of them only if it was removed since, and only where it had read it.
 
 mod kept;
 mod recorder;

@@ -78,7 +78,7 @@ pub mod walls;
 pub mod webhooks;
 
 pub use commands::carry_out;
-pub use engine::{Engine, Parts};
+pub use engine::{AWAKE_MAX, Engine, Parts};
 pub use listing::order;
 pub use roots::dismiss;
 pub use scratch::Scratch;

@@ -359,6 +359,10 @@ impl Ops for EngineOps {
         self.engine.log.applied()
     }
 
+    fn has_lineages(&self) -> bool {
+        self.engine.has_lineages()
+    }
+
     fn safe_point(&self) -> SeqNum {
         self.engine.log.safe_point()
     }

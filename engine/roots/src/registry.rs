@@ -286,7 +286,7 @@ impl Registry {
             return Err(DeployError::CannotWait { protocol: deploy.protocol.name() });
         }
         for function in &deploy.manifest.functions {
-            if let Some(Err(why)) = function.schedule.as_ref().map(Calendar::parse) {
+            if let Some(Err(why)) = function.schedule.as_ref().map(Calendar::check) {
                 return Err(DeployError::Schedule { function: function.name.clone(), why });
             }
         }

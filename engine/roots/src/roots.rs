@@ -4,6 +4,7 @@
 mod attempts;
 mod dismiss;
 mod ended;
+mod keep;
 pub(crate) mod life;
 mod limits;
 mod rest;
@@ -25,10 +26,11 @@ use crate::seats::Seat;
 
 pub use dismiss::dismiss;
 pub(crate) use ended::EndedRoots;
+pub(crate) use keep::keep;
 pub(crate) use limits::{Limits, backoff_ns};
 pub(crate) use rest::{RestTable, resume, serve as serve_resting};
 pub(crate) use restart::{Newest, newest_root, restart};
-use root::{KeyUse, requested};
+use root::{Acceptance, KeyUse, requested};
 pub(crate) use root::{Origin, Root, Whereabouts};
 pub(crate) use streaks::Streaks;
 pub(crate) use surplus::Surplus;
@@ -83,8 +85,7 @@ fn admit(engine: &Engine, request: &Invoke) -> Result<Seat, Invoked> {
 fn join(engine: &Engine, root: &Root, request: Invoke, reply: oneshot::Sender<Invoked>) {
     let key_use = root.key_use(engine, &requested(&request));
     let answered = root.answered.borrow().clone();
-    // K2 in `webhooks`.
-    let may_be_declined = request.webhook.is_some() && !attempts::has_init(engine, root);
+    let may_be_declined = request.webhook.is_some() && !root.attempts_logged_run(engine);
 
     let answer = if matches!(key_use, KeyUse::Reused) {
         Invoked::KeyReused
@@ -93,7 +94,7 @@ fn join(engine: &Engine, root: &Root, request: Invoke, reply: oneshot::Sender<In
     } else if matches!(key_use, KeyUse::Unknown) || may_be_declined {
         wait_for_key(root, request, reply);
         return;
-    } else if request.wait == Wait::Accepted && root.is_accepted.get() {
+    } else if request.wait == Wait::Accepted && root.acceptance.get() == Acceptance::Given {
         Invoked::Accepted
     } else if let Some(answer) = answered {
         answer
@@ -130,6 +131,7 @@ pub(crate) fn note_init(engine: &Engine, root: &Root) {
         root.tree.note_new_horizon(engine.executor.now_ns());
     }
 
+    root.note_if_logged(engine);
     for (request, reply) in root.other_inputs.take() {
         join(engine, root, request, reply);
     }

@@ -2,13 +2,17 @@
 //! ([`halfmoon_protocol::schedule`]). No run starts while the last one of its function has not ended.
 
 mod calendar;
-mod plan;
+mod overdue;
+mod past;
+pub(crate) mod plan;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
 use halfmoon_api::functions::{Schedule, Schedules};
-use halfmoon_protocol::payload::{Init, Launch, Mode, Provenance, Seed, Stored};
+use halfmoon_protocol::ids;
+use halfmoon_protocol::payload::{Init, Launch, Lineage, Mode, Provenance, Stored};
 use halfmoon_protocol::schedule::{self, Run};
 use halfmoon_wire::{InstanceId, SeqNum, broken};
 
@@ -21,6 +25,9 @@ use crate::sleepers::Look;
 pub(crate) use calendar::Calendar;
 use calendar::Time;
 pub use calendar::parse_time;
+use overdue::Cause;
+pub(crate) use overdue::Overdue;
+use past::Past;
 use plan::{Plan, Step};
 
 /// The longest pause between two looks at the time and at the deployments, in ns.
@@ -60,6 +67,8 @@ pub(crate) async fn serve(engine: Rc<Engine>) {
             });
             *look_ns = executor.now_ns().saturating_add(pause_ns);
         }
+        let blocked = engine.overdue.problems().len() as u64;
+        engine.metrics.schedules_blocked.store(blocked, Ordering::Relaxed);
 
         let first_ns = looks.values().copied().min().unwrap_or(u64::MAX);
         executor.sleep_until(first_ns.min(executor.now_ns() + LOOK_EVERY_NS)).await;
@@ -69,22 +78,36 @@ pub(crate) async fn serve(engine: Rc<Engine>) {
 /// Does what the plan of a function asks for. Returns the time until it has to be read again, in ns.
 async fn follow(engine: &Rc<Engine>, name: &FunctionName) -> Result<u64, Halt> {
     let look = Look::new(engine);
-    let found = read_plan(&look, name).await?;
+    let (found, written) = read_plan(&look, name).await?.unzip();
     let function = engine.registry.borrow().function(name, look.at()).cloned();
     let Some(now_ns) = engine.time_to_wake_ns() else { return Ok(TRY_EVERY_NS) };
 
     // A function that is removed has no schedule.
     let wanted = function.as_ref().and_then(|function| function.spec.schedule.as_ref());
-    let (plan, run) = match plan::decide(wanted, found, now_ns) {
+    let new_past = engine.has_lineages().then(|| Past::new(engine.random.draw()));
+    let step = plan::decide(wanted, found.clone(), now_ns, new_past);
+    if let Ok(Step::Run { due, then: Plan { last: Some(by), .. }, .. }) = step
+        && is_unfinished(engine, Some(by)).await?
+    {
+        let late_s = (now_ns - due.at_ns) / 1_000_000_000;
+        engine.overdue.note(name, Some(Cause::Blocked { by, late_s }));
+        return Ok(TRY_EVERY_NS);
+    }
+    engine.overdue.note(name, step.as_ref().err().cloned().map(Cause::Unknown));
+
+    let is_before_adoption =
+        written.is_some_and(|at| engine.registry.borrow().has_adoption_after(at));
+    let (plan, run, skipped_after) = match step {
         Ok(Step::Wait(u64::MAX)) => return Ok(u64::MAX),
+        // A time that is still to come has not run in the cluster from which a table was adopted. So the plan
+        // is written again, and its run is not taken for one from before the adoption.
+        Ok(Step::Wait(_)) if is_before_adoption => (found, None, None),
         Ok(Step::Wait(at_ns)) => return Ok((at_ns - now_ns).min(READ_EVERY_NS)),
-        Ok(Step::Replace(plan)) => (plan, None),
-        Ok(Step::Run { due, then }) => {
-            if is_unfinished(engine, then.last).await? {
-                return Ok(TRY_EVERY_NS);
-            }
-            let run = run_at(engine, function.as_ref().expect("it has a schedule"), due);
-            (Some(Plan { last: Some(run.init.root), ..then }), Some(run))
+        Ok(Step::Replace(plan)) => (plan, None, None),
+        Ok(Step::Run { due, then, skips_times }) => {
+            let function = function.as_ref().expect("it has a schedule");
+            let run = run_at(engine, function, due, then.past.as_ref(), written);
+            (Some(then.after(run.init.root)), Some(run), skips_times.then_some(due))
         }
         Err(why) => {
             tracing::error!(function = %name, why, "this engine cannot follow a schedule");
@@ -93,14 +116,18 @@ async fn follow(engine: &Rc<Engine>, name: &FunctionName) -> Result<u64, Halt> {
     };
 
     let plan = plan.as_ref().map(Plan::encode);
-    schedule::write(&look.ops, &name.to_string(), plan, run, look.at()).await?;
+    let is_written = schedule::write(&look.ops, &name.to_string(), plan, run, look.at()).await?;
+    if let Some(planned) = skipped_after.filter(|_| is_written).map(Time::text) {
+        tracing::warn!(function = %name, planned, "a run is late, and stands for the times since");
+    }
     Ok(SOON_NS)
 }
 
-/// Reads the plan of a function. One that does not parse counts as missing, and so is replaced.
-async fn read_plan(look: &Look, function: &FunctionName) -> Result<Option<Plan>, Halt> {
+/// Reads the plan of a function, with the position of its record. One that does not parse counts as missing,
+/// and so is replaced.
+async fn read_plan(look: &Look, function: &FunctionName) -> Result<Option<(Plan, SeqNum)>, Halt> {
     let plan = schedule::read(&look.ops, &function.to_string(), look.at()).await?;
-    Ok(plan.and_then(|plan| Plan::decode(&plan).ok()))
+    Ok(plan.and_then(|(plan, written)| Some((Plan::decode(&plan).ok()?, written))))
 }
 
 /// Whether there is such a root, and it runs or is suspended.
@@ -110,11 +137,21 @@ async fn is_unfinished(engine: &Rc<Engine>, root: Option<InstanceId>) -> Result<
     Ok(runs || (look.find(root).await?.is_some() && !broken!(RunsOverlap)))
 }
 
-/// A run of a function, whose input is its planned time.
-fn run_at(engine: &Engine, function: &Function, due: Time) -> Run {
+/// A run of a function, whose input is its planned time. Its plan was written at the position `planned_at`.
+fn run_at(
+    engine: &Engine,
+    function: &Function,
+    due: Time,
+    past: Option<&Past>,
+    planned_at: Option<SeqNum>,
+) -> Run {
+    let secret = past.map(|past| past.secret).filter(|_| !broken!(ScheduleSeedDrawn));
+    let (root, seed) = ids::scheduled(secret.unwrap_or_else(|| engine.random.draw()), due.at_ns);
+    let caused_at = planned_at.filter(|_| engine.has_lineages() && !broken!(GuardNotInherited));
+
     let input = due.text().into_bytes();
     let init = Init {
-        root: InstanceId(engine.random.draw()),
+        root,
         cursor: None,
         function: function.name.to_string(),
         version: function.version.0,
@@ -124,13 +161,14 @@ fn run_at(engine: &Engine, function: &Function, due: Time) -> Run {
         read_only: function.spec.read_only,
         keeps_result: true,
         trace: None,
-        seed: Some(Seed { secret: engine.random.draw(), began_ns: 0, has_key: false }),
+        seed: Some(seed),
         launch: Launch::Plain,
         provenance: Provenance {
             key: Vec::new(),
             caller: "schedule".to_owned(),
             at_ns: (engine.clock_ns)(),
         },
+        lineage: Lineage { caused_at, ..Lineage::default() },
     };
     Run { init, at_ns: due.at_ns }
 }
@@ -144,12 +182,12 @@ pub(crate) async fn list(engine: &Rc<Engine>) -> Result<Schedules, String> {
     let (look, mut schedules) = (Look::new(engine), Vec::new());
     for (function, schedule) in all {
         let plan = read_plan(&look, &function).await.map_err(|stop| stop.to_string())?;
-        let last = plan.and_then(|plan| plan.last);
+        let last = plan.as_ref().and_then(|(plan, _)| plan.last);
         schedules.push(Schedule {
             function: function.to_string(),
+            next: plan.filter(|(plan, _)| plan.is_of(&schedule)).map(|(plan, _)| plan.next.text()),
             cron: schedule.cron,
             zone: schedule.zone,
-            next: plan.map(|plan| plan.next.text()),
             last: last.map(|last| last.to_string()),
             is_running: is_unfinished(engine, last).await.map_err(|stop| stop.to_string())?,
         });

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
+use bytes::Bytes;
 use halfmoon_api::secrets::{Secret, SecretChanged, Secrets};
 use halfmoon_protocol::{Object, Stop, guarded};
 use halfmoon_wire::version::WAITING;
@@ -132,25 +133,42 @@ pub(crate) async fn reveal(
     namespace: &str,
     name: &str,
 ) -> Result<Result<Vec<u8>, String>, Halt> {
+    let sealed = read(engine, namespace, name).await?;
+    Ok(open(engine, namespace, name, sealed.as_deref()))
+}
+
+/// The sealed value of a secret, if it is set.
+pub(crate) async fn read(
+    engine: &Rc<Engine>,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<Bytes>, Halt> {
     let secret = secret_object(namespace, name);
-    let mut sealed = engine.secrets.read(engine, &secret).await?;
+    let sealed = engine.secrets.read(engine, &secret).await?;
     // The secret may have been set through another engine a moment ago.
     if sealed.is_none() && tail_lease::renew(engine).await.is_ok() {
-        sealed = engine.secrets.read(engine, &secret).await?;
+        return engine.secrets.read(engine, &secret).await;
     }
+    Ok(sealed)
+}
 
+/// Opens what [`read`] has found. The error says what a person has to do first.
+pub(crate) fn open(
+    engine: &Engine,
+    namespace: &str,
+    name: &str,
+    sealed: Option<&[u8]>,
+) -> Result<Vec<u8>, String> {
     let set = format!("`halfmoon secret set {name} --namespace {namespace}`");
-    let Some(sealed) = sealed else {
-        return Ok(Err(format!("the secret {name} is not set; {set} sets it")));
-    };
-    let Some(key) = &engine.secrets_key else { return Ok(Err(NO_KEY.to_owned())) };
-    Ok(key.open(&secret.key, &sealed).map_err(|unopened| match unopened {
+    let sealed = sealed.ok_or_else(|| format!("the secret {name} is not set; {set} sets it"))?;
+    let key = engine.secrets_key.as_ref().ok_or(NO_KEY)?;
+    key.open(&secret_object(namespace, name).key, sealed).map_err(|unopened| match unopened {
         Unopened::OtherKey => format!(
             "the secret {name} was encrypted with another key than this engine's; name the file of that \
              key with the setting `secrets_key`, or set the secret again with {set}"
         ),
         Unopened::Damaged => format!("the secret {name} is damaged; set it again with {set}"),
-    }))
+    })
 }
 
 async fn read_list(look: &Look, namespace: &str) -> Result<List, String> {

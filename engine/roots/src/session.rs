@@ -21,8 +21,9 @@ use std::time::Duration;
 use halfmoon_channel::{EndReason, Outcome as Answer, Refusal};
 use halfmoon_protocol::batch::Batching;
 use halfmoon_protocol::finish::Ending;
+use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::{Attempt, HOLD_MAX_NS, Refused, Stop};
-use halfmoon_wire::{InstanceId, SeqNum, Tag};
+use halfmoon_wire::{InstanceId, Tag};
 
 use crate::engine::Engine;
 use crate::host::{AcquireError, Invocation, Worker, WorkerLost, WorkerRequest, arena_full};
@@ -39,6 +40,7 @@ use crate::value::Value;
 use answers::RecordedWorker;
 pub(crate) use batches::Wary;
 use calls::{Call, Handles};
+use declined::changes_something;
 use operations::BegunEffect;
 use steps::Steps;
 
@@ -94,8 +96,8 @@ pub(crate) struct Plan {
     pub(crate) callers: Rc<Vec<FunctionName>>,
     /// The number of the attempt, from 1.
     pub(crate) attempt_number: u32,
-    /// The invocation sees functions and tables as they were declared at this position in the log.
-    pub(crate) declared_at: SeqNum,
+    /// The positions in the log as of which the invocation sees functions and tables.
+    pub(crate) positions: Positions,
     /// See [`WorkerRequest::invocations_max`].
     pub(crate) invocations_max: Option<usize>,
     /// Whether the root is parked if this attempt fails. For a callee, this is always false.
@@ -361,6 +363,7 @@ impl Session {
                 Message::Ask(id, operation) => {
                     self.has_operated |=
                         !matches!(operation, Operation::Secret { .. } | Operation::Now);
+                    self.tree.may_have_changed.update(|may| may || changes_something(&operation));
                     self.want_checkpoint_if_due();
                     let answered = self.answer(id, operation).await;
                     self.note_reached();
@@ -471,7 +474,7 @@ impl Session {
 
         self.check_replayed().map_err(AttemptLost::Stop)?;
         if self.plan.function.spec.webhook.is_some() {
-            self.check_declined(&result)?;
+            Box::pin(self.check_declined(&result)).await?;
         }
         if !self.is_root() {
             self.steps.note_end_of_callee(&self.plan.function.name, result.is_err());

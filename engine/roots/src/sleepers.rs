@@ -40,7 +40,7 @@ pub(crate) use children::{cancel_child, forget_children};
 pub(crate) use failures::{dismiss_failure, find_failure};
 pub(crate) use keys::can_be_listed;
 use leftovers::Leftovers;
-use pages::Pages;
+use pages::{Pages, Topic};
 pub(crate) use requests::{cancel, resolve, resume};
 pub(crate) use show::{counts, list, status, total};
 pub(crate) use wakers::serve;
@@ -75,7 +75,10 @@ impl Sleepers {
             if matches!(key.first(), Some(&(wait::IMAGE | wait::FAILURE))) {
                 self.keys.note(key, exists, record.seq());
             }
-            if !matches!(key.first(), Some(&(wait::CHILD | wait::DUE | wait::MARK | wait::WATCH))) {
+            if !matches!(
+                key.first(),
+                Some(&(wait::CHILD | wait::DUE | wait::MARK | wait::READY | wait::WATCH))
+            ) {
                 continue;
             }
             self.keys.note(key, exists, record.seq());
@@ -86,6 +89,17 @@ impl Sleepers {
             }
         }
         self.changed.notify();
+    }
+
+    /// For how long the most overdue root should have been woken, by its time or by a write. Roots that are
+    /// held back on purpose do not count.
+    fn late_ns(&self, now_ns: u64) -> u64 {
+        let (pages, budgets) = (self.pages.borrow(), self.budgets.borrow());
+        let is_held_back =
+            |topic| matches!(topic, Topic::Times(queue) if budgets.holds_back(queue));
+        let pages = pages.all.iter().filter(|(topic, _)| !is_held_back(**topic));
+        let first_ns = pages.filter_map(|(_, page)| page.first_ns()).min();
+        now_ns.saturating_sub(first_ns.unwrap_or(u64::MAX))
     }
 
     /// Notes that a root has ended, or was suspended. Its callers here may have to be told.
@@ -125,6 +139,7 @@ pub(crate) fn suspension(
     let name = FunctionName::parse(&identity.function, DEFAULT_NAMESPACE).ok();
     // A detached root may run a binary that was replaced before it began.
     let own = name.and_then(|name| registry.deployment_of(&name, Version(identity.version)));
-    let needs = own.into_iter().chain(registry.deployment_at(attempt.declared_at())).collect();
+    let seen = attempt.deployments().filter_map(|position| registry.deployment_at(position));
+    let needs = own.into_iter().chain(seen).collect();
     Suspension { engine: engine.me.engine, needs, journals: Vec::new(), failures }
 }

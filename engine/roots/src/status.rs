@@ -192,6 +192,7 @@ fn problems(engine: &Engine, stalled: u64) -> Vec<String> {
     for function in engine.streaks.borrow().failing(engine.executor.now_ns()) {
         problems.push(format!("attempts of {function} keep failing"));
     }
+    problems.extend(engine.overdue.problems());
     if stalled > 0 {
         problems.push(format!(
             "engine {me} has calls that wait for the log or the state store ({stalled})"

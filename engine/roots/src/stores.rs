@@ -115,10 +115,10 @@ impl<'a> External<'a> {
         self.engine.stores.refusal(&self.claim).map_or(Ok(()), |refusal| Err(self.error(&refusal)))
     }
 
-    /// Checks that a root may use the table, if it sees tables as they were declared at this position.
-    pub(crate) fn admit(&self, declared_at: SeqNum) -> Result<(), OpsError> {
+    /// Checks that a root may use the table, if its work was decided on at this position.
+    pub(crate) fn admit(&self, caused_at: SeqNum) -> Result<(), OpsError> {
         self.check_owner()?;
-        if declared_at < self.claim.since && !broken!(CallOutlivesAdoption) {
+        if self.claim.is_adopted_after(caused_at) && !broken!(CallOutlivesAdoption) {
             return Err(OpsError::Adopted(self.claim.table.clone())); // E11
         }
         Ok(())

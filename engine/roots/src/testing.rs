@@ -71,6 +71,7 @@ impl TestEngine {
             clock_ns: Box::new(|| 0),
             spans: None,
             versions_kept: 1,
+            awake_max: crate::AWAKE_MAX,
             secrets_key: "07".repeat(32).parse().ok(),
             stores,
         });

@@ -21,6 +21,7 @@ use crate::command::{Command, Ended, Invoked, Wait};
 use crate::host::Host;
 use crate::operation::{Finished, Message, Operation};
 use crate::roots::life::tests::every_event_in_every_stage_keeps_the_rules;
+use crate::schedules::plan::tests as plans;
 use crate::seats::Seat;
 use crate::testing::{Scripted, TestEngine, name};
 use crate::value::Value;
@@ -146,6 +147,11 @@ fn each_planted_bug_is_found() {
         (Broken::StreakOutlastsSuccess, resting::a_failing_function_makes_no_quick_attempts),
         (Broken::UnaskedEffect, long::side_effects_made_without_asking_are_replayed),
         (Broken::TrimmedChangeMissed, secrets::a_change_is_seen_before_and_after_its_trim),
+        (
+            Broken::PlanByEngineClock,
+            plans::an_engine_whose_idea_of_the_time_lags_leaves_the_plan_alone,
+        ),
+        (Broken::TimesForgotten, plans::no_time_runs_twice_whatever_clocks_and_deployments_do),
         (Broken::GivenUpWithEffects, every_event_in_every_stage_keeps_the_rules),
         (Broken::OutageIsFailure, every_event_in_every_stage_keeps_the_rules),
         (Broken::FinishUnnoticed, every_event_in_every_stage_keeps_the_rules),

@@ -40,6 +40,8 @@ pub(crate) struct Tree {
     pub(crate) pressure: Cell<Pressure>,
     /// Whether the root has started a child, in this run or an earlier one.
     pub(crate) has_children: Cell<bool>,
+    /// Whether a function has asked to change something, or a callee was not run because it had ended.
+    pub(crate) may_have_changed: Cell<bool>,
     /// Whether the tree has started over because the log has refused a batch.
     pub(crate) has_lost_batch: Cell<bool>,
     /// The answers that the functions have got.

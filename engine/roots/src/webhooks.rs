@@ -5,8 +5,11 @@
 //!
 //! - K1. A function *declines* a request if it fails, or answers with a status of 400 or more, before its
 //!   first operation. A secret and the time do not count as operations. Nothing is logged of such a root.
-//! - K2. A request joins a root only once the log has the root's Init. Until then, the root may be declined
-//!   for headers that the request does not have.
+//! - K2. A request joins a root only once the log has the Init of the run that this engine attempts. Until
+//!   then, the root may be declined for headers that the request does not have. The Init of another engine's
+//!   run does not prevent that.
+//! - K3. An answer of 429 or 5xx asks the sender to deliver the event again. So it frees the key, unless the
+//!   call may have changed something. If nothing is logged of the root, it is declined.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -23,6 +23,7 @@ use halfmoon_wire::payload::{self, Body, Stored};
 use halfmoon_wire::{InstanceId, RecordKind, RecordRef, SeqNum, tag};
 
 use super::Judge;
+use super::lineage::LineageLedger;
 use super::schedule::ScheduleLedger;
 use super::waits::{Finding, WaitLedger};
 use crate::shared::Shared;
@@ -83,6 +84,7 @@ pub(crate) struct Ledger {
     keep_results_ns: u64,
     waits: WaitLedger,
     schedule: ScheduleLedger,
+    lineages: LineageLedger,
 }
 
 /// The objects that all roots share.
@@ -157,6 +159,7 @@ impl Ledger {
             keep_results_ns,
             waits: WaitLedger::default(),
             schedule: ScheduleLedger::default(),
+            lineages: LineageLedger::default(),
         }
     }
 
@@ -178,6 +181,11 @@ impl Ledger {
             let runs = self.runs.get(id)?;
             runs.last()?.is_none().then_some((*id, runs.len()))
         })
+    }
+
+    /// Whether the log has had an Init with this id.
+    pub(crate) fn has_run(&self, id: InstanceId) -> bool {
+        self.runs.contains_key(&id)
     }
 
     /// Whether a root is likely to be suspended.
@@ -228,6 +236,7 @@ impl Ledger {
         }
 
         let found = self.waits.judge(record, &entry).and(self.schedule.judge(record, &entry));
+        let found = found.and(self.lineages.judge(&entry));
         self.report_finding(found);
         if is_intent && let Body::Finish { result, point, .. } = &entry.body {
             let reply = if let Stored::Inline(bytes) = result { decode(bytes) } else { vec![] };

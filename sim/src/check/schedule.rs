@@ -1,5 +1,7 @@
 //! Checks the runs of the one function that has a schedule, record by record.
 
+use std::collections::BTreeSet;
+
 use halfmoon_roots::schedules::parse_time;
 use halfmoon_wire::payload::{Body, Entry, Stored};
 use halfmoon_wire::{InstanceId, RecordRef, tag, wait};
@@ -16,8 +18,11 @@ const AS_DEPLOYED: &str = "a function runs by itself only while it has a schedul
 #[derive(Default)]
 pub(crate) struct ScheduleLedger {
     is_deployed: bool,
-    /// The planned time of the last run, in ns since 1970. It is 0 again if the plan is replaced.
-    last_ns: u64,
+    /// The planned times that have run, in ns since 1970. Those from before lineages are forgotten if the
+    /// plan is replaced.
+    times_ns: BTreeSet<u64>,
+    /// Whether a run has had a lineage. From then on, the plan keeps its past.
+    has_past: bool,
     /// The run that has not ended.
     running: Option<InstanceId>,
 }
@@ -49,16 +54,18 @@ impl ScheduleLedger {
         let Some((init, Stored::Inline(input))) =
             entry.body.detached().map(|init| (init, &init.input))
         else {
-            self.last_ns = 0;
+            self.times_ns.retain(|_| self.has_past);
             return Ok(());
         };
 
         let planned_ns = parse_time(&String::from_utf8_lossy(input)).map_err(|why| (ONCE, why))?;
-        let (last_ns, running) =
-            (std::mem::replace(&mut self.last_ns, planned_ns), self.running.replace(init.root));
+        if !self.has_past && init.lineage.caused_at.is_some() {
+            (self.has_past, self.times_ns) = (true, self.times_ns.split_off(&planned_ns));
+        }
+        let (is_new, running) = (self.times_ns.insert(planned_ns), self.running.replace(init.root));
         let rules = [
             (NOT_EARLY, record.time_ns() >= planned_ns),
-            (ONCE, planned_ns > last_ns),
+            (ONCE, is_new),
             (ONE_AT_A_TIME, running.is_none()),
             (AS_DEPLOYED, self.is_deployed),
         ];

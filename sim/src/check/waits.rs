@@ -97,9 +97,9 @@ impl Root {
 }
 
 impl WaitLedger {
-    /// The number of keys in the wait table.
+    /// The number of keys in the wait table, without the plans of schedules. These stay for ever.
     pub(crate) fn keys(&self) -> usize {
-        self.keys.len()
+        self.keys.iter().filter(|key| key[0] != wait::SCHEDULE).count()
     }
 
     /// The roots that are listed as failed.

@@ -10,16 +10,21 @@ use std::task::Poll;
 
 use halfmoon_channel::{Data, Outcome, OutcomeOf, Refusal};
 use halfmoon_client::Executor;
+use halfmoon_roots::manifest::Version;
 use halfmoon_roots::operation::{Message, Operation};
 use halfmoon_wire::payload::Waited;
 use halfmoon_wire::scan::Page;
 use halfmoon_wire::wait::Request;
 use halfmoon_wire::{InstanceId, many};
 
+use super::programs::decode_number;
+
 /// One invocation, as its program sees it. The program asks for operations. The worker sends them to the
 /// engine, and brings back the answers.
 pub(super) struct Caller {
     instance: InstanceId,
+    /// The binary that runs the program.
+    version: Version,
     executor: Executor,
     most_tries: MostTries,
     /// The id of the next operation.
@@ -82,9 +87,15 @@ fn unexpected(answer: Answer) -> Stopped {
 }
 
 impl Caller {
-    pub(super) fn new(instance: InstanceId, executor: Executor, most_tries: MostTries) -> Self {
+    pub(super) fn new(
+        instance: InstanceId,
+        version: Version,
+        executor: Executor,
+        most_tries: MostTries,
+    ) -> Self {
         Self {
             instance,
+            version,
             executor,
             most_tries,
             next_id: Cell::new(1),
@@ -105,6 +116,11 @@ impl Caller {
 
     pub(super) fn instance(&self) -> InstanceId {
         self.instance
+    }
+
+    /// A part of the hash of the binary that runs the program.
+    pub(super) fn version(&self) -> i64 {
+        decode_number(Some(&self.version.0), 0)
     }
 
     pub(super) fn most_tries(&self) -> &MostTries {

@@ -18,8 +18,9 @@ use halfmoon_roots::command::{
 use halfmoon_roots::ids::RandomSource;
 use halfmoon_roots::secrets::Change;
 use halfmoon_roots::stores::StoreParts;
-use halfmoon_roots::{Engine, Parts, Scratch, SetFailed, carry_out};
+use halfmoon_roots::{AWAKE_MAX, Engine, Parts, Scratch, SetFailed, carry_out};
 use halfmoon_wire::transition::LoggingPolicy;
+use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
@@ -48,6 +49,9 @@ const AUDIT_WITHOUT_KEY_CHANCE: u64 = 500_000;
 const SWITCHED_CHANCE: u64 = 150_000;
 /// The chance, in millionths, that a client does not wait for long.
 const IMPATIENT_CHANCE: u64 = 100_000;
+
+/// The chance, in millionths, that an engine wakes only one root of a function at a time.
+const CROWDED_CHANCE: u64 = 400_000;
 
 /// The chance, in millionths, that accounts and counters are in an external table.
 const BANK_STORED_CHANCE: u64 = 250_000;
@@ -222,7 +226,7 @@ impl FunctionWork {
     /// Makes a root that no client has asked for before.
     fn new_root(&self, random: &mut Random, is_patient: bool) -> InstanceId {
         let (program, task) = if is_patient {
-            patient::draw_patient(random)
+            patient::draw_patient(random, self.have_all_lineages())
         } else if self.plan.scenario == Scenario::Contention {
             Self::draw_contended(random)
         } else {
@@ -272,6 +276,11 @@ impl FunctionWork {
     /// All engines that run, in the order of their numbers.
     fn running_engines(&self) -> Vec<Rc<Engine>> {
         self.engines.borrow().values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Whether all engines know that the lane version with lineages is active. Later ones will know it, too.
+    fn have_all_lineages(&self) -> bool {
+        self.running_engines().iter().all(|engine| engine.log().lane_version() >= LINEAGES)
     }
 
     /// Makes a client for this process of an engine. No two clients of the process have the same `number`.
@@ -408,7 +417,12 @@ impl Client {
             if self.random.chance(ONLY_STARTED_CHANCE) { Wait::Accepted } else { Wait::Result };
         let invoke = Invoke { wait, ..self.request(root, program) };
         let applied = self.engine.log().applied();
-        let Some(outcome) = self.ask(|reply| Command::Invoke(Box::new(invoke), reply)).await else {
+        let mut outcome = self.ask(|reply| Command::Invoke(Box::new(invoke), reply)).await;
+        // Like a gateway at its deadline. If an earlier call had the key, the answer might be about that one.
+        if outcome.is_none() && !self.work.ledger.borrow().has_run(root) {
+            outcome = self.ask(|reply| Command::Keep(root, reply)).await;
+        }
+        let Some(outcome) = outcome else {
             tracing::debug!(%root, "a client has no answer");
             return false;
         };
@@ -595,6 +609,7 @@ impl Work for FunctionWork {
         let mut random = Random::new(self.seed, Concern::Workers, salt);
         let mut seed = [0; 32];
         seed[..8].copy_from_slice(&random.draw().to_le_bytes());
+        let awake_max = if random.chance(CROWDED_CHANCE) { 1 } else { AWAKE_MAX };
         let workers =
             Workers::new(process.clone(), self.judge.clone(), self.most_tries.clone(), random);
 
@@ -611,6 +626,7 @@ impl Work for FunctionWork {
             clock_ns: Box::new(move || shared.now()),
             spans: None,
             versions_kept: 0,
+            awake_max,
             secrets_key: "07".repeat(32).parse().ok(),
             stores: self.stores(process),
         });

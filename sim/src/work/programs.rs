@@ -10,7 +10,8 @@ use halfmoon_wire::InstanceId;
 
 use super::caller::{Caller, Stopped};
 use super::waits;
-use crate::check::functions::Bank;
+use crate::check::functions::{Bank, decode};
+use crate::check::lineage::{FOUNDER, HEIR};
 use crate::time::MILLI;
 
 /// The accounts and counters that all roots share.
@@ -67,6 +68,8 @@ pub(super) enum Program {
     Parent { child_ms: u8, ms: u8 },
     /// Has another root started after this many ms.
     Postpone { ms: u8 },
+    /// Sleeps for this many ms between two calls, and then starts a child or spawns a root.
+    Founder { ms: u8, is_parent: bool },
     /// Writes a counter's value between two other writes, and pauses for this many ms after each part.
     Copier { table: u8, ms: u8 },
     /// Reads all counters and accounts without a transaction.
@@ -107,6 +110,7 @@ impl Program {
             Self::Lister { .. } => (DEFAULT_NAMESPACE, "lister"),
             Self::Parent { .. } => (DEFAULT_NAMESPACE, "parent"),
             Self::Postpone { .. } => (DEFAULT_NAMESPACE, "postpone"),
+            Self::Founder { .. } => (DEFAULT_NAMESPACE, FOUNDER),
             Self::Copier { .. } => (DEFAULT_NAMESPACE, "copier"),
             Self::ReadShared => (DEFAULT_NAMESPACE, "read-shared"),
             Self::ReadObject { table: 2, .. } => (BOKI, "read-object"),
@@ -129,6 +133,7 @@ impl Program {
             Self::Order { ms } | Self::Postpone { ms } => vec![ms],
             Self::Lister { table, ms } | Self::Copier { table, ms } => vec![table, ms],
             Self::Parent { child_ms, ms } => vec![child_ms, ms],
+            Self::Founder { ms, is_parent } => vec![ms, is_parent.into()],
             Self::Listener { pause } => vec![pause],
             Self::ReadObject { workflow, table } => object_input(workflow, table),
             Self::WriteObject { key, table, number } => {
@@ -191,6 +196,9 @@ pub(super) fn applications(salt: &str, is_bank_stored: bool) -> Vec<DeployBinary
         {"name":"parent","waits":true},
         {"name":"child","waits":true},
         {"name":"postpone"},
+        {"name":"founder","waits":true},
+        {"name":"heir","waits":true},
+        {"name":"probe"},
         {"name":"copier","batched":true},
         {"name":"later"},
         {"name":"tick"}],"tables":[
@@ -281,7 +289,7 @@ pub(super) fn sized_value(root: InstanceId, number: i64) -> Vec<u8> {
     value
 }
 
-fn encode(reply: &[i64]) -> Vec<u8> {
+pub(super) fn encode(reply: &[i64]) -> Vec<u8> {
     reply.iter().flat_map(|number| number.to_le_bytes()).collect()
 }
 
@@ -313,6 +321,9 @@ pub(super) async fn run(
         ("child", [ms]) => waits::child(&caller, *ms).await?,
         ("postpone", [ms]) => waits::postpone(&caller, *ms).await?,
         ("later", [ms, at @ ..]) => waits::later(&caller, *ms, at).await?,
+        (FOUNDER, [ms, is_parent]) => waits::founder(&caller, *ms, *is_parent == 1).await?,
+        (HEIR, input) => waits::heir(&caller, &decode(input)).await?,
+        ("probe", []) => vec![caller.version(), caller.instance().0 as i64],
         ("beat", _) => waits::beat(&caller).await?,
         ("copier", [table, ms]) => copier(&caller, *table, *ms).await?,
         ("read-shared", []) => read_shared(&caller).await?,
@@ -484,6 +495,7 @@ mod tests {
             Program::Sleeper { counter, table: 0, ms: 1, is_flaky: true },
             Program::Sleeper { counter, table: 0, ms: 1, is_flaky: false },
             Program::Order { ms: 0 },
+            Program::Founder { ms: 1, is_parent: true },
             Program::Listener { pause: 0 },
             Program::ReadShared,
             Program::Workflow { first, second, table: 0 },

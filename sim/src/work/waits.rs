@@ -5,7 +5,11 @@ use halfmoon_wire::payload::Waited;
 use halfmoon_wire::wait::{Request, Until, child, digest};
 
 use super::caller::{Caller, Stopped};
-use super::programs::{Reply, decode_number, encode_number, object_input, own_table, sized_value};
+use super::programs::{
+    Reply, decode_number, encode, encode_number, object_input, own_table, sized_value,
+};
+use crate::check::functions::decode;
+use crate::check::lineage::HEIR;
 use crate::check::waits::{AS_PLANNED, PROMISES, Told};
 use crate::time::MILLI;
 
@@ -185,6 +189,47 @@ pub(super) async fn child(caller: &Caller, ms: u8) -> ProgramResult<Reply> {
     let mut waits = Waits::of(caller);
     waits.for_promise(ms).await?;
     Ok(waits.end(vec![ms.into()]))
+}
+
+/// Calls, waits, calls again, and then starts `heir`. That one is told the name of the second callee, so
+/// that [`crate::check::lineage`] finds it in the log.
+pub(super) async fn founder(caller: &Caller, ms: u8, is_parent: bool) -> ProgramResult<Reply> {
+    let mut waits = Waits::of(caller);
+    call_own_version(caller).await?;
+    waits.for_promise(ms).await?;
+    let callee = call_own_version(caller).await?;
+
+    // The first spawned root of a request has the request's version, like a child.
+    let input = encode(&[callee, caller.version(), ms.into()]);
+    match is_parent {
+        true => caller.start_child(HEIR, &input).await?,
+        false => caller.spawn(HEIR, &input).await?,
+    };
+    Ok(waits.end(Vec::new()))
+}
+
+/// Checks that it has its founder's version, and that its callees have it, before a wait and after it. The
+/// last callee is in another binary.
+pub(super) async fn heir(caller: &Caller, input: &[i64]) -> ProgramResult<Reply> {
+    let mut waits = Waits::of(caller);
+    let [_, version, ms] = *input else { return Err(Stopped::Failed(format!("{input:?}"))) };
+    if version != caller.version() {
+        return Err(Stopped::Failed("an heir has another version than its founder".to_owned()));
+    }
+
+    call_own_version(caller).await?;
+    waits.for_promise(ms as u8).await?;
+    call_own_version(caller).await?;
+    caller.call(&[("read-shared", &[])]).await?;
+    Ok(waits.end(Vec::new()))
+}
+
+/// Calls a function of the same binary, and checks its version. Returns a part of the callee's name.
+async fn call_own_version(caller: &Caller) -> ProgramResult<i64> {
+    match decode(&caller.call(&[("probe", &[])]).await?[0])[..] {
+        [version, name] if version == caller.version() => Ok(name),
+        _ => Err(Stopped::Failed("a callee has another version than its caller".to_owned())),
+    }
 }
 
 /// Has `later` started after this many ms.

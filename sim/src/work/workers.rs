@@ -57,6 +57,7 @@ pub(super) struct Workers {
 /// A worker, for one invocation.
 struct SimWorker {
     workers: Rc<Workers>,
+    version: Version,
     /// A timer that fires when the worker dies. `None`: the worker survives the invocation.
     until_death: RefCell<Option<Sleep>>,
     /// The number of operations after which the function asks for another attempt. `None`: it does not.
@@ -130,6 +131,7 @@ impl Host for Workers {
             let until_death = dies_after_ns.map(|ns| self.process.executor.sleep(ns));
             let worker = SimWorker {
                 workers: self,
+                version: request.version,
                 until_death: RefCell::new(until_death),
                 until_retry: Cell::new(until_retry),
                 running: RefCell::default(),
@@ -155,7 +157,7 @@ impl Worker for SimWorker {
     fn invoke(&self, invocation: &Invocation<'_>) -> Result<(), WorkerLost> {
         let (executor, most_tries) =
             (self.workers.process.executor.clone(), self.workers.most_tries.clone());
-        let caller = Rc::new(Caller::new(invocation.instance, executor, most_tries));
+        let caller = Rc::new(Caller::new(invocation.instance, self.version, executor, most_tries));
         let (function, input) = (invocation.function.clone(), invocation.input.bytes().to_vec());
         let program = Box::pin(programs::run(Rc::clone(&caller), function, input));
         self.running.replace(Some(RunningProgram { caller, program }));

@@ -8,8 +8,8 @@
 //!
 //!   Two kinds of roots may need the binary even after the safe point has passed that deployment: a root that
 //!   goes on from a checkpoint, and a detached root. (The function that starts a detached root chooses its
-//!   binary.) When a node folds a record of such a root, it leaves a *note* in the state store. The note says
-//!   what the root may run.
+//!   deployment.) When a node folds a record of such a root, it leaves a *note* in the state store. The note
+//!   says what the root may run.
 //! - B3. A note counts until the safe point has passed it. By then its root has ended, or has left a later
 //!   note.
 //! - B4. A binary is stored first, and the record that deploys it is appended later. In between, nothing
@@ -81,6 +81,9 @@ impl Need {
         } else if let Some(started) = entry.body.detached() {
             needs.push(Self::Binary(started.version));
         }
+
+        let inherited = entry.inits().flat_map(|init| init.lineage.deployments());
+        needs.extend(inherited.filter(|_| !broken!(BinaryOfLineageDeleted)).map(Self::DeployedAt));
         needs
     }
 

@@ -144,7 +144,10 @@ impl Contents {
         }
 
         if has_tag(tag::intent()) && !broken!(ResultForgotten) {
-            self.add_roots(entry, seq, record.time_ns().saturating_add(keep_results_ns));
+            // A Finish may free the idempotency key of its root.
+            let is_kept = entry.init.as_ref().is_none_or(|init| init.keeps_result);
+            let keep_ns = if is_kept { keep_results_ns } else { 0 };
+            self.add_roots(entry, seq, record.time_ns().saturating_add(keep_ns));
         }
     }
 

@@ -126,6 +126,7 @@ mod tests {
             seed: None,
             launch: Default::default(),
             provenance: Default::default(),
+            lineage: Default::default(),
         };
         let result = Stored::Inline(Vec::new());
         let end =

@@ -11,7 +11,9 @@ use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{
     Base, BaseValue, Delete, Fold, Key, Outcome, StoreContents, Sweep, Task, TaskResult,
 };
-use halfmoon_wire::payload::{Body, Entry, Init, KeptRoot, Mode, Object, Point, Status, Stored};
+use halfmoon_wire::payload::{
+    Body, Entry, Init, KeptRoot, Lineage, Mode, Object, Point, Status, Stored,
+};
 use halfmoon_wire::registry::{Deployment, PART_BYTES, Part};
 use halfmoon_wire::{
     Epoch, InstanceId, NewRecord, ObjectKey, Origin, RecordKind, RunId, SeqNum, Tag, TagPlace,
@@ -220,6 +222,7 @@ fn init(root: u128, input: Stored) -> Init {
         seed: None,
         launch: Default::default(),
         provenance: Default::default(),
+        lineage: Default::default(),
     }
 }
 
@@ -515,6 +518,23 @@ fn a_root_without_an_idempotency_key_leaves_nothing() {
 }
 
 #[test]
+fn the_result_of_a_root_that_frees_its_key_has_expired_at_once() {
+    let kept_for = |frees_key: bool| {
+        let (mut store, first) = (Store::default(), init(1, Stored::Inline(vec![])));
+        let repeated = Init { keeps_result: !frees_key, ..first.clone() };
+        let (result, point) = (Stored::Inline(vec![]), Default::default());
+        let end = Body::Finish { status: Status::Returned, result, point, writes: Vec::new() };
+        store.fold(&[entry(1, 1, Some(first), Body::Init)], 1);
+
+        let end = entry(2, 1, Some(repeated), end);
+        let ended_ns = halfmoon_wire::RecordRef::parse(&end).unwrap().time_ns();
+        store.fold(&[end], 2);
+        store.result(1).unwrap().end.unwrap().kept_until_ns - ended_ns
+    };
+    assert!(kept_for(true) == 0 && kept_for(false) > 0);
+}
+
+#[test]
 fn deployments_are_kept_in_order_and_once() {
     let deploy = |seq: u64| record(seq, &[tag::registry()], &[seq as u8; 2]);
     let mut store = Store::default();
@@ -588,6 +608,13 @@ fn a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it() 
         entry(8, 1, None, Body::Detached(init))
     };
 
+    let inherit = |declared_at: u64, spawns_at: u64| {
+        let [declared_at, spawns_at] = [declared_at, spawns_at].map(|at| Some(SeqNum(at)));
+        let lineage = Lineage { declared_at, spawns_at, ..Lineage::default() };
+        let init = Init { version: [9; 32], lineage, ..init(2, Stored::Inline(vec![])) };
+        entry(8, 1, None, Body::Detached(init))
+    };
+
     // Binary 1 was deployed at 3, and binary 9 took its place at 6. Each case has what the root needs, its
     // record at 8, and whether binary 1 has to be kept.
     let cases = [
@@ -596,6 +623,9 @@ fn a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it() 
         ("what was deployed when it began", checkpoint(9, 3, None), true),
         ("what was deployed when it was resumed", checkpoint(9, 7, Some(4)), true),
         ("the version that its parent sees", start_root(1), true),
+        ("the functions that its parent sees", inherit(5, 7), true),
+        ("the functions that it spawns", inherit(2, 5), true),
+        ("nothing, because its parent began after", inherit(6, 7), false),
         ("nothing, because it began before", checkpoint(9, 2, None), false),
         ("nothing, because it began after", checkpoint(9, 6, None), false),
         ("nothing, because it was started after", start_root(9), false),

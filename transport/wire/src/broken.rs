@@ -234,6 +234,34 @@ rules! {
     ChildrenNotForgotten,
     /// A schedule starts a run while its last one is suspended.
     RunsOverlap,
+    /// A schedule is planned anew if its time is a day later than the one that an engine expects.
+    PlanByEngineClock,
+    /// A schedule that is planned anew forgets which times have run.
+    TimesForgotten,
+    /// A run of a schedule gets a new seed each time that it is planned.
+    ScheduleSeedDrawn,
+    /// A child or a spawned root sees the functions that are deployed when it begins.
+    DetachedSeesNewest,
+    /// A binary is deleted although a detached root may call its functions.
+    BinaryOfLineageDeleted,
+    /// The names of a woken root's callees are counted from the Wake on.
+    ReplayedCallsUncounted,
+    /// The guard of an adoption does not pass on to the roots that a call or a schedule starts.
+    GuardNotInherited,
+    /// A root whose function has no room keeps the mark that should wake it.
+    MarkWaitsForRoom,
+    /// An engine deletes the key of a ready root without waking it.
+    ReadyNotWoken,
+    /// A suspended root does not keep the secrets that it has read.
+    SecretNotKept,
+    /// The request of a webhook joins a root as soon as any run of it has an Init.
+    JoinsOtherRun,
+    /// A webhook frees its key although it has written something.
+    KeyFreedAfterEffect,
+    /// A repeated request fails before it has found its call, and that counts as a failure of the call.
+    RepeatFailsForCall,
+    /// A caller is told that its root goes on, although the log has no Init.
+    RunningWithoutInit,
     /// A woken root earns tokens of its function's retry budget although it has failed again.
     FailureRewarded,
     /// A function still counts as failing after one of its attempts has succeeded.

@@ -64,8 +64,10 @@ const SEEDED: u8 = 8;
 const DELAYED: u8 = 16;
 /// A flag of an Init: after the seed comes the root's parent.
 const CHILD: u8 = 32;
-/// A flag of an Init: it ends with the root's provenance.
+/// A flag of an Init: after the seed and the launch comes the root's provenance.
 const PROVENANCE: u8 = 64;
+/// A flag of an Init: it ends with the root's lineage.
+const LINEAGE: u8 = 128;
 
 /// The kind of a record, for counts of appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -232,6 +234,22 @@ pub struct Provenance {
     pub at_ns: u64,
 }
 
+/// What a root takes over from its earlier runs, and from the root that has started it. The first run of a
+/// client's request has nothing here. Since version [`LINEAGES`](crate::version::LINEAGES).
+///
+/// For each position, `None` is the one at which the root has first begun.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Lineage {
+    /// The run from which the names of callees and of detached roots follow. `None`: the present one.
+    pub first_run: Option<RunId>,
+    /// The root sees functions and tables as they were declared at this position.
+    pub declared_at: Option<SeqNum>,
+    /// The roots that this one spawns see them as they were declared at this position.
+    pub spawns_at: Option<SeqNum>,
+    /// The root's work was decided on at this position: by a request, or by the plan of a schedule.
+    pub caused_at: Option<SeqNum>,
+}
+
 /// An Init: the part of a record that begins a root.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Init {
@@ -251,7 +269,8 @@ pub struct Init {
     pub mode: Mode,
     /// The function is declared `read_only`.
     pub read_only: bool,
-    /// Whether the root's result can be asked for once its records are trimmed.
+    /// Whether the root's result can be asked for once its records are trimmed. If a Finish repeats the
+    /// Init, that one decides.
     pub keeps_result: bool,
     /// Where the root belongs in a trace, if it is traced. Tracing changes nothing in what the root does.
     pub trace: Option<Trace>,
@@ -261,6 +280,8 @@ pub struct Init {
     pub launch: Launch,
     /// Who has started the root.
     pub provenance: Provenance,
+    /// What the root has taken over.
+    pub lineage: Lineage,
 }
 
 /// The payload of one record.
@@ -450,6 +471,9 @@ impl Init {
         if !key.is_empty() || !caller.is_empty() || *at_ns != 0 {
             flags |= PROVENANCE;
         }
+        if self.lineage != Lineage::default() {
+            flags |= LINEAGE;
+        }
         flags |= match self.launch {
             Launch::Plain => 0,
             Launch::Delayed(_) => DELAYED,
@@ -469,6 +493,9 @@ impl Init {
         }
         if flags & PROVENANCE != 0 {
             out.bytes(key).text(caller).u64(*at_ns);
+        }
+        if flags & LINEAGE != 0 {
+            self.lineage.encode(out);
         }
     }
 
@@ -492,6 +519,7 @@ impl Init {
             seed: None,
             launch: Launch::Plain,
             provenance: Provenance::default(),
+            lineage: Lineage::default(),
         };
 
         let flags = reader.u8()?;
@@ -504,7 +532,7 @@ impl Init {
             let (secret, began_ns) = (reader.u128()?, reader.u64()?);
             init.seed = Some(Seed { secret, began_ns, has_key: reader.flag()? });
         }
-        init.launch = match flags & !(READ_ONLY | RESULT_FORGOTTEN | TRACED | SEEDED | PROVENANCE) {
+        init.launch = match flags & (DELAYED | CHILD) {
             0 => Launch::Plain,
             DELAYED => Launch::Delayed(reader.u64()?),
             CHILD => Launch::ChildOf(reader.instance()?),
@@ -518,7 +546,40 @@ impl Init {
                 return Err(reader.invalid_value(u64::from(flags)));
             }
         }
+        if flags & LINEAGE != 0 {
+            init.lineage = Lineage::decode(reader)?;
+            if init.lineage == Lineage::default() {
+                return Err(reader.invalid_value(u64::from(flags)));
+            }
+        }
         Ok(init)
+    }
+}
+
+impl Lineage {
+    /// The positions as of which the root or those that it spawns see functions, if they are not its own.
+    pub fn deployments(&self) -> impl Iterator<Item = SeqNum> + use<> {
+        self.declared_at.into_iter().chain(self.spawns_at)
+    }
+
+    fn encode(&self, out: &mut Writer<'_>) {
+        out.option(self.first_run, |out, run| {
+            out.u128(run.0);
+        });
+        for position in [self.declared_at, self.spawns_at, self.caused_at] {
+            out.option(position, |out, position| {
+                out.seq(position);
+            });
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self {
+            first_run: reader.option(Reader::run)?,
+            declared_at: reader.option(Reader::seq)?,
+            spawns_at: reader.option(Reader::seq)?,
+            caused_at: reader.option(Reader::seq)?,
+        })
     }
 }
 

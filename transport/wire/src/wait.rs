@@ -8,6 +8,7 @@
 //! f | root                                    the image of a root that has failed unnoticed
 //! m | object                                  a mark: roots that watch the object may have missed a write
 //! n | position | root                         the root may run what was deployed at this position
+//! r | function | time | root                  the root has missed a write, and waits for room to be woken
 //! s | name of a function                      the next run of the function's schedule
 //! w | object | root                           the root watches the object
 //! ```
@@ -37,6 +38,8 @@ pub const DUE: u8 = b'd';
 pub const MARK: u8 = b'm';
 /// The first byte of each key that keeps deployed binaries.
 pub const NEED: u8 = b'n';
+/// The first byte of each key that says that a root is ready.
+pub const READY: u8 = b'r';
 /// The first byte of the key of each schedule.
 pub const SCHEDULE: u8 = b's';
 /// The first byte of each key by which a root watches an object.
@@ -82,6 +85,18 @@ pub struct Due {
     pub engine: NodeId,
 }
 
+/// The key that says that a root has to be woken as soon as its function has room. Since version
+/// [`LINEAGES`](crate::version::LINEAGES).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Ready {
+    /// A hash of the function's full name, as in [`Queue`].
+    pub function: u64,
+    /// Since when the root is ready, by the sequencer's clock, in ns since 1970.
+    pub at_ns: u64,
+    /// The root.
+    pub root: InstanceId,
+}
+
 impl State {
     /// All states, in the order of their keys.
     pub const ALL: [Self; 4] = [Self::Waiting, Self::Retrying, Self::Parked, Self::Failed];
@@ -125,6 +140,33 @@ impl Due {
             at_ns: u64::from_be_bytes(*at),
             root: InstanceId(u128::from_be_bytes(*root)),
             engine: NodeId(u32::from_be_bytes(engine.try_into().ok()?)),
+        })
+    }
+}
+
+impl Ready {
+    /// The bytes with which the keys of all ready roots of a function begin.
+    #[must_use]
+    pub fn prefix(function: u64) -> Vec<u8> {
+        [&[READY][..], &function.to_be_bytes()].concat()
+    }
+
+    /// The key.
+    #[must_use]
+    pub fn key(self) -> Vec<u8> {
+        let Self { function, at_ns, root } = self;
+        [&Self::prefix(function)[..], &at_ns.to_be_bytes(), &root.0.to_be_bytes()].concat()
+    }
+
+    /// Parses a key. `None`: it is of another kind.
+    #[must_use]
+    pub fn parse(key: &[u8]) -> Option<Self> {
+        let (function, rest) = key.strip_prefix(&[READY])?.split_first_chunk()?;
+        let (at, root) = rest.split_first_chunk()?;
+        Some(Self {
+            function: u64::from_be_bytes(*function),
+            at_ns: u64::from_be_bytes(*at),
+            root: InstanceId(u128::from_be_bytes(root.try_into().ok()?)),
         })
     }
 }

@@ -174,6 +174,8 @@ impl SharedLog {
         for (_, entry) in entries.filter(|(seq, _)| seq.0 > self.forgotten) {
             init = init.or_else(|| entry.init_of(root).cloned());
             if let payload::Body::Finish { status, result, point, .. } = entry.body {
+                // The Finish may free the root's key.
+                init.take_if(|_| entry.init.is_some_and(|repeated| !repeated.keeps_result));
                 end = Some(payload::End { status, result, point, kept_until_ns: u64::MAX });
             }
         }

@@ -27,6 +27,8 @@ use super::{Context, input};
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 /// How long a client may wait at most.
 const DEADLINE_MAX: Duration = Duration::from_secs(600);
+/// How long the main thread may take to make a call sure to run. It gives up a second earlier.
+const KEPT_WITHIN: Duration = Duration::from_secs(3);
 
 const DEADLINE_MS: HeaderName = HeaderName::from_static(header::DEADLINE_MS);
 const START_AT: HeaderName = HeaderName::from_static(header::START_AT);
@@ -94,17 +96,22 @@ async fn run(context: &Context, body_memory: &BodyMemory, call: CallRequest<'_>)
         }
     };
 
+    let answer = match answer {
+        Err(Unanswered::Late) if wait == Wait::Result => keep(context, id, Invoked::Running).await,
+        Ok(goes_on @ Invoked::Running) if wait == Wait::Result => keep(context, id, goes_on).await,
+        Ok(goes_on @ Invoked::Retrying(_)) => keep(context, id, goes_on).await,
+        answer => answer,
+    };
+
     let outcome = match answer {
         Ok(Invoked::Unknown(mut similar)) => {
             similar.retain(|name| caller.may_see(name));
             Invoked::Unknown(similar)
         }
         // The root's Init is not durable yet. If this engine stops, no other one knows of the root.
-        Ok(Invoked::Running) | Err(Unanswered::Late) if wait == Wait::Accepted => {
-            Invoked::Unsure("the log has not taken the invocation yet; it may still run".to_owned())
-        }
+        Ok(Invoked::Running) if wait == Wait::Accepted => Invoked::not_taken(),
+        Err(Unanswered::Late) => Invoked::not_taken(),
         Ok(outcome) => outcome,
-        Err(Unanswered::Late) => Invoked::Running,
         Err(Unanswered::QueueFull) => {
             Invoked::Overloaded("too many requests wait for this engine".to_owned())
         }
@@ -119,6 +126,16 @@ async fn run(context: &Context, body_memory: &BodyMemory, call: CallRequest<'_>)
         count(&context.metrics.requests_refused_total);
     }
     answer::invocation(id, outcome)
+}
+
+/// Returns the answer `goes_on` only once the call is sure to go on.
+async fn keep(context: &Context, id: InstanceId, goes_on: Invoked) -> Result<Invoked, Unanswered> {
+    match ask_until(context, Instant::now() + KEPT_WITHIN, |reply| Command::Keep(id, reply)).await {
+        Ok(Invoked::Accepted) => Ok(goes_on),
+        // The call has begun, so it must not be reported as refused.
+        Err(Unanswered::QueueFull) => Err(Unanswered::Late),
+        answer => answer,
+    }
 }
 
 async fn parse(

@@ -184,6 +184,9 @@ fn answer_invocations(
 ) -> (Fixture, mpsc::Receiver<Invoke>) {
     let (sender, invocations) = mpsc::channel();
     let fixture = Fixture::new(move |command| {
+        if let Command::Keep(_, reply) = command {
+            return reply.send(Invoked::Accepted).unwrap();
+        }
         let Command::Invoke(invoke, reply) = command else { panic!("{command:?}") };
         reply.send(outcome(&invoke)).unwrap();
         sender.send(*invoke).ok();

@@ -91,6 +91,7 @@ impl Node {
             clock_ns: Box::new(unix_time_ns),
             spans: config.spans.clone(),
             versions_kept: config.versions_kept,
+            awake_max: halfmoon_roots::AWAKE_MAX,
             secrets_key: config.secrets_key.clone(),
             stores: stores::parts(cluster.id(), &config.sandbox, waker.clone()),
         });

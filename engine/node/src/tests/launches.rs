@@ -14,10 +14,10 @@ use tokio::sync::oneshot;
 use super::suspended::{HEIR, app_with};
 use super::{Gate, TestEngine, keyed};
 
-const HOUR_NS: u64 = 3600 * 1_000_000_000;
+pub(super) const HOUR_NS: u64 = 3600 * 1_000_000_000;
 
 impl TestEngine {
-    fn pass(&mut self, time_ns: u64) {
+    pub(super) fn pass(&mut self, time_ns: u64) {
         self.world.log.borrow_mut().clock_ns += time_ns;
         self.renew_lease();
     }
@@ -31,7 +31,7 @@ impl TestEngine {
     }
 
     /// The keys that the wait table has, according to the log.
-    fn wait_keys(&self) -> BTreeSet<Vec<u8>> {
+    pub(super) fn wait_keys(&self) -> BTreeSet<Vec<u8>> {
         let mut keys = BTreeSet::new();
         for entry in self.entries() {
             for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE)
@@ -59,7 +59,7 @@ impl TestEngine {
     }
 }
 
-fn returns(text: &str) -> Ended {
+pub(super) fn returns(text: &str) -> Ended {
     Ended::Returned(text.as_bytes().to_vec().into())
 }
 
@@ -168,6 +168,29 @@ fn a_schedule_runs_once_for_missed_times_and_not_while_the_cluster_is_paused() {
     let next_ns = halfmoon_roots::schedules::parse_time(&schedule.next.unwrap()).unwrap();
     assert!(next_ns > engine.world.log.borrow().clock_ns);
     assert_eq!(engine.end_of(schedule.last.unwrap().parse().unwrap()), returns(""));
+}
+
+#[test]
+fn a_schedule_that_waits_for_its_last_run_is_a_problem_until_that_ends() {
+    let function =
+        Function::new("f", |ctx, _| ctx.promise("promises", "p", None).map(|_| Vec::new()));
+    let mut engine =
+        TestEngine::with_waits(app_with(function.waits().schedule("* * * * * *", "UTC")));
+    let problems = |engine: &TestEngine| halfmoon_roots::describe(&engine.inner).problems;
+    engine.until("the plan", |engine| !engine.wait_keys().is_empty());
+    engine.pass(1_000_000_000);
+    engine.until("the first run", |engine| engine.counted(|m| &m.suspended_waiting) == 1);
+    assert_eq!(problems(&engine), [""; 0]);
+
+    engine.pass(2 * HOUR_NS);
+    engine.until("the metric", |engine| engine.counted(|m| &m.schedules_blocked) == 1);
+    let run = engine.listed(State::Waiting).remove(0);
+    let blocked = format!("the schedule of f is blocked: its last run, call {run}, has not ended");
+    assert_eq!(problems(&engine), [blocked]);
+
+    engine.resolve("promises", b"");
+    engine.until("the next run", |engine| engine.counted(|m| &m.schedules_blocked) == 0);
+    assert_eq!(problems(&engine), [""; 0]);
 }
 
 #[test]

@@ -9,12 +9,13 @@ use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_roots::command::{
     Cancelled, Command, Ended, Invoke, Invoked, Resolve, Resolved, Resumed, RootStatus, Wait,
 };
+use halfmoon_wire::broken::Broken;
 use halfmoon_wire::payload::{Body, Entry};
-use halfmoon_wire::version::WAITING;
+use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, RecordRef, tag};
 use tokio::sync::oneshot;
 
-use super::{BINARY, Gate, TestEngine, assert_parked, keyed, returned};
+use super::{BINARY, Gate, TestEngine, assert_found, assert_parked, keyed, returned};
 use crate::pool::PoolConfig;
 
 pub(super) const HEIR: (NodeId, Incarnation) = (NodeId(10), Incarnation(1));
@@ -38,8 +39,13 @@ fn order() -> App {
 impl TestEngine {
     /// An engine in a cluster whose nodes all know suspended roots.
     pub(super) fn with_waits(app: App) -> Self {
+        Self::with_version(app, LINEAGES)
+    }
+
+    /// An engine in a cluster in which this lane version is active.
+    pub(super) fn with_version(app: App, version: u16) -> Self {
         let mut world = World::new();
-        world.set_version(WAITING);
+        world.set_version(version);
         let mut engine =
             Self::in_world(world, app, PoolConfig::for_cores(2), (ENGINE, INCARNATION));
         engine.catch_up();
@@ -324,8 +330,7 @@ fn a_root_that_another_engine_has_attempted_is_set_aside_before_the_log_is_full(
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::{self, Broken};
-    let bugs: [(Broken, fn()); 3] = [
+    assert_found(&[
         (
             Broken::HeirSuspends,
             a_root_that_another_engine_has_attempted_is_set_aside_before_the_log_is_full,
@@ -335,11 +340,5 @@ fn each_planted_bug_is_found() {
             Broken::UnmarkBeforeWake,
             a_root_waits_for_its_promise_without_the_log_and_without_its_engine,
         ),
-    ];
-    for (bug, test) in bugs {
-        broken::set(Some(bug));
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed, "{bug:?} is not found");
-    }
+    ]);
 }

@@ -30,6 +30,7 @@ fn init() -> Init {
         seed: None,
         launch: Default::default(),
         provenance: Default::default(),
+        lineage: Default::default(),
     }
 }
 

@@ -270,6 +270,10 @@ impl Ops for Mock {
         }
     }
 
+    fn has_lineages(&self) -> bool {
+        true
+    }
+
     fn safe_point(&self) -> SeqNum {
         let safe = self.stage.0.borrow().world.safe();
         self.noted(safe)

@@ -165,6 +165,7 @@ impl RootSession<'_> {
             trace: None,
             launch: Default::default(),
             provenance: Default::default(),
+            lineage: Default::default(),
         })
     }
 
@@ -450,6 +451,7 @@ impl Session<'_> {
                     trace: None,
                     launch: Default::default(),
                     provenance: Default::default(),
+                    lineage: Default::default(),
                 };
                 attempt.call_detached(request).await.map(drop)
             }

@@ -4,6 +4,7 @@
 //! ```text
 //! encoding:  slot u128 | 0 | id u128 | entries      an instance that has not ended
 //!            slot u128 | 1 or 2 | result            a callee that has returned, or has failed
+//!            slot u128 | 3 | name | entries u32 | sealed   a secret of the instance before (J5)
 //! ```
 
 use std::collections::BTreeMap;
@@ -39,10 +40,20 @@ pub(super) struct Unended {
     /// The id that the function was told.
     pub(super) known_as: InstanceId,
     pub(super) journal: Journal,
+    /// The secrets that the function has read, by their names.
+    pub(super) secrets: BTreeMap<String, ReadSecret>,
     /// Whether the operation after the last entry was begun, and may have had an effect.
     pub(super) lacks_effect: bool,
     /// How far a root had come.
     pub(super) reached: Option<Reached>,
+}
+
+/// A secret that a function has read (J5).
+#[derive(Clone, Debug)]
+pub(super) struct ReadSecret {
+    /// The number of entries before the last time that the function has read it.
+    pub(super) entries: u32,
+    pub(super) sealed: Bytes,
 }
 
 /// What is kept of an instance.
@@ -203,11 +214,14 @@ impl Journals {
     }
 
     fn encode_unended(&self, slot: Slot, unended: &Unended, out: &mut Writer<'_>) -> Option<()> {
-        let Unended { known_as, journal, lacks_effect, .. } = unended;
+        let Unended { known_as, journal, secrets, lacks_effect, .. } = unended;
         if journal.is_cut || (*lacks_effect && !broken!(JournalLacksWrite)) {
             return None;
         }
         out.u128(slot.0).u8(0).u128(known_as.0).bytes(&journal.bytes);
+        for (name, ReadSecret { entries, sealed }) in secrets {
+            out.u128(slot.0).u8(3).text(name).u32(*entries).bytes(sealed);
+        }
 
         for slot in (0..journal.calls).map(|number| slot.callee(number)) {
             match self.callees.get(&slot).or_else(|| self.woken.get(&slot)) {
@@ -249,9 +263,19 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<Slot, Kept>, DecodeError> {
             0 => Kept::Unended(Unended {
                 known_as: reader.instance()?,
                 journal: Journal::decode(reader.bytes(JOURNALS_MAX_BYTES)?)?,
+                secrets: BTreeMap::new(),
                 lacks_effect: false,
                 reached: None,
             }),
+            3 => {
+                let (name, entries) = (reader.text(JOURNALS_MAX_BYTES)?.to_owned(), reader.u32()?);
+                let sealed = Bytes::copy_from_slice(reader.bytes(JOURNALS_MAX_BYTES)?);
+                let Some(Kept::Unended(unended)) = all.get_mut(&slot) else {
+                    return Err(reader.invalid_value(3));
+                };
+                unended.secrets.insert(name, ReadSecret { entries, sealed });
+                continue;
+            }
             kind @ (1 | 2) => {
                 let bytes = Bytes::copy_from_slice(reader.bytes(JOURNALS_MAX_BYTES)?);
                 Kept::Ended(CallResult { has_failed: kind == 2, bytes })

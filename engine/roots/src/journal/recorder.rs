@@ -8,7 +8,7 @@ use bytes::Bytes;
 use halfmoon_protocol::suspend::Reached;
 use halfmoon_wire::{InstanceId, broken};
 
-use super::kept::Unended;
+use super::kept::{ReadSecret, Unended};
 use super::{Asked, Journal, Journals, Kind, Recorded, Slot, first_entry};
 
 /// The most bytes of a callee's journal. Thousands of callees may run at once.
@@ -48,6 +48,7 @@ impl Recorder {
         let mut journals = all.borrow_mut();
         journals.running += 1;
         let ahead = journals.woken(slot).map(|woken| Bytes::copy_from_slice(&woken.journal.bytes));
+        let secrets = journals.woken(slot).map(|woken| woken.secrets.clone()).unwrap_or_default();
         let own_max = if slot == Slot::ROOT { usize::MAX } else { CALLEE_MAX_BYTES };
 
         Self {
@@ -56,6 +57,7 @@ impl Recorder {
             own: Unended {
                 known_as,
                 journal: Journal::default(),
+                secrets,
                 lacks_effect: false,
                 reached: None,
             },
@@ -117,6 +119,20 @@ impl Recorder {
             entries = rest;
         }
         None
+    }
+
+    /// Notes that the function has read a secret (J5).
+    pub(crate) fn note_secret(&mut self, name: &str, sealed: Bytes) {
+        let before = self.own.secrets.get(name).map_or(0, |read| read.entries);
+        let entries = self.own.journal.len.max(before);
+        self.own.secrets.insert(name.to_owned(), ReadSecret { entries, sealed });
+    }
+
+    /// The sealed secret that the function had read when it was here before its root was suspended (J5).
+    pub(crate) fn replayed_secret(&self, name: &str) -> Option<Bytes> {
+        let all = self.all.borrow();
+        let read = all.woken(self.slot)?.secrets.get(name)?;
+        (self.own.journal.len <= read.entries).then(|| read.sealed.clone())
     }
 
     /// Notes that the operation which was asked for may have an effect from now on.
@@ -217,6 +233,7 @@ impl Drop for Recorder {
             Some(woken) => woken.journal.clone(),
             None => std::mem::take(&mut self.own.journal),
         };
-        all.keep(self.slot, Unended { journal, ..self.own });
+        let secrets = std::mem::take(&mut self.own.secrets);
+        all.keep(self.slot, Unended { journal, secrets, ..self.own });
     }
 }

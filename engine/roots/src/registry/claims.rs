@@ -43,6 +43,11 @@ impl Claim {
         self.table.split('/').next().unwrap_or_default()
     }
 
+    /// Whether this is the claim of an adoption that has come after this position. A table begins in era 1.
+    pub(crate) fn is_adopted_after(&self, position: SeqNum) -> bool {
+        self.owner.era > 1 && position < self.since
+    }
+
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let (claim_table, store) = (self.table.clone(), self.store.clone());
         let (cluster, era) = (format!("{:032x}", self.owner.cluster), self.owner.era);
@@ -71,6 +76,11 @@ impl Registry {
     /// The claims of all external tables.
     pub(crate) fn externals(&self) -> Vec<Rc<Claim>> {
         self.claims.keys().filter_map(|table| self.external(table)).collect()
+    }
+
+    /// Whether any table was adopted after this position.
+    pub(crate) fn has_adoption_after(&self, position: SeqNum) -> bool {
+        self.claims.values().any(|claim| claim.is_adopted_after(position))
     }
 
     /// Whether any table may be external.

@@ -11,7 +11,7 @@ use halfmoon_client::LogError;
 use halfmoon_protocol::call::{self, Input, Status};
 use halfmoon_protocol::failure::Failure;
 use halfmoon_protocol::finish::{Ending, Finish};
-use halfmoon_protocol::payload::{Init, Launch};
+use halfmoon_protocol::payload::{Init, Launch, Lineage};
 use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
 use halfmoon_protocol::{Attempt, Fault, Mode, Stop};
 use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
@@ -23,7 +23,7 @@ use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
 use super::suspension::{HOLDS_LOG, hand_over_callers, wait_until_pressed};
 use super::task::circumstances;
-use super::{Origin, Root, note_init, surplus};
+use super::{Acceptance, Origin, Root, note_init, surplus};
 use crate::command::{Consistency, Ended, Invoke, Invoked};
 use crate::engine::{Engine, client_end};
 use crate::host::{self, AcquireError};
@@ -106,6 +106,7 @@ pub(super) async fn prepare(engine: &Rc<Engine>, root: &Root) -> Result<(), Invo
         trace: span.as_ref().and_then(trace::Open::place),
         launch: invoke.start_at_ns.map_or(Launch::Plain, Launch::Delayed),
         provenance: invoke.provenance,
+        lineage: Lineage::default(),
     };
     root.origin.replace(Origin::Request(Box::new(request)));
     root.span.set(span.map(Box::new));
@@ -164,7 +165,7 @@ async fn find_function(
 }
 
 /// Whether the log has a root, or the state store has its image or its result.
-async fn is_in_cluster(engine: &Rc<Engine>, id: InstanceId) -> Result<bool, Halt> {
+pub(super) async fn is_in_cluster(engine: &Rc<Engine>, id: InstanceId) -> Result<bool, Halt> {
     let look = Look::new(engine);
     Ok(engine.log.tag_len(tag::step(id)) > 0
         || look.find(id).await?.is_some()
@@ -192,13 +193,39 @@ pub(super) async fn attempt(engine: &Rc<Engine>, root: &Rc<Root>) -> Next {
         }
         Err(AttemptLost::NoWorker(error)) => after_no_worker(&error),
         Err(AttemptLost::Outage(why)) => Next::After(Setback::Outage(why)),
-        Err(AttemptLost::Failed(error)) => Next::After(Setback::failed(error)),
+        Err(AttemptLost::Failed(error)) => Box::pin(after_failure(engine, root, error, None)).await,
         Err(AttemptLost::SharedWorker { why, invocations }) => {
             Next::After(Setback::SharedWorker { why, invocations })
         }
         Err(AttemptLost::Retry { error, after_ns }) => {
-            Next::After(Setback::Failed { error, after_ns })
+            Box::pin(after_failure(engine, root, error, after_ns)).await
         }
+    }
+}
+
+/// Decides what follows if the function has failed. It may have done so before its attempt has learned that
+/// an earlier request with the same key has begun the call. Such a failure is not that call's.
+async fn after_failure(
+    engine: &Rc<Engine>,
+    root: &Root,
+    error: String,
+    after_ns: Option<u64>,
+) -> Next {
+    let failed = Next::After(Setback::Failed { error, after_ns });
+    if !root.is_keyed || root.attempts_logged_run(engine) || broken!(RepeatFailsForCall) {
+        return failed;
+    }
+
+    let ops = EngineOps::new(Rc::clone(engine), Rc::clone(&root.tree));
+    match root::start(ops, next_start(engine, root)).await {
+        Ok(Started::Run(mut attempt)) if Some(attempt.identity().run) == root.run.get() => {
+            match attempt.stop_if_root_has_ended().await {
+                Ok(()) => failed,
+                Err(stop) => after_stop(engine, root, stop).await,
+            }
+        }
+        Ok(_) => Next::After(Setback::StartOver),
+        Err(stop) => after_stop(engine, root, stop).await,
     }
 }
 
@@ -225,18 +252,7 @@ pub(super) async fn end_cancelled(engine: &Rc<Engine>, root: &Rc<Root>) -> Next 
 async fn start(engine: &Rc<Engine>, root: &Rc<Root>) -> Result<Box<Attempt<EngineOps>>, Next> {
     root.run.set(None);
     let ops = EngineOps::new(Rc::clone(engine), Rc::clone(&root.tree));
-    let cursor = root.horizon.get();
-    // The first attempt begins where the function was looked up, so its request is up to date.
-    let is_first = root.attempts.get() <= 1;
-    let request = match &*root.origin.borrow() {
-        Origin::Request(request) if is_first => Some(Request::clone(request)),
-        Origin::Request(request) => Some(as_deployed(engine, cursor, Request::clone(request))),
-        Origin::Client { .. } | Origin::Log => None,
-    };
-
-    let seed = request.as_ref().and_then(|request| root.seed_at(engine, cursor, request.keyed));
-    let start = Start { root: root.id, cursor, seed, request };
-    match root::start(ops, start).await {
+    match root::start(ops, next_start(engine, root)).await {
         Ok(Started::Run(attempt)) => {
             *root.function.borrow_mut() = Some(attempt.identity().function.clone());
             carry_over_failures(engine, root, &attempt.carried().failures);
@@ -251,6 +267,21 @@ async fn start(engine: &Rc<Engine>, root: &Rc<Root>) -> Result<Box<Attempt<Engin
         Ok(Started::Nothing) => Err(Next::Done),
         Err(stop) => Err(after_stop(engine, root, stop).await),
     }
+}
+
+/// How an attempt of a root starts now.
+pub(super) fn next_start(engine: &Engine, root: &Root) -> Start<Value> {
+    let cursor = root.horizon.get();
+    // The first attempt begins where the function was looked up, so its request is up to date.
+    let is_first = root.attempts.get() <= 1;
+    let request = match &*root.origin.borrow() {
+        Origin::Request(request) if is_first => Some(Request::clone(request)),
+        Origin::Request(request) => Some(as_deployed(engine, cursor, Request::clone(request))),
+        Origin::Client { .. } | Origin::Log => None,
+    };
+
+    let seed = request.as_ref().and_then(|request| root.seed_at(engine, cursor, request.keyed));
+    Start { root: root.id, cursor, seed, request }
 }
 
 /// Takes over the failures with which a root was woken, in its first attempt on this engine.
@@ -276,7 +307,8 @@ fn as_deployed(engine: &Engine, cursor: SeqNum, request: Request<Value>) -> Requ
     let deployed = name.and_then(|name| registry.function(&name, cursor));
     match deployed.filter(|_| !broken!(OldBinaryAsked)) {
         Some(Function { version, spec, .. }) => {
-            Request { version: version.0, read_only: spec.read_only, ..request }
+            let lineage = Lineage { declared_at: None, ..request.lineage };
+            Request { version: version.0, read_only: spec.read_only, lineage, ..request }
         }
         None => request,
     }
@@ -338,6 +370,9 @@ async fn run(
         let function = attempt.identity().function.clone();
         let fingerprint = attempt.fingerprint();
         root.requested.replace(Some(Requested { function, fingerprint }));
+    }
+    // The attempt may belong to a run whose Init has come before it.
+    if has_init(engine, root) {
         note_init(engine, root);
     }
 
@@ -376,7 +411,7 @@ async fn run(
         is_version_chosen: root.is_version_chosen.get(),
         callers: Rc::default(),
         attempt_number: root.attempts.get(),
-        declared_at: root.declared_at.get(),
+        positions: root.positions.get(),
         invocations_max: root.life.borrow().invocations_max(),
         is_last: root.life.borrow().retry_plan().is_some_and(|plan| plan.is_last),
         trace: None,
@@ -430,10 +465,9 @@ async fn begin_journals(
     Ok(Some(Slot::ROOT))
 }
 
-/// Chooses the version of the function that a root runs, and the position in the log as of which the root
-/// sees other functions and tables (`declared_at`). Usually, this is the version in the root's Init, and the
-/// position where the root began, whatever was deployed since. An operator who resumes the root can choose
-/// the version that is deployed at that time instead.
+/// Chooses the version of the function that a root runs, and the positions in the log as of which the root
+/// sees other functions and tables. Usually, the root's Init decides both, whatever was deployed since. An
+/// operator who resumes the root can choose the version that is deployed at that time instead.
 async fn choose_function(
     engine: &Engine,
     root: &Root,
@@ -446,14 +480,14 @@ async fn choose_function(
 
     let (identity, chosen_at) = (attempt.identity(), attempt.chosen_version());
     root.is_version_chosen.set(chosen_at.is_some());
-    root.declared_at.set(chosen_at.unwrap_or_else(|| attempt.declared_at()));
+    root.positions.set(attempt.positions());
 
     let gone = || AttemptLost::Failed(format!("{} is not deployed any more", identity.function));
     let name =
         FunctionName::parse(&identity.function, DEFAULT_NAMESPACE).map_err(|_bad_name| gone())?;
 
     let registry = engine.registry.borrow();
-    let declared = registry.function(&name, root.declared_at.get());
+    let declared = registry.function(&name, root.positions.get().declared_at);
     let own = registry.function_in(&name, Version(identity.version));
     // A root that is resumed after its function was removed has only its own version.
     let function = if chosen_at.is_some() { declared.or(own) } else { own.or(declared) };
@@ -729,7 +763,8 @@ fn after_no_worker(error: &AcquireError) -> Next {
 
 /// Whether the root has left any trace. The answer is only reliable once all appends are answered.
 pub(super) fn has_effects(engine: &Engine, root: &Root) -> bool {
-    has_init(engine, root) || root.tree.has_unlogged_effects()
+    let may_get_init = root.acceptance.get() == Acceptance::Asked;
+    has_init(engine, root) || root.tree.has_unlogged_effects() || may_get_init
 }
 
 /// Whether the log has an Init of the root.

@@ -233,7 +233,7 @@ pub(crate) async fn resume(engine: &Rc<Engine>, root: &Root, choice: Option<Choi
     // The last attempt failed with the deployments that it saw. A later deployment may have fixed the cause.
     let choice = choice.unwrap_or(Choice::Current);
     let changes_version = match choice {
-        Choice::Current => engine.last_deployment.get() > root.declared_at.get(),
+        Choice::Current => engine.last_deployment.get() > root.positions.get().earliest(),
         Choice::Recorded => root.is_version_chosen.get(),
     };
     if changes_version {

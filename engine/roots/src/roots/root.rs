@@ -4,11 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
+use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Init, Seed};
 use halfmoon_protocol::root::{Request, Requested};
-use halfmoon_wire::{InstanceId, RunId, SeqNum};
+use halfmoon_wire::{InstanceId, RunId, SeqNum, broken, tag};
 use tokio::sync::oneshot;
 
+use super::attempts::has_init;
 use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
 use crate::command::{Ended, Invoke, Invoked, Retry, Wait};
 use crate::engine::Engine;
@@ -51,6 +53,17 @@ pub(crate) enum Whereabouts {
     Queue,
 }
 
+/// Whether a root is sure to run to its end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Acceptance {
+    /// The root may still be given up, if it has no effects.
+    Open,
+    /// An Init may be on its way to the log, because a caller has stopped waiting ([`keep`](super::keep)).
+    Asked,
+    /// The log has the root's Init, and callers were told so.
+    Given,
+}
+
 /// A root that is unfinished here.
 pub(crate) struct Root {
     // What the root runs.
@@ -65,16 +78,18 @@ pub(crate) struct Root {
     pub(super) requested: RefCell<Option<Requested>>,
     /// The run of the present attempt, or of the last one; `None` before the first has begun.
     pub(super) run: Cell<Option<RunId>>,
+    /// Whether an attempt here was seen to belong to a run with an Init, or the root has come from the log.
+    is_logged: Cell<bool>,
     /// The position at which the last attempt was to begin if the log had no Init, and its seed for that
     /// case. `None` before the first attempt with a request.
     own_seed: Cell<Option<(SeqNum, Option<Seed>)>>,
     /// Whether a later call may have the root's id, because the id comes from an idempotency key. This is
     /// true as long as it is not known.
     pub(super) has_key: Cell<bool>,
-    /// The root sees functions and tables as they were declared at this position in the log.
-    pub(super) declared_at: Cell<SeqNum>,
+    /// The positions in the log as of which the root sees functions and tables.
+    pub(super) positions: Cell<Positions>,
     /// Whether a person has resumed the root with the version of its function that was deployed at
-    /// `declared_at`. Otherwise, it runs the version that it began with.
+    /// `positions`. Otherwise, it runs the version that it began with.
     pub(super) is_version_chosen: Cell<bool>,
 
     // What the root takes up on this engine.
@@ -116,8 +131,8 @@ pub(crate) struct Root {
     /// The answer that the callers got. A caller that asks again before the Finish is committed gets the
     /// same.
     pub(super) answered: RefCell<Option<Invoked>>,
-    /// Whether the root is sure to run to its end, and callers were told so.
-    pub(super) is_accepted: Cell<bool>,
+    /// Whether the root is sure to run to its end.
+    pub(super) acceptance: Cell<Acceptance>,
     /// Whether the root's id comes from an idempotency key, as far as this engine knows.
     pub(super) is_keyed: bool,
     /// Whether a client's request has begun the root here. As long as the log has nothing of such a root, the
@@ -155,7 +170,7 @@ impl Root {
             tree.other_ids.replace(others.collect());
         }
 
-        let declared_at = horizon.get();
+        let positions = Positions::all(horizon.get());
         let function = requested.as_ref().map(|requested| requested.function.clone());
         let is_from_client = matches!(origin, Origin::Client { .. });
         Rc::new(Self {
@@ -164,9 +179,10 @@ impl Root {
             function: RefCell::new(function),
             requested: RefCell::new(requested),
             run: Cell::new(None),
+            is_logged: Cell::new(!is_from_client),
             own_seed: Cell::new(None),
             has_key: Cell::new(is_keyed),
-            declared_at: Cell::new(declared_at),
+            positions: Cell::new(positions),
             is_version_chosen: Cell::new(false),
 
             horizon,
@@ -187,7 +203,7 @@ impl Root {
             waiters: RefCell::default(),
             other_inputs: RefCell::default(),
             answered: RefCell::default(),
-            is_accepted: Cell::new(false),
+            acceptance: Cell::new(Acceptance::Open),
             is_keyed,
             is_from_client,
         })
@@ -268,16 +284,28 @@ impl Root {
 
     /// Answers the callers that only wait until the root is sure to run.
     pub(super) fn accept(&self) {
-        self.is_accepted.set(true);
+        self.acceptance.set(Acceptance::Given);
         let mut waiters = self.waiters.borrow_mut();
         for (_, reply) in waiters.extract_if(.., |(wait, _)| *wait == Wait::Accepted) {
             reply.send(Invoked::Accepted).ok();
         }
     }
 
-    /// Whether a caller waits only until the root is sure to run.
+    /// Whether the root needs an Init, so that a caller can be told that it is sure to run.
     pub(super) fn wants_acceptance(&self) -> bool {
-        self.waiters.borrow().iter().any(|(wait, _)| *wait == Wait::Accepted)
+        self.acceptance.get() == Acceptance::Asked
+            || self.waiters.borrow().iter().any(|(wait, _)| *wait == Wait::Accepted)
+    }
+
+    /// Whether the attempts here belong to a run whose Init is in the log (K2 in `webhooks`).
+    pub(super) fn attempts_logged_run(&self, engine: &Engine) -> bool {
+        has_init(engine, self) && (self.is_logged.get() || broken!(JoinsOtherRun))
+    }
+
+    /// Notes if the log has the Init of the present attempt's run. After a checkpoint, it may be trimmed.
+    pub(super) fn note_if_logged(&self, engine: &Engine) {
+        let is_logged = |run| engine.log.tag_len(tag::init(run)) > 0;
+        self.is_logged.update(|known| known || self.run.get().is_some_and(is_logged));
     }
 
     /// Why the root has not ended yet, as far as this engine knows. Other transactions may change the same
@@ -374,7 +402,7 @@ impl Root {
     pub(super) fn is_abandoned(&self) -> bool {
         let waiters = self.waiters.borrow();
         !self.is_keyed
-            && !self.is_accepted.get()
+            && self.acceptance.get() == Acceptance::Open
             && self.is_from_client
             && waiters.iter().all(|(_, reply)| reply.is_closed())
     }

@@ -7,14 +7,15 @@ use jiff::tz::TimeZone;
 
 use crate::manifest::Schedule;
 
-/// The fields of a cron expression, each with a value that fits all values of the others.
-const FIELDS: [(&str, &str); 6] = [
-    ("second", "0"),
-    ("minute", "*"),
-    ("hour", "*"),
-    ("day", "*"),
-    ("month", "*"),
-    ("weekday", "*"),
+/// The fields of a cron expression. Each has its name, a value that fits all values of the others, and the
+/// number of its values.
+const FIELDS: [(&str, &str, u32); 6] = [
+    ("second", "0", 60),
+    ("minute", "*", 60),
+    ("hour", "*", 24),
+    ("day", "*", 31),
+    ("month", "*", 12),
+    ("weekday", "*", 7),
 ];
 
 /// The beginning of 2026, in ns since 1970. A schedule must have a time after that.
@@ -52,6 +53,24 @@ impl Calendar {
             Some(_) => Ok(calendar),
             None => Err(format!("no time fits {cron:?}")),
         }
+    }
+
+    /// Checks the schedule of a new deployment. Unlike [`parse`](Self::parse), this refuses a step that is
+    /// longer than its range. Earlier releases have taken such steps, and their schedules keep running.
+    pub(crate) fn check(schedule: &Schedule) -> Result<(), String> {
+        Self::parse(schedule)?;
+        let cron = &schedule.cron;
+        for (index, text) in fields(cron) {
+            let (name, _, values) = FIELDS[index];
+            if let Some(part) = text.split(',').find(|part| has_long_step(part, values)) {
+                return Err(format!(
+                    "in {cron:?}, the {name} {part:?} is wrong: its step is longer than its range. A step \
+                     counts within one field, so this would run only at the first {name} of the range. For \
+                     other intervals, let a function sleep, and spawn its next round"
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// The first time after `now_ns`. A fixed time of the day also comes after the time `last` on the zone's
@@ -93,20 +112,38 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
 }
 
 fn parse_cron(text: &str) -> Result<Cron, croner::errors::CronError> {
+    // As in the cron of Linux, a time needs the day or the weekday. It needs both if one begins with `*`.
+    let needs_both = fields(text)
+        .any(|(index, text)| matches!(FIELDS[index].0, "day" | "weekday") && text.starts_with('*'));
     let parser = CronParser::builder().year(Year::Disallowed).sloppy_ranges(true);
-    parser.fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(text)
+    parser.dom_and_dow(needs_both).fixed_time_rule(FixedTimeRule::NoWildcard).build().parse(text)
+}
+
+/// The texts of an expression's fields, each with its index in [`FIELDS`]. An expression with too few or too
+/// many fields has none.
+fn fields(cron: &str) -> impl Iterator<Item = (usize, &str)> {
+    let count = cron.split_whitespace().count();
+    let first = FIELDS.len().checked_sub(count).filter(|left_out| *left_out <= 1);
+    first.into_iter().flat_map(|first| (first..).zip(cron.split_whitespace()))
 }
 
 /// The name and the text of the first field that is wrong by itself.
 fn wrong_field(cron: &str) -> Option<(&'static str, &str)> {
-    let texts: Vec<&str> = cron.split_whitespace().collect();
-    let first = FIELDS.len().checked_sub(texts.len()).filter(|left_out| *left_out <= 1)?;
-
-    (first..).zip(texts).find_map(|(index, text)| {
-        let mut alone = FIELDS.map(|(_, any)| any);
+    fields(cron).find_map(|(index, text)| {
+        let mut alone = FIELDS.map(|(_, any, _)| any);
         alone[index] = text;
         parse_cron(&alone.join(" ")).is_err().then_some((FIELDS[index].0, text))
     })
+}
+
+/// Whether a part of a field, such as `10-20/15`, has a step beyond its range. The field has so many values.
+fn has_long_step(part: &str, values: u32) -> bool {
+    let number = |text: &str| text.parse::<u32>().ok();
+    let Some((range, step)) = part.split_once('/') else { return false };
+    let ends = range.split_once('-').and_then(|(first, last)| number(first).zip(number(last)));
+    let len =
+        ends.and_then(|(first, last)| last.checked_sub(first)).map_or(values, |more| more + 1);
+    number(step).is_some_and(|step| step > len)
 }
 
 #[cfg(test)]
@@ -160,6 +197,38 @@ mod tests {
         ] {
             parse(cron, "UTC").unwrap();
         }
+    }
+
+    #[test]
+    fn a_step_beyond_its_range_is_refused_but_keeps_running() {
+        let check =
+            |cron: &str| Calendar::check(&Schedule { cron: cron.into(), zone: "UTC".into() });
+        for (cron, words) in [
+            ("*/90 * * * *", "the minute \"*/90\""),
+            ("*/61 * * * * *", "the second \"*/61\""),
+            ("0 0/48 * * *", "the hour \"0/48\""),
+            ("0 0 1,*/45 * *", "the day \"*/45\""),
+            ("0 0 1 */18 *", "the month \"*/18\""),
+            ("0 0 * * mon-fri/14", "the weekday \"mon-fri/14\""),
+            ("0 9-17/12 * * *", "the hour \"9-17/12\""),
+        ] {
+            assert!(check(cron).is_err_and(|why| why.contains(words)), "{cron}");
+            parse(cron, "UTC").unwrap();
+        }
+        for cron in ["*/60 * * * *", "0 */24 * * *", "0-59/45 9-17/4 * */12 *", "@weekly"] {
+            check(cron).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_time_needs_the_day_or_the_weekday_unless_one_begins_with_a_star() {
+        let days =
+            |cron| times::<3>(cron, "2027-03-01T12:00:00Z").map(|time| time[5..10].to_owned());
+        assert_eq!(days("0 0 3 * mon"), ["03-03", "03-08", "03-15"]);
+        assert_eq!(days("0 0 */2 * mon"), ["03-15", "03-29", "04-05"]);
+        assert_eq!(days("0 0 3 * */3"), ["03-03", "04-03", "07-03"]);
+        assert_eq!(days("0 0 * * mon"), ["03-08", "03-15", "03-22"]);
+        assert_eq!(days("0 0 L * *"), ["03-31", "04-30", "05-31"]);
     }
 
     #[test]

@@ -2,70 +2,115 @@
 //! engine.
 //!
 //! ```text
-//! plan:  hash of the schedule u128 | time u64 | offset i32 | last root Option<u128>
+//! plan:  hash of the schedule u128 | time u64 | offset i32 | last root Option<u128> | past, if it has one
 //! ```
+//!
+//! - S1. An engine's idea of the time lags. So it never corrects a plan that a clock could have made which is
+//!   less than a day ahead of that idea.
+//! - S2. No plan names a time that has run, however it is made anew. For that, a plan keeps its
+//!   [past](super::past), even when its function loses the schedule.
+
+#[cfg(test)]
+pub(crate) mod tests;
 
 use halfmoon_wire::wait::digest;
-use halfmoon_wire::{DecodeError, InstanceId, Reader, Writer};
+use halfmoon_wire::{DecodeError, InstanceId, Reader, Writer, broken};
 
 use super::calendar::{Calendar, Time};
+use super::past::Past;
 use crate::manifest::Schedule;
 
-/// If a planned time is this much later than the schedule's next one, a wrong clock has planned it. In ns.
-const TOO_LATE_NS: u64 = 24 * 3600 * 1_000_000_000;
+/// A clock counts as wrong if it was this far ahead, in ns (S1).
+const TOO_FAR_AHEAD_NS: u64 = 24 * 3600 * 1_000_000_000;
+
+/// The hash in the plan of a function that has no schedule any more.
+const NO_SCHEDULE: u128 = 0;
 
 /// When a function runs next.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Plan {
     /// A hash of the schedule from which the time comes.
-    pub(super) schedule: u128,
+    schedule: u128,
     pub(super) next: Time,
     /// The root of the last run.
     pub(super) last: Option<InstanceId>,
+    /// `None` until all nodes can read it.
+    pub(super) past: Option<Past>,
 }
 
 /// What an engine has to do about a plan.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Step {
     /// Nothing, until this time, in ns since 1970.
     Wait(u64),
     /// Write this plan, or delete the one that there is.
     Replace(Option<Plan>),
-    /// Start the run of the time `due`, once the last one has ended, and write the plan `then`.
-    Run { due: Time, then: Plan },
+    /// Start the run of the time `due`, once the last one has ended, and write the plan `then`. If
+    /// `skips_times`, later times have passed, too, and get no run.
+    Run { due: Time, then: Plan, skips_times: bool },
 }
 
-/// Decides on the plan that was `found` for a function with this schedule. The error says why this engine
-/// cannot follow the schedule.
+/// Decides on the plan that was `found` for a function with this schedule. `new_past` is for a plan that has
+/// none. The error says why this engine cannot follow the schedule.
 pub(super) fn decide(
     schedule: Option<&Schedule>,
     found: Option<Plan>,
     now_ns: u64,
+    new_past: Option<Past>,
 ) -> Result<Step, String> {
-    let Some(schedule) = schedule else {
-        return Ok(if found.is_some() { Step::Replace(None) } else { Step::Wait(u64::MAX) });
-    };
+    let Some(schedule) = schedule else { return Ok(without_schedule(found)) };
     let calendar = Calendar::parse(schedule)?;
-    let next_after = |last| calendar.next(now_ns, last).ok_or("it has no further time");
+    let kept = found.as_ref().and_then(|found| found.past.clone());
+    let mut past = kept.filter(|_| !broken!(TimesForgotten)).or(new_past);
 
-    let fresh = Plan {
-        schedule: hash_of(schedule),
-        next: next_after(None)?,
-        last: found.and_then(|found| found.last),
+    let (hash, last) = (hash_of(schedule), found.as_ref().and_then(|found| found.last));
+    let plan_after = |from_ns, ran, past: Option<Past>| {
+        let next = next_time(&calendar, past.as_ref(), from_ns, ran)?;
+        Ok::<_, String>(Plan { schedule: hash, next, last, past })
     };
-    let is_valid = |found: &Plan| {
-        found.schedule == fresh.schedule
-            && found.next.at_ns.saturating_sub(fresh.next.at_ns) <= TOO_LATE_NS
+    let latest_ns = match broken!(PlanByEngineClock) {
+        true => calendar.next(now_ns, None).map_or(0, |next| next.at_ns + TOO_FAR_AHEAD_NS),
+        false => next_time(&calendar, past.as_ref(), now_ns + TOO_FAR_AHEAD_NS, None)?.at_ns,
     };
 
-    Ok(match found.filter(is_valid) {
-        None => Step::Replace(Some(fresh)),
-        Some(Plan { next, .. }) if next.at_ns > now_ns => Step::Wait(next.at_ns),
+    Ok(match found.filter(|found| found.schedule == hash && found.next.at_ns <= latest_ns) {
+        None => Step::Replace(Some(plan_after(now_ns, None, past)?)),
+        Some(found) if found.next.at_ns > now_ns => match found.past.is_none() && past.is_some() {
+            true => Step::Replace(Some(Plan { past, ..found })),
+            false => Step::Wait(found.next.at_ns),
+        },
         // All times that were missed become this one run.
         Some(Plan { next: due, .. }) => {
-            Step::Run { due, then: Plan { next: next_after(Some(due))?, ..fresh } }
+            past.iter_mut().for_each(|past| past.note(due.at_ns));
+            let skips_times =
+                calendar.next(due.at_ns, Some(due)).is_some_and(|later| later.at_ns <= now_ns);
+            Step::Run { due, then: plan_after(now_ns, Some(due), past)?, skips_times }
         }
     })
+}
+
+fn without_schedule(found: Option<Plan>) -> Step {
+    match found {
+        None | Some(Plan { schedule: NO_SCHEDULE, .. }) => Step::Wait(u64::MAX),
+        Some(Plan { past: None, .. }) => Step::Replace(None),
+        Some(found) => Step::Replace(Some(Plan { schedule: NO_SCHEDULE, ..found })),
+    }
+}
+
+/// The first time after `from_ns` that has not run (S2). `ran` is the time that runs now, if one does.
+fn next_time(
+    calendar: &Calendar,
+    past: Option<&Past>,
+    mut from_ns: u64,
+    ran: Option<Time>,
+) -> Result<Time, &'static str> {
+    loop {
+        let time = calendar.next(from_ns, ran).ok_or("it has no further time")?;
+        match past.and_then(|past| past.covers(time.at_ns)) {
+            Some(last_ns) => from_ns = last_ns,
+            None => return Ok(time),
+        }
+    }
 }
 
 fn hash_of(Schedule { cron, zone }: &Schedule) -> u128 {
@@ -73,6 +118,16 @@ fn hash_of(Schedule { cron, zone }: &Schedule) -> u128 {
 }
 
 impl Plan {
+    /// Whether the time comes from this schedule.
+    pub(super) fn is_of(&self, schedule: &Schedule) -> bool {
+        self.schedule == hash_of(schedule)
+    }
+
+    /// The same plan, once this run has begun.
+    pub(super) fn after(self, run: InstanceId) -> Self {
+        Self { last: Some(run), ..self }
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut out = Writer(&mut bytes);
@@ -80,6 +135,7 @@ impl Plan {
         out.option(self.last, |out, last| {
             out.u128(last.0);
         });
+        self.past.iter().for_each(|past| past.encode(&mut out));
         bytes
     }
 
@@ -89,68 +145,9 @@ impl Plan {
             schedule: reader.u128()?,
             next: Time { at_ns: reader.u64()?, offset_s: reader.u32()?.cast_signed() },
             last: reader.option(Reader::instance)?,
+            past: (!reader.rest().is_empty()).then(|| Past::decode(&mut reader)).transpose()?,
         };
         reader.finish()?;
         Ok(plan)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::parse_time;
-    use super::*;
-
-    fn step(cron: Option<&str>, found: Option<Plan>, now: &str) -> Step {
-        let schedule =
-            cron.map(|cron| Schedule { cron: cron.to_owned(), zone: "America/Lima".to_owned() });
-        decide(schedule.as_ref(), found, parse_time(now).unwrap()).unwrap()
-    }
-
-    /// The first plan of an hourly function, which has had a run.
-    fn hourly(now: &str) -> Plan {
-        let Step::Replace(Some(plan)) = step(Some("@hourly"), None, now) else { panic!("no plan") };
-        Plan::decode(&Plan { last: Some(InstanceId(7)), ..plan }.encode()).unwrap()
-    }
-
-    #[test]
-    fn missed_times_become_one_run() {
-        let plan = hourly("2027-01-01T10:30:00Z");
-        assert_eq!(
-            step(Some("@hourly"), Some(plan), "2027-01-01T10:59:59Z"),
-            Step::Wait(plan.next.at_ns)
-        );
-
-        let late = "2027-02-01T10:30:00Z";
-        assert_eq!(
-            step(Some("@hourly"), Some(plan), late),
-            Step::Run { due: plan.next, then: hourly(late) }
-        );
-    }
-
-    #[test]
-    fn a_clock_that_is_set_back_repeats_nothing_unless_it_was_far_ahead() {
-        let plan = hourly("2027-01-02T10:30:00Z");
-        assert_eq!(
-            step(Some("@hourly"), Some(plan), "2027-01-02T05:30:00Z"),
-            Step::Wait(plan.next.at_ns)
-        );
-
-        let true_time = "2027-01-01T05:30:00Z";
-        assert_eq!(
-            step(Some("@hourly"), Some(plan), true_time),
-            Step::Replace(Some(hourly(true_time)))
-        );
-    }
-
-    #[test]
-    fn a_plan_goes_with_its_schedule() {
-        let (plan, now) = (hourly("2027-01-01T10:30:00Z"), "2027-01-01T12:00:00Z");
-        assert_eq!(step(None, Some(plan), now), Step::Replace(None));
-        assert_eq!(step(None, None, now), Step::Wait(u64::MAX));
-
-        let Step::Replace(Some(daily)) = step(Some("@daily"), Some(plan), now) else {
-            panic!("no plan")
-        };
-        assert_eq!((&*daily.next.text(), daily.last), ("2027-01-02T00:00:00-05:00", plan.last));
     }
 }

@@ -127,7 +127,11 @@ impl Session {
                 {
                     self.tree.has_children.set(true);
                 }
-                Ok(self.reply_recorded(id, &entry)?)
+                let is_answered = self.reply_recorded(id, &entry)?;
+                if is_answered && matches!(asked.kind, Kind::Call | Kind::Spawn) {
+                    self.note_replayed_call();
+                }
+                Ok(is_answered)
             }
             Some((Replay::Differs { number, recorded }, Some(asked))) => {
                 let now = match asked.kind == recorded {

@@ -11,6 +11,7 @@ use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::{Attempt, Stop};
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
+use halfmoon_wire::{SeqNum, broken};
 
 use super::unjoined::Unjoined;
 use super::{AttemptLost, Plan, Session, Unanswered, run, wait_and_send_init};
@@ -98,10 +99,15 @@ impl Session {
         }
     }
 
-    /// The callee as this attempt sees it: see [`Plan::declared_at`]. Returns `None` if there is no such
-    /// function, or if it is out of reach; the function is told so.
-    pub(super) fn callee(&self, id: u64, function: &str) -> Result<Option<Function>, WorkerLost> {
-        let Plan { function: caller, declared_at, .. } = &self.plan;
+    /// The callee as it was declared at this position. Returns `None` if there is no such function, or if it
+    /// is out of reach; the function is told so.
+    pub(super) fn callee(
+        &self,
+        id: u64,
+        function: &str,
+        declared_at: SeqNum,
+    ) -> Result<Option<Function>, WorkerLost> {
+        let Plan { function: caller, positions, .. } = &self.plan;
         let home = caller.name.namespace();
         let Ok(name) = FunctionName::parse(function, home) else {
             return self.refuse_unknown(id, function).map(|()| None);
@@ -110,7 +116,9 @@ impl Session {
         // The reach is checked first, so that the answer does not tell which functions others have.
         let registry = self.engine.registry.borrow();
         if name.namespace() != home
-            && registry.reach(caller, *declared_at).is_some_and(|reach| !reach.includes(&name))
+            && registry
+                .reach(caller, positions.spawns_at)
+                .is_some_and(|reach| !reach.includes(&name))
         {
             let text = format!(
                 "{} may not call {function}: the token that has deployed it does not reach there. \
@@ -120,7 +128,7 @@ impl Session {
             return self.refuse(id, Refusal::NotAllowed, cut_text(&text)).map(|()| None);
         }
 
-        match registry.function(&name, *declared_at) {
+        match registry.function(&name, declared_at) {
             Some(callee) => Ok(Some(callee.clone())),
             None => self.refuse_unknown(id, function).map(|()| None),
         }
@@ -136,10 +144,13 @@ impl Session {
         let slot = self.worker.journal(|recorder| recorder.next_callee()).flatten();
         if let Some(result) = slot.and_then(|slot| self.tree.journals.borrow().woken_result(slot)) {
             self.note_begun(slot);
+            self.note_replayed_call();
+            self.tree.may_have_changed.set(true);
             return Ok(Some(Call::Replayed(result)));
         }
 
-        let Some(callee) = self.callee(id, function)? else { return Ok(None) };
+        let declared_at = self.plan.positions.declared_at;
+        let Some(callee) = self.callee(id, function, declared_at)? else { return Ok(None) };
         if callee.spec.waits {
             return Box::pin(self.start_child(id, &callee, input)).await.map(|()| None);
         }
@@ -170,11 +181,19 @@ impl Session {
         self.note_begun(slot);
         Ok(Some(Call::Live(match begun {
             BeginCall::Recorded(outcome) => {
+                self.tree.may_have_changed.set(true);
                 note_end(&self.tree, slot, &outcome);
                 LiveCall::Ended(Box::new(Unjoined::in_memory(&self.tree, outcome)))
             }
             BeginCall::Run(envelope) => self.spawn_callee(callee, slot, *envelope)?,
         })))
+    }
+
+    /// Counts a call of an earlier run, so that later callees get other names (N1 in the protocols).
+    pub(super) fn note_replayed_call(&mut self) {
+        if !broken!(ReplayedCallsUncounted) {
+            self.attempt.note_replayed_call();
+        }
     }
 
     /// Notes in the journal that a call was begun, if the callee has a slot of its own.
@@ -230,7 +249,7 @@ impl Session {
             is_version_chosen: self.plan.is_version_chosen,
             callers: Rc::new(callers),
             attempt_number: 1,
-            declared_at: self.plan.declared_at,
+            positions: self.plan.positions,
             invocations_max: None,
             is_last: false,
             trace: self.plan.trace,
@@ -339,6 +358,7 @@ async fn run_callee(
     loop {
         let why = match attempt_callee(&engine, &tree, &plan, envelope.clone()).await {
             Err(AttemptLost::Stop(Stop::Ended(ended))) => {
+                tree.may_have_changed.set(true);
                 return Ok(Outcome { call, ended: *ended, transaction: None });
             }
             Err(AttemptLost::Failed(why)) => why,
@@ -384,7 +404,10 @@ async fn attempt_callee(
 ) -> Result<Outcome<Value>, AttemptLost> {
     let ops = EngineOps::new(Rc::clone(engine), Rc::clone(tree));
     let attempt = match Attempt::callee(ops, envelope).await.map_err(AttemptLost::Stop)? {
-        Callee::Ended(outcome) => return Ok(outcome),
+        Callee::Ended(outcome) => {
+            tree.may_have_changed.set(true);
+            return Ok(outcome);
+        }
         Callee::Run(attempt) => attempt,
     };
     let Ending { outcome, finish } = Box::pin(run(engine, tree, plan.clone(), attempt)).await?;

@@ -3,14 +3,16 @@
 use halfmoon_channel::{Outcome as Answer, Refusal};
 use halfmoon_protocol::Mode;
 use halfmoon_protocol::call::Input;
-use halfmoon_protocol::payload::{Launch, Provenance};
+use halfmoon_protocol::lineage::Positions;
+use halfmoon_protocol::payload::{Launch, Lineage, Provenance};
 use halfmoon_protocol::root::Request;
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{InstanceId, SeqNum, broken};
 
 use super::calls::cut_text;
-use super::{AttemptLost, Session, Unanswered};
+use super::{AttemptLost, Plan, Session, Unanswered};
 use crate::ids::fingerprint;
 use crate::journal::Recorder;
+use crate::names::FunctionName;
 use crate::registry::Function;
 use crate::sleepers;
 use crate::value::Value;
@@ -24,10 +26,26 @@ impl Session {
         input: Value,
         launch: Launch,
     ) -> Result<(), Unanswered> {
-        match self.callee(id, function)? {
-            Some(callee) => self.start_root(id, &callee, input, launch).await,
-            None => Ok(()),
-        }
+        let spawns_at = self.spawns_at(function);
+        let Some(callee) = self.callee(id, function, spawns_at)? else { return Ok(()) };
+        let lineage = Positions { spawns_at, ..self.plan.positions }.passed_on(launch);
+        self.start_root(id, &callee, input, launch, lineage).await
+    }
+
+    /// The position as of which a spawned function is looked up (N3 in the protocols).
+    ///
+    /// A release may have removed the function, together with its use by the spawner. The spawner's old code
+    /// still needs it, and finds it in its own deployment. If the spawner is removed, too, it does not. So a
+    /// loop ends once its functions are removed.
+    fn spawns_at(&self, function: &str) -> SeqNum {
+        let Plan { function: own, callers, positions, .. } = &self.plan;
+        let registry = self.engine.registry.borrow();
+        let exists = |name| registry.function(name, positions.spawns_at).is_some();
+
+        let name = FunctionName::parse(function, own.name.namespace());
+        let is_left_behind = name.as_ref().is_ok_and(|name| !exists(name))
+            && exists(callers.first().unwrap_or(&own.name));
+        if is_left_behind { positions.declared_at } else { positions.spawns_at }
     }
 
     /// Answers the call of a function that waits: it becomes a child, and the caller gets its id.
@@ -47,8 +65,8 @@ impl Session {
 
         self.tree.has_children.set(true);
         self.worker.journal(Recorder::begin_effect);
-        let parent = self.attempt.identity().root;
-        self.start_root(id, callee, input, Launch::ChildOf(parent)).await
+        let launch = Launch::ChildOf(self.attempt.identity().root);
+        self.start_root(id, callee, input, launch, self.plan.positions.passed_on(launch)).await
     }
 
     async fn start_root(
@@ -57,10 +75,13 @@ impl Session {
         callee: &Function,
         input: Value,
         launch: Launch,
+        mut lineage: Lineage,
     ) -> Result<(), Unanswered> {
         if self.refuses_input(id, &input)? {
             return Ok(());
         }
+        lineage.declared_at.take_if(|_| broken!(DetachedSeesNewest));
+        lineage.caused_at.take_if(|_| broken!(GuardNotInherited));
         if launch != Launch::Plain {
             self.check_lane_version()?;
         }
@@ -79,6 +100,7 @@ impl Session {
             trace: self.plan.trace,
             launch,
             provenance: Provenance { key: Vec::new(), caller, at_ns: (self.engine.clock_ns)() },
+            lineage,
         };
 
         let root = self.attempt.call_detached(request.clone()).await?;

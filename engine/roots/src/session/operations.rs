@@ -224,11 +224,21 @@ impl Session {
         Ok(self.worker.reply(id, &Answer::Done)?)
     }
 
-    /// Answers with the value of a secret. Neither the log nor the journal learns of that.
+    /// Answers with the value of a secret. That is no step. The journal keeps it sealed (J5).
     async fn secret(&self, id: u64, name: &str) -> Result<(), Unanswered> {
         let _under_way = self.tree.begin_operation(self.engine.executor.now_ns());
-        match secrets::reveal(&self.engine, self.plan.function.name.namespace(), name).await? {
+        let (engine, namespace) = (&self.engine, self.plan.function.name.namespace());
+        let sealed = secrets::read(engine, namespace, name).await?;
+        let sealed = sealed.or_else(|| self.worker.journal(|it| it.replayed_secret(name))?);
+
+        match secrets::open(engine, namespace, name, sealed.as_deref()) {
             Ok(value) => {
+                if let Some(sealed) = sealed
+                    && engine.has_lineages()
+                    && !broken!(SecretNotKept)
+                {
+                    self.worker.journal(|recorder| recorder.note_secret(name, sealed));
+                }
                 self.worker.reply_value(id, &value.into(), ValueAnswer::Value).map(drop)?
             }
             Err(why) => self.refuse(id, Refusal::NotAllowed, cut_text(&why))?,
@@ -249,16 +259,16 @@ impl Session {
         }
     }
 
-    /// A table as it was declared at [`Plan::declared_at`](super::Plan::declared_at).
+    /// A table as the invocation sees it ([`Plan::positions`](super::Plan::positions)).
     pub(super) fn table(&self, table: &str) -> Option<TableSpec> {
         let registry = self.engine.registry.borrow();
         let namespace = self.plan.function.name.namespace();
         let began = if broken!(OldProtocolAfterWake) {
-            self.attempt.declared_at()
+            self.attempt.first_began()
         } else {
             self.attempt.began()
         };
-        registry.table_for(namespace, table, self.plan.declared_at, began)
+        registry.table_for(namespace, table, self.plan.positions.declared_at, began)
     }
 
     /// The table and the key of an object that the function may read or watch. That may be one of its

@@ -19,7 +19,7 @@ impl Session {
         let Some(table) = self.table(table) else { return Ok(()) };
         let Some(external) = External::of(&self.engine, &table.name) else { return Ok(()) };
 
-        let mut admitted = external.admit(self.plan.declared_at);
+        let mut admitted = external.admit(self.plan.positions.caused_at);
         if is_write && !table.is_in_log() {
             admitted = admitted.and_then(|()| external.check_link());
         }

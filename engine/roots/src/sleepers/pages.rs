@@ -1,5 +1,5 @@
-//! The keys of the wait table that an engine has to act on next: one *page* of each queue that has times, and
-//! one of the marks. Nothing here waits, or knows the engine.
+//! The keys of the wait table that an engine has to act on next: one *page* of each queue that has times, one
+//! of each function's ready roots, and one of the marks. Nothing here waits, or knows the engine.
 //!
 //! - K1. A page has all keys of its queue before some key. It learns of them from the log. If it overflows,
 //!   it drops its last keys.
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use halfmoon_client::RangePage;
 use halfmoon_wire::NodeId;
-use halfmoon_wire::wait::{self, Due, Queue, State};
+use halfmoon_wire::wait::{self, Due, Queue, Ready, State};
 
 use super::keys::end_of;
 
@@ -26,6 +26,8 @@ const OTHERS_AFTER_NS: u64 = 50_000_000;
 pub(super) enum Topic {
     /// The times of the roots in a queue.
     Times(Queue),
+    /// The ready roots of the function with this hash.
+    Ready(u64),
     Marks,
 }
 
@@ -54,6 +56,8 @@ pub(super) struct Page {
 struct Plan {
     /// The time by the sequencer's clock, in ns since 1970.
     at_ns: u64,
+    /// Since when the key is due. Of a mark that was listed, only the time of the list is known.
+    due_ns: u64,
     is_own: bool,
     is_under_way: bool,
     /// How often in a row acting on the key has failed.
@@ -71,18 +75,26 @@ pub(super) struct Ripe {
 impl Topic {
     /// The topic of a key. `None`: no engine acts on it by itself.
     pub(super) fn of(key: &[u8]) -> Option<Self> {
-        match Due::parse(key) {
-            Some(Due { queue, .. }) => (queue.state < State::Parked).then_some(Self::Times(queue)),
-            None => key.starts_with(&[wait::MARK]).then_some(Self::Marks),
+        if let Some(Due { queue, .. }) = Due::parse(key) {
+            return (queue.state < State::Parked).then_some(Self::Times(queue));
         }
+        let ready = Ready::parse(key).map(|ready| Self::Ready(ready.function));
+        ready.or_else(|| key.starts_with(&[wait::MARK]).then_some(Self::Marks))
     }
 
-    fn prefix(self) -> Vec<u8> {
+    /// The bytes with which the topic's keys begin.
+    pub(super) fn prefix(self) -> Vec<u8> {
         match self {
             Self::Times(queue) => queue.prefix(),
+            Self::Ready(function) => Ready::prefix(function),
             Self::Marks => vec![wait::MARK],
         }
     }
+}
+
+/// The time in a key. A mark has none.
+fn time_in(key: &[u8]) -> Option<u64> {
+    Due::parse(key).map(|due| due.at_ns).or_else(|| Some(Ready::parse(key)?.at_ns))
 }
 
 impl Pages {
@@ -116,7 +128,7 @@ impl Pages {
         if !exists {
             page.keys.remove(key);
         } else if *key < *page.known_before {
-            let at_ns = Due::parse(key).map_or(written_ns, |due| due.at_ns);
+            let at_ns = time_in(key).unwrap_or(written_ns);
             // A mark that is written again stays due.
             page.keys.entry(key.to_vec()).or_insert(Plan::new(at_ns, is_own));
             page.drop_surplus();
@@ -125,9 +137,9 @@ impl Pages {
 }
 
 impl Plan {
-    const fn new(at_ns: u64, is_own: bool) -> Self {
-        let at_ns = if is_own { at_ns } else { at_ns.saturating_add(OTHERS_AFTER_NS) };
-        Self { at_ns, is_own, is_under_way: false, failures: 0 }
+    const fn new(due_ns: u64, is_own: bool) -> Self {
+        let at_ns = if is_own { due_ns } else { due_ns.saturating_add(OTHERS_AFTER_NS) };
+        Self { at_ns, due_ns, is_own, is_under_way: false, failures: 0 }
     }
 }
 
@@ -142,14 +154,15 @@ impl Page {
     }
 
     /// Ends the filling with the keys from `from` on, as they are now. `None`: they were not listed.
-    pub(super) fn fill(&mut self, from: &[u8], listed: Option<RangePage>, me: NodeId) {
+    pub(super) fn fill(&mut self, from: &[u8], listed: Option<RangePage>, me: NodeId, now_ns: u64) {
         self.is_being_filled = false;
         // The page may have overflowed meanwhile. Then the list does not continue it.
         let Some(listed) = listed.filter(|_| self.known_before == from) else { return };
 
         for key in listed.keys {
-            let plan = Due::parse(&key).map(|due| Plan::new(due.at_ns, due.engine == me));
-            self.keys.insert(key, plan.unwrap_or(Plan::new(0, false)));
+            let is_own = Due::parse(&key).is_some_and(|due| due.engine == me);
+            let plan = time_in(&key).map(|at_ns| Plan::new(at_ns, is_own));
+            self.keys.insert(key, plan.unwrap_or(Plan { at_ns: 0, ..Plan::new(now_ns, false) }));
         }
         self.known_before = listed.end;
         self.drop_surplus();
@@ -171,9 +184,7 @@ impl Page {
             if plan.at_ns > now_ns {
                 next_ns = Some(next_ns.map_or(plan.at_ns, |next_ns| next_ns.min(plan.at_ns)));
                 // All later keys have later times.
-                if Due::parse(key)
-                    .is_some_and(|due| due.at_ns > now_ns && Some(due.at_ns) >= next_ns)
-                {
+                if time_in(key).is_some_and(|at_ns| at_ns > now_ns && Some(at_ns) >= next_ns) {
                     break;
                 }
             } else if plan.is_own {
@@ -211,9 +222,10 @@ impl Page {
         }
     }
 
-    /// The time of the first root, if the page has times.
+    /// The earliest time at which a key is due, if the page has keys.
     pub(super) fn first_ns(&self) -> Option<u64> {
-        Due::parse(self.keys.first_key_value()?.0).map(|due| due.at_ns)
+        let earliest_mark = || self.keys.values().map(|plan| plan.due_ns).min();
+        time_in(self.keys.first_key_value()?.0).or_else(earliest_mark)
     }
 }
 
@@ -291,7 +303,7 @@ mod tests {
         let (from, end) = page.begin_fill().unwrap();
         assert_eq!(from, dropped[0]);
 
-        page.fill(&from, Some(RangePage { keys: dropped.to_vec(), end }), ME);
+        page.fill(&from, Some(RangePage { keys: dropped.to_vec(), end }), ME, 0);
         assert_eq!(page.take_ripe(u64::MAX, 9, 0).keys, dropped);
         assert_eq!(page.begin_fill(), None);
     }

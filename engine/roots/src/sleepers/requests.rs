@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Init, Launch};
 use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_protocol::suspend::{Reason, Woke};
@@ -98,9 +99,8 @@ async fn try_resume(
         Rest::Retrying { .. } | Rest::Parked => {}
     }
 
-    let declared_at = image.chosen_version.unwrap_or(image.declared_at);
     let current = match choice.unwrap_or(Choice::Current) {
-        Choice::Current => (last_deployment > declared_at).then_some(true),
+        Choice::Current => (last_deployment > Positions::of(image).earliest()).then_some(true),
         Choice::Recorded => Some(false),
     };
     Ok(match look.wake(engine, asleep, Reason::Resumed { current }).await? {

@@ -12,7 +12,6 @@ use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
 
 use super::Look;
 use super::keys::{self, end_of};
-use super::pages::Topic;
 use crate::command::{Ended, Filter, ListedRoot, Retry, RootStatus, State};
 use crate::engine::Engine;
 use crate::listing;
@@ -85,13 +84,7 @@ fn describe_object(object: &halfmoon_protocol::Object) -> String {
 /// How many roots of the cluster are suspended.
 pub(crate) fn counts(engine: &Engine) -> Suspended {
     let metrics = &engine.metrics;
-    let pages = engine.sleepers.pages.borrow();
-    let budgets = engine.sleepers.budgets.borrow();
-    let is_meant_to_be_on_time =
-        |topic| matches!(topic, Topic::Times(it) if !budgets.holds_back(it));
-    let times = pages.all.iter().filter(|(topic, _)| is_meant_to_be_on_time(**topic));
-    let first_ns = times.filter_map(|(_, page)| page.first_ns()).min().unwrap_or(u64::MAX);
-
+    let now_ns = engine.log.sequencer_time_ns().unwrap_or(0);
     Suspended {
         waiting: metrics.suspended_waiting.load(Ordering::Relaxed),
         retrying: metrics.suspended_retrying.load(Ordering::Relaxed),
@@ -99,8 +92,7 @@ pub(crate) fn counts(engine: &Engine) -> Suspended {
         failed: metrics.failed_unnoticed.load(Ordering::Relaxed),
         paused: engine.is_paused(),
         counted: engine.sleepers.census.borrow().is_complete(),
-        backlog_ms: engine.log.sequencer_time_ns().unwrap_or(0).saturating_sub(first_ns)
-            / 1_000_000,
+        backlog_ms: engine.sleepers.late_ns(now_ns) / 1_000_000,
     }
 }
 

@@ -1,5 +1,5 @@
 //! Wakes the roots whose time has come, and those that watch an object with a mark. An engine wakes a root
-//! only while the root's function has room here. So a backlog stays on disk.
+//! only while the root's function has room here. So a backlog stays on disk, in a queue of that function.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -8,11 +8,11 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use halfmoon_protocol::suspend::{self, Reason, Woke};
 use halfmoon_protocol::{Stop, watch};
-use halfmoon_wire::wait::{self, Due, Image, Queue, Rest, State};
-use halfmoon_wire::{InstanceId, SeqNum, broken};
+use halfmoon_wire::wait::{self, Due, Image, Queue, Ready, Rest, State};
+use halfmoon_wire::{SeqNum, broken};
 
 use super::keys::{can_be_listed, end_of, list, list_patiently};
-use super::pages::Topic;
+use super::pages::{Page, Topic};
 use super::{Look, callers, census};
 use crate::engine::Engine;
 use crate::manifest::Version;
@@ -24,9 +24,6 @@ use crate::session::Halt;
 /// The most keys of one page on which an engine acts at once.
 const UNDER_WAY_MAX: usize = 64;
 
-/// No root of a function is woken while this many of its roots have seats, or wait for one.
-const AWAKE_MAX: usize = 1024;
-
 /// The most watchers of one object that are woken at once.
 const WATCHERS_AT_ONCE: usize = 16;
 
@@ -36,8 +33,8 @@ const SOON_NS: u64 = 10_000_000;
 /// How often the engine looks at the least, in ns. Its idea of the sequencer's time may change at any moment.
 const LOOK_EVERY_NS: u64 = 250_000_000;
 
-/// The functions of the queues, as far as they were looked up.
-type Names = BTreeMap<Queue, FunctionName>;
+/// The functions by the hashes of their names, as far as they were looked up.
+type Names = BTreeMap<u64, FunctionName>;
 
 /// Wakes roots for as long as the engine lives.
 pub(crate) async fn serve(engine: Rc<Engine>) {
@@ -57,6 +54,10 @@ pub(crate) async fn serve(engine: Rc<Engine>) {
             sleepers.callers.borrow_mut().prune();
             sleepers.leftovers.borrow_mut().stop_cancelled(&engine);
             roots::relieve_log(&engine);
+            if let Some(now_ns) = engine.time_to_wake_ns() {
+                let late_s = sleepers.late_ns(now_ns) / 1_000_000_000;
+                engine.metrics.wake_backlog_seconds.store(late_s, Ordering::Relaxed);
+            }
         }
 
         callers::tell(&engine);
@@ -76,15 +77,17 @@ async fn survey(engine: Rc<Engine>) {
     sleepers.pages.borrow_mut().of(Topic::Marks);
     sleepers.changed.notify();
 
-    let (mut from, end) = (vec![wait::DUE], [wait::DUE, State::Parked as u8]);
-    while *from < *end.as_slice() {
-        let page = list_patiently(&engine, &from, &end).await;
-        from = page.end;
-        for due in page.keys.iter().filter_map(|key| Due::parse(key)) {
-            sleepers.pages.borrow_mut().of(Topic::Times(due.queue));
-            from = from.max(end_of(&due.queue.prefix()));
+    let times = (vec![wait::DUE], vec![wait::DUE, State::Parked as u8]);
+    for (mut from, end) in [times, (vec![wait::READY], end_of(&[wait::READY]))] {
+        while from < end {
+            let page = list_patiently(&engine, &from, &end).await;
+            from = page.end;
+            for topic in page.keys.iter().filter_map(|key| Topic::of(key)) {
+                sleepers.pages.borrow_mut().of(topic);
+                from = from.max(end_of(&topic.prefix()));
+            }
+            sleepers.changed.notify();
         }
-        sleepers.changed.notify();
     }
 
     sleepers.pages.borrow_mut().are_all_found = true;
@@ -95,23 +98,22 @@ async fn survey(engine: Rc<Engine>) {
 /// be more to do, in ns.
 fn act_on_pages(engine: &Rc<Engine>, names: &mut Names) -> u64 {
     let Some(now_ns) = engine.time_to_wake_ns() else { return u64::MAX };
-    let (mut pause_ns, mut late_ns) = (u64::MAX, 0);
+    let mut pause_ns = u64::MAX;
     let mut budgets = engine.sleepers.budgets.borrow_mut();
 
     for (topic, page) in &mut engine.sleepers.pages.borrow_mut().all {
         if let Some((from, end)) = page.begin_fill()
             && engine.executor.spawn(fill(Rc::clone(engine), *topic, from.clone(), end)).is_err()
         {
-            page.fill(&from, None, engine.me.engine);
-        }
-        if !matches!(topic, Topic::Times(queue) if budgets.holds_back(*queue)) {
-            late_ns = late_ns.max(page.first_ns().map_or(0, |first| now_ns.saturating_sub(first)));
+            page.fill(&from, None, engine.me.engine, now_ns);
         }
 
         let (room, allowance) = match *topic {
             Topic::Times(queue) => {
-                (room_in(engine, queue, names), budgets.allowance(queue, engine.executor.now_ns()))
+                let allowance = budgets.allowance(queue, engine.executor.now_ns());
+                (room_in(engine, queue.function, names), allowance)
             }
+            Topic::Ready(function) => (room_in(engine, function, names), usize::MAX),
             Topic::Marks => (usize::MAX, usize::MAX),
         };
         let max = room.min(UNDER_WAY_MAX).saturating_sub(page.under_way).min(allowance);
@@ -132,16 +134,15 @@ fn act_on_pages(engine: &Rc<Engine>, names: &mut Names) -> u64 {
         }
     }
 
-    engine.metrics.wake_backlog_seconds.store(late_ns / 1_000_000_000, Ordering::Relaxed);
     pause_ns
 }
 
-/// How many more roots of a queue may be woken now.
-fn room_in(engine: &Engine, queue: Queue, names: &mut Names) -> usize {
-    let function = names.entry(queue).or_insert_with(|| {
+/// How many more roots may be woken now, of the function whose name has this hash.
+fn room_in(engine: &Engine, hash: u64, names: &mut Names) -> usize {
+    let function = names.entry(hash).or_insert_with(|| {
         let registry = engine.registry.borrow();
-        let found =
-            registry.names().find(|name| Queue::of(queue.state, &name.to_string()) == queue);
+        let hash_of = |name: &FunctionName| Queue::of(State::Waiting, &name.to_string()).function;
+        let found = registry.names().find(|name| hash_of(name) == hash);
         found.cloned().unwrap_or_else(|| FunctionName::or_unknown(None))
     });
     room_for(engine, function)
@@ -150,20 +151,22 @@ fn room_in(engine: &Engine, queue: Queue, names: &mut Names) -> usize {
 /// How many more roots of a function may be woken now.
 fn room_for(engine: &Engine, function: &FunctionName) -> usize {
     let awake = engine.seats.of(function) + engine.queued(function);
-    if engine.seats.has_room_for(function) { AWAKE_MAX.saturating_sub(awake) } else { 0 }
+    if engine.seats.has_room_for(function) { engine.awake_max.saturating_sub(awake) } else { 0 }
 }
 
 async fn fill(engine: Rc<Engine>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
     let listed = list_patiently(&engine, &from, &end).await;
-    engine.sleepers.pages.borrow_mut().of(topic).fill(&from, Some(listed), engine.me.engine);
+    let (me, now_ns) = (engine.me.engine, engine.log.sequencer_time_ns().unwrap_or(0));
+    engine.sleepers.pages.borrow_mut().of(topic).fill(&from, Some(listed), me, now_ns);
     engine.sleepers.changed.notify();
 }
 
 /// Acts on a key. If that succeeds, a record deletes the key, and so takes it off its page.
 async fn act(engine: Rc<Engine>, topic: Topic, key: Vec<u8>) {
-    let result = match Due::parse(&key) {
-        Some(due) => wake_at_time(&engine, due).await,
-        None => clear_mark(&engine, &key).await,
+    let result = match (Due::parse(&key), Ready::parse(&key)) {
+        (Some(due), _) => wake_at_time(&engine, due).await,
+        (None, Some(ready)) => wake_ready(&engine, ready).await,
+        (None, None) => clear_mark(&engine, &key).await,
     };
     if let Err(stop) = &result {
         tracing::info!(%stop, "a suspended call is not woken yet");
@@ -183,6 +186,18 @@ async fn wake_at_time(engine: &Rc<Engine>, due: Due) -> Result<(), Halt> {
     }
 }
 
+/// Wakes a ready root, unless it was woken meanwhile, and then deletes its key (V3 in the protocols).
+async fn wake_ready(engine: &Rc<Engine>, ready: Ready) -> Result<(), Halt> {
+    let (look, key) = (Look::new(engine), wait::object(ready.key()));
+    let Some(marked) = watch::marked_at(&look.ops, &key, look.at()).await? else { return Ok(()) };
+    if let Some(asleep) = look.find(ready.root).await?.filter(|asleep| asleep.since < marked)
+        && !broken!(ReadyNotWoken)
+    {
+        look.wake(engine, asleep, Reason::Changed).await?;
+    }
+    watch::unmark(&look.ops, &key, look.at()).await
+}
+
 /// Wakes the roots that were suspended before a mark, and then deletes the mark (V2 in the protocols).
 async fn clear_mark(engine: &Rc<Engine>, key: &[u8]) -> Result<(), Halt> {
     let mark = wait::object(key.to_vec());
@@ -198,9 +213,9 @@ async fn clear_mark(engine: &Rc<Engine>, key: &[u8]) -> Result<(), Halt> {
     while from != end {
         let page = list(engine, &from, &end).await.map_err(Stop::Ops)?;
         for keys in page.keys.chunks(WATCHERS_AT_ONCE) {
-            let roots = keys.iter().filter_map(|key| wait::watcher(key));
-            for is_awake in join_all(roots.map(|root| wake_watcher(engine, root, marked))).await {
-                if !is_awake? {
+            for is_told in join_all(keys.iter().map(|key| tell_watcher(engine, key, marked))).await
+            {
+                if !is_told? {
                     return Ok(());
                 }
             }
@@ -215,18 +230,28 @@ async fn clear_mark(engine: &Rc<Engine>, key: &[u8]) -> Result<(), Halt> {
     Ok(())
 }
 
-/// Wakes a root if it was suspended before the position `marked`. Returns false if there is no room for it.
-async fn wake_watcher(engine: &Rc<Engine>, root: InstanceId, marked: SeqNum) -> Result<bool, Halt> {
-    let look = Look::new(engine);
+/// Wakes the root that watches by this key, if it was suspended before the position `marked`. If its function
+/// has no room, or has ready roots, it becomes ready (V3 in the protocols). Returns false if that is not
+/// possible yet, because some node does not know such roots.
+async fn tell_watcher(engine: &Rc<Engine>, key: &[u8], marked: SeqNum) -> Result<bool, Halt> {
+    let (look, Some(root)) = (Look::new(engine), wait::watcher(key)) else { return Ok(true) };
     let Some(asleep) = look.find(root).await?.filter(|asleep| asleep.since < marked) else {
         return Ok(true);
     };
 
     let function = FunctionName::parse(&asleep.image.init.function, DEFAULT_NAMESPACE);
-    if function.is_ok_and(|function| room_for(engine, &function) == 0) {
+    let ready = Topic::Ready(asleep.image.due().queue.function);
+    let has_ready =
+        engine.sleepers.pages.borrow().all.get(&ready).and_then(Page::first_ns).is_some();
+    if !has_ready && !function.is_ok_and(|function| room_for(engine, &function) == 0) {
+        return look.wake(engine, asleep, Reason::Changed).await.map(|_| true);
+    }
+
+    if !engine.has_lineages() || broken!(MarkWaitsForRoom) {
         return Ok(false);
     }
-    look.wake(engine, asleep, Reason::Changed).await.map(|_| true)
+    let now_ns = engine.log.sequencer_time_ns().unwrap_or(0);
+    watch::make_ready(&look.ops, &asleep, key.to_vec(), now_ns).await.map(|()| true)
 }
 
 impl Look {
@@ -260,6 +285,10 @@ fn take_deployed_version(engine: &Engine, image: &mut Image, at: SeqNum) {
                 (function.version.0, function.spec.read_only)
         }
         None => image.init.version = Version::NONE.0,
+    }
+    // The call was still decided on when it was started (N4 in the protocols).
+    if engine.has_lineages() && !broken!(GuardNotInherited) {
+        image.init.lineage.caused_at.get_or_insert(image.declared_at);
     }
     (image.declared_at, image.chosen_version) = (at, None);
 }

@@ -15,14 +15,17 @@ use crate::work::programs::{self, BANK, FIRST_STORED, Program, encode_number};
 /// The longest pause before a client turns to the next order, in ns.
 const NUDGE_WITHIN_NS: u64 = 40 * MILLI;
 
+/// The chance, in millionths, that a client deploys a new version before it turns to the next order.
+const RELEASE_CHANCE: u64 = 40_000;
+
 const ONE_VALUE: &str = "a promise has the value that was acknowledged";
 
-/// Draws a root that is likely to be suspended.
-pub(super) fn draw_patient(random: &mut Random) -> (Program, Task) {
+/// Draws a root that is likely to be suspended. Founders come only once all engines have lineages.
+pub(super) fn draw_patient(random: &mut Random, has_lineages: bool) -> (Program, Task) {
     let mut below = |end: u64| u8::try_from(random.below(end)).unwrap_or(0);
     // A table that is switched, or an external one.
     let table = [0, 0, 1, 1, FIRST_STORED, FIRST_STORED, FIRST_STORED + 1][usize::from(below(7))];
-    match below(17) {
+    match below(if has_lineages { 21 } else { 17 }) {
         kind @ 0..4 => {
             let (counter, table, ms) = (below(BANK.counters.into()), below(2), 1 + below(250));
             (Program::Sleeper { counter, table, ms, is_flaky: kind < 2 }, Task::Sleeper { counter })
@@ -32,7 +35,10 @@ pub(super) fn draw_patient(random: &mut Random) -> (Program, Task) {
         8..11 => (Program::Lister { table, ms: 1 + (below(255) >> below(6)) }, Task::ChecksItself),
         11 | 12 => (Program::Parent { child_ms: 1 + below(60), ms: below(40) }, Task::ChecksItself),
         13..16 => (Program::Copier { table, ms: below(10) }, Task::ChecksItself),
-        _ => (Program::Postpone { ms: below(256) >> below(6) }, Task::ChecksItself),
+        16 => (Program::Postpone { ms: below(256) >> below(6) }, Task::ChecksItself),
+        _ => {
+            (Program::Founder { ms: 1 + below(120), is_parent: below(2) == 0 }, Task::ChecksItself)
+        }
     }
 }
 
@@ -45,6 +51,9 @@ impl Client {
             self.engine.executor().sleep(pause_ns).await;
 
             self.tidy_up().await;
+            if self.random.chance(RELEASE_CHANCE) && !self.work.is_stopped.get() {
+                self.release().await;
+            }
 
             let nudged = || self.work.nudged.borrow();
             let mut orders: Vec<_> = self.work.ledger.borrow().running(Task::Order).collect();
@@ -78,6 +87,18 @@ impl Client {
                     FunctionName::new(DEFAULT_NAMESPACE, "beat").expect("the name keeps the rules");
                 self.ask(|reply| Command::Undeploy(beat, reply)).await;
             }
+        }
+    }
+
+    /// Deploys a new version of one application. The last version is then deleted once no root needs it.
+    async fn release(&mut self) {
+        let salt = format!("{:x}", self.random.draw());
+        let mut applications = programs::applications(&salt, self.work.is_bank_stored);
+        applications.retain(|application| application.namespace == DEFAULT_NAMESPACE);
+        if self.work.is_deployed.get()
+            && let Some(application) = self.random.pick(&applications)
+        {
+            self.ask(|reply| Command::Deploy(Box::new(application.clone()), reply)).await;
         }
     }
 

@@ -3,8 +3,8 @@
 use halfmoon_fuzz::{Case, Fuzzer, repair_record};
 
 use super::{
-    Body, End, Entry, Init, Intent, KeptRoot, Kind, Launch, Mode, Object, Point, Provenance, Seed,
-    Status, Stored, Trace, Waited, Woken, intent, kind,
+    Body, End, Entry, Init, Intent, KeptRoot, Kind, Launch, Lineage, Mode, Object, Point,
+    Provenance, Seed, Status, Stored, Trace, Waited, Woken, intent, kind,
 };
 use crate::loads::{self, Load};
 use crate::registry::{self, Deployment};
@@ -36,6 +36,15 @@ fn init(root: u128) -> Init {
         provenance: match root {
             1 => Provenance { key: b"k1".to_vec(), caller: "token ci".to_owned(), at_ns: 15 },
             _ => Provenance::default(),
+        },
+        lineage: match root {
+            1 => Lineage {
+                first_run: Some(RunId(16)),
+                declared_at: Some(SeqNum(3)),
+                spawns_at: Some(SeqNum(4)),
+                caused_at: Some(SeqNum(2)),
+            },
+            _ => Lineage::default(),
         },
     }
 }

@@ -21,6 +21,7 @@ fn image_of(rest: Rest) -> Image {
         seed: None,
         launch: Default::default(),
         provenance: Default::default(),
+        lineage: Default::default(),
     };
     let failures = Failures { attempts: 3, count: 2, first_ns: 9, error: "away".to_owned() };
     Image {

@@ -125,21 +125,24 @@ fn every_outcome_without_a_result_has_its_status_and_code() {
 }
 
 #[test]
-fn a_client_whose_deadline_passes_gets_the_id_of_its_call() {
-    // The command is never answered, and keeping it keeps its reply channel open.
-    let mut kept = Vec::new();
+fn a_client_whose_deadline_passes_gets_the_id_of_its_call_once_that_is_sure_to_run() {
+    // The call is never answered, and keeping its command keeps its reply channel open.
+    let (mut calls, mut answers) = (Vec::new(), vec![Invoked::not_taken(), Invoked::Accepted]);
     let (sender, ids) = mpsc::channel();
     let fixture = Fixture::new(move |command| {
-        if let Command::Invoke(invoke, _) = &command {
-            sender.send(invoke.id).unwrap();
-        }
-        kept.push(command);
+        let Command::Keep(id, reply) = command else { return calls.push(command) };
+        assert!(matches!(calls.last(), Some(Command::Invoke(invoke, _)) if invoke.id == id));
+        sender.send(id).unwrap();
+        reply.send(answers.pop().unwrap()).unwrap();
     });
     let answer = fixture.send("POST", INVOKE, "halfmoon-deadline-ms: 1\r\n", "");
     let id = ids.recv().unwrap();
     assert_eq!(answer.status, 202);
     assert_eq!(answer.json()["id"], id.to_string());
     assert!(answer.head.contains(&format!("location: /v1/invocations/{id}")), "{}", answer.head);
+
+    let answer = fixture.send("POST", INVOKE, "halfmoon-deadline-ms: 1\r\n", "");
+    assert_eq!((answer.status, answer.code().as_str()), (503, "unknown"));
 }
 
 #[test]

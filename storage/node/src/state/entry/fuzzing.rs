@@ -47,6 +47,7 @@ fn kept_root() -> Vec<u8> {
         seed: None,
         launch: Default::default(),
         provenance: Default::default(),
+        lineage: Default::default(),
     };
     let (result, point) = (Stored::Large(ValueId(4)), Point::default());
     let end = Some(End { status: Status::Returned, result, point, kept_until_ns: 5 });
