@@ -114,6 +114,11 @@ const ELSEWHERE: &[Rule] = &[
     Rule::RestoredBaseExported,
     Rule::OlderStoreAdopted,
     Rule::CallOutlivesAdoption,
+    Rule::GoneBackUnnoticed,
+    Rule::CellsUncounted,
+    Rule::UnsentIsUnknown,
+    Rule::SentIsWithdrawn,
+    Rule::UnsentPutKept,
     // `engine/roots/src/journal/tests.rs`
     Rule::JournalOfLastAttempt,
     Rule::JournalLacksWrite,

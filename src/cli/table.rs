@@ -39,7 +39,7 @@ pub(crate) enum Table {
     ///
     /// Stop the earlier cluster first. The table keeps what its database has. Calls that began before the
     /// adoption are parked when they use the table.
-    Adopt(TableShow),
+    Adopt(TableAdopt),
     /// Give a promise a value, unless it has one. The functions that wait for it go on.
     Resolve(TableResolve),
 }
@@ -55,7 +55,8 @@ impl Table {
             Self::Export(export) => &mut export.target,
             Self::Import(import) => &mut import.target,
             Self::Drop(drop) => &mut drop.target,
-            Self::Show(show) | Self::Adopt(show) => &mut show.target,
+            Self::Show(show) => &mut show.target,
+            Self::Adopt(adopt) => &mut adopt.target,
             Self::Set(set) => &mut set.target,
             Self::Resolve(resolve) => &mut resolve.target,
         }
@@ -66,6 +67,19 @@ impl Table {
 pub(crate) struct TableShow {
     /// The table: NAME, or NAMESPACE/NAME.
     pub(crate) table: String,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TableAdopt {
+    /// The table: NAME, or NAMESPACE/NAME.
+    pub(crate) table: String,
+
+    /// Go on even if the database has gone back. The writes that it lacks are lost.
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
 
     #[command(flatten)]
     pub(crate) target: Target,

@@ -42,7 +42,9 @@ pub(crate) fn run(options: &Table) -> anyhow::Result<ExitCode> {
         Table::Show(options) => show(options)?,
         Table::Set(options) => set(options)?,
         Table::Adopt(options) => {
-            print_answer(&options.target, Request::adopt(&options.table), |adopted| {
+            let request = Request::adopt(&options.table);
+            let request = if options.accept_loss { request.accept_loss() } else { request };
+            print_answer(&options.target, request, |adopted| {
                 vec![format!("{} belongs to this cluster, in era {}", adopted.name, adopted.era)]
             })?;
         }

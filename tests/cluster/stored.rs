@@ -154,6 +154,47 @@ fn a_restored_cluster_is_refused_until_it_adopts_the_tables() {
 }
 
 #[test]
+fn a_database_that_has_gone_back_is_refused_until_its_loss_is_accepted() {
+    let Some(server) = Server::start() else { return };
+    let scratch = Scratch::new();
+    let data = scratch.path("data");
+    let dev = Dev::start_with(&data, &COLLECTING);
+    set_secret(&dev, "db", &server.address());
+    dev.deploy(&example("stored"));
+
+    // An object leaves the cluster before the next one is exported.
+    let export = |key: &str, value: &str| {
+        run(&dev, &["table", "put", "accounts", key, value]);
+        let row = format!("from halfmoon.objects where key = '{key}' and value = '{value}'");
+        server.until(&format!("select exists (select {row})"));
+    };
+    export("ada", "1");
+    server.sql(
+        "create table tables as table halfmoon.tables; create table rows as table halfmoon.rows",
+    );
+    export("ada", "2");
+    export("bob", "1");
+    assert!(dev.stop());
+    server.sql(
+        "update halfmoon.tables t set (floor, exports) = \
+         (select floor, exports from tables where id = t.id); \
+         delete from halfmoon.rows; insert into halfmoon.rows table rows",
+    );
+
+    let dev = Dev::start_with(&data, &COLLECTING);
+    assert!(refusal(&dev, &["table", "get", "accounts", "ada"]).contains("has gone back"));
+    let status = halfmoon(&["status", "--server", &dev.server()]);
+    assert!(
+        text(&status.stdout)
+            .contains("table default/accounts in the store db: the database has gone")
+    );
+
+    assert!(refusal(&dev, &["table", "adopt", "accounts"]).contains("--accept-loss"));
+    assert!(run(&dev, &["table", "adopt", "accounts", "--accept-loss"]).contains("in era 2"));
+    assert_eq!(run(&dev, &["table", "get", "accounts", "ada"]).trim(), "1");
+}
+
+#[test]
 fn the_demo_loses_nothing_while_the_database_crashes_and_takes_over_earlier_tables() {
     let Some(mut server) = Server::start() else { return };
     server.sql(include_str!("../../engine/node/src/stores/schema.sql"));

@@ -79,6 +79,16 @@ pub struct TableSet {
     pub protocol: Protocol,
 }
 
+/// The query of a request to adopt an external table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct AdoptQuery {
+    /// Adopts the table even if its database has gone back. The writes that the database lacks are lost.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub accept_loss: bool,
+}
+
 /// An external table that belongs to this cluster now.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

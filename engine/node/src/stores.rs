@@ -85,6 +85,10 @@ impl Shared {
         };
 
         let lease = pool.lease().await.map_err(unavailable)?;
+        if let Err(withdrawn) = request.ticket.punch() {
+            pool.give_back(lease);
+            return Err(withdrawn);
+        }
         match statements::carry_out(&lease.connection.client, request).await {
             Err(StoreError::Unavailable(why)) => Err(unavailable(why)),
             answer => {

@@ -1,5 +1,5 @@
 //! `halfmoon-read` for *external* tables, whose objects move from the cluster to a store outside. The engine
-//! exports them, and `stores.rs` in `engine/roots` has the rules, E1 to E11.
+//! exports them, and `stores.rs` in `engine/roots` has the rules, E1 to E13.
 //!
 //! In such a table, a record without a value *evicts* its object: from there on, the store has the value. So
 //! storage nodes free its room as after any deletion. A real deletion is a write of [`DELETION`], and so
@@ -20,7 +20,7 @@ pub const DELETION: &[u8; 32] =
 /// The most objects that [`evict`] takes at once.
 pub const EVICTIONS_MAX: usize = TXN_WRITES_MAX - 1;
 
-/// The table that has the number of exports of each external table, as of its last eviction.
+/// The table that has the number of exports of each external table, as the cluster has last seen it (E12).
 pub const EXPORTS: &str = "halfmoon.exports";
 
 /// Whether a value of an external table stands for a deletion.
@@ -62,7 +62,7 @@ pub async fn evict<O: Ops>(
     let Some(first) = objects.first() else { return Ok(true) };
     let mut writes: change::Writes =
         objects.iter().map(|object| (Object::clone(object), None)).collect();
-    writes.push((counter(&first.table), Some(Stored::Inline(exports.to_le_bytes().to_vec()))));
+    writes.push(count(&first.table, exports));
 
     let mut conditions: Vec<_> =
         objects.iter().map(|object| change::unchanged(object, at)).collect();
@@ -76,13 +76,30 @@ pub async fn is_evicted<O: Ops>(ops: &O, object: &Object, at: SeqNum) -> Protoco
     Ok(matches!(last_record(ops, object, at).await?, Some((_, None))))
 }
 
-/// The number of exports that a table's store had counted before the last eviction up to `at`. A store with
-/// a lower number lacks objects.
+/// Notes that a table's store has counted this many `exports`. The caller holds the log from `at` on.
+pub async fn note_exports<O: Ops>(
+    ops: &O,
+    table: &str,
+    exports: u64,
+    at: SeqNum,
+) -> ProtocolResult<(), O> {
+    let writes = vec![count(table, exports)];
+    change::append(ops, Body::Change { writes }, Vec::new(), at).await.map(drop)
+}
+
+/// The number of exports that was last noted for a table, up to `at`. A store with a lower number lacks
+/// writes.
 pub async fn exports<O: Ops>(ops: &O, table: &str, at: SeqNum) -> ProtocolResult<u64, O> {
     let value = in_cluster(ops, &counter(table), at).await?.and_then(|written| written.value);
     Ok(value.and_then(|value| value.to_vec().try_into().ok()).map_or(0, u64::from_le_bytes))
 }
 
-fn counter(table: &str) -> Object {
+fn count(table: &str, exports: u64) -> (Object, Option<Stored>) {
+    (counter(table), Some(Stored::Inline(exports.to_le_bytes().to_vec())))
+}
+
+/// The object that has a table's number of exports.
+#[must_use]
+pub fn counter(table: &str) -> Object {
     Object { table: EXPORTS.to_owned(), key: table.into() }
 }

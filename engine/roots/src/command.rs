@@ -461,7 +461,7 @@ pub enum Command {
     /// Decide how the table with this full name is logged.
     SetTable(String, LoggingPolicy, oneshot::Sender<Result<(), SetFailed>>),
     /// Make this cluster the owner of the external table with this full name. The answer is its era.
-    Adopt(String, oneshot::Sender<Result<u32, SetFailed>>),
+    Adopt(String, halfmoon_api::tables::AdoptQuery, oneshot::Sender<Result<u32, SetFailed>>),
     /// Make a binary's functions available.
     Deploy(Box<DeployBinary>, oneshot::Sender<Deployed>),
     /// Deploy an earlier version again.

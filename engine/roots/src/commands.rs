@@ -95,8 +95,10 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         Command::SetTable(table, policy, reply) => {
             answer_later(engine, reply, async move { switching::set(&own, &table, policy).await });
         }
-        Command::Adopt(table, reply) => {
-            answer_later(engine, reply, async move { Box::pin(stores::adopt(&own, &table)).await });
+        Command::Adopt(table, query, reply) => {
+            let adopt =
+                async move { Box::pin(stores::adopt(&own, &table, query.accept_loss)).await };
+            answer_later(engine, reply, adopt);
         }
         Command::Deploy(binary, reply) => {
             answer_later(engine, reply, own.deploy(*binary));

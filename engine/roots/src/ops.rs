@@ -75,7 +75,9 @@ impl EngineOps {
                 Ok(()) | Err(OpsError::State(StateError::Changed)) => {}
                 // The root must not hold a full log for as long as a store is away. The put is left like
                 // that of a dead engine: it may take effect, but never over a later write.
-                Err(OpsError::Store(_)) if self.tree.pressure.get() == Pressure::Leave => {
+                Err(OpsError::Store(_) | OpsError::Unsent(_))
+                    if self.tree.pressure.get() == Pressure::Leave =>
+                {
                     self.tree.end_put(&object, rank);
                 }
                 Err(error) => return Err(error),
@@ -405,8 +407,12 @@ impl Ops for EngineOps {
             self.complete_puts().await?;
         }
         let value = value.map(Value::kept);
-        self.tree.begin_put(object, rank, value.clone());
-        self.put(object, rank, value).await
+        let earlier = self.tree.begin_put(object, rank, value.clone());
+        let result = self.put(object, rank, value).await;
+        if matches!(result, Err(OpsError::Unsent(_))) {
+            self.forget_unsent(object, rank, earlier);
+        }
+        result
     }
 
     async fn get_value(&self, object: &Object, id: ValueId) -> Result<Option<Value>, OpsError> {

@@ -193,6 +193,7 @@ fn problems(engine: &Engine, stalled: u64) -> Vec<String> {
         problems.push(format!("attempts of {function} keep failing"));
     }
     problems.extend(engine.overdue.problems());
+    problems.extend(crate::stores::problems(engine));
     if stalled > 0 {
         problems.push(format!(
             "engine {me} has calls that wait for the log or the state store ({stalled})"

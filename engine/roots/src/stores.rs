@@ -20,6 +20,10 @@
 //! - E11. An adoption first shuts the earlier owner out. Then it exports and evicts all that the cluster has,
 //!   with the old ranks, except what is below the floor. Only then does the era rise. What was evicted
 //!   is not exported in the new era. Calls from before the adoption are parked when they use the table.
+//! - E12. The log notes how many exports a store has counted, and the store checks that number in every
+//!   request. So a store that has gone back is refused. Puts of cells are followed by an export without rows.
+//!   Only an adoption that accepts the loss lowers the number.
+//! - E13. A put that no try has sent is not made, and never will be. So its root can be suspended.
 
 #[cfg(any(test, feature = "testing"))]
 pub mod conformance;
@@ -29,6 +33,7 @@ mod link;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
 mod ownership;
+mod progress;
 mod rows;
 mod tend;
 
@@ -38,13 +43,15 @@ use std::rc::Rc;
 
 use halfmoon_wire::{SeqNum, broken};
 
+use crate::data::describe;
 use crate::engine::Engine;
 use crate::ops::OpsError;
 use crate::registry::Claim;
 use crate::sync::Notify;
-use contract::{Action, Answer, Owner, Request, Store, StoreError};
+use contract::{Action, Answer, Owner, Request, Store, StoreError, Ticket};
 use link::Link;
 pub(crate) use ownership::{adopt, claim_tables};
+use progress::Progress;
 pub(crate) use tend::run;
 
 /// What an engine needs for external tables.
@@ -65,6 +72,7 @@ pub(crate) struct Stores {
     links: RefCell<BTreeMap<String, Rc<Link>>>,
     /// The tables that their store has last refused, each with the owner that has asked, and the refusal.
     refused: RefCell<BTreeMap<String, (Owner, StoreError)>>,
+    progress: Progress,
     /// Notified when the registry changes.
     pub(crate) changed: Notify,
 }
@@ -77,8 +85,8 @@ pub(crate) struct External<'a> {
 
 impl Stores {
     pub(crate) fn new(parts: StoreParts) -> Self {
-        let (links, refused) = Default::default();
-        Self { parts, links, refused, changed: Notify::default() }
+        let (links, refused, progress) = Default::default();
+        Self { parts, links, refused, progress, changed: Notify::default() }
     }
 
     fn link(&self, claim: &Claim) -> Rc<Link> {
@@ -102,6 +110,24 @@ impl Stores {
         let problem = self.refusal(claim).or_else(|| self.link(claim).outage());
         problem.map(|problem| problem.to_string())
     }
+}
+
+/// What is wrong with the declared tables and their stores, for people. Each cause has one sentence.
+pub(crate) fn problems(engine: &Engine) -> Vec<String> {
+    let registry = engine.registry.borrow();
+    let mut tables = BTreeMap::<_, Vec<_>>::new();
+    for claim in registry.externals().iter().filter(|it| registry.declared(&it.table).is_some()) {
+        if let Some(problem) = engine.stores.problem(claim) {
+            tables.entry((claim.store.clone(), problem)).or_default().push(claim.table.clone());
+        }
+    }
+
+    let sentence = |((store, problem), tables): ((String, String), Vec<String>)| match tables.len()
+    {
+        1 => format!("table {} in the store {store}: {problem}", tables[0]),
+        len => format!("table {} and {} more in the store {store}: {problem}", tables[0], len - 1),
+    };
+    tables.into_iter().map(sentence).collect()
 }
 
 impl<'a> External<'a> {
@@ -130,18 +156,21 @@ impl<'a> External<'a> {
     }
 
     /// Sends a request, unless the table or its store is known to be out of use.
-    async fn ask(&self, action: Action) -> Result<Answer, StoreError> {
+    async fn ask(&self, action: Action, ticket: Ticket) -> Result<Answer, StoreError> {
         if let Some(refusal) = self.engine.stores.refusal(&self.claim) {
             return Err(refusal);
         }
         self.engine.stores.link(&self.claim).check(link::len_bytes(&action))?;
-        self.probe(action).await
+        self.probe(action, ticket).await
     }
 
     /// Sends a request in any case, and notes what its answer says about the table.
-    async fn probe(&self, action: Action) -> Result<Answer, StoreError> {
+    async fn probe(&self, action: Action, ticket: Ticket) -> Result<Answer, StoreError> {
         let (Claim { table, owner, .. }, stores) = (&*self.claim, &self.engine.stores);
-        let request = Request { table: table.clone(), owner: *owner, action };
+        let noted = self.noted_exports().await;
+        let noted = noted.map_err(|stop| StoreError::Unavailable(describe(&stop)))?;
+        let exports_min = if broken!(GoneBackUnnoticed) { 0 } else { noted }; // E12
+        let request = Request { table: table.clone(), owner: *owner, action, exports_min, ticket };
         let answer = match stores.link(&self.claim).send(self.engine, request).await {
             Ok(answer) if answer.header.owner != *owner => Err(StoreError::Foreign),
             answer => answer,
@@ -150,7 +179,7 @@ impl<'a> External<'a> {
         let mut refused = stores.refused.borrow_mut();
         match &answer {
             Ok(_) => drop(refused.remove(table)),
-            Err(error @ (StoreError::Missing | StoreError::Foreign)) => {
+            Err(error @ (StoreError::Missing | StoreError::Foreign | StoreError::GoneBack)) => {
                 if refused.insert(table.clone(), (*owner, error.clone())).is_none() {
                     tracing::error!(table, %error, "an external table cannot be used");
                 }
@@ -161,7 +190,12 @@ impl<'a> External<'a> {
     }
 
     fn error(&self, error: &StoreError) -> OpsError {
+        OpsError::Store(self.describe(error))
+    }
+
+    /// The text of an error, with the names of the table and its store.
+    pub(crate) fn describe(&self, error: &StoreError) -> String {
         let Claim { table, store, .. } = &*self.claim;
-        OpsError::Store(format!("table {table} in the store {store}: {error}"))
+        format!("table {table} in the store {store}: {error}")
     }
 }

@@ -38,6 +38,9 @@ pub(crate) struct Tree {
     held_since_ns: Cell<u64>,
     /// What the root has to do because it holds a log that fills up.
     pub(crate) pressure: Cell<Pressure>,
+    /// A put to an external table has a clone of this until it has looked whether it can be withdrawn. The
+    /// attempt is not ended before that, because the outcome of the put would be unknown then.
+    pub(crate) respites: Rc<()>,
     /// Whether the root has started a child, in this run or an earlier one.
     pub(crate) has_children: Cell<bool>,
     /// Whether a function has asked to change something, or a callee was not run because it had ended.
@@ -215,11 +218,17 @@ impl Tree {
         self.held_since_ns.get()
     }
 
-    /// Notes that a put begins.
-    pub(crate) fn begin_put(&self, object: &Object, rank: WriteRank, value: Option<Value>) {
+    /// Notes that a put begins. Returns the unfinished put that the object had before.
+    pub(crate) fn begin_put(
+        &self,
+        object: &Object,
+        rank: WriteRank,
+        value: Option<Value>,
+    ) -> Option<Put> {
         let mut puts = self.puts.borrow_mut();
-        if puts.get(object).is_none_or(|newest| newest.rank < rank) {
-            puts.insert(object.clone(), Put { rank, value });
+        match puts.get(object) {
+            Some(newest) if newest.rank >= rank => Some(newest.clone()),
+            Some(_) | None => puts.insert(object.clone(), Put { rank, value }),
         }
     }
 

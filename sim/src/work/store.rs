@@ -103,11 +103,12 @@ impl Database {
     /// Carries out a request, and judges what it has changed.
     fn carry_out(&self, request: Request) -> Result<Answer, StoreError> {
         let answer = self.memory.carry_out(request.clone())?;
-        let (Request { table, owner, action }, mut ledger) = (request, self.ledger.borrow_mut());
+        let (Request { table, owner, action, .. }, mut ledger) =
+            (request, self.ledger.borrow_mut());
 
         if let Action::Put { rows, .. } = action {
             for row in rows {
-                let get = Request { table: table.clone(), owner, action: Action::Get(row.key) };
+                let get = Request::new(&table, owner, Action::Get(row.key));
                 let row = self.memory.carry_out(get)?.row.expect("a put leaves a row");
                 self.report(ledger.judge_row(&table, &row));
             }
@@ -130,6 +131,10 @@ impl Store for Connections {
         let (database, executor) = (Rc::clone(&self.database), self.executor.clone());
         Box::pin(async move {
             executor.sleep(database.draw_delay_ns()).await;
+            if database.shared.now() < database.state.borrow().away_until_ns {
+                return Err(StoreError::Unavailable("the connection is refused".to_owned()));
+            }
+            request.ticket.punch()?;
             let answer = match database.accept(request) {
                 Some(request) => database.carry_out(request),
                 None => Err(StoreError::Unavailable("the connection is lost".to_owned())),

@@ -325,6 +325,16 @@ rules! {
     OlderStoreAdopted,
     /// A call from before an adoption goes on using the table.
     CallOutlivesAdoption,
+    /// A store is used although it has fewer exports than the log has noted.
+    GoneBackUnnoticed,
+    /// The puts of cells are followed by no export, so the log notes nothing of them.
+    CellsUncounted,
+    /// A put that was never sent to its store keeps its root from being suspended.
+    UnsentIsUnknown,
+    /// A put that may have reached its store counts as not made.
+    SentIsWithdrawn,
+    /// A put that was never sent stays among the unfinished ones, and is sent when its root is suspended.
+    UnsentPutKept,
 }
 
 #[cfg(feature = "mutants")]

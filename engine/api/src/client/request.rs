@@ -22,7 +22,7 @@ use crate::nodes::Nodes;
 use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
-use crate::tables::{Adopted, ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
+use crate::tables::{AdoptQuery, Adopted, ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
 use crate::{header, path};
 
 /// How long an engine may take to answer most requests. It may ask the other engines first.
@@ -371,6 +371,11 @@ impl Request<Adopted> {
     /// Makes the cluster the owner of an external table, which is NAME or NAMESPACE/NAME.
     pub fn adopt(table: &str) -> Self {
         Self::new(Method::POST, path::fill(path::ADOPT, table), json)
+    }
+
+    /// Adopts the table even if its database has gone back. The writes that the database lacks are lost.
+    pub fn accept_loss(self) -> Self {
+        Self { path: with_query(&self.path, &AdoptQuery { accept_loss: true }), ..self }
     }
 }
 

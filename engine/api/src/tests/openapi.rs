@@ -25,7 +25,7 @@ use crate::nodes::Nodes;
 use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
-use crate::tables::{Adopted, ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
+use crate::tables::{AdoptQuery, Adopted, ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
 use crate::{ErrorAnswer, ErrorCode, header, path};
 
 const ABOUT: &str = "Every engine of a Halfmoon cluster serves this API. Later releases may add keys, and \
@@ -306,6 +306,7 @@ fn add_promises(document: &mut Document) {
     document
         .request(("post", path::ADOPT), "adopt", "admin", "Become the owner of an external table")
         .in_path("name", "The table: NAME or NAMESPACE.NAME.", &name_pattern("\\."))
+        .query::<AdoptQuery>()
         .answer::<Adopted>(200, "The table belongs to this cluster.")
         .errors(&[UnknownTable, TableRefused, Unknown])
         .add();

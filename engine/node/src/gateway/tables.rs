@@ -9,7 +9,7 @@ use axum::extract::{Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use halfmoon_api::ErrorCode;
-use halfmoon_api::tables::{self as api, ResolveQuery, SetTableQuery, TableSet};
+use halfmoon_api::tables::{self as api, AdoptQuery, ResolveQuery, SetTableQuery, TableSet};
 use halfmoon_roots::SetFailed;
 use halfmoon_roots::command::{Command, Resolve, Resolved};
 use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
@@ -60,9 +60,13 @@ pub(super) async fn adopt(
     State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
     InPath(table): InPath,
+    query: Result<Query<AdoptQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let name = full_name(&caller, &table)?;
-    let adopted = ask(&context, |reply| Command::Adopt(name.clone(), reply)).await;
+    let Query(query) = query.map_err(|error| {
+        Problem::bad_request(error.body_text()).hint("POST /v1/tables/NAME/adopt?accept_loss=true")
+    })?;
+    let adopted = ask(&context, |reply| Command::Adopt(name.clone(), query, reply)).await;
     let era = adopted.map_err(Unanswered::of_change)?.map_err(|failed| problem(failed, &name))?;
     Ok(answer::document(StatusCode::OK, &api::Adopted { name, era }))
 }

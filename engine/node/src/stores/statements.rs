@@ -23,6 +23,9 @@ const BEGIN: &str = "begin isolation level read committed; set local statement_t
 
 type Argument<'a> = (&'a (dyn ToSql + Sync), Type);
 
+/// The result of a function. `None`: it was not called, because the table has too few exports.
+type Found = Option<tokio_postgres::Row>;
+
 /// The calls of functions for one request.
 struct Calls<'a> {
     client: &'a Client,
@@ -30,13 +33,15 @@ struct Calls<'a> {
     /// `None`: the owner is not checked.
     cluster: Option<String>,
     era: i64,
+    exports_min: i64,
 }
 
 /// After [`StoreError::Unavailable`], the connection may be in a transaction.
 pub(super) async fn carry_out(client: &Client, request: &Request) -> Result<Answer, StoreError> {
-    let Request { table, owner, action } = request;
+    let Request { table, owner, action, exports_min, .. } = request;
     let cluster = (*action != Action::Look).then(|| hex(owner.cluster));
-    let calls = Calls { client, table, cluster, era: owner.era.into() };
+    let exports_min = i64::try_from(*exports_min).unwrap_or(i64::MAX);
+    let calls = Calls { client, table, cluster, era: owner.era.into(), exports_min };
 
     let mut found = calls.of_action(action).await;
     if *action == Action::Create && found.as_ref().is_err_and(lacks_schema) {
@@ -51,11 +56,12 @@ pub(super) async fn carry_out(client: &Client, request: &Request) -> Result<Answ
     }
 
     let damaged = || StoreError::Unavailable("a row is not as Halfmoon has written it".to_owned());
-    parse(&found.map_err(|error| refusal(&error))?, action).ok_or_else(damaged)
+    let found = found.map_err(|error| refusal(&error))?.ok_or(StoreError::GoneBack)?;
+    parse(&found, action).ok_or_else(damaged)
 }
 
 impl Calls<'_> {
-    async fn of_action(&self, action: &Action) -> Result<tokio_postgres::Row, Error> {
+    async fn of_action(&self, action: &Action) -> Result<Found, Error> {
         match action {
             Action::Look => self.call("header", &[]).await,
             Action::Create => self.commit("create_table", &[]).await,
@@ -93,11 +99,7 @@ impl Calls<'_> {
 
     /// Calls a function in a transaction of its own. The driver sends each statement when it is first polled.
     /// So all three are on their way at once, and in order.
-    async fn commit(
-        &self,
-        function: &str,
-        arguments: &[Argument<'_>],
-    ) -> Result<tokio_postgres::Row, Error> {
+    async fn commit(&self, function: &str, arguments: &[Argument<'_>]) -> Result<Found, Error> {
         let (begun, found, committed) = tokio::join!(
             biased;
             self.client.batch_execute(BEGIN),
@@ -108,17 +110,20 @@ impl Calls<'_> {
     }
 
     /// Calls a function with the table, the owner, and further arguments.
-    async fn call(
-        &self,
-        function: &str,
-        arguments: &[Argument<'_>],
-    ) -> Result<tokio_postgres::Row, Error> {
+    async fn call(&self, function: &str, arguments: &[Argument<'_>]) -> Result<Found, Error> {
         let usual: [Argument<'_>; 3] =
             [(&self.table, Type::TEXT), (&self.cluster, Type::TEXT), (&self.era, Type::INT8)];
-        let all = [&usual[..], arguments].concat();
+        let mut all = [&usual[..], arguments].concat();
         let places: Vec<String> = (1..=all.len()).map(|number| format!("${number}")).collect();
-        let statement = format!("select * from halfmoon.{function}({})", places.join(", "));
-        self.client.query_typed_one(&statement, &all).await
+        let mut statement = format!("select * from halfmoon.{function}({})", places.join(", "));
+
+        // The condition uses no column, so the server checks it once, before it calls the function (E12).
+        // It is no part of the functions, because the schemas of earlier releases stay as they are.
+        if self.exports_min > 0 {
+            all.push((&self.exports_min, Type::INT8));
+            statement += &format!(" where (halfmoon.header($1, $2, $3)).exports >= ${}", all.len());
+        }
+        Ok(self.client.query_typed(&statement, &all).await?.pop())
     }
 }
 

@@ -27,7 +27,7 @@ fn store() -> Postgres {
 
 /// Sends a request about the table `a/t`.
 fn send(address: &str, action: Action) -> Answering {
-    store().send(address.as_bytes(), Request { table: "a/t".to_owned(), owner: OWNER, action })
+    store().send(address.as_bytes(), Request::new("a/t", OWNER, action))
 }
 
 fn ask(address: &str, action: Action) -> Result<Answer, StoreError> {

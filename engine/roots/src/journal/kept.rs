@@ -249,7 +249,12 @@ impl Unended {
             *self = later;
         } else if new.len == old.len {
             let lacks_effect = self.lacks_effect || later.lacks_effect;
-            *self = Self { lacks_effect, reached: later.reached.or(self.reached), ..later };
+            // A write that was never sent may have made a step, which a later attempt does not get to.
+            let is_further = |old: &Reached| {
+                later.reached.is_none_or(|new| old.run == new.run && old.place > new.place)
+            };
+            let reached = self.reached.filter(is_further).or(later.reached);
+            *self = Self { lacks_effect, reached, ..later };
         }
         do_agree
     }

@@ -140,6 +140,11 @@ impl Recorder {
         self.own.lacks_effect = true;
     }
 
+    /// Notes that the operation which was asked for has failed without any effect.
+    pub(crate) const fn forget_effect(&mut self) {
+        self.own.lacks_effect = false;
+    }
+
     /// The kind of the operation whose answer is to be recorded, if there is one.
     pub(crate) fn asked(&self) -> Option<Kind> {
         self.asked.map(|asked| asked.kind)

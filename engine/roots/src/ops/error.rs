@@ -19,6 +19,9 @@ pub(crate) enum OpsError {
     /// outage. So the root is suspended, and does not hold the log for as long as the store is away.
     #[error("{0}")]
     Store(String),
+    /// The same for a put that was never sent. Unlike after all other errors, it has not taken effect.
+    #[error("{0}")]
+    Unsent(String),
     #[error(
         "table {0} was adopted after this call began. The call may have run in the earlier cluster, and \
          would then overwrite newer values. Resume it if it has not, or cancel it"
@@ -51,7 +54,11 @@ impl OpsError {
                 matches!(error, StateError::Unknown | StateError::Unavailable | StateError::Closed)
             }
             Self::Evicted => true,
-            Self::Invalid | Self::ArenaFull | Self::Store(_) | Self::Adopted(_) => false,
+            Self::Invalid
+            | Self::ArenaFull
+            | Self::Store(_)
+            | Self::Unsent(_)
+            | Self::Adopted(_) => false,
         }
     }
 }

@@ -1,12 +1,20 @@
 //! The operations on [external tables](crate::stores). The wait for a store counts as the function's own
 //! time, so the root can be pressed to leave a log that fills up.
 
+use std::pin::pin;
+use std::rc::Rc;
+
 use halfmoon_protocol::ops::{Base, Cell, Object, Value as _};
-use halfmoon_wire::{SeqNum, WriteRank};
+use halfmoon_wire::{SeqNum, WriteRank, broken};
 
 use super::{EngineOps, OpsError};
 use crate::stores::External;
+use crate::stores::contract::{StoreError, Ticket};
+use crate::tree::{Pressure, Put};
 use crate::value::Value;
+
+/// How often a put that waits for its store looks whether its root has to leave, in ns.
+const LOOK_EVERY_NS: u64 = 100_000_000;
 
 impl EngineOps {
     pub(super) async fn get_row(
@@ -26,13 +34,52 @@ impl EngineOps {
         rank: WriteRank,
         value: Option<Value>,
     ) -> Result<(), OpsError> {
-        let (result, is_over) = table.put_cell(&object.key, rank, value.as_ref()).await;
+        let ticket = Ticket::default();
+        let put = table.put_cell(&object.key, rank, value.as_ref(), ticket.clone());
+        let result = self.unless_pressed(put, &ticket).await;
+
         self.tree.end_put(object, rank);
-        if !is_over {
+        if matches!(result, Err(StoreError::Unavailable(_))) {
             // The put may wait for long. So it gets a copy of the value, and the worker gets its buffer back.
             self.tree.begin_put(object, rank, value.map(|value| Value::Bytes(value.bytes())));
         }
-        result
+        result.map_err(|error| match ticket.withdraw() && !broken!(UnsentIsUnknown) {
+            true => OpsError::Unsent(table.describe(&error)), // E13
+            false => OpsError::Store(table.describe(&error)),
+        })
+    }
+
+    /// Waits for a put. If the root has to leave meanwhile, the put is withdrawn, unless it was sent.
+    async fn unless_pressed(
+        &self,
+        put: impl Future<Output = Result<(), StoreError>>,
+        ticket: &Ticket,
+    ) -> Result<(), StoreError> {
+        let (executor, mut put) = (&self.engine.executor, pin!(put));
+        let must_leave = || self.tree.pressure.get() == Pressure::Leave;
+        // A put that begins later gets no respite, so that one after the other cannot keep the root here.
+        let mut respite = (!must_leave()).then(|| Rc::clone(&self.tree.respites));
+
+        while respite.is_some() {
+            let until_ns = executor.now_ns() + LOOK_EVERY_NS;
+            if let Ok(result) = executor.timeout_at(until_ns, put.as_mut()).await {
+                return result;
+            }
+            if respite.take_if(|_| must_leave()).is_some() && ticket.withdraw() {
+                return Err(StoreError::Unavailable("it gives no connection".to_owned()));
+            }
+        }
+        put.await
+    }
+
+    /// Forgets a put that was never sent (E13). `earlier` is the unfinished put that its object had before.
+    pub(super) fn forget_unsent(&self, object: &Object, rank: WriteRank, earlier: Option<Put>) {
+        if !broken!(UnsentPutKept) {
+            self.tree.end_put(object, rank);
+        }
+        if let Some(Put { rank, value }) = earlier {
+            self.tree.begin_put(object, rank, value);
+        }
     }
 
     pub(super) async fn get_exported(

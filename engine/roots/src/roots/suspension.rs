@@ -80,7 +80,8 @@ pub(crate) fn relieve_log(engine: &Engine) {
 pub(super) async fn wait_until_pressed(root: &Root) {
     loop {
         root.pressed.notified().await;
-        if root.tree.pressure.get() == Pressure::Leave {
+        let has_respite = Rc::strong_count(&root.tree.respites) > 1;
+        if root.tree.pressure.get() == Pressure::Leave && !has_respite {
             return;
         }
     }

@@ -207,6 +207,10 @@ impl Session {
             Err(Stop::Refused(Refused::NotTransactional)) => {
                 return Ok(self.refuse_plain_table(id, table)?);
             }
+            Err(unsent @ Stop::Ops(OpsError::Unsent(_))) => {
+                self.worker.journal(Recorder::forget_effect); // E13 of the stores
+                return Err(unsent.into());
+            }
             written => written?,
         }
 

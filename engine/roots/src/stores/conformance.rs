@@ -38,6 +38,40 @@ pub async fn run(store: &dyn Store, address: &[u8]) {
     keys_are_listed_in_the_order_of_their_bytes(table("a/keys").await).await;
     no_deleted_value_comes_back_after_a_prune(table("a/prunes").await).await;
     only_the_owner_uses_a_table(table("b/ranks").await).await;
+    a_table_with_too_few_exports_is_left_alone(table("a/exports").await).await;
+    a_request_is_either_sent_or_withdrawn(table("a/tickets").await).await;
+}
+
+async fn a_table_with_too_few_exports_is_left_alone(table: Table<'_>) {
+    let send = async |action, exports_min| {
+        let request = Request { exports_min, ..Request::new(table.name, table.owner, action) };
+        table.store.send(table.address, request).await.map(|answer| answer.header)
+    };
+    let export = |rows| Action::Put { rows, as_of: SeqNum::MAX, is_export: true };
+    let header = table.done(export(Vec::new())).await.header;
+
+    for action in [
+        Action::Look,
+        Action::Get(b"k".to_vec()),
+        Action::Keys(scan::range(&[], None)),
+        export(vec![row(b"k", 1, Some(b"v"))]),
+        Action::Prune { floor: SeqNum(9), below: Rank::at(1, SeqNum(9)) },
+    ] {
+        assert_eq!(send(action, 2).await, Err(StoreError::GoneBack));
+    }
+    assert_eq!((send(Action::Look, 1).await, table.get(b"k").await), (Ok(header), None));
+    assert_eq!(send(export(Vec::new()), 1).await.map(|header| header.exports), Ok(2));
+}
+
+async fn a_request_is_either_sent_or_withdrawn(table: Table<'_>) {
+    let request = || Request::new(table.name, table.owner, put(vec![row(b"k", 1, Some(b"v"))], 1));
+    let (withdrawn, sent) = (request(), request());
+    assert!(withdrawn.ticket.withdraw());
+    assert!(table.store.send(table.address, withdrawn).await.is_err());
+    assert_eq!(table.get(b"k").await, None);
+
+    assert!(table.store.send(table.address, sent.clone()).await.is_ok());
+    assert!(!sent.ticket.withdraw());
 }
 
 async fn a_row_keeps_the_write_with_the_highest_rank(table: Table<'_>) {
@@ -132,8 +166,7 @@ async fn only_the_owner_uses_a_table(first: Table<'_>) {
 
 impl Table<'_> {
     async fn send(self, action: Action) -> Result<Answer, StoreError> {
-        let request = Request { table: self.name.to_owned(), owner: self.owner, action };
-        self.store.send(self.address, request).await
+        self.store.send(self.address, Request::new(self.name, self.owner, action)).await
     }
 
     async fn done(self, action: Action) -> Answer {

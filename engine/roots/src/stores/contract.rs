@@ -8,14 +8,17 @@
 //! - A put that is dated below the floor changes nothing, even if a prune runs at the same time (E3, E8).
 //! - A request of another owner changes nothing. Once a transfer is answered, no request of the earlier owner
 //!   takes effect (E9).
+//! - A request that expects more exports than the table has counted changes nothing (E12).
 //! - After [`StoreError::Unavailable`], or without an answer, a request may take effect at any later time.
+//!   But it is sent to the database only after its [`Ticket`] is punched (E13).
 
 use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use halfmoon_wire::{InstanceId, SeqNum, WriteRank};
+use halfmoon_wire::{InstanceId, SeqNum, WriteRank, broken};
 
 /// The most keys in the answer to [`Action::Keys`].
 pub const KEYS_MAX: usize = 1024;
@@ -30,7 +33,7 @@ pub trait Store {
 pub type Answering = Pin<Box<dyn Future<Output = Result<Answer, StoreError>>>>;
 
 /// A request about one table.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct Request {
     /// The table's full name.
     pub table: String,
@@ -38,6 +41,21 @@ pub struct Request {
     pub owner: Owner,
     /// What the store has to do.
     pub action: Action,
+    /// With fewer exports, the table has gone back.
+    pub exports_min: u64,
+    /// Says whether the request was sent. All its tries have the same ticket.
+    pub ticket: Ticket,
+}
+
+/// Settles whether a request may have reached its database. The store *punches* it before it sends anything,
+/// or the engine *withdraws* it. Whichever comes first counts, also if they are on different threads.
+#[derive(Clone, Default, Debug)]
+pub struct Ticket(Arc<OnceLock<Fate>>);
+
+#[derive(PartialEq, Eq, Debug)]
+enum Fate {
+    Punched,
+    Withdrawn,
 }
 
 /// What a request asks for.
@@ -131,12 +149,42 @@ pub enum StoreError {
     /// The table has another owner. Nothing was changed.
     #[error("another cluster owns the table; `halfmoon table adopt` takes it over")]
     Foreign,
+    /// The table has fewer exports than the request expects. Nothing was changed.
+    #[error(
+        "the database has gone back, and lacks writes; has a standby taken over, or was it restored? \
+         Bring back its later state, or go on with `halfmoon table adopt --accept-loss`"
+    )]
+    GoneBack,
     /// The put is dated below the floor. Nothing was changed.
     #[error("a write has come too late")]
     Late,
     /// The store cannot be used now, for this reason. The request may take effect.
     #[error("{0}")]
     Unavailable(String),
+}
+
+impl Request {
+    /// A request with a new ticket, which expects no exports.
+    #[must_use]
+    pub fn new(table: &str, owner: Owner, action: Action) -> Self {
+        Self { table: table.to_owned(), owner, action, exports_min: 0, ticket: Ticket::default() }
+    }
+}
+
+impl Ticket {
+    /// Notes that the request is about to be sent. After an error, it must not be.
+    pub fn punch(&self) -> Result<(), StoreError> {
+        match self.0.get_or_init(|| Fate::Punched) {
+            Fate::Punched => Ok(()),
+            Fate::Withdrawn => Err(StoreError::Unavailable("the request is withdrawn".to_owned())),
+        }
+    }
+
+    /// Returns true if the request was never sent. Then it never will be.
+    #[must_use]
+    pub fn withdraw(&self) -> bool {
+        *self.0.get_or_init(|| Fate::Withdrawn) == Fate::Withdrawn || broken!(SentIsWithdrawn)
+    }
 }
 
 impl Rank {

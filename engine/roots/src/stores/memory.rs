@@ -21,14 +21,15 @@ struct Table {
 
 impl Store for Memory {
     fn send(&self, _address: &[u8], request: Request) -> Answering {
-        Box::pin(std::future::ready(self.carry_out(request)))
+        Box::pin(std::future::ready(request.ticket.punch().and_then(|()| self.carry_out(request))))
     }
 }
 
 impl Memory {
     /// Carries out a request at once.
     pub fn carry_out(&self, request: Request) -> Result<Answer, StoreError> {
-        let (Request { table, owner, action }, mut tables) = (request, self.0.borrow_mut());
+        let Request { table, owner, action, exports_min, .. } = request;
+        let mut tables = self.0.borrow_mut();
         if action == Action::Create {
             let header = Header { owner, floor: SeqNum::ZERO, exports: 0 };
             tables.entry(table.clone()).or_insert(Table { header, rows: BTreeMap::new() });
@@ -38,6 +39,9 @@ impl Memory {
         let is_open = matches!(action, Action::Look | Action::Create) || broken!(OwnerUnchecked);
         if table.header.owner != owner && !is_open {
             return Err(StoreError::Foreign);
+        }
+        if table.header.exports < exports_min {
+            return Err(StoreError::GoneBack);
         }
         table.carry_out(action)
     }

@@ -11,7 +11,7 @@ use super::contract::{Action, Header, Owner, Request, StoreError};
 use super::export::{Outgoing, Unread};
 use super::link::Link;
 use crate::command::DeployFailed;
-use crate::data::{batch_ops, describe};
+use crate::data::describe;
 use crate::engine::Engine;
 use crate::manifest::{Deploy, TableDecl};
 use crate::ops::EngineOps;
@@ -46,7 +46,7 @@ pub(crate) async fn claim_tables(engine: &Rc<Engine>, deploy: &Deploy) -> Result
 async fn claim(engine: &Rc<Engine>, table: &str, store: &str) -> Result<bool, DeployFailed> {
     let owner = Owner { cluster: engine.stores.parts.cluster, era: 1 };
     let own = Claim { table: table.into(), store: store.into(), owner, since: SeqNum::ZERO };
-    let request = Request { table: table.into(), owner, action: Action::Create };
+    let request = Request::new(table, owner, Action::Create);
     let answer = Link::new(own.namespace(), store).send(engine, request).await;
     let refused =
         |error| DeployFailed::Refused(format!("table {table} in the store {store}: {error}"));
@@ -58,8 +58,13 @@ async fn claim(engine: &Rc<Engine>, table: &str, store: &str) -> Result<bool, De
 }
 
 /// Makes this cluster the owner of a table (E11). Returns the era. An adoption that has broken off can be
-/// repeated, and one that is complete changes nothing.
-pub(crate) async fn adopt(engine: &Rc<Engine>, table: &str) -> Result<u32, SetFailed> {
+/// repeated, and one that is complete changes nothing. A store that lacks writes, or the whole table, is
+/// adopted only if the caller `accepts_loss` (E12).
+pub(crate) async fn adopt(
+    engine: &Rc<Engine>,
+    table: &str,
+    accepts_loss: bool,
+) -> Result<u32, SetFailed> {
     tail_lease::renew(engine).await.map_err(|error| SetFailed::Unavailable(error.to_string()))?;
     let Some(claim) = engine.registry.borrow().claim(table) else {
         let declared = engine.registry.borrow().declared(table).ok_or(SetFailed::Unknown)?;
@@ -68,21 +73,36 @@ pub(crate) async fn adopt(engine: &Rc<Engine>, table: &str) -> Result<u32, SetFa
 
     let link = Link::new(claim.namespace(), &claim.store);
     let adoption = Adoption { table: External { engine, claim }, link };
-    let mut header = match adoption.send(adoption.table.claim.owner, Action::Look).await {
+    let known = adoption.table.claim.owner;
+    let look = if accepts_loss { Action::Create } else { Action::Look };
+    let mut header = match adoption.send(known, look).await {
         Ok(header) => header,
         Err(StoreError::Unavailable(why)) => return Err(SetFailed::Unavailable(why)),
         Err(error) => return Err(SetFailed::Refused(error.to_string())),
     };
 
+    let is_older = adoption.is_older(header).await?;
+    if is_older && !accepts_loss {
+        return Err(SetFailed::Refused(
+            "the database is older than the cluster, and lacks writes that the cluster no longer has. \
+             Restore a later state of the database, or an earlier backup of the cluster. To go on without \
+             these writes, add --accept-loss"
+                .to_owned(),
+        ));
+    }
+
     let cluster = engine.stores.parts.cluster;
-    if header.owner.cluster != cluster {
-        adoption.check_nothing_is_lost(header).await?;
+    if header.owner.cluster != cluster || is_older {
         // No cluster has this id, so nobody uses the table until the adoption is complete.
         let heir = Owner { cluster: !cluster, era: header.owner.era };
         header = adoption.send(header.owner, Action::Transfer(heir)).await.map_err(unsure)?;
-        adoption.drain(header).await.map_err(|stop| unsure(describe(&stop)))?;
+        let broken_off = |stop| unsure(describe(&stop));
+        adoption.drain(header).await.map_err(broken_off)?;
+        if is_older {
+            adoption.table.note_exports(header.exports).await.map_err(broken_off)?;
+        }
 
-        let owner = Owner { cluster, era: heir.era.saturating_add(1) };
+        let owner = Owner { cluster, era: heir.era.max(known.era).saturating_add(1) };
         header = adoption.send(heir, Action::Transfer(owner)).await.map_err(unsure)?;
     }
 
@@ -103,26 +123,16 @@ struct Adoption<'a> {
 
 impl Adoption<'_> {
     async fn send(&self, owner: Owner, action: Action) -> Result<Header, StoreError> {
-        let request = Request { table: self.table.claim.table.clone(), owner, action };
+        let request = Request::new(&self.table.claim.table, owner, action);
         Ok(self.link.send(self.table.engine, request).await?.header)
     }
 
-    /// Checks that the store has all that the cluster has evicted.
-    async fn check_nothing_is_lost(&self, header: Header) -> Result<(), SetFailed> {
-        let External { engine, claim } = &self.table;
-        let held = engine.hold(engine.log.applied());
-        let exports = external::exports(&batch_ops(engine, 0), &claim.table, held.get()).await;
+    /// Whether the store lacks something that the cluster has seen there.
+    async fn is_older(&self, header: Header) -> Result<bool, SetFailed> {
+        let exports = self.table.noted_exports().await;
         let exports = exports.map_err(|stop| SetFailed::Unavailable(describe(&stop)))?;
-
-        let is_older = header.exports < exports || header.owner.era < claim.owner.era;
-        if is_older && !broken!(OlderStoreAdopted) {
-            return Err(SetFailed::Refused(
-                "the database is older than the cluster, and lacks objects that the cluster no longer has. \
-                 Restore a later state of the database, or an earlier backup of the cluster"
-                    .to_owned(),
-            ));
-        }
-        Ok(())
+        let is_older = header.exports < exports || header.owner.era < self.table.claim.owner.era;
+        Ok(is_older && !broken!(OlderStoreAdopted))
     }
 
     /// Exports and evicts all that the cluster has of the table. `header` names the heir.
@@ -162,7 +172,7 @@ impl Adoption<'_> {
         // The store has all that is below its floor, and may have pruned a later deletion.
         let (era, floor) = (claim.owner.era, header.floor);
         let may_lack = |outgoing: &&Outgoing| {
-            era == header.owner.era && outgoing.written.seq >= floor || broken!(DrainedBelowFloor)
+            (era, outgoing.written.seq) >= (header.owner.era, floor) || broken!(DrainedBelowFloor)
         };
         let rows = outgoing.iter().filter(may_lack).map(|outgoing| outgoing.row(era)).collect();
         let put = Action::Put { rows, as_of: floor, is_export: true };

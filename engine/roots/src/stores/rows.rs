@@ -7,7 +7,7 @@ use halfmoon_protocol::ops::{Base, Cell, Written};
 use halfmoon_wire::{SeqNum, WriteRank, broken};
 
 use super::External;
-use super::contract::{Action, Answer, KEYS_MAX, Rank, Row, StoreError};
+use super::contract::{Action, Answer, KEYS_MAX, Rank, Row, StoreError, Ticket};
 use crate::ops::OpsError;
 use crate::value::Value;
 
@@ -18,21 +18,20 @@ impl External<'_> {
         Ok(row.map(|row| Cell { rank: row.rank.write, value: row.value.map(Value::Bytes) }))
     }
 
-    /// Writes the row that is the cell of an object. Also returns whether the put is over, so that it is of
-    /// no use to send it again.
+    /// Writes the row that is the cell of an object.
     pub(crate) async fn put_cell(
         &self,
         key: &[u8],
         write: WriteRank,
         value: Option<&Value>,
-    ) -> (Result<(), OpsError>, bool) {
+        ticket: Ticket,
+    ) -> Result<(), StoreError> {
         let rank = Rank { era: self.claim.owner.era, write };
         let rows = vec![Row { key: key.to_vec(), rank, value: value.map(Value::bytes) }];
         // An unlogged write has the time in place of a cursor. The floor of its table stays at 0.
-        let put = self.ask(Action::Put { rows, as_of: write.cursor, is_export: false }).await; // E8
-
-        let is_over = !matches!(put, Err(StoreError::Unavailable(_)));
-        (put.map(drop).map_err(|error| self.error(&error)), is_over)
+        self.ask(Action::Put { rows, as_of: write.cursor, is_export: false }, ticket).await?; // E8
+        self.note_put();
+        Ok(())
     }
 
     /// Reads the exported value of an object that the cluster does not have at `cursor`.
@@ -65,6 +64,6 @@ impl External<'_> {
 
     /// Like [`Self::ask`], with an error that names the table.
     pub(super) async fn request(&self, action: Action) -> Result<Answer, OpsError> {
-        self.ask(action).await.map_err(|error| self.error(&error))
+        self.ask(action, Ticket::default()).await.map_err(|error| self.error(&error))
     }
 }

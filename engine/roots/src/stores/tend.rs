@@ -8,7 +8,7 @@ use halfmoon_protocol::{Protocol, Stop};
 use halfmoon_wire::{SeqNum, broken};
 
 use super::External;
-use super::contract::{Action, Rank, StoreError};
+use super::contract::{Action, Rank, StoreError, Ticket};
 use super::link::Link;
 use crate::data::describe;
 use crate::engine::Engine;
@@ -86,18 +86,20 @@ impl External<'_> {
             Some(_) => Action::Prune { floor: SeqNum::ZERO, below: Rank::at(0, SeqNum::ZERO) },
             None => Action::Look,
         };
-        let header = self.probe(action).await.map_err(failed)?.header;
+        let header = self.probe(action, Ticket::default()).await.map_err(failed)?.header;
+        self.note_progress(header.exports).await?; // E12
 
-        // If another engine exports, this one leaves the work to it.
         let is_others = std::mem::replace(&mut tended.exports, header.exports) != header.exports;
         let start = self.engine.log.start();
-        if is_others || start <= tended.start.max(header.floor) {
+        if start <= tended.start.max(header.floor) {
             return Ok(());
         }
 
         let declared = self.engine.registry.borrow().declared(&self.claim.table);
         let (floor, below) = match declared.map(|declared| declared.effective()) {
             None => return Ok(()),
+            // If another engine exports, this one leaves the work to it.
+            Some(Protocol::Auto | Protocol::HalfmoonRead) if is_others => return Ok(()),
             Some(Protocol::Auto | Protocol::HalfmoonRead) => {
                 self.export(start).await?;
                 (start, start) // E3
@@ -113,7 +115,7 @@ impl External<'_> {
         };
 
         let prune = Action::Prune { floor, below: Rank::at(header.owner.era, below) };
-        let exports = self.ask(prune).await.map_err(failed)?.header.exports;
+        let exports = self.request(prune).await.map_err(Stop::Ops)?.header.exports;
         *tended = Tended { start, exports };
         Ok(())
     }

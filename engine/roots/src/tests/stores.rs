@@ -1,22 +1,25 @@
 //! External tables, with a store in memory. The simulator tests them under faults.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt as _;
 use halfmoon_api::objects::Object;
+use halfmoon_api::tables::AdoptQuery;
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_protocol::external::DELETION;
 use halfmoon_protocol::ops::Base;
 use halfmoon_wire::version::EXTERNAL_TABLES;
 use halfmoon_wire::{Incarnation, SeqNum, many};
 
-use crate::command::{Command, DeployFailed, Deployed, Invoke, Invoked, Resumed, RootStatus};
+use crate::command::{Command, DeployFailed, Deployed, Invoke, Invoked, Resumed, RootStatus, Wait};
 use crate::data::{DataCommand, DataFailed, Moment, Reply, Scan};
 use crate::operation::{Finished, Message, Operation};
 use crate::secrets::Change;
-use crate::stores::contract::{Action, Answering, Owner, Rank, Request, Row, Store, StoreError};
+use crate::stores::contract::{
+    Action, Answer, Answering, Owner, Rank, Request, Row, Store, StoreError,
+};
 use crate::stores::memory::Memory;
 use crate::stores::{External, StoreParts, conformance};
 use crate::testing::{Scripted, TestEngine, deployment};
@@ -33,21 +36,45 @@ const FIRST: Owner = Owner { cluster: 1, era: 1 };
 /// A store that can be away.
 #[derive(Default)]
 struct Database {
-    memory: Memory,
+    memory: RefCell<Memory>,
     is_away: Cell<bool>,
     /// Whether it takes no puts, although it answers all else.
     is_full: Cell<bool>,
+    /// What becomes of puts before they are sent.
+    connections: Cell<Connections>,
     /// Whether the answers to lists wait.
     holds_lists: Rc<Cell<bool>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Connections {
+    #[default]
+    Open,
+    Refused,
+    Hanging,
+}
+
+impl Database {
+    fn carry_out(&self, request: Request) -> Result<Answer, StoreError> {
+        self.memory.borrow().carry_out(request)
+    }
 }
 
 impl Store for Database {
     fn send(&self, _address: &[u8], request: Request) -> Answering {
         let is_put = matches!(request.action, Action::Put { .. });
         let is_list = matches!(request.action, Action::Keys(_));
-        let mut answer = Some(match self.is_away.get() || self.is_full.get() && is_put {
-            true => Err(StoreError::Unavailable("it is away".to_owned())),
-            false => self.memory.carry_out(request),
+        let away = Err(StoreError::Unavailable("it is away".to_owned()));
+        let mut answer = Some(match self.connections.get() {
+            Connections::Hanging if is_put => return Box::pin(std::future::pending()),
+            Connections::Refused if is_put => away,
+            Connections::Open | Connections::Refused | Connections::Hanging => {
+                let is_away = self.is_away.get() || self.is_full.get() && is_put;
+                request
+                    .ticket
+                    .punch()
+                    .and_then(|()| if is_away { away } else { self.carry_out(request) })
+            }
         });
 
         let holds_lists = Rc::clone(&self.holds_lists);
@@ -107,12 +134,16 @@ impl Cluster {
 
     /// The cluster as a restore leaves it: with the same log, and another id.
     fn restored(self) -> Self {
+        self.started_again(2)
+    }
+
+    fn started_again(self, id: u128) -> Self {
         let Self { engine: TestEngine { mut world, inner, .. }, database } = self;
         inner.executor().clear();
         drop(inner);
         let incarnation = Incarnation(INCARNATION.0 + 1);
         world.replace_engine((ENGINE, incarnation));
-        Self::start(world, incarnation, 2, database)
+        Self::start(world, incarnation, id, database)
     }
 
     fn deploy(&mut self, manifest: &[u8]) -> Deployed {
@@ -120,7 +151,32 @@ impl Cluster {
     }
 
     fn adopt(&mut self, table: &str) -> Result<u32, SetFailed> {
-        self.engine.ask(|reply| Command::Adopt(table.to_owned(), reply))
+        self.engine.ask(|reply| Command::Adopt(table.to_owned(), AdoptQuery::default(), reply))
+    }
+
+    fn accept_loss(&mut self, table: &str) -> Result<u32, SetFailed> {
+        let query = AdoptQuery { accept_loss: true };
+        self.engine.ask(|reply| Command::Adopt(table.to_owned(), query, reply))
+    }
+
+    /// Writes the object `a` of both tables, and waits until the store has it, and the log has noted that.
+    fn store(&mut self, value: &str) {
+        for table in [LOG, CELLS] {
+            self.put(table, "a", value);
+        }
+        self.tend(LOG);
+        self.engine.world.rounds(300);
+    }
+
+    /// Lets the log be more than three quarters full.
+    fn fill_log(&mut self) {
+        for number in 0..20 {
+            self.put("default/own", &number.to_string(), "filler");
+        }
+        let engine = &mut self.engine;
+        engine.world.kill_sequencer();
+        engine.world.log.borrow_mut().places_max = Some(engine.inner.log.places().taken * 5 / 4);
+        engine.world.start_sequencer();
     }
 
     fn data<T>(&mut self, command: impl FnOnce(Reply<T>) -> DataCommand) -> Result<T, DataFailed> {
@@ -165,15 +221,15 @@ impl Cluster {
 
     fn until_floor(&mut self, table: &str, start: SeqNum) {
         let database = Rc::clone(&self.database);
-        let look = Request { table: table.to_owned(), owner: FIRST, action: Action::Look };
-        let floor = || database.memory.carry_out(look.clone()).unwrap().header.floor;
+        let look = Request::new(table, FIRST, Action::Look);
+        let floor = || database.carry_out(look.clone()).unwrap().header.floor;
         self.engine.until("the floor", |_| floor() >= start);
     }
 
     /// Makes a request as the first cluster.
     fn as_first(&self, table: &str, action: Action) -> Option<Row> {
-        let request = Request { table: table.to_owned(), owner: FIRST, action };
-        self.database.memory.carry_out(request).unwrap().row
+        let request = Request::new(table, FIRST, action);
+        self.database.carry_out(request).unwrap().row
     }
 
     fn until_problem(&mut self, table: &str, is_there: bool) {
@@ -326,7 +382,7 @@ fn a_call_is_suspended_while_the_store_is_away() {
 }
 
 #[test]
-fn a_call_whose_write_is_unknown_leaves_a_log_that_fills_up() {
+pub(super) fn a_call_whose_write_is_unknown_leaves_a_log_that_fills_up() {
     let mut cluster = Cluster::new();
     cluster.database.is_full.set(true);
     let invoke = Invoke { keyed: true, ..cluster.engine.request("write", b"cells") };
@@ -339,17 +395,111 @@ fn a_call_whose_write_is_unknown_leaves_a_log_that_fills_up() {
     cluster.engine.pass(20);
     assert!(cluster.engine.inner.least_horizon().is_some());
 
-    for number in 0..20 {
-        cluster.put("default/own", &number.to_string(), "filler");
-    }
+    cluster.fill_log();
     let engine = &mut cluster.engine;
-    engine.world.kill_sequencer();
-    engine.world.log.borrow_mut().places_max = Some(engine.inner.log.places().taken * 5 / 4);
-    engine.world.start_sequencer();
-
     engine.pass(20);
     engine.until("the suspension", |engine| engine.inner.least_horizon().is_none());
     assert_eq!(engine.ask(|reply| Command::Resume(id, None, reply)), Resumed::SetAside);
+}
+
+#[test]
+pub(super) fn a_call_whose_write_was_not_sent_is_not_set_aside() {
+    for connections in [Connections::Refused, Connections::Hanging] {
+        let mut cluster = Cluster::new();
+        cluster.database.connections.set(connections);
+        let invoke = Invoke { keyed: true, ..cluster.engine.request("write", b"cells") };
+        let (id, start) = (invoke.id, Invoke { wait: Wait::Accepted, ..invoke });
+        cluster.engine.ask(|reply| Command::Invoke(Box::new(start), reply));
+
+        cluster.fill_log();
+        cluster.engine.until("the suspension", |engine| {
+            engine.world.now_ns += 5_000_000;
+            engine.inner.metrics.suspensions_total.load(Ordering::Relaxed) > 0
+        });
+
+        cluster.database.connections.set(Connections::Open);
+        cluster.engine.pass(60);
+        cluster.engine.until("the end", |engine| {
+            let status = engine.ask(|reply| Command::Status(id, reply));
+            assert!(!matches!(status, RootStatus::Parked { .. }), "{connections:?}: {status:?}");
+            matches!(status, RootStatus::Ended { .. })
+        });
+        assert_eq!(cluster.objects(CELLS), ["called=cells"], "{connections:?}");
+    }
+}
+
+#[test]
+pub(super) fn a_write_that_was_not_sent_is_not_made_later() {
+    let mut cluster = Cluster::new();
+    cluster.database.connections.set(Connections::Refused);
+    let invoke = Invoke { keyed: true, ..cluster.engine.request("write", b"cells") };
+    let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
+    assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+
+    // A suspension waits for the unfinished puts, and the store takes none.
+    cluster.database.is_away.set(true);
+    cluster.engine.pass(20);
+    assert!(cluster.engine.inner.least_horizon().is_none());
+}
+
+#[test]
+pub(super) fn a_store_that_has_gone_back_is_refused() {
+    let mut cluster = Cluster::new();
+    cluster.store("1");
+    let standby = cluster.database.memory.borrow().clone();
+    cluster.store("2");
+    cluster.engine.trim_all();
+    let primary = cluster.database.memory.replace(standby);
+
+    // The engine has not looked at the store since it has started.
+    let mut cluster = cluster.started_again(FIRST.cluster);
+    for table in [LOG, CELLS] {
+        let engine = Rc::clone(&cluster.engine.inner);
+        let read = async move { External::of(&engine, table).unwrap().get_cell(b"a").await };
+        let error = cluster.engine.world.run(read).err().expect("an old value is read");
+        assert!(error.to_string().contains("gone back"), "{error}");
+        assert!(matches!(cluster.try_put(table, "a", Some(b"3")), Err(DataFailed::Refused(_))));
+    }
+    let problems = cluster.engine.ask(Command::Describe).problems;
+    assert!(
+        problems.iter().any(|it| it.contains("1 more in the store db: the database has gone back"))
+    );
+
+    cluster.database.memory.replace(primary);
+    for table in [LOG, CELLS] {
+        cluster.until_problem(table, false);
+        assert_eq!(cluster.objects(table), ["a=2"]);
+    }
+}
+
+#[test]
+fn an_operator_can_accept_that_a_store_has_gone_back() {
+    let mut cluster = Cluster::new();
+    cluster.store("1");
+    let standby = cluster.database.memory.borrow().clone();
+
+    // The second time, the store also lacks the first adoption. The third time, it lacks the tables.
+    for (era, earlier, a) in
+        [(2, &standby, Some("a=1")), (3, &standby, Some("a=1")), (4, &Memory::default(), None)]
+    {
+        for table in [LOG, CELLS] {
+            cluster.put(table, "a", "lost");
+        }
+        cluster.tend(LOG);
+        cluster.engine.world.rounds(300);
+        cluster.put(LOG, "b", "kept");
+        cluster.database.memory.replace(earlier.clone());
+
+        for (table, b) in [(LOG, Some("b=kept")), (CELLS, None)] {
+            cluster.until_problem(table, true);
+            assert!(matches!(cluster.adopt(table), Err(SetFailed::Refused(_))));
+            assert_eq!(
+                [cluster.accept_loss(table), cluster.accept_loss(table)],
+                [Ok(era), Ok(era)]
+            );
+            assert_eq!(cluster.objects(table), [a, b].into_iter().flatten().collect::<Vec<_>>());
+        }
+    }
 }
 
 #[test]
@@ -409,8 +559,7 @@ pub(super) fn a_restored_base_does_not_overwrite_a_newer_row() {
 
     for key in keys {
         let (owner, action) = (Owner { cluster: 2, era: 2 }, Action::Get(key.into()));
-        let answer =
-            cluster.database.memory.carry_out(Request { table: LOG.into(), owner, action });
+        let answer = cluster.database.carry_out(Request::new(LOG, owner, action));
         assert_eq!(answer.unwrap().row.unwrap().value, value);
     }
 }
