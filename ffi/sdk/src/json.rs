@@ -4,12 +4,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::link::ready;
+use crate::ops::Ops;
 #[cfg(feature = "async")]
 use crate::{AsyncCtx, AsyncTxn};
 use crate::{Ctx, Error, Result, Txn, Value};
 
 /// The byte-order mark that some editors and Windows put before UTF-8 text.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Begins the record of a side effect whose result has no JSON. No JSON begins like this.
+const NO_JSON: &[u8] = b"?";
 
 /// Turns a function from JSON to JSON into a handler. An empty input counts as `null`.
 ///
@@ -73,6 +76,19 @@ pub(crate) fn parse_stored<T: DeserializeOwned>(
 
 fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
     Ok(serde_json::to_vec(value)?)
+}
+
+/// The record of a side effect that has happened: its result, or why that has no JSON.
+fn record_of(result: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(result).unwrap_or_else(|why| [NO_JSON, why.to_string().as_bytes()].concat())
+}
+
+fn parse_record<T: DeserializeOwned>(ops: &mut Ops, record: &[u8]) -> Result<T> {
+    let parsed = match record.strip_prefix(NO_JSON) {
+        Some(why) => Err(format!("it has no JSON: {}", String::from_utf8_lossy(why))),
+        None => serde_json::from_slice(record).map_err(|why| why.to_string()),
+    };
+    parsed.map_err(|why| ops.end_after_effect(&why))
 }
 
 /// A value together with its JSON.
@@ -155,14 +171,14 @@ impl Ctx {
     }
 
     /// Records the result of `effect`, like [`Ctx::side_effect`].
+    ///
+    /// If the result cannot be written as JSON, or read back, the effect is not made again. Each attempt ends
+    /// here, until the call is parked. A version that uses [`Ctx::side_effect`] at this place can go on.
     pub fn side_effect_json<T: Serialize + DeserializeOwned>(
         &mut self,
         effect: impl FnOnce() -> T,
     ) -> Result<T> {
-        // A result that cannot be written as JSON is a mistake of the program. The first attempt shows it.
-        let recorded =
-            self.side_effect(|| serde_json::to_vec(&effect()).expect("the result is JSON"))?;
-        recorded.json()
+        self.try_side_effect_json(|| Ok(effect()))
     }
 
     /// Records the result of `effect`, like [`Ctx::try_side_effect`]. If `effect` returns `Err`, nothing is
@@ -171,9 +187,8 @@ impl Ctx {
         &mut self,
         effect: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        let recorded = self
-            .try_side_effect(|| Ok(serde_json::to_vec(&effect()?).expect("the result is JSON")))?;
-        recorded.json()
+        let recorded = self.try_side_effect(|| Ok(record_of(&effect()?)))?;
+        parse_record(&mut self.ops, &recorded)
     }
 }
 
@@ -270,12 +285,8 @@ impl AsyncCtx {
         &mut self,
         effect: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let recorded = self
-            .try_side_effect(async {
-                Ok(serde_json::to_vec(&effect.await?).expect("the result is JSON"))
-            })
-            .await?;
-        recorded.json()
+        let recorded = self.try_side_effect(async { Ok(record_of(&effect.await?)) }).await?;
+        parse_record(&mut self.ops, &recorded)
     }
 }
 

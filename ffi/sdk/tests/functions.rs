@@ -1,7 +1,7 @@
 //! Tests of functions with an engine in memory.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -236,6 +236,30 @@ fn side_effects_in_a_row_are_not_made_again() {
     let mut engine = harness(&app).unwrap();
     assert_eq!(engine.invoke("f", b"").unwrap(), returned(b""));
     assert_eq!((MADE.load(Ordering::SeqCst), engine.attempts()), (3, 2));
+}
+
+#[test]
+fn a_side_effect_is_not_made_again_because_of_its_result() {
+    static MADE: AtomicU32 = AtomicU32::new(0);
+    fn made<T>(result: T) -> T {
+        MADE.fetch_add(1, Ordering::SeqCst);
+        result
+    }
+
+    let app = app_with(|ctx, input| {
+        let has_failed = match input {
+            b"no JSON" => ctx.side_effect_json(|| made(BTreeMap::from([((1, 2), 3)]))).is_err(),
+            b"not read back" => ctx.side_effect_json(|| made(f64::NAN)).is_err(),
+            _ => ctx.side_effect(|| made(vec![0; VALUE_MAX_BYTES + 1])).is_err(),
+        };
+        Ok(vec![has_failed.into()])
+    });
+    for input in ["no JSON", "not read back", "too long"] {
+        let ended = harness(&app).unwrap().invoke("f", input.as_bytes());
+        let Err(FakeError::Parked { text, .. }) = ended else { panic!("{input}: {ended:?}") };
+        assert!(text.contains("has happened, and is not made again"), "{text}");
+        assert_eq!(MADE.swap(0, Ordering::SeqCst), 1, "{input}");
+    }
 }
 
 #[test]

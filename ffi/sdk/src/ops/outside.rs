@@ -4,14 +4,17 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use halfmoon_channel::limits::KEY_MAX_BYTES;
+use halfmoon_channel::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_channel::{Answer, Operation, TooLong};
 
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
 use crate::AsyncCtx;
 use crate::link::ready;
-use crate::{Ctx, Result, Value};
+use crate::{Ctx, Error, Result, Value};
+
+/// What is recorded in place of a result that is too long, so that its effect is not made again.
+const TOO_LONG: &[u8] = b"\xffhalfmoon: the result of this side effect was too long";
 
 /// A random UUID (version 4), the same in every attempt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -97,7 +100,7 @@ impl Ops {
     pub(super) async fn take_side_effect(&mut self, request: Option<u64>) -> Result<Option<Value>> {
         let Some(request) = request else { return Ok(None) };
         match self.link.answer(request).await? {
-            Answer::Value(recorded) => Ok(Some(Value::new(recorded))),
+            Answer::Value(recorded) => self.unless_lost(Value::new(recorded)).map(Some),
             Answer::Go => Ok(None),
             other => Err(unexpected("a side effect", &other)),
         }
@@ -106,19 +109,35 @@ impl Ops {
     /// Records the result of a side effect. An error is not recorded, but ends the attempt.
     pub(crate) async fn end_side_effect(&mut self, result: Result<Vec<u8>>) -> Result<Value> {
         let result = result.map_err(|error| self.link.end_with(error))?;
-        let payload = self.link.payload(&result).await?;
+        let result = if result.len() > VALUE_MAX_BYTES { TOO_LONG } else { &result };
+        let payload = self.link.payload(result).await?;
         let done = |result| Operation::SideEffectDone { result };
         let id = self.link.send_payload(payload, done).await?;
 
         match self.link.answer(id).await? {
             Answer::Done => {
                 self.link.note_recorded();
-                Ok(Value::copy_of(&result))
+                self.unless_lost(Value::copy_of(result))
             }
             // Another attempt has recorded its result first.
-            Answer::Value(recorded) => Ok(Value::new(recorded)),
+            Answer::Value(recorded) => self.unless_lost(Value::new(recorded)),
             other => Err(unexpected("a side effect's result", &other)),
         }
+    }
+
+    fn unless_lost(&mut self, recorded: Value) -> Result<Value> {
+        if *recorded != *TOO_LONG {
+            return Ok(recorded);
+        }
+        Err(self.end_after_effect(&format!("it had more than {VALUE_MAX_BYTES} bytes")))
+    }
+
+    /// Ends the attempt because the result of a side effect is of no use. The function must not go on as if
+    /// the effect had failed.
+    pub(crate) fn end_after_effect(&mut self, why: &str) -> Error {
+        self.link.end_with(Error::retry(format!(
+            "a side effect has happened, and is not made again, but its result cannot be read: {why}"
+        )))
     }
 }
 
@@ -178,6 +197,9 @@ impl Ctx {
     /// result. Until then, `effect` may run more than once. So the *effect* happens at least once, and there
     /// is one *result*. If an effect can fail for good, return the failure as its result. If it should be
     /// tried again later, use [`Ctx::try_side_effect`].
+    ///
+    /// If the result has more than 16 MiB, only the fact that the effect has happened is recorded. Each
+    /// attempt then ends here, until the call is parked.
     pub fn side_effect(&mut self, effect: impl FnOnce() -> Vec<u8>) -> Result<Value> {
         self.try_side_effect(|| Ok(effect()))
     }
@@ -185,7 +207,7 @@ impl Ctx {
     /// Like [`Ctx::side_effect`], for an effect that may have to be tried again later.
     ///
     /// If `effect` returns `Err`, nothing is recorded. This attempt ends, and the function is attempted again
-    /// later, as after [`Error::retry`](crate::Error::retry). Every further operation of this attempt returns
+    /// later, as after [`Error::retry`]. Every further operation of this attempt returns
     /// the same error, so pass it on with `?`. A final outcome, such as a declined card, is a result: return
     /// it as `Ok`.
     ///
