@@ -116,6 +116,15 @@ pub(crate) struct FileLayout {
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) json_columns: Vec<String>,
 
+    /// CSV: the character between cells, or `tab` [default: a comma, a semicolon, a tab or `|`, as the first
+    /// row shows].
+    #[arg(long, value_name = "CHARACTER", value_parser = delimiter)]
+    pub(crate) delimiter: Option<u8>,
+
+    /// CSV: what quotes mean [default: double, but lines that look like rows are not joined].
+    #[arg(long, value_enum, ignore_case = true)]
+    pub(crate) quotes: Option<Quotes>,
+
     /// The encoding, such as windows-1252 [default: UTF-8 or UTF-16].
     #[arg(long, value_name = "NAME")]
     pub(crate) encoding: Option<String>,
@@ -127,6 +136,22 @@ pub(crate) enum Format {
     Jsonl,
     /// Rows of cells, below a row with the names of the columns.
     Csv,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Quotes {
+    /// Double quotes may enclose a cell, as in RFC 4180.
+    Double,
+    /// Quotes are text like any other.
+    None,
+}
+
+fn delimiter(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" => Ok(b'\t'),
+        [byte] if !matches!(byte, b'"' | b'\r' | b'\n') => Ok(*byte),
+        _ => Err("a delimiter is `tab`, or one character of ASCII that is no quote"),
+    }
 }
 
 #[derive(Debug, Args)]

@@ -2,6 +2,8 @@
 
 mod csv;
 mod json_lines;
+mod repeats;
+mod rows;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -17,16 +19,24 @@ use halfmoon_cluster::output::print;
 use halfmoon_wire::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 use serde_json::json;
 
-use super::progress::{Progress, objects};
+use super::progress::{Progress, note, objects};
 use crate::cli::objects::{FileLayout, Format, TableImport};
 use crate::client::Session;
 use csv::Csv;
+use repeats::Repeats;
 use text::Text;
 
 /// The most objects of a batch.
 const BATCH_OBJECTS: usize = 4800;
 /// The most bytes of the keys and values of a batch, unless it has only one object.
 const BATCH_BYTES: usize = 2 << 20;
+
+/// What a file has that is in no object of the table.
+#[derive(Default)]
+struct Remarks {
+    repeats: Repeats,
+    has_row_numbers: bool,
+}
 
 pub(super) fn run(options: &TableImport) -> anyhow::Result<()> {
     let TableImport { table, file, layout, target } = options;
@@ -54,14 +64,21 @@ pub(super) fn run(options: &TableImport) -> anyhow::Result<()> {
     });
     drop(progress);
 
-    written.with_context(|| {
+    let Remarks { repeats, has_row_numbers } = written.with_context(|| {
         format!("the import has stopped after {}, and can be repeated", objects(done))
     })?;
-    if target.json {
-        print(&json!({ "objects": done }).to_string());
-    } else {
-        print(&format!("imported {}", objects(done)));
+    if has_row_numbers {
+        note("the first column has numbers and no name, so it is left out");
     }
+    repeats.notes().for_each(|line| note(&line));
+
+    let count = done.saturating_sub(repeats.count);
+    print(&match (target.json, repeats.count) {
+        (true, 0) => json!({ "objects": count }).to_string(),
+        (true, replaced) => json!({ "objects": count, "replaced_rows": replaced }).to_string(),
+        (false, 0) => format!("imported {}", objects(count)),
+        (false, _) => format!("imported {} from {done} rows", objects(count)),
+    });
     Ok(())
 }
 
@@ -95,9 +112,9 @@ fn for_each_batch(
     input: impl Read,
     layout: &FileLayout,
     mut take: impl FnMut(&Batch) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Remarks> {
     let mut text = Text::open(input, layout.encoding.as_deref())?;
-    let Some(first) = text.skip_blank_lines()? else { return Ok(()) };
+    let Some(first) = text.skip_blank_lines()? else { return Ok(Remarks::default()) };
     let is_json = matches!(first, b'{' | b'[');
     let mut csv = match layout.format.unwrap_or(if is_json { Format::Jsonl } else { Format::Csv }) {
         Format::Csv => Some(Csv::open(&mut text, layout).map_err(|error| text.locate(&error))?),
@@ -105,8 +122,10 @@ fn for_each_batch(
     };
     let is_for_csv = layout.value.is_some() || !layout.json_columns.is_empty();
     ensure!(csv.is_some() || !is_for_csv, "--value and --json-columns are only for CSV");
+    let has_dialect = layout.delimiter.is_some() || layout.quotes.is_some();
+    ensure!(csv.is_some() || !has_dialect, "--delimiter and --quotes are only for CSV");
 
-    let (mut batch, mut bytes) = (Batch::default(), 0);
+    let (mut batch, mut bytes, mut repeats) = (Batch::default(), 0, Repeats::default());
     loop {
         let next = match &mut csv {
             Some(csv) => csv.next(&mut text),
@@ -114,6 +133,7 @@ fn for_each_batch(
         };
         let Some(object) = next.map_err(|error| text.locate(&error))? else { break };
         let len = checked_len(&object).map_err(|error| text.locate(&error))?;
+        repeats.add(&object.key, text.row_line());
 
         if batch.objects.len() == BATCH_OBJECTS || bytes > 0 && bytes + len > BATCH_BYTES {
             take(&std::mem::take(&mut batch))?;
@@ -122,7 +142,10 @@ fn for_each_batch(
         batch.objects.push(object);
         bytes += len;
     }
-    if batch.objects.is_empty() { Ok(()) } else { take(&batch) }
+    if !batch.objects.is_empty() {
+        take(&batch)?;
+    }
+    Ok(Remarks { repeats, has_row_numbers: csv.is_some_and(|csv| csv.has_row_numbers) })
 }
 
 /// The bytes of an object, if a table can have it.

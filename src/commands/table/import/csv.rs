@@ -1,37 +1,36 @@
 //! Reads CSV, as spreadsheets save it. The first row has the names of the columns.
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use csv_core::{ReadFieldResult, Reader, ReaderBuilder};
+use anyhow::{Context as _, anyhow, ensure};
 use halfmoon_api::objects::Object;
 use serde_json::value::RawValue;
 
-use super::text::{ROW_MAX_BYTES, Text, utf8};
+use super::rows::Dialect;
+use super::text::Text;
 use crate::cli::objects::FileLayout;
 
 /// What may stand between cells. The first row decides.
 const DELIMITERS: [u8; 4] = [b'|', b',', b';', b'\t'];
-/// The most cells of a row. No spreadsheet has more columns.
-const CELLS_MAX: usize = 16 * 1024;
 /// A message quotes at most this many characters of the file.
 const QUOTED_MAX: usize = 200;
 
 pub(super) struct Csv {
-    parser: Reader,
-    /// The names of the columns. A column without a name has to be empty.
+    dialect: Dialect,
+    /// The names of the columns. A column without a name has to be empty, or have keys or row numbers.
     names: Vec<String>,
     /// Whether spaces around cells are dropped, because the names have them, too.
     is_padded: bool,
     key: usize,
     value: Option<usize>,
     json_columns: Vec<usize>,
+    /// Whether numbers in a first column without a name were left out. pandas and R write them.
+    pub(super) has_row_numbers: bool,
 }
 
 impl Csv {
     /// Reads the names of the columns.
     pub(super) fn open(text: &mut Text<'_>, layout: &FileLayout) -> anyhow::Result<Self> {
-        let mut parser = ReaderBuilder::new().delimiter(find_delimiter(text)?).build();
-        let header =
-            next_row(&mut parser, text)?.context("there is no row with names of columns")?;
+        let dialect = find_dialect(text, layout)?;
+        let header = dialect.next_row(text)?.context("there is no row with names of columns")?;
         let is_padded = header.len() > 1 && header[1..].iter().all(|name| name.starts_with(' '));
         let names: Vec<String> = header.iter().map(|name| name.trim().to_owned()).collect();
         for (index, name) in names.iter().enumerate().filter(|(_, name)| !name.is_empty()) {
@@ -48,11 +47,11 @@ impl Csv {
         let value = layout.value.as_deref().map(find).transpose()?;
         let json_columns = layout.json_columns.iter().map(|name| find(name));
         let json_columns = json_columns.collect::<Result<_, _>>()?;
-        Ok(Self { parser, names, is_padded, key, value, json_columns })
+        Ok(Self { dialect, names, is_padded, key, value, json_columns, has_row_numbers: false })
     }
 
     pub(super) fn next(&mut self, text: &mut Text<'_>) -> anyhow::Result<Option<Object>> {
-        let Some(mut cells) = next_row(&mut self.parser, text)? else { return Ok(None) };
+        let Some(mut cells) = self.dialect.next_row(text)? else { return Ok(None) };
         let (found, wanted) = (cells.len(), self.names.len());
         ensure!(found == wanted, "the row has {found} cells, and the first row has {wanted}");
         let is_name =
@@ -68,17 +67,24 @@ impl Csv {
         ensure!(key.trim() == key, "the key {:?} begins or ends with a space", quoted(key));
         let value = match self.value {
             Some(column) => cells[column].clone(),
-            None => self.to_json(&cells)?,
+            None => self.json_of_row(&cells)?,
         };
         Ok(Some(Object { key: key.clone().into_bytes(), value: Some(value.into_bytes()) }))
     }
 
     /// A row as a JSON object, in the order of the columns.
-    fn to_json(&self, cells: &[String]) -> anyhow::Result<String> {
+    fn json_of_row(&mut self, cells: &[String]) -> anyhow::Result<String> {
         let mut fields = Vec::new();
         for (index, (name, cell)) in self.names.iter().zip(cells).enumerate() {
             if name.is_empty() {
-                ensure!(cell.is_empty(), "column {} has a value, but no name", index + 1);
+                let is_unused = !cell.is_empty() && index != self.key;
+                let is_row_number = index == 0 && cell.bytes().all(|byte| byte.is_ascii_digit());
+                ensure!(
+                    !is_unused || is_row_number,
+                    "column {} has a value, but no name; if it has the keys, say --key ''",
+                    index + 1
+                );
+                self.has_row_numbers |= is_unused;
                 continue;
             }
             let value = match self.json_columns.contains(&index) {
@@ -123,56 +129,25 @@ fn find_column(names: &[String], wanted: &str) -> anyhow::Result<usize> {
     )
 }
 
-/// The delimiter that a line `sep=;` names, or else the most frequent one outside quotes in the next row.
-fn find_delimiter(text: &mut Text<'_>) -> anyhow::Result<u8> {
+/// The delimiter that the options or a line `sep=;` name. Otherwise, it is the one that gives the next row
+/// the column of the keys, and the most columns.
+fn find_dialect(text: &mut Text<'_>, layout: &FileLayout) -> anyhow::Result<Dialect> {
+    let with = |delimiter| Dialect { delimiter, quotes: layout.quotes };
     if let [b's', b'e', b'p', b'=', delimiter, b'\r' | b'\n', ..] = *text.peek()? {
         text.next_line()?;
-        return Ok(delimiter);
+        return Ok(with(layout.delimiter.unwrap_or(delimiter)));
     }
 
-    let unquoted = text.peek()?.split(|byte| *byte == b'"').step_by(2).flatten();
-    let row = unquoted.take_while(|byte| !matches!(byte, b'\r' | b'\n'));
-    let counts = DELIMITERS.map(|it| (it, row.clone().filter(|byte| **byte == it).count()));
-    let most = counts.into_iter().filter(|(_, count)| *count > 0).max_by_key(|(_, count)| *count);
-    Ok(most.map_or(b',', |(delimiter, _)| delimiter))
-}
-
-/// The cells of the next row that is not empty.
-fn next_row(parser: &mut Reader, text: &mut Text<'_>) -> anyhow::Result<Option<Vec<String>>> {
-    while text.skip_blank_lines()?.is_some() {
-        let cells = read_row(parser, text)?;
-        if cells.iter().any(|cell| !cell.trim().is_empty()) {
-            return Ok(Some(cells));
-        }
-    }
-    Ok(None)
-}
-
-fn read_row(parser: &mut Reader, text: &mut Text<'_>) -> anyhow::Result<Vec<String>> {
-    let (mut cells, mut cell, mut piece, mut bytes) = (Vec::new(), Vec::new(), [0; 1024], 0);
-    loop {
-        // At the end of the file, the parser would close an open quote. An end of a line does not.
-        let next = text.peek()?;
-        let is_at_end = next.is_empty();
-        let (result, read, written) =
-            parser.read_field(if is_at_end { b"\n" } else { next }, &mut piece);
-        text.consume(if is_at_end { 0 } else { read });
-        cell.extend_from_slice(&piece[..written]);
-        bytes += read;
-
-        if let ReadFieldResult::Field { record_end } = result {
-            cells.push(utf8(&cell)?.to_owned());
-            cell.clear();
-            if record_end {
-                return Ok(cells);
-            }
-            ensure!(cells.len() < CELLS_MAX, "the row has more than {CELLS_MAX} cells");
-        } else if is_at_end {
-            bail!("a quote is opened in this row, and never closed");
-        }
-        ensure!(
-            bytes <= ROW_MAX_BYTES,
-            "the row has more than {ROW_MAX_BYTES} bytes; is a quote open?"
-        );
-    }
+    let (head, key) = (text.peek()?, layout.key.as_deref().unwrap_or("key"));
+    let merit = |delimiter: &u8| {
+        let names = with(*delimiter).first_row(head).unwrap_or_default();
+        let names: Vec<String> = names.iter().map(|name| name.trim().to_owned()).collect();
+        // A row that is not valid is told best with the delimiter that it has most often.
+        let line = head.iter().take_while(|byte| !matches!(byte, b'\r' | b'\n'));
+        let count =
+            if names.is_empty() { line.filter(|byte| *byte == delimiter).count() } else { 0 };
+        (find_column(&names, key).is_ok(), names.len().saturating_sub(1) + count)
+    };
+    let best = DELIMITERS.into_iter().filter(|it| merit(it).1 > 0).max_by_key(merit);
+    Ok(with(layout.delimiter.or(best).unwrap_or(b',')))
 }

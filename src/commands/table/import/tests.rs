@@ -1,4 +1,5 @@
 use super::*;
+use crate::cli::objects::Quotes;
 
 /// The objects of a file, each as `key=value`, or the message.
 fn read(file: &[u8], layout: &FileLayout) -> Result<Vec<String>, String> {
@@ -9,7 +10,7 @@ fn read(file: &[u8], layout: &FileLayout) -> Result<Vec<String>, String> {
         }
         Ok(())
     });
-    result.map(|()| all).map_err(|error| error.to_string())
+    result.map(|_| all).map_err(|error| error.to_string())
 }
 
 fn by_id() -> FileLayout {
@@ -32,6 +33,8 @@ fn csv_gives_the_same_objects_however_a_spreadsheet_saves_it() {
         format!("sep=;\n{}", plain.replace(',', ";").replace('\n', ";\n")).into(),
         utf16(&format!("\u{feff}{}", plain.replace(',', "\t"))),
         utf16(plain),
+        plain.replace(",\"", ", \"").replace("\",", "\" ,").into(),
+        ",id,name,n\n0,007,\"Zoë \"\"Z\"\"\",1.50\n\"1\",b,,TRUE\n".into(),
     ];
 
     let expected =
@@ -47,12 +50,14 @@ fn csv_gives_the_same_objects_however_a_spreadsheet_saves_it() {
 
 #[test]
 fn a_bad_row_names_its_line_whatever_ends_the_lines() {
-    let rows: [(&[u8], &str); 7] = [
+    let rows: [(&[u8], &str); 9] = [
         (b"b,2", "the row has 2 cells"),
         (b"b,x,2,3", "the row has 4 cells"),
         (b",x,2", "the row has no key"),
         (b"b,x,1 000", "\"1 000\" in the column \"n\" is not JSON"),
         (b"b,x,\"2", "a quote is opened"),
+        (b"b,\"x\" y,2", "cell 2 begins with a quote, and goes on after"),
+        (b"b,\"x \\\"y\\\"\",2", "cell 2 begins with a quote"),
         (b"b,\xe9,2", "the text is not UTF-8"),
         (b"id,name,n", "the row repeats the names"),
     ];
@@ -63,6 +68,45 @@ fn a_bad_row_names_its_line_whatever_ends_the_lines() {
             assert!(error.starts_with(&format!("line 5: {why}")), "{end:?}: {error}");
         }
     }
+}
+
+#[test]
+fn stray_quotes_join_no_rows() {
+    let with = |quotes| FileLayout { value: Some("v".to_owned()), quotes, ..Default::default() };
+    let (opened, closed) = (b"key\tv\na\t\"x\nb\ty\nc\t\"z\n", b"key\tv\na\t\"x\nb\t12\"\n");
+
+    let error = read(opened, &with(None)).unwrap_err();
+    assert!(error.starts_with("line 2: ") && error.contains("2 lines further down"), "{error}");
+    assert!(read(closed, &with(None)).unwrap_err().starts_with("line 2: quotes join 2 lines"));
+    assert_eq!(read(opened, &with(Some(Quotes::None))).unwrap(), ["a=\"x", "b=y", "c=\"z"]);
+    assert_eq!(read(closed, &with(Some(Quotes::Double))).unwrap(), ["a=x\nb\t12"]);
+    assert_eq!(read(b"key,v\na,5\" disk", &with(None)).unwrap(), ["a=5\" disk"]);
+}
+
+#[test]
+fn the_delimiter_is_named_or_gives_the_column_of_the_keys() {
+    let layout = FileLayout::default();
+    let found = read(b"key;Name, Vorname, Titel\na;b, c, d", &layout).unwrap();
+    assert_eq!(found, [r#"a={"key":"a","Name, Vorname, Titel":"b, c, d"}"#]);
+
+    let layout = FileLayout { delimiter: Some(b':'), ..layout };
+    assert_eq!(read(b"key:a,b\nk:1,2", &layout).unwrap(), [r#"k={"key":"k","a,b":"1,2"}"#]);
+}
+
+#[test]
+fn repeated_keys_and_row_numbers_are_remarked_and_other_values_need_a_name() {
+    let layout = FileLayout::default();
+    let file = b",key\n0,a\n1,b\n2,a\n3,a\n4,b";
+    let remarks = for_each_batch(&file[..], &layout, |_| Ok(())).unwrap();
+    let [repeated] = &remarks.repeats.notes().collect::<Vec<_>>()[..] else { panic!() };
+    assert!(
+        repeated.starts_with("3 rows") && repeated.ends_with(r#""a" on line 4, "b" on line 6"#)
+    );
+    assert!(remarks.has_row_numbers);
+
+    assert!(read(b",key\nx,a", &layout).unwrap_err().contains("column 1 has a value, but no name"));
+    let layout = FileLayout { key: Some(String::new()), ..layout };
+    assert_eq!(read(b",n\nx,1", &layout).unwrap(), [r#"x={"n":"1"}"#]);
 }
 
 #[test]

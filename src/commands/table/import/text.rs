@@ -111,6 +111,11 @@ impl<'a> Text<'a> {
         Ok(Some(line))
     }
 
+    /// The number of the line on which the present row has begun.
+    pub(super) const fn row_line(&self) -> u64 {
+        self.row_line
+    }
+
     /// An error of the present row, with the number of its line. It may quote the file, so it is escaped.
     pub(super) fn locate(&self, error: &anyhow::Error) -> anyhow::Error {
         anyhow!("line {}: {}", self.row_line, one_line(with_causes(error).as_bytes()))
