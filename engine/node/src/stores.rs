@@ -92,6 +92,7 @@ impl Shared {
         match statements::carry_out(&lease.connection.client, request).await {
             Err(StoreError::Unavailable(why)) => Err(unavailable(why)),
             answer => {
+                lease.connection.check_standbys().map_err(unavailable)?;
                 pool.give_back(lease);
                 answer
             }

@@ -3,6 +3,8 @@
 #![forbid(unsafe_code)]
 
 mod address;
+mod certificate;
+mod connection;
 mod pool;
 mod tls;
 
@@ -10,7 +12,8 @@ use std::error::Error as _;
 use std::fmt::Write as _;
 
 pub use address::Address;
-pub use pool::{Connection, Lease, Pool, RUNTIME};
+pub use connection::Connection;
+pub use pool::{Lease, Pool, RUNTIME};
 
 /// The error with its causes. It leaves out the details of the database, because they quote users' rows.
 #[must_use]

@@ -1,22 +1,16 @@
 //! The connections to one database. A connection goes back to its pool only after its transaction has ended.
 //! Any other is closed, and the server rolls back.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout};
-use tokio_postgres::Client;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::Instant;
 
 use crate::address::Address;
-use crate::{describe, tls};
+use crate::connection::Connection;
 
-/// How long a host may take to accept a connection, unless the address says otherwise. The handshakes get as
-/// long again.
-const CONNECT_TIME_DEFAULT: Duration = Duration::from_secs(5);
 /// An older connection that was not used is closed, because a firewall may have forgotten it.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -44,20 +38,17 @@ struct State {
     failed: Option<(Instant, String)>,
 }
 
-/// One connection. Dropping it closes its socket.
-pub struct Connection {
-    /// Sends statements.
-    pub client: Client,
-    /// The queries whose columns have types that the client knows.
-    pub described: BTreeSet<String>,
-    driver: AbortHandle,
-}
-
 /// A connection that is in use. Dropping it closes the connection.
 pub struct Lease {
     /// The connection.
     pub connection: Connection,
-    _permit: OwnedSemaphorePermit,
+}
+
+impl Lease {
+    fn new(mut connection: Connection, permit: OwnedSemaphorePermit) -> Self {
+        connection.closer.permit = Some(permit);
+        Self { connection }
+    }
 }
 
 impl Pool {
@@ -80,19 +71,25 @@ impl Pool {
         let asked = Instant::now();
         let permit = Arc::clone(&self.permits).acquire_owned().await.expect("it is never closed");
         if let Some(connection) = self.take_idle(asked)? {
-            return Ok(Lease { connection, _permit: permit });
+            return Ok(Lease::new(connection, permit));
         }
 
-        // The task has the permit, so the limit also holds if the caller gives up meanwhile.
-        let pool = Arc::clone(self);
-        let connect = RUNTIME.spawn(async move {
-            let connected = pool.connect().await;
-            if let Err(why) = &connected {
-                lock(&pool.state).failed = Some((Instant::now(), why.clone()));
+        // The task has the permit, so the limit also holds if the caller gives up meanwhile. The next
+        // caller then gets the connection, which may have taken longer than any caller waits.
+        let (pool, (reply, opened)) = (Arc::clone(self), oneshot::channel());
+        RUNTIME.spawn(async move {
+            let lease = match Connection::open(&pool.address).await {
+                Ok(connection) => Ok(Lease::new(connection, permit)),
+                Err(why) => {
+                    lock(&pool.state).failed = Some((Instant::now(), why.clone()));
+                    Err(why)
+                }
+            };
+            if let Err(Ok(lease)) = reply.send(lease) {
+                pool.give_back(lease);
             }
-            Ok(Lease { connection: connected?, _permit: permit })
         });
-        connect.await.map_err(|panic| panic.to_string())?
+        opened.await.map_err(|_| "the driver has failed".to_owned())?
     }
 
     /// A connection that is open already, if none is in use, and it is not the only one that there may be.
@@ -101,11 +98,12 @@ impl Pool {
             return None;
         }
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        Some(Lease { connection: self.take_idle(Instant::now()).ok()??, _permit: permit })
+        Some(Lease::new(self.take_idle(Instant::now()).ok()??, permit))
     }
 
     /// Takes back a connection that is in no transaction.
-    pub fn give_back(&self, lease: Lease) {
+    pub fn give_back(&self, mut lease: Lease) {
+        let _permit = lease.connection.closer.permit.take();
         lock(&self.state).idle.push((Instant::now(), lease.connection));
     }
 
@@ -119,27 +117,6 @@ impl Pool {
             (None, Some((at, why))) if *at > asked => Err(why.clone()),
             (None, _) => Ok(None),
         }
-    }
-
-    async fn connect(&self) -> Result<Connection, String> {
-        let tls = tls::connector(self.address.check, self.address.authorities.as_deref())?;
-        let mut config = self.address.config.clone();
-        let per_host = config.get_connect_timeout().copied().unwrap_or(CONNECT_TIME_DEFAULT);
-        let hosts = u32::try_from(config.get_hosts().len()).unwrap_or(u32::MAX);
-        let limit = per_host.saturating_mul(hosts.max(1).saturating_add(1));
-
-        let connected = timeout(limit, config.connect_timeout(per_host).connect(tls)).await;
-        let connected = connected.map_err(|_| format!("no connection within {limit:?}"))?;
-        let (client, driver) = connected.map_err(|error| describe(&error))?;
-        let driver = RUNTIME.spawn(driver).abort_handle();
-        Ok(Connection { client, described: BTreeSet::new(), driver })
-    }
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        // The driver would keep the socket until the server has answered everything.
-        self.driver.abort();
     }
 }
 
