@@ -21,6 +21,10 @@
 -- If any of that fails, the client rolls back, and makes the step as above. Only a client whose bodies cannot
 -- commit by themselves may do this, because no later attempt would notice such a commit.
 --
+-- A body may change its session. So the statements of `before_end.sql` follow the body: its deferred triggers
+-- run with its role, and the row is written with that of the user. Those of `after_end.sql` follow `commit`
+-- and `rollback`. They are in the same message, so that a pooler gives them the same session.
+--
 -- Now and then, a client deletes old rows, until this returns false:
 --
 --   begin isolation level read committed; select halfmoon.prune(AT_S); commit;
@@ -33,6 +37,7 @@
 --     snapshots. So a step that misses a deleted row sees the floor that has allowed the deletion.
 -- Q6. The commit is flushed, also on synchronous standbys, whatever the settings of the server are.
 -- Q7. A row that is found is written again. So this commit waits for the standbys, even if the first did not.
+-- Q8. A commit whose wait for the standbys is cancelled succeeds with a warning. Its outcome is unknown.
 
 do $$
 begin

@@ -31,7 +31,7 @@ impl From<tokio_postgres::Error> for Failure {
             Self::Trouble(text)
         } else if class == CLASS_OF_CONFLICTS || is_of_pooler(error) || has_found_step(error) {
             Self::Conflict(text)
-        } else if CLASSES_OF_DATA.contains(&class) {
+        } else if CLASSES_OF_DATA.contains(&class) || is_too_long(error) {
             Self::Refused(text.into_bytes())
         } else {
             Self::Trouble(text)
@@ -52,6 +52,12 @@ impl Failure {
 /// that users have defined.
 pub(crate) fn is_of_pooler(error: &DbError) -> bool {
     [SqlState::UNDEFINED_PSTATEMENT, SqlState::DUPLICATE_PSTATEMENT].contains(error.code())
+}
+
+/// Whether a value is too long for an index. Other limits of the server name no constraint.
+fn is_too_long(error: &DbError) -> bool {
+    *error.code() == SqlState::PROGRAM_LIMIT_EXCEEDED
+        && (error.constraint().is_some() || error.file() == Some("indextuple.c"))
 }
 
 /// Whether an optimistic run has met the row of its step. The next run finds the outcome there.

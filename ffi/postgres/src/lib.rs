@@ -17,7 +17,7 @@
 //!
 //! A step is a side effect whose transaction also stores its own result, in the table `halfmoon.steps`. An
 //! attempt that finds the result there commits nothing else. `schema.sql` has the table and the rules, Q1 to
-//! Q7. `docs/sql.md` is the manual.
+//! Q8. `docs/sql.md` is the manual.
 #![forbid(unsafe_code)]
 
 mod early;

@@ -4,8 +4,11 @@
 //! name, which PgBouncer may not keep.
 
 use bytes::BytesMut;
+use futures_util::future::join3;
+use tokio_postgres::Client;
 use tokio_postgres::types::{Format, IsNull, ToSql, Type, WrongType, to_sql_checked};
 
+use crate::Parameters;
 use crate::failure::Failure;
 
 /// A value gets the first type that it can have. `UNKNOWN` is that of texts: the server reads them as it
@@ -19,6 +22,10 @@ const TYPES: &[Type] = &[
     Type::FLOAT8_ARRAY, Type::INT2_ARRAY, Type::FLOAT4_ARRAY, Type::TIMESTAMPTZ_ARRAY, Type::TIMESTAMP_ARRAY,
     Type::DATE_ARRAY, Type::UUID_ARRAY, Type::JSONB_ARRAY, Type::NUMERIC_ARRAY,
 ];
+
+/// The types of times with a zone, each with the type without one.
+const WITHOUT_ZONE: &[(Type, Type)] =
+    &[(Type::TIMESTAMPTZ, Type::TIMESTAMP), (Type::TIMESTAMPTZ_ARRAY, Type::TIMESTAMP_ARRAY)];
 
 /// The error that the trait `ToSql` prescribes.
 type EncodeError = Box<dyn std::error::Error + Send + Sync>;
@@ -45,6 +52,44 @@ impl Parameter {
         }
         Err(Failure::Trouble(format!("${number} has none of the usual types; pass it as a text")))
     }
+}
+
+/// Gives a time the type `timestamp` where its statement wants that. The server would otherwise convert it by
+/// the session's zone, and reading it would not convert it back. Both types have the same bytes.
+pub(crate) async fn fit_times(
+    client: &Client,
+    statement: &str,
+    values: Parameters<'_>,
+    encoded: &mut [Parameter],
+) -> Result<(), tokio_postgres::Error> {
+    let mut open = Vec::new();
+    let mut kinds: Vec<Type> = encoded.iter().map(|parameter| parameter.kind.clone()).collect();
+    for (at, (kind, value)) in kinds.iter_mut().zip(values).enumerate() {
+        let other = WITHOUT_ZONE.iter().find(|(zoned, _)| zoned == kind).map(|(_, other)| other);
+        if let Some(other) =
+            other.filter(|it| value.to_sql_checked(it, &mut BytesMut::new()).is_ok())
+        {
+            *kind = Type::UNKNOWN;
+            open.push((at, other));
+        }
+    }
+    if open.is_empty() {
+        return Ok(());
+    }
+
+    // The server may not find out the type. The three requests take one round trip.
+    let (saved, prepared, restored) = join3(
+        client.batch_execute("savepoint halfmoon_types"),
+        client.prepare_typed(statement, &kinds),
+        client.batch_execute("rollback to halfmoon_types; release halfmoon_types"),
+    )
+    .await;
+    for (at, other) in open {
+        if prepared.as_ref().is_ok_and(|prepared| prepared.params().get(at) == Some(other)) {
+            encoded[at].kind = other.clone();
+        }
+    }
+    saved.and(restored)
 }
 
 impl ToSql for Parameter {

@@ -6,7 +6,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::failure::{Failure, in_time, is_of_pooler};
-use crate::parameter::Parameter;
+use crate::parameter::{Parameter, fit_times};
 use crate::pool::{Connection, RUNTIME};
 use crate::statement::ends_transaction;
 
@@ -132,7 +132,9 @@ impl<'a> AsyncSql<'a> {
         }
 
         let encoded = (1..).zip(parameters).map(|(number, value)| Parameter::new(number, *value));
-        let encoded = encoded.collect::<Result<Vec<_>, _>>()?;
+        let mut encoded = encoded.collect::<Result<Vec<_>, _>>()?;
+        let fit = fit_times(&self.connection.client, statement, parameters, &mut encoded);
+        in_time(self.deadline, fit).await??;
         let typed: Vec<(&(dyn ToSql + Sync), Type)> =
             encoded.iter().map(|value| (value as _, value.kind.clone())).collect();
 

@@ -20,6 +20,8 @@ use crate::survey::Survey;
 use crate::{AsyncSql, Postgres, outcome};
 
 pub(crate) const SCHEMA: &str = include_str!("../schema.sql");
+const BEFORE_END: &str = include_str!("../before_end.sql");
+const AFTER_END: &str = include_str!("../after_end.sql");
 
 /// How often one attempt begins a transaction that meets conflicts. After that, the engine makes further
 /// attempts, with longer pauses.
@@ -90,11 +92,16 @@ impl Job {
     pub(crate) fn begin_early(&self) -> Option<Early> {
         let pool = self.pool.as_ref().ok()?;
         let survey = match self.first_run() {
+            Run::Read if self.database.is_serializable => return None,
             Run::Read => pool.last_survey(false)?,
             Run::Optimistic(_) => pool.last_survey(true)?,
             Run::Pessimistic(_) => return None,
         };
-        Early::begin(Arc::clone(pool), self.plain_begin(survey), Instant::now() + self.limit)
+        Early::begin(
+            Arc::clone(pool),
+            self.plain_begin(self.level(), survey),
+            Instant::now() + self.limit,
+        )
     }
 
     /// Returns the outcome once it is final. An error ends the attempt.
@@ -187,7 +194,7 @@ impl Job {
             Ok(_) => true,
             Err(Stop::Failed(Failure::Trouble(_))) => false,
             Err(_) if is_spoiled => false,
-            Err(_) => has_run(&lease, "rollback", deadline).await,
+            Err(_) => has_run(&lease, &format!("rollback; {AFTER_END}"), deadline).await,
         };
         if is_usable {
             pool.connections.give_back(lease);
@@ -205,7 +212,7 @@ impl Job {
             Run::Read | Run::Optimistic(_) => {
                 let survey = pool.survey(client, self.step.is_some()).await?;
                 let Some(step) = self.step.filter(|_| !survey.has_schema) else {
-                    client.batch_execute(&self.plain_begin(survey)).await?;
+                    self.begin_plainly(client, survey).await?;
                     return Ok(Begun::Anew(run));
                 };
                 step
@@ -231,10 +238,22 @@ impl Job {
         }
     }
 
+    async fn begin_plainly(&self, client: &Client, survey: Survey) -> Result<(), Failure> {
+        let begun = client.batch_execute(&self.plain_begin(self.level(), survey)).await;
+        let code = begun.as_ref().err().and_then(tokio_postgres::Error::code);
+        if self.step.is_some() || code != Some(&SqlState::FEATURE_NOT_SUPPORTED) {
+            return Ok(begun?);
+        }
+
+        // A standby has no stricter level than this.
+        let begin = self.plain_begin("isolation level repeatable read", survey);
+        Ok(client.batch_execute(&format!("rollback; {begin}")).await?)
+    }
+
     /// The statements that begin a read or an optimistic run.
-    fn plain_begin(&self, survey: Survey) -> String {
+    fn plain_begin(&self, level: &str, survey: Survey) -> String {
         let access = if self.step.is_none() { "read only" } else { "" };
-        format!("begin {} {access}; {}", self.level(), survey.set_limits(self.limit_ms()))
+        format!("begin {level} {access}; {}", survey.set_limits(self.limit_ms()))
     }
 
     const fn level(&self) -> &'static str {
@@ -257,7 +276,7 @@ async fn transact(
         Ok(Begun::Anew(run)) => run,
         // Q7
         Ok(Begun::Stored(stored)) => {
-            let committed = commit(&connection.client, "commit", deadline).await;
+            let committed = commit(connection, "", deadline).await;
             return (committed.map(|()| stored), false);
         }
         Err(failure) => return (Err(failure.into()), false),
@@ -275,13 +294,13 @@ async fn transact(
     let arguments =
         |Step { id, at_s }| format!("'{id}', {at_s}, decode('{}', 'hex')", hex(&outcome));
     let end = match run {
-        Run::Read => "commit".to_owned(),
-        Run::Optimistic(step) => format!("call halfmoon.add_step({}); commit", arguments(step)),
+        Run::Read => String::new(),
+        Run::Optimistic(step) => format!("call halfmoon.add_step({});", arguments(step)),
         Run::Pessimistic(step) => {
-            format!("select halfmoon.end_step({}); commit", arguments(step))
+            format!("select halfmoon.end_step({});", arguments(step))
         }
     };
-    (commit(&connection.client, &end, deadline).await.map(|()| outcome), false)
+    (commit(connection, &end, deadline).await.map(|()| outcome), false)
 }
 
 /// Decides what a body has come to. The failure of a statement counts even if the body has ignored it. The
@@ -299,10 +318,13 @@ fn judge(returned: Result<Vec<u8>>, failure: Option<Failure>) -> Result<Vec<u8>,
     }
 }
 
-/// Sends the statements that end with the commit. Deferred constraints fail here.
-async fn commit(client: &Client, statements: &str, deadline: Instant) -> Result<(), Stop> {
-    let answer = in_time(deadline, client.batch_execute(statements)).await;
-    match answer.and_then(|answer| Ok(answer?)) {
+/// Commits after the statement that stores the outcome, if there is one. Deferred constraints fail here.
+async fn commit(connection: &Connection, store: &str, deadline: Instant) -> Result<(), Stop> {
+    let statements = format!("{BEFORE_END}; {store} commit; {AFTER_END}");
+    let answer = in_time(deadline, connection.client.batch_execute(&statements)).await;
+    let answer = answer.and_then(|answer| Ok(answer?));
+    // Q8
+    match connection.check_standbys().map_err(Failure::Trouble).and(answer) {
         Err(Failure::Trouble(why)) => {
             let text = format!("it is unknown whether the transaction has committed: {why}");
             Err(Failure::Trouble(text).into())
@@ -331,6 +353,8 @@ async fn prune(pool: Arc<Pool>, name: &str, now_s: u64) {
         loop {
             let lease = pool.connections.lease().await.map_err(Failure::Trouble)?;
             let answer = lease.connection.client.simple_query(&prune).await?;
+            // Nothing depends on this commit.
+            lease.connection.check_standbys().ok();
             pool.connections.give_back(lease);
             if value_of(&answer) != Some("t") || began.elapsed() > PRUNE_TIME_MAX {
                 return Ok(());

@@ -3,6 +3,7 @@
 //! The first call of each such engine has the same random numbers. So two engines make two attempts of one
 //! step, which know nothing of each other.
 
+mod cases;
 mod connections;
 mod rules;
 mod server;

@@ -28,13 +28,15 @@ fn assert_named(address: &str, words: &str) {
 fn a_wrong_address_is_named_without_the_password() {
     let closed = format!("postgres://ada:sesame@127.0.0.1:{}/shop", free_port());
     for (address, words) in [
-        ("host=127.0.0.1 password=sesame", "is not of the form postgres://"),
+        ("host=127.0.0.1 password=open sesame", "is not of the form postgres://"),
+        ("host=127.0.0.1 password=open sesame=1", "an option is not supported"),
         ("mysql://ada:sesame@127.0.0.1/shop", "is not of the form"),
         ("postgres://ada:open@sesame@127.0.0.1/shop", "write `@` as %40"),
         ("postgres://127.0.0.1/shop?password=sesame@127.0.0.1", "write `@` as %40"),
         ("postgres://127.0.0.1:sesame/shop", "invalid value for option `port`"),
         ("postgres://ada:sesame@/shop", "has no host"),
-        (&format!("{closed}?colour=red"), "unknown option `colour`"),
+        (&format!("{closed}?colour=red"), "the option `colour` is unknown"),
+        (&format!("{closed}?sslcert=/etc/a.pem"), "remove `sslcert`"),
         (&format!("{closed}?sslmode=on"), "sslmode has to be"),
         (&format!("{closed}?sslmode=verify-ca"), "needs sslrootcert"),
         (&format!("{closed}?sslmode=require&sslrootcert=system"), "needs sslmode=verify-full"),
@@ -139,6 +141,56 @@ fn a_certificate_is_checked_as_the_address_asks() {
 }
 
 #[test]
+fn certificates_that_openssl_makes_by_default_are_taken() {
+    let Some(openssl) = installed("openssl", "openssl") else { return };
+    let Some(mut server) = shop() else { return };
+    let (data, port) = (server.directory.path().join("data"), server.port);
+    let make = |line: &str| {
+        let output = unprivileged(&openssl, &data).args(line.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    };
+    let new = "req -new -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj";
+    make(&format!("{new} /CN=db -x509 -keyout root.key -out root.crt"));
+    make(&format!("{new} /CN=*.shop -keyout server.key -out server.csr"));
+    // Before OpenSSL 3.2, this certificate is of version 1.
+    make("x509 -req -in server.csr -CA root.crt -CAkey root.key -set_serial 2 -out server.crt");
+
+    let works = |host: &str, trusted: Option<&str>| {
+        let full = |file| format!("verify-full&sslrootcert={}/{file}.crt", data.display());
+        let mode = trusted.map_or_else(|| "require".to_owned(), full);
+        let address =
+            format!("postgres://postgres@{host}:{port}?hostaddr=127.0.0.1&sslmode={mode}");
+        call(&address, |ctx| SHOP.read(ctx, |_| Ok(()))) == returned("null")
+    };
+    for version in ["TLSv1.2", "TLSv1.3"] {
+        server.restart(&["ssl=on", &format!("ssl_max_protocol_version={version}")]);
+        assert!(works("elsewhere", None) && works("db.shop", Some("server")), "{version}");
+    }
+    assert!(!works("a.db.shop", Some("server")));
+
+    server.restart(&["ssl=on", "ssl_cert_file=root.crt", "ssl_key_file=root.key"]);
+    assert!(works("db", Some("root")));
+    assert!(!works("elsewhere", Some("root")) && !works("db", Some("server")));
+}
+
+#[test]
+fn a_statement_that_is_given_up_is_cancelled_on_the_server() {
+    const SLEEPERS: &str = "from pg_stat_activity where wait_event = 'PgSleep'";
+    let Some(server) = shop() else { return };
+    let pool = Pool::of(&SHOP.connections(1), server.address().as_bytes()).unwrap();
+
+    let lease = RUNTIME.block_on(pool.connections.lease()).unwrap();
+    let sleep = RUNTIME.spawn(async move {
+        lease.connection.client.batch_execute("select pg_sleep(3600)").await.ok();
+        drop(lease);
+    });
+    server.until(&format!("select count(*) = 1 {SLEEPERS}"));
+    sleep.abort();
+    RUNTIME.block_on(pool.connections.lease()).unwrap();
+    assert!(server.holds(&format!("select count(*) = 0 {SLEEPERS}")));
+}
+
+#[test]
 fn calls_that_wait_for_a_silent_server_fail_with_the_first_one() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("postgres://ada@{}/shop?connect_timeout=1", silent.local_addr().unwrap());
@@ -147,7 +199,7 @@ fn calls_that_wait_for_a_silent_server_fail_with_the_first_one() {
     let lease =
         |pool: Arc<Pool>| RUNTIME.spawn(async move { pool.connections.lease().await.err() });
     for call in (0..20).map(|_| lease(Arc::clone(&pool))).collect::<Vec<_>>() {
-        assert_eq!(RUNTIME.block_on(call).unwrap().unwrap(), "no connection within 2s");
+        assert_eq!(RUNTIME.block_on(call).unwrap().unwrap(), "no connection within 1s");
     }
     silent.set_nonblocking(true).unwrap();
     assert_eq!(silent.incoming().take_while(Result::is_ok).count(), 2);

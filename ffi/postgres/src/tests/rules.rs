@@ -232,7 +232,7 @@ fn a_result_that_is_found_waits_for_the_standby(server: &mut Server, attempt: u3
     // The first commit is now visible, although no standby has it.
     let waiting = "from pg_stat_activity where wait_event = 'SyncRep' and query not like '%prune%'";
     server.until(&format!("select pg_terminate_backend(pid) {waiting}"));
-    let second_waits = format!("select true {waiting} and query = 'commit'");
+    let second_waits = format!("select true {waiting} and query not like '%halfmoon%'");
     assert!(becomes_true(|| attempts.is_finished() || server.holds(&second_waits)));
 
     server.crash();

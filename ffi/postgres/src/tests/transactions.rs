@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Barrier};
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use halfmoon::limits::VALUE_MAX_BYTES;
 use halfmoon::{App, AsyncCtx, Ctx, Error, Result};
@@ -140,6 +140,25 @@ fn parameters_stay_values_and_texts_take_the_type_of_their_column() {
     assert_eq!(end, returned("20000"));
     let row = server.sql("set timezone = utc; select * from things");
     assert_eq!(row, r#"'); drop table é; --|glad|1.50|3|1970-01-01 00:01:00+00|\x00|{"a,b"}|"#);
+}
+
+#[test]
+fn a_time_comes_back_unchanged_in_any_zone_of_the_server() {
+    let Some(server) = shop() else { return };
+    server.sql("alter database postgres set timezone = 'Europe/Berlin'");
+    server.sql("create table events (plain timestamp, zoned timestamptz)");
+
+    let time = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+    let body = move |sql: &mut Sql<'_, '_>| {
+        let row =
+            sql.query_one("insert into events values ($1, $2) returning *", &[&time, &time])?;
+        // Here the server cannot find out the type.
+        let epoch =
+            sql.query_one("select extract(epoch from $1)::int8", &[&time])?.get::<_, i64>(0);
+        Ok((row.get::<_, SystemTime>(0) == time, row.get::<_, SystemTime>(1) == time, epoch))
+    };
+    let end = call(&server.address(), move |ctx| SHOP.transaction(ctx, body));
+    assert_eq!(end, returned("[true,true,1800000000]"));
 }
 
 #[test]
