@@ -5,31 +5,50 @@ import os
 import re
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from halfmoon._dependencies import (
+    OWN,
+    Dependencies,
+    Files,
+    PackError,
+    PoetryLock,
+    Requirements,
+    UvLock,
+    UvScript,
+    name_of,
+)
+from halfmoon._settings import read_text
+
 # What is at the top of a project, and is not part of its application.
 NOT_OF_APP = re.compile(r"tests?|build|dist|docs|target|node_modules|conftest\.py|setup\.py|test_.*\.py")
+# Files in a package that no function reads.
+NOT_DATA = re.compile(r"(^|/)\.|\.pyc$|\.pyi$|(^|/)py\.typed$")
+# A line of requirements that says where packages come from, or what they are.
+NAMES_ITS_SOURCE = re.compile(r"^(-i|-f|--index-url|--extra-index-url|--find-links|--no-index)|--hash")
 # The metadata of a script, as in PEP 723.
 SCRIPT_METADATA = re.compile(r"^# /// script\s*$((?:\n#(?: .*)?$)+?)\n# ///\s*$", re.MULTILINE)
-# The lock files that can be installed, the preferred one first.
-LOCK_FILES = ("uv.lock", "requirements.txt")
-
-
-class PackError(Exception):
-    """Why a file or a project cannot be packed."""
+# The most files that a note names.
+NAMED_MAX = 5
 
 
 @dataclass(frozen=True)
 class Program:
     # `module`, or `module:variable`.
     entry: str
-    # The files by their names in the bundle.
-    files: dict[str, Path]
-    # A lock file, or else the requirements that the program declares.
-    dependencies: Path | list[str]
+    files: Files
+    dependencies: Dependencies
+    # The directory of a project that is built as a package.
+    package: Path | None = None
+    # The name and the version of a project that is not.
+    release: tuple[str, str] | None = None
+    # The packages that the dependencies must include.
+    needs: Sequence[str] = ()
+    # What the author has to know.
+    notes: Sequence[str] = ()
 
 
 def read_program(source: Path) -> Program:
@@ -56,7 +75,9 @@ def _read_script(script: Path) -> Program:
 
     block = SCRIPT_METADATA.search(script.read_text("utf-8-sig", errors="replace"))
     metadata = _parse_toml("\n".join(line[2:] for line in block[1].splitlines()), script) if block else {}
-    return Program(script.stem, files, _texts(metadata, "dependencies", script))
+    if "uv" in metadata.get("tool", {}) or script.with_suffix(".py.lock").exists():
+        return Program(script.stem, files, UvScript(script))
+    return Program(script.stem, files, Requirements(_texts(metadata, "dependencies", script), Path()))
 
 
 def _imports(path: Path) -> Iterator[str]:
@@ -82,7 +103,12 @@ def _read_project(project: Path) -> Program:
     if unknown := settings.keys() - {"app", "include"}:
         raise PackError(f"{description}: [tool.halfmoon] has no key {min(unknown)}, only app and include")
 
-    root = project / "src" if (project / "src").is_dir() else project
+    # `src` is the root of the imports, unless the module of the app is beside it, or is named by it.
+    top = re.split("[.:]", settings["app"])[0]
+    is_in_src = (project / "src").is_dir() and (
+        _has_module(project / "src", top) or not _has_module(project, top)
+    )
+    root = project / "src" if is_in_src else project
     files = _named(_sources_in(root), root)
     files = {name: it for name, it in files.items() if not NOT_OF_APP.fullmatch(name.partition("/")[0])}
     for pattern in _texts(settings, "include", description):
@@ -92,23 +118,87 @@ def _read_project(project: Path) -> Program:
             raise PackError(f"{description}: {pattern!r} matches no file in {root} that is not hidden")
         files |= found
 
-    lock = next((project / name for name in LOCK_FILES if (project / name).exists()), None)
-    declared = _texts(document.get("project", {}), "dependencies", description)
-    if lock is None and not all(is_own(requirement) for requirement in declared):
-        raise PackError(f"{project} has dependencies, so it needs a lock file: {' or '.join(LOCK_FILES)}")
-    return Program(settings["app"], files, lock or [])
+    about, tool = document.get("project", {}), document.get("tool", {})
+    dependencies, needs = _dependencies_of(project, document)
+    is_package = tool.get("uv", {}).get("package", "build-system" in document or "setuptools" in tool)
+    if is_package and tool.get("poetry", {}).get("package-mode", True):
+        return Program(settings["app"], files, dependencies, package=project, needs=needs)
+
+    about = tool.get("poetry", {}) | about
+    release = (about["name"], about["version"]) if {"name", "version"} <= about.keys() else None
+    return Program(settings["app"], files, dependencies, None, release, needs, _notes_on_data(root, files))
 
 
-def is_own(requirement: str) -> bool:
-    """Whether a requirement is the SDK or the command. A bundle gets the SDK that packs it."""
-    return re.match(r"\s*halfmoon([-_]cli)?(?![\w.-])", requirement, re.IGNORECASE) is not None
+def _has_module(directory: Path, name: str) -> bool:
+    return (directory / name).is_dir() or (directory / f"{name}.py").exists()
+
+
+def _dependencies_of(project: Path, document: dict[str, Any]) -> tuple[Dependencies, list[str]]:
+    """Also returns the packages that a file of requirements must have, because nothing else checks that."""
+    about, tool = document.get("project", {}), document.get("tool", {})
+    uv, poetry = tool.get("uv", {}), tool.get("poetry", {})
+    if lock := _uv_lock_of(project):
+        return UvLock(project, lock), []
+
+    declared = _texts(about, "dependencies", project / "pyproject.toml")
+    of_poetry = {name: it for name, it in poetry.get("dependencies", {}).items() if name != "python"}
+    if (project / "requirements.txt").exists():
+        requirements = Requirements.of_file(project / "requirements.txt")
+        has_index = (
+            uv.get("index") or uv.get("index-url") or uv.get("extra-index-url") or poetry.get("source")
+        )
+        if has_index and not any(NAMES_ITS_SOURCE.search(line) for line in requirements.lines):
+            raise PackError(
+                f"{project} has an index of its own, and requirements.txt names neither that nor hashes, so "
+                "it might get public packages of the same names; run `uv lock`, or add --index-url"
+            )
+        always = [it for it in declared if ";" not in it] + [
+            name for name, it in of_poetry.items() if type(it) is str
+        ]
+        return requirements, [name for name in map(name_of, always) if name not in OWN]
+    if (project / "poetry.lock").exists():
+        return PoetryLock(project), []
+
+    if "dependencies" in about.get("dynamic", []) or any(
+        name_of(it) not in OWN for it in [*declared, *of_poetry]
+    ):
+        raise PackError(
+            f"{project} has dependencies, so it needs a lock file: uv.lock, requirements.txt or poetry.lock"
+        )
+    return Requirements([], project), []
+
+
+def _uv_lock_of(project: Path) -> Path | None:
+    """The lock file of a project, or of the workspace that has it as a member."""
+    if (project / "uv.lock").exists():
+        return project / "uv.lock"
+    for root in (it for it in project.resolve().parents if (it / "uv.lock").exists()):
+        packages = _parse_toml(read_text(root / "uv.lock"), root / "uv.lock").get("package", [])
+        places = [it.get("source", {}).get(kind) for it in packages for kind in ("editable", "virtual")]
+        if any(place and (root / place).resolve() == project.resolve() for place in places):
+            return root / "uv.lock"
+    return None
+
+
+def _notes_on_data(root: Path, files: Files) -> list[str]:
+    """Only the author knows whether a file beside the code is data, or must not leave the machine."""
+    folders = {name.partition("/")[0] for name in files if "/" in name}
+    found = {str(path.relative_to(root)) for folder in folders for path in _files_in(root / folder)}
+    left = sorted(name for name in found - files.keys() if not NOT_DATA.search(name))
+    more = f" and {len(left) - NAMED_MAX} more" if len(left) > NAMED_MAX else ""
+    advice = "if functions need them, add them to `include` in [tool.halfmoon]"
+    return [f"these files are not packed: {', '.join(left[:NAMED_MAX])}{more}; {advice}"] if left else []
 
 
 def _sources_in(directory: Path) -> Iterator[Path]:
+    return (path for path in _files_in(directory) if path.name.endswith(".py"))
+
+
+def _files_in(directory: Path) -> Iterator[Path]:
     for parent, folders, names in os.walk(directory):
         is_environment = "pyvenv.cfg" in names or "conda-meta" in folders
         folders[:] = [] if is_environment else [it for it in folders if not it.startswith(".")]
-        yield from (Path(parent, name) for name in names if name.endswith(".py") and not is_environment)
+        yield from (Path(parent, name) for name in names if not is_environment)
 
 
 def _named(paths: Iterator[Path], root: Path) -> dict[str, Path]:

@@ -6,8 +6,10 @@ Equal sources and dependencies give equal bytes, and so the same version.
 """
 
 import argparse
+import functools
 import importlib.util
 import io
+import itertools
 import json
 import marshal
 import os
@@ -17,16 +19,31 @@ import tempfile
 import traceback
 import warnings
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from halfmoon._dependencies import install
-from halfmoon._sources import PackError, Program, read_program
+from halfmoon._dependencies import (
+    Dependencies,
+    Files,
+    PackError,
+    UvLock,
+    build,
+    metadata_of,
+    name_of,
+    sdk_version,
+)
+from halfmoon._kept import kept
+from halfmoon._sources import Program, read_program
 
 __all__ = ["PackError", "pack"]
 
 # The limit of engines.
 BUNDLE_MAX_BYTES = 256 * 2**20
+# The variables that tell installers where packages come from.
+OF_INSTALLERS = ("PIP_", "UV_", "POETRY_")
+
+# The name, the content and the mode of a file.
+Entry = tuple[str, bytes, int]
 
 # The script that the engine runs. A process that `multiprocessing` starts imports it under another name.
 MAIN = """\
@@ -49,9 +66,28 @@ def pack(source: Path) -> bytes:
         raise PackError("a bundle needs the native module of the SDK, which is only for Linux")
 
     program = read_program(source)
-    bundle = io.BytesIO()
-    with tempfile.TemporaryDirectory() as scratch, zipfile.ZipFile(bundle, "w") as archive:
-        for name, content, mode in _files(program, Path(scratch)):
+    for note in program.notes:
+        print(note, file=sys.stderr)
+
+    with tempfile.TemporaryDirectory() as scratch:
+        # The application is first, so its errors are, too.
+        application = list(_application(program, Path(scratch)))
+        libraries = _libraries(program.dependencies, Path(scratch))
+
+    names = zipfile.ZipFile(io.BytesIO(libraries)).namelist()
+    installed = {
+        name_of(name[4:].partition("-")[0]) for name in names if name.endswith(".dist-info/METADATA")
+    }
+    if missing := [name for name in program.needs if name not in installed]:
+        raise PackError(f"{source} needs {missing[0]}, which its requirements.txt does not install")
+    return _zip(application, libraries)
+
+
+def _zip(entries: Iterable[Entry], earlier: bytes = b"") -> bytes:
+    """A zip with these entries, after those of an earlier one."""
+    bundle = io.BytesIO(earlier)
+    with zipfile.ZipFile(bundle, "a") as archive:
+        for name, content, mode in entries:
             entry = zipfile.ZipInfo(name)
             entry.external_attr = (0o100000 | mode) << 16
             archive.writestr(entry, content, zipfile.ZIP_DEFLATED)
@@ -60,8 +96,7 @@ def pack(source: Path) -> bytes:
     return bundle.getvalue()
 
 
-def _files(program: Program, scratch: Path) -> Iterator[tuple[str, bytes, int]]:
-    """The name, the content and the mode of each file. The application is first, so its errors are, too."""
+def _application(program: Program, scratch: Path) -> Iterator[Entry]:
     description = {
         "runtime": f"python3.{sys.version_info.minor}",
         "platform": f"linux-{platform.machine()}",
@@ -69,15 +104,39 @@ def _files(program: Program, scratch: Path) -> Iterator[tuple[str, bytes, int]]:
     }
     yield "halfmoon.json", json.dumps(description).encode(), 0o644
     yield "__main__.py", MAIN.format(entry=program.entry).encode(), 0o644
-    yield from _with_bytecode("app", program.files)
+    yield from _with_bytecode("app", program.files, is_strict=True)
 
-    sdk = Path(__file__).parent
-    libraries = install(program, scratch)
-    libraries |= {f"halfmoon/{it.name}": it for it in sdk.iterdir() if it.suffix in (".py", ".so")}
-    yield from _with_bytecode("lib", libraries)
+    if program.release:
+        yield from _metadata("app", *program.release)
+    if program.package:
+        built = build(program.package, scratch, prefers_uv=isinstance(program.dependencies, UvLock))
+        more = {name: it for name, it in built.items() if name not in program.files and "/." not in name}
+        yield from _with_bytecode("app", more, is_strict=False)
 
 
-def _with_bytecode(folder: str, files: dict[str, Path]) -> Iterator[tuple[str, bytes, int]]:
+def _libraries(dependencies: Dependencies, scratch: Path) -> bytes:
+    """A zip of the SDK and the dependencies. Installing, compiling and compressing these takes seconds."""
+    folder = Path(__file__).parent
+    sdk = {f"halfmoon/{it.name}": it for it in folder.iterdir() if it.suffix in (".py", ".so")}
+    installed = functools.cache(lambda: dependencies.install(scratch) | sdk)
+
+    def make() -> bytes:
+        own = _metadata("lib", "halfmoon", sdk_version())
+        return _zip(itertools.chain(own, _with_bytecode("lib", installed(), is_strict=False)))
+
+    pins = dependencies.pins()
+    variables = [f"{name}={it}" for name, it in sorted(os.environ.items()) if name.startswith(OF_INSTALLERS)]
+    settings = [sys.version, sys.prefix, platform.platform(), *variables, *(pins or [])]
+    files = sorted((installed() if pins is None else sdk).items())
+    contents = (f"{name} {path.stat().st_mode} ".encode() + path.read_bytes() for name, path in files)
+    return kept(itertools.chain(settings, contents), make)
+
+
+def _metadata(folder: str, name: str, version: str) -> list[Entry]:
+    return [(f"{folder}/{file}", text.encode(), 0o644) for file, text in metadata_of(name, version).items()]
+
+
+def _with_bytecode(folder: str, files: Files, *, is_strict: bool) -> Iterator[Entry]:
     """Workers cannot write bytecode, so each of them would compile all that it imports."""
     for name, path in sorted(files.items()):
         content = path.read_bytes()
@@ -89,7 +148,7 @@ def _with_bytecode(folder: str, files: dict[str, Path]) -> Iterator[tuple[str, b
             bytecode = _compile(name, content)
         except (SyntaxError, ValueError) as error:
             # Packages have templates, and files for other versions of Python.
-            if folder != "app":
+            if not is_strict:
                 continue
             raise PackError(f"{name}:\n{''.join(traceback.format_exception_only(error))}".rstrip()) from None
 
