@@ -49,4 +49,8 @@ mod _native {
     const VALUE_MAX_BYTES: usize = halfmoon::limits::VALUE_MAX_BYTES;
     #[pymodule_export]
     const SQL_SCHEMA: &str = include_str!("../../postgres/schema.sql");
+    #[pymodule_export]
+    const SQL_BEFORE_END: &str = include_str!("../../postgres/before_end.sql");
+    #[pymodule_export]
+    const SQL_AFTER_END: &str = include_str!("../../postgres/after_end.sql");
 }

@@ -98,6 +98,57 @@ def test_a_project_runs_with_its_lock_file_and_equal_input_is_one_version(
     assert cluster.ask("deploy", bundle, "--namespace=project").get("changed", []) == []
 
 
+def test_a_missing_declaration_is_named_in_the_words_of_python(cluster: Cluster, tmp_path: Path) -> None:
+    program = """\
+import halfmoon as hm
+app = hm.App()
+plain = app.table("plain", int)
+
+@app.function
+def sleeps(ctx: hm.Ctx) -> None:
+    ctx.sleep(1)
+
+@app.function(waits=True)
+def uses(ctx: hm.Ctx, what: str) -> None:
+    ctx.read(hm.Table(what, int), "k")
+    ctx.update(plain, "k", lambda _: 1)
+
+@app.function(waits=True)
+def waits(ctx: hm.Ctx) -> None:
+    ctx.promise(plain, "k")
+"""
+    client = cluster.deploy(write(tmp_path, {"shop.py": program}) / "shop.py", "words")
+    for function, input, words in [
+        ("sleeps", None, "waits=True"),
+        ("uses", "other", r"\(app.table\)"),
+        ("uses", "plain", "transactional=True"),
+        ("waits", None, "watched=True"),
+    ]:
+        with pytest.raises(hm.Fail, match=words):
+            client.call(function, input)
+
+
+@pytest.mark.parametrize("setup", ["", "logging.basicConfig(format='shop: %(message)s')"])
+def test_lines_of_logging_appear_under_their_call(cluster: Cluster, tmp_path: Path, setup: str) -> None:
+    program = f"""\
+import asyncio, logging
+import halfmoon as hm
+{setup}
+app = hm.App()
+
+@app.function
+async def charge(ctx: hm.AsyncCtx, card: int) -> None:
+    await asyncio.to_thread(logging.getLogger("shop").warning, "card %s is declined", card)
+"""
+    client = cluster.deploy(write(tmp_path, {"shop.py": program}) / "shop.py", f"logging{len(setup)}")
+    for card, call in enumerate([client.start("charge", card) for card in range(3)]):
+        call.result()
+        lines = until(lambda call=call: cluster.run("logs", call.id).stdout)  # type: ignore[misc]
+        assert lines.count("declined") == 1
+        assert f"{'shop: ' * bool(setup)}card {card} is declined" in lines
+        assert "warn" in lines.lower()
+
+
 def test_a_program_that_does_not_start_is_refused_with_its_traceback(
     cluster: Cluster, tmp_path: Path
 ) -> None:

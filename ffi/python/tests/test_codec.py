@@ -1,18 +1,23 @@
 """Values as bytes."""
 
+from __future__ import annotations
+
 import enum
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from typing import Literal, NamedTuple, NewType, NotRequired, TypedDict
+from pathlib import Path
+from typing import Any, Generic, Literal, NamedTuple, NewType, NotRequired, TypedDict, TypeVar
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
 
 import halfmoon as hm
-from halfmoon._codec import codec_of
+from halfmoon._codec import Unfit, codec_of
 
+T = TypeVar("T")
 UserId = NewType("UserId", int)
 
 
@@ -39,9 +44,50 @@ class Model(pydantic.BaseModel):
 @dataclass
 class Tree:
     value: Model | None
-    children: list["Tree"] = field(default_factory=list)
+    children: list[Tree] = field(default_factory=list)
 
 
+@dataclass
+class Page(Generic[T]):
+    items: list[T]
+
+
+@dataclass
+class Days(Page[date], Generic[T]):
+    note: T
+
+
+@dataclass
+class Charge:
+    cents: int
+
+
+@dataclass
+class Refund:
+    cents: int
+    reason: str
+
+
+@dataclass
+class Fee(Charge):
+    pass
+
+
+@dataclass
+class Euros:
+    cents: int
+
+    def __post_init__(self) -> None:
+        self.cents *= 100
+
+
+class Account(pydantic.BaseModel):
+    paid_cents: int = pydantic.Field(default=0, serialization_alias="paidCents")
+    hidden: int = pydantic.Field(default=0, exclude=True)
+    token: pydantic.SecretStr | None = None
+
+
+MEETING = datetime(2027, 3, 24, 9, tzinfo=ZoneInfo("Europe/Berlin"))
 MODEL = Model(at=datetime(2027, 1, 2, tzinfo=UTC), Count=1)
 
 
@@ -57,6 +103,11 @@ MODEL = Model(at=datetime(2027, 1, 2, tzinfo=UTC), Count=1)
         (tuple[Point, ...], (Point(1, 2.0),), b"[[1,2.0]]"),
         (UUID | Literal["none"], "none", b'"none"'),
         (Options, {"size": 1}, b'{"size":1}'),
+        (datetime, MEETING, b'"2027-03-24T09:00:00+01:00[Europe/Berlin]"'),
+        (dict[date, timedelta], {date(2027, 1, 2): timedelta(1, 90.5)}, b'{"2027-01-02":"P1DT1M30.5S"}'),
+        (Days[Path], Days([date(2027, 1, 2)], Path("a/b")), b'{"items":["2027-01-02"],"note":"a/b"}'),
+        (Charge | Refund, Refund(9, "broken"), b'{"cents":9,"reason":"broken"}'),
+        (Account, Account(paid_cents=9, token=pydantic.SecretStr("t")), b'{"paidCents":9,"token":"t"}'),
         (
             Tree,
             Tree(None, [Tree(MODEL)]),
@@ -73,6 +124,67 @@ def test_a_value_is_plain_json_and_comes_back_with_its_type(
     assert type(codec.decode(encoded)) is type(value)
 
 
+@pytest.mark.parametrize(
+    ("hint", "value", "message"),
+    [
+        (int, "7", 'expected int, got "7"'),
+        (float, 2**53 + 1, "expected a finite float"),
+        (date, MEETING, "expected date, got a datetime"),
+        (set[int], [1, 1], "repeated"),
+        (Tree, Tree(None, [Tree(5)]), r"children\[0\].value: expected Model, got 5"),  # type: ignore[arg-type]
+        (Options, {"size": 1, "more": 2}, "more: Options has no such field"),
+        (Charge, {"cents": 1, "reason": ""}, "reason: it would be lost"),
+        (Charge, Fee(1), "this Fee would be read back as Charge"),
+        (Charge | Fee, Fee(1), "another type of its union"),
+        (list[Euros], [Euros(1)], r"\[0\].cents: it would be read back as another value"),
+        (Account, Account(hidden=1), "hidden: it would be read back as another value"),
+        (pydantic.PositiveInt, -5, "greater than 0"),
+        (dict, {1: 1}, "1: expected str, got 1"),
+        (Any, {"counts": {1: 1, "1": 2}}, "counts: two keys are the same text"),
+        (Any, {"answers": [object()]}, r"answers\[0\]: a value of the type object"),
+    ],
+    ids=range(15),
+)
+def test_y12_a_value_that_would_not_come_back_is_refused_with_its_place(
+    hint: object, value: object, message: str
+) -> None:
+    with pytest.raises(Unfit, match=f"^it cannot be written: .*{message}"):
+        codec_of(hint, "it", "table").encode(value)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "encoded"),
+    [
+        (list[float], (1, 2.5), b"[1,2.5]"),
+        (int, Decimal(2640), b"2640"),
+        (Charge | None, {"cents": 1}, b'{"cents":1}'),
+        (dict, Charge(1), b'{"cents":1}'),
+        (dict[str, str], {"on": date(2027, 1, 2)}, b'{"on":"2027-01-02"}'),
+        (Colour, "red", b'"red"'),
+        (Any, {1: MEETING}, b'{"1":"2027-03-24T09:00:00+01:00"}'),
+    ],
+)
+def test_a_value_of_another_class_is_taken_if_nothing_is_lost(
+    hint: object, value: object, encoded: bytes
+) -> None:
+    assert codec_of(hint, "it").encode(value) == encoded
+
+
+def test_no_result_reveals_a_secret() -> None:
+    account = Account(token=pydantic.SecretStr("t0ken"))
+    assert b"t0ken" in codec_of(Any, "it", "input").encode(account)
+    assert b"t0ken" not in codec_of(Any, "it", "result").encode(account)
+    with pytest.raises(Unfit, match="token: a result goes to any client"):
+        codec_of(Account, "it", "result").encode(account)
+
+
+def test_a_table_reads_a_text_without_quotes_and_a_value_from_before_its_constraint() -> None:
+    assert codec_of(str, "it", "table").decode(b"paid") == "paid"
+    assert codec_of(pydantic.PositiveInt, "it", "table").decode(b"-5") == -5
+    with pytest.raises(hm.Invalid, match="no JSON"):
+        codec_of(str, "it", "table").decode(b'{"paid": ')
+
+
 def test_a_byte_order_mark_and_unknown_fields_are_skipped() -> None:
     assert codec_of(Tree, "it").decode(b'\xef\xbb\xbf{"value": null, "more": 1}\r\n') == Tree(None)
 
@@ -85,11 +197,12 @@ def test_a_byte_order_mark_and_unknown_fields_are_skipped() -> None:
         (float, b"NaN", "NaN is not JSON"),
         (str, b'"\xff"', "utf-8"),
         (Decimal, b'"much"', "not valid"),
+        (pydantic.PositiveInt, b"-5", "greater than 0"),
         (object, b"[" * 100_000, "recursion"),
         (Tree, b'{"value": null, "children": [{}]}', r"children\[0\]: the field value is missing"),
         (Model, b'{"at": "2027-01-02T00:00:00Z", "Count": 0}', "greater than 0"),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_wrong_bytes_are_invalid(hint: object, data: bytes, message: str) -> None:
     with pytest.raises(hm.Invalid, match=message):

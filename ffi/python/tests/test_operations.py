@@ -239,6 +239,34 @@ def test_a_promise_is_resolved_expires_or_is_cancelled(engine: hm.testing.Engine
     assert [it.result() for it in (resolved, expired, cancelled)] == ["{'yes': 1}", "too late", "cancelled"]
 
 
+@pytest.mark.parametrize("wrong", [b"yes", b"", b"7"])
+def test_a_promise_with_a_wrong_value_waits_for_its_correction(
+    engine: hm.testing.Engine, wrong: bytes
+) -> None:
+    call = engine.start(approve, "k")
+    engine.resolve(raw_answers, "k", wrong)
+    engine.advance(timedelta(days=4))
+    assert "`halfmoon table put` corrects it" in engine.lines[-1][1]
+
+    engine.write(answers, "k", {"yes": 1})
+    engine.advance(0)
+    assert call.result() == "{'yes': 1}"
+
+
+def test_a_promise_without_a_value_is_not_taken_for_the_deadline() -> None:
+    app = hm.App()
+    approvals = app.table("approvals", "int | None", watched=True)
+
+    @app.function(waits=True)
+    def ask(ctx: hm.Ctx) -> object:
+        return ctx.promise(approvals, "k", ctx.after(60))
+
+    engine = hm.testing.Engine(app)
+    engine.resolve(approvals, "k", None)
+    with pytest.raises(hm.Parked, match="also stands for the deadline"):
+        engine.call(ask, None)
+
+
 def test_a_wait_ends_with_a_child(engine: hm.testing.Engine) -> None:
     assert engine.call_with_crashes(race, None) == "1 {'first': 1}"
     assert engine.read(seats, "decided") == 1

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -180,6 +181,105 @@ def test_y5_the_first_attempt_gets_the_result_that_a_replay_gets() -> None:
 
     engine, function = engine_of(kinds)
     assert engine.call(function, None) == "[[1, 2], (1, {'a'}), b'\\xff']"
+
+
+class Declined(hm.Fail):
+    def __init__(self, code: Decimal, answer: object) -> None:
+        self.code, self.answer = code, answer
+
+    def __str__(self) -> str:
+        return f"declined by {type(self.answer).__name__}"
+
+
+def test_y5_the_failure_of_a_side_effect_keeps_its_class() -> None:
+    def pay(ctx: hm.Ctx) -> str:
+        class Expired(Declined):
+            pass
+
+        def charge() -> None:
+            raise Expired(Decimal(51), object())
+
+        try:
+            ctx.side_effect(charge)
+        except Expired as failure:
+            ctx.write(numbers, "k", 1)
+            return f"{failure.code!r} {failure}"
+        return "paid"
+
+    engine, function = engine_of(pay)
+    assert engine.call_with_crashes(function, None) == "Decimal('51') declined by object"
+
+
+@pytest.mark.parametrize(
+    "result",
+    [object(), float("nan"), b"x" * 16 * MIB, hm.Unreadable("")],
+    ids=["object", "nan", "long", "client"],
+)
+def test_y13_an_effect_is_not_made_again_because_of_its_result(result: object) -> None:
+    sent = []
+
+    def mail() -> Any:
+        sent.append("mail")
+        if isinstance(result, hm.Unreadable):
+            raise result
+        return result
+
+    def without_result() -> None:
+        raise AssertionError
+
+    def blocking(ctx: hm.Ctx) -> None:
+        with contextlib.suppress(Exception):
+            ctx.side_effect(mail)
+
+    async def with_asyncio(ctx: hm.AsyncCtx) -> None:
+        await ctx.side_effect(mail)
+
+    def mended(ctx: hm.Ctx) -> None:
+        ctx.name_next_effect("mail").side_effect(mail if ctx.attempt == 1 else without_result)
+
+    for body in (blocking, with_asyncio):
+        engine, function = engine_of(body)
+        with pytest.raises(hm.Parked, match="has happened, and is not made again"):
+            engine.call(function, None)
+    engine, function = engine_of(mended)
+    engine.call(function, None)
+    assert len(sent) == 3
+
+
+def test_a_call_that_has_succeeded_raises_no_fail() -> None:
+    app, as_int = hm.App(), hm.Function("buy", None, int)
+
+    @app.function
+    def buy(ctx: hm.Ctx) -> list[int]:
+        return [1]
+
+    @app.function
+    def order(ctx: hm.Ctx, at_once: bool) -> object:
+        return ctx.call_all(as_int, [None]) if at_once else ctx.call(as_int, None)
+
+    engine = Engine(app)
+    with pytest.raises(hm.Unreadable, match="has succeeded") as unreadable:
+        engine.call(as_int, None)
+    assert unreadable.value.data == b"[1]"
+    for at_once in (False, True):
+        with pytest.raises(hm.Parked, match="has succeeded"):
+            engine.call(order, at_once)
+
+
+def test_a_side_effect_reads_secrets() -> None:
+    def blocking(ctx: hm.Ctx) -> object:
+        return ctx.side_effect(lambda: [ctx.secret("key").text()] * 2)
+
+    async def with_asyncio(ctx: hm.AsyncCtx) -> object:
+        async def both() -> list[str]:
+            return [it.text() for it in await asyncio.gather(ctx.secret("key"), ctx.secret("key"))]
+
+        return await ctx.side_effect(both)
+
+    for body in (blocking, with_asyncio):
+        engine, function = engine_of(body)
+        engine.set_secret("key", "sesame")
+        assert engine.call_with_crashes(function, None) == ["sesame"] * 2
 
 
 def test_y6_reads_keep_no_room_and_a_view_owns_its_buffer() -> None:

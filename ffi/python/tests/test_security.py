@@ -11,7 +11,9 @@ from conftest import APPS, Cluster, halfmoon
 NODES = ["storage-1", "storage-2", "storage-3", "sequencer-10", "sequencer-11", "engine-21"]
 
 
-def test_a_client_checks_the_certificate_and_sends_its_token(tmp_path: Path) -> None:
+def test_a_client_checks_the_certificate_and_sends_its_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def succeed(*arguments: object) -> str:
         done = halfmoon(*arguments)
         assert done.returncode == 0, done.stderr
@@ -24,7 +26,7 @@ def test_a_client_checks_the_certificate_and_sends_its_token(tmp_path: Path) -> 
     ca = keys / "ca.pem"
 
     async def call_async(server: str, ca: Path | None) -> list[object]:
-        async with hm.AsyncClient(server, token=token, ca=ca, retry_for=60 if ca else 0) as client:
+        async with hm.AsyncClient(server, token=token, ca=ca) as client:
             return [await client.call("divide", by) for by in (2, 4)]
 
     with Cluster(tmp_path / "data", "--engines=1", f"--tls-dir={keys}", f"--tokens={tokens}") as cluster:
@@ -40,6 +42,18 @@ def test_a_client_checks_the_certificate_and_sends_its_token(tmp_path: Path) -> 
         with pytest.raises(hm.ApiError, match="401"):
             hm.Client(server, token="wrong", ca=ca).call("divide", 2)
         with pytest.raises(hm.Unavailable, match="CERTIFICATE_VERIFY_FAILED"):
-            hm.Client(server, token=token, retry_for=0).call("divide", 2)
+            hm.Client(server, token=token, retry_for=3600).call("divide", 2)
         with pytest.raises(hm.Unavailable, match="CERTIFICATE_VERIFY_FAILED"):
             asyncio.run(call_async(server, None))
+
+        # The client reads the settings of the command. A variable goes before the file.
+        (tmp_path / "token").write_text(token + "\r\n", "utf-16")
+        settings = tmp_path / "settings.toml"
+        settings.write_text(f'server = ["{server}"]\ntoken = "@token"\ntls_dir = "keys"')
+        monkeypatch.setenv("HALFMOON_CONFIG", str(settings))
+        assert hm.Client().call("divide", 2) == 0.5
+
+        settings.write_text(f'server = "{server}"\ntoken = "wrong"\nca = "absent.pem"')
+        monkeypatch.setenv("HALFMOON_TOKEN", f"@{tmp_path}/token")
+        monkeypatch.setenv("HALFMOON_CA", str(ca))
+        assert hm.Client().call("divide", 2) == 0.5

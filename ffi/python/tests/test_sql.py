@@ -9,8 +9,10 @@ import socket
 import subprocess
 import tempfile
 import time
+import tomllib
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -18,15 +20,24 @@ import psycopg
 import pytest
 
 import halfmoon as hm
-from conftest import APPS, TIMEOUT_S, Cluster, until
-from halfmoon._sql import pool_of
+from conftest import APPS, ROOT, TIMEOUT_S, Cluster, until
+from halfmoon import _native
+from halfmoon._sql_pool import done, pool_of
 
 Sql = psycopg.Connection[Any]
 TILL = hm.Postgres("till_db", serializable=True)
+BLOCKING: hm.Function[Any, Any] = hm.Function("blocking", Any, Any)
+CASES = tomllib.loads((ROOT / "ffi/postgres/cases.toml").read_text())
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[str]:
+    with run_server() as address:
+        yield address
+
+
+@contextlib.contextmanager
+def run_server(*, is_standby: bool = False) -> Iterator[str]:
     found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
     if found is None:
         pytest.skip("PostgreSQL is not installed")
@@ -42,6 +53,8 @@ def server() -> Iterator[str]:
         unprivileged: dict[str, Any] = {"cwd": directory, "user": "nobody" if os.geteuid() == 0 else None}
         initdb = [f"{programs}/initdb", "--no-sync", "--no-locale", "-EUTF8", "-Upostgres", "-Atrust", "data"]
         subprocess.run(initdb, check=True, capture_output=True, **unprivileged)
+        if is_standby:
+            Path(directory, "data/standby.signal").touch()
         postgres = [f"{programs}/postgres", "-Ddata", "-F", "-h127.0.0.1", f"-p{port}", "-k", ""]
         with subprocess.Popen(postgres, stderr=subprocess.DEVNULL, **unprivileged) as process:
             address = f"postgres://postgres@127.0.0.1:{port}"
@@ -123,20 +136,18 @@ def test_a_conflict_runs_the_body_again_in_the_same_attempt(address: str) -> Non
     assert (engine.call(step, None), engine.attempts) == ([20], 1)
 
 
-def swallows(sql: Sql) -> None:
+async def with_asyncio(sql: Sql) -> None:
     insert(sql)
-    with contextlib.suppress(psycopg.Error):
-        sql.execute("select 1 / 0")
 
 
 @pytest.mark.parametrize(
     ("body", "why", "payments"),
     [
         (lambda sql: (insert(sql), sql.execute("select * from nothing")), "42P01", []),
-        (lambda sql: (insert(sql), sql.commit()), "Explicit commit", []),
+        (lambda sql: (insert(sql), sql.commit()), "must not end its transaction", []),
         (lambda sql: (sql.execute("rollback"), insert(sql))[1], "has ended its transaction", []),
         (lambda sql: (insert(sql), sql.execute("commit"))[0], "outcome of SQL step .* is unknown", [5]),
-        (swallows, "25P02", []),
+        (with_asyncio, "a plain function needs a plain body", []),
     ],
 )
 def test_a_mistake_is_no_result_and_doubles_nothing(
@@ -146,6 +157,168 @@ def test_a_mistake_is_no_result_and_doubles_nothing(
     with pytest.raises(hm.Parked, match=why):
         engine.call(step, None)
     assert query(address, "select cents from payments") == payments
+
+
+def engine_of_cases(address: str, database: hm.Postgres) -> hm.testing.Engine:
+    app = hm.App()
+
+    @app.function
+    def blocking(ctx: hm.Ctx, call: dict[str, Any]) -> object:
+        def body(sql: Sql) -> object:
+            for statement in call["statements"]:
+                with contextlib.suppress(*[psycopg.Error] * call.get("ignores_errors", 0)):
+                    cursor = sql.execute(statement)
+            return cursor.fetchall()[0][0] if cursor.description else None
+
+        return (ctx.sql_read if call.get("is_read") else ctx.sql)(database, body)
+
+    @app.function
+    async def with_asyncio(ctx: hm.AsyncCtx, call: dict[str, Any]) -> object:
+        async def body(sql: psycopg.AsyncConnection[Any]) -> object:
+            for statement in call["statements"]:
+                with contextlib.suppress(*[psycopg.Error] * call.get("ignores_errors", 0)):
+                    cursor = await sql.execute(statement)
+            return (await cursor.fetchall())[0][0] if cursor.description else None
+
+        return await (ctx.sql_read if call.get("is_read") else ctx.sql)(database, body)
+
+    engine = hm.testing.Engine(app)
+    engine.set_secret("db", address)
+    return engine
+
+
+def administer(address: str, statements: list[str]) -> None:
+    for given in statements:
+        statement = given.replace("DATABASE", address.rpartition("/")[2]).replace(
+            "SCHEMA", _native.SQL_SCHEMA
+        )
+        until(lambda it=statement: query(address, it) == [True] or not it.startswith("select"))  # type: ignore[misc]
+
+
+@pytest.mark.parametrize("name", ["blocking", "with_asyncio"])
+@pytest.mark.parametrize("case", CASES["case"], ids=lambda case: case["name"])
+def test_steps_do_what_each_case_says(address: str, case: dict[str, Any], name: str) -> None:
+    query(address, "create table notes (text text unique)")
+    engine, step = engine_of_cases(address, hm.Postgres("db", connections=1)), hm.Function(name, Any, Any)
+    for call in case["call"]:
+        administer(address, call.get("before", []))
+        before = engine.attempts
+        with ThreadPoolExecutor() as threads:
+            meanwhile = threads.submit(administer, address, call.get("meanwhile", []))
+            if "returns" in call:
+                assert engine.call(step, call) == call["returns"]
+            else:
+                with pytest.raises(
+                    hm.Fail if "fails" in call else hm.Parked, match=call.get("fails") or call["parks"]
+                ):
+                    engine.call(step, call)
+            meanwhile.result()
+        assert call.get("attempts") in (None, engine.attempts - before)
+
+    # Roles belong to the whole server.
+    for role in query(address, "select rolname from pg_roles where rolname in ('tenant', 'visitor')"):
+        query(address, f"drop owned by {role}; drop role {role}")
+
+
+def test_each_address_works_or_is_refused_without_its_password(server: str) -> None:
+    def read_at(address: str) -> object:
+        address = address.replace("PORT", server.rpartition(":")[2]).replace(
+            "SILENT", str(silent.getsockname()[1])
+        )
+        call = {"is_read": True, "statements": ["select '€'"]}
+        return engine_of_cases(address, hm.Postgres("db")).call(BLOCKING, call)
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        for address in CASES["addresses"]:
+            assert read_at(address) == "€"
+        for address, words in CASES["wrong_addresses"]:
+            with pytest.raises(hm.Parked, match=words) as parked:
+                read_at(address)
+            assert "sesame" not in str(parked.value)
+
+
+def test_verify_full_trusts_the_authorities_of_the_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "all.pem").touch()
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "all.pem"))
+    for options in ("sslmode=verify-full", "sslrootcert=system"):
+        used = pool_of(TILL, f"postgres://db/shop?{options}", is_async=False).address.options
+        assert (used["sslmode"], used["sslrootcert"]) == ("verify-full", str(tmp_path / "all.pem"))
+
+
+def test_a_serializable_read_works_on_a_standby() -> None:
+    with run_server(is_standby=True) as address:
+        engine = engine_of_cases(address, hm.Postgres("db", serializable=True))
+        call = {"is_read": True, "statements": ["show transaction_isolation"]}
+        assert engine.call(BLOCKING, call) == "repeatable read"
+
+
+def test_what_a_body_sets_on_its_connection_ends_with_it(address: str) -> None:
+    def body(sql: Sql) -> object:
+        row = sql.execute("select 1 as one, pg_backend_pid()").fetchone()
+        sql.row_factory = psycopg.rows.dict_row
+        return row
+
+    engine, step = engine_of(address, body)
+    assert engine.call(step, None) == engine.call(step, None)
+
+
+def test_a_body_goes_on_after_a_savepoint_and_its_failure_keeps_its_class(address: str) -> None:
+    class SoldOut(hm.Fail):
+        pass
+
+    def body(sql: Sql) -> None:
+        with contextlib.suppress(psycopg.errors.UndefinedTable), sql.transaction():
+            sql.execute("select * from nowhere")
+        raise SoldOut("sold out")
+
+    app = hm.App()
+
+    @app.function
+    def buy(ctx: hm.Ctx) -> bool:
+        with contextlib.suppress(SoldOut):
+            ctx.sql(TILL, body)
+        return True
+
+    engine = hm.testing.Engine(app)
+    engine.set_secret("till_db", address)
+    assert engine.call_with_crashes(buy, None)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_an_async_function_commits_no_body_that_does_not_await(address: str, is_async: bool) -> None:
+    def plain(sql: Any) -> Any:
+        sql.execute("insert into payments (cents) values (5)")
+
+    async def forgetful(sql: Any) -> None:
+        plain(sql)
+
+    app = hm.App()
+
+    @app.function
+    async def book(ctx: hm.AsyncCtx) -> None:
+        await ctx.sql(TILL, forgetful if is_async else plain)
+
+    engine = hm.testing.Engine(app)
+    engine.set_secret("till_db", address)
+    with pytest.raises(hm.Parked, match="await each statement"):
+        engine.call(book, None)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_statement_that_is_given_up_is_cancelled_on_the_server(address: str, is_async: bool) -> None:
+    async def give_up() -> None:
+        pool = pool_of(hm.Postgres("till_db", connections=1), address, is_async=is_async)
+        with pytest.raises(psycopg.OperationalError):
+            async with pool.lease(time.monotonic() + 1) as connection:
+                await done(connection.execute("select pg_sleep(3600)"))
+        async with pool.lease(time.monotonic() + TIMEOUT_S):
+            pass
+
+    asyncio.run(give_up())
+    until(lambda: query(address, "select count(*) from pg_stat_activity where wait_event = 'PgSleep'") == [0])
 
 
 def test_a_wrong_address_does_not_show_its_password() -> None:

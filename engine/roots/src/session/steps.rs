@@ -51,7 +51,9 @@ impl Steps {
     /// Counts an operation, and notes it unless a journal has answered it. Transactions, waits and the starts
     /// of roots are noted later, when more is known of them.
     pub(super) fn note_asked(&self, operation: &Operation, is_replayed: bool) {
-        if self.is_part_of_transaction(operation, is_replayed) {
+        // A side effect may ask for a secret.
+        let is_secret = matches!(operation, Operation::Secret { .. });
+        if is_secret || self.is_part_of_transaction(operation, is_replayed) {
             return;
         }
 

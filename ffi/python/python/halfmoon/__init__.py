@@ -33,6 +33,7 @@ from halfmoon._errors import (
     Retry,
     Unavailable,
     Unknown,
+    Unreadable,
 )
 from halfmoon._types import Changed, Function, Page, Pending, Postgres, Secret, Table, Until
 from halfmoon._webhooks import Request, Response, Webhook
@@ -68,6 +69,7 @@ __all__ = [
     "Txn",
     "Unavailable",
     "Unknown",
+    "Unreadable",
     "Until",
     "Webhook",
     "testing",

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import inspect
-import typing
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Protocol, TypedDict, Unpack, overload
 
 from halfmoon._async_ctx import AsyncCtx
-from halfmoon._codec import Codec, encode_json
+from halfmoon._codec import Codec
 from halfmoon._ctx import Ctx
+from halfmoon._hints import hint_of
+from halfmoon._json import encode_json
 from halfmoon._types import Duration, Function, In, Out, T, Table, TableOptions, codecs_of, to_timedelta
 from halfmoon._webhooks import Webhook, webhook_codecs
 
@@ -78,10 +79,9 @@ class Handler:
         if self.webhook:
             return webhook_codecs()
 
-        hints = typing.get_type_hints(self.body)
         parameter = list(inspect.signature(self.body).parameters)[1] if self.takes_input else ""
-        takes = hints.get(parameter, Any)
-        inputs, results = codecs_of(self.name, takes, hints.get("return", Any))
+        takes = hint_of(self.body, parameter)
+        inputs, results = codecs_of(self.name, takes, hint_of(self.body, "return"))
         if not self.schedule or takes is bytes:
             return inputs, results
 
@@ -158,5 +158,5 @@ class App:
         for table in self._tables:
             _ = table._codec
         for handler in self._handlers:
-            handler.make_codecs()
+            _ = handler.function._codecs
         return _native.App(self._tables, self._handlers)

@@ -5,14 +5,15 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, cast, overload
 from uuid import UUID
 
 from halfmoon._attempt import Attempt, Turn
+from halfmoon._codec import is_structure
 from halfmoon._effects import Effect
-from halfmoon._errors import Fail, Invalid, Misuse, Retry
+from halfmoon._errors import Fail, Misuse, Retry, Unreadable
 from halfmoon._types import (
     EPOCH,
     Changed,
@@ -75,7 +76,7 @@ class Handle:
         """Calls a function, and waits for its result."""
         callee = function_of(function)
         result = await self._do(self._operations.call, callee.name, callee._input.encode(input))
-        return callee._output.decode(result)
+        return callee._result(result)
 
     async def now_ns(self) -> int:
         """The time of the call's last step, in ns since 1970."""
@@ -106,6 +107,8 @@ class AsyncCtx(Handle):
     """
 
     _effect_name: Key | None = None
+    # While a side effect runs, its requests for secrets take this in turn.
+    _effect_turn: AbstractAsyncContextManager[object] | None = None
 
     @property
     def instance(self) -> int:
@@ -224,7 +227,7 @@ class AsyncCtx(Handle):
 
         results = await self._do(self._operations.join_all, [call._call for call in calls])
         return [
-            result if isinstance(result, Fail) else call._function._output.decode(result)
+            result if isinstance(result, Fail) else call._function._result(result)
             for call, result in zip(calls, results, strict=True)
         ]
 
@@ -287,7 +290,11 @@ class AsyncCtx(Handle):
 
     async def secret(self, name: str) -> Secret:
         """The value of a secret of this function's namespace."""
-        return Secret(await self._do(self._operations.secret, name))
+        if self._effect_turn is None:
+            return Secret(await self._do(self._operations.secret, name))
+        # A secret is no step, so the tasks or threads of a side effect may ask for it in any order.
+        async with self._effect_turn:
+            return Secret(await self._attempt.do(self._operations.secret(name)))
 
     def name_next_effect(self, name: Key) -> Self:
         """Gives the next side effect another name than that of its function."""
@@ -306,7 +313,7 @@ class AsyncCtx(Handle):
 
         async def run() -> bytes:
             result = effect(*args, **kwargs)
-            return named.encode(await result if inspect.isawaitable(result) else result)
+            return named.encode_anyhow(await result if inspect.isawaitable(result) else result)
 
         return await self._side_effect(named, run)
 
@@ -318,20 +325,26 @@ class AsyncCtx(Handle):
             name, self._effect_name = self._effect_name or effect.name, None
             record = await attempt.do(self._operations.begin_side_effect(key_bytes(name)))
             if record is None:
+                self._effect_turn = attempt.new_lock()
                 try:
                     record = await run()
                 except Fail as failure:
                     record = effect.encode_failure(failure)
+                except Unreadable as error:
+                    # Y13. The effect has made a call with a client, and that has succeeded.
+                    record = effect.encode_loss(str(error))
                 except BaseException as error:
                     raise attempt.end_with(error) from error
+                finally:
+                    self._effect_turn = None
                 record = await attempt.do(self._operations.end_side_effect(record))
 
         # Y5. The first attempt gets what a later one would.
         try:
             return effect.decode(record)
-        except Invalid as error:
-            # The effect has happened, so this must not look like its failure.
-            raise attempt.end_with(Retry(str(error))) from None
+        except Unreadable as error:
+            # The effect has happened, so the function must not go on as if it had failed.
+            raise attempt.end_with(error) from None
 
     async def sql(self, database: Postgres, body: Callable[[AsyncConnection[Any]], Awaitable[T]]) -> T:
         """Runs `body` in a transaction of PostgreSQL that commits exactly once."""
@@ -344,14 +357,14 @@ class AsyncCtx(Handle):
     async def _sql(
         self, database: Postgres, body: Callable[[Any], T | Awaitable[T]], *, only_reads: bool, is_async: bool
     ) -> T:
-        from halfmoon import _sql
+        from halfmoon import _sql, _sql_pool
 
         # Q2
         step = None if only_reads else _sql.Step(await self.uuid(), await self.now_ns() // 10**9)
         address, effect = await self.secret(database.secret), Effect(body)
 
         async def run() -> bytes:
-            pool = _sql.pool_of(database, address.text().strip(), is_async=is_async)
+            pool = _sql_pool.pool_of(database, address.text(), is_async=is_async)
             return await _sql.Job(database, pool, step, self.time_limit, effect, body).run()
 
         result: T = await self._side_effect(effect, run)
@@ -376,20 +389,36 @@ class AsyncCtx(Handle):
         while changed := await self._do(self._operations.wait, wanted, deadline_ns):
             index, data = changed
             condition = given[index]
-            if isinstance(condition, Pending) or data is None:
+            if isinstance(condition, Pending) or (data is None and condition[2] is not None):
                 return Changed(index, None)
 
-            # Another program may have written the value that was seen with other bytes.
             table, key, seen = condition
-            value = table._decode(key, data)
-            if seen is None or value != table._decode(key, seen):
-                return Changed(index, value)
             wanted[index] = (table.name, key, data)
+            try:
+                value = table._decode(key, data)
+            except Retry as error:
+                # An object or an array may be from another version, with which the call can be resumed.
+                if data and is_structure(data):
+                    raise
+                # Each attempt would get the same bytes here. The answer has come, so the deadline is met.
+                self.log(f"{error}; the call waits until `halfmoon table put` corrects it", "error")
+                deadline_ns = None
+                continue
+
+            # Another program may have written the value that was seen with other bytes.
+            if data is not None and (seen is None or value != table._decode(key, seen)):
+                return Changed(index, value)
+            deadline_ns = None if deadline is None else to_ns(deadline)
         return None
 
     async def promise(self, table: Table[T], key: Key, deadline: datetime | None = None) -> T | None:
         """Waits for a promise. Returns its value, or `None` if the deadline comes first."""
         changed = await self.wait([Until.exists(table, key)], deadline)
+        if changed and changed.value is None and deadline and table._values not in (None, type(None)):
+            raise Retry(
+                f"key {key!r} of table {table.name} is None, which also stands for the deadline; resume the "
+                "call with a version that uses ctx.wait([hm.Until.exists(table, key)], deadline)"
+            )
         return None if changed is None else changed.value
 
     async def resolve(self, table: Table[T], key: Key, value: T) -> T:

@@ -9,6 +9,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Coroutine
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
 from halfmoon._errors import Ended, Fail, Misuse, Retry
@@ -47,6 +48,19 @@ class Turn:
         self._lock.acquire(blocking=False)
 
 
+class ThreadLock:
+    """Blocks its thread, and so never suspends."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    async def __aenter__(self) -> None:
+        self._lock.acquire()
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._lock.release()
+
+
 class Attempt:
     def __init__(self, native: _native.Attempt, *, has_loop: bool) -> None:
         from halfmoon import _native
@@ -79,6 +93,10 @@ class Attempt:
         waiter = asyncio.get_running_loop().create_future()
         self._waiters.append(waiter)
         return waiter
+
+    def new_lock(self) -> AbstractAsyncContextManager[object]:
+        """A lock for the tasks of an async function, or for the threads of a plain one."""
+        return asyncio.Lock() if self._has_loop else ThreadLock()
 
     def wake(self) -> None:
         """Lets the operation go on, because a message has come."""

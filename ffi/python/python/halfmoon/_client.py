@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Generic, Self, overload
 
+from halfmoon import _settings
 from halfmoon._exchanges import Cluster, Exchange, Running
 from halfmoon._http import AsyncConnections, Connections, Request
 from halfmoon._types import Duration, Function, In, Key, Out, T, Table, function_of, key_bytes
@@ -28,16 +29,19 @@ class Settings:
     ) -> None:
         """
         Args:
-            servers: The addresses of engines, in a list or separated by commas. The default is
-                `HALFMOON_SERVER`, or else `http://localhost:8080`.
-            token: The default is `HALFMOON_TOKEN`.
-            ca: A file with the certificate of the cluster's authority. The default is that of the system.
+            servers: The addresses of engines, in a list or separated by commas. The default is the setting
+                `server`, or else `http://localhost:8080`. As for the command, a setting is a variable such as
+                `HALFMOON_SERVER`, or else a key in the file of settings.
+            token: The token, or `@` and its file. The default is the setting `token`.
+            ca: A file with the certificate of the cluster's authority. The default is the setting `ca`, or
+                `ca.pem` in `tls_dir`, or else the authorities of the system.
             namespace: The namespace of functions and tables whose names have none.
             retry_for: For how long (seconds) a request is repeated while no engine takes it.
         """
-        self._cluster = Cluster(servers, token, namespace, retry_for)
+        settings = _settings.Settings()
+        self._cluster = Cluster(servers or settings.server(), settings.token(token), namespace, retry_for)
         is_secure = any(server.is_secure for server in self._cluster.servers)
-        self._open(ssl.create_default_context(cafile=ca) if is_secure else None)
+        self._open(ssl.create_default_context(cafile=ca or settings.ca()) if is_secure else None)
 
     def _open(self, tls: ssl.SSLContext | None) -> None:
         raise NotImplementedError
@@ -104,7 +108,7 @@ class Client(Settings):
         callee = function_of(function)
         exchange = self._cluster.call(callee.name, callee._input.encode(input), key, headers, timeout)
         result = self._run(exchange)
-        return Call(result, callee, self) if isinstance(result, Running) else callee._output.decode(result)
+        return Call(result, callee, self) if isinstance(result, Running) else callee._result(result)
 
     @overload
     def start(
@@ -169,7 +173,7 @@ class Call(Handle[Out]):
     def result(self, timeout: Duration | None = None) -> Out | Self:
         """Waits for the result. If the call still runs after `timeout`, returns this handle."""
         result = self._client._run(self._client._cluster.result(self._running, timeout))
-        return self if result is None else self._function._output.decode(result)
+        return self if result is None else self._function._result(result)
 
 
 class AsyncClient(Settings):
@@ -215,9 +219,7 @@ class AsyncClient(Settings):
         callee = function_of(function)
         exchange = self._cluster.call(callee.name, callee._input.encode(input), key, headers, timeout)
         result = await self._run(exchange)
-        return (
-            AsyncCall(result, callee, self) if isinstance(result, Running) else callee._output.decode(result)
-        )
+        return AsyncCall(result, callee, self) if isinstance(result, Running) else callee._result(result)
 
     @overload
     async def start(
@@ -282,4 +284,4 @@ class AsyncCall(Handle[Out]):
     async def result(self, timeout: Duration | None = None) -> Out | Self:
         """Waits for the result. If the call still runs after `timeout`, returns this handle."""
         result = await self._client._run(self._client._cluster.result(self._running, timeout))
-        return self if result is None else self._function._output.decode(result)
+        return self if result is None else self._function._result(result)

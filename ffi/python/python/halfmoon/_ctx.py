@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
@@ -265,8 +266,8 @@ class Ctx:
     def secret(self, name: str) -> Secret:
         """The value that `halfmoon secret set` has given to a secret of this function's namespace.
 
-        The value is not recorded. Use it in a side effect, and do not let it decide which operations follow.
-        If the secret is not set, this attempt ends, and the call waits for it.
+        The value is not recorded, so do not let it decide which operations follow. A side effect and the body
+        of a SQL step may call this. If the secret is not set, this attempt ends, and the call waits for it.
         """
         return ready(self._inner.secret(name))
 
@@ -283,11 +284,17 @@ class Ctx:
 
         The result is decoded by the return type of `effect`, or as plain JSON if it has none. The name of
         `effect` is recorded, too. If a later attempt has another name at this place, the call is parked.
+
+        If the result cannot be recorded, `effect` is not called again, and each attempt ends here.
         """
         named = Effect(effect)
 
         async def run() -> bytes:
-            return named.encode(effect(*args, **kwargs))
+            result = effect(*args, **kwargs)
+            if inspect.iscoroutine(result):
+                result.close()
+                raise TypeError(f"{named.name} is async, so only an async function can make this side effect")
+            return named.encode_anyhow(result)
 
         result: T = ready(self._inner._side_effect(named, run))
         return result

@@ -3,7 +3,16 @@
 Y3. Only a `Fail` is the result of a call. Any other exception may pass, so it means another attempt.
 """
 
+import re
 from datetime import timedelta
+
+# An engine does not know the language of a function, and gives its advice for Rust and C.
+WORDS_OF_PYTHON = {
+    r"Function::waits, hm_app_waits": "@app.function(waits=True)",
+    r"Table::watched, hm_app_watched_table": "app.table(..., watched=True)",
+    r"App::table, hm_app_table": "app.table",
+    r"Table::new\((.*)\)\.transactional\(\)": r"app.table(\1, ..., transactional=True)",
+}
 
 
 class Fail(Exception):
@@ -25,9 +34,12 @@ class CalleeFailed(Fail):
 class Refused(Fail):
     """The engine has refused an operation, or a name, a key or a value is too long."""
 
+    def __init__(self, *args: object) -> None:
+        super().__init__(*(_in_words_of_python(it) if isinstance(it, str) else it for it in args))
+
 
 class Invalid(Fail):
-    """An input or a result does not have the type that was asked for."""
+    """An input does not have the type that its function asks for."""
 
 
 class Cancelled(Fail):
@@ -40,6 +52,17 @@ class Retry(Exception):
     def __init__(self, why: str, *, after: float | timedelta | None = None) -> None:
         super().__init__(why)
         self.after = after
+
+
+class Unreadable(Retry):
+    """A call has succeeded, but its result does not have the type that was asked for. `data` is the result.
+
+    In a function, this asks for another attempt, so the call can be resumed with a version that reads it.
+    """
+
+    def __init__(self, why: str, data: bytes = b"") -> None:
+        super().__init__(why)
+        self.data = data
 
 
 class Ended(BaseException):
@@ -85,3 +108,9 @@ class Unknown(Exception):
     def __str__(self) -> str:
         advice = f"; send it again with the key {self.key!r}" if self.key else ""
         return f"the outcome is unknown: {self.args[0]}{advice}"
+
+
+def _in_words_of_python(text: str) -> str:
+    for pattern, words in WORDS_OF_PYTHON.items():
+        text = re.sub(pattern, words, text)
+    return text

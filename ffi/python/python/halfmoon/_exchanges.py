@@ -5,7 +5,6 @@ An exchange is a generator. It yields requests and pauses (seconds), and gets wh
 
 import json
 import math
-import os
 import random
 import time
 import uuid
@@ -14,14 +13,13 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 from urllib.parse import quote
 
-from halfmoon._codec import encode_json
 from halfmoon._errors import ApiError, Cancelled, Fail, Parked, Unavailable, Unknown
 from halfmoon._http import Answer, NoAnswer, Request, Server
+from halfmoon._json import encode_json
 from halfmoon._types import Duration, T, to_timedelta
 
 Exchange: TypeAlias = Generator[Request | float, Answer | NoAnswer | None, T]
 
-DEFAULT_SERVER = "http://localhost:8080"
 # How long one request waits for the end of its call, in seconds. Proxies usually allow a minute.
 WAIT_MAX_S = 30.0
 # How much longer than that the client waits for the answer.
@@ -48,17 +46,15 @@ class Cluster:
 
     def __init__(
         self,
-        servers: str | Sequence[str] | None,
+        servers: str | Sequence[str],
         token: str | None,
         namespace: str | None,
         retry_for: Duration,
     ) -> None:
-        servers = servers or os.environ.get("HALFMOON_SERVER") or DEFAULT_SERVER
         self.servers = [
             Server.parse(it) for it in (servers.split(",") if isinstance(servers, str) else servers)
         ]
-        token = token or os.environ.get("HALFMOON_TOKEN")
-        self._headers = {"authorization": f"Bearer {token.strip()}"} if token else {}
+        self._headers = {"authorization": f"Bearer {token}"} if token else {}
         self._namespace = namespace
         self._retry_for_s = to_timedelta(retry_for).total_seconds()
         # The engine that has answered last.
@@ -130,7 +126,7 @@ class Cluster:
     ) -> Exchange[Answer]:
         """Sends a request to one engine after the other, until one takes it or refuses it for good."""
         headers, key = _merge(self._headers, headers), headers.get("idempotency-key")
-        index, failures, pause_s = self._current, 0, PAUSE_FIRST_S
+        index, failures, distrusted, pause_s = self._current, 0, 0, PAUSE_FIRST_S
         while True:
             answer = yield Request(self.servers[index], method, path, headers, body, wait_s + GRACE_S)
             if isinstance(answer, Answer) and answer.status in (200, 202):
@@ -142,7 +138,9 @@ class Cluster:
             assert answer is not None
             may_have_begun |= answer.was_sent
             index, failures = (index + 1) % len(self.servers), failures + 1
-            end = min(end, time.monotonic() + self._retry_for_s)
+            # No engine has a certificate that this client trusts, and waiting does not change that.
+            distrusted = distrusted + 1 if answer.is_distrusted else 0
+            end = min(end, time.monotonic() + (0 if distrusted >= len(self.servers) else self._retry_for_s))
 
             if failures % len(self.servers) == 0:
                 left_s = end - time.monotonic()

@@ -58,10 +58,15 @@ class NoAnswer:
     why: str
     # Whether the engine may have received the request.
     was_sent: bool
+    is_distrusted: bool = False
 
     @staticmethod
     def of(request: Request, error: Exception, *, was_sent: bool) -> "NoAnswer":
-        return NoAnswer(f"{request.server}: {error or type(error).__name__}", was_sent)
+        is_distrusted = isinstance(error, ssl.SSLCertVerificationError)
+        advice = "; name the cluster's authority with ca= or HALFMOON_CA" if is_distrusted else ""
+        return NoAnswer(
+            f"{request.server}: {str(error) or type(error).__name__}{advice}", was_sent, is_distrusted
+        )
 
 
 class Connections:

@@ -5,7 +5,7 @@ import os
 import sys
 from typing import NoReturn
 
-from halfmoon import _attempt, _native
+from halfmoon import _attempt, _logging, _native
 from halfmoon._app import App
 from halfmoon._worker import Worker
 
@@ -34,8 +34,11 @@ def main(bundle: str, entry: str) -> NoReturn:
             raise RuntimeError("a bundle is run by an engine; deploy it with `halfmoon deploy`")
     except BaseException as error:
         print(_attempt.describe(error), file=sys.stderr)
+        if isinstance(error, ModuleNotFoundError):
+            print("Name each dependency in the block `# /// script`, or in pyproject.toml.", file=sys.stderr)
         # A thread of the application would keep the process from ending.
         os._exit(os.EX_DATAERR)
+    _logging.capture()
     Worker(app).serve_process(*channels)
 
 

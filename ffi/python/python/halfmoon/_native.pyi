@@ -11,6 +11,8 @@ _RequestParts: TypeAlias = tuple[str, str, Sequence[tuple[str, str]], bytes]
 _Outcome: TypeAlias = tuple[bytes, bool]
 
 ROOM_PAUSE_S: float
+SQL_AFTER_END: str
+SQL_BEFORE_END: str
 SQL_SCHEMA: str
 TEXT_MAX_BYTES: int
 TIMEOUT_MAX_MS: int

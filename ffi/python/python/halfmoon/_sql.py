@@ -6,178 +6,55 @@ Blocking and async functions share this code. For the first kind, nothing here s
 import asyncio
 import contextlib
 import inspect
-import os
 import random
-import socket
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 from uuid import UUID
 
 import psycopg
-from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
 from halfmoon import _native
+from halfmoon._codec import Unfit
 from halfmoon._effects import Effect
-from halfmoon._errors import Fail, Invalid, Retry
-from halfmoon._http import has_ended
+from halfmoon._errors import Fail, Retry
+from halfmoon._sql_pool import AsyncSession, Connection, Pool, done
 from halfmoon._types import Postgres
 
 # The classes of SQLSTATE that are about the data. All other errors are about the server, its rights or the
 # program, which a person can mend.
 CLASSES_OF_DATA = ("21", "22", "23", "27", "44", "P0")
 CLASS_OF_CONFLICTS = "40"
+# An earlier body has prepared a statement with the same name. A new connection does not have it.
+DUPLICATE_STATEMENT = "42P05"
 # How often one attempt begins a transaction that meets conflicts. Then the engine makes further attempts.
 RUNS_MAX = 8
-# How long a host may take to accept a connection, unless the address says otherwise.
-CONNECT_TIMEOUT_S = 5
-# An older connection that was not used is closed, because a firewall may have forgotten it.
-IDLE_MAX_S = 60.0
 # How often a worker deletes old steps, and for how long at most.
 PRUNE_PAUSE_S = 60.0
 PRUNE_TIME_MAX_S = 30.0
 
 # The setting ends with the transaction. So it tells whether the body has ended that.
 BEGIN = "select halfmoon.begin_step(%s, %s, %s), set_config('halfmoon.step', %s, true)"
-END = "select halfmoon.end_step(%s, %s, %s) where current_setting('halfmoon.step', true) = %s"
-BEGIN_READ = (
-    "select set_config('transaction_read_only', 'on', true), set_config('statement_timeout', %(ms)s, true), "
-    "set_config('idle_in_transaction_session_timeout', %(ms)s, true)"
-)
-
-Connection = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
-
-
-async def _done(result: Any) -> Any:
-    """The result of a method, whether its class is blocking or async."""
-    return await result if inspect.isawaitable(result) else result
-
-
-class Pool:
-    """The connections of this worker to one database: those of all threads, or those of one event loop."""
-
-    def __init__(self, database: Postgres, address: str, loop: asyncio.AbstractEventLoop | None) -> None:
-        try:
-            self._options: dict[str, Any] = {
-                "connect_timeout": CONNECT_TIMEOUT_S,
-                **conninfo_to_dict(address),
-            }
-        except psycopg.Error:
-            # The error would quote the password.
-            raise Retry(f"the secret {database.secret} is no address of PostgreSQL") from None
-        self.address = address
-        self.loop = loop
-        self._database = database
-        count = database.connections
-        self._room = asyncio.Semaphore(count) if loop else threading.Semaphore(count)
-        self._idle: list[tuple[Connection, float]] = []
-        self._prune_at = 0.0
-
-    @contextlib.asynccontextmanager
-    async def lease(self, deadline: float) -> AsyncIterator[Connection]:
-        """Lends a connection. One whose transaction has not ended is closed, and the server rolls back.
-
-        `deadline` is a time of `time.monotonic`. From then on, the connection fails.
-        """
-        await self._wait_for_room(deadline)
-        try:
-            connection = await self._take()
-            try:
-                with self._cut_at(deadline, connection):
-                    yield connection
-            finally:
-                if connection.info.transaction_status == TransactionStatus.IDLE:
-                    self._idle.append((connection, time.monotonic()))
-                else:
-                    connection.pgconn.finish()
-        finally:
-            self._room.release()
-
-    async def _wait_for_room(self, deadline: float) -> None:
-        left_s = max(deadline - time.monotonic(), 0)
-        if isinstance(self._room, asyncio.Semaphore):
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(left_s):
-                    await self._room.acquire()
-                return
-        elif self._room.acquire(timeout=left_s):
-            return
-        raise psycopg.OperationalError("all connections are in use")
-
-    @contextlib.contextmanager
-    def _cut_at(self, deadline: float, connection: Connection) -> Iterator[None]:
-        """A timeout would not do, because psycopg answers it by waiting for the server."""
-        with socket.socket(fileno=os.dup(connection.fileno())) as own:
-
-            def cut() -> None:
-                with contextlib.suppress(OSError):
-                    own.shutdown(socket.SHUT_RDWR)
-
-            left_s = deadline - time.monotonic()
-            timer = self.loop.call_later(left_s, cut) if self.loop else threading.Timer(left_s, cut)
-            if isinstance(timer, threading.Timer):
-                timer.start()
-            try:
-                yield
-            finally:
-                timer.cancel()
-                if isinstance(timer, threading.Timer):
-                    timer.join()
-
-    async def _take(self) -> Connection:
-        with contextlib.suppress(IndexError):
-            while True:
-                idle, since = self._idle.pop()
-                if time.monotonic() - since < IDLE_MAX_S and not has_ended(idle.fileno()):
-                    return idle
-                idle.pgconn.finish()
-
-        kind = psycopg.AsyncConnection if self.loop else psycopg.Connection
-        # A pooler may hand the next transaction to another session, which lacks prepared statements.
-        connection: Connection = await _done(kind.connect(prepare_threshold=None, **self._options))
-        if self._database.serializable:
-            await _done(connection.set_isolation_level(psycopg.IsolationLevel.SERIALIZABLE))
-        return connection
-
-    def prune_now_and_then(self, now_s: int) -> None:
-        if time.monotonic() >= self._prune_at:
-            self._prune_at = time.monotonic() + PRUNE_PAUSE_S
-            threading.Thread(name="prune", target=self._prune, args=[now_s], daemon=True).start()
-
-    def _prune(self, now_s: int) -> None:
-        end = time.monotonic() + PRUNE_TIME_MAX_S
-        try:
-            with psycopg.connect(prepare_threshold=None, **self._options) as connection:
-                connection.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
-                while connection.execute("select halfmoon.prune(%s)", [now_s]).fetchone() == (True,):
-                    connection.commit()
-                    if time.monotonic() > end:
-                        break
-        except psycopg.Error as error:
-            print(
-                f"PostgreSQL {self._database.secret}: cannot delete old steps: {_text(error)}",
-                file=sys.stderr,
-            )
-
-
-# The databases are constants of the program, and a worker has one event loop. So these are few.
-_pools: dict[tuple[Postgres, bool], Pool] = {}
-_pools_lock = threading.Lock()
-
-
-def pool_of(database: Postgres, address: str, *, is_async: bool) -> Pool:
-    loop = asyncio.get_running_loop() if is_async else None
-    with _pools_lock:
-        pool = _pools.get((database, is_async))
-        if pool is None or pool.address != address or pool.loop is not loop:
-            pool = _pools[database, is_async] = Pool(database, address, loop)
-        return pool
+END = """
+    do $$ begin
+        if current_setting('halfmoon.step', true) is distinct from '{id}' then
+            raise 'the body of a SQL step has ended its transaction' using errcode = 'HM002';
+        end if;
+    end $$;
+    select halfmoon.end_step('{id}', {at_s}, decode('{record}', 'hex'));
+"""
+# Stricter limits of the server stay.
+BEGIN_READ = """
+    select set_config(name, %(ms)s::text, true)
+    from unnest(array['statement_timeout', 'idle_in_transaction_session_timeout']) name
+    where current_setting(name) = '0' or current_setting(name)::interval > %(ms)s * interval '1 ms'
+"""
 
 
 @dataclass(frozen=True)
@@ -213,17 +90,17 @@ class Job:
                 trouble = _text(error) if isinstance(error, psycopg.Error) else str(error)
                 if _is_about_data(error) and self._refusal is None:
                     # Q3. A rival may have succeeded since the rollback. Then the next run finds its outcome.
-                    self._refusal = self.effect.encode_failure(Fail(trouble))
+                    failure = error if isinstance(error, Fail) else Fail(trouble)
+                    self._refusal = self.effect.encode_failure(failure)
                     if self.step is None:
                         return self._refusal
-                elif _is_of_class(error, CLASS_OF_CONFLICTS):
+                elif _is_of_class(error, (CLASS_OF_CONFLICTS, DUPLICATE_STATEMENT)):
                     pause_s = random.uniform(0, 2**run / 1000)
-                    await _done((asyncio.sleep if self.pool.loop else time.sleep)(pause_s))
+                    await done((asyncio.sleep if self.pool.loop else time.sleep)(pause_s))
                 else:
                     break
             else:
-                if self.step:
-                    self.pool.prune_now_and_then(self.step.at_s)
+                self._prune_now_and_then()
                 return record
 
         late = "the time for the step is over: " if time.monotonic() >= deadline else ""
@@ -236,75 +113,147 @@ class Job:
 
     async def _transact(self, connection: Connection) -> bytes:
         try:
-            return await self._transact_once(connection)
-        except SchemaMissing:
-            async with _transaction(connection):
-                await _done(connection.execute("set transaction isolation level read committed"))
-                await _done(connection.execute(_native.SQL_SCHEMA.encode()))
-            return await self._transact_once(connection)
-
-    async def _transact_once(self, connection: Connection) -> bytes:
-        step = self.step
-        async with _transaction(connection):
+            record, store = await self._begin(connection), ""
             # Q7. A result that is found counts only after the commit, too.
-            record = await self._begin(connection)
-            if record is not None:
-                return record
-
-            record = self._refusal or await self._run_body(connection)
-            # Q1
-            if step and not await _first_row(connection, END, [step.id, step.at_s, record, str(step.id)]):
-                raise Retry("the body of a SQL step has ended its transaction")
+            if record is None:
+                record = self._refusal or await self._run_body(connection)
+                if step := self.step:
+                    store = END.format(id=step.id, at_s=step.at_s, record=record.hex())  # Q1
+            await _commit(connection, store)
             return record
+        except (Fail, psycopg.Error) as error:
+            # After any other error, the server may be the wrong one by now. So the connection is closed.
+            if _is_about_data(error) or _is_of_class(error, CLASS_OF_CONFLICTS):
+                with contextlib.suppress(psycopg.Error):
+                    await _execute(connection, f"rollback; {_native.SQL_AFTER_END}")
+                    connection.is_clean = True
+            raise
 
     async def _begin(self, connection: Connection) -> bytes | None:
         """Returns the record that an earlier attempt has stored."""
-        limit_ms = self._limit_ms()
+        if self.database.serializable:
+            await done(connection.set_isolation_level(psycopg.IsolationLevel.SERIALIZABLE))
         if self.step is None:
-            await _first_row(connection, BEGIN_READ, {"ms": str(limit_ms)})
+            await self._begin_read(connection)
             return None
 
+        parameters = [self.step.id, self.step.at_s, self._limit_ms(), str(self.step.id)]
         try:
-            row = await _first_row(
-                connection, BEGIN, [self.step.id, self.step.at_s, limit_ms, str(self.step.id)]
-            )
-        except (psycopg.errors.InvalidSchemaName, psycopg.errors.UndefinedFunction) as error:
-            raise SchemaMissing(_text(error)) from None
-        return None if row[0] is None else bytes(row[0])
+            cursor = await _execute(connection, BEGIN, parameters)
+        except (psycopg.errors.InvalidSchemaName, psycopg.errors.UndefinedFunction):
+            await _create_schema(connection)
+            cursor = await _execute(connection, BEGIN, parameters)
+        stored, _ = await done(cursor.fetchone())
+        return None if stored is None else bytes(stored)
+
+    async def _begin_read(self, connection: Connection) -> None:
+        await done(connection.set_read_only(True))
+        try:
+            await _execute(connection, BEGIN_READ, {"ms": self._limit_ms()})
+        except psycopg.errors.FeatureNotSupported:
+            # A standby has no stricter level than this.
+            if connection.info.transaction_status != TransactionStatus.IDLE:
+                await _execute(connection, "rollback")
+            await done(connection.set_isolation_level(psycopg.IsolationLevel.REPEATABLE_READ))
+            await _execute(connection, BEGIN_READ, {"ms": self._limit_ms()})
 
     async def _run_body(self, connection: Connection) -> bytes:
+        """The failure of a statement counts even if the body has ignored it. The body may only put a refusal
+        of its data into its own words."""
         try:
-            result = await _done(self.body(connection))
+            result = await self._call_body(connection)
         except psycopg.Rollback:
             raise Fail("the transaction was rolled back") from None
+        except Fail:
+            if (failure := _failure_of(connection)) and not _is_about_data(failure):
+                raise failure from None
+            raise
+        except psycopg.Error as error:
+            raise _failure_of(connection) or error from None
+        if failure := _failure_of(connection):
+            raise failure
 
         # After the commit, it would be too late to fail.
-        record = self.effect.encode(result)
-        if len(record) > _native.VALUE_MAX_BYTES:
-            raise Invalid(f"the result of a SQL step has more than {_native.VALUE_MAX_BYTES} bytes")
-        self.effect.decode(record)
-        return record
+        try:
+            return self.effect.encode(result)
+        except Unfit as error:
+            raise Fail(str(error)) from None
+
+    async def _call_body(self, connection: Connection) -> object:
+        result = self.body(connection)
+        if not isinstance(connection, AsyncSession):
+            if inspect.iscoroutine(result):
+                result.close()
+                raise TypeError(f"{self.effect.name} is async, but a plain function needs a plain body")
+            return result
+
+        is_async = inspect.isawaitable(result)
+        result = await done(result)
+        forgotten = connection.not_awaited()
+        for statement in forgotten:
+            statement.close()
+        if forgotten or not is_async:
+            raise TypeError(
+                f"{self.effect.name} must be async, and await each statement, in an async function"
+            )
+        return result
+
+    def _prune_now_and_then(self) -> None:
+        if self.step and time.monotonic() >= self.pool.prune_at:
+            self.pool.prune_at = time.monotonic() + PRUNE_PAUSE_S
+            threading.Thread(name="prune", target=self._prune, args=[self.step.at_s], daemon=True).start()
+
+    def _prune(self, now_s: int) -> None:
+        end = time.monotonic() + PRUNE_TIME_MAX_S
+        # A deletion that a standby lacks does no harm. A commit that waits for it would keep its connection.
+        limits = f"set local synchronous_commit = local; set local statement_timeout = '{PRUNE_TIME_MAX_S}s'"
+        try:
+            with psycopg.connect(prepare_threshold=None, **self.pool.address.options) as connection:
+                connection.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
+                while time.monotonic() < end:
+                    connection.execute(limits.encode())
+                    if connection.execute("select halfmoon.prune(%s)", [now_s]).fetchone() != (True,):
+                        break
+                    connection.commit()
+        except psycopg.Error as error:
+            why = self.pool.address.safe(_text(error))
+            print(f"PostgreSQL {self.database.secret}: cannot delete old steps: {why}", file=sys.stderr)
 
 
-class SchemaMissing(Exception):
-    """The database lacks the schema `halfmoon`, which `halfmoon sql schema` prints."""
+async def _execute(connection: Connection, statements: str, parameters: Any = None) -> Any:
+    # A body may have given the connection other kinds of cursors and rows.
+    kind: Any = psycopg.AsyncCursor if isinstance(connection, AsyncSession) else psycopg.Cursor
+    return await done(kind(connection, row_factory=tuple_row).execute(statements.encode(), parameters))
 
 
-@contextlib.asynccontextmanager
-async def _transaction(connection: Connection) -> AsyncIterator[None]:
-    """Within this block, psycopg refuses `commit()` and `rollback()`."""
-    if isinstance(connection, psycopg.AsyncConnection):
-        async with connection.transaction():
-            yield
-    else:
-        with connection.transaction():
-            yield
+async def _commit(connection: Connection, store: str) -> None:
+    """Commits after the statement that stores the outcome, if any. Deferred constraints fail here."""
+    unknown = "it is unknown whether the transaction has committed"
+    try:
+        await _execute(connection, f"{_native.SQL_BEFORE_END}; {store} commit; {_native.SQL_AFTER_END}")
+    except psycopg.OperationalError as error:
+        raise error if error.sqlstate else psycopg.OperationalError(f"{unknown}: {error}") from None
+    if connection.has_skipped_standbys:  # Q8
+        raise psycopg.OperationalError(f"{unknown}: the wait for the synchronous standby was cancelled")
+    connection.is_clean = True
 
 
-async def _first_row(connection: Connection, query: str, parameters: Any) -> Any:
-    # A body may have given the connection another kind of rows.
-    cursor = await _done(connection.cursor(row_factory=tuple_row).execute(query.encode(), parameters))
-    return await _done(cursor.fetchone())
+async def _create_schema(connection: Connection) -> None:
+    try:
+        await _execute(
+            connection, f"rollback; begin isolation level read committed; {_native.SQL_SCHEMA} commit"
+        )
+    except psycopg.Error as error:
+        raise psycopg.OperationalError(
+            f"cannot create the schema halfmoon: {_text(error)}; `halfmoon sql schema` prints it for an "
+            "administrator"
+        ) from None
+
+
+def _failure_of(connection: Connection) -> psycopg.Error | None:
+    """Why the transaction has failed. It has not if the body has gone back to a savepoint."""
+    is_good = connection.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.IDLE)
+    return None if is_good else connection.failure
 
 
 def _is_of_class(error: Exception, classes: str | tuple[str, ...]) -> bool:
@@ -313,6 +262,9 @@ def _is_of_class(error: Exception, classes: str | tuple[str, ...]) -> bool:
 
 def _is_about_data(error: Exception) -> bool:
     """psycopg refuses some data by itself, such as a text with a zero byte."""
+    if isinstance(error, psycopg.errors.ProgramLimitExceeded):
+        # A value is too long for an index. Other limits of the server name no constraint.
+        return error.diag.constraint_name is not None or error.diag.source_file == "indextuple.c"
     return isinstance(error, Fail | psycopg.DataError) or _is_of_class(error, CLASSES_OF_DATA)
 
 

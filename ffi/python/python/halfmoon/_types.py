@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack, overload
 
-from halfmoon._codec import Codec, codec_of, encode_json
-from halfmoon._errors import Invalid, Retry
+from halfmoon._codec import Codec, codec_of
+from halfmoon._errors import Fail, Invalid, Retry, Unreadable
+from halfmoon._hints import names_of_caller, resolve
 
 if TYPE_CHECKING:
     from halfmoon import _native
@@ -26,6 +27,8 @@ Duration = float | timedelta
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 TIME_MAX_NS = 2**64 - 1
+# The most functions that are called by name, and whose codecs are kept.
+NAMED_MAX = 1024
 
 
 class TableOptions(TypedDict, total=False):
@@ -57,14 +60,14 @@ class Table(Generic[T]):
         self.protocol = options.get("protocol", "auto")
         self.order = options.get("order", "sequential")
         self.prefer = options.get("prefer", "time")
-        self._values = values
+        self._values, self._names = values, names_of_caller()
 
     def __repr__(self) -> str:
         return f"<table {self.name}>"
 
     @cached_property
     def _codec(self) -> Codec[T]:
-        return codec_of(self._values, f"a value of table {self.name}")
+        return codec_of(resolve(self._values, self._names), f"a value of table {self.name}", "table")
 
     def _decode(self, key: Key, data: bytes | None) -> T | None:
         try:
@@ -86,21 +89,33 @@ class Function(Generic[In_contra, Out_co]):
     def __init__(self: Function[Any, Any], name: str, takes: object, returns: object) -> None: ...
     def __init__(self, name: str, takes: object, returns: object) -> None:
         self.name = name
+        names = names_of_caller()
         # Type hints may name classes that are defined later, so the codecs are made at their first use.
         self._make_codecs: Callable[[], tuple[Codec[Any], Codec[Any]]] = lambda: codecs_of(
-            name, takes, returns
+            name, resolve(takes, names), resolve(returns, names)
         )
 
     def __repr__(self) -> str:
         return f"<function {self.name}>"
 
     @cached_property
+    def _codecs(self) -> tuple[Codec[Any], Codec[Any]]:
+        return self._make_codecs()
+
+    @cached_property
     def _input(self) -> Codec[In_contra]:
-        return self._make_codecs()[0]
+        return self._codecs[0]
 
     @cached_property
     def _output(self) -> Codec[Out_co]:
-        return self._make_codecs()[1]
+        return self._codecs[1]
+
+    def _result(self, data: bytes) -> Out_co:
+        """The result of a call that has succeeded. So nothing that goes wrong here is a `Fail`."""
+        try:
+            return self._output.decode(data)
+        except Fail as error:
+            raise Unreadable(f"the call has succeeded, but {error}", data) from None
 
 
 @dataclass(eq=False)
@@ -176,6 +191,9 @@ class Secret:
     def __init__(self, value: bytes) -> None:
         self._value = value
 
+    def __repr__(self) -> str:
+        return "<a secret; its value is secret.text()>"
+
     def text(self) -> str:
         """The value as text. If it is not UTF-8, the call waits for another value."""
         try:
@@ -189,7 +207,8 @@ class Secret:
 
 
 def codecs_of(function: str, takes: object, returns: object) -> tuple[Codec[Any], Codec[Any]]:
-    return codec_of(takes, f"the input of {function}"), codec_of(returns, f"the result of {function}")
+    inputs = codec_of(takes, f"the input of {function}", "input")
+    return inputs, codec_of(returns, f"the result of {function}", "result")
 
 
 def function_of(function: Function[Any, Any] | str) -> Function[Any, Any]:
@@ -198,9 +217,14 @@ def function_of(function: Function[Any, Any] | str) -> Function[Any, Any]:
         return function
     if not isinstance(function, str):
         raise TypeError(f"{function!r} is not declared with @app.function")
+    return _function_named(function)
 
-    named = Function(function, Any, Any)
-    named._input = Codec[Any](lambda it: it if isinstance(it, bytes) else encode_json(it), bytes)
+
+@lru_cache(NAMED_MAX)
+def _function_named(name: str) -> Function[Any, Any]:
+    named = Function(name, Any, Any)
+    encode = named._input.encode
+    named._input = Codec[Any](lambda it: it if isinstance(it, bytes) else encode(it), bytes)
     return named
 
 

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from halfmoon._codec import Codec, encode_json
+from halfmoon._codec import Codec
+from halfmoon._json import encode_json
 
 
 @dataclass(frozen=True, kw_only=True)

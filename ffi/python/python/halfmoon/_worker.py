@@ -18,6 +18,7 @@ from halfmoon._async_ctx import AsyncCtx
 from halfmoon._attempt import Attempt, describe, ready
 from halfmoon._ctx import Ctx
 from halfmoon._errors import Retry
+from halfmoon._logging import running
 
 # The stack of a thread, as in the Rust SDK. Only the used part takes memory.
 STACK_BYTES = 8 * 1024 * 1024
@@ -61,10 +62,13 @@ class Worker:
         handler = self._handlers.get(attempt.native.function)
         if handler is None:
             return Retry(f"this program has no function {attempt.native.function!r}")
+        before = running.set(attempt)
         try:
             return await _call(handler, attempt)
         except BaseException as error:
             return error
+        finally:
+            running.reset(before)
 
 
 async def _call(handler: Handler, attempt: Attempt) -> bytes:

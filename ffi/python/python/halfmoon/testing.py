@@ -125,4 +125,4 @@ def _decode(function: Function[Any, Out], outcome: tuple[bytes, bool]) -> Out:
     data, has_failed = outcome
     if has_failed:
         raise Fail(data.decode(errors="replace"))
-    return function._output.decode(data)
+    return function._result(data)

@@ -6,19 +6,19 @@ from typing import Any
 import psycopg
 
 import halfmoon as hm
-from halfmoon._sql import Pool
+from halfmoon._sql import Job
 
 app = hm.App()
 till = hm.Postgres("till_db")
 is_doomed = False
 
 
-def die_after_commit(pool: Pool, now_s: int) -> None:
+def die_after_commit(job: Job) -> None:
     if is_doomed:
         os._exit(1)
 
 
-setattr(Pool, "prune_now_and_then", die_after_commit)  # noqa: B010
+setattr(Job, "_prune_now_and_then", die_after_commit)  # noqa: B010
 
 
 @app.function
