@@ -1,15 +1,26 @@
 //! Clusters of older releases open without losing data. There is an archived cluster for each version of the
 //! format, as a crash has left it, with function binaries of its release. From version 2 on, there is also a
-//! backup. `formats/write.sh` makes them.
+//! backup. From version 3 on, there are sleepers, a schedule, secrets and a bundle. `formats/write.sh` makes
+//! them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
+use halfmoon_api::invocations::{Output, Progress};
+use halfmoon_api::objects::ScanQuery;
+use halfmoon_api::{Client, Request};
 use halfmoon_cluster::http::Reply;
 
 use crate::backup::restore;
+use crate::sleepers::run;
 use crate::support::{Dev, Scratch, block_on, halfmoon, post, skip, text};
 use crate::tables::{set_protocol, until_protocol_is};
+use crate::waiting::until;
+
+/// The time between two runs of the schedule.
+const BEAT: Duration = Duration::from_secs(5);
 
 /// Unpacks the archive of a format version. `None` if this machine cannot run its functions, or has no `xz`.
 fn unpack(version: u32, scratch: &Scratch) -> Option<PathBuf> {
@@ -58,11 +69,66 @@ async fn check(dev: &Dev, visits: u32) {
 fn check_format(version: u32) {
     let scratch = Scratch::new();
     let Some(root) = unpack(version, &scratch) else { return };
-    check_cluster(&root);
+    check_cluster(version, &root);
+}
+
+/// The keys and values of a table, as texts.
+async fn objects(dev: &Dev, table: &str) -> BTreeMap<String, String> {
+    let query = ScanQuery { prefix: None, after: None, limit: Some(1000), snapshot: None };
+    let page = Client::from(dev.engines[0]).send(&Request::scan(table, &query)).await.unwrap();
+    page.objects.into_iter().map(|it| (text(&it.key), text(&it.value.unwrap()))).collect()
+}
+
+/// Lets the sleepers of a namespace end. Each must go on with the UUIDs that it drew under the old release.
+/// `calls` has the function and the key of each, and `total` is the number of their UUIDs.
+async fn check_sleepers(dev: &Dev, namespace: &str, calls: &[(&str, &str)], total: usize) {
+    let table = format!("{namespace}/drawn");
+    let old = objects(dev, &table).await;
+    assert!(old.contains_key("early/before") && !old.contains_key("order/callee"), "{old:?}");
+    run(dev, &["table", "resolve", &format!("{namespace}/promises"), "go", "now"]);
+
+    let mut drawn = BTreeMap::new();
+    for (function, key) in calls {
+        let request = Request::invocation_by_key(&format!("{namespace}.{function}"), key);
+        let progress = async || Client::from(dev.engines[0]).send(&request).await.unwrap().progress;
+        until(key, async || matches!(progress().await, Progress::Finished { .. })).await;
+        let ended = progress().await;
+        let Progress::Finished { end: Ok(Output::Json(result)), .. } = ended else {
+            panic!("{key} has ended as {ended:?}");
+        };
+        drawn.extend(serde_json::from_value::<Vec<(String, String)>>(result).unwrap());
+    }
+    assert_eq!(drawn, objects(dev, &table).await, "the first and the last attempts differ");
+    assert_eq!(drawn.values().collect::<BTreeSet<_>>().len(), total, "{drawn:?}");
+}
+
+/// Checks that the schedule goes on. The times that it has missed become one run, for the first of them.
+async fn check_schedule(dev: &Dev) {
+    let beats = async || {
+        let beats = objects(dev, "waits/beats").await;
+        assert!(beats.values().all(|runs| runs == "1"), "{beats:?}");
+        beats.keys().map(|time| humantime::parse_rfc3339(time).unwrap()).collect::<Vec<_>>()
+    };
+    let is_gap = |times: &[SystemTime]| times[1] > times[0] + 2 * BEAT;
+    until("a run after the gap", async || beats().await.windows(2).any(is_gap)).await;
+    assert!(!is_gap(&beats().await), "the runs under the old release are lost");
+}
+
+async fn check_waits(dev: &Dev) {
+    let calls =
+        [("order", "order"), ("draw", "delayed"), ("stuck", "suspended"), ("stuck", "running")];
+    check_sleepers(dev, "waits", &calls, 12).await;
+    check_schedule(dev).await;
+
+    if Command::new("python3.11").arg("-V").output().is_ok_and(|output| output.status.success()) {
+        check_sleepers(dev, "python", &calls[..1], 6).await;
+    } else {
+        skip("formats, the bundle", "it needs python3.11");
+    }
 }
 
 /// Checks the cluster in the folder `data` of an archive.
-fn check_cluster(root: &Path) {
+fn check_cluster(version: u32, root: &Path) {
     let data = root.join("data");
     // `formats/write.sh` has counted three visits itself, and one in a detached root.
     for visits in [4, 5] {
@@ -73,6 +139,9 @@ fn check_cluster(root: &Path) {
                 assert_eq!(answer(&dev, "draw", until.trim(), Some("order-3")).await, "same");
             }
             check(&dev, visits).await;
+            if version >= 3 && visits == 4 {
+                check_waits(&dev).await;
+            }
             // The old tables can be switched like any others.
             set_protocol(&dev, "reads_free", "halfmoon-write").await;
             set_protocol(&dev, "writes_free", "halfmoon-read").await;
@@ -106,13 +175,31 @@ fn a_cluster_of_the_second_release_opens_with_all_its_data() {
 }
 
 #[test]
+fn a_cluster_of_the_third_release_opens_with_all_its_data_and_finishes_its_calls() {
+    check_format(3);
+}
+
+#[test]
 fn a_backup_of_the_second_release_is_restored_with_all_its_data() {
+    check_backup(2);
+}
+
+#[test]
+fn a_backup_of_the_third_release_is_restored_with_all_its_data_and_finishes_its_calls() {
+    check_backup(3);
+}
+
+fn check_backup(version: u32) {
     let scratch = Scratch::new();
-    let Some(root) = unpack(2, &scratch) else { return };
+    let Some(root) = unpack(version, &scratch) else { return };
     let (backup, data) = (root.join("backup"), root.join("data"));
-    std::fs::remove_dir_all(&data).unwrap();
+    let (old, key) = (root.join("old"), "secrets.key");
+    std::fs::rename(&data, &old).unwrap();
     let restored = restore(&backup, &data, &[]);
     assert!(restored.status.success(), "{}", text(&restored.stderr));
+    if version >= 3 {
+        std::fs::copy(old.join(key), data.join(key)).unwrap();
+    }
 
     // The backup was made before this object was deleted.
     let dev = start(&data);
@@ -121,5 +208,5 @@ fn a_backup_of_the_second_release_is_restored_with_all_its_data() {
         answer(&dev, "forget", "gone", None).await;
     });
     assert!(dev.stop());
-    check_cluster(&root);
+    check_cluster(version, &root);
 }

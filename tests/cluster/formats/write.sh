@@ -1,12 +1,17 @@
 #!/usr/bin/env bash
-# Writes a small cluster directory and a backup for the test `formats`: write.sh HALFMOON FUNCTIONS FILE.tar.xz
+# Writes a small cluster directory and a backup for the test `formats`:
 #
-# HALFMOON is the program of a release. FUNCTIONS is ../functions/each_kind.rs, built against the SDK of that
-# release. All processes are killed at the end, so that the directory is as a crash leaves it.
+#     write.sh HALFMOON KINDS WAITS BUNDLE FILE.tar.xz
+#
+# HALFMOON is the program of a release. KINDS and WAITS are each_kind.rs and each_wait.rs of ../functions, and
+# BUNDLE is ffi/python/tests/apps/each_wait.py. All three are made with the SDKs of that release. To keep them
+# small, compile them and the native module of Python with opt-level z, lto and strip.
+#
+# All processes are killed at the end, so that the directory is as a crash leaves it.
 set -euo pipefail
 # The compressor's window spans the files of several storage nodes, because these are nearly the same.
 readonly WINDOW=128MiB
-halfmoon=$(realpath "$1") functions=$(realpath "$2") file=$(realpath "$3")
+halfmoon=$(realpath "$1") kinds=$(realpath "$2") waits=$(realpath "$3") bundle=$(realpath "$4") file=$(realpath "$5")
 
 cluster=$(mktemp -d)
 trap 'rm -rf "$cluster"' EXIT
@@ -22,7 +27,7 @@ done
 server=$(sed -n 's|.*http://||p' "$cluster/out" | head -1)
 call() { "$halfmoon" invoke --server "$server" "$@" && echo; }
 
-"$halfmoon" deploy --server "$server" "$functions"
+"$halfmoon" deploy --server "$server" "$kinds"
 for name in small large gone; do call store "$name"; done
 # A table that was switched there and back has been in both places.
 for protocol in halfmoon-write halfmoon-read; do
@@ -36,9 +41,25 @@ for _ in 1 2 3; do call count visits; done
 call count orders --key order-1
 call count_later visits
 call refuse nonsense --key order-2 || true
-# What was written so far moves to the state store. The rest stays in the log, which an unfinished call holds.
-until curl -s "$server/v1/status" | jq -e '.log.records < 6'; do sleep 1; done
+
+start() { curl -fs "$server/v1/functions/$1/start" -H "Idempotency-Key: $2" -d "$3" "${@:4}" && echo; }
+until_status() { until curl -s "$server/v1/status" | jq -e "$1"; do sleep 0.2; done; }
+"$halfmoon" deploy --server "$server" --namespace waits "$waits"
+"$halfmoon" deploy --server "$server" --namespace python "$bundle"
+for namespace in waits python; do
+    echo sesame | "$halfmoon" secret set word --namespace "$namespace" --server "$server"
+    start "$namespace.order" order null
+done
 until=$(($(date +%s) + 60))
+start waits.draw delayed '"delayed"' -H "halfmoon-start-at: $(date -u -d "@$until" +%FT%TZ)"
+start waits.stuck suspended "[\"suspended\",$until]"
+until_status '.suspended.waiting == 5 and .suspended.retrying == 1'
+until [ "$("$halfmoon" table export waits/beats --server "$server" | wc -l)" -ge 2 ]; do sleep 1; done
+
+# What was written so far moves to the state store. The rest stays in the log, which unfinished calls hold.
+until_status '.log.records < 6'
+start waits.stuck running "[\"running\",$until]"
+until "$halfmoon" table get waits/drawn running --server "$server"; do sleep 0.2; done
 curl -s "$server/v1/functions/draw/start" -H 'Idempotency-Key: order-3' -d "$until"
 echo "$until" >"$cluster/until"
 until curl -s "$server/v1/invocations" | grep -q 'too early'; do sleep 0.1; done
@@ -53,7 +74,10 @@ workers=$(for node in $nodes; do cat "/proc/$node/task/"*/children; done)
 # shellcheck disable=SC2086 # a list of process ids
 kill -KILL "$group" $nodes $workers
 wait "$group" || true
-rm -f "$cluster"/data/*.log
+[ "$(date +%s)" -lt "$until" ] || { echo "the unfinished calls may have ended; try again"; exit 1; }
+# An engine unpacks a bundle again if it has to.
+chmod -R u+w "$cluster/data"
+rm -rf "$cluster"/data/*.log "$cluster"/data/engine-*/binaries
 tar --sort=name --owner=0 --group=0 --numeric-owner -C "$cluster" -cf - backup data until |
     xz --lzma2=preset=9e,dict="$WINDOW" >"$file"
 ls -l "$file"
