@@ -74,6 +74,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::StartUncommitted,
     // `storage/fold/tests/model.rs`. No simulated root runs long enough for a checkpoint.
     Rule::BinaryOfCheckpointDeleted,
+    Rule::BinaryOfLineageDeleted,
     Rule::EndOfEarlierRootKept,
     // `storage/core/tests/replica.rs`
     Rule::UnknownRecordsKept,
@@ -119,6 +120,8 @@ const ELSEWHERE: &[Rule] = &[
     Rule::UnsentIsUnknown,
     Rule::SentIsWithdrawn,
     Rule::UnsentPutKept,
+    // `engine/roots/src/tests/adoptions.rs`
+    Rule::GuardNotInherited,
     // `engine/roots/src/journal/tests.rs`
     Rule::JournalOfLastAttempt,
     Rule::JournalLacksWrite,
@@ -134,7 +137,6 @@ const ELSEWHERE: &[Rule] = &[
     Rule::TimesForgotten,
     // `engine/node/src/tests/lineages.rs`, `backlogs.rs` and `webhooks.rs`
     Rule::ScheduleSeedDrawn,
-    Rule::GuardNotInherited,
     Rule::SecretNotKept,
     Rule::RepeatFailsForCall,
     Rule::MarkWaitsForRoom,

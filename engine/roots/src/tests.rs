@@ -1,6 +1,7 @@
 //! Tests of the limits on an engine's roots, and the shared helpers of the other tests. Tests with real
 //! worker processes are in `halfmoon-engine`.
 
+mod adoptions;
 mod deployments;
 mod long;
 mod resting;
@@ -181,6 +182,10 @@ fn each_planted_bug_of_external_tables_is_found() {
         (Broken::AdoptedUndrained, restore),
         (Broken::DrainedBelowFloor, restore),
         (Broken::RestoredBaseExported, stores::a_restored_base_does_not_overwrite_a_newer_row),
+        (
+            Broken::GuardNotInherited,
+            adoptions::whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing_else,
+        ),
         (Broken::OlderStoreAdopted, stores::a_store_that_lacks_evicted_objects_is_not_adopted),
         (Broken::CallOutlivesAdoption, stores::a_call_from_before_an_adoption_is_parked),
         (Broken::GoneBackUnnoticed, stores::a_store_that_has_gone_back_is_refused),

@@ -673,12 +673,16 @@ fn a_binary_of_very_many_pieces_is_deleted_by_several_tasks() {
 #[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
-    let bugs: [(Broken, fn()); 4] = [
+    let bugs: [(Broken, fn()); 5] = [
         (Broken::EndOfEarlierRootKept, a_copied_root_does_not_get_the_end_of_an_earlier_one),
         (Broken::ResultForgotten, a_root_leaves_its_result_for_as_long_as_it_is_kept),
         (Broken::UsedBinaryDeleted, a_binary_is_deleted_once_no_function_uses_it),
         (
             Broken::BinaryOfCheckpointDeleted,
+            a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it,
+        ),
+        (
+            Broken::BinaryOfLineageDeleted,
             a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it,
         ),
     ];

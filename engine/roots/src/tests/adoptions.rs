@@ -1,0 +1,115 @@
+//! The guard of an adoption holds for whatever a call from the backup starts.
+
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use halfmoon_client::testing::{ENGINE, INCARNATION, World};
+use halfmoon_wire::Incarnation;
+use halfmoon_wire::version::LINEAGES;
+
+use crate::command::{Command, Filter, Invoke, Invoked, State, Wait};
+use crate::operation::{Finished, Message, Operation};
+use crate::secrets::Change;
+use crate::stores::StoreParts;
+use crate::stores::memory::Memory;
+use crate::testing::{Scripted, TestEngine};
+use crate::value::Value;
+
+const MINUTE_NS: u64 = 60_000_000_000;
+
+/// The clock begins at midnight. `missed` has its time while the restored cluster is paused.
+const MANIFEST: &[u8] = br#"{"functions":[
+    {"name":"start","waits":true},{"name":"write"},{"name":"child","waits":true},
+    {"name":"missed","schedule":{"cron":"5 0 * * *","zone":"UTC"}},
+    {"name":"to-come","schedule":{"cron":"30 0 * * *","zone":"UTC"}}],
+    "tables":[{"name":"t","store":"db"}]}"#;
+
+/// Starts another function as the input says. With any other input, it writes the external table.
+fn script(input: &Value, messages_before: u64) -> Message {
+    let (write, nothing) = ("write".to_owned(), Value::default());
+    let operation = match (&input.bytes()[..], messages_before) {
+        (b"spawn", 0) => Operation::Spawn { function: write, input: nothing },
+        (b"spawn later", 0) => Operation::SpawnAt { function: write, input: nothing, at_ns: 1 },
+        (b"child", 0) => Operation::Call { function: "child".to_owned(), input: nothing },
+        (b"spawn twice", 0) => {
+            Operation::Spawn { function: "start".to_owned(), input: b"spawn".to_vec().into() }
+        }
+        (_, 0) => {
+            Operation::Write { table: "t".to_owned(), key: b"k".to_vec(), value: Some(nothing) }
+        }
+        _ => return Message::Finish(Finished::Returned(nothing)),
+    };
+    Message::Ask(1, operation)
+}
+
+fn start(mut world: World, cluster: u64, store: &Rc<Memory>) -> TestEngine {
+    let incarnation = Incarnation(INCARNATION.0 + cluster);
+    world.replace_engine((ENGINE, incarnation));
+    let (store, cluster) = (Rc::<Memory>::clone(store), cluster.into());
+    let stores = StoreParts { store, cluster, tend_every_ns: 5_000_000 };
+    TestEngine::start(world, incarnation, Rc::new(Scripted(script)), stores)
+}
+
+impl TestEngine {
+    /// Sets the sequencer's clock, and waits until all plans are read again, and no root runs.
+    fn go_to_minute(&mut self, minute: u64) {
+        self.world.log.borrow_mut().clock_ns = minute * MINUTE_NS;
+        self.pass(70);
+        (0..500).for_each(|_| self.round());
+        self.until("all ends", |engine| engine.inner.unfinished() == 0);
+    }
+
+    /// The ids and the functions of the parked roots.
+    fn parked(&mut self) -> Vec<(String, String)> {
+        let (states, ids) = (vec![State::Parked], None);
+        let filter = Filter {
+            states,
+            function: None,
+            namespaces: None,
+            limit: 20,
+            ids,
+            with_suspended: true,
+        };
+        let listed = self.ask(|reply| Command::List(Box::new(filter), reply)).listed;
+        listed.into_iter().map(|root| (root.id, root.function.unwrap())).collect()
+    }
+}
+
+#[test]
+pub(super) fn whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing_else() {
+    let (mut world, store) = (World::new(), Rc::<Memory>::default());
+    world.set_version(LINEAGES);
+    let mut engine = start(world, 1, &store);
+    let (namespace, name, value) = ("default".into(), "db".into(), Some(b"address".into()));
+    let change = Box::new(Change { namespace, name, value });
+    engine.ask(|reply| Command::ChangeSecret(change, reply)).unwrap();
+    engine.deploy(MANIFEST, b"binary");
+
+    for input in ["itself", "spawn", "spawn later", "child", "spawn twice"] {
+        let (wait, start_at_ns) = (Wait::Accepted, Some(10 * MINUTE_NS));
+        let invoke = Invoke { wait, start_at_ns, ..engine.request("start", input.as_bytes()) };
+        assert_eq!(engine.ask(|reply| Command::Invoke(Box::new(invoke), reply)), Invoked::Accepted);
+    }
+    engine.go_to_minute(1);
+
+    let TestEngine { world, inner, .. } = engine;
+    inner.executor().clear();
+    drop(inner);
+    let mut engine = start(world, 2, &store);
+    engine.inner.pause();
+    engine.go_to_minute(20);
+    engine.ask(|reply| Command::Adopt("default/t".to_owned(), Default::default(), reply)).unwrap();
+    engine.inner.end_pause();
+    engine.go_to_minute(21);
+    engine.go_to_minute(40);
+
+    let (ids, mut functions): (Vec<_>, Vec<_>) = engine.parked().into_iter().unzip();
+    functions.sort();
+    assert_eq!(functions, ["child", "missed", "start", "write", "write", "write"]);
+    let writes = |engine: &TestEngine| engine.inner.metrics.writes_total.load(Ordering::Relaxed);
+    assert_eq!(writes(&engine), 1, "the run of `to-come`");
+
+    ids.iter().for_each(|id| engine.resume(id.parse().unwrap()));
+    engine.go_to_minute(41);
+    assert_eq!((engine.parked(), writes(&engine)), (Vec::new(), 7));
+}
