@@ -28,6 +28,9 @@
       loop: "{{ halfmoon_tokens | dict2items }}"
       loop_control: {label: "{{ item.key }}"}
 
+    - name: Let the tokens follow the inventory
+      ansible.builtin.import_tasks: rights.yml
+
 - name: Make a certificate for each node of the host
   ansible.builtin.command:
     argv:
