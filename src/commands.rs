@@ -47,7 +47,7 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
 
     match cli.command {
         Command::Demo(options) => halfmoon_bench::demo::run(&options, &common),
-        Command::Dev(options) => dev::run(&options, common),
+        Command::Dev(options) => dev::run(&options, common, origins),
         Command::Found(options) => found::run(&options),
         Command::Protect(options) => protect::run(&options),
         Command::Cert(options) => cert::run(&options),

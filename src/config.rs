@@ -30,7 +30,7 @@ const PATHS: [&str; 7] =
     ["data_dir", "meta", "metrics_dir", "secrets_key", "tls_dir", "tokens", "ca"];
 
 /// The settings that are lists. The file may have an array for them.
-const LISTS: [&str; 4] = ["runtimes", "sandbox_read", "sandbox_write", "server"];
+const LISTS: [&str; 5] = ["allowed_hosts", "runtimes", "sandbox_read", "sandbox_write", "server"];
 /// The ends of names that are units.
 const UNITS: [(&str, &str); 3] = [("_s", "seconds"), ("_ms", "milliseconds"), ("_mib", "MiB")];
 
@@ -52,6 +52,8 @@ pub(crate) struct Origins {
     /// The path of the file.
     pub(crate) path: Option<PathBuf>,
     pub(crate) file_exists: bool,
+    /// Whether a variable or the file names the engines to which commands send their requests.
+    pub(crate) names_server: bool,
     settings: BTreeMap<String, Origin>,
     /// The settings that are from a variable or from the file.
     sources: Vec<Source>,
@@ -104,7 +106,8 @@ pub(crate) fn parse() -> anyhow::Result<(Cli, Origins)> {
         Origin::Default | Origin::Flag => None,
     };
     let sources = settings.iter().filter_map(source).collect();
-    let origins = Origins { path, file_exists, settings, sources };
+    let names_server = values.contains_key("server") || Source::in_environment("server").is_some();
+    let origins = Origins { path, file_exists, names_server, settings, sources };
     drop_overruled(&mut cli, &origins);
     Ok((cli, origins))
 }

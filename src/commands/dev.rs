@@ -14,15 +14,16 @@ use halfmoon_meta::cluster;
 
 use crate::cli::{Common, Dev};
 use crate::commands::{print, python};
+use crate::config::{Origin, Origins};
 
 /// How long the cluster may take to come up before `dev` says where to look for the reason.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) fn run(options: &Dev, common: Common) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(options: &Dev, common: Common, origins: &Origins) -> anyhow::Result<ExitCode> {
     let begin = Instant::now();
     let layout = Layout::new(options.cluster.data_dir.clone())?;
-    let opened = layout
-        .open_or_create(options.cluster.durability.into(), options.cluster.meta.as_deref())?;
+    let meta = own_meta(options, &layout, origins)?;
+    let opened = layout.open_or_create(options.cluster.durability.into(), meta)?;
     let ports = EnginePorts::new(options.port, options.cluster.engines)?;
     ports.check()?;
 
@@ -56,6 +57,28 @@ pub(crate) fn run(options: &Dev, common: Common) -> anyhow::Result<ExitCode> {
 
     print("stopped");
     Ok(ExitCode::SUCCESS)
+}
+
+/// The setting `meta`, unless it is about another cluster. A variable or the file may name the cluster that
+/// commands talk to. That is so if they name its engines, too, or if the directory has a cluster elsewhere.
+fn own_meta<'a>(
+    options: &'a Dev,
+    layout: &Layout,
+    origins: &Origins,
+) -> anyhow::Result<Option<&'a str>> {
+    let Some(meta) = options.cluster.meta.as_deref() else { return Ok(None) };
+    let is_other = if layout.has_cluster() { layout.meta()? != meta } else { origins.names_server };
+    if !is_other || origins.of("meta") == Origin::Flag {
+        return Ok(Some(meta));
+    }
+
+    tracing::warn!(
+        "the settings name another cluster, at {}. `dev` leaves that one alone, but other commands reach it, \
+         unless they get --data-dir {}",
+        halfmoon_meta::printable_address(meta),
+        layout.root().display()
+    );
+    Ok(None)
 }
 
 /// Waits until the cluster is up. That may take long, for example if a node waits for room on its disk or for

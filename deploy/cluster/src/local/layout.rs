@@ -32,6 +32,8 @@ fn further_storage() -> impl Iterator<Item = NodeId> {
 const META_DIRECTORY: &str = "meta";
 /// The file with the address of the metadata store.
 const META_ADDRESS: &str = "meta-at";
+/// The file with the id of the cluster that was founded from this directory, in that other store.
+const FOUNDED: &str = "founded";
 
 /// The data directory of a cluster. It has the metadata store, and a directory for each node.
 #[derive(Clone, Debug)]
@@ -68,31 +70,74 @@ impl Layout {
         directory.ok().context("the name of the data directory is not UTF-8; choose another")
     }
 
-    /// Records the address of a new cluster's metadata store. Fails if an existing cluster has another
-    /// address, or if the address is not valid.
-    fn set_meta(&self, address: &str) -> anyhow::Result<()> {
-        let known = self.meta()?;
-        if known == address {
-            return Ok(());
-        }
+    /// Whether a cluster was founded or restored in this directory.
+    pub fn has_cluster(&self) -> bool {
+        self.root.join(META_DIRECTORY).is_dir() || self.root.join(META_ADDRESS).exists()
+    }
 
-        let path = self.root.join(META_ADDRESS);
+    /// Opens the metadata store, and founds the cluster if there is none yet. `wanted` is the address of the
+    /// store. Fails if the cluster of this directory has another one, or if the store has another cluster.
+    fn open_own(
+        &self,
+        durability: Durability,
+        wanted: Option<&str>,
+    ) -> anyhow::Result<Arc<dyn MetaStore>> {
+        let known = self.meta()?;
+        let address = wanted.unwrap_or(&known);
         anyhow::ensure!(
-            !path.exists() && !self.root.join(META_DIRECTORY).exists(),
+            address == known || !self.has_cluster(),
             "the cluster in {} keeps its metadata at {}; leave --meta out, or choose another \
              directory with --data-dir",
             self.root.display(),
             halfmoon_meta::printable_address(&known)
         );
 
-        // The file outlives this start. So it must not get an address that is refused, or a password in one.
-        if halfmoon_meta::is_in_etcd(address) {
-            halfmoon_meta::EtcdStore::new(address)?;
+        // The files outlive this start. So they must not get an address that is refused, or a password in one.
+        let store = halfmoon_meta::open(address)?;
+        let is_elsewhere = address != known || self.root.join(META_ADDRESS).exists();
+        match cluster::read(&*store) {
+            Ok(info) => anyhow::ensure!(
+                !is_elsewhere || self.has_founded(info.id())?,
+                "{} has a cluster that was not founded from {}, and `dev` joins no other. Leave --meta \
+                 out, with a new --data-dir. `halfmoon run` adds a node to a cluster",
+                halfmoon_meta::printable_address(address),
+                self.root.display()
+            ),
+            Err(ClusterError::NoCluster) => {
+                let id = cluster::random_id()?;
+                if is_elsewhere {
+                    self.write(FOUNDED, &format!("{id:032x}"))?;
+                    self.write(META_ADDRESS, address)?;
+                }
+                cluster::create(&*store, id, durability, &STORAGE)?;
+            }
+            Err(error) => return Err(error.into()),
         }
+        Ok(store)
+    }
 
-        let file = private::file().truncate(true).open(&path);
-        file.and_then(|mut file| writeln!(file, "{address}"))
-            .with_context(|| format!("cannot write {}", path.display()))
+    /// Whether the cluster with this id was founded from this directory.
+    fn has_founded(&self, id: u128) -> anyhow::Result<bool> {
+        let file = self.root.join(FOUNDED);
+        match std::fs::read_to_string(&file) {
+            Ok(founded) => Ok(founded.trim() == format!("{id:032x}")),
+            // Releases before 0.4.0 wrote no such file. Only the founder has the first storage nodes.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(self.has_cluster()
+                && STORAGE.iter().any(|node| self.node("storage", *node).is_dir())),
+            Err(error) => Err(error).with_context(|| format!("cannot read {}", file.display())),
+        }
+    }
+
+    /// Writes a file of one line, so that it survives a loss of power.
+    fn write(&self, name: &str, line: &str) -> anyhow::Result<()> {
+        let path = self.root.join(name);
+        let write = || {
+            let mut file = private::file().truncate(true).open(&path)?;
+            writeln!(file, "{line}")?;
+            file.sync_all()?;
+            File::open(&self.root)?.sync_all()
+        };
+        write().with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// The directory of a node.
@@ -123,19 +168,7 @@ impl Layout {
             }
         }
 
-        if let Some(address) = meta {
-            self.set_meta(address)?;
-        }
-
-        let store = halfmoon_meta::open(&self.meta()?)?;
-        match cluster::read(&*store) {
-            Ok(_) => {}
-            Err(ClusterError::NoCluster) => {
-                cluster::create(&*store, cluster::random_id()?, durability, &STORAGE)?;
-            }
-            Err(error) => return Err(error.into()),
-        }
-
+        let store = self.open_own(durability, meta)?;
         let ends = Arc::new(AtomicBool::new(false));
         let meta = Arc::new(UntilStopped::new(store, Arc::clone(&ends)));
         Ok(OpenCluster { meta, ends, _lock: lock })
@@ -187,7 +220,7 @@ impl Layout {
     /// Opens the metadata of an existing cluster.
     pub fn open(&self) -> anyhow::Result<Arc<dyn MetaStore>> {
         anyhow::ensure!(
-            self.root.join(META_DIRECTORY).is_dir() || self.root.join(META_ADDRESS).exists(),
+            self.has_cluster(),
             "there is no cluster in {}; start one with `halfmoon dev`, or name the directory of one",
             self.root.display()
         );
@@ -273,5 +306,35 @@ mod tests {
         let opened = layout.open_or_create(Durability::Flush, Some("etcd://root:secret@a:1"));
         assert!(opened.is_err());
         assert!(!layout.root().join(META_ADDRESS).exists());
+    }
+
+    #[test]
+    fn a_directory_runs_only_the_cluster_that_it_has_founded() {
+        let folder = tempfile::tempdir().unwrap();
+        let meta = folder.path().join("meta").display().to_string();
+        let [first, second] =
+            ["first", "second"].map(|name| Layout::new(Some(folder.path().join(name))).unwrap());
+        let open = |layout: &Layout, meta| {
+            layout
+                .open_or_create(Durability::Flush, meta)
+                .map(drop)
+                .map_err(|error| error.to_string())
+        };
+
+        open(&first, Some(&*meta)).unwrap();
+        open(&first, None).unwrap();
+        assert!(open(&second, Some(&*meta)).unwrap_err().contains("joins no other"));
+        assert!(!second.has_cluster());
+
+        // Another cluster takes the place of the first one.
+        std::fs::remove_dir_all(&meta).unwrap();
+        open(&second, Some(&*meta)).unwrap();
+        assert!(open(&first, None).is_err());
+
+        // An earlier release has joined the cluster, or has founded it.
+        std::fs::remove_file(second.root().join(FOUNDED)).unwrap();
+        assert!(open(&second, None).is_err());
+        std::fs::create_dir(second.node("storage", STORAGE[0])).unwrap();
+        open(&second, None).unwrap();
     }
 }
