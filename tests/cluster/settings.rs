@@ -9,7 +9,9 @@ use rustix::process::{Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::orders::{Acknowledged, check, send_some, send_until_gone};
-use crate::support::{Dev, HALFMOON, Scratch, TIMEOUT, block_on, example, halfmoon, process, text};
+use crate::support::{
+    Dev, HALFMOON, Scratch, TIMEOUT, block_on, example, halfmoon, post, process, text,
+};
 
 /// Runs `halfmoon config` with this file and these arguments. The environment has nothing but these
 /// variables.
@@ -347,5 +349,31 @@ impl Drop for Nodes {
             child.kill().ok();
             child.wait().ok();
         }
+    }
+}
+
+#[test]
+fn dev_leaves_the_cluster_alone_that_the_settings_name() {
+    let scratch = Scratch::new();
+    let (meta, file) = (scratch.path("real"), scratch.path("config.toml"));
+    let meta = meta.to_str().unwrap();
+    assert!(halfmoon(&["found", "--meta", meta, "--without-authentication"]).status.success());
+    std::fs::write(&file, "meta = \"real\"\nserver = \"127.0.0.1:1\"\n").unwrap();
+
+    let data = scratch.path("data");
+    let refused = halfmoon(&["dev", "--meta", meta, "--data-dir", data.to_str().unwrap()]);
+    assert!(text(&refused.stderr).contains("joins no other"), "{}", text(&refused.stderr));
+
+    let more = ["--config", file.to_str().unwrap(), "--allowed-hosts", "ui.example"];
+    let dev = Dev::start_with(&data, &more);
+    assert!(dev.log().contains("leaves that one alone"), "{}", dev.log());
+    let real = halfmoon_meta::open_existing(meta).unwrap();
+    assert!(halfmoon_meta::nodes::list(&*real).unwrap().is_empty());
+
+    // The cluster has no tokens, so only the pages of the named host may use it.
+    for (origin, status) in [("http://ui.example", 404), ("http://site.example", 403)] {
+        let headers = [("origin", origin)];
+        let reply = block_on(post(dev.engines[0], "/v1/functions/f/invoke", &headers, ""));
+        assert_eq!(reply.unwrap().status, status);
     }
 }

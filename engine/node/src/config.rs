@@ -15,8 +15,8 @@ use halfmoon_transport::TrafficGauge;
 use halfmoon_wire::{NodeId, Versions};
 
 use crate::bundles::Runtimes;
-use crate::gateway::NodeLister;
 use crate::gateway::tokens::Tokens;
+use crate::gateway::{AllowedHosts, NodeLister};
 use crate::pool::PoolConfig;
 
 /// The default of [`Config::drain`]. Docker kills a container 10 s after it has asked it to stop.
@@ -39,6 +39,8 @@ pub struct Config {
     pub admin: Option<SocketAddr>,
     /// The tokens that HTTP requests need. `None` means that they need none.
     pub tokens: Option<Arc<Tokens>>,
+    /// The further names under which browsers may use an engine without tokens.
+    pub allowed_hosts: AllowedHosts,
     /// The certificates with which the engine serves HTTPS. `None` means that it serves HTTP.
     pub certificates: Option<Certificates>,
     /// The HTTP address that others use to reach this engine, if it differs from `http`.
@@ -93,6 +95,7 @@ impl Config {
             http,
             admin: None,
             tokens: None,
+            allowed_hosts: AllowedHosts::default(),
             certificates: None,
             advertise: None,
             forward: None,

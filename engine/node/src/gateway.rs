@@ -29,6 +29,7 @@ mod routes;
 mod runtimes;
 mod secrets;
 pub mod secure;
+mod sites;
 mod tables;
 pub mod tokens;
 mod webhooks;
@@ -50,6 +51,7 @@ pub use access::{AccessDenied, Caller};
 pub use deploy::{ManifestReader, ReadManifestError};
 pub use nodes::NodeLister;
 pub use peers::Peers;
+pub use sites::{AllowedHosts, OtherSite};
 
 pub use crate::lines::Lines;
 
@@ -89,6 +91,8 @@ pub struct Context {
     pub nodes: NodeLister,
     /// The tokens that requests need. `None` means that they need none.
     pub tokens: Option<Arc<Tokens>>,
+    /// The further names under which browsers may use an engine without tokens.
+    pub allowed_hosts: AllowedHosts,
     /// The certificates for HTTPS. `None` means that HTTP is not encrypted.
     pub certificates: Option<Certificates>,
 }
@@ -154,7 +158,8 @@ impl Gateway {
         let body_memory = BodyMemory::new(limits.body_bytes);
         let serve = |address: SocketAddr, route_set: RouteSet, limits: Limits| {
             let (listener, address) = listen(&runtime, address)?;
-            let router = routes::router(context.clone(), body_memory.clone(), route_set);
+            let router =
+                routes::router(context.clone(), body_memory.clone(), route_set, address.ip());
             let router = ending::answer_all(router, state_receiver.clone());
             let service = Service { router, certificates: context.certificates.clone() };
             let stopped = stopped.clone();

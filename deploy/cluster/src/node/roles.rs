@@ -311,8 +311,10 @@ impl HttpResources {
             health: Arc::clone(&options.health),
             metrics: Arc::new(metrics),
             tokens: self.tokens.clone(),
+            allowed_hosts: options.settings.allowed_hosts.clone(),
+            address,
         };
-        Monitor::start(address, node).map(Some)
+        Monitor::start(node).map(Some)
     }
 }
 

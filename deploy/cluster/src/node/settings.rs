@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use halfmoon_engine::gateway::AllowedHosts;
 use halfmoon_engine::sandbox;
 use halfmoon_reactor::Polling;
 use halfmoon_sequencer::REPLACE_AFTER_S_DEFAULT;
@@ -157,6 +158,17 @@ pub struct NodeSettings {
     #[arg(long, env = "HALFMOON_TOKENS", value_name = "FILE", value_parser = paths::path())]
     pub tokens: Option<PathBuf>,
 
+    /// Host names under which browsers may use a node without tokens, and whose pages may send it requests.
+    /// Several are separated by commas. Addresses, `localhost` and names without a dot always work.
+    #[arg(
+        long,
+        default_value_t,
+        hide_default_value = true,
+        env = "HALFMOON_ALLOWED_HOSTS",
+        value_name = "NAMES"
+    )]
+    pub allowed_hosts: AllowedHosts,
+
     /// The file with the key by which engines encrypt secrets: 64 hexadecimal digits, the same for all
     /// engines [default for `dev`: secrets.key in the data directory, which it makes].
     #[arg(long, env = "HALFMOON_SECRETS_KEY", value_name = "FILE", value_parser = paths::path())]
@@ -201,6 +213,7 @@ impl NodeSettings {
             runtimes,
             metrics_dir,
             tokens,
+            allowed_hosts,
             secrets_key,
             lane_version,
             rdma_service_level,
@@ -225,6 +238,7 @@ impl NodeSettings {
             ("runtimes", json!(runtimes.to_string())),
             ("metrics_dir", json!(shown(metrics_dir))),
             ("tokens", json!(shown(tokens))),
+            ("allowed_hosts", json!(allowed_hosts.to_string())),
             ("secrets_key", json!(shown(secrets_key))),
             ("lane_version", json!(lane_version)),
             ("rdma_service_level", json!(rdma_service_level)),
@@ -284,6 +298,7 @@ impl NodeSettings {
         config.reactor.polling = self.polling.polling();
         config.sandbox = self.sandbox_options(&config.data_dir);
         config.runtimes.0.clone_from(&self.runtimes.0);
+        config.allowed_hosts.clone_from(&self.allowed_hosts);
         config.drain = self.drain();
         config.versions_kept = self.keep_versions.into();
         config.worker_memory_mib = self.worker_memory_mib;
@@ -450,7 +465,8 @@ mod tests {
                     --log-table-mib 3 --keep-results-s 4 --collect false --drain-s 5 \
                     --worker-memory-mib 6 --sandbox off --sandbox-read /a,/b --sandbox-write /c \
                     --metrics-dir /m --tokens /t --lane-version 3 --rdma-service-level 7 \
-                    --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k --runtimes /p";
+                    --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k --runtimes /p \
+                    --allowed-hosts a.example,b.example";
         let settings = Node::parse_from(command.split_whitespace()).settings;
         let flags = command.matches("--").count();
         assert_eq!(settings.named().len(), flags, "a setting is missing in this test");

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use halfmoon_api::{ErrorAnswer, ErrorCode, Problem, path, status};
 use halfmoon_engine::gateway::tokens::{Right, Tokens};
-use halfmoon_engine::gateway::{AccessDenied, Caller, secure};
+use halfmoon_engine::gateway::{AccessDenied, AllowedHosts, Caller, secure};
 use halfmoon_tls::Certificates;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -51,11 +51,16 @@ pub(crate) struct Node {
     pub(crate) metrics: Metrics,
     /// The valid tokens. A request for metrics needs one of them. `None`: it needs no token.
     pub(crate) tokens: Option<Arc<Tokens>>,
+    /// The further names under which browsers may read metrics, if they need no token.
+    pub(crate) allowed_hosts: AllowedHosts,
+    /// The address on which the server listens.
+    pub(crate) address: SocketAddr,
 }
 
 impl Monitor {
-    /// Listens on `address`.
-    pub(crate) fn start(address: SocketAddr, node: Node) -> anyhow::Result<Self> {
+    /// Listens on the node's address.
+    pub(crate) fn start(node: Node) -> anyhow::Result<Self> {
+        let address = node.address;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("monitor")
@@ -152,6 +157,9 @@ fn respond(node: &Node, request: &Request<Incoming>) -> Response<Full<Bytes>> {
 
 /// Checks that a request may read metrics.
 fn may_read(node: &Node, request: &Request<Incoming>) -> Result<(), AccessDenied> {
+    if node.tokens.is_none() {
+        node.allowed_hosts.check(request.headers(), node.address.ip())?;
+    }
     let caller = Caller::authenticate(request.headers(), node.tokens.as_deref())?;
     caller.check_right_everywhere(Right::Metrics)
 }

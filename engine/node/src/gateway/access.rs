@@ -1,10 +1,10 @@
 //! Decides which caller may send which request.
 //!
-//! An engine without a file of tokens accepts all requests. With such a file, a request needs a token:
-//! `Authorization: Bearer TOKEN`. Only the health checks of load balancers need none, and the description of
-//! the API, and public webhooks.
+//! An engine without a file of tokens accepts all requests, except those of [other sites](super::sites). With
+//! such a file, a request needs a token: `Authorization: Bearer TOKEN`. Only the health checks of load
+//! balancers need none, and the description of the API, and public webhooks.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
@@ -20,6 +20,7 @@ use halfmoon_wire::payload::Provenance;
 
 use super::answer::Problem;
 use super::headers;
+use super::sites::{AllowedHosts, OtherSite};
 use super::tokens::{Grant, Right, Tokens};
 
 /// The most bytes of a request's path in the audit log.
@@ -75,15 +76,21 @@ pub enum AccessDenied {
         /// The name of the token.
         name: String,
     },
+    /// The node has no tokens, and a browser has sent the request for another site.
+    #[error(transparent)]
+    OtherSite(#[from] OtherSite),
 }
 
 impl AccessDenied {
     /// The code of the answer.
     #[must_use]
     pub const fn code(&self) -> ErrorCode {
-        match self.token_name() {
-            None => ErrorCode::Unauthorized,
-            Some(_) => ErrorCode::Forbidden,
+        match self {
+            Self::NoToken | Self::NotBearer | Self::UnknownToken => ErrorCode::Unauthorized,
+            Self::LacksRight { .. }
+            | Self::OtherNamespace { .. }
+            | Self::NotEverywhere { .. }
+            | Self::OtherSite(_) => ErrorCode::Forbidden,
         }
     }
 
@@ -93,7 +100,7 @@ impl AccessDenied {
             Self::LacksRight { name, .. }
             | Self::OtherNamespace { name, .. }
             | Self::NotEverywhere { name } => Some(name),
-            Self::NoToken | Self::NotBearer | Self::UnknownToken => None,
+            Self::NoToken | Self::NotBearer | Self::UnknownToken | Self::OtherSite(_) => None,
         }
     }
 }
@@ -112,6 +119,7 @@ impl From<AccessDenied> for Problem {
             | AccessDenied::NotEverywhere { .. } => {
                 "`halfmoon token list` shows what each token allows"
             }
+            AccessDenied::OtherSite(_) => "with --tokens, a node takes requests under any name",
         };
         Self::new(denied.code(), denied).hint(hint)
     }
@@ -226,6 +234,9 @@ pub(super) struct Origin(pub(super) SocketAddr);
 #[derive(Clone)]
 pub(super) struct Guard {
     pub(super) tokens: Option<Arc<Tokens>>,
+    pub(super) allowed_hosts: Arc<AllowedHosts>,
+    /// The address on which the gateway listens.
+    pub(super) address: IpAddr,
     pub(super) required_right: RequiredRight,
     /// Whether requests to this route are written to the audit log, with their callers and results.
     pub(super) is_audited: bool,
@@ -233,7 +244,12 @@ pub(super) struct Guard {
 
 impl Guard {
     fn admit(&self, headers: &HeaderMap) -> Result<Caller, AccessDenied> {
-        let authenticate = || Caller::authenticate(headers, self.tokens.as_deref());
+        let authenticate = || {
+            if self.tokens.is_none() {
+                self.allowed_hosts.check(headers, self.address)?;
+            }
+            Caller::authenticate(headers, self.tokens.as_deref())
+        };
         match self.required_right {
             RequiredRight::Nothing | RequiredRight::UnlessPublic => Ok(Caller::WITHOUT_TOKEN),
             RequiredRight::InNamespace(right) => {

@@ -1,5 +1,6 @@
 //! The list of all requests that the gateway answers, and the handlers of the simple ones.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, Path, State};
@@ -104,7 +105,13 @@ pub(super) enum RouteSet {
 }
 
 /// The router of an address.
-pub(super) fn router(context: Context, body_memory: BodyMemory, route_set: RouteSet) -> Router {
+pub(super) fn router(
+    context: Context,
+    body_memory: BodyMemory,
+    route_set: RouteSet,
+    address: IpAddr,
+) -> Router {
+    let allowed_hosts = Arc::new(context.allowed_hosts.clone());
     let mut router = Router::new();
     for Route { method, path, required_right, is_call, handler } in ROUTES {
         if route_set == RouteSet::Calls && !is_call {
@@ -113,7 +120,8 @@ pub(super) fn router(context: Context, body_memory: BodyMemory, route_set: Route
         }
 
         let is_audited = method == POST && !is_call;
-        let guard = Guard { tokens: context.tokens.clone(), required_right, is_audited };
+        let (tokens, allowed_hosts) = (context.tokens.clone(), Arc::clone(&allowed_hosts));
+        let guard = Guard { tokens, allowed_hosts, address, required_right, is_audited };
         let guard = middleware::from_fn_with_state(guard, access::guard);
         router = router.route(path, handler().route_layer(guard));
     }

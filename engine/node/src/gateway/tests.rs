@@ -174,6 +174,7 @@ fn context(commands: Arc<Commands>, scratch: &Path) -> Context {
         peers: Peers::default(),
         nodes: NodeLister::new(|| Ok(halfmoon_api::nodes::Nodes::default())),
         tokens: None,
+        allowed_hosts: AllowedHosts::default(),
         certificates: None,
     }
 }

@@ -110,6 +110,7 @@ impl Node {
                 .with_certificates(config.certificates.clone()),
             nodes: config.nodes.clone(),
             tokens: config.tokens.clone(),
+            allowed_hosts: config.allowed_hosts.clone(),
             certificates: config.certificates.clone(),
         };
         let gateway = Gateway::start(addresses(&config), context)?;

@@ -320,3 +320,26 @@ fn the_served_openapi_document_has_exactly_the_routes_and_their_rights() {
     documented.sort();
     assert_eq!(documented, routes, "the requests are listed in engine/api/src/tests/openapi.rs");
 }
+
+#[test]
+fn without_tokens_a_page_of_another_site_reaches_only_webhooks_and_health_checks() {
+    let fixture = Fixture::new(|command| {
+        let Command::FindWebhook(_, _, reply) = command else { panic!("{command:?}") };
+        reply.send(halfmoon_roots::webhooks::Found::Nothing).unwrap();
+    });
+    let foreign = "origin: https://site.example\r\n";
+    for route in &ROUTES {
+        let expected = match route.required_right {
+            RequiredRight::Nothing => "",
+            RequiredRight::UnlessPublic => "unknown_function",
+            RequiredRight::InNamespace(_) | RequiredRight::Everywhere(_) => "forbidden",
+        };
+        assert_eq!(send(&fixture, route, foreign).code(), expected, "{}", route.path);
+    }
+
+    // No page can add a token that it does not have.
+    let token_file = TokenFile::new();
+    let token = token_file.add("page", Right::Metrics, None);
+    let fixture = Fixture::start(token_file.setup(), find_no_webhook);
+    assert_eq!(fixture.send("GET", "/metrics", &format!("{foreign}{token}"), "").status, 200);
+}
