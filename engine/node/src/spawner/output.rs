@@ -20,7 +20,8 @@ const LINE_MAX_BYTES: usize = 2048;
 const READ_BYTES: usize = 16 * 1024;
 /// The most bytes of one worker that wait for the spawner thread. Both of its pipes hold less.
 const UNREAD_MAX_BYTES: usize = 256 * 1024;
-/// Bytes that one worker may print while it runs one invocation. The rest is dropped.
+/// Bytes that a worker may print to each pipe for one invocation. The rest is dropped. Invocations that run
+/// at once have their bytes in common, because a pipe does not say which one has written.
 const PRINTED_MAX_BYTES: usize = 64 * 1024;
 /// The main thread reads the pipes of a worker that has never printed at most this often. So a busy engine
 /// makes hardly any system calls for functions that print nothing.
@@ -53,15 +54,27 @@ struct Printed {
     /// Whether the pipes may have bytes from before `source` was set.
     may_be_older: bool,
     has_printed: bool,
+    /// For each pipe, what the invocations add to its limit that have begun since its last chunk.
+    grants: [Grant; 2],
     /// When the main thread has last read the pipes.
     read_at: Option<Duration>,
     unread: VecDeque<Chunk>,
     unread_bytes: usize,
 }
 
+/// What new invocations add to the bytes that a pipe may still take.
+#[derive(Clone, Copy, Default)]
+struct Grant {
+    /// How many invocations have begun.
+    begun: usize,
+    /// The most that have run at once when one of them began. The pipe saves up for no more than these.
+    at_once: usize,
+}
+
 /// Bytes from a pipe.
 struct Chunk {
     pipe: usize,
+    grant: Grant,
     source: Source,
     is_replayed: bool,
     /// Nothing means that the pipe is closed.
@@ -81,8 +94,8 @@ struct Output {
     /// What has printed `line`, and whether it was replaying.
     source: Source,
     is_replayed: bool,
-    /// The bytes that `source` has printed.
-    printed_bytes: usize,
+    /// The bytes that may still be printed.
+    left_bytes: usize,
 }
 
 impl Source {
@@ -124,11 +137,17 @@ impl Label {
         lock(&self.shared).change_to(Source::Invocation(Arc::clone(author)), now);
     }
 
-    /// Notes that this invocation is about to begin beside others.
-    pub(crate) fn add(&self, author: &Arc<Author>, now: Duration) {
+    /// Notes that this invocation is about to begin, while the worker runs so many others.
+    pub(crate) fn begin(&self, author: &Arc<Author>, others: usize, now: Duration) {
         let mut printed = lock(&self.shared);
-        let source = printed.source.with(author);
+        let source = match others {
+            0 => Source::Invocation(Arc::clone(author)),
+            _ => printed.source.with(author),
+        };
         printed.change_to(source, now);
+        for Grant { begun, at_once } in &mut printed.grants {
+            (*begun, *at_once) = (begun.saturating_add(1), (*at_once).max(others + 1));
+        }
     }
 
     /// Takes what the worker has printed so far.
@@ -180,7 +199,8 @@ impl Printed {
         let is_replayed = matches!(&source, Source::Invocation(author) if author.is_replaying());
         self.has_printed = true;
         self.unread_bytes += size_of::<Chunk>() + bytes.len();
-        self.unread.push_back(Chunk { pipe, source, is_replayed, bytes });
+        let grant = mem::take(&mut self.grants[pipe]);
+        self.unread.push_back(Chunk { pipe, grant, source, is_replayed, bytes });
     }
 }
 
@@ -198,7 +218,7 @@ impl Outputs {
             line: Vec::new(),
             source: Source::Unknown,
             is_replayed: false,
-            printed_bytes: 0,
+            left_bytes: PRINTED_MAX_BYTES,
         });
         Ok(Self { label, outputs })
     }
@@ -223,16 +243,18 @@ impl Outputs {
 }
 
 impl Output {
-    fn take(&mut self, Chunk { source, is_replayed, bytes, .. }: Chunk, lines: &Lines) {
+    fn take(&mut self, Chunk { grant, source, is_replayed, bytes, .. }: Chunk, lines: &Lines) {
         // The beginning of a line must not go to the next invocation, which may be of another caller.
         let is_other = !self.source.is(&source);
         if bytes.is_empty() || (is_other && matches!(source, Source::Invocation(_))) {
             self.log_line(lines);
         }
-        if is_other {
-            (self.source, self.printed_bytes) = (source, 0);
+        (self.source, self.is_replayed) = (source, is_replayed);
+        if grant.begun > 0 {
+            let added =
+                self.left_bytes.saturating_add(grant.begun.saturating_mul(PRINTED_MAX_BYTES));
+            self.left_bytes = added.min(grant.at_once * PRINTED_MAX_BYTES);
         }
-        self.is_replayed = is_replayed;
 
         for byte in bytes {
             if byte == b'\n' {
@@ -245,10 +267,10 @@ impl Output {
 
     /// Logs the line, unless the function has printed too much.
     fn log_line(&mut self, lines: &Lines) {
-        if !self.line.is_empty() && self.printed_bytes < PRINTED_MAX_BYTES {
+        if !self.line.is_empty() && self.left_bytes > 0 {
             self.log(&String::from_utf8_lossy(&self.line), lines);
-            self.printed_bytes += self.line.len();
-            if self.printed_bytes >= PRINTED_MAX_BYTES {
+            self.left_bytes = self.left_bytes.saturating_sub(self.line.len());
+            if self.left_bytes == 0 {
                 self.log("too much output; the rest is dropped", lines);
             }
         }
@@ -301,9 +323,9 @@ mod tests {
         write!(worker, "of b\nrest of b").unwrap();
         label.set_alone(&c, now);
         writeln!(worker, "of c").unwrap();
-        label.add(&d, now);
+        label.begin(&d, 1, now);
         writeln!(worker, "of c or d").unwrap();
-        label.add(&Arc::new(attempt("g", 5)), now);
+        label.begin(&Arc::new(attempt("g", 5)), 2, now);
         writeln!(worker, "of f or g").unwrap();
         label.set_alone(&d, now);
         writeln!(worker, "of d").unwrap();
@@ -321,5 +343,35 @@ mod tests {
             ("of d", Some(4)),
         ];
         assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn each_invocation_may_print_its_share_and_silent_ones_save_nothing_up() {
+        let ((out, mut worker), (error, _open)) = (io::pipe().unwrap(), io::pipe().unwrap());
+        let label = Label::default();
+        let mut outputs = Outputs::new(label.clone(), [out.into(), error.into()]).unwrap();
+        let mut print_kib = |kib| {
+            for _ in 0..kib {
+                writeln!(worker, "{:1024}", "").unwrap();
+                outputs.read();
+            }
+        };
+        let begin = |function, id, others| {
+            label.begin(&Arc::new(attempt(function, id)), others, READ_SILENT_EVERY * id as u32);
+        };
+        let count =
+            |function| label.lines().page(|name| name.ends_with(function), None, 0).lines.len();
+
+        (0..40).for_each(|id| begin("many", id, id as usize));
+        print_kib(40 * 5);
+        assert_eq!(count("many"), 40 * 5);
+
+        (40..50).for_each(|id| begin("flood", id, 0));
+        print_kib(100);
+        assert_eq!(count("flood"), 64 + 1, "the last line says that the rest is dropped");
+
+        begin("next", 50, 0);
+        print_kib(5);
+        assert_eq!(count("next"), 5);
     }
 }

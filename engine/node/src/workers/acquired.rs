@@ -157,11 +157,7 @@ impl AcquiredWorker {
 
         // The label changes first, because the function may print at once.
         let instance = Arc::new(Author::of(invocation));
-        if process.invocations.is_empty() {
-            process.label.set_alone(&instance, process.now);
-        } else {
-            process.label.add(&instance, process.now);
-        }
+        process.label.begin(&instance, process.invocations.len(), process.now);
         process.channel.invoke_in(slot, &invoke)?;
         self.slot.set(Some(slot));
 
