@@ -61,7 +61,7 @@ fn each_real_event_counts_once_and_strangers_learn_nothing() {
                 );
             }
         }
-        assert!(event(first, "0".into(), "good", "other").await.contains("key_reused"));
+        assert_eq!(event(first, "0".into(), "good", "paid, second try").await, "201 1");
 
         only_what_is_declared_gets_in_or_out(first, &bearer).await;
     });
@@ -96,6 +96,37 @@ async fn only_what_is_declared_gets_in_or_out(engine: SocketAddr, bearer: &str) 
         let echo = post(engine, path, &headers, "body").await.unwrap();
         assert_eq!(shown(&echo), "200 POST ?\nx-wanted: yes\n\nbody");
     }
+}
+
+#[test]
+fn the_deliveries_of_an_event_get_one_answer_with_its_headers_though_their_bodies_differ() {
+    let scratch = Scratch::new();
+    let dev = Dev::start(&scratch.path("data"));
+    dev.deploy(&example("hooks"));
+    let deliver = |engine, id: u32, time: usize| async move {
+        let body = format!(r#"{{"sent":{time},"event":{{"id":"e{id}"}}}}"#);
+        let reply = post(engine, "/v1/webhooks/tally", &[], &body).await.unwrap();
+        let counts: Vec<_> = reply.headers.get_all("x-count").iter().collect();
+        assert_eq!(counts, [&id.to_string(), "end"], "{}", shown(&reply));
+    };
+
+    block_on(async {
+        for id in 1..=5 {
+            let mut at_once = JoinSet::new();
+            for time in 0..4 {
+                at_once.spawn(deliver(dev.engines[time % 2], id, time));
+            }
+            at_once.join_all().await;
+        }
+        deliver(dev.engines[1], 1, 9).await;
+
+        // The usual header is a client's key. Another input under it is a mistake.
+        let key = [("idempotency-key", "k")];
+        for (body, status) in [("a", 200), ("b", 422)] {
+            let reply = post(dev.engines[0], "/v1/webhooks/private", &key, body).await.unwrap();
+            assert_eq!(reply.status, status);
+        }
+    });
 }
 
 #[test]

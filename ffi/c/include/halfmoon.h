@@ -174,6 +174,11 @@ int32_t hm_app_schedule(hm_app *app, const char *cron, const char *zone);
 int32_t hm_app_webhook(hm_app *app, const char *headers, const char *key_header,
     uint32_t public_per_s);
 
+/* Lets the webhook that is added next take its idempotency key from this field of the body, in
+ * place of a header. The body is JSON or a form. In JSON, dots lead into objects: "data.id". Call
+ * this after hm_app_webhook. */
+int32_t hm_app_key_field(hm_app *app, const char *path);
+
 /* Sets for how long a function is attempted again while its attempts fail. The pause between two
  * attempts grows with the number of failures. After `time_ms`, the instance is parked with its
  * error: it waits until an operator resumes or cancels it.
@@ -230,6 +235,10 @@ const char *hm_request_header(const hm_ctx *ctx, const char *name);
 /* Sets the HTTP status, 200 to 599, and the content type of a webhook's answer. hm_return sets its
  * body. The default is 200 and "application/octet-stream". */
 int32_t hm_respond(hm_ctx *ctx, uint32_t status, const char *content_type);
+
+/* Adds a header to a webhook's answer. A name may be added several times. hm_respond sets the
+ * content type. */
+int32_t hm_respond_header(hm_ctx *ctx, const char *name, const char *value);
 
 /* Sets the error of the function. It counts if the function does not return HM_OK. Returns
  * HM_FAILED. The error is a result: it is recorded, and the function is not attempted again. */

@@ -239,6 +239,19 @@ pub unsafe extern "C" fn hm_app_webhook(
     HM_OK
 }
 
+/// Lets the webhook that is added next take its idempotency key from this field of the body, in
+/// place of a header. The body is JSON or a form. In JSON, dots lead into objects: "data.id". Call
+/// this after hm_app_webhook.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_key_field(app: *mut hm_app, path: *const c_char) -> i32 {
+    // SAFETY: as in `hm_app_table`.
+    let (Some(app), Some(path)) = (unsafe { (app.as_mut(), text(path)) }) else {
+        return HM_INVALID;
+    };
+    app.webhook = app.webhook.take().map(|webhook| webhook.key_field(path));
+    if app.webhook.is_some() { HM_OK } else { HM_INVALID }
+}
+
 /// Sets for how long a function is attempted again while its attempts fail. The pause between two
 /// attempts grows with the number of failures. After `time_ms`, the instance is parked with its
 /// error: it waits until an operator resumes or cancels it.

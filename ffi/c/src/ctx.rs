@@ -30,12 +30,13 @@ pub struct hm_ctx<'a> {
     exchange: Option<Exchange>,
 }
 
-/// The request to a webhook, and what `hm_respond` has set.
+/// The request to a webhook, and what `hm_respond` and `hm_respond_header` have set.
 struct Exchange {
     method: CString,
     query: CString,
     headers: Vec<(String, CString)>,
     answer: (u16, String),
+    answer_headers: Vec<(String, String)>,
 }
 
 /// The handle for the body of a transaction. Valid until the body returns.
@@ -108,15 +109,18 @@ impl<'a> hm_ctx<'a> {
                 .map(|(name, value)| (name.clone(), for_c(value)))
                 .collect(),
             answer: (200, "application/octet-stream".to_owned()),
+            answer_headers: Vec::new(),
         };
         Self { exchange: Some(exchange), ..Self::new(ctx) }
     }
 
     /// Turns the status that a webhook has returned into its answer or error.
     pub(crate) fn into_response(mut self, status: i32) -> Result<Response> {
-        let (code, content_type) =
-            self.exchange.take().map(|exchange| exchange.answer).unwrap_or_default();
-        Ok(Response::new(code, &content_type, self.into_result(status)?))
+        let answer =
+            self.exchange.take().map(|exchange| (exchange.answer, exchange.answer_headers));
+        let ((code, content_type), headers) = answer.unwrap_or_default();
+        let response = Response::new(code, &content_type, self.into_result(status)?);
+        Ok(headers.iter().fold(response, |response, (name, value)| response.header(name, value)))
     }
 
     /// Turns the status that the function has returned into its result or error.
@@ -350,6 +354,20 @@ pub unsafe extern "C" fn hm_respond(
         return HM_INVALID;
     };
     exchange.answer = (status, content_type.to_owned());
+    HM_OK
+}
+
+/// Adds a header to a webhook's answer. A name may be added several times. hm_respond sets the
+/// content type.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_respond_header(
+    ctx: *mut hm_ctx<'_>,
+    name: *const c_char,
+    value: *const c_char,
+) -> i32 {
+    let (name, value) = (parse!(text(name)), parse!(text(value)));
+    let Some(exchange) = &mut context!(ctx).exchange else { return HM_INVALID };
+    exchange.answer_headers.push((name.to_owned(), value.to_owned()));
     HM_OK
 }
 

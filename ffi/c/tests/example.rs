@@ -130,12 +130,15 @@ fn a_c_function_starts_another_later_waits_for_a_child_and_scans() {
 fn a_c_webhook_gets_its_request_and_a_secret_and_chooses_its_answer() {
     let folder = tempfile::tempdir().unwrap();
     let program = compile("tests/webhook.c", folder.path());
+    let manifest = Command::new(&program).env("HALFMOON_DESCRIBE", "1").output().unwrap().stdout;
+    assert!(String::from_utf8(manifest).unwrap().contains(r#""key_header":"field:data.Id""#));
+
     let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
     engine.set_secret("word", "open");
 
     let mut answer = |request: &str| engine.invoke("hook", request.as_bytes()).unwrap();
     assert_eq!(answer("POST ?\nx-word: open\n\nbody"), returned("201 text/csv\nbody"));
-    assert_eq!(answer("GET ?a=b\n\n"), returned("401 text/csv\na=b"));
+    assert_eq!(answer("GET ?a=b\n\n"), returned("401 text/csv\rwww-authenticate: Word\na=b"));
 }
 
 #[test]

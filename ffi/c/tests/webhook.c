@@ -18,6 +18,7 @@ static int32_t hook(hm_ctx *ctx, const uint8_t *body, size_t body_len, void *use
 
     hm_respond(ctx, is_right ? 201 : 401, "text/csv");
     if (strcmp(hm_request_method(ctx), "GET") == 0) {
+        hm_respond_header(ctx, "WWW-Authenticate", "Word");
         const char *query = hm_request_query(ctx);
         return hm_return(ctx, (const uint8_t *)query, strlen(query));
     }
@@ -26,7 +27,9 @@ static int32_t hook(hm_ctx *ctx, const uint8_t *body, size_t body_len, void *use
 
 int main(void) {
     hm_app *app = hm_app_new();
-    if (hm_app_webhook(app, "x-word, x-other", NULL, 5) != HM_OK ||
+    if (hm_app_key_field(app, "id") != HM_INVALID ||
+        hm_app_webhook(app, "x-word, x-other", NULL, 5) != HM_OK ||
+        hm_app_key_field(app, "data.Id") != HM_OK ||
         hm_app_function(app, "hook", hook, NULL, NULL) != HM_OK) {
         return EXIT_FAILURE;
     }

@@ -48,6 +48,7 @@ struct FunctionSettings {
 struct WebhookSettings {
     headers: Vec<String>,
     key_header: Option<String>,
+    key_field: Option<String>,
     public: Option<u32>,
 }
 
@@ -118,11 +119,14 @@ fn function(settings: FunctionSettings) -> Function {
 fn webhook(settings: WebhookSettings) -> Webhook {
     let webhook = settings.headers.iter().fold(Webhook::new(), |it, name| it.header(name));
     let webhook = settings.key_header.iter().fold(webhook, |it, name| it.key_header(name));
+    let webhook = settings.key_field.iter().fold(webhook, |it, path| it.key_field(path));
     settings.public.into_iter().fold(webhook, Webhook::public)
 }
 
+type Headers = Vec<(String, String)>;
+
 /// The method, the query, the headers and the body.
-type RequestParts = (String, String, Vec<(String, String)>, Vec<u8>);
+type RequestParts = (String, String, Headers, Vec<u8>);
 
 #[pyfunction]
 pub(crate) fn parse_request(input: &[u8]) -> PyResult<RequestParts> {
@@ -138,13 +142,20 @@ pub(crate) fn encode_request(parts: RequestParts) -> Vec<u8> {
 }
 
 #[pyfunction]
-pub(crate) fn encode_response(status: u16, content_type: &str, body: &[u8]) -> PyResult<Vec<u8>> {
-    embed::encode_response(Response::new(status, content_type, body)).map_err(exception)
+pub(crate) fn encode_response(
+    status: u16,
+    content_type: &str,
+    body: &[u8],
+    headers: Headers,
+) -> PyResult<Vec<u8>> {
+    let response = Response::new(status, content_type, body);
+    let response = headers.into_iter().fold(response, |it, (name, value)| it.header(&name, &value));
+    embed::encode_response(response).map_err(exception)
 }
 
 #[pyfunction]
-pub(crate) fn parse_response(result: &[u8]) -> PyResult<(u16, String, Vec<u8>)> {
+pub(crate) fn parse_response(result: &[u8]) -> PyResult<(u16, String, Vec<u8>, Headers)> {
     let response = embed::parse_response(result);
     let response = response.ok_or_else(|| PyValueError::new_err("not the result of a webhook"))?;
-    Ok((response.status, response.content_type, response.body))
+    Ok((response.status, response.content_type, response.body, response.headers))
 }

@@ -161,10 +161,10 @@ def watch(ctx: hm.Ctx) -> object:
     return changed and changed.value
 
 
-@app.function(webhook=hm.Webhook(headers=["X-Signature"]))
+@app.function(webhook=hm.Webhook(headers=["X-Signature"], key_field="id"))
 def paid(ctx: hm.Ctx, request: hm.Request) -> hm.Response:
     if request.header("X-Signature") != hashlib.sha256(request.body).hexdigest():
-        return hm.Response.text(401, "wrong signature")
+        return hm.Response.text(401, "wrong signature", headers={"WWW-Authenticate": "Signature"})
     return hm.Response.json(200, {"query": request.query})
 
 
@@ -283,7 +283,8 @@ def test_a_value_that_is_spelled_otherwise_is_no_change(engine: hm.testing.Engin
 
 def test_a_webhook_gets_its_headers_and_a_schedule_its_time(engine: hm.testing.Engine) -> None:
     signed = [("x-signature", hashlib.sha256(b"event").hexdigest())]
-    assert engine.call(paid, hm.Request(body=b"forged", headers=signed)).status == 401
+    refused = engine.call(paid, hm.Request(body=b"forged", headers=signed))
+    assert (refused.status, refused.header("www-authenticate")) == (401, "Signature")
     assert (
         engine.call(paid, hm.Request(body=b"event", headers=signed, query="a=1")).body == b'{"query":"a=1"}'
     )

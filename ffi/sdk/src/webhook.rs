@@ -37,10 +37,17 @@ impl Webhook {
     }
 
     /// Takes the idempotency key from this header, and not from `Idempotency-Key`. The function gets the
-    /// header, too.
+    /// header, too. Requests with one key get the answer of the first, even if their bodies differ.
     #[must_use]
     pub fn key_header(self, name: &str) -> Self {
         Self { key_header: Some(name.to_ascii_lowercase()), ..self.header(name) }
+    }
+
+    /// Takes the idempotency key from this field of the body, in place of a header. The body is JSON or a
+    /// form. In JSON, dots lead into objects: `data.id`. A request without the field has no key.
+    #[must_use]
+    pub fn key_field(self, path: &str) -> Self {
+        Self { key_header: Some([wire::KEY_FIELD, path].concat()), ..self }
     }
 
     /// Lets anybody send requests: this many a second to each engine, and at least one. The token that
@@ -54,7 +61,15 @@ impl Webhook {
 impl Response {
     /// An answer with a status from 200 to 599, and a body of any type.
     pub fn new(status: u16, content_type: &str, body: impl Into<Vec<u8>>) -> Self {
-        Self(wire::Response { status, content_type: content_type.to_owned(), body: body.into() })
+        let content_type = content_type.to_owned();
+        Self(wire::Response { status, content_type, headers: Vec::new(), body: body.into() })
+    }
+
+    /// Adds a header. A name may be added several times. The content type is not set in this way.
+    #[must_use]
+    pub fn header(mut self, name: &str, value: &str) -> Self {
+        self.0.headers.push((name.to_ascii_lowercase(), value.to_owned()));
+        self
     }
 
     /// An answer in plain text.
@@ -75,8 +90,7 @@ impl Response {
     }
 
     pub(crate) fn into_result(self) -> Result<Vec<u8>> {
-        let why = "a webhook answers with a status from 200 to 599, and a content type in ASCII";
-        self.0.encode().ok_or_else(|| Error::app(why))
+        self.0.encode().map_err(Error::app)
     }
 }
 

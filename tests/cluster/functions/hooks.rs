@@ -16,6 +16,12 @@ fn event(ctx: &mut Ctx, request: Request) -> Result<Response> {
     Response::json(201, &ctx.change(COUNTS, "events", |old| old.unwrap_or(0) + 1)?)
 }
 
+/// Counts all events, and tells the count in headers.
+fn tally(ctx: &mut Ctx, _: Request) -> Result<Response> {
+    let count = ctx.change(COUNTS, "all", |old| old.unwrap_or(0) + 1)?;
+    Ok(Response::text(200, "thanks").header("X-Count", &count.to_string()).header("x-count", "end"))
+}
+
 async fn echo(_: &mut AsyncCtx, request: Request) -> Result<Response> {
     Ok(Response::new(200, "text/html", request.encode()))
 }
@@ -32,6 +38,7 @@ fn main() {
         .function_with(Function::webhook("event", signed, event))
         .function_with(Function::webhook_async("private", nosy.clone(), echo))
         .function_with(Function::webhook_async("rare", nosy.public(1), echo))
+        .function_with(Function::webhook("tally", Webhook::new().key_field("event.id"), tally))
         .function("variable", variable);
     halfmoon::serve(app)
 }

@@ -1,5 +1,7 @@
 //! Reads the headers of a request. Clients write them in various forms: with and without quotes, for example.
 
+use std::fmt::Display;
+
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName};
 use halfmoon_api::header;
@@ -43,14 +45,7 @@ impl Key {
         name: &HeaderName,
     ) -> Result<Option<Self>, Problem> {
         let Some(sent) = value(headers, name)? else { return Ok(None) };
-        let text = unquote(sent).unwrap_or_else(|| sent.to_vec());
-        if text.is_empty() || text.len() > KEY_MAX_BYTES {
-            return Err(Problem::bad_request(format!(
-                "{name} has {} bytes; 1 to {KEY_MAX_BYTES} are allowed",
-                text.len()
-            )));
-        }
-
+        let text = check_key(name, unquote(sent).unwrap_or_else(|| sent.to_vec()))?;
         Ok(Some(Self { text, sent: sent.to_vec() }))
     }
 
@@ -65,6 +60,17 @@ impl Key {
         }
         forms
     }
+}
+
+/// Checks the length of an idempotency key. `place` says where the request has it.
+pub(super) fn check_key(place: impl Display, key: Vec<u8>) -> Result<Vec<u8>, Problem> {
+    if key.is_empty() || key.len() > KEY_MAX_BYTES {
+        return Err(Problem::bad_request(format!(
+            "{place} has {} bytes; 1 to {KEY_MAX_BYTES} are allowed",
+            key.len()
+        )));
+    }
+    Ok(key)
 }
 
 /// The value of a header, if there is one. A header that was sent twice must have the same value both times.

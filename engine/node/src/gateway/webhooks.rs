@@ -1,5 +1,7 @@
 //! Handles webhooks: packs a request into the input of a call, and unpacks the answer from its result.
 
+mod key_field;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +14,9 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::ErrorCode;
 use halfmoon_channel::webhook;
-use halfmoon_roots::command::{Command, Consistency, Ended, Invoke, Invoked, Wait};
+use halfmoon_roots::command::{
+    Appends, Command, Consistency, Ended, Invoke, Invoked, RootStatus, Wait,
+};
 use halfmoon_roots::metrics::count;
 use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_roots::trace;
@@ -32,6 +36,8 @@ use super::{Context, input};
 const BODY_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// How long a request waits for the end of its call. Few senders wait longer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+/// How often a delivery asks for the end of the call that another delivery of its event has begun.
+const ASK_EVERY: Duration = Duration::from_millis(250);
 
 /// The memory for the bodies of requests without a token. So these take none from other requests.
 #[derive(Clone)]
@@ -58,18 +64,19 @@ pub(super) async fn run(
     let spec = find(&context, &function, right.map(drop)).await?;
 
     count(&context.metrics.requests_total);
-    let key_header = spec.key_header.as_deref().and_then(|name| HeaderName::try_from(name).ok());
-    let key = Key::in_header(request.headers(), &key_header.unwrap_or(IDEMPOTENCY_KEY))?;
+    let head = head_of(&request, &spec, context.tokens.is_some() && has_right);
+    let headers = request.headers().clone();
+    let memory = if has_right { &body_memory } else { &public_memory };
+    let body = input::receive_at_most(request, memory, BODY_MAX_BYTES).await?;
+
+    let key = key_of(&spec, &headers, &body.bytes)?;
     let full_name = format!("{}.{}", function.namespace(), function.name());
     let id = match &key {
-        Some(key) => halfmoon_protocol::ids::root(&full_name, &key.text),
+        Some(key) => halfmoon_protocol::ids::root(&full_name, key),
         None => InstanceId(context.random.draw()),
     };
 
-    let head = head_of(&request, &spec, context.tokens.is_some() && has_right);
-    let memory = if has_right { &body_memory } else { &public_memory };
-    let body = input::receive_at_most(request, memory, BODY_MAX_BYTES).await?;
-    let (keyed, key) = (key.is_some(), key.map(|key| key.text));
+    let (keyed, names_event) = (key.is_some(), spec.key_header.is_some());
     let invoke = Invoke {
         id,
         keyed,
@@ -86,7 +93,9 @@ pub(super) async fn run(
     };
 
     let command = |reply| Command::Invoke(Box::new(invoke), reply);
-    let outcome = match ask_until(&context, Instant::now() + ANSWER_WITHIN, command).await {
+    let deadline = Instant::now() + ANSWER_WITHIN;
+    let outcome = match ask_until(&context, deadline, command).await {
+        Ok(Invoked::KeyReused) if names_event => outcome_of_first(&context, id, deadline).await,
         Ok(outcome) => outcome,
         Err(Unanswered::Late | Unanswered::Stopped) => Invoked::Running,
         Err(Unanswered::QueueFull) => Invoked::Overloaded("too many requests wait".to_owned()),
@@ -95,6 +104,38 @@ pub(super) async fn run(
         context.metrics.answered(began.elapsed());
     }
     Ok(respond(id, outcome, has_right))
+}
+
+/// The idempotency key of a request, if it has one.
+fn key_of(
+    spec: &WebhookSpec,
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Result<Option<Vec<u8>>, Problem> {
+    if let Some(path) = spec.key_field() {
+        return key_field::find(path, headers, body);
+    }
+    let name = spec.key_header.as_deref().and_then(|name| HeaderName::try_from(name).ok());
+    Ok(Key::in_header(headers, &name.unwrap_or(IDEMPOTENCY_KEY))?.map(|key| key.text))
+}
+
+/// Waits for the call that the log has under the key of a request with another body. A declared key is the
+/// sender's name of an event, and senders put the time or the number of each delivery into its body.
+async fn outcome_of_first(context: &Context, id: InstanceId, deadline: Instant) -> Invoked {
+    loop {
+        match ask_until(context, deadline, |reply| Command::Status(id, reply)).await {
+            Ok(RootStatus::Ended { ended, cursor }) => {
+                return Invoked::Ended { ended, cursor, appends: Appends::default() };
+            }
+            Ok(RootStatus::Parked { error, .. }) => return Invoked::Parked { error },
+            Ok(RootStatus::Running { .. } | RootStatus::Elsewhere { .. })
+                if Instant::now() + ASK_EVERY < deadline =>
+            {
+                tokio::time::sleep(ASK_EVERY).await;
+            }
+            Ok(_) | Err(_) => return Invoked::Running,
+        }
+    }
 }
 
 /// Checks whether a request may call a function that is not public.
@@ -174,9 +215,14 @@ fn respond(id: InstanceId, outcome: Invoked, has_right: bool) -> Response {
 }
 
 fn unpack(result: &[u8]) -> Option<Response> {
-    let webhook::Response { status, content_type, body } = webhook::Response::decode(result)?;
+    let webhook::Response { status, content_type, headers, body } =
+        webhook::Response::decode(result)?;
     let content_type = HeaderValue::try_from(content_type).ok()?;
-    Some((StatusCode::from_u16(status).ok()?, [(CONTENT_TYPE, content_type)], body).into_response())
+    let mut all = HeaderMap::from_iter([(CONTENT_TYPE, content_type)]);
+    for (name, value) in headers {
+        all.try_append(HeaderName::try_from(name).ok()?, value.try_into().ok()?).ok()?;
+    }
+    Some((StatusCode::from_u16(status).ok()?, all, body).into_response())
 }
 
 /// What a sender is told of a call without an answer. It would take a 202 for a delivery, and so never gets
