@@ -4,7 +4,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use halfmoon_api::functions::{DeployQuery, Deployment, KeptVersion, RollbackQuery, Versions};
-use halfmoon_api::{Error, Request};
+use halfmoon_api::{Error, NotSent, Request};
+use halfmoon_engine::bundles::Runtimes;
 
 use crate::cli::{Deploy, Rollback, Target, Undeploy};
 use crate::client::{print_answer, send, wait_for_start};
@@ -31,15 +32,45 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
         without_transactions: options.without_transactions,
         prune: options.prune,
     };
-    let request =
-        options.env.iter().map(String::as_str).fold(Request::deploy(binary, &query), Request::env);
-    match print_answer(&options.target, request, describe) {
+    let request = Request::deploy(binary.clone(), &query);
+    let request = options.env.iter().map(String::as_str).fold(request, Request::env);
+    let send_to = |version| {
+        print_answer(&options.target, request.clone().needs_lane_version(version), describe)
+    };
+
+    // An engine of this release refuses what it cannot take. An earlier one gets only what it knows.
+    let mut sent = send_to(halfmoon_wire::Versions::OURS.newest());
+    if sent.as_ref().is_err_and(is_too_old) {
+        sent = send_to(lane_version_for(&binary, options)?);
+    }
+
+    match sent {
         Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(error) if matches!(error.downcast_ref(), Some(Error::Answered(_))) => {
+        Err(error)
+            if is_too_old(&error) || matches!(error.downcast_ref(), Some(Error::Answered(_))) =>
+        {
             anyhow::bail!("{} is not deployed: {error}", options.binary.display())
         }
         Err(error) => Err(error),
     }
+}
+
+fn is_too_old(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(Error::NotSent(NotSent::TooOld { .. })))
+}
+
+/// The lane version that the declarations of a program need.
+fn lane_version_for(program: &[u8], options: &Deploy) -> anyhow::Result<u16> {
+    let runtimes = Runtimes(python::runtime_of(options.python.as_deref()).into_iter().collect());
+    let scratch = tempfile::tempdir().context("cannot make a temporary directory")?;
+    halfmoon_engine::lane_version_for(program, &options.env, &runtimes, scratch.path()).map_err(|why| {
+        anyhow::anyhow!(
+            "{} is not deployed: the engines are of an earlier release, and would skip what they do not \
+             know. This machine cannot tell what the program declares: {why}. Finish the upgrade, or deploy \
+             with the command of the engines' release",
+            options.binary.display()
+        )
+    })
 }
 
 pub(crate) fn rollback(options: &Rollback) -> anyhow::Result<ExitCode> {

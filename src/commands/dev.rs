@@ -32,7 +32,7 @@ pub(crate) fn run(options: &Dev, common: Common, origins: &Origins) -> anyhow::R
         settings.secrets_key.map_or_else(|| secrets_key::in_directory(layout.root()), Ok)?;
     secrets_key::read(&key_file)?;
     settings.secrets_key = Some(key_file);
-    settings.runtimes.0.extend(python::active_runtime());
+    settings.runtimes.0.extend(python::runtime_of(None));
 
     let nodes = Options {
         ports,

@@ -35,11 +35,12 @@ fn active() -> PathBuf {
     }
 }
 
-/// The installed interpreter behind the active one, which may be a script of pyenv or a copy in a virtual
-/// environment. `None` if there is no Python.
-pub(crate) fn active_runtime() -> Option<PathBuf> {
+/// The installed interpreter behind this one, or behind the active one. That may be a script of pyenv or a
+/// copy in a virtual environment. `None` if there is no Python.
+pub(crate) fn runtime_of(python: Option<&Path>) -> Option<PathBuf> {
     let script = "import sys; sys.stdout.write('%s/bin/python3.%d' % (sys.base_prefix, sys.version_info[1]))";
-    let output = Command::new(active()).args(["-I", "-c", script]).output().ok()?;
+    let python = python.map_or_else(active, Path::to_owned);
+    let output = Command::new(python).args(["-I", "-c", script]).output().ok()?;
     let path = PathBuf::from(OsString::from_vec(output.stdout));
     // The setting separates paths by commas.
     (path.is_absolute() && path.exists() && !path.to_str()?.contains(',')).then_some(path)

@@ -26,6 +26,7 @@ mod many_calls;
 mod members;
 mod metadata;
 mod objects;
+mod older_engine;
 mod orders;
 mod page;
 mod refusals;

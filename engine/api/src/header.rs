@@ -19,3 +19,6 @@ pub const INSTANCE: &str = "halfmoon-instance";
 pub const APPENDS: &str = "halfmoon-appends";
 /// In an answer: the number of these appends, by kind.
 pub const APPENDS_BY_KIND: &str = "halfmoon-appends-by-kind";
+/// In the answer with the description of the API: the newest lane version that the engine knows. Releases
+/// before 0.4.0 do not say it.
+pub const LANE_VERSION: &str = "halfmoon-lane-version";

@@ -2,6 +2,7 @@
 //! have had an effect.
 
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicU16;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
@@ -68,6 +69,8 @@ impl fmt::Display for Server {
 pub struct Client {
     server: Server,
     idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
+    /// The lane version that the server has last named; 0 if it was never asked.
+    pub(crate) lane_version: AtomicU16,
 }
 
 /// An answer.
@@ -134,7 +137,11 @@ impl Client {
     /// Makes a client. It connects when it sends its first request.
     #[must_use]
     pub fn new(server: impl Into<Server>) -> Self {
-        Self { server: server.into(), idle: Mutex::new(Vec::new()) }
+        Self {
+            server: server.into(),
+            idle: Mutex::new(Vec::new()),
+            lane_version: AtomicU16::new(0),
+        }
     }
 
     /// The address at which the server listens.

@@ -42,4 +42,5 @@ pub use config::{Config, DRAIN_DEFAULT, VERSIONS_KEPT_DEFAULT};
 pub use halfmoon_roots::secrets::SecretsKey;
 pub use halfmoon_roots::trace::{Kind, Span, Spans, Trace};
 pub use halfmoon_sandbox as sandbox;
+pub use manifest_reader::lane_version_for;
 pub use node::{RunError, run};

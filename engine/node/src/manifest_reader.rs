@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use halfmoon_roots::manifest::DEPLOY_MAX_BYTES;
-use halfmoon_roots::variables::Variables;
-use halfmoon_sandbox::{Process, Sandbox};
+use halfmoon_roots::manifest::{DEPLOY_MAX_BYTES, Manifest};
+use halfmoon_roots::variables::{self, Variables};
+use halfmoon_sandbox::{Options, Process, Sandbox};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
-use crate::bundles::{self, Runnable};
+use crate::bundles::{self, Runnable, Runtimes};
 use crate::gateway::{ManifestReader, ReadManifestError};
 use crate::own_time::OwnTime;
 use crate::{binaries, descendants};
@@ -56,6 +56,30 @@ impl ManifestReader for SandboxedManifestReader {
         let (process, [output, errors]) = started.map_err(ReadManifestError::Start)?;
         collect(&process, output, read_end_on_thread(errors), bundles::START_WITHIN)
     }
+}
+
+/// The lane version that an engine has to know to take a program with all its declarations; 0 if every engine
+/// does. The program describes itself on this machine, in a sandbox, with variables written as `NAME=VALUE`.
+/// `scratch` is an empty directory. Blocks.
+pub fn lane_version_for(
+    program: &[u8],
+    variables: &[String],
+    runtimes: &Runtimes,
+    scratch: &Path,
+) -> Result<u16, Box<dyn std::error::Error + Send + Sync>> {
+    let options = Options { read: runtimes.paths_to_show(), ..Options::default() };
+    let reader = SandboxedManifestReader(Arc::new(Sandbox::new(&options)?));
+    let variables = variables::of(&variables::trailer(variables.iter().map(String::as_str))?);
+
+    let path = scratch.join("program");
+    let printed = if bundles::is_bundle(program) {
+        bundles::unpack(program, &path)?;
+        reader.read_manifest_of_bundle(&Runnable::open(&path, runtimes)?, variables)?
+    } else {
+        binaries::write_executable(&path, program)?;
+        reader.read_manifest(&path, variables)?
+    };
+    Ok(Manifest::parse(&printed)?.needs().map_or(0, |(version, _)| version))
 }
 
 /// The environment in which a program describes itself. Its functions and tables may depend on its variables.
@@ -150,7 +174,7 @@ mod tests {
     }
 
     fn reader() -> SandboxedManifestReader {
-        let options = halfmoon_sandbox::Options::default();
+        let options = Options::default();
         SandboxedManifestReader(Arc::new(Sandbox::new(&options).unwrap()))
     }
 

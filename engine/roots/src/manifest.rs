@@ -2,6 +2,7 @@
 
 use halfmoon_channel::RunsAs;
 pub use halfmoon_channel::limits::{FUNCTIONS_MAX, TABLES_MAX, TIMEOUT_MAX_MS};
+use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES, SEEDS, WAITING};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::names::{self, BadName};
@@ -286,6 +287,32 @@ impl Manifest {
     pub fn has_waits(&self) -> bool {
         self.functions.iter().any(|function| function.waits || function.schedule.is_some())
             || self.tables.iter().any(|table| table.watched)
+    }
+
+    /// The newest lane version that a declaration needs, and what is possible from that version on. An engine
+    /// of an earlier release may skip such a declaration. So the command asks it for its version first, and
+    /// an engine waits until all nodes have that version.
+    #[must_use]
+    pub fn needs(&self) -> Option<(u16, &'static str)> {
+        let webhooks = || self.functions.iter().filter_map(|spec| spec.webhook.as_deref());
+        let newest_first = [
+            (
+                webhooks().any(|it| it.key_field().is_some()),
+                LINEAGES,
+                "webhooks take keys from a field",
+            ),
+            (self.has_waits(), WAITING, "functions wait"),
+            (webhooks().next().is_some(), SEEDS, "webhooks are deployed"),
+            (self.functions.iter().any(|spec| spec.interpreted), SEEDS, "bundles are deployed"),
+            (
+                self.tables.iter().any(|it| it.store.is_some()),
+                EXTERNAL_TABLES,
+                "tables are in a store",
+            ),
+        ];
+        newest_first
+            .into_iter()
+            .find_map(|(is_used, version, what)| is_used.then_some((version, what)))
     }
 
     /// The name of a webhook that anybody may call, if there is one.

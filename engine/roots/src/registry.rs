@@ -14,7 +14,8 @@
 //!   without waking anyone.
 //! - G3. A table exists from its first declaration on. A root that started earlier does not see the table, in
 //!   any of its attempts. In a namespace that logs nothing, every table exists.
-//!   Later roots do not see a table that is removed, until it is declared again. G2 still holds for it.
+//!   Later roots do not see a table that is removed, until it is declared again. G2 still holds for it, but
+//!   that declaration may *renew* it: make it watched, or put it into a store. Earlier roots cannot use it then.
 //! - G4. A record that does not parse, or that breaks G2, is skipped. All engines skip the same ones.
 
 mod claims;
@@ -73,6 +74,8 @@ pub struct Registry {
     tables: BTreeMap<String, Vec<(SeqNum, TableDecl)>>,
     /// The positions at which each table was removed.
     table_removals: BTreeMap<String, Vec<SeqNum>>,
+    /// The position at which each table was last renewed.
+    renewals: BTreeMap<String, SeqNum>,
     /// Binaries that no function has any more. Deployments name them, so that storage nodes delete them.
     unused: BTreeSet<Version>,
     /// Tables that were not always logged as they are declared.
@@ -151,7 +154,10 @@ pub enum DeployError {
         table: String,
     },
     /// The table was first declared without `watched`.
-    #[error("table {table:?} exists, and is not watched. A watched table needs a new name")]
+    #[error(
+        "table {table:?} exists, and is not watched. Give the watched table a new name. Or undeploy the \
+         functions that declare it, and run `halfmoon table drop {table}`, which deletes its objects"
+    )]
     NotWatched {
         /// The table's full name.
         table: String,
@@ -159,7 +165,8 @@ pub enum DeployError {
     /// The table was first declared with another store, or without one.
     #[error(
         "table {table:?} is in {current}, and cannot move to {wanted}. Declare a table with a new name; \
-         `halfmoon table export` and `import` copy the objects"
+         `halfmoon table export` and `import` copy the objects. A table of the cluster that was never switched \
+         can move to a store after `halfmoon table drop`"
     )]
     Store {
         /// The table's full name.
@@ -248,11 +255,15 @@ impl Registry {
         self.reaches.extend(deploy.reach.clone().map(|reach| (seq, reach)));
         for table in &deploy.manifest.tables {
             let name = names::table(&deploy.namespace, &table.name);
-            let exists = self.has_table(&name);
+            let (exists, renews) = (self.has_table(&name), self.renews(&deploy.namespace, table));
+            if renews {
+                self.renewals.insert(name.clone(), seq);
+            }
+
             let settings = self.tables.entry(name).or_default();
             let last = settings.last().map(|(_, last)| last);
             let transactional = table.transactional || last.is_some_and(|last| last.transactional);
-            let watched = last.map_or(table.watched, |last| last.watched);
+            let watched = last.filter(|_| !renews).map_or(table.watched, |last| last.watched);
             let next = TableDecl { transactional, watched, ..table.clone() };
             if last != Some(&next) || !exists {
                 settings.push((seq, next));
@@ -293,8 +304,17 @@ impl Registry {
 
         for table in &deploy.manifest.tables {
             let full = names::table(&deploy.namespace, &table.name);
-            if table.watched && self.declared(&full).is_some_and(|declared| !declared.watched) {
+            let renews = self.renews(&deploy.namespace, table);
+            if table.watched && !renews && self.declared(&full).is_some_and(|it| !it.watched) {
                 return Err(DeployError::NotWatched { table: full });
+            }
+            // External tables are never switched.
+            if renews
+                && self.transitions.of(&full).is_some()
+                && let Some(store) = &table.store
+            {
+                let (current, wanted) = ("the cluster".to_owned(), format!("the store {store}"));
+                return Err(DeployError::Store { table: full, current, wanted });
             }
 
             let phase = self.transitions.phase(&full).map(|(_, phase)| phase);
@@ -486,6 +506,25 @@ impl Registry {
             settings[..settings.partition_point(|(seq, _)| *seq <= cursor)].last()?;
         let mut removals = self.table_removals.get(name).into_iter().flatten();
         (!removals.any(|removal| since < removal && *removal <= cursor)).then_some(declared)
+    }
+
+    /// Whether this declaration renews a table (G3).
+    pub(crate) fn renews(&self, namespace: &str, table: &TableDecl) -> bool {
+        let name = names::table(namespace, &table.name);
+        self.declared(&name).is_some_and(|last| {
+            let is_more = table.watched && !last.watched || table.store.is_some();
+            is_more && !last.is_external && !self.has_table(&name)
+        })
+    }
+
+    /// Whether the table with this full name was renewed after `cursor`.
+    pub(crate) fn is_renewed_after(&self, name: &str, cursor: SeqNum) -> bool {
+        self.renewals.get(name).is_some_and(|renewal| cursor < *renewal)
+    }
+
+    /// Whether any table was renewed.
+    pub(crate) fn has_renewals(&self) -> bool {
+        !self.renewals.is_empty()
     }
 
     /// Whether a table is declared, and not removed.

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use halfmoon_client::{AppendRequest, Appended, LogError};
 use halfmoon_wire::registry::Deployment;
-use halfmoon_wire::version::{EXTERNAL_TABLES, REMOVALS, SEEDS, WAITING};
+use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS};
 use halfmoon_wire::{Condition, SeqNum, broken, tag};
 
 use crate::command::{DeployBinary, DeployFailed, Deployed, Released, Rollback, Undeployed};
@@ -132,17 +132,15 @@ impl Engine {
         deploy: &Deploy,
         prune: bool,
     ) -> Result<(), DeployFailed> {
-        if deploy.manifest.has_waits() {
-            self.require_version(WAITING, "functions wait").await?;
+        if let Some((version, what)) = deploy.manifest.needs() {
+            self.require_version(version, what).await?;
         }
-        // Webhooks need seeds, and older engines would ignore variables.
-        if !deploy.env.is_empty()
-            || deploy.manifest.functions.iter().any(|spec| spec.webhook.is_some())
-        {
-            self.require_version(SEEDS, "webhooks and variables are deployed").await?;
+        if !deploy.env.is_empty() {
+            self.require_version(SEEDS, "variables are deployed").await?;
         }
-        if deploy.manifest.functions.iter().any(|spec| spec.interpreted) {
-            self.require_version(SEEDS, "bundles are deployed").await?;
+        let renews = |table| self.registry.borrow().renews(&deploy.namespace, table);
+        if deploy.manifest.tables.iter().any(renews) {
+            self.require_version(LINEAGES, "a dropped table is declared in another way").await?;
         }
         if prune {
             self.require_version(REMOVALS, "functions are removed").await?;
@@ -152,7 +150,6 @@ impl Engine {
         }
 
         if deploy.manifest.tables.iter().any(|table| table.store.is_some()) {
-            self.require_version(EXTERNAL_TABLES, "tables are in a store").await?;
             stores::claim_tables(self, deploy).await?;
         }
 

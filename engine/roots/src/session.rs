@@ -409,7 +409,7 @@ impl Session {
         // The journal has the start of a call, too, but does not answer it.
         let is_in_journal = self.has_entries_ahead();
         let mut sent = if batches::may_join(&operation) { Ok(()) } else { self.send_batch().await };
-        if sent.is_ok() && !is_in_journal && self.engine.registry.borrow().has_claims() {
+        if sent.is_ok() && !is_in_journal && self.has_guarded_tables() {
             sent = Box::pin(self.admit(&operation)).await;
         }
         let replayed = sent.map_err(Unanswered::Stop).and_then(|()| self.replay(id, &operation));

@@ -8,6 +8,7 @@ use hyper::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::release::OF_0_3;
 use super::{Error, NotSent};
 use crate::functions::{
     DeployQuery, Deployment, Functions, RollbackQuery, Runtimes, Schedules, Undeployed, Versions,
@@ -48,6 +49,8 @@ pub struct Request<T> {
     headers: Vec<(String, String)>,
     body: Bytes,
     timeout: Duration,
+    /// The lane version that an engine has to know, because an older one would skip a part of the request.
+    needs: u16,
     /// Reads an answer whose status is a success.
     read: fn(&Reply) -> serde_json::Result<T>,
 }
@@ -77,7 +80,14 @@ pub struct Returned {
 
 impl<T> Request<T> {
     fn new(method: Method, path: String, read: fn(&Reply) -> serde_json::Result<T>) -> Self {
-        Self { method, path, headers: Vec::new(), body: Bytes::new(), timeout: ANSWER_WITHIN, read }
+        let (headers, body) = (Vec::new(), Bytes::new());
+        Self { method, path, headers, body, timeout: ANSWER_WITHIN, needs: 0, read }
+    }
+
+    /// Sends the request only to an engine that knows this lane version.
+    #[doc(hidden)]
+    pub fn needs_lane_version(self, version: u16) -> Self {
+        Self { needs: self.needs.max(version), ..self }
     }
 
     /// Sets how long the client waits for the whole answer. The default is 20 s, for a deployment 120 s, and
@@ -96,8 +106,8 @@ impl<T> Request<T> {
     /// Parses the body of the answer as another type. `serde_json::Value` keeps the keys that this release
     /// does not know.
     pub fn answer_as<U: DeserializeOwned>(self) -> Request<U> {
-        let Self { method, path, headers, body, timeout, .. } = self;
-        Request { method, path, headers, body, timeout, read: json }
+        let Self { method, path, headers, body, timeout, needs, .. } = self;
+        Request { method, path, headers, body, timeout, needs, read: json }
     }
 
     /// Whether the request calls a function, asks about one call, or resolves a promise. An engine takes
@@ -152,7 +162,7 @@ impl Request<Outcome> {
 
     /// Lets the function begin no earlier than this time, which is written by RFC 3339.
     pub fn start_at(self, time: &str) -> Self {
-        self.header(header::START_AT, time)
+        self.header(header::START_AT, time).needs_lane_version(OF_0_3)
     }
 
     /// Lets the call see everything that an earlier call with this cursor saw or wrote.
@@ -231,6 +241,7 @@ impl Request<Invocations> {
     /// Lists the invocations of all engines.
     pub fn invocations(query: &ListQuery) -> Self {
         Self::new(Method::GET, with_query(path::INVOCATIONS, query), json)
+            .needs_lane_version(if query.id.is_some() { OF_0_3 } else { 0 })
     }
 }
 
@@ -240,13 +251,14 @@ impl Request<Deployment> {
         let request = Self::new(Method::POST, with_query(path::DEPLOY, query), json);
         Self { body: binary.into(), timeout: DEPLOY_WITHIN, ..request }
             .header("content-type", "application/octet-stream")
+            .needs_lane_version(if query.prune { OF_0_3 } else { 0 })
     }
 
     /// Gives the workers of a new deployment an environment variable, which is written as `NAME=VALUE`.
     pub fn env(mut self, variable: &str) -> Self {
         let separator = if self.path.contains('?') { "&" } else { "?" };
         self.path.extend([separator, &with_query("", &[("env", variable)])[1..]]);
-        self
+        self.needs_lane_version(OF_0_3)
     }
 
     /// Deploys an earlier version again, and removes the functions that it leaves behind.
@@ -427,11 +439,13 @@ impl<T> fmt::Debug for Request<T> {
 impl http::Client {
     /// Sends a typed request, and reads its answer.
     pub async fn ask<T>(&self, request: &Request<T>) -> Result<T, Error> {
-        let Request { method, path, headers, body, timeout, read } = request;
+        let Request { method, path, headers, body, timeout, needs, read } = request;
         // Engines drop empty parts of a path. Without its name, the request would be another one.
         if path.contains("//") || path.contains("/?") || path.ends_with('/') {
             return Err(Error::NotSent(NotSent::Malformed("the name or id is empty".to_owned())));
         }
+
+        self.check_lane_version(*needs, ANSWER_WITHIN.min(*timeout)).await?;
 
         let headers: Vec<_> = headers.iter().map(|(name, value)| (&**name, &**value)).collect();
         let (method, body) = (method.clone(), body.clone());

@@ -228,3 +228,33 @@ async fn a_malformed_request_is_not_sent() {
         assert!(matches!(error, Error::NotSent(NotSent::Malformed(_))), "{error:?}");
     }
 }
+
+#[tokio::test]
+async fn a_request_goes_only_to_an_engine_that_knows_all_of_it() {
+    let of_0_2 = ("404 Not Found", r#"{"error":{"code":"no_such_path","message":""}}"#);
+    let (of_0_3, of_0_4) = (("200 OK", "{}"), ("200 OK\r\nhalfmoon-lane-version: 8", "{}"));
+    let ((old, first), (new, second)) = (listen().await, listen().await);
+
+    let deploy = |prune| Request::deploy("", &DeployQuery { prune, ..DeployQuery::default() });
+    let delayed = Request::start("f", "").start_at("2027-01-31T09:00:00Z");
+    let (pruning, with_variable) = (deploy(true), deploy(false).env("A=b"));
+    let newest = deploy(false).needs_lane_version(8);
+    for (request, too_old, new_enough) in [
+        (delayed.answer_as::<serde_json::Value>(), of_0_2, of_0_3),
+        (pruning.answer_as(), of_0_2, of_0_4),
+        (with_variable.answer_as(), of_0_2, ("403 Forbidden", "a proxy hides the path")),
+        (newest.answer_as(), of_0_3, of_0_4),
+    ] {
+        let client = Client::from(first);
+        let (refused, _) = tokio::join!(client.send(&request), answer(&old, too_old.0, too_old.1));
+        assert!(matches!(refused, Err(Error::NotSent(NotSent::TooOld { .. }))), "{refused:?}");
+
+        let engines = async {
+            answer(&old, too_old.0, too_old.1).await;
+            assert!(answer(&new, new_enough.0, new_enough.1).await.starts_with("GET /v1/openapi"));
+            assert!(answer(&new, "200 OK", "{}").await.starts_with("POST"));
+        };
+        let client = client_of([first, second]);
+        tokio::join!(client.send(&request), engines).0.unwrap();
+    }
+}

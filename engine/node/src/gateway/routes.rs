@@ -12,8 +12,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any, get, post};
 use axum::{Extension, Router, middleware};
 use halfmoon_api::status::Health;
-use halfmoon_api::{ErrorCode, OPENAPI, path};
+use halfmoon_api::{ErrorCode, OPENAPI, header, path};
 use halfmoon_roots::command::Command;
+use halfmoon_wire::Versions;
 
 use super::access::RequiredRight::{self, Everywhere, InNamespace, Nothing, UnlessPublic};
 use super::access::{self, Caller, Guard};
@@ -214,7 +215,8 @@ async fn metrics(State(context): State<Arc<Context>>) -> Response {
 }
 
 async fn openapi() -> Response {
-    ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], OPENAPI).into_response()
+    let version = [(header::LANE_VERSION, HeaderValue::from(Versions::OURS.newest()))];
+    (version, [(CONTENT_TYPE, "application/json")], OPENAPI).into_response()
 }
 
 async fn readiness(State(context): State<Arc<Context>>) -> Response {

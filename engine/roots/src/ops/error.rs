@@ -27,6 +27,10 @@ pub(crate) enum OpsError {
          would then overwrite newer values. Resume it if it has not, or cancel it"
     )]
     Adopted(String),
+    #[error(
+        "table {0} was dropped and declared in another way after this call began. Cancel the call, and retry it"
+    )]
+    Renewed(String),
 }
 
 impl OpsError {
@@ -58,7 +62,8 @@ impl OpsError {
             | Self::ArenaFull
             | Self::Store(_)
             | Self::Unsent(_)
-            | Self::Adopted(_) => false,
+            | Self::Adopted(_)
+            | Self::Renewed(_) => false,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The part of the registry that is about [external tables](crate::stores).
 //!
-//! - G5. A table is external from its first declaration on, or never, and keeps its store. A *claim* comes
-//!   before that declaration, and names the table's owner. Each adoption makes a new claim.
+//! - G5. A table is external from its first declaration or its renewal on, and keeps its store. A *claim*
+//!   comes before that declaration, and names the table's owner. Each adoption makes a new claim.
 
 use std::rc::Rc;
 
@@ -88,9 +88,11 @@ impl Registry {
         !self.claims.is_empty()
     }
 
-    /// The store in the declaration of a table. `None`: the table was never declared.
-    fn store_of(&self, table: &str) -> Option<Option<&str>> {
-        self.tables.get(table)?.last().map(|(_, declared)| declared.store.as_deref())
+    /// The store in the declaration of a table. `None`: it may still get any store, because it was never
+    /// declared, or is removed from the cluster.
+    pub(crate) fn store_of(&self, table: &str) -> Option<Option<&str>> {
+        let store = self.tables.get(table)?.last()?.1.store.as_deref();
+        (store.is_some() || self.has_table(table)).then_some(store)
     }
 
     /// Applies a claim. One that says nothing new is left out, because it would park the calls under way.

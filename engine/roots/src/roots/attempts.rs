@@ -672,7 +672,7 @@ async fn after_other_request(engine: &Rc<Engine>, root: &Root) -> Next {
 fn after_error(error: &OpsError) -> Next {
     if error.is_outage() {
         Next::After(Setback::Outage(error.to_string()))
-    } else if matches!(error, OpsError::Adopted(_)) {
+    } else if matches!(error, OpsError::Adopted(_) | OpsError::Renewed(_)) {
         Next::After(Setback::Fault(error.to_string()))
     } else {
         Next::After(Setback::failed(error))

@@ -1,10 +1,17 @@
-//! What a session checks before its function uses an [external table](crate::stores).
+//! What a session checks before its function uses an [external table](crate::stores), or a renewed one.
 
 use super::{Halt, Session};
 use crate::operation::Operation;
+use crate::ops::OpsError;
 use crate::stores::External;
 
 impl Session {
+    /// Whether [`Self::admit`] may have anything to check.
+    pub(super) fn has_guarded_tables(&self) -> bool {
+        let registry = self.engine.registry.borrow();
+        registry.has_claims() || registry.has_renewals()
+    }
+
     /// Stops the attempt if an operation is on an external table that it cannot use now. This comes before
     /// the journal notes that the operation may have an effect. So the root can be suspended.
     pub(super) async fn admit(&mut self, operation: &Operation) -> Result<(), Halt> {
@@ -17,6 +24,15 @@ impl Session {
             _ => return Ok(()),
         };
         let Some(table) = self.table(table) else { return Ok(()) };
+        if self
+            .engine
+            .registry
+            .borrow()
+            .is_renewed_after(&table.name, self.plan.positions.declared_at)
+        {
+            self.send_batch().await?;
+            return Err(Halt::Ops(OpsError::Renewed(table.name)));
+        }
         let Some(external) = External::of(&self.engine, &table.name) else { return Ok(()) };
 
         let mut admitted = external.admit(self.plan.positions.caused_at);

@@ -26,7 +26,7 @@ pub(crate) async fn claim_tables(engine: &Rc<Engine>, deploy: &Deploy) -> Result
     let mut foreign = Vec::new();
     for TableDecl { name, store, .. } in &deploy.manifest.tables {
         let (Some(store), table) = (store, names::table(&deploy.namespace, name)) else { continue };
-        let is_new = engine.registry.borrow().declared(&table).is_none();
+        let is_new = engine.registry.borrow().store_of(&table).is_none();
         if is_new && !claim(engine, &table, store).await? {
             foreign.push(table);
         }

@@ -10,8 +10,8 @@ use halfmoon_api::tables::AdoptQuery;
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_protocol::external::DELETION;
 use halfmoon_protocol::ops::Base;
-use halfmoon_wire::version::EXTERNAL_TABLES;
-use halfmoon_wire::{Incarnation, SeqNum, many};
+use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES};
+use halfmoon_wire::{Incarnation, InstanceId, SeqNum, many};
 
 use crate::command::{Command, DeployFailed, Deployed, Invoke, Invoked, Resumed, RootStatus, Wait};
 use crate::data::{DataCommand, DataFailed, Moment, Reply, Scan};
@@ -583,6 +583,17 @@ pub(super) fn a_call_from_before_an_adoption_is_parked() {
     park_and_resume(LOG, b"many");
 }
 
+/// Waits until a call is parked or has ended, and returns its status.
+fn settle(engine: &mut TestEngine, id: InstanceId) -> String {
+    loop {
+        engine.pass(1);
+        let status = engine.ask(|reply| Command::Status(id, reply));
+        if matches!(status, RootStatus::Parked { .. } | RootStatus::Ended { .. }) {
+            break format!("{status:?}");
+        }
+    }
+}
+
 /// Checks that a call with this input is parked by the adoption of a table, and ends once it is resumed.
 fn park_and_resume(table: &str, input: &[u8]) -> Cluster {
     let mut cluster = Cluster::new().restored();
@@ -592,17 +603,10 @@ fn park_and_resume(table: &str, input: &[u8]) -> Cluster {
     assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
 
     cluster.adopt(table).unwrap();
-    let settle = |engine: &mut TestEngine| loop {
-        engine.pass(1);
-        let status = engine.ask(|reply| Command::Status(id, reply));
-        if matches!(status, RootStatus::Parked { .. } | RootStatus::Ended { .. }) {
-            break format!("{status:?}");
-        }
-    };
-    assert!(settle(&mut cluster.engine).contains("was adopted"));
+    assert!(settle(&mut cluster.engine, id).contains("was adopted"));
 
     cluster.engine.resume(id);
-    assert!(settle(&mut cluster.engine).starts_with("Ended"));
+    assert!(settle(&mut cluster.engine, id).starts_with("Ended"));
     cluster
 }
 
@@ -643,4 +647,51 @@ fn a_table_keeps_its_store() {
     let policy = halfmoon_wire::transition::LoggingPolicy::Write;
     let set = cluster.engine.ask(|reply| Command::SetTable(LOG.to_owned(), policy, reply));
     assert!(matches!(set, Err(SetFailed::Refused(_))), "{set:?}");
+}
+
+#[test]
+fn a_dropped_table_is_renewed_and_earlier_calls_do_not_use_it() {
+    let manifest = |more_tables: &str| {
+        let own = r#"{"name":"own","store":"db","protocol":"halfmoon-write"}"#;
+        format!(r#"{{"functions":[{{"name":"write"}}],"tables":[{own}{more_tables}]}}"#)
+            .into_bytes()
+    };
+    for more in [r#""store":"db""#, r#""transactional":true,"watched":true"#] {
+        let mut cluster = Cluster::undeployed(FIRST.cluster, Rc::default());
+        cluster.engine.world.set_version(LINEAGES);
+        cluster.deploy(&manifest(r#",{"name":"log"}"#)).unwrap();
+        cluster.put(LOG, "old", "1");
+        let wanted = manifest(&format!(r#",{{"name":"log",{more}}}"#));
+        let refused = cluster.deploy(&wanted);
+        assert!(matches!(&refused, Err(DeployFailed::Refused(why)) if why.contains("table drop")));
+
+        // This call does not get beyond its first write for now.
+        cluster.database.is_full.set(true);
+        let earlier = Invoke { keyed: true, ..cluster.engine.request("write", b"log") };
+        let id = earlier.id;
+        let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(earlier), reply));
+        assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+
+        cluster.deploy(&manifest("")).unwrap();
+        cluster.data(|reply| DataCommand::Drop(LOG.to_owned(), None, reply)).unwrap();
+        cluster.deploy(&wanted).unwrap();
+        cluster.database.is_full.set(false);
+        assert!(settle(&mut cluster.engine, id).contains("declared in another way"));
+
+        let later = Box::new(cluster.engine.request("write", b"log"));
+        let answer = cluster.engine.ask(|reply| Command::Invoke(later, reply));
+        assert!(matches!(answer, Invoked::Ended { .. }), "{answer:?}");
+        assert_eq!(cluster.objects(LOG), ["called=log"]);
+
+        let table = cluster.engine.inner.registry.borrow().declared(LOG).unwrap();
+        assert_eq!(
+            [table.is_external, table.watched],
+            ["store", "watched"].map(|it| more.contains(it))
+        );
+        if table.is_external {
+            cluster.tend(LOG);
+            assert!(cluster.in_cluster().is_empty());
+            assert_eq!(cluster.objects(LOG), ["called=log"]);
+        }
+    }
 }

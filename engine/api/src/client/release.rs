@@ -1,0 +1,59 @@
+//! Keeps requests away from engines that are too old for them.
+//!
+//! An engine skips the headers, parameters and declarations that it does not know. So a request that has
+//! such a part names the lane version with which the part came, and the client asks each engine first.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Method;
+
+use super::{Error, NotSent};
+use crate::http::{self, Call};
+use crate::{ErrorCode, header, path};
+
+/// The lane version of 0.2.0. That release has no description of its API.
+const OF_0_2: u16 = 6;
+/// The lane version of 0.3.0. That release does not say its version.
+pub(super) const OF_0_3: u16 = 7;
+
+impl http::Client {
+    /// Checks that the engine knows a lane version. An engine that has once passed is not asked again.
+    pub(super) async fn check_lane_version(
+        &self,
+        needs: u16,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        if needs <= self.lane_version.load(Ordering::Relaxed).max(OF_0_2) {
+            return Ok(());
+        }
+
+        let (address, body) = (self.address(), Bytes::new());
+        let question =
+            Call { method: Method::GET, path: path::OPENAPI, headers: &[], body, timeout };
+        let unanswered = |why| NotSent::Unreachable { address, cause: std::io::Error::other(why) };
+        let reply = self.send(question).await.map_err(|error| match error.into() {
+            Error::Unknown { why, .. } => Error::NotSent(unanswered(why)),
+            error @ (Error::NotSent(_) | Error::Answered(_)) => error,
+        })?;
+
+        let knows = if reply.status.is_success() {
+            let said = reply.header(header::LANE_VERSION).and_then(|number| number.parse().ok());
+            said.unwrap_or(OF_0_3)
+        } else if Error::of_reply(&reply).code() == Some(&ErrorCode::NoSuchPath) {
+            OF_0_2
+        } else if reply.status.is_server_error() {
+            return Err(Error::NotSent(unanswered(format!("it answers {}", reply.status))));
+        } else {
+            // A proxy passes on only some paths, so there is no way to tell.
+            return Ok(());
+        };
+
+        self.lane_version.store(knows, Ordering::Relaxed);
+        if knows < needs {
+            return Err(Error::NotSent(NotSent::TooOld { address, knows, needs }));
+        }
+        Ok(())
+    }
+}
