@@ -337,3 +337,16 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: 'ALERTS{alertname="HalfmoonBackupOld",alertstate="firing",severity="warning",cluster="a"}', value: 1 }
+
+  - name: an engine lacks the key of secrets, and does not reach its forwarder
+    interval: 1m
+    input_series:
+      - { series: 'halfmoon_secrets_unreadable{job="halfmoon",instance="e1"}', values: '2 0 2x30' }
+      - { series: 'halfmoon_forwarder_unreachable{job="halfmoon",instance="e1"}', values: '1 0 1x30' }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 6m }
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="HalfmoonSecretsUnreadable"}', value: 1 }
+          - { labels: '{alertname="HalfmoonForwarderUnreachable"}', value: 1 }

@@ -233,6 +233,22 @@ groups:
           summary: The certificate of the node at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           help: docs/operating/alerts.md#halfmooncertificateexpires
 
+      - alert: HalfmoonSecretsUnreadable
+        expr: halfmoon_secrets_unreadable > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: The engine at {{ $labels.instance }} cannot read {{ $value }} secrets.
+          help: docs/operating/alerts.md#halfmoonsecretsunreadable
+
+      - alert: HalfmoonForwarderUnreachable
+        expr: halfmoon_forwarder_unreachable == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The engine at {{ $labels.instance }} cannot reach its forwarder.
+          help: docs/operating/alerts.md#halfmoonforwarderunreachable
+
       - alert: HalfmoonBackupOld
         # The metric is 0 in a cluster that has never had a backup.
         expr: time() - max by (cluster) (halfmoon_backup_timestamp_seconds != 0) > 2 * 86400

@@ -10,7 +10,8 @@ use tokio::task::JoinSet;
 
 use crate::backup::{backup, restore};
 use crate::sleepers::{json, run, until_state};
-use crate::support::{Dev, HALFMOON, Scratch, block_on, example, halfmoon, post, text};
+use crate::support::{Dev, HALFMOON, Scratch, block_on, example, get, halfmoon, post, text};
+use crate::waiting::until;
 
 const FIRST: &str = "sk_live_4f9Qx7Lw2Zr8";
 const SECOND: &str = "sk_live_Hc3Vn6Tb1Yd5";
@@ -106,6 +107,12 @@ fn restored_cluster_needs_the_old_key(scratch: &Scratch) {
     let refusal = call(dev.engines[0], "shop.tell", "pay");
     assert!(refusal.contains("another key") && refusal.contains("secrets_key"), "{refusal}");
     assert_eq!(run(&dev, &list).matches("another key").count(), 2);
+    block_on(until("a status that names the secrets", async || {
+        let status = text(&get(dev.engines[0], "/v1/status").await.body);
+        status.matches("lacks the key of secrets (2), such as shop.long").count() == 2
+    }));
+    let metrics = text(&block_on(get(dev.engines[1], "/metrics")).body);
+    assert!(metrics.contains("halfmoon_secrets_unreadable 2"), "{metrics}");
     assert!(dev.stop());
 
     // Functions may read and write all other files in this directory.

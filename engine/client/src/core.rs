@@ -62,6 +62,9 @@ pub(crate) struct Core {
     pub(crate) ended: Cell<Option<Ended>>,
     /// The known sequencers, as [`Log::sequencers`](crate::Log::sequencers) shows them.
     pub(crate) sequencers: RefCell<Vec<SequencerLane>>,
+    /// The forwarder that the sequencer has named, while there is no lane to it: its number, its address, and
+    /// since when that is so, in ns.
+    pub(crate) missing_forwarder: RefCell<Option<(NodeId, String, u64)>>,
     pub(crate) counts: Counts,
     /// The most places that the records of the log may have in tags, according to the sequencer's welcome.
     pub(crate) places_max: Cell<u64>,
@@ -197,6 +200,7 @@ impl Core {
             least_horizon: Cell::new(None),
             ended: Cell::new(None),
             sequencers: RefCell::default(),
+            missing_forwarder: RefCell::default(),
             counts: Counts::default(),
             places_max: Cell::new(u64::MAX),
             lane_version: Cell::new(0),

@@ -194,6 +194,17 @@ impl Log {
         without.map(|member| member.node).collect()
     }
 
+    /// The number and the address of the forwarder, if this engine has tried in vain to reach it for five
+    /// seconds. By then, the sequencer has replaced a forwarder that has ended.
+    #[must_use]
+    pub fn unreachable_forwarder(&self) -> Option<(NodeId, String)> {
+        const REACHED_WITHIN_NS: u64 = 5_000_000_000;
+        let missing = self.0.missing_forwarder.borrow();
+        let (node, address, since_ns) = missing.as_ref()?;
+        let is_late = self.0.executor.now_ns() >= since_ns.saturating_add(REACHED_WITHIN_NS);
+        is_late.then(|| (*node, address.clone()))
+    }
+
     /// The members that have not flushed a record which was committed more than `ns` ago.
     #[must_use]
     pub fn members_behind(&self, ns: u64) -> Vec<NodeId> {

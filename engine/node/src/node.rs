@@ -253,6 +253,13 @@ impl Node {
         let unfinished = self.engine.unfinished() as u64;
         metrics.roots_unfinished.store(unfinished, Ordering::Relaxed);
 
+        let forwarder = self.engine.log().unreachable_forwarder();
+        let before =
+            metrics.forwarder_unreachable.swap(forwarder.is_some().into(), Ordering::Relaxed);
+        if let Some((node, address)) = forwarder.filter(|_| before == 0) {
+            tracing::warn!(%node, address, "cannot reach the forwarder, so records come from the sequencer");
+        }
+
         metrics.applied_seqnum.store(self.engine.log().applied().0, Ordering::Relaxed);
         let places = self.engine.log().places();
         metrics.log_places.store(places.taken, Ordering::Relaxed);

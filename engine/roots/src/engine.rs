@@ -79,6 +79,8 @@ pub struct Engine {
     // What the applied log says.
     pub(crate) registry: RefCell<Registry>,
     pub(crate) secrets: secrets::Cache,
+    /// What the status says of secrets that this engine cannot read, if there are any.
+    pub(crate) secrets_problem: RefCell<Option<String>>,
     /// The deployments that the log still has. They wait here until the engine also knows those that were
     /// trimmed from the log. Until then, the registry is empty. After that, this is `None`.
     pub(crate) early_deployments: RefCell<Option<BTreeMap<SeqNum, Vec<u8>>>>,
@@ -203,6 +205,7 @@ impl Engine {
             secrets_key: parts.secrets_key,
             registry: RefCell::default(),
             secrets: secrets::Cache::default(),
+            secrets_problem: RefCell::default(),
             early_deployments: RefCell::new(Some(BTreeMap::new())),
             safe_point_holds: RefCell::default(),
             horizons: Rc::default(),

@@ -60,6 +60,8 @@ halfmoon_transport::define_metrics! {
     log_bytes: gauge "Bytes of the records that are in the log, and not trimmed.";
     log_applied_bytes_total: counter "Bytes of all records that this engine has applied.";
     safe_point_age_seconds: gauge "Age of the safe point; a long invocation holds it.";
+    secrets_unreadable: gauge "Secrets that were encrypted with another key than this engine's.";
+    forwarder_unreachable: gauge "1 if this engine has not reached its forwarder for five seconds.";
     lanes_tcp: gauge "Lanes to other nodes that are up, over TCP.";
     lanes_rdma: gauge "Lanes to other nodes that are up, over RDMA.";
     lane_bytes_tcp_total: counter "Bytes written to other nodes over TCP.";

@@ -544,6 +544,11 @@ impl Registry {
         self.namespaces.get(namespace).copied()
     }
 
+    /// The names of all namespaces that have had a deployment.
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = &String> {
+        self.namespaces.keys()
+    }
+
     /// How the trees of a namespace's roots are logged.
     #[must_use]
     pub fn mode(&self, namespace: &str) -> Mode {

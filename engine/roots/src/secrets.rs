@@ -6,6 +6,7 @@
 
 mod cache;
 mod key;
+mod survey;
 
 use std::collections::BTreeMap;
 use std::fmt;

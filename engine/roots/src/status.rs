@@ -184,6 +184,10 @@ fn problems(engine: &Engine, stalled: u64) -> Vec<String> {
     behind.retain(|node| !lost.contains(node));
     problems.extend(lost.iter().map(|node| format!("storage node {node} cannot be reached")));
     problems.extend(behind.iter().map(|node| format!("storage node {node} is behind the log")));
+    problems.extend(engine.log.unreachable_forwarder().map(|(node, address)| {
+        format!("engine {me} cannot reach its forwarder, engine {node} at {address}")
+    }));
+    problems.extend(engine.secrets_problem.borrow().clone());
 
     let parked = engine.roots.borrow().values().filter(|root| root.parked().is_some()).count();
     if parked > 0 {

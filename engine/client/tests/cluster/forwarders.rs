@@ -93,6 +93,17 @@ fn an_engine_whose_forwarder_has_ended_follows_the_sequencer() {
 }
 
 #[test]
+fn a_forwarder_is_named_for_as_long_as_it_cannot_be_reached() {
+    let (mut world, mut forwarder) = world_with_forwarder();
+    let log = world.driver.log();
+    // The forwarder has no turns, so it does not greet.
+    world.until("a complaint", |_| log.unreachable_forwarder().is_some());
+    assert_eq!(log.unreachable_forwarder().unwrap().0, FORWARDER);
+
+    until(&mut world, &mut forwarder, |_| log.unreachable_forwarder().is_none());
+}
+
+#[test]
 fn after_a_takeover_an_engine_follows_the_new_sequencer() {
     let (mut world, mut forwarder) = world_that_follows_forwarder();
     // The forwarder does not find the new sequencer, so it stays in the old epoch.

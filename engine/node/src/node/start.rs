@@ -96,7 +96,7 @@ impl Node {
             stores: stores::parts(cluster.id(), &config.sandbox, waker.clone()),
         });
         let began = Instant::now();
-        engine.executor().limit_runs(nanos(WORK_MAX), move || nanos(began.elapsed()));
+        set_up(&engine, began);
 
         let commands = Commands::new(move || waker.wake());
         let context = Context {
@@ -106,8 +106,7 @@ impl Node {
             random,
             binaries,
             manifest_reader: Arc::new(SandboxedManifestReader(Arc::clone(&sandbox))),
-            peers: Peers::new(Arc::clone(&config.meta), cluster.id(), config.node)
-                .with_certificates(config.certificates.clone()),
+            peers: peers(&config, cluster.id()),
             nodes: config.nodes.clone(),
             tokens: config.tokens.clone(),
             allowed_hosts: config.allowed_hosts.clone(),
@@ -191,6 +190,18 @@ fn start_spawner(
     let wake = move || waker.wake();
     ThreadedSpawner::start(binaries, sandbox, marker, config.worker_memory_mib, wake)
         .map_err(system("start the thread that starts workers"))
+}
+
+/// Adds to an engine what it has only on a real machine.
+fn set_up(engine: &Rc<Engine>, began: Instant) {
+    engine.executor().limit_runs(nanos(WORK_MAX), move || nanos(began.elapsed()));
+    engine.survey_secrets();
+}
+
+/// The other engines of the cluster with this id.
+fn peers(config: &Config, cluster: u128) -> Peers {
+    Peers::new(Arc::clone(&config.meta), cluster, config.node)
+        .with_certificates(config.certificates.clone())
 }
 
 /// A source of random numbers, seeded by the operating system.

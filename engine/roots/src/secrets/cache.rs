@@ -21,7 +21,8 @@ const CACHED_MAX: usize = 256;
 pub(crate) struct Cache(RefCell<BTreeMap<Vec<u8>, Cached>>);
 
 struct Cached {
-    sealed: Bytes,
+    /// `None`: the secret is not set.
+    sealed: Option<Bytes>,
     /// The latest position at which the secret is known to have this value.
     as_of: SeqNum,
 }
@@ -41,7 +42,7 @@ impl Cache {
             let is_covered = log.index_start() <= cached.as_of || broken!(TrimmedChangeMissed);
             if is_covered && last <= Some(cached.as_of) {
                 cached.as_of = at;
-                return Ok(Some(cached.sealed.clone()));
+                return Ok(cached.sealed.clone());
             }
         }
 
@@ -49,14 +50,12 @@ impl Cache {
         let sealed = guarded::read(&look.ops, secret, look.at()).await?.map(|value| value.bytes());
         let mut cache = self.0.borrow_mut();
         cache.remove(&secret.key);
-        if let Some(sealed) = &sealed {
-            if cache.len() >= CACHED_MAX {
-                cache.pop_first();
-            }
-            // The value may be a part of a longer buffer, which must not be kept.
-            let sealed = Bytes::copy_from_slice(sealed);
-            cache.insert(secret.key.clone(), Cached { sealed, as_of: look.at() });
+        if cache.len() >= CACHED_MAX {
+            cache.pop_first();
         }
+        // The value may be a part of a longer buffer, which must not be kept.
+        let copy = sealed.as_deref().map(Bytes::copy_from_slice);
+        cache.insert(secret.key.clone(), Cached { sealed: copy, as_of: look.at() });
         Ok(sealed)
     }
 }

@@ -122,6 +122,7 @@ impl<D: Directory> Session<D> {
     pub(super) fn forget_source(&mut self) {
         self.to_close.extend(self.source.lane().map(|(_, lane)| lane));
         self.source = Source::Unknown;
+        self.core.missing_forwarder.take();
     }
 
     /// Takes the source that the sequencer has named.
@@ -132,6 +133,7 @@ impl<D: Directory> Session<D> {
         }
 
         self.leave_forwarder();
+        self.core.missing_forwarder.take();
         self.source = forwarder.map_or(Source::Sequencer, |(node, address)| {
             let stage = Stage::Down { retry_at_ns: 0 };
             Source::Forwarder { node, address: address.to_owned(), stage }
@@ -176,14 +178,16 @@ impl<D: Directory> Session<D> {
 
     /// Takes the next step towards the source that the sequencer wants, and watches that source.
     pub(super) fn tend_source<T: Transport>(&mut self, endpoint: &mut Endpoint<T>) {
-        let (address, stage) = match &self.source {
+        let (node, address, stage) = match &self.source {
             Source::Unknown | Source::Sequencer => return,
             Source::Found => return self.ask_for_source(endpoint),
-            Source::Forwarder { address, stage, .. } => (address, *stage),
+            Source::Forwarder { node, address, stage } => (*node, address, *stage),
         };
 
         match stage {
             Stage::Down { retry_at_ns } if retry_at_ns <= self.core.executor.now_ns() => {
+                let missing = || (node, address.clone(), self.core.executor.now_ns());
+                self.core.missing_forwarder.borrow_mut().get_or_insert_with(missing);
                 match endpoint.dial(address) {
                     Ok(lane) => self.source.set_stage(Stage::Dialling(lane)),
                     Err(error) => {
@@ -193,6 +197,7 @@ impl<D: Directory> Session<D> {
                 }
             }
             Stage::Up(lane) => {
+                self.core.missing_forwarder.take();
                 let from = self.core.view.borrow().next_needed();
                 match endpoint.send(lane, &[&Message::Follow { from }.to_bytes()]) {
                     Ok(()) => self.source.set_stage(Stage::Asked(lane)),
