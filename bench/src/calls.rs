@@ -35,15 +35,16 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Calls `measure` with the cluster, if one is named. Returns the result, and where it has come from.
+    /// Calls `measure` with the cluster, if one is named, and removes what that has deployed. Returns the
+    /// result, and where it has come from.
     pub(crate) fn measure<R>(
         &self,
         measure: impl FnOnce(Arc<dyn Cluster>) -> anyhow::Result<R>,
     ) -> anyhow::Result<Option<(R, Provenance)>> {
         let Some(address) = &self.cluster else { return Ok(None) };
-        let (cluster, listed) = Remote::open(address, self.trust.credentials()?)?;
-        let engines = cluster.names();
-        let cluster: Arc<dyn Cluster> = Arc::new(cluster);
+        let (remote, listed) = Remote::open(address, self.trust.credentials()?)?;
+        let (engines, remote) = (remote.names(), Arc::new(remote));
+        let cluster = Arc::clone(&remote) as Arc<dyn Cluster>;
 
         let mut survey = Survey::new(listed);
         let mut look = || {
@@ -53,8 +54,12 @@ impl Running {
             })
         };
         look()?;
-        let result = measure(Arc::clone(&cluster))?;
-        look()?;
+        let result = measure(Arc::clone(&cluster)).and_then(|result| look().map(|()| result));
+        // The figures count even if something is left.
+        if let Err(error) = remote.clean_up() {
+            halfmoon_cluster::output::complain(&error);
+        }
+        let result = result?;
 
         let (sequencers, clients) = (survey.sequencers(), machine::describe());
         let provenance = Provenance {

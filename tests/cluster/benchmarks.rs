@@ -4,6 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use crate::sleepers::run;
 use crate::support::{Dev, HALFMOON, Scratch, text};
 
 /// Runs a benchmark in a directory, and returns its standard output.
@@ -53,6 +54,10 @@ fn a_running_cluster_is_measured_through_its_engines_alone() {
     );
     // Each engine has a lane to both sequencers and to three members, and so has the sequencer to those.
     assert_eq!(report["provenance"]["transport"], "TCP, on all 13 lanes");
+
+    // The benchmark has removed what it deployed.
+    assert_eq!(run(&dev, &["functions", "--json"]).trim(), r#"{"functions":[]}"#);
+    assert_eq!(run(&dev, &["table", "list", "--json"]).trim(), "[]");
     assert!(dev.stop());
 }
 

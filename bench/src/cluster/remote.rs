@@ -1,22 +1,32 @@
 //! A running cluster, perhaps on several machines. Commands send requests to it, and never stop its nodes.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::Context as _;
+use halfmoon_api::functions::Deployment;
 use halfmoon_api::nodes::{NodeRole, Nodes};
 use halfmoon_api::{Credentials, Error, Request};
 use halfmoon_cluster::cluster_nodes::{self, ANSWER_WITHIN};
 use halfmoon_cluster::http::{Client, Server};
 use halfmoon_cluster::partition::CutDirection;
-use halfmoon_cluster::{Cluster, Joining, LaneTraffic, Part, Polled};
+use halfmoon_cluster::{Cluster, Gateways, Joining, LaneTraffic, Part, Polled};
 use halfmoon_meta::{NodeEntry, nodes};
 use halfmoon_wire::{NodeId, Role};
 
 use super::run_until_interrupted;
 
 /// A cluster that this command did not start. Only the engines that answered at the start are used.
-pub(crate) enum Remote {
+pub(crate) struct Remote {
+    engines: Engines,
+    /// The last deployment of this command in each namespace. They are all of the same program.
+    deployed: Mutex<BTreeMap<String, Deployment>>,
+}
+
+/// Where the engines are.
+enum Engines {
     /// The metadata store says where the engines listen.
     Published {
         engines: Vec<NodeId>,
@@ -45,7 +55,10 @@ impl Remote {
         let scheme = address.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
         if matches!(scheme.as_deref(), Some("http" | "https")) {
             let servers = credentials.servers(address)?;
-            return Ok((Self::Named(run_until_interrupted(answering(servers))?), None));
+            return Ok((
+                Self::of(Engines::Named(run_until_interrupted(answering(servers))?)),
+                None,
+            ));
         }
 
         let meta = halfmoon_meta::open_existing(address)?;
@@ -66,14 +79,35 @@ impl Remote {
 
         let look_up = move || nodes::list(&*meta).map(Arc::from);
         let entries = Polled::start(look_up()?, LOOK_UP_EVERY, look_up)?;
-        Ok((Self::Published { engines, entries, credentials }, Some(listed)))
+        Ok((Self::of(Engines::Published { engines, entries, credentials }), Some(listed)))
+    }
+
+    fn of(engines: Engines) -> Self {
+        Self { engines, deployed: Mutex::default() }
+    }
+
+    /// Removes the functions that this command has deployed, and drops their tables.
+    pub(crate) fn clean_up(self: Arc<Self>) -> anyhow::Result<()> {
+        let deployed =
+            std::mem::take(&mut *self.deployed.lock().unwrap_or_else(PoisonError::into_inner));
+        let names = deployed.keys().cloned().collect::<Vec<_>>().join(", ");
+        let gateways = Gateways::new(self);
+        let removed = run_until_interrupted(async {
+            for deployment in deployed.values() {
+                gateways.remove(deployment).await?;
+            }
+            Ok(())
+        });
+        removed.with_context(|| {
+            format!("functions or tables may be left in {names}; `halfmoon undeploy` and `table drop` remove them")
+        })
     }
 
     /// The names of the engines, for people.
     pub(crate) fn names(&self) -> String {
-        let names: Vec<String> = match self {
-            Self::Published { engines, .. } => engines.iter().map(NodeId::to_string).collect(),
-            Self::Named(servers) => servers.iter().map(|server| server.host.clone()).collect(),
+        let names: Vec<String> = match &self.engines {
+            Engines::Published { engines, .. } => engines.iter().map(NodeId::to_string).collect(),
+            Engines::Named(servers) => servers.iter().map(|server| server.host.clone()).collect(),
         };
         names.join(", ")
     }
@@ -84,9 +118,9 @@ impl Remote {
         engine: usize,
         address: impl FnOnce(&NodeEntry) -> Option<SocketAddr>,
     ) -> Option<Server> {
-        let (engines, entries, credentials) = match self {
-            Self::Named(servers) => return servers.get(engine).cloned(),
-            Self::Published { engines, entries, credentials } => (engines, entries, credentials),
+        let (engines, entries, credentials) = match &self.engines {
+            Engines::Named(servers) => return servers.get(engine).cloned(),
+            Engines::Published { engines, entries, credentials } => (engines, entries, credentials),
         };
         let (node, entries) = (*engines.get(engine)?, entries.get());
         let entry =
@@ -119,9 +153,9 @@ fn not_ours<R>() -> anyhow::Result<R> {
 
 impl Cluster for Remote {
     fn engines(&self) -> usize {
-        match self {
-            Self::Published { engines, .. } => engines.len(),
-            Self::Named(servers) => servers.len(),
+        match &self.engines {
+            Engines::Published { engines, .. } => engines.len(),
+            Engines::Named(servers) => servers.len(),
         }
     }
 
@@ -131,6 +165,11 @@ impl Cluster for Remote {
 
     fn admin(&self, engine: usize) -> Option<Server> {
         self.server(engine, |entry| entry.admin.or(entry.gateway))
+    }
+
+    fn note_deployment(&self, deployment: Deployment) {
+        let mut deployed = self.deployed.lock().unwrap_or_else(PoisonError::into_inner);
+        deployed.insert(deployment.namespace.clone(), deployment);
     }
 
     fn kill_for(&self, _part: Part, _down: Duration) -> anyhow::Result<()> {
@@ -216,7 +255,8 @@ mod tests {
         cluster::create(&*meta, 7, halfmoon_meta::Durability::Flush, &STORAGE).unwrap();
         assert!(Remote::open(&address, Credentials::default()).is_err());
 
-        let remote = Remote::Named(Credentials::default().servers("127.0.0.1:1").unwrap());
+        let remote =
+            Remote::of(Engines::Named(Credentials::default().servers("127.0.0.1:1").unwrap()));
         assert_eq!(remote.engines(), 1);
         assert!(remote.gateway(0).is_some() && remote.gateway(1).is_none());
         assert!(remote.kill(Part::Engine(0)).is_err() && !remote.kill_process(1));

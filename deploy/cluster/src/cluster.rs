@@ -7,6 +7,8 @@ use halfmoon_meta::ClusterInfo;
 use halfmoon_wire::NodeId;
 use serde::Serialize;
 
+use halfmoon_api::functions::Deployment;
+
 use crate::http::Server;
 use crate::local::partition::CutDirection;
 
@@ -95,6 +97,9 @@ pub trait Cluster: Send + Sync {
     fn admin(&self, engine: usize) -> Option<Server> {
         self.gateway(engine)
     }
+
+    /// Tells the cluster of a deployment that [`Gateways`](crate::Gateways) has made in it.
+    fn note_deployment(&self, _deployment: Deployment) {}
 
     /// Sends SIGKILL to a part. The supervisor of the cluster restarts it.
     fn kill(&self, part: Part) -> anyhow::Result<()> {

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use halfmoon_api::functions::DeployQuery;
+use halfmoon_api::functions::{DeployQuery, Deployment};
+use halfmoon_api::objects::AfterQuery;
 use halfmoon_api::{Credentials, Error, NotSent, Outcome, Request, Returned, SetupError};
 use halfmoon_meta::NodeEntry;
 
@@ -41,6 +42,8 @@ const LOOK_UP_EVERY: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a deployment may take, over all tries.
 const DEPLOY_WITHIN: Duration = Duration::from_secs(90);
+/// How long the removal of a function, or of a part of a table, is tried again. A failover takes less.
+const REMOVE_WITHIN: Duration = Duration::from_secs(30);
 
 impl Gateways {
     /// Spreads requests over the cluster's engines.
@@ -124,9 +127,31 @@ impl Gateways {
     }
 
     /// Sends a deployment until an engine has made or refused it.
-    pub async fn send_deployment<T>(&self, request: Request<T>) -> anyhow::Result<()> {
+    pub async fn send_deployment(&self, request: Request<Deployment>) -> anyhow::Result<()> {
         let request = request.timeout(DEPLOY_WITHIN);
-        self.until_final(&request, DEPLOY_WITHIN, |_| true).await.map(drop)
+        self.cluster.note_deployment(self.until_final(&request, DEPLOY_WITHIN, |_| true).await?);
+        Ok(())
+    }
+
+    /// Removes the functions of a deployment, and drops its tables.
+    pub async fn remove(&self, deployment: &Deployment) -> anyhow::Result<()> {
+        let Deployment { namespace, functions, tables, .. } = deployment;
+        for function in functions {
+            let request = Request::undeploy(&format!("{namespace}.{}", function.name));
+            self.until_final(&request, REMOVE_WITHIN, |_| true).await?;
+        }
+
+        for table in tables {
+            let (table, mut query) = (format!("{namespace}/{}", table.name), AfterQuery::default());
+            loop {
+                let request = Request::drop_table(&table, &query);
+                query.after = self.until_final(&request, REMOVE_WITHIN, |_| true).await?.next;
+                if query.after.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(())
     }
 }
 

@@ -24,7 +24,7 @@ use crate::Program;
 use crate::cluster::Cluster;
 use crate::gateways::Gateways;
 use crate::process::ProcessTree;
-use crate::run::{Tally, has, root, succeeds, target};
+use crate::run::{Tally, has, must_run, root, succeeds, target};
 
 /// The nodes of the cluster: their roles and numbers.
 const NODES: [(&str, u32); 6] = [
@@ -116,6 +116,7 @@ fn watch(program: &Program, folder: &Path) -> anyhow::Result<()> {
     prometheus.check_metrics_and_queries()?;
 
     let engine = NODES.iter().position(|(role, _)| *role == "engine").context("no engine")?;
+    deploy_for_trace(&program, &meta)?;
     check_trace(addresses[engine].parse()?, &collector)?;
 
     // Dropping a node kills it.
@@ -127,13 +128,26 @@ fn watch(program: &Program, folder: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Deploys the functions of the demo, which has removed its own, and leaves a room and a seat to reserve.
+fn deploy_for_trace(program: &Path, meta: &str) -> anyhow::Result<()> {
+    let binary = program.to_str().context("the path of the program is not UTF-8")?;
+    for arguments in [
+        &["deploy", binary, "--namespace", "traced"][..],
+        &["table", "put", "traced/rooms", "1", "1"],
+        &["table", "put", "traced/seats", "1", "1"],
+    ] {
+        must_run(Command::new(program).args(arguments).args(["--meta", meta]))?;
+    }
+    Ok(())
+}
+
 /// Sends a request that belongs to a trace. The trace must have a span for the request, one for its attempt,
 /// and one for each further function. The request and its attempt both have the name of the first function,
 /// `frontend`. The parent of each span must be the span that started it.
 fn check_trace(engine: SocketAddr, collector: &Collector) -> anyhow::Result<()> {
     let trace = format!("{:032x}", u64::from(std::process::id()));
     let body = r#"{"op":"reserve","id":"traced","hotel":1,"flight":1,"atomic":true}"#;
-    let call = Request::invoke("halfmoon-read.frontend", body);
+    let call = Request::invoke("traced.frontend", body).linearizable();
     let call = call.header(header::TRACEPARENT, format!("00-{trace}-00000000000000aa-01"));
     returned(Gateways::new(vec![engine]).call(call, STEP_MAX).context("the traced request")?)?;
 
