@@ -50,15 +50,28 @@
           ansible.builtin.file:
             {path: /var/lib/halfmoon/storage, state: directory, owner: halfmoon-storage, group: halfmoon, mode: "0700"}
 
+        # By this file, restore.yml tells its own interrupted run from another cluster.
+        - name: Note which backup is restored
+          ansible.builtin.copy: {dest: /var/lib/halfmoon/restored-from, content: "{{ backup_source }}", mode: "0600"}
+
         - name: Fill the directory from the backup
           ansible.builtin.include_role: {name: backup, tasks_from: run}
           vars:
-            backup_arguments:
+            backup_arguments: "{{ restore_arguments + (['--paused'] if restore_paused | bool else []) }}"
+            restore_arguments:
               - restore
               - "{{ backup_source }}"
               - "--node={{ halfmoon_numbers.storage }}"
               - --data-dir=/var/lib/halfmoon/storage
               - "--members={{ halfmoon_founders | map('extract', hostvars, 'host_id') | join(',') }}"
+
+        - name: Say what is restored
+          ansible.builtin.debug:
+            msg: >-
+              {{ restore_done.backup }} has the cluster as it was at {{ restore_done.time }}.{{
+              ' Calls and schedules wait for `halfmoon wake on`.' if restore_done.paused | default(false) else '' }}
+          vars: {restore_done: "{{ backup_ran.stdout | from_json }}"}
+          when: inventory_hostname == halfmoon_founders | first
 
         # Root has filled the directory, because the user of the node may not be able to read the backup.
         - name: Make the storage node the owner of its files

@@ -61,7 +61,8 @@ impl Sandbox {
     ) -> io::Result<Self> {
         let is_off = options.mode == Mode::Off;
         if !is_off && !missing.contains_key(&Part::Landlock) && rules::make_domain()?.is_none() {
-            missing.insert(Part::Landlock, "this kernel has no Landlock".to_owned());
+            let why = "this kernel has no Landlock, or a container refuses its system calls";
+            missing.insert(Part::Landlock, why.to_owned());
         }
 
         let has = |part: Part| !is_off && !missing.contains_key(&part);

@@ -17,7 +17,8 @@ fn finding(Protection { what, how, is_active }: &Protection) -> Finding {
     match (is_active, *what) {
         (true, _) => Finding::ok("sandbox", found),
         (false, "files") => {
-            let change = "allow user namespaces, or use kernel 5.13 or later with Landlock";
+            let change = "use kernel 5.13 or later, and allow the system calls of Landlock. Outside the \
+                          package's services, user namespaces will do, too";
             Finding::problem("sandbox", found, change)
         }
         (false, _) => Finding::note("sandbox", found, ""),

@@ -1,1 +1,2 @@
-backup_is_scheduled_here: "{{ backup_schedule | length > 0 and inventory_hostname == groups.storage | first }}"
+backup_is_scheduled_here: >-
+  {{ backup_schedule | length > 0 and inventory_hostname == groups.storage | first and not restore_paused | bool }}

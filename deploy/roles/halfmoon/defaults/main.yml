@@ -8,8 +8,8 @@ halfmoon_package: "{{ lookup('ansible.builtin.fileglob', playbook_dir ~ '/../tar
 # later.
 halfmoon_authentication: true
 
-# Whether engines pass the log on to each other, which relieves the sequencer if there are more than 8. They
-# then have to reach each other on any port.
+# Whether engines pass the log on to each other, which relieves the sequencer if there are more than 4. They
+# then have to reach each other at `halfmoon_forward_port`, and at the next port for each further engine.
 halfmoon_forward: false
 
 # The name of the cluster in certificates.
@@ -60,6 +60,12 @@ halfmoon_accepted_problems: []
 backup_schedule: ""
 backup_keep: 7
 
+# For a trial with restore.yml: unfinished calls and schedules wait for `halfmoon wake on`, and no backups are
+# scheduled.
+restore_paused: false
+# Whether restore.yml goes on without the old key of secrets. All secrets then have to be set again.
+restore_without_secrets_key: false
+
 # The arguments of `halfmoon bench` in bench.yml, and where on this machine its report goes.
 bench_arguments: [all, --quick]
 bench_report: "{{ lookup('ansible.builtin.env', 'PWD') }}/halfmoon-report"
@@ -71,6 +77,7 @@ halfmoon_storage_port: 7101
 halfmoon_engine_port: 8080
 halfmoon_sequencer_metrics_port: 7110
 halfmoon_storage_metrics_port: 7111
+halfmoon_forward_port: 7120
 
 # Where the cluster's metadata is. If you have an etcd already, name it here, and leave the group etcd empty.
 halfmoon_meta: >-
@@ -116,6 +123,16 @@ halfmoon_public_name: "{{ hostvars[inventory_hostname].ansible_host | default(in
 halfmoon_http_ports: >-
   {{ {'storage': halfmoon_storage_metrics_port, 'sequencer': halfmoon_sequencer_metrics_port}
   | combine(halfmoon_engine_port | halfmoon_engine_ports) }}
+
+# The port at which each engine passes the log on.
+halfmoon_forward_ports: "{{ halfmoon_forward_port | halfmoon_engine_ports }}"
+
+# The settings that the inventory has for engines.
+halfmoon_engine_settings: "{{ halfmoon_settings | combine(halfmoon_role_settings.engine | default({})) }}"
+
+# Whether the playbooks give engines a key for secrets. Earlier releases do not know the setting, and an
+# inventory may name a file of its own.
+halfmoon_keeps_secrets_key: "{{ halfmoon_version is not match('0[.][12][.]') and 'secrets_key' not in halfmoon_engine_settings }}"
 
 # The name of a token that has all rights.
 halfmoon_admin_token: "{{ halfmoon_tokens | dict2items | selectattr('value', 'contains', 'admin') | map(attribute='key') | first | default('') }}"

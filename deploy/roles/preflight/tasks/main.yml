@@ -180,7 +180,9 @@
       etcd: [2379, 2380]
       storage: ["{{ halfmoon_storage_port }}"]
       sequencer: ["{{ halfmoon_sequencer_port }}"]
-      engine: "{{ halfmoon_engine_names | map('extract', halfmoon_http_ports) | list }}"
+      engine:
+        - "{{ halfmoon_engine_names | map('extract', halfmoon_http_ports) | list }}"
+        - "{{ halfmoon_engine_names | map('extract', halfmoon_forward_ports) | list if halfmoon_forward else [] }}"
 
 - name: Reach these ports from every other host
   halfmoon_reach:

@@ -50,9 +50,26 @@
   ansible.builtin.stat: {path: /var/lib/halfmoon-unchecked}
   register: program_mark
 
+# These lines decide whether an engine can make its sandbox, and whether nodes can use io_uring.
+- name: Read which system calls the services may make
+  ansible.builtin.command:
+    argv: [grep, -E, "^(NoNewPrivileges|RestrictNamespaces|SystemCall[A-Za-z]+)=", /usr/lib/systemd/system/halfmoon@.service]
+  register: program_limits
+  changed_when: false
+  when: program_mark.stat.exists and not ansible_check_mode
+
 - name: Look for problems of the host, as its services would see them
   ansible.builtin.command:
-    argv:
+    argv: "{{ program_launcher + program_limits.stdout_lines | map('regex_replace', '^', '--property=') | list + program_command }}"
+  register: program_doctor
+  changed_when: false
+  # The next task checks the findings.
+  failed_when: program_doctor.stdout is not search('findings')
+  when: halfmoon_roles | length > 0 and program_mark.stat.exists and not ansible_check_mode
+  vars:
+    program_role: "{{ halfmoon_roles | first }}"
+    program_settings: "{{ halfmoon_settings | combine(halfmoon_role_settings[program_role] | default({})) }}"
+    program_launcher:
       - systemd-run
       - --quiet
       - --collect
@@ -64,19 +81,7 @@
       - --property=LimitMEMLOCK=infinity
       - --property=LimitNOFILE=65536
       - "--setenv=HALFMOON_TRANSPORT={{ program_settings.transport | default('auto') }}"
-      - /usr/bin/halfmoon
-      - doctor
-      - --json
-      - "--data-dir=/var/lib/halfmoon/{{ program_role }}"
-      - "--listen={{ address }}"
-  register: program_doctor
-  changed_when: false
-  # The next task checks the findings.
-  failed_when: program_doctor.stdout is not search('findings')
-  when: halfmoon_roles | length > 0 and program_mark.stat.exists and not ansible_check_mode
-  vars:
-    program_role: "{{ halfmoon_roles | first }}"
-    program_settings: "{{ halfmoon_settings | combine(halfmoon_role_settings[program_role] | default({})) }}"
+    program_command: [/usr/bin/halfmoon, doctor, --json, "--data-dir=/var/lib/halfmoon/{{ program_role }}", "--listen={{ address }}"]
 
 - name: Refuse a host with problems
   ansible.builtin.assert:
@@ -87,10 +92,12 @@
       the name of the check (the text before its colon) to halfmoon_accepted_problems.
   when: program_doctor.stdout is defined
   vars:
+    program_has_sandbox: "{{ 'engine' in group_names and halfmoon_engine_settings.sandbox | default('required') | lower != 'off' }}"
     program_problems: >-
       {%- set problems = [] -%}
       {%- for found in (program_doctor.stdout | from_json).findings
-          if found.grade == 'problem' and found.check not in halfmoon_accepted_problems -%}
+          if found.grade == 'problem' and found.check not in halfmoon_accepted_problems
+          and (found.check != 'sandbox' or program_has_sandbox | bool) -%}
       {%- set _ = problems.append(found.check ~ ': ' ~ found.found ~ ' (change: ' ~ found.change ~ ')') -%}
       {%- endfor -%}
       {{ problems }}
