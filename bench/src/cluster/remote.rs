@@ -99,7 +99,7 @@ impl Remote {
             Ok(())
         });
         removed.with_context(|| {
-            format!("functions or tables may be left in {names}; `halfmoon undeploy` and `table drop` remove them")
+            format!("functions or tables may be left in {names}; `undeploy` and `table drop` remove them")
         })
     }
 

@@ -43,14 +43,14 @@ impl Client {
     }
 
     /// Sends a request, and waits for its answer. The engines are tried one after the other, each with the
-    /// request's timeout, until one accepts the connection, and is not too old for the request. A request that
-    /// an engine may have received is never sent again: only the caller knows whether that is safe.
+    /// request's timeout, until one accepts the connection, and is not too old for the request. A request
+    /// that an engine may have received is never sent again: only the caller knows whether that is safe.
     pub async fn send<T>(&self, request: &Request<T>) -> Result<T, Error> {
         let first = self.preferred.load(Ordering::Relaxed);
         let mut reason = NotSent::NoServer;
         for index in (first..self.servers.len()).chain(0..first) {
             match self.servers[index].ask(request).await {
-                // An engine that is too old or cannot be trusted runs, so this says more than one that is down.
+                // An engine that is too old or not trusted runs, so this says more than one that is down.
                 Err(Error::NotSent(_))
                     if matches!(reason, NotSent::Insecure { .. } | NotSent::TooOld { .. }) => {}
                 Err(Error::NotSent(why)) => reason = why,

@@ -15,7 +15,8 @@
 //! - G3. A table exists from its first declaration on. A root that started earlier does not see the table, in
 //!   any of its attempts. In a namespace that logs nothing, every table exists.
 //!   Later roots do not see a table that is removed, until it is declared again. G2 still holds for it, but
-//!   that declaration may *renew* it: make it watched, or put it into a store. Earlier roots cannot use it then.
+//!   that declaration may *renew* it: make it watched, or put it into a store. Earlier roots then cannot
+//!   use it.
 //! - G4. A record that does not parse, or that breaks G2, is skipped. All engines skip the same ones.
 
 mod claims;
@@ -165,8 +166,8 @@ pub enum DeployError {
     /// The table was first declared with another store, or without one.
     #[error(
         "table {table:?} is in {current}, and cannot move to {wanted}. Declare a table with a new name; \
-         `halfmoon table export` and `import` copy the objects. A table of the cluster that was never switched \
-         can move to a store after `halfmoon table drop`"
+         `halfmoon table export` and `import` copy the objects. A table of the cluster that was never \
+         switched can move to a store after `halfmoon table drop`"
     )]
     Store {
         /// The table's full name.

@@ -92,7 +92,7 @@ impl Layout {
             halfmoon_meta::printable_address(&known)
         );
 
-        // The files outlive this start. So they must not get an address that is refused, or a password in one.
+        // The files outlive this start. So they get no address that is refused, or a password in one.
         let store = halfmoon_meta::open(address)?;
         let is_elsewhere = address != known || self.root.join(META_ADDRESS).exists();
         match cluster::read(&*store) {

@@ -28,7 +28,8 @@ pub enum OtherSite {
     Page(String),
     /// The request is for this host.
     #[error(
-        "a node without tokens answers no browser under the name {0}, unless its setting `allowed_hosts` has it"
+        "a node without tokens answers no browser under the name {0}, unless its setting \
+         `allowed_hosts` has it"
     )]
     Name(String),
 }

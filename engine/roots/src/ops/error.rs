@@ -28,7 +28,8 @@ pub(crate) enum OpsError {
     )]
     Adopted(String),
     #[error(
-        "table {0} was dropped and declared in another way after this call began. Cancel the call, and retry it"
+        "table {0} was dropped and declared in another way after this call began. Cancel the call, and \
+         retry it"
     )]
     Renewed(String),
 }
