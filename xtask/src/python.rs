@@ -12,6 +12,10 @@ use crate::build::{self, PROGRAM_UNDER_TEST};
 use crate::run::{Tally, announce, must_run, outside_package, root, succeeds, target};
 
 const NAME: &str = "the Python SDK";
+/// The linker of Zig links against an older C library than that of this machine.
+const ZIG: &str = "ziglang==0.17.1";
+/// With these, a wheel runs from glibc 2.28 on, as in Debian 10 and RHEL 8.
+const PORTABLE: [&str; 3] = ["--zig", "--compatibility", "manylinux_2_28"];
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -23,13 +27,15 @@ pub(crate) struct Arguments {
 /// Makes the wheels of the SDK and of the command, and one without native code for clients.
 pub(crate) fn wheels(Arguments { profile }: &Arguments) -> anyhow::Result<bool> {
     install_tools()?;
+    must_run(tool("pip").args(["install", "--quiet", ZIG]))?;
     let wheels = target().join("wheels");
-    let sdk = build_wheel(profile, &wheels)?;
+    let sdk = build_wheel(profile, &PORTABLE, &wheels)?;
     make_pure_wheel(&sdk, &wheels.join("client"))?;
 
     let mut maturin = tool("maturin");
     maturin.current_dir(root()).env("CARGO_TARGET_DIR", target());
-    let is_built = succeeds(maturin.args(["build", "--profile", profile, "--out"]).arg(&wheels))?;
+    maturin.arg("build").args(PORTABLE);
+    let is_built = succeeds(maturin.args(["--profile", profile, "--out"]).arg(&wheels))?;
     println!(
         "to install: pip install --no-index --find-links {} 'halfmoon[dev]'",
         wheels.display()
@@ -38,12 +44,12 @@ pub(crate) fn wheels(Arguments { profile }: &Arguments) -> anyhow::Result<bool> 
 }
 
 /// Builds the SDK into a folder, which then has nothing else. Returns the path of the wheel.
-fn build_wheel(profile: &str, folder: &Path) -> anyhow::Result<PathBuf> {
+fn build_wheel(profile: &str, options: &[&str], folder: &Path) -> anyhow::Result<PathBuf> {
     // The folder may not exist yet.
     fs::remove_dir_all(folder).ok();
-    must_run(
-        tool("maturin").args(["build", "--strip", "--profile", profile, "--out"]).arg(folder),
-    )?;
+    let mut maturin = tool("maturin");
+    maturin.args(["build", "--strip"]).args(options);
+    must_run(maturin.args(["--profile", profile, "--out"]).arg(folder))?;
     only_entry(folder)
 }
 
@@ -121,7 +127,7 @@ fn with_sdk(checks: impl FnOnce() -> anyhow::Result<Tally>) -> anyhow::Result<Ta
 
 fn install() -> anyhow::Result<()> {
     install_tools()?;
-    let wheel = build_wheel("dev", &folder().join("wheels"))?;
+    let wheel = build_wheel("dev", &[], &folder().join("wheels"))?;
     must_run(tool("pip").args(["install", "--quiet", "--force-reinstall"]).arg(wheel))
 }
 
@@ -140,7 +146,11 @@ fn folder() -> PathBuf {
 
 /// A program of the virtual environment.
 fn tool(name: &str) -> Command {
-    in_package(folder().join("venv/bin").join(name))
+    let programs = folder().join("venv/bin");
+    let mut command = in_package(programs.join(name));
+    // maturin finds Zig through this Python.
+    command.env("CARGO_ZIGBUILD_PYTHON_PATH", programs.join("python"));
+    command
 }
 
 fn in_package(program: impl AsRef<Path>) -> Command {
