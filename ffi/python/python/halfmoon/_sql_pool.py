@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 IDLE_MAX_S = 60.0
 # How long a connection that is closing counts as open. A server that takes longer is probably gone.
 CLOSE_TIME_MAX_S = 5.0
+# The pause before a statement that still runs is cancelled again.
+CANCEL_PAUSE_S = 0.1
 # The function of the server that waits for synchronous standbys. Its name is the same in all languages.
 WAIT_FOR_STANDBYS = "SyncRepWaitForLSN"
 # The error of each statement that follows a failed one.
@@ -140,6 +142,7 @@ class Pool:
                 self._idle.append((session.pgconn, time.monotonic()))
             else:
                 line.cut()
+                line.forget_answered()
                 session.pgconn.finish()
             line.close(then=self._release_from_any_thread if line.cancel else self._room.release)
 
@@ -204,10 +207,14 @@ class Line:
         self.is_cut = True
         # Before version 17, libpq can cancel only by blocking the whole process.
         with contextlib.suppress(psycopg.Error):
-            if self._connection.transaction_status != TransactionStatus.IDLE:
-                self.cancel = self._connection.cancel_conn()
+            self.cancel = self._connection.cancel_conn()
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RD)
+
+    def forget_answered(self) -> None:
+        """The answer may have come just before the cut."""
+        if self._connection.transaction_status not in (TransactionStatus.ACTIVE, TransactionStatus.UNKNOWN):
+            self.cancel = None
 
     def close(self, then: Callable[[], None]) -> None:
         """Closes the socket, after a thread has cancelled the statement if there may be one."""
@@ -215,29 +222,37 @@ class Line:
         def finish() -> None:
             try:
                 if self.cancel:
-                    _send_cancel(self.cancel)
+                    self._cancel_until_answered(self.cancel)
             finally:
                 self._socket.close()
                 then()
 
         threading.Thread(name="cancel", target=finish, daemon=True).start() if self.cancel else finish()
 
-
-def _send_cancel(cancel: "PGcancelConn") -> None:
-    end = time.monotonic() + CLOSE_TIME_MAX_S
-    with contextlib.suppress(psycopg.Error):
-        cancel.start()
-        status: int = PollingStatus.WRITING
-        while status in (PollingStatus.READING, PollingStatus.WRITING):
-            with selectors.DefaultSelector() as selector:
-                is_reading = status == PollingStatus.READING
-                selector.register(
-                    cancel.socket, selectors.EVENT_READ if is_reading else selectors.EVENT_WRITE
-                )
-                if not selector.select(end - time.monotonic()):
+    def _cancel_until_answered(self, cancel: "PGcancelConn") -> None:
+        """A server ignores a cancellation that comes before it has read the statement."""
+        end = time.monotonic() + CLOSE_TIME_MAX_S
+        with contextlib.suppress(psycopg.Error, OSError):
+            while time.monotonic() < end:
+                _send_cancel(cancel, end)
+                time.sleep(CANCEL_PAUSE_S)
+                # Linux still takes data after `shutdown`, but nothing can wait for it.
+                if self._socket.recv(1, socket.MSG_DONTWAIT):
                     break
-            status = cancel.poll()
-    cancel.finish()
+                cancel.reset()
+        cancel.finish()
+
+
+def _send_cancel(cancel: "PGcancelConn", end: float) -> None:
+    cancel.start()
+    status: int = PollingStatus.WRITING
+    while status in (PollingStatus.READING, PollingStatus.WRITING):
+        with selectors.DefaultSelector() as selector:
+            is_reading = status == PollingStatus.READING
+            selector.register(cancel.socket, selectors.EVENT_READ if is_reading else selectors.EVENT_WRITE)
+            if not selector.select(end - time.monotonic()):
+                return
+        status = cancel.poll()
 
 
 # The databases are constants of the program, and a worker has one event loop. So these are few.
