@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::launches::returns;
 use super::suspended::HEIR;
-use super::{Gate, TestEngine, assert_found, keyed, unkeyed};
+use super::{Gate, TestEngine, assert_found, keyed, returned, unkeyed};
 
 impl TestEngine {
     fn keep(&mut self, id: InstanceId) -> Invoked {
@@ -78,6 +78,20 @@ fn a_root_is_not_said_to_go_on_while_the_log_does_not_take_it() {
     engine.commit_all();
     gate.open();
     assert_eq!(engine.end_of(id), returns("in"));
+}
+
+#[test]
+fn a_request_with_another_input_is_not_said_to_go_on() {
+    let gate = Gate::default();
+    let mut engine = TestEngine::with_waits(slow(&gate));
+    let id = keyed("f", "key", b"").id;
+    let first = engine.invoke(keyed("f", "key", b"first"));
+    engine.until_at_gate(&gate, 1);
+
+    drop(engine.invoke(keyed("f", "key", b"second")));
+    assert_eq!(engine.keep(id), Invoked::not_taken());
+    gate.open();
+    assert_eq!(returned(&engine.answer(first)), Some(&b"first"[..]));
 }
 
 #[test]

@@ -34,6 +34,10 @@ async fn try_keep(engine: &Rc<Engine>, id: InstanceId) -> Option<Invoked> {
         return is_in_cluster(engine, id).await.ok()?.then_some(Invoked::Accepted);
     };
 
+    // The caller may be one with another input, which has only waited to learn whose the key is.
+    if root.other_inputs.borrow_mut().extract_if(.., |(_, reply)| reply.is_closed()).count() > 0 {
+        return None;
+    }
     if has_init(engine, &root) || broken!(RunningWithoutInit) {
         return Some(Invoked::Accepted);
     }

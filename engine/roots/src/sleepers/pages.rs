@@ -222,6 +222,14 @@ impl Page {
         }
     }
 
+    /// Notes that all watchers of a mark were told at this time. The mark of an object that is written all
+    /// the time is never deleted, and must not count as late for that.
+    pub(super) fn note_told(&mut self, mark: &[u8], now_ns: u64) {
+        if let Some(plan) = self.keys.get_mut(mark) {
+            plan.due_ns = now_ns;
+        }
+    }
+
     /// The earliest time at which a key is due, if the page has keys.
     pub(super) fn first_ns(&self) -> Option<u64> {
         let earliest_mark = || self.keys.values().map(|plan| plan.due_ns).min();
@@ -266,6 +274,19 @@ mod tests {
 
         page.finish(&key(20, ME), |tries| later_ns + u64::from(tries));
         assert_eq!(page.take_ripe(later_ns, 9, 0).next_ns, Some(later_ns + 1));
+    }
+
+    #[test]
+    fn a_mark_is_late_from_its_first_write_until_its_watchers_are_told() {
+        let (mut pages, [hot, other]) = (found(), [[wait::MARK, 1], [wait::MARK, 2]]);
+        for (mark, written_ns) in [(other, 10), (hot, 20), (hot, 30)] {
+            pages.note(&mark, true, true, written_ns);
+        }
+        assert_eq!(pages.of(Topic::Marks).first_ns(), Some(10));
+        pages.note(&other, false, true, 40);
+        assert_eq!(pages.of(Topic::Marks).first_ns(), Some(20));
+        pages.of(Topic::Marks).note_told(&hot, 50);
+        assert_eq!(pages.of(Topic::Marks).first_ns(), Some(50));
     }
 
     #[test]

@@ -223,6 +223,8 @@ async fn clear_mark(engine: &Rc<Engine>, key: &[u8]) -> Result<(), Halt> {
         from = page.end;
     }
 
+    let now_ns = engine.log.sequencer_time_ns().unwrap_or(0);
+    engine.sleepers.pages.borrow_mut().of(Topic::Marks).note_told(key, now_ns);
     let look = Look::new(engine);
     if marked_at(&look).await? == Some(marked) {
         watch::unmark(&look.ops, &mark, look.at()).await?;
