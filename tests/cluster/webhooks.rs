@@ -61,7 +61,8 @@ fn each_real_event_counts_once_and_strangers_learn_nothing() {
                 );
             }
         }
-        assert_eq!(event(first, "0".into(), "good", "paid, second try").await, "201 1");
+        // A delivery with another body is not counted, and gets only the status of the first answer.
+        assert_eq!(event(first, "0".into(), "good", "other").await, "201 ");
 
         only_what_is_declared_gets_in_or_out(first, &bearer).await;
     });

@@ -95,7 +95,10 @@ pub(super) async fn run(
     let command = |reply| Command::Invoke(Box::new(invoke), reply);
     let deadline = Instant::now() + ANSWER_WITHIN;
     let outcome = match ask_until(&context, deadline, command).await {
-        Ok(Invoked::KeyReused) if names_event => outcome_of_first(&context, id, deadline).await,
+        Ok(Invoked::KeyReused) if names_event => {
+            let first = outcome_of_first(&context, id, deadline).await;
+            if has_right { first } else { status_only(first) }
+        }
         Ok(outcome) => outcome,
         Err(Unanswered::Late | Unanswered::Stopped) => Invoked::Running,
         Err(Unanswered::QueueFull) => Invoked::Overloaded("too many requests wait".to_owned()),
@@ -136,6 +139,19 @@ async fn outcome_of_first(context: &Context, id: InstanceId, deadline: Instant) 
             Ok(_) | Err(_) => return Invoked::Running,
         }
     }
+}
+
+/// Leaves only the status of an answer. Nobody has checked the signature of a request with another body, and
+/// its key is no secret.
+fn status_only(mut outcome: Invoked) -> Invoked {
+    if let Invoked::Ended { ended: Ended::Returned(result), .. } = &mut outcome
+        && let Some(status) = webhook::status(result)
+    {
+        let (content_type, headers, body) = ("text/plain".to_owned(), Vec::new(), Vec::new());
+        let bare = webhook::Response { status, content_type, headers, body };
+        *result = bare.encode().unwrap_or_default().into();
+    }
+    outcome
 }
 
 /// Checks whether a request may call a function that is not public.
