@@ -15,6 +15,7 @@ const RELEASED: &[&str] = &[
     "--package=halfmoon-programs",
     "--bins",
     "--example=programs",
+    "--example=orders",
     "--example=large_values",
     "--example=relay",
 ];

@@ -7,8 +7,8 @@ use std::os::unix::process::CommandExt as _;
 
 use anyhow::Context as _;
 
-use crate::build;
 use crate::run::{Tally, outside_package, target};
+use crate::{build, python};
 
 #[derive(clap::Args)]
 #[command(disable_help_flag = true)]
@@ -27,7 +27,10 @@ pub(crate) fn command(name: &str, arguments: &Arguments) -> anyhow::Result<bool>
 /// Runs a layer as one of many tests.
 pub(crate) fn layer(name: &str) -> anyhow::Result<Tally> {
     let file = target().join(format!("tally-{name}-{}", std::process::id()));
-    let status = outside_package(build::faults()?).args(["layer", name]).arg(&file).status()?;
+    // This process packs the bundle, because its other threads use the same installation of the SDK.
+    let bundle = if name == "chaos" { python::orders()? } else { None };
+    let mut command = outside_package(build::faults()?);
+    let status = command.args(["layer", name]).arg(&file).args(bundle).status()?;
     anyhow::ensure!(status.success(), "{name} ended with {status}");
 
     let tally = serde_json::from_slice(&fs::read(&file)?)?;

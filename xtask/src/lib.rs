@@ -13,7 +13,7 @@ pub mod deb;
 mod faults;
 pub mod hosts;
 mod page;
-mod python;
+pub mod python;
 pub mod run;
 mod sim;
 pub mod test;

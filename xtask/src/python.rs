@@ -108,6 +108,16 @@ pub(crate) fn test(program: &Path) -> anyhow::Result<Tally> {
     with_sdk(|| Ok(Tally::of("pytest", succeeds(&mut pytest)?)))
 }
 
+/// Packs the orders of `chaos --programs`, and returns the bundle. `None`: this machine has no Python.
+pub fn orders() -> anyhow::Result<Option<PathBuf>> {
+    let bundle = folder().join("orders.zip");
+    let mut pack = tool("python");
+    pack.args(["-m", "halfmoon.bundle", "tests/apps/random_orders.py"]).arg(&bundle);
+    let tally = with_sdk(|| Ok(Tally::judged("the bundle of orders", must_run(&mut pack))))?;
+    anyhow::ensure!(tally.failed.is_empty(), "{}", tally.failed.join("\n"));
+    Ok(tally.skipped.is_empty().then_some(bundle))
+}
+
 /// Runs checks once the SDK is built and installed. That is done once, by the thread that needs it first.
 fn with_sdk(checks: impl FnOnce() -> anyhow::Result<Tally>) -> anyhow::Result<Tally> {
     static INSTALLED: OnceLock<Result<(), String>> = OnceLock::new();

@@ -46,16 +46,19 @@ pub(crate) struct Arguments {
     /// Test this program instead of an optimized build of the workspace
     #[arg(long, requires = "functions")]
     halfmoon: Option<PathBuf>,
-    /// Deploy this build of the example `programs` with --programs
+    /// Deploy this build of the example `programs` with --programs, and the example `orders` beside it
     #[arg(long)]
     functions: Option<PathBuf>,
+    /// Deploy this bundle of ffi/python/tests/apps/random_orders.py with --programs, instead of packing one
+    #[arg(long, requires = "programs")]
+    bundle: Option<PathBuf>,
 }
 
 #[derive(Clone, Default, clap::Args)]
 #[command(group = clap::ArgGroup::new("case"))]
 struct Options {
     /// Instead of the travel application: random programs that are compared with a model, with switches,
-    /// deployments, backups and keys that expire
+    /// deployments, backups, keys that expire, and orders that reach a provider and PostgreSQL
     #[arg(long)]
     programs: bool,
     /// How long faults happen
@@ -94,13 +97,16 @@ struct Built {
     halfmoon: PathBuf,
     /// The functions that run random programs
     functions: PathBuf,
+    /// The functions for orders in Python
+    bundle: Option<PathBuf>,
 }
 
 impl Built {
     /// Builds the programs with optimizations.
     fn released() -> anyhow::Result<Self> {
         let folder = build::released()?;
-        Ok(Self { halfmoon: folder.join("halfmoon"), functions: folder.join("examples/programs") })
+        let functions = folder.join("examples/programs");
+        Ok(Self { halfmoon: folder.join("halfmoon"), functions, bundle: None })
     }
 }
 
@@ -126,15 +132,21 @@ enum Step {
 
 /// Runs everything, or the given step.
 pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
-    let Arguments { step, options, seeds, halfmoon, functions } = arguments;
+    let Arguments { step, options, seeds, halfmoon, functions, bundle } = arguments;
     if let Some(Step::Inside { options, built }) = step {
         return run::run(options, built).map(|ok| Tally::of("chaos", ok));
     }
 
-    let built = || match (halfmoon.clone(), functions.clone()) {
-        (Some(halfmoon), Some(functions)) => Ok(Built { halfmoon, functions }),
-        (_, Some(functions)) => Ok(Built { functions, ..Built::released()? }),
-        (_, None) => Built::released(),
+    let built = || {
+        let bundle = match bundle {
+            None if options.programs => xtask::python::orders()?,
+            bundle => bundle.clone(),
+        };
+        match (halfmoon.clone(), functions.clone()) {
+            (Some(halfmoon), Some(functions)) => Ok(Built { halfmoon, functions, bundle }),
+            (_, Some(functions)) => Ok(Built { functions, bundle, ..Built::released()? }),
+            (_, None) => Ok(Built { bundle, ..Built::released()? }),
+        }
     };
     let tally = run_seeds(options, *seeds, built)?;
     tally.print_details();
@@ -143,14 +155,14 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
 }
 
 /// A short run of each workload, as one of many tests.
-pub(crate) fn short() -> anyhow::Result<Tally> {
+pub(crate) fn short(bundle: Option<PathBuf>) -> anyhow::Result<Tally> {
     println!("$ chaos");
     let travel = Options { seconds: SECONDS_AMONG_TESTS, ..Options::default() };
     let mut tally = run_seeds(&travel, 1, Built::released)?;
 
     let (seconds, seed) = PROGRAMS_AMONG_TESTS;
     let programs = Options { programs: true, seconds, seed: Some(seed), ..Options::default() };
-    tally.add(run_seeds(&programs, 1, Built::released)?);
+    tally.add(run_seeds(&programs, 1, || Ok(Built { bundle, ..Built::released()? }))?);
     Ok(tally)
 }
 
@@ -167,6 +179,9 @@ fn run_seeds(
 
     let mut tally = Tally::default();
     tally.skipped = machine_support(options.uses_etcd()).skipped;
+    if options.programs {
+        tally.skipped.extend(programs::skipped(&built));
+    }
     let first = options.seed.map_or_else(new_seed, Ok)?;
     for seed in (0..seeds).map(|number| first.wrapping_add(number)) {
         tally.add(in_namespaces(&Options { seed: Some(seed), ..options.clone() }, &built)?);
@@ -178,7 +193,7 @@ fn run_seeds(
 fn in_namespaces(options: &Options, built: &Built) -> anyhow::Result<Tally> {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount"]).arg(std::env::current_exe()?).args(["chaos", "inside"]);
-    command.args(options.flags()).args([&built.halfmoon, &built.functions]);
+    command.args(options.flags()).args([&built.halfmoon, &built.functions]).args(&built.bundle);
 
     let status = command.stdin(Stdio::null()).status().context("cannot run unshare")?;
     Ok(Tally::of(&format!("chaos {}", options.flags().join(" ")), status.success()))

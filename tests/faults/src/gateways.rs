@@ -46,6 +46,18 @@ impl Gateways {
         self.ask(&call.deadline(within - DEADLINE_MARGIN).timeout(within))
     }
 
+    /// Sends a POST with a text to one gateway, once.
+    pub(crate) fn post(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> anyhow::Result<http::Reply> {
+        let (method, body, timeout) = (Method::POST, body.to_owned().into(), ANSWER_WITHIN);
+        let call = http::Call { method, path, headers, body, timeout };
+        Ok(block_on(http::Client::new(self.next()).send(call))?)
+    }
+
     /// Sends a request to every gateway. `None`: this gateway answers with an error, or not at all.
     pub(crate) fn each<T>(&self, request: Request<T>) -> Vec<Option<T>> {
         let request = request.timeout(ANSWER_WITHIN);

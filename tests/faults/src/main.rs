@@ -38,7 +38,12 @@ enum Command {
     Hosts(hosts::Arguments),
     /// Run a layer for `cargo xtask test`, and write its tally into a file
     #[command(hide = true)]
-    Layer { layer: Layer, file: PathBuf },
+    Layer {
+        layer: Layer,
+        file: PathBuf,
+        /// The bundle for `chaos`, if this machine has Python
+        bundle: Option<PathBuf>,
+    },
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -76,9 +81,9 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
         Command::Rdma(arguments) => rdma::command(&arguments)?,
         Command::Monitoring(program) => monitoring::command(&program)?,
         Command::Hosts(arguments) => hosts::command(&arguments)?,
-        Command::Layer { layer, file } => {
+        Command::Layer { layer, file, bundle } => {
             let tally = match layer {
-                Layer::Chaos => chaos::short()?,
+                Layer::Chaos => chaos::short(bundle)?,
                 Layer::Power => power::run(&Program::default(), power::LOSSES, power::KILLS)?,
                 Layer::Rdma => rdma::run()?,
                 Layer::Monitoring => monitoring::run(&Program::default())?,

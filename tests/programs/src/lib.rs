@@ -5,6 +5,8 @@
 
 #![forbid(unsafe_code)]
 
+pub mod orders;
+
 use serde::{Deserialize, Serialize};
 
 /// Every value begins with this byte, [`MARK_LEN`] times, so that a search of a file finds it.

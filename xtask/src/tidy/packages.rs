@@ -158,7 +158,7 @@ const PACKAGES: &[Package] = &[
             "halfmoon-roots",
         ],
     ),
-    package("halfmoon-programs", Impure, &["halfmoon"]),
+    package("halfmoon-programs", Impure, &["halfmoon", "halfmoon-postgres"]),
     package("xtask", Impure, &[]),
     package(
         "halfmoon-faults",

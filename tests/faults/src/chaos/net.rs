@@ -24,6 +24,8 @@ use crate::run::must_run;
 const NETNS_FOLDER: &str = "/run/netns";
 /// The port for HTTP. Each node has an address of its own, so all can use this port.
 pub(super) const PORT: u16 = 8080;
+/// The address at which the nodes reach the process of the run.
+pub(super) const HOST: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 /// A MAC address that no node has.
 const UNUSED_MAC_ADDRESS: [u8; 6] = [2, 0, 0, 0, 0xff, 0xff];
 
@@ -52,9 +54,9 @@ impl Net {
             .with_context(|| format!("cannot make {NETNS_FOLDER}"))?;
         must_run(Command::new("mount").args(["-t", "tmpfs", "none", NETNS_FOLDER]))?;
 
-        let mut script = String::from(
+        let mut script = format!(
             "link set lo up\nlink add bridge type bridge\nlink set bridge up\n\
-             address add 10.77.0.1/24 dev bridge\n",
+             address add {HOST}/24 dev bridge\n",
         );
         let delay_line = DelayLine::start()?;
         writeln!(script, "link set {} master bridge txqueuelen 10000 up", delay::DEVICE)?;

@@ -1,7 +1,7 @@
 //! The workload in which all features meet. Clients in two namespaces run random programs with every
 //! operation, under every protocol, and compare each answer with a model. Their keys expire within seconds,
 //! and are used again. Meanwhile, an operator switches tables, deploys, and restores backups, and
-//! somebody imports objects.
+//! somebody imports objects. Two shops take orders whose effects are [outside] the cluster.
 
 mod audit;
 mod client;
@@ -9,9 +9,11 @@ mod draw;
 mod importer;
 mod model;
 mod operator;
+mod outside;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::process::Command;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -21,10 +23,12 @@ use halfmoon_programs::{WAITS, has_value};
 use super::driver::Driver;
 use super::plan::Fault;
 use super::stage::{Stage, Workload, lock};
+use super::{Built, Options};
 use client::Client;
 use importer::Imports;
 use model::Ledger;
 use operator::Operator;
+use outside::Outside;
 
 /// How long results are kept. A key is used again several times in a run, and yet lasts longer than most
 /// faults.
@@ -36,9 +40,47 @@ const CLIENTS: u32 = 3;
 /// The round trip between all nodes at which each kind of operation has to end.
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(200);
 
-/// The flags that all nodes get.
-pub(super) fn settings() -> Vec<String> {
-    vec!["--keep-results-s".to_owned(), KEEP_RESULTS.as_secs().to_string()]
+/// What a run leaves out on this machine, and why.
+pub(super) fn skipped(built: &Built) -> Option<String> {
+    if !outside::has_postgres() {
+        return Some("chaos, orders: no PostgreSQL here; install postgresql".to_owned());
+    }
+    let why =
+        "chaos, orders in Python: no Python 3.11 or later with venv here; install python3-venv";
+    built.bundle.is_none().then(|| why.to_owned())
+}
+
+/// The release with which the nodes begin.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Release {
+    /// 0.2.0 knows no waits, secrets and imports. It gives wrong answers if a key is used again.
+    WithoutWaits,
+    /// 0.3.0 mixes deployments in one call, repeats effects of callees after a restore, and may refuse an
+    /// event because of a forged one. So there are no releases of shops and no backups before the upgrade has
+    /// ended, and no forgers.
+    WithWaits,
+    /// The program under test, or a release that needs no such care.
+    Current,
+}
+
+impl Release {
+    fn of(program: &Path) -> anyhow::Result<Self> {
+        let output = Command::new(program).arg("--version").output();
+        let output = output.with_context(|| format!("cannot run {}", program.display()))?;
+        Ok(match String::from_utf8_lossy(&output.stdout).split_whitespace().nth(1) {
+            Some("0.2.0") => Self::WithoutWaits,
+            Some("0.3.0") => Self::WithWaits,
+            Some(_) | None => Self::Current,
+        })
+    }
+
+    fn knows_waits(self) -> bool {
+        self != Self::WithoutWaits
+    }
+
+    fn is_current(self) -> bool {
+        self == Self::Current
+    }
 }
 
 /// A client, as far as other threads know it.
@@ -51,8 +93,11 @@ struct Account {
 /// The clients and the operator.
 pub(super) struct Programs {
     seed: u64,
-    /// Whether no node is of 0.2.0. Such nodes know no waits, and give wrong answers if a key is used again.
-    are_nodes_new: bool,
+    begins_with: Release,
+    /// `None`: the machine has no PostgreSQL, or the nodes have no secrets.
+    outside: Option<Outside>,
+    /// The flags that the engines need for the world outside, also in a restored cluster.
+    outside_flags: Vec<String>,
     /// The function binary.
     functions: Vec<u8>,
     /// The offset of the last byte of [`WAITS`] in the binary.
@@ -66,8 +111,24 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    pub(super) fn new(seed: u64, are_nodes_new: bool, functions: &Path) -> anyhow::Result<Self> {
-        let functions = std::fs::read(functions).context("the functions are not built")?;
+    /// Prepares the run of a cluster in the directory `data`.
+    pub(super) fn new(
+        seed: u64,
+        options: &Options,
+        built: &Built,
+        data: &Path,
+    ) -> anyhow::Result<Self> {
+        let begins_with =
+            options.upgrade_from.as_deref().map_or(Ok(Release::Current), Release::of)?;
+        let (mut outside, mut outside_flags) = (None, Vec::new());
+        if begins_with.knows_waits() && outside::has_postgres() {
+            let (orders, bundle) =
+                (built.functions.with_file_name("orders"), built.bundle.as_deref());
+            outside = Some(Outside::start(&orders, bundle, Duration::from_secs(options.seconds))?);
+            outside_flags = outside::settings(data, bundle.is_some())?;
+        }
+
+        let functions = std::fs::read(&built.functions).context("the functions are not built")?;
         anyhow::ensure!(!has_value(&functions), "a search would take the functions for a value");
         let waits = functions.windows(WAITS.len()).position(|bytes| bytes == WAITS);
         let waits_at = waits.context("these are other functions")? + WAITS.len() - 1;
@@ -79,7 +140,9 @@ impl Programs {
         }
         Ok(Self {
             seed,
-            are_nodes_new,
+            begins_with,
+            outside,
+            outside_flags,
             functions,
             waits_at,
             accounts,
@@ -89,9 +152,15 @@ impl Programs {
         })
     }
 
+    /// The flags that all nodes get.
+    pub(super) fn settings(&self) -> Vec<String> {
+        let keep_results = format!("--keep-results-s={}", KEEP_RESULTS.as_secs());
+        [&[keep_results], &self.outside_flags[..]].concat()
+    }
+
     /// Whether the programs of a namespace wait. Those of the other one are as if there were no waits.
     fn has_waits(&self, namespace: &str) -> bool {
-        self.are_nodes_new && namespace == NAMESPACES[0]
+        self.begins_with.knows_waits() && namespace == NAMESPACES[0]
     }
 
     fn count(&self, what: &'static str) {
@@ -121,14 +190,20 @@ impl Programs {
 
 impl Workload for Programs {
     fn deploy(&self, stage: &Stage) -> anyhow::Result<()> {
-        NAMESPACES.iter().try_for_each(|namespace| Operator::new(self, stage).deploy(namespace))
+        NAMESPACES.iter().try_for_each(|namespace| Operator::new(self, stage).deploy(namespace))?;
+        self.outside.as_ref().map_or(Ok(()), |outside| outside.deploy(stage))
     }
 
     fn run(&self, stage: &Stage) {
         std::thread::scope(|scope| {
             scope.spawn(|| Operator::new(self, stage).change_things());
-            scope.spawn(|| stage.note(Operator::new(self, stage).make_backups()));
-            if self.are_nodes_new {
+            if self.begins_with != Release::WithWaits {
+                scope.spawn(|| stage.note(Operator::new(self, stage).make_backups()));
+            }
+            if let Some(outside) = &self.outside {
+                scope.spawn(|| outside.run(self, stage));
+            }
+            if self.begins_with.knows_waits() {
                 scope.spawn(|| stage.note(self.imports.run(self, stage)));
             }
             self.all_clients(stage, 0, |client| client.run());
@@ -138,6 +213,10 @@ impl Workload for Programs {
     /// Faults may keep a switch or a backup from succeeding, and they end too soon to show that a call would
     /// never end. So each of these is done once more here, where it has to succeed.
     fn judge(&self, stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()> {
+        if let Some(outside) = &self.outside {
+            outside.audit(stage);
+        }
+
         let operator = Operator::new(self, stage);
         driver.during(Fault::far(LONG_ROUND_TRIP), |driver| {
             driver.supervise(|| {
@@ -161,6 +240,10 @@ impl Workload for Programs {
             stage.note(self.imports.audit(stage));
             operator.wait_until_erased()
         })?;
+
+        if let Some(outside) = &self.outside {
+            stage.note(driver.supervise(|| outside.judge(stage)));
+        }
 
         let counts = lock(&self.counts);
         let counts: Vec<String> = counts.iter().map(|(what, n)| format!("{what} {n}")).collect();

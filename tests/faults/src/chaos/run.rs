@@ -11,7 +11,7 @@ use super::driver::Driver;
 use super::net::{self, Net};
 use super::nodes::{self, Nodes, SEGMENT_MIB, Setup};
 use super::plan::{Capabilities, ENGINES, ETCD};
-use super::programs::{self, Programs};
+use super::programs::Programs;
 use super::scenario::Scenario;
 use super::stage::{Stage, Workload};
 use super::travel::Travel;
@@ -33,18 +33,18 @@ pub(super) fn run(options: &Options, built: &Built) -> anyhow::Result<bool> {
     fs::create_dir_all(&folder)?;
     let program = copy(&built.halfmoon, &folder, "halfmoon")?;
     let scenario = scenario(options, seed, capabilities, &program);
-    let are_nodes_new = options.upgrade_from.is_none();
-    let (workload, settings): (Box<dyn Workload>, _) = match options.programs {
+    let data = folder.join("data");
+    let (settings, workload): (_, Box<dyn Workload>) = match options.programs {
         true => {
-            (Box::new(Programs::new(seed, are_nodes_new, &built.functions)?), programs::settings())
+            let programs = Programs::new(seed, options, built, &data)?;
+            (programs.settings(), Box::new(programs))
         }
-        false => (Box::new(Travel::default()), Vec::new()),
+        false => (Vec::new(), Box::new(Travel::default())),
     };
 
     let faketime = nodes::find_faketime();
     let etcd = etcd.then(|| format!("etcd://{}/chaos", net::gateway(ETCD)));
-    let cluster =
-        Cluster { etcd, segment_mib: SEGMENT_MIB, ..Cluster::new(&program, folder.join("data"))? };
+    let cluster = Cluster { etcd, segment_mib: SEGMENT_MIB, ..Cluster::new(&program, data)? };
     let setup = Setup { folder: folder.clone(), cluster, settings, disk_kind, faketime };
     let stage = Stage::new(setup, Gateways::new(ENGINES.map(net::gateway).to_vec()));
     stage.note(carry_out(&stage, &scenario, &*workload, options.upgrade_from.as_deref()));

@@ -62,6 +62,20 @@ impl Stage {
     /// error is returned once it has taken [`END_WITHIN`].
     pub(super) fn insist<T>(
         &self,
+        attempt: impl FnMut() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        Self::insist_after(&self.over, attempt)
+    }
+
+    /// Like [`Self::insist`], for the time before the faults.
+    pub(super) fn insist_in_calm<T>(
+        attempt: impl FnMut() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        Self::insist_after(&Instant::now().into(), attempt)
+    }
+
+    fn insist_after<T>(
+        over: &OnceLock<Instant>,
         mut attempt: impl FnMut() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         let began = Instant::now();
@@ -69,7 +83,7 @@ impl Stage {
             let result = attempt();
             let is_late = |over: &Instant| began.max(*over).elapsed() > END_WITHIN;
             match result {
-                Err(error) if self.over.get().is_some_and(is_late) => {
+                Err(error) if over.get().is_some_and(is_late) => {
                     return Err(error.context(format!("after {} s", began.elapsed().as_secs())));
                 }
                 Err(_) => std::thread::sleep(RETRY_PAUSE),

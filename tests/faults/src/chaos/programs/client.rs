@@ -25,7 +25,7 @@ pub(super) const KEYLESS_WITHIN: Duration = Duration::from_secs(30);
 /// How far the time of a call may be behind the clock. It is a second, and as much again for a busy machine.
 const BEHIND_MAX: Duration = Duration::from_secs(2);
 /// For this long after the start of its call, a key is sure to be valid.
-const KEY_LASTS: Duration = KEEP_RESULTS.saturating_sub(BEHIND_MAX);
+pub(super) const KEY_LASTS: Duration = KEEP_RESULTS.saturating_sub(BEHIND_MAX);
 /// The key that some clients use again and again.
 const REUSED_KEY: &str = "nightly";
 
@@ -61,7 +61,7 @@ impl<'a> Client<'a> {
     /// Runs programs until the faults are over.
     pub(super) fn run(&mut self) -> anyhow::Result<()> {
         while !self.stage.is_over() {
-            if self.account.client == 0 && self.programs.are_nodes_new {
+            if self.account.client == 0 && self.programs.begins_with.knows_waits() {
                 self.reuse_key()?;
             } else if self.dice.one_in(5) {
                 let ops = self.dice.reads();

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -12,6 +12,7 @@ use halfmoon_api::functions::DeployQuery;
 use halfmoon_api::tables::{self, Protocol, SetTableQuery};
 use halfmoon_programs::Table;
 
+use super::outside::{Outside, Paid};
 use super::{NAMESPACES, Programs, audit};
 use crate::chaos::plan::Random;
 use crate::chaos::stage::{Stage, lock};
@@ -31,6 +32,12 @@ const COLLECT_PAUSE: Duration = Duration::from_secs(1);
 const SWITCHED: [Table; 4] = [Table::ReadsFree, Table::WritesFree, Table::Relaxed, Table::Chosen];
 /// What an operator can set as the protocol of a table.
 const PROTOCOLS: [Protocol; 3] = [Protocol::HalfmoonRead, Protocol::HalfmoonWrite, Protocol::Auto];
+
+/// What a backup must have, because it was answered before the backup began.
+struct Past {
+    turns: Vec<u64>,
+    paid: Paid,
+}
 
 pub(super) struct Operator<'a> {
     programs: &'a Programs,
@@ -83,10 +90,10 @@ impl<'a> Operator<'a> {
                 continue;
             }
 
-            let turns = self.forget_past();
+            let past = self.forget_past();
             match self.back_up() {
                 Ok(backup) => {
-                    self.restore(&backup, &turns)?;
+                    self.restore(&backup, &past)?;
                     next = self.stage.now() + BACKUP_PAUSE;
                 }
                 Err(_) => self.programs.count("backups that faults have prevented"),
@@ -119,13 +126,17 @@ impl<'a> Operator<'a> {
         Ok(())
     }
 
-    /// Makes a backup and audits it.
+    /// Makes a backup and audits it. Its sleeping orders end in the first cluster before the restore.
     pub(super) fn back_up_and_restore(&self) -> anyhow::Result<()> {
-        let turns = self.forget_past();
-        let backup = self.stage.insist(|| self.back_up()).context("no backup")?;
+        let past = self.forget_past();
+        let back_up = || self.stage.insist(|| self.back_up()).context("no backup");
+        let backup = match &self.programs.outside {
+            Some(outside) => outside.sleep_through(self.programs, self.stage, back_up)?,
+            None => back_up()?,
+        };
         let holder = find_value(&backup)?;
         anyhow::ensure!(holder.is_some(), "a search of a backup does not find its values");
-        self.restore(&backup, &turns)
+        self.restore(&backup, &past)
     }
 
     /// Waits until a backup has no value any more. All objects must have been deleted.
@@ -154,12 +165,13 @@ impl<'a> Operator<'a> {
         table.with_context(|| format!("no engine knows {name}"))
     }
 
-    /// Forgets the states that a backup may not have if it begins now. Returns the turns that it must have.
-    fn forget_past(&self) -> Vec<u64> {
+    /// Forgets the states that a backup may not have if it begins now.
+    fn forget_past(&self) -> Past {
         for account in &self.programs.accounts {
             lock(&account.ledger).forget_past();
         }
-        audit::turns(self.programs)
+        let paid = self.programs.outside.as_ref().map(Outside::paid).unwrap_or_default();
+        Past { turns: audit::turns(self.programs), paid }
     }
 
     /// Makes a backup in place of the one before. Returns its target.
@@ -171,11 +183,16 @@ impl<'a> Operator<'a> {
     }
 
     /// Starts a cluster from a backup, and audits it.
-    fn restore(&self, backup: &Path, turns: &[u64]) -> anyhow::Result<()> {
+    fn restore(&self, backup: &Path, Past { turns, paid }: &Past) -> anyhow::Result<()> {
         let data = self.empty_folder("restored")?;
         self.halfmoon(["restore".as_ref(), backup.as_ref(), "--data-dir".as_ref(), data.as_ref()])?;
 
-        let dev = Cluster::new(&self.stage.setup.cluster.program, data)?.start()?;
+        let flags: Vec<&str> = self.programs.outside_flags.iter().map(String::as_str).collect();
+        let log = Stdio::from(fs::File::create(self.stage.setup.folder.join("restored.log"))?);
+        let dev = Cluster::new(&self.stage.setup.cluster.program, data)?.start_with(&flags, log)?;
+        if let Some(outside) = &self.programs.outside {
+            outside.go_on_in(self.stage, &dev.gateways, paid).context("in a restored backup")?;
+        }
         audit::audit(self.programs, self.stage, &dev.gateways, turns)
             .context("in a restored backup")?;
         self.programs.count("backups restored and audited");

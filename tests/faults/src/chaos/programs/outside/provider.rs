@@ -1,0 +1,76 @@
+//! A provider of payments. It notes each request, and leaves some without an answer, so that they come again.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+
+use halfmoon_programs::orders::{Ask, Charge};
+
+use crate::chaos::stage::lock;
+
+/// Of this many charges, one gets no answer.
+const UNANSWERED_EVERY: u64 = 12;
+
+pub(super) struct Provider {
+    pub(super) port: u16,
+    shared: Arc<Shared>,
+}
+
+#[derive(Default)]
+struct Shared {
+    books: Mutex<Books>,
+}
+
+#[derive(Default)]
+struct Books {
+    /// The number of requests for a charge.
+    requests: u64,
+    /// What these requests have said.
+    charges: BTreeSet<Charge>,
+}
+
+impl Provider {
+    /// Listens at all addresses of the run's network, until the run ends.
+    pub(super) fn start() -> anyhow::Result<Self> {
+        let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        let provider = Self { port: listener.local_addr()?.port(), shared: Arc::default() };
+
+        let shared = Arc::clone(&provider.shared);
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let shared = Arc::clone(&shared);
+                // A worker may be killed in the middle of its request.
+                std::thread::spawn(move || shared.serve(&stream).ok());
+            }
+        });
+        Ok(provider)
+    }
+
+    pub(super) fn requests(&self) -> u64 {
+        lock(&self.shared.books).requests
+    }
+
+    pub(super) fn charges(&self) -> BTreeSet<Charge> {
+        lock(&self.shared.books).charges.clone()
+    }
+}
+
+impl Shared {
+    fn serve(&self, mut stream: &TcpStream) -> anyhow::Result<()> {
+        let mut line = String::new();
+        BufReader::new(stream).read_line(&mut line)?;
+
+        let (request, mut books) = (serde_json::from_str(&line)?, lock(&self.books));
+        match request {
+            Ask::Charge(charge) => {
+                books.charges.insert(charge);
+                books.requests += 1;
+                if books.requests.is_multiple_of(UNANSWERED_EVERY) {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(stream.write_all(b"\n")?)
+    }
+}

@@ -1,0 +1,118 @@
+//! The functions that carry out [orders](halfmoon_programs::orders).
+//!
+//! A deployment has the variables `RELEASE`, a number, and `SCHEDULES`, cron expressions with `;` between
+//! them. The secrets `provider` and `database` have addresses, and `signature` is what webhooks have to show.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use halfmoon::webhook::{Request, Response, Webhook};
+use halfmoon::{App, Ctx, Error, Function, Result, Table};
+use halfmoon_postgres::Postgres;
+use halfmoon_programs::orders::{Ask, CENTS, Charge, Part, Step};
+
+const DATABASE: Postgres = Postgres::new("database").connections(2);
+/// The watched table.
+const PROMISES: &str = "promises";
+/// The table that says which call carries out each order, and counts the calls of the webhook for it.
+const ORDERS: &str = "orders";
+/// The table that counts the runs of each schedule for each planned time.
+const RUNS: &str = "runs";
+
+fn release() -> Result<u64> {
+    std::env::var("RELEASE").map_err(Error::app)?.parse().map_err(Error::app)
+}
+
+/// Carries out an order, unless another call does. A request whose key has expired is a new call.
+fn order(ctx: &mut Ctx, order: Part) -> Result<()> {
+    let own = ctx.uuid()?.to_string();
+    if ctx.resolve(ORDERS, &order.name, &own)? != own.as_bytes() {
+        return Ok(());
+    }
+    carry_out(ctx, order)
+}
+
+fn carry_out(ctx: &mut Ctx, Part { order, name, steps, price }: Part) -> Result<()> {
+    let release = release()?;
+    let price = price.unwrap_or(CENTS * release);
+    let cents = price / release;
+
+    for (index, step) in steps.into_iter().enumerate() {
+        let name = format!("{name}.{index}");
+        let part = |steps, price| Part { order: order.clone(), name: name.clone(), steps, price };
+        match step {
+            Step::Charge => {
+                let key = ctx.uuid()?.to_string();
+                ask(ctx, &Ask::Charge(Charge { name, key, cents, release }))?;
+            }
+            Step::Book => DATABASE.transaction(ctx, |sql| {
+                let insert = "insert into bookings (name, cents) values ($1, $2)";
+                sql.execute(insert, &[&name, &cents.cast_signed()]).map(drop)
+            })?,
+            Step::Sleep(ms) => ctx.sleep(Duration::from_millis(ms.into()))?,
+            Step::Payment => drop(ctx.promise(PROMISES, &order, None)?),
+            Step::Call(steps) => ctx.call_json("callee", &part(steps, Some(price)))?,
+            Step::Child(steps) => ctx.call_json("sleeper", &part(steps, Some(price)))?,
+            Step::Spawn(steps) => drop(ctx.spawn_json("sleeper", &part(steps, None))?),
+            Step::SpawnAt(ms, steps) => {
+                let time = ctx.after(Duration::from_millis(ms.into()))?;
+                ctx.spawn_at(time, "sleeper", serde_json::to_vec(&part(steps, None))?)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Sends a request to the provider. If there is no answer, the attempt fails.
+fn ask(ctx: &mut Ctx, request: &Ask) -> Result<()> {
+    let (provider, line) = (ctx.secret("provider")?, serde_json::to_string(request)? + "\n");
+    let address = provider.text()?;
+    let send = || {
+        let mut stream = TcpStream::connect(address)?;
+        stream.write_all(line.as_bytes())?;
+        stream.read_exact(&mut [0])
+    };
+    ctx.try_side_effect_json(|| send().map_err(Error::retry))
+}
+
+/// Takes the event that the order in the body is paid. Answers how many calls have taken it.
+fn paid(ctx: &mut Ctx, request: Request) -> Result<Response> {
+    if request.header("x-signature") != Some(ctx.secret("signature")?.text()?) {
+        return Ok(Response::text(401, "wrong signature"));
+    }
+    let calls = count(ctx, ORDERS, &[b"events of ", &request.body[..]].concat())?;
+    ctx.resolve(PROMISES, &request.body, "true")?;
+    Response::json(200, &calls)
+}
+
+/// Adds one to a counter, and returns it.
+fn count(ctx: &mut Ctx, table: &str, key: &[u8]) -> Result<u64> {
+    ctx.update_json(table, key, |old: Option<u64>| old.unwrap_or(0) + 1)
+}
+
+/// A function that counts its runs under its name and the planned time.
+fn scheduled((index, cron): (usize, &str)) -> Function {
+    let name = format!("run_{index}");
+    let prefix = format!("{name} ");
+    let run = move |ctx: &mut Ctx, planned: &[u8]| {
+        count(ctx, RUNS, &[prefix.as_bytes(), planned].concat()).map(|_| Vec::new())
+    };
+    Function::new(&name, run).schedule(cron, "UTC")
+}
+
+fn main() {
+    let webhook = Webhook::new().header("x-signature").key_header("x-event-id").public(1000);
+    let app = App::new()
+        .table(Table::new(PROMISES).watched())
+        .table(Table::new(ORDERS).transactional())
+        .table(Table::new(RUNS).transactional())
+        .function_with(Function::new("order", halfmoon::json(order)).waits())
+        .function_with(Function::new("sleeper", halfmoon::json(carry_out)).waits())
+        .function("callee", halfmoon::json(carry_out))
+        .function_with(Function::webhook("paid", webhook, paid));
+
+    let schedules = std::env::var("SCHEDULES").unwrap_or_default();
+    let schedules = schedules.split_terminator(';').enumerate().map(scheduled);
+    halfmoon::serve(schedules.fold(app, App::function_with))
+}

@@ -1,0 +1,63 @@
+//! Orders: programs whose effects are outside the cluster, at a provider of payments and in PostgreSQL.
+//! `examples/orders.rs` carries them out, and so does `ffi/python/tests/apps/random_orders.py`.
+//!
+//! Each release counts money in a unit of its own. So a call that mixes two releases charges a wrong price.
+
+use serde::{Deserialize, Serialize};
+
+/// The price of everything, in cents. Release `n` passes it to callees and children as `n` times this.
+pub const CENTS: u64 = 1_000_000;
+
+/// One step of an order.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Step {
+    /// Sends the price to the provider, with a UUID as the idempotency key.
+    Charge,
+    /// Inserts a row with the price, in a SQL step.
+    Book,
+    /// Sleeps for this many ms. A callee cannot.
+    Sleep(u16),
+    /// Waits until a webhook says that the order is paid. A callee cannot.
+    Payment,
+    /// Has a callee make these steps.
+    Call(Vec<Self>),
+    /// Has a child make these steps. A callee cannot.
+    Child(Vec<Self>),
+    /// Spawns a call that makes these steps.
+    Spawn(Vec<Self>),
+    /// Is like [`Step::Spawn`], with a start after this many ms.
+    SpawnAt(u16, Vec<Self>),
+}
+
+/// An order, or the part of it that one function carries out.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Part {
+    /// The name of the order.
+    pub order: String,
+    /// The name of the part. That of a step has a dot and the step's index after it.
+    pub name: String,
+    /// The steps.
+    pub steps: Vec<Step>,
+    /// The price, in the unit of the caller's release. `None`: there is no caller that waits.
+    pub price: Option<u64>,
+}
+
+/// A request to the provider. It is a line of JSON, and its answer is an empty line.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Ask {
+    /// Takes money.
+    Charge(Charge),
+}
+
+/// What a [`Step::Charge`] sends.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Charge {
+    /// The name of the step.
+    pub name: String,
+    /// The idempotency key.
+    pub key: String,
+    /// The price.
+    pub cents: u64,
+    /// The release of the function that has sent this.
+    pub release: u64,
+}
