@@ -8,9 +8,9 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use halfmoon::webhook::{Request, Response, Webhook};
-use halfmoon::{App, Ctx, Error, Function, Result, Table};
+use halfmoon::{App, Ctx, Error, Function, Result, Table, Until};
 use halfmoon_postgres::Postgres;
-use halfmoon_programs::orders::{Ask, CENTS, Charge, Part, Step};
+use halfmoon_programs::orders::{Ask, CENTS, Charge, Part, Step, Straggler};
 
 const DATABASE: Postgres = Postgres::new("database").connections(2);
 /// The watched table.
@@ -91,6 +91,20 @@ fn count(ctx: &mut Ctx, table: &str, key: &[u8]) -> Result<u64> {
     ctx.update_json(table, key, |old: Option<u64>| old.unwrap_or(0) + 1)
 }
 
+/// Spawns stragglers.
+fn crowd(ctx: &mut Ctx, stragglers: Vec<Straggler>) -> Result<()> {
+    stragglers.iter().try_for_each(|straggler| ctx.spawn_json("straggle", straggler).map(drop))
+}
+
+fn straggle(ctx: &mut Ctx, straggler: Straggler) -> Result<()> {
+    let keys = straggler.promises();
+    if !keys.is_empty() {
+        let conditions: Vec<_> = keys.iter().map(|key| Until::exists(PROMISES, key)).collect();
+        ctx.wait(&conditions, None)?;
+    }
+    ask(ctx, &Ask::Linger)
+}
+
 /// A function that counts its runs under its name and the planned time.
 fn scheduled((index, cron): (usize, &str)) -> Function {
     let name = format!("run_{index}");
@@ -110,7 +124,9 @@ fn main() {
         .function_with(Function::new("order", halfmoon::json(order)).waits())
         .function_with(Function::new("sleeper", halfmoon::json(carry_out)).waits())
         .function("callee", halfmoon::json(carry_out))
-        .function_with(Function::webhook("paid", webhook, paid));
+        .function_with(Function::webhook("paid", webhook, paid))
+        .function("crowd", halfmoon::json(crowd))
+        .function_with(Function::new("straggle", halfmoon::json(straggle)).waits().concurrency(8));
 
     let schedules = std::env::var("SCHEDULES").unwrap_or_default();
     let schedules = schedules.split_terminator(';').enumerate().map(scheduled);

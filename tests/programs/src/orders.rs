@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The price of everything, in cents. Release `n` passes it to callees and children as `n` times this.
 pub const CENTS: u64 = 1_000_000;
+/// The number of promises for which a [`Straggler`] waits. No wait can have more.
+pub const PROMISES_OF_STRAGGLER: u32 = 16;
 
 /// One step of an order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -47,6 +49,8 @@ pub struct Part {
 pub enum Ask {
     /// Takes money.
     Charge(Charge),
+    /// Does nothing, and takes long while the provider is slow.
+    Linger,
 }
 
 /// What a [`Step::Charge`] sends.
@@ -60,4 +64,17 @@ pub struct Charge {
     pub cents: u64,
     /// The release of the function that has sent this.
     pub release: u64,
+}
+
+/// The input of a call that lingers at the provider. With a number, it first waits for one of its promises.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Straggler(pub Option<u32>);
+
+impl Straggler {
+    /// The keys of the call's promises, in the table `promises`.
+    #[must_use]
+    pub fn promises(self) -> Vec<String> {
+        let keys = |number| (0..PROMISES_OF_STRAGGLER).map(move |key| format!("{number}/{key}"));
+        self.0.into_iter().flat_map(keys).collect()
+    }
 }

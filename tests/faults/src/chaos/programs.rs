@@ -242,7 +242,7 @@ impl Workload for Programs {
         })?;
 
         if let Some(outside) = &self.outside {
-            stage.note(driver.supervise(|| outside.judge(stage)));
+            stage.note(outside.judge(self, stage, driver));
         }
 
         let counts = lock(&self.counts);

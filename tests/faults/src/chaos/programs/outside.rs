@@ -2,6 +2,7 @@
 //! provider of payments, a PostgreSQL, and a sender of webhooks. The clusters that are restored from backups
 //! reach the same world, so they repeat what the first cluster has done there.
 
+mod backlog;
 mod calendar;
 mod order;
 #[expect(dead_code, clippy::unwrap_used, reason = "the file is shared with other tests")]
@@ -24,6 +25,7 @@ use halfmoon_programs::orders::{CENTS, Step};
 
 use super::Programs;
 use super::draw::Dice;
+use crate::chaos::driver::Driver;
 use crate::chaos::net;
 use crate::chaos::plan::Random;
 use crate::chaos::stage::Stage;
@@ -182,11 +184,17 @@ impl Outside {
         result
     }
 
-    /// Checks the effects and the schedules, once the last backup is restored.
-    pub(super) fn judge(&self, stage: &Stage) -> anyhow::Result<()> {
+    /// Checks what happens only in a cluster without faults. This changes the time of the cluster.
+    pub(super) fn judge(
+        &self,
+        programs: &Programs,
+        stage: &Stage,
+        driver: &mut Driver<'_>,
+    ) -> anyhow::Result<()> {
         self.audit(stage);
         println!("provider: {} requests", self.provider.requests());
-        self.calendar.judge(stage)
+        backlog::check(self, programs, stage, driver)?;
+        self.calendar.judge(stage, driver, &self.shops[0])
     }
 
     /// Checks that each step of each order has had its effect once, and that nothing else has.

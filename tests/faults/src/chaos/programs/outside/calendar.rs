@@ -1,4 +1,5 @@
-//! Weekly and monthly schedules, each of which has one time while the faults happen.
+//! Weekly and monthly schedules. Most have one time while the faults happen. After the faults, the clocks of
+//! the sequencers jump to further times, and back.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -8,22 +9,31 @@ use anyhow::Context as _;
 use halfmoon_api::Request;
 use halfmoon_api::objects::{Object, ScanQuery};
 
+use super::shop::Shop;
+use crate::chaos::driver::Driver;
+use crate::chaos::plan::SEQUENCERS;
 use crate::chaos::stage::{Stage, lock};
 use crate::gateways::Gateways;
 
 const HOUR_S: u64 = 3600;
 const DAY_S: u64 = 24 * HOUR_S;
+const WEEK_S: u64 = 7 * DAY_S;
 /// The number of schedules that have a time while the faults happen.
 const DURING_FAULTS: u64 = 40;
 /// About how long the cluster takes to come up, in seconds.
 const UP_AFTER_S: u64 = 10;
+/// How far the clocks are set back before a time that has run, in seconds.
+const BACK_S: u64 = 80;
+/// How long it takes until the engines have heard of a step of the clocks. If it takes longer, the run only
+/// finds less.
+const STEP_TAKES: Duration = Duration::from_millis(1500);
 
 /// The name of a function, and a planned time in seconds since 1970.
 type Run = (String, u64);
 
 pub(super) struct Calendar {
     /// A time of each schedule, in seconds since 1970. Those with an even index are weekly, and the others
-    /// monthly.
+    /// monthly. The first two times are long after the faults.
     times_s: Vec<u64>,
     /// The runs that the cluster has planned at its start.
     planned: Mutex<BTreeSet<Run>>,
@@ -33,8 +43,9 @@ impl Calendar {
     /// Makes the schedules for a run that begins now, and has faults for `lasting`.
     pub(super) fn new(lasting: Duration) -> anyhow::Result<Self> {
         let (begin_s, lasting_s) = (now_s()? + UP_AFTER_S, lasting.as_secs());
+        let late_s = begin_s + lasting_s + HOUR_S;
         let early = (0..DURING_FAULTS).map(|index| begin_s + index * lasting_s / DURING_FAULTS);
-        let times_s = early.collect();
+        let times_s = [late_s, late_s + HOUR_S].into_iter().chain(early).collect();
         Ok(Self { times_s, planned: Mutex::default() })
     }
 
@@ -80,10 +91,33 @@ impl Calendar {
         Ok(())
     }
 
-    /// Checks that each planned time has run once.
-    pub(super) fn judge(&self, stage: &Stage) -> anyhow::Result<()> {
-        stage.insist(|| self.check_run_until(stage, now_s()?))?;
-        self.check_none_twice(stage, &stage.gateways)?;
+    /// Checks that each planned time runs once, also if the clocks go back, and that the schedules go on.
+    pub(super) fn judge(
+        &self,
+        stage: &Stage,
+        driver: &mut Driver<'_>,
+        shop: &Shop,
+    ) -> anyhow::Result<()> {
+        driver.supervise(|| stage.insist(|| self.check_run_until(stage, now_s()?)))?;
+        if stage.setup.faketime.is_some() {
+            let (weekly_s, monthly_s) = (self.times_s[0], self.times_s[1]);
+            lock(&self.planned).insert(("run_0".to_owned(), weekly_s + WEEK_S));
+
+            for time_s in [weekly_s, weekly_s - BACK_S, monthly_s, weekly_s + WEEK_S] {
+                let by_s = time_s.cast_signed() - now_s()?.cast_signed() + 1;
+                SEQUENCERS.iter().try_for_each(|node| driver.cluster.set_clock(*node, by_s))?;
+                driver.pass(STEP_TAKES)?;
+
+                // After a deployment, the engines look at all plans. Otherwise, that may take a minute.
+                driver.supervise(|| {
+                    stage.insist(|| shop.release(stage))?;
+                    std::thread::sleep(STEP_TAKES);
+                    stage.insist(|| self.check_run_until(stage, time_s))
+                })?;
+            }
+        }
+
+        driver.supervise(|| self.check_none_twice(stage, &stage.gateways))?;
         stage.print("the schedules are audited");
         Ok(())
     }

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
 
 use halfmoon_programs::orders::{Ask, Charge};
 
@@ -11,6 +12,8 @@ use crate::chaos::stage::lock;
 
 /// Of this many charges, one gets no answer.
 const UNANSWERED_EVERY: u64 = 12;
+/// How long a request lingers while the provider is slow. The time of an attempt is longer.
+const LINGER: Duration = Duration::from_secs(20);
 
 pub(super) struct Provider {
     pub(super) port: u16,
@@ -20,6 +23,8 @@ pub(super) struct Provider {
 #[derive(Default)]
 struct Shared {
     books: Mutex<Books>,
+    /// Notified when the provider is quick again.
+    is_quick: Condvar,
 }
 
 #[derive(Default)]
@@ -28,6 +33,7 @@ struct Books {
     requests: u64,
     /// What these requests have said.
     charges: BTreeSet<Charge>,
+    is_slow: bool,
 }
 
 impl Provider {
@@ -54,6 +60,15 @@ impl Provider {
     pub(super) fn charges(&self) -> BTreeSet<Charge> {
         lock(&self.shared.books).charges.clone()
     }
+
+    /// Lets requests linger for as long as `meanwhile` takes. Charges stay quick.
+    pub(super) fn be_slow<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
+        lock(&self.shared.books).is_slow = true;
+        let result = meanwhile();
+        lock(&self.shared.books).is_slow = false;
+        self.shared.is_quick.notify_all();
+        result
+    }
 }
 
 impl Shared {
@@ -70,6 +85,7 @@ impl Shared {
                     return Ok(());
                 }
             }
+            Ask::Linger => drop(self.is_quick.wait_timeout_while(books, LINGER, |it| it.is_slow)),
         }
         Ok(stream.write_all(b"\n")?)
     }
