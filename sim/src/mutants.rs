@@ -76,6 +76,8 @@ const ELSEWHERE: &[Rule] = &[
     Rule::BinaryOfCheckpointDeleted,
     Rule::BinaryOfLineageDeleted,
     Rule::EndOfEarlierRootKept,
+    Rule::StampOutlivesResult,
+    Rule::ForeignStampTrusted,
     // `storage/core/tests/replica.rs`
     Rule::UnknownRecordsKept,
     // `storage/node/tests/node/fold.rs`
@@ -87,6 +89,9 @@ const ELSEWHERE: &[Rule] = &[
     Rule::ResultDeletedEarly,
     // `storage/node/src/state/tests.rs`
     Rule::CopyFoldedTooFar,
+    Rule::OvertakenReadCached,
+    Rule::MovedWriteMissed,
+    Rule::StampTrustedAfterCopy,
     // `storage/node/tests/node/view.rs` and `storage/backup/src/cut.rs`. The simulator makes no backups.
     Rule::ViewMissesWrites,
     Rule::ViewHasLaterWrites,

@@ -158,6 +158,11 @@ rules! {
     TooOldIsAbsent,
     /// A storage node keeps a base in memory that a fold has replaced.
     OldBaseCached,
+    /// A storage node caches what a read has found, although a write has overtaken the read.
+    OvertakenReadCached,
+    /// A storage node answers with what a read has found, although an earlier write has reached the embedded
+    /// database only during the read.
+    MovedWriteMissed,
     /// A stored value is deleted as soon as nothing names it, although a record that names it may still come.
     ValueDeletedEarly,
     /// A storage node forgets that an object was deleted before every member has folded the deletion.
@@ -174,6 +179,12 @@ rules! {
     ResultDeletedEarly,
     /// A member that has copied the Init of a root gives it the end of an earlier root with the same id.
     EndOfEarlierRootKept,
+    /// A fold replaces an expired result, and its note keeps the stamp. So the new result is deleted unread.
+    StampOutlivesResult,
+    /// A result is deleted unread, although the stamp of its note is of another node, or of an earlier start.
+    ForeignStampTrusted,
+    /// A storage node still trusts the stamps of its notes after it has copied a result.
+    StampTrustedAfterCopy,
     /// A member that has copied the state skips records when it goes on folding. It takes the position that
     /// its source had folded to at the end of a read, and not at the beginning.
     CopyFoldedTooFar,
