@@ -10,12 +10,9 @@ use halfmoon_wire::{Condition, SeqNum, tag};
 pub use crate::halfmoon_read::in_cluster;
 use crate::halfmoon_read::last_record;
 use crate::ops::Value;
+pub use crate::payload::DELETION;
 use crate::payload::{Body, Stored};
 use crate::{Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, TableSpec, change};
-
-/// The value that stands for a deletion. No function can write it.
-pub const DELETION: &[u8; 32] =
-    b"\xffhalfmoon deleted\x00\x9c\x41\xe7\x0b\xd2\x68\x35\xfa\x8e\x17\xb3\x5d\xc4\xff";
 
 /// The most objects that [`evict`] takes at once.
 pub const EVICTIONS_MAX: usize = TXN_WRITES_MAX - 1;

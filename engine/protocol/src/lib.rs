@@ -102,8 +102,9 @@ pub mod watch;
 
 pub use attempt::Attempt;
 pub use checkpoint::history_encoded_again;
-pub use error::{Fault, ProtocolResult, Refused, Stop};
-pub use halfmoon_wire::limits::{INLINE_MAX_BYTES, TXN_WRITES_MAX};
+pub use error::{Fault, ProtocolResult, Stop};
+pub use halfmoon_wire::Refused;
+pub use halfmoon_wire::limits::{INLINE_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX};
 pub use halfmoon_wire::payload::{self, Mode};
 pub use ops::{Object, Ops};
 pub use table::{Order, Protocol, Switching, TableSpec, Transitions};
@@ -119,8 +120,6 @@ pub const HOLD_MAX_NS: u64 = 60_000_000_000;
 pub const REMEMBERED_MAX: usize = 64 * 1024;
 /// The most bytes of steps and answers that a checkpoint carries over. A root with more makes no checkpoint.
 pub const HISTORY_MAX_BYTES: usize = 4 * 1024 * 1024;
-/// The most objects that a transaction may read. Its commit has a condition for each.
-pub const TXN_READS_MAX: usize = 96;
 /// The most bytes of written values that a transaction holds in the engine until its commit. Further values
 /// go to the state store at once, unless they fit into a record.
 pub const TXN_HELD_MAX_BYTES: usize = 16 * 1024 * 1024;

@@ -17,14 +17,12 @@ use std::time::Duration;
 use halfmoon_channel::{AllocError, Buffer, Data, Outcome, Refusal, RunsAs};
 use halfmoon_transport::{Memory, RegionId};
 use halfmoon_wire::InstanceId;
+pub use halfmoon_wire::limits::DEPTH_MAX;
 
 use crate::manifest::Version;
 use crate::names::FunctionName;
 use crate::operation::Message;
 use crate::value::Value;
-
-/// The most levels of a tree of calls, the root included. A call below the last level is refused.
-pub const DEPTH_MAX: usize = 16;
 
 /// Runs functions.
 pub trait Host {

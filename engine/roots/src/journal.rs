@@ -22,6 +22,7 @@ mod recorder;
 mod tests;
 
 use halfmoon_channel::Refusal;
+pub(crate) use halfmoon_wire::limits::JOURNALS_MAX_BYTES;
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, Reader, Writer};
@@ -29,9 +30,6 @@ use halfmoon_wire::{DecodeError, Reader, Writer};
 use crate::operation::Operation;
 pub(crate) use kept::{CallResult, Journals, Slot};
 pub(crate) use recorder::{Recorder, Replay};
-
-/// The most bytes of all journals of a tree.
-pub(crate) const JOURNALS_MAX_BYTES: usize = 4 * 1024 * 1024;
 
 /// The room with which a journal begins. It is enough for most functions.
 const JOURNAL_FIRST_BYTES: usize = 512;

@@ -17,6 +17,7 @@ pub mod many;
 mod message;
 pub mod payload;
 mod record;
+mod refused;
 pub mod registry;
 pub mod scan;
 mod state;
@@ -40,6 +41,7 @@ pub use record::{
     Evict, NewRecord, Open, RECORD_HEADER_BYTES, RecordKind, RecordRef, Records, SafePoint,
     TagPlace, encoded_len,
 };
+pub use refused::Refused;
 pub use state::{
     Landing, ObjectKey, Outline, StateReply, StateRequest, StateView, StoredCell, StoredItem,
     ValueSource,

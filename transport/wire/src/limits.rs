@@ -1,4 +1,4 @@
-//! The limits of messages, records and values. A node refuses what is over a limit.
+//! The limits of messages, records, values and calls. A node refuses what is over a limit.
 
 /// The longest record, in bytes.
 pub const RECORD_MAX_BYTES: usize = 256 * 1024;
@@ -8,6 +8,8 @@ pub const INLINE_MAX_BYTES: usize = 2 * 1024;
 pub const VALUE_MAX_BYTES: usize = 16 * 1024 * 1024;
 /// The longest input of a function, in bytes.
 pub const INPUT_MAX_BYTES: usize = 8 * 1024 * 1024;
+/// The most objects that a transaction may read. Its commit has a condition for each.
+pub const TXN_READS_MAX: usize = 96;
 /// The most objects that a transaction may write. Its commit has a tag for each.
 pub const TXN_WRITES_MAX: usize = 48;
 /// The most tags of a record.
@@ -43,6 +45,18 @@ pub const STORED_VALUE_MAX_BYTES: usize = VALUE_MAX_BYTES + 8 + 4 + 16 + 1;
 pub const SCAN_PAGE_BYTES: usize = 256 * 1024;
 /// The most keys in one page of a scan.
 pub const SCAN_ITEMS_MAX: usize = 1024;
+
+/// The most levels of a tree of calls, the root included. A call below the last level is refused.
+pub const DEPTH_MAX: usize = 16;
+/// The most calls that a function may have begun and not joined. Each takes a task, and an engine has room
+/// for twice as many tasks.
+pub const CALLS_MAX: usize = 32 * 1024;
+/// The most bytes of all journals of a tree of calls.
+pub const JOURNALS_MAX_BYTES: usize = 4 * 1024 * 1024;
+/// The most callees of one tree whose journals or results are kept.
+pub const CALLEES_MAX: usize = 64 * 1024;
+/// A plain sleep that is shorter than this, in ns, stays in its worker.
+pub const SHORT_SLEEP_NS: u64 = 100_000_000;
 
 /// If a timestamp is further ahead of the clock than this, in ns, a wrong clock has made it.
 ///

@@ -15,6 +15,10 @@ const INSTANCE_TABLE: &str = "halfmoon.instance";
 /// The longest name of a function, in bytes.
 pub const FUNCTION_NAME_MAX_BYTES: usize = 256;
 
+/// The value that stands for a deletion in an external table. No function can write it.
+pub const DELETION: &[u8; 32] =
+    b"\xffhalfmoon deleted\x00\x9c\x41\xe7\x0b\xd2\x68\x35\xfa\x8e\x17\xb3\x5d\xc4\xff";
+
 /// What a record with the tag *intent* says about roots.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Intent {

@@ -13,14 +13,12 @@ use bytes::Bytes;
 use halfmoon_protocol::call::{Ended, Status};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
+use halfmoon_wire::limits::CALLEES_MAX;
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, Writer, broken};
 
 use super::{JOURNALS_MAX_BYTES, Journal};
 use crate::value::Value;
-
-/// The most callees of one tree whose journals or results are kept.
-const CALLEES_MAX: usize = 64 * 1024;
 
 /// The name of an instance within its tree. Unlike the instance's id, it is the same in all runs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

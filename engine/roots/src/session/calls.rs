@@ -10,7 +10,7 @@ use halfmoon_protocol::call::{BeginCall, Ended, Envelope, Input, Outcome, Status
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::{Attempt, Stop};
-use halfmoon_wire::limits::INPUT_MAX_BYTES;
+use halfmoon_wire::limits::{CALLS_MAX, INPUT_MAX_BYTES};
 use halfmoon_wire::{SeqNum, broken};
 
 use super::unjoined::Unjoined;
@@ -27,9 +27,6 @@ use crate::value::Value;
 
 /// The most attempts of a callee within one attempt of its caller.
 const CALLEE_ATTEMPTS_MAX: u32 = 4;
-/// The most calls that a function may have begun and not joined. Each takes a task, and an engine has room
-/// for twice as many tasks.
-const CALLS_MAX: usize = 32 * 1024;
 /// The most bytes that the inputs of a function's running callees may have in the engine. A further call
 /// waits until earlier callees have ended. It is enough for eight inputs of the largest size.
 const INPUTS_HELD_MAX_BYTES: usize = 64 * 1024 * 1024;

@@ -5,7 +5,7 @@ use halfmoon_protocol::payload::Waited;
 use halfmoon_protocol::suspend::Suspension;
 use halfmoon_protocol::wait::Wait;
 use halfmoon_protocol::{Object, Stop};
-use halfmoon_wire::limits::KEY_MAX_BYTES;
+use halfmoon_wire::limits::{KEY_MAX_BYTES, SHORT_SLEEP_NS};
 use halfmoon_wire::wait::{Failures, Request, Until};
 
 use super::calls::cut_text;
@@ -15,9 +15,6 @@ use crate::journal::JOURNALS_MAX_BYTES;
 use crate::metrics::count;
 use crate::sleepers;
 use crate::value::Value;
-
-/// A plain sleep that is shorter than this, in ns, stays in its worker.
-const SHORT_SLEEP_NS: u64 = 100_000_000;
 
 impl Session {
     /// Answers a wait with its outcome, unless the root is suspended.

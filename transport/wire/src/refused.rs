@@ -1,0 +1,49 @@
+//! What the protocols refuse. The engine for tests has no protocols, and refuses the same in the same words.
+
+use crate::limits::{TXN_READS_MAX, TXN_WRITES_MAX};
+
+/// A request of the function that the protocols refuse.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Refused {
+    /// A function that is declared `read_only`, or one below it, wants to have an effect.
+    #[error("a read_only function may not write, call out or record side effects")]
+    ReadOnly,
+    /// The body of a transaction wants to do something other than read, write or call.
+    #[error("this operation is not allowed inside a transaction")]
+    InTransaction,
+    /// A transaction wants to use a table that is not declared to be transactional.
+    #[error("the table is not transactional; declare it so")]
+    NotTransactional,
+    /// The body of a transaction wants to run two callees at the same time.
+    #[error("a transaction calls one function at a time")]
+    ParallelInTransaction,
+    /// No transaction is open.
+    #[error("no transaction is open")]
+    NoTransaction,
+    /// A transaction wants to read or write more objects than one commit record can name.
+    #[error("a transaction may read {TXN_READS_MAX} and write {TXN_WRITES_MAX} objects")]
+    TransactionTooLarge,
+    /// A function that runs under [`Mode::Unlogged`](crate::payload::Mode::Unlogged) wants to use a logged table.
+    #[error("an unlogged function can only use unlogged tables")]
+    LoggedTable,
+    /// The name of a table or a key is longer than its limit.
+    #[error("a table name or key is too long")]
+    NameTooLong,
+    /// A value is longer than [`crate::limits::VALUE_MAX_BYTES`].
+    #[error("the value is too long")]
+    ValueTooLong,
+    /// The value is [`DELETION`](crate::payload::DELETION).
+    #[error("this value stands for a deletion in an external table, and cannot be written")]
+    ReservedValue,
+    /// The call with this number was never begun, or was joined already.
+    #[error("no such call is outstanding")]
+    NoSuchCall,
+    /// The function has ended, waits, or begins a transaction, while callees run.
+    #[error("calls are outstanding")]
+    CallsOutstanding,
+    /// A callee wants to wait, or a function whose tree is not logged by Halfmoon's protocols.
+    #[error(
+        "only a root can wait, and nothing waits in a namespace that is logged by boki or not at all"
+    )]
+    CannotWait,
+}
