@@ -23,7 +23,7 @@ pub enum Refused {
     /// A transaction wants to read or write more objects than one commit record can name.
     #[error("a transaction may read {TXN_READS_MAX} and write {TXN_WRITES_MAX} objects")]
     TransactionTooLarge,
-    /// A function that runs under [`Mode::Unlogged`](crate::payload::Mode::Unlogged) wants to use a logged table.
+    /// A function under [`Mode::Unlogged`](crate::payload::Mode::Unlogged) wants to use a logged table.
     #[error("an unlogged function can only use unlogged tables")]
     LoggedTable,
     /// The name of a table or a key is longer than its limit.
