@@ -47,6 +47,8 @@ pub struct Storage {
     written: BTreeMap<(LaneId, u32), u64>,
     /// The memory into which each client writes its large values.
     staging: BTreeMap<LaneId, Arc<HeapMemory>>,
+    /// The size of that memory for clients that connect from now on. No longer value can be stored.
+    pub staging_bytes: usize,
     /// How many records are flushed; `None` means all.
     pub flushed: Option<u64>,
     pub store: Store,
@@ -96,6 +98,7 @@ impl Storage {
             watermark_places: Vec::new(),
             written: BTreeMap::new(),
             staging: BTreeMap::new(),
+            staging_bytes: 1 << 20,
             flushed: None,
             store: Store::default(),
             mute: false,
@@ -166,10 +169,11 @@ impl Storage {
     /// Gives a client memory for its large values.
     fn offer_staging(&mut self, lane: LaneId) {
         self.lanes.push(lane);
-        let staging = Arc::new(HeapMemory::new(1 << 20));
+        let staging = Arc::new(HeapMemory::new(self.staging_bytes));
         let region = self.endpoint.expose(staging.clone(), Access::Lane(lane)).unwrap();
         self.staging.insert(lane, staging);
-        let message = Message::Staging { region: region.0, len: 1 << 20 };
+        let message =
+            Message::Staging { region: region.0, len: self.staging_bytes.try_into().unwrap() };
         self.endpoint.send(lane, &[&message.to_bytes()]).unwrap();
     }
 
