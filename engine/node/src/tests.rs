@@ -21,6 +21,7 @@ mod many;
 mod named_effects;
 mod neighbours;
 mod outages;
+mod refusals;
 mod scans;
 mod seeds;
 mod status;

@@ -44,8 +44,6 @@ fn the_c_example_counts_exactly_once() {
     let folder = tempfile::tempdir().unwrap();
     let program = compile(EXAMPLE, folder.path());
     let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
-    engine.declare_table("counters");
-    engine.declare_table("receipts");
 
     assert_eq!(engine.invoke("look", b"a").unwrap(), returned("0"));
     assert_eq!(engine.invoke("count", b"a").unwrap(), returned("1"));
@@ -100,7 +98,6 @@ fn a_c_function_sleeps_waits_for_a_promise_and_is_undone() {
     assert_eq!(manifest.matches("\"store\":\"db\"").count(), 1, "{manifest}");
 
     let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
-    engine.declare_table("promises");
     assert_eq!(engine.invoke("order", b"").unwrap(), returned("unpaid"));
 
     let waiting = engine.start("order", b"").unwrap();
@@ -117,13 +114,30 @@ fn a_c_function_starts_another_later_waits_for_a_child_and_scans() {
     let folder = tempfile::tempdir().unwrap();
     let program = compile("tests/waits.c", folder.path());
     let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
-    engine.declare_waits(
-        ["order".to_owned(), "nightly".to_owned()].into(),
-        ["promises".to_owned()].into(),
-    );
 
     assert_eq!(engine.invoke("nightly", b"").unwrap(), returned("p"));
     assert_eq!(engine.object("promises", b"p"), Some(&b"paid"[..]));
+}
+
+#[test]
+fn the_engine_for_tests_refuses_what_a_c_program_has_not_declared() {
+    let folder = tempfile::tempdir().unwrap();
+    let program = compile("tests/refused.c", folder.path());
+    let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
+    // The table keeps the settings of the manifest.
+    engine.declare_table("plain");
+
+    assert_eq!(engine.invoke("write", b"plain").unwrap(), returned(""));
+    for (function, table, refusal) in [
+        ("write", "unknown", "was not declared"),
+        ("look", "plain", "a read_only function may not write"),
+        ("transact", "plain", "is not transactional"),
+    ] {
+        let ended = engine.invoke(function, table.as_bytes()).unwrap();
+        let Ended::Failed(error) = ended else { panic!("{function} has {ended:?}") };
+        let error = String::from_utf8(error).unwrap();
+        assert!(error.contains(refusal), "{function}: {error}");
+    }
 }
 
 #[test]

@@ -59,6 +59,8 @@ pub use worker::{
 };
 pub use worker_buffers::{ArenaValue, Draft};
 
+/// If this environment variable is `1`, the program prints its manifest and exits.
+pub const DESCRIBE_ENV: &str = "HALFMOON_DESCRIBE";
 /// Environment variable with the number of the descriptor of the shared memory.
 pub const CHANNEL_FD_ENV: &str = "HALFMOON_CHANNEL_FD";
 /// Environment variable with the number of the descriptor of the engine's doorbell.

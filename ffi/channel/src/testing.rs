@@ -2,12 +2,15 @@
 //!
 //! The engine keeps the state in a map, and runs callees on workers of their own. Each instance has a
 //! journal, from which a repeated attempt gets its answers, as it would from the log of a real cluster. On
-//! request, the engine interrupts attempts, and makes transactions conflict.
+//! request, the engine interrupts attempts, and makes transactions conflict. It refuses the operations that a
+//! cluster refuses, by the declarations in the program's manifest.
 
 mod crashes;
+mod declarations;
 mod journal;
 mod launch;
 mod operations;
+mod refusals;
 mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,8 +25,10 @@ pub use launch::{Launch, ProcessLaunch, RunningWorker, ThreadLaunch};
 pub use operations::OwnedOutcome;
 
 use self::crashes::Trial;
+use self::declarations::Declarations;
+use self::journal::{Entry, Kept};
 use self::operations::{OwnedOperation, copy_operation, describe, send};
-use self::waiting::{MayWait, Sleeper};
+use self::waiting::Sleeper;
 use crate::engine::{ChannelConfig, ChannelError, EngineSide, Inbox, SendError};
 use crate::message::{Data, EndReason, Finish, Invoke, Level, Operation, Request};
 use crate::{Doorbell, RingError};
@@ -122,8 +127,7 @@ pub struct FakeEngine {
     inbox: Inbox,
     objects: Objects,
     secrets: BTreeMap<String, Vec<u8>>,
-    /// The tables that exist. `None`: all tables exist.
-    tables: Option<BTreeSet<String>>,
+    declared: Declarations,
     /// What functions have logged.
     lines: Vec<(Level, String)>,
     /// Instances that were spawned and have not run yet.
@@ -142,7 +146,6 @@ pub struct FakeEngine {
     steps: u64,
     /// The time that has passed on the virtual clock, in ns.
     passed_ns: u64,
-    may_wait: Option<MayWait>,
     sleepers: Vec<Sleeper>,
     /// The instances whose start is delayed, each with its time, in ns since 1970.
     delayed: Vec<(u64, Instance)>,
@@ -164,7 +167,10 @@ struct Instance {
 struct Attempt<'a> {
     journal: &'a mut Journal,
     instance: &'a Instance,
-    is_root: bool,
+    /// The number of functions that wait for this one; 0 for a root.
+    depth: usize,
+    /// Whether the function, or one that waits for it, is declared `read_only`.
+    is_read_only: bool,
     /// The encoded request of the wait that has ended the attempt.
     waits_for: Option<Vec<u8>>,
     transaction: Option<Transaction>,
@@ -174,9 +180,28 @@ struct Attempt<'a> {
     operations: usize,
 }
 
+impl Attempt<'_> {
+    /// Whether a transaction is open that this function has begun.
+    fn has_own_transaction(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|open| !open.is_inherited)
+    }
+
+    /// How a function ends that has this result.
+    fn end(&self, ended: Ended) -> Result<Ended, FakeError> {
+        if let Some((index, entry)) = self.journal.left_out() {
+            let (recorded, now) = (entry.operation.clone(), "the end of the function".to_owned());
+            return Err(FakeError::NotDeterministic { index, recorded, now });
+        }
+        let why = "the function ended inside a transaction, whose writes are forgotten";
+        Ok(if self.has_own_transaction() { Ended::Failed(why.into()) } else { ended })
+    }
+}
+
 /// A transaction that is open.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Transaction {
+    /// The objects that were read before the transaction wrote them.
+    reads: BTreeSet<Object>,
     /// `None`: the object is deleted.
     writes: BTreeMap<Object, Option<Vec<u8>>>,
     /// Whether a caller has begun the transaction.
@@ -186,13 +211,14 @@ struct Transaction {
     last_instance: u128,
 }
 
-/// Who has started an instance.
-enum Caller<'a> {
-    /// The instance is a root.
-    Outside,
-    Function,
-    /// The instance takes part in this transaction of its caller.
-    InTransaction(&'a mut Transaction),
+/// What an instance gets from its caller. A root has the default.
+#[derive(Default)]
+struct Caller<'a> {
+    /// The number of functions that wait for the instance.
+    depth: usize,
+    is_read_only: bool,
+    /// The transaction in which the instance takes part.
+    transaction: Option<&'a mut Transaction>,
 }
 
 /// How the attempts of an instance have ended.
@@ -217,8 +243,13 @@ enum AttemptEnd {
 }
 
 impl FakeEngine {
-    /// An engine that starts its workers with `launch`.
-    pub fn new(launch: impl Launch + 'static) -> io::Result<Self> {
+    /// An engine that starts its workers with `launch`. It has the functions and tables of their
+    /// [manifest](Launch::manifest).
+    pub fn new(mut launch: impl Launch + 'static) -> io::Result<Self> {
+        let declared = match launch.manifest()? {
+            Some(manifest) => Declarations::parse(&manifest)?,
+            None => Declarations::default(),
+        };
         Ok(Self {
             launch: Box::new(launch),
             doorbell: Doorbell::new()?,
@@ -227,7 +258,7 @@ impl FakeEngine {
             inbox: Inbox::default(),
             objects: Objects::new(),
             secrets: BTreeMap::new(),
-            tables: None,
+            declared,
             lines: Vec::new(),
             spawned: Vec::new(),
             last_instance: 0,
@@ -237,17 +268,11 @@ impl FakeEngine {
             attempts: 0,
             steps: 0,
             passed_ns: 0,
-            may_wait: None,
             sleepers: Vec::new(),
             delayed: Vec::new(),
             cancelled: BTreeMap::new(),
             results: BTreeMap::new(),
         })
-    }
-
-    /// Declares a table. From then on, only declared tables exist.
-    pub fn declare_table(&mut self, name: &str) {
-        self.tables.get_or_insert_default().insert(name.to_owned());
     }
 
     /// The value of an object.
@@ -367,18 +392,21 @@ impl FakeEngine {
         })?;
 
         let mut transaction = None;
-        if let Caller::InTransaction(Transaction { writes, .. }) = caller {
+        if let Some(of_caller) = caller.transaction.as_deref() {
             // A callee in a transaction records nothing, so each attempt begins anew.
             *journal = Journal::default();
-            let (writes, last_instance) = (writes.clone(), self.last_instance);
-            transaction = Some(Transaction { writes, is_inherited: true, last_instance });
+            let last_instance = self.last_instance;
+            transaction =
+                Some(Transaction { is_inherited: true, last_instance, ..of_caller.clone() });
         }
 
         journal.rewind();
+        let declared = self.declared.function(&instance.function).unwrap_or_default();
         let mut attempt = Attempt {
             journal,
             instance,
-            is_root: matches!(caller, Caller::Outside),
+            depth: caller.depth,
+            is_read_only: caller.is_read_only || declared.is_read_only,
             waits_for: None,
             transaction,
             is_over: false,
@@ -404,9 +432,9 @@ impl FakeEngine {
         };
 
         self.inbox = inbox;
-        match (attempt.transaction, &end_of_attempt, caller) {
-            (Some(open), AttemptEnd::Ended(_), Caller::InTransaction(of_caller)) => {
-                of_caller.writes = open.writes;
+        match (attempt.transaction, &end_of_attempt, &mut caller.transaction) {
+            (Some(open), AttemptEnd::Ended(_), Some(of_caller)) => {
+                (of_caller.reads, of_caller.writes) = (open.reads, open.writes);
             }
             (Some(open), ..) => self.last_instance = open.last_instance,
             (None, ..) => {}
@@ -440,8 +468,8 @@ impl FakeEngine {
             }
             Request::Finish(finish) => Ok(Some(match handle_finish(worker, finish)? {
                 AttemptEnd::Ended(_) if self.crashes_now() => AttemptEnd::Unwound,
-                end @ (AttemptEnd::Ended(_)
-                | AttemptEnd::Waits(_)
+                AttemptEnd::Ended(ended) => AttemptEnd::Ended(attempt.end(ended)?),
+                end @ (AttemptEnd::Waits(_)
                 | AttemptEnd::Unwound
                 | AttemptEnd::Retry(_)
                 | AttemptEnd::Failed(_)) => end,
@@ -480,7 +508,7 @@ impl FakeEngine {
             return Ok(first.map_or(OwnedOutcome::Done, OwnedOutcome::Value));
         }
 
-        // The journal has no secrets.
+        // A secret has no entry, so each attempt gets its present value.
         if matches!(operation, OwnedOperation::Secret { .. }) {
             return self.execute(attempt, operation);
         }
@@ -491,9 +519,14 @@ impl FakeEngine {
                 let recorded = entry.operation.clone();
                 return Err(FakeError::NotDeterministic { index, recorded, now: description });
             }
-            return Ok(entry.outcome.clone());
+            let outcome = entry.outcome.clone();
+            if let OwnedOperation::Join { call } = operation {
+                attempt.journal.join(call);
+            }
+            return Ok(outcome);
         }
 
+        let kept = Kept::of(&operation, attempt.transaction.is_some());
         let outcome = self.execute(attempt, operation)?;
         if attempt.is_over {
             return Ok(outcome);
@@ -503,7 +536,9 @@ impl FakeEngine {
         if outcome != OwnedOutcome::Go && attempt.transaction.is_none() {
             self.steps += 1;
         }
-        attempt.journal.record(id, description, outcome.clone());
+        attempt
+            .journal
+            .record(id, Entry { operation: description, outcome: outcome.clone(), kept });
         Ok(outcome)
     }
 }

@@ -76,6 +76,7 @@ pub use app::{App, AppError, Function, Order, Prefer, Protocol, Table};
 pub use ctx::AsyncCtx;
 pub use ctx::Ctx;
 pub use error::{Error, Result};
+pub use halfmoon_channel::DESCRIBE_ENV;
 pub use halfmoon_channel::limits;
 pub use halfmoon_channel::scan::Page;
 pub use halfmoon_channel::{AllocError, Draft, EndReason, Level, Refusal};
@@ -95,8 +96,6 @@ pub use ops::waits::{Changed, Until};
 pub use serve::{ServeError, serve, serve_worker};
 pub use value::Value;
 
-/// If this environment variable is `1`, the program prints its manifest and exits.
-pub const DESCRIBE_ENV: &str = "HALFMOON_DESCRIBE";
 /// The SDK with which the program was built, as its manifest names it.
 pub const SDK: &str = concat!("rust ", env!("CARGO_PKG_VERSION"));
 

@@ -17,14 +17,31 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use halfmoon_channel::WorkerSide;
-use halfmoon_channel::testing::ThreadLaunch;
 pub use halfmoon_channel::testing::{Ended, FakeEngine, FakeError, ProcessLaunch};
+use halfmoon_channel::testing::{Launch, RunningWorker, ThreadLaunch};
+use halfmoon_channel::{EngineSide, WorkerSide};
 
 use crate::serve::serve_on;
 use crate::{App, SDK};
 
-/// An engine in memory that runs the functions of `app` on threads of this process.
+/// Starts workers of a program whose manifest is known.
+struct Described<L> {
+    workers: L,
+    manifest: String,
+}
+
+impl<L: Launch> Launch for Described<L> {
+    fn launch(&mut self, side: &EngineSide) -> io::Result<Box<dyn RunningWorker>> {
+        self.workers.launch(side)
+    }
+
+    fn manifest(&mut self) -> io::Result<Option<String>> {
+        Ok(Some(self.manifest.clone()))
+    }
+}
+
+/// An engine in memory that runs the functions of `app` on threads of this process. It refuses the operations
+/// that a cluster refuses, and an app that does not pass [`App::check`].
 pub fn harness(app: &App) -> io::Result<FakeEngine> {
     let workers = app.clone();
     harness_with(app, move |memory, doorbell| serve_in_process(&workers, &memory, doorbell))
@@ -36,18 +53,8 @@ pub fn harness_with(
     app: &App,
     serve: impl Fn(OwnedFd, OwnedFd) + Clone + Send + 'static,
 ) -> io::Result<FakeEngine> {
-    let mut engine = FakeEngine::new(ThreadLaunch(serve))?;
-    for table in &app.tables {
-        engine.declare_table(&table.name);
-    }
-
-    let waiting = app.functions.iter().filter(|function| function.waits);
-    let watched = app.tables.iter().filter(|table| table.watched);
-    engine.declare_waits(
-        waiting.map(|function| function.name.clone()).collect(),
-        watched.map(|table| table.name.clone()).collect(),
-    );
-    Ok(engine)
+    app.check().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+    FakeEngine::new(Described { workers: ThreadLaunch(serve), manifest: app.manifest() })
 }
 
 /// Serves the functions of `app` on this thread to an engine in this process, until the engine asks it to

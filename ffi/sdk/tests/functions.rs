@@ -20,7 +20,7 @@ fn returned(bytes: &[u8]) -> Ended {
 /// A program with this function as `f`, and with two functions and a table that it can use.
 fn app_with(handler: impl Fn(&mut Ctx, &[u8]) -> Result<Vec<u8>> + Send + Sync + 'static) -> App {
     App::new()
-        .table("t")
+        .table(Table::new("t").transactional())
         .function("f", handler)
         .function("echo", |_, input| Ok(input.to_vec()))
         .function("fail", |_, _| Err("no".into()))

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use halfmoon::limits::{THREADS_MAX, VALUE_MAX_BYTES};
 use halfmoon::testing::{Ended, harness, serve_in_process};
-use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Result};
+use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Result, Table};
 use halfmoon_channel::{
     ChannelConfig, Data, Doorbell, EndReason, EngineSide, Finish, Inbox, Invoke, Operation,
     Outcome, Request, RunsAs, Slot,
@@ -265,7 +265,7 @@ fn an_async_function_also_runs_in_an_engine_that_lets_only_one_invocation_run_at
 
     let leaf = async |_: &mut AsyncCtx, input: &[u8]| Ok(input.to_vec());
     let app = App::new()
-        .table("t")
+        .table(Table::new("t").transactional())
         .function_with(Function::new_async("leaf", leaf).isolated())
         .async_function("double", halfmoon::json_async(double))
         .async_function("f", async |ctx: &mut AsyncCtx, input: &[u8]| {

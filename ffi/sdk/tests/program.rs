@@ -44,6 +44,12 @@ fn a_program_serves_its_engine() {
 }
 
 #[test]
+fn the_engine_for_tests_refuses_a_program_that_prints_no_manifest() {
+    let error = FakeEngine::new(ProcessLaunch(|| Command::new("true"))).err().unwrap();
+    assert_eq!(error.to_string(), "the program prints no manifest if HALFMOON_DESCRIBE=1");
+}
+
+#[test]
 fn a_program_with_a_bad_descriptor_prints_an_error() {
     let run = |fd: &str| {
         let mut command = Command::new(counter());

@@ -2,8 +2,25 @@
 
 use std::collections::BTreeMap;
 
+use halfmoon_wire::Refused;
+use halfmoon_wire::limits::{CALLEES_MAX, JOURNALS_MAX_BYTES};
+
 use super::OwnedOutcome;
-use crate::message::Refusal;
+use super::operations::OwnedOperation;
+use super::refusals::Reason;
+
+// A cluster keeps the journal of a call that waits in these many bytes. `engine/roots` has the encoding.
+
+/// The bytes of a root without entries.
+const ROOT_BYTES: usize = 37;
+/// The bytes of an entry without its answer.
+const ENTRY_BYTES: usize = 10;
+/// The bytes of the length before a value or a text.
+const LENGTH_BYTES: usize = 4;
+/// The bytes of a callee without its result.
+const CALLEE_BYTES: usize = 17;
+/// The bytes of a sealed secret without its name and its value.
+const SECRET_BYTES: usize = 65;
 
 /// The operations of an instance and their outcomes, in order.
 #[derive(Clone, Default, Debug)]
@@ -15,8 +32,15 @@ pub struct Journal {
     pub(super) effects: usize,
     /// How often this attempt has asked for random bytes.
     draws: u64,
-    /// The index of the entry for each request of this attempt, by the request's id.
-    indices: BTreeMap<u64, usize>,
+    /// The calls that this attempt has begun and not joined: the index of each one's entry, by the id of its
+    /// request.
+    outstanding: BTreeMap<u64, usize>,
+    /// The index of the entry that has begun the transaction that is open.
+    open_transaction: Option<usize>,
+    /// The number of entries when the instance last had to wait.
+    suspended_at: usize,
+    /// The lengths of the secrets that the function has read, by their names.
+    secrets: BTreeMap<String, usize>,
 }
 
 /// An operation that an attempt has done.
@@ -25,6 +49,67 @@ pub(super) struct Entry {
     /// The text that `describe` returns for the operation.
     pub(super) operation: String,
     pub(super) outcome: OwnedOutcome,
+    pub(super) kept: Kept,
+}
+
+/// What a cluster keeps of an operation while its call waits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Kept {
+    Nothing,
+    Answer,
+    /// The operation is a call. If a callee has run, its result is kept beside the entry.
+    Call,
+}
+
+impl Kept {
+    pub(super) const fn of(operation: &OwnedOperation, is_in_transaction: bool) -> Self {
+        #[expect(clippy::wildcard_enum_match_arm, reason = "all other operations have an entry")]
+        match operation {
+            OwnedOperation::Random => Self::Nothing,
+            _ if is_in_transaction => Self::Answer,
+            OwnedOperation::Call { .. } | OwnedOperation::CallBegin { .. } => Self::Call,
+            OwnedOperation::Join { .. } => Self::Nothing,
+            _ => Self::Answer,
+        }
+    }
+}
+
+impl Entry {
+    /// The result of the callee, if a cluster keeps one beside this entry.
+    fn callee_result(&self) -> Option<&OwnedOutcome> {
+        let result =
+            if let OwnedOutcome::Begun(result) = &self.outcome { result } else { &self.outcome };
+        let has_run = matches!(result, OwnedOutcome::Value(_) | OwnedOutcome::CalleeFailed(_));
+        (self.kept == Kept::Call && has_run).then_some(result)
+    }
+
+    /// The bytes that a cluster keeps for this entry.
+    fn kept_bytes(&self) -> usize {
+        match (self.kept, self.callee_result()) {
+            (Kept::Nothing, _) => 0,
+            (_, Some(result)) => ENTRY_BYTES + CALLEE_BYTES + answer_bytes(result),
+            (_, None) => ENTRY_BYTES + answer_bytes(&self.outcome),
+        }
+    }
+}
+
+fn answer_bytes(outcome: &OwnedOutcome) -> usize {
+    match outcome {
+        OwnedOutcome::Value(bytes) | OwnedOutcome::CalleeFailed(bytes) => {
+            LENGTH_BYTES + bytes.len()
+        }
+        OwnedOutcome::Refused(code, text) => size_of_val(code) + LENGTH_BYTES + text.len(),
+        OwnedOutcome::Time(ns) => size_of_val(ns),
+        OwnedOutcome::Instance(id) => size_of_val(id),
+        OwnedOutcome::Done
+        | OwnedOutcome::Begun(_)
+        | OwnedOutcome::Absent
+        | OwnedOutcome::Committed
+        | OwnedOutcome::Conflict
+        | OwnedOutcome::Go
+        | OwnedOutcome::Draw(_)
+        | OwnedOutcome::Ended(_) => 0,
+    }
 }
 
 impl Journal {
@@ -32,22 +117,16 @@ impl Journal {
     pub(super) fn rewind(&mut self) {
         self.next = 0;
         self.draws = 0;
-        self.indices.clear();
+        self.outstanding.clear();
 
         // A transaction that has not ended begins anew.
-        let begin = self.entries.iter().rposition(|entry| entry.operation == "TxnBegin");
-        let end = self
-            .entries
-            .iter()
-            .rposition(|entry| ["TxnCommit", "TxnAbort"].contains(&entry.operation.as_str()));
-        if let Some(begin) = begin
-            && end.is_none_or(|end| end < begin)
-        {
+        if let Some(begin) = self.open_transaction.take() {
             self.entries.truncate(begin);
         }
 
         // A side effect without a recorded result is made again.
         self.entries.pop_if(|last| last.outcome == OwnedOutcome::Go);
+        self.suspended_at = self.suspended_at.min(self.entries.len());
     }
 
     /// The entry for the next operation, whose request has this id, if an earlier attempt has done the
@@ -59,24 +138,71 @@ impl Journal {
         if matches!(entry.outcome, OwnedOutcome::Draw(_)) {
             self.draws += 1;
         }
-        self.indices.insert(id, index);
+        if matches!(entry.outcome, OwnedOutcome::Begun(_)) {
+            self.outstanding.insert(id, index);
+        }
         Some((index, entry))
     }
 
     /// Adds an operation that no earlier attempt has done.
-    pub(super) fn record(&mut self, id: u64, operation: String, outcome: OwnedOutcome) {
-        self.indices.insert(id, self.entries.len());
-        self.entries.push(Entry { operation, outcome });
+    pub(super) fn record(&mut self, id: u64, entry: Entry) {
+        let index = self.entries.len();
+        if matches!(entry.outcome, OwnedOutcome::Begun(_)) {
+            self.outstanding.insert(id, index);
+        }
+        if entry.operation == "TxnBegin" && entry.outcome == OwnedOutcome::Done {
+            self.open_transaction = Some(index);
+        }
+        let is_conflict = entry.outcome == OwnedOutcome::Conflict;
+        let ends_transaction = is_conflict || entry.outcome == OwnedOutcome::Committed;
+        self.entries.push(entry);
         self.next = self.entries.len();
+
+        // A cluster keeps only the run of a transaction's body that counts.
+        if let Some(begin) = self.open_transaction.take_if(|_| ends_transaction)
+            && is_conflict
+        {
+            self.entries[begin..].iter_mut().for_each(|entry| entry.kept = Kept::Nothing);
+        }
     }
 
-    /// The result of the call that the request `id` has begun.
-    pub(super) fn call_result(&self, id: u64) -> OwnedOutcome {
-        let entry = self.indices.get(&id).and_then(|index| self.entries.get(*index));
+    /// The number of calls that were begun and not joined.
+    pub(super) fn outstanding(&self) -> usize {
+        self.outstanding.len()
+    }
+
+    /// Joins the call that the request `id` has begun. Returns its result.
+    pub(super) fn join(&mut self, id: u64) -> OwnedOutcome {
+        let entry = self.outstanding.remove(&id).and_then(|index| self.entries.get(index));
         if let Some(Entry { outcome: OwnedOutcome::Begun(result), .. }) = entry {
             return (**result).clone();
         }
-        OwnedOutcome::Refused(Refusal::NoSuchCall, "no such call is outstanding".to_owned())
+        Reason::from(Refused::NoSuchCall).into()
+    }
+
+    /// Notes that the function has read a secret. A cluster keeps a copy of it while the call waits.
+    pub(super) fn note_secret(&mut self, name: String, value: &[u8]) {
+        self.secrets.insert(name, value.len());
+    }
+
+    /// Whether a cluster could not keep this journal while its call waits.
+    pub(super) fn is_too_long(&self) -> bool {
+        let entries: usize = self.entries.iter().map(Entry::kept_bytes).sum();
+        let secrets = self.secrets.iter().map(|(name, len)| SECRET_BYTES + name.len() + len);
+        let new_callees = self.entries[self.suspended_at..].iter().filter_map(Entry::callee_result);
+        ROOT_BYTES + entries + secrets.sum::<usize>() > JOURNALS_MAX_BYTES
+            || new_callees.count() > CALLEES_MAX
+    }
+
+    /// Notes that the instance has to wait here.
+    pub(super) const fn note_suspension(&mut self) {
+        self.suspended_at = self.entries.len();
+    }
+
+    /// The first operation from before the last wait that this attempt has not repeated, with its index.
+    pub(super) fn left_out(&self) -> Option<(usize, &Entry)> {
+        let mut ahead = self.entries[..self.suspended_at].iter().enumerate().skip(self.next);
+        ahead.find(|(_, entry)| entry.kept != Kept::Nothing)
     }
 
     /// Records the result of a side effect. Later attempts get it as the answer to `SideEffectBegin`. `begin`
@@ -89,7 +215,7 @@ impl Journal {
         {
             last.outcome = outcome;
         } else {
-            self.entries.push(Entry { operation: begin, outcome });
+            self.entries.push(Entry { operation: begin, outcome, kept: Kept::Answer });
             self.next = self.entries.len();
         }
     }
@@ -114,4 +240,23 @@ const fn mix(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     value ^ (value >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_cannot_wait_after_too_many_callees_since_its_last_wait() {
+        let outcome = OwnedOutcome::Value(Vec::new());
+        let call = Entry { operation: String::new(), outcome, kept: Kept::Call };
+        let mut journal = Journal::default();
+        journal.record(0, call.clone());
+        journal.note_suspension();
+
+        (0..CALLEES_MAX).for_each(|_| journal.record(0, call.clone()));
+        assert!(!journal.is_too_long());
+        journal.record(0, call);
+        assert!(journal.is_too_long());
+    }
 }

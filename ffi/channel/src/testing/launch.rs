@@ -1,16 +1,28 @@
 //! Starts the workers of the in-memory engine: as threads of this process, or as processes of their own.
 
-use std::io;
+use std::io::{self, Read as _};
 use std::os::fd::OwnedFd;
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
 use std::thread::JoinHandle;
 
+use super::ATTEMPT_TIMEOUT;
+use crate::DESCRIBE_ENV;
 use crate::engine::EngineSide;
+
+/// The most bytes that are read of what a program prints as its manifest. No cluster takes a longer one.
+const PRINTED_MAX_BYTES: u64 = 1024 * 1024;
 
 /// Starts workers.
 pub trait Launch {
     /// Starts a worker that uses this channel.
     fn launch(&mut self, side: &EngineSide) -> io::Result<Box<dyn RunningWorker>>;
+
+    /// The manifest of the workers' program. The engine asks for it once. Without a manifest, it refuses
+    /// nothing that depends on a declaration.
+    fn manifest(&mut self) -> io::Result<Option<String>> {
+        Ok(None)
+    }
 }
 
 /// A worker that was started. Dropping this object kills a process; a thread ends by itself.
@@ -40,7 +52,8 @@ impl RunningWorker for JoinHandle<()> {
     }
 }
 
-/// Starts a process with the command that the function returns.
+/// Starts a process with the command that the function returns. The first process only prints its manifest,
+/// as it does for a cluster.
 pub struct ProcessLaunch<F>(pub F);
 
 impl<F: FnMut() -> Command> Launch for ProcessLaunch<F> {
@@ -48,6 +61,26 @@ impl<F: FnMut() -> Command> Launch for ProcessLaunch<F> {
         let mut command = self.0();
         side.pass_to_child(&mut command);
         Ok(Box::new(Process(command.spawn()?)))
+    }
+
+    fn manifest(&mut self) -> io::Result<Option<String>> {
+        let mut command = self.0();
+        command.env(DESCRIBE_ENV, "1").stdin(Stdio::null()).stdout(Stdio::piped());
+        let mut process = Process(command.spawn()?);
+        let mut output = process.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+
+        let (sender, printed) = mpsc::channel();
+        std::thread::Builder::new().spawn(move || {
+            let mut bytes = Vec::new();
+            let read = output.by_ref().take(PRINTED_MAX_BYTES).read_to_end(&mut bytes);
+            // The engine may have given up.
+            drop(sender.send(read.map(|_| bytes)));
+        })?;
+        let printed = printed.recv_timeout(ATTEMPT_TIMEOUT).map_err(|_| {
+            let why = format!("the program does not end if {DESCRIBE_ENV}=1");
+            io::Error::new(io::ErrorKind::TimedOut, why)
+        })??;
+        Ok(Some(String::from_utf8_lossy(&printed).into_owned()))
     }
 }
 

@@ -1,19 +1,16 @@
 //! Carries out the operations of functions, on the objects in memory.
 
-use std::collections::BTreeMap;
-
 use halfmoon_wire::scan;
-use halfmoon_wire::wait::child;
 
+use super::refusals::own_name;
 use super::{
     Attempt, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run, Transaction,
     Worker,
 };
 use crate::engine::{ChannelError, SendError};
-use crate::limits::TXN_WRITES_MAX;
-use crate::many;
-use crate::message::{EndReason, Refusal};
+use crate::message::{Data, EndReason, Refusal};
 use crate::operation::{Operation, OperationOf, Outcome};
+use crate::{AllocError, many};
 
 /// An operation that was copied out of shared memory.
 pub(super) type OwnedOperation = OperationOf<String, Vec<u8>, Vec<u8>>;
@@ -77,12 +74,8 @@ pub(super) fn describe(operation: &OwnedOperation) -> String {
 pub(super) fn send(worker: &mut Worker, id: u64, recorded: &OwnedOutcome) -> Result<(), FakeError> {
     let outcome = match recorded {
         OwnedOutcome::Done | OwnedOutcome::Begun(_) => Outcome::Done,
-        OwnedOutcome::Value(bytes) => {
-            Outcome::Value(worker.side.place(bytes).map_err(SendError::from)?)
-        }
-        OwnedOutcome::CalleeFailed(bytes) => {
-            Outcome::CalleeFailed(worker.side.place(bytes).map_err(SendError::from)?)
-        }
+        OwnedOutcome::Value(bytes) => place(worker, bytes, Outcome::Value)?,
+        OwnedOutcome::CalleeFailed(bytes) => place(worker, bytes, Outcome::CalleeFailed)?,
         OwnedOutcome::Absent => Outcome::Absent,
         OwnedOutcome::Committed => Outcome::Committed,
         OwnedOutcome::Conflict => Outcome::Conflict,
@@ -96,6 +89,22 @@ pub(super) fn send(worker: &mut Worker, id: u64, recorded: &OwnedOutcome) -> Res
     Ok(worker.side.send_reply(id, &outcome)?)
 }
 
+/// Makes the answer with a value, or a refusal if the function has left no room for the value.
+fn place<'a>(
+    worker: &mut Worker,
+    bytes: &'a [u8],
+    answer: impl FnOnce(Data<'a>) -> Outcome<'a>,
+) -> Result<Outcome<'a>, SendError> {
+    match worker.side.place(bytes) {
+        Ok(data) => Ok(answer(data)),
+        Err(AllocError::Full { .. } | AllocError::TooMany) => Ok(Outcome::Refused {
+            code: Refusal::ArenaFull,
+            text: "no state buffer is free for the value: the function holds on to too many",
+        }),
+        Err(error) => Err(error.into()),
+    }
+}
+
 impl FakeEngine {
     /// Carries out an operation that no earlier attempt has done.
     pub(super) fn execute(
@@ -103,27 +112,17 @@ impl FakeEngine {
         attempt: &mut Attempt<'_>,
         operation: OwnedOperation,
     ) -> Result<OwnedOutcome, FakeError> {
+        if let Err(reason) = self.admit(attempt, &operation) {
+            return Ok(reason.into());
+        }
+
         Ok(match operation {
-            OwnedOperation::TxnBegin
-            | OwnedOperation::TxnCommit
-            | OwnedOperation::TxnAbort
-            | OwnedOperation::Spawn { .. }
-            | OwnedOperation::SpawnAt { .. }
-            | OwnedOperation::SideEffectBegin
-            | OwnedOperation::NamedEffectBegin { .. }
-            | OwnedOperation::Fence
-                if attempt.transaction.as_ref().is_some_and(|open| open.is_inherited) =>
-            {
-                let text = "this operation is not allowed inside a transaction";
-                OwnedOutcome::Refused(Refusal::NotAllowed, text.to_owned())
-            }
             OwnedOperation::Read { table, key } => self.read(attempt, &(table, key)),
             OwnedOperation::ReadMany { table, keys } => self.read_many(attempt, &table, &keys),
             OwnedOperation::Write { table, key, value } => self.write(attempt, (table, key), value),
             OwnedOperation::TxnBegin => {
-                let (writes, last_instance) = (BTreeMap::new(), self.last_instance);
-                attempt.transaction =
-                    Some(Transaction { writes, is_inherited: false, last_instance });
+                let last_instance = self.last_instance;
+                attempt.transaction = Some(Transaction { last_instance, ..Transaction::default() });
                 OwnedOutcome::Done
             }
             OwnedOperation::TxnCommit => self.commit(attempt),
@@ -132,26 +131,27 @@ impl FakeEngine {
                 OwnedOutcome::Committed
             }
             OwnedOperation::Scan { table, prefix, after } => {
-                self.scan(attempt, &table, &prefix, after.as_deref())
+                self.scan(&table, &prefix, after.as_deref())
             }
             OwnedOperation::Call { function, input }
             | OwnedOperation::CallBegin { function, input }
-                if self.is_declared_to_wait(&function) =>
+                if self.becomes_child(&function) =>
             {
-                self.start_child(attempt, function, input)
+                self.start_child(&function, input)
             }
-            OwnedOperation::Call { function, input } => self.call(attempt, function, input)?,
+            OwnedOperation::Call { function, input } => self.call(attempt, &function, input)?,
             OwnedOperation::CallBegin { function, input } => {
-                OwnedOutcome::Begun(Box::new(self.call(attempt, function, input)?))
+                OwnedOutcome::Begun(Box::new(self.call(attempt, &function, input)?))
             }
-            OwnedOperation::Join { call } => attempt.journal.call_result(call),
+            OwnedOperation::Join { call } => attempt.journal.join(call),
             OwnedOperation::Spawn { function, input } => {
-                let id = self.next_instance();
-                self.spawned.push(Instance { id, function, input });
+                let instance = self.new_callee(&function, input);
+                let id = instance.id;
+                self.spawned.push(instance);
                 OwnedOutcome::Instance(id)
             }
             OwnedOperation::SpawnAt { function, input, at_ns } => {
-                self.spawn_at(function, input, at_ns)
+                self.spawn_at(&function, input, at_ns)
             }
             OwnedOperation::CancelChild { child } => {
                 self.cancelled.entry(child).or_insert(false);
@@ -165,44 +165,45 @@ impl FakeEngine {
             OwnedOperation::Now => OwnedOutcome::Time(self.now_ns()),
             OwnedOperation::Wait { request } => self.wait_for(attempt, request),
             OwnedOperation::Random => attempt.journal.draw(attempt.instance.id),
-            OwnedOperation::Secret { name } => match self.secrets.get(&name) {
-                Some(value) => OwnedOutcome::Value(value.clone()),
-                None => OwnedOutcome::Refused(
-                    Refusal::NotAllowed,
-                    format!("the secret {name} is not set"),
-                ),
-            },
+            OwnedOperation::Secret { name } => self.secret(attempt, name),
         })
+    }
+
+    fn secret(&self, attempt: &mut Attempt<'_>, name: String) -> OwnedOutcome {
+        let Some(value) = self.secrets.get(&name) else {
+            let text = format!("the secret {name} is not set");
+            return OwnedOutcome::Refused(Refusal::NotAllowed, text);
+        };
+        attempt.journal.note_secret(name, value);
+        OwnedOutcome::Value(value.clone())
+    }
+
+    /// A new instance of the function that another one names like this.
+    pub(super) fn new_callee(&mut self, function: &str, input: Vec<u8>) -> Instance {
+        Instance { id: self.next_instance(), function: own_name(function).to_owned(), input }
     }
 
     /// Runs a callee to its end.
     fn call(
         &mut self,
         attempt: &mut Attempt<'_>,
-        function: String,
+        function: &str,
         input: Vec<u8>,
     ) -> Result<OwnedOutcome, FakeError> {
-        let id = self.next_instance();
-        let caller = attempt.transaction.as_mut().map_or(Caller::Function, Caller::InTransaction);
-        Ok(match self.run(&Instance { id, function, input }, &mut Journal::default(), caller)? {
+        let callee = self.new_callee(function, input);
+        let caller = Caller {
+            depth: attempt.depth + 1,
+            is_read_only: attempt.is_read_only,
+            transaction: attempt.transaction.as_mut(),
+        };
+        Ok(match self.run(&callee, &mut Journal::default(), caller)? {
             Run::Ended(Ended::Returned(bytes)) => OwnedOutcome::Value(bytes),
             Run::Ended(Ended::Failed(bytes)) => OwnedOutcome::CalleeFailed(bytes),
             Run::Waits(_) => return Err(FakeError::Waits),
         })
     }
 
-    /// The refusal of an operation on this table, if the table is not declared.
-    fn refuse_undeclared(&self, table: &str) -> Option<OwnedOutcome> {
-        let is_declared = self.tables.as_ref().is_none_or(|tables| tables.contains(table));
-        let text = format!("no table {table} is declared");
-        (!is_declared && table != child::TABLE)
-            .then_some(OwnedOutcome::Refused(Refusal::UnknownTable, text))
-    }
-
     fn read(&self, attempt: &Attempt<'_>, object: &Object) -> OwnedOutcome {
-        if let Some(refused) = self.refuse_undeclared(&object.0) {
-            return refused;
-        }
         // A transaction reads what it has written itself.
         let own_write = attempt.transaction.as_ref().and_then(|open| open.writes.get(object));
         let value = own_write.map_or_else(|| self.objects.get(object), Option::as_ref);
@@ -210,17 +211,9 @@ impl FakeEngine {
     }
 
     fn read_many(&self, attempt: &Attempt<'_>, table: &str, keys: &[u8]) -> OwnedOutcome {
-        let keys = match many::decode_keys(keys) {
-            Ok(keys) => keys,
-            Err(error) => return OwnedOutcome::Refused(Refusal::NotAllowed, error.to_string()),
-        };
-
         let mut values = Vec::new();
-        for key in keys {
+        for key in many::decode_keys(keys).into_iter().flatten() {
             let outcome = self.read(attempt, &(table.to_owned(), key.to_vec()));
-            if matches!(outcome, OwnedOutcome::Refused(..)) {
-                return outcome;
-            }
             values.push(if let OwnedOutcome::Value(value) = outcome { Some(value) } else { None });
         }
 
@@ -230,23 +223,7 @@ impl FakeEngine {
         OwnedOutcome::Value(many::encode_values(values.into_iter()))
     }
 
-    fn scan(
-        &self,
-        attempt: &Attempt<'_>,
-        table: &str,
-        prefix: &[u8],
-        after: Option<&[u8]>,
-    ) -> OwnedOutcome {
-        if let Some(refused) = self.refuse_undeclared(table) {
-            return refused;
-        }
-        if attempt.transaction.is_some() {
-            return OwnedOutcome::Refused(
-                Refusal::NotAllowed,
-                "a transaction cannot scan".to_owned(),
-            );
-        }
-
+    fn scan(&self, table: &str, prefix: &[u8], after: Option<&[u8]>) -> OwnedOutcome {
         let range = scan::range(prefix, after);
         let objects =
             self.objects.range((table.to_owned(), range.start)..).map(|(object, _)| object);
@@ -260,17 +237,8 @@ impl FakeEngine {
         object: Object,
         value: Option<Vec<u8>>,
     ) -> OwnedOutcome {
-        if let Some(refused) = self.refuse_undeclared(&object.0) {
-            return refused;
-        }
-        match attempt.transaction.as_mut().map(|open| &mut open.writes) {
-            Some(writes) if writes.len() == TXN_WRITES_MAX && !writes.contains_key(&object) => {
-                let text = format!("a transaction may write {TXN_WRITES_MAX} objects");
-                return OwnedOutcome::Refused(Refusal::TransactionTooLarge, text);
-            }
-            Some(writes) => {
-                writes.insert(object, value);
-            }
+        match &mut attempt.transaction {
+            Some(open) => drop(open.writes.insert(object, value)),
             None => self.apply(object, value),
         }
         OwnedOutcome::Done
@@ -284,9 +252,8 @@ impl FakeEngine {
     }
 
     fn commit(&mut self, attempt: &mut Attempt<'_>) -> OwnedOutcome {
-        let Some(Transaction { writes, last_instance, .. }) = attempt.transaction.take() else {
-            return OwnedOutcome::Refused(Refusal::NotAllowed, "no transaction is open".to_owned());
-        };
+        let Transaction { writes, last_instance, .. } =
+            attempt.transaction.take().expect("only the commit of an open transaction is admitted");
         if self.conflicts > 0 {
             self.conflicts -= 1;
             self.last_instance = last_instance;

@@ -1,11 +1,12 @@
 //! Functions that wait, and the virtual clock. No time passes unless a test says so.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use halfmoon_wire::limits::SHORT_SLEEP_NS;
 use halfmoon_wire::payload::Status;
 use halfmoon_wire::wait::{Request, Until, child, digest};
 
+use super::refusals::{Reason, own_name};
 use super::{
     Attempt, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, OwnedOutcome, Run,
     TIME_AT_START_NS,
@@ -21,18 +22,7 @@ pub(super) struct Sleeper {
     pub(super) request: Vec<u8>,
 }
 
-/// The functions that may wait, and the tables on which they may.
-pub(super) struct MayWait {
-    functions: BTreeSet<String>,
-    tables: BTreeSet<String>,
-}
-
 impl FakeEngine {
-    /// Declares which functions wait, and which tables are watched. Until then, all are.
-    pub fn declare_waits(&mut self, functions: BTreeSet<String>, tables: BTreeSet<String>) {
-        self.may_wait = Some(MayWait { functions, tables });
-    }
-
     /// Runs a function, and everything that it starts, until each of them has ended or waits. Returns the id
     /// for [`FakeEngine::result`] and [`FakeEngine::cancel`].
     pub fn start(&mut self, function: &str, input: &[u8]) -> Result<u128, FakeError> {
@@ -113,7 +103,7 @@ impl FakeEngine {
                 (None, None) => return Ok(()),
             };
 
-            match self.run(&instance, &mut journal, Caller::Outside)? {
+            match self.run(&instance, &mut journal, Caller::default())? {
                 Run::Ended(ended) => self.end(instance.id, ended),
                 Run::Waits(request) => self.sleepers.push(Sleeper { instance, journal, request }),
             }
@@ -131,47 +121,36 @@ impl FakeEngine {
         self.results.insert(id, ended);
     }
 
-    pub(super) fn spawn_at(
-        &mut self,
-        function: String,
-        input: Vec<u8>,
-        at_ns: u64,
-    ) -> OwnedOutcome {
-        let id = self.next_instance();
-        self.delayed.push((at_ns, Instance { id, function, input }));
+    pub(super) fn spawn_at(&mut self, function: &str, input: Vec<u8>, at_ns: u64) -> OwnedOutcome {
+        let instance = self.new_callee(function, input);
+        let id = instance.id;
+        self.delayed.push((at_ns, instance));
         OwnedOutcome::Instance(id)
     }
 
-    pub(super) fn is_declared_to_wait(&self, function: &str) -> bool {
-        self.may_wait.as_ref().is_some_and(|may_wait| may_wait.functions.contains(function))
+    /// Whether a call of this function starts a child.
+    pub(super) fn becomes_child(&self, function: &str) -> bool {
+        self.declared.waits(own_name(function)) == Some(true)
     }
 
     /// Answers the call of a function that waits.
-    pub(super) fn start_child(
-        &mut self,
-        attempt: &Attempt<'_>,
-        function: String,
-        input: Vec<u8>,
-    ) -> OwnedOutcome {
-        if let Err(why) = self.check_wait(attempt, &Request::default().encode()) {
-            return OwnedOutcome::Refused(
-                Refusal::NotAllowed,
-                format!("{function} waits, and {why}"),
-            );
-        }
-        let id = self.next_instance();
+    pub(super) fn start_child(&mut self, function: &str, input: Vec<u8>) -> OwnedOutcome {
+        let instance = self.new_callee(function, input);
+        let id = instance.id;
         self.objects.insert(child_object(id), child::RUNNING.to_vec());
-        self.spawned.push(Instance { id, function, input });
+        self.spawned.push(instance);
         OwnedOutcome::Instance(id)
     }
 
     /// Carries out a wait. If it has no outcome yet, the attempt ends.
     pub(super) fn wait_for(&mut self, attempt: &mut Attempt<'_>, request: Vec<u8>) -> OwnedOutcome {
-        if let Err(why) = self.check_wait(attempt, &request) {
-            return OwnedOutcome::Refused(Refusal::NotAllowed, why);
-        }
-
         let Some(outcome) = self.outcome_of(attempt.instance.id, &request) else {
+            if !self.is_short_sleep(&request) {
+                if attempt.journal.is_too_long() {
+                    return Reason::journal_too_long().into();
+                }
+                attempt.journal.note_suspension();
+            }
             (attempt.is_over, attempt.waits_for) = (true, Some(request));
             return OwnedOutcome::Ended(EndReason::Superseded);
         };
@@ -181,25 +160,13 @@ impl FakeEngine {
         outcome
     }
 
-    /// Refuses the waits that a cluster refuses.
-    fn check_wait(&self, attempt: &Attempt<'_>, request: &[u8]) -> Result<(), String> {
-        if !attempt.is_root || attempt.transaction.is_some() {
-            return Err("only a root can wait, and not in a transaction".to_owned());
-        }
-
-        let request = Request::decode(request).map_err(|error| error.to_string())?;
-        let Some(MayWait { functions, tables }) = &self.may_wait else { return Ok(()) };
-        if !functions.contains(&attempt.instance.function) {
-            return Err("this function is not declared to wait".to_owned());
-        }
-        match request
-            .conditions
-            .iter()
-            .find(|until| !tables.contains(until.table) && until.table != child::TABLE)
-        {
-            Some(until) => Err(format!("table {:?} is not watched", until.table)),
-            None => Ok(()),
-        }
+    /// Whether a cluster would leave the function in its worker for this wait, and so need no journal.
+    fn is_short_sleep(&self, request: &[u8]) -> bool {
+        let Ok(Request { conditions, deadline_ns: Some(until_ns) }) = Request::decode(request)
+        else {
+            return false;
+        };
+        conditions.is_empty() && until_ns.saturating_sub(self.now_ns()) < SHORT_SLEEP_NS
     }
 
     /// The outcome that the wait of an instance has now, if it has one.

@@ -1,0 +1,122 @@
+//! What the program has declared of its functions and tables. What is not known is allowed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use serde_json::{Deserializer, Value};
+
+use super::FakeEngine;
+
+/// The functions and tables of a program.
+#[derive(Default)]
+pub(super) struct Declarations {
+    /// `None`: all functions exist.
+    functions: Option<BTreeMap<String, Function>>,
+    /// `None`: all tables exist.
+    tables: Option<BTreeMap<String, Table>>,
+    /// `None`: each function may wait, on each table.
+    may_wait: Option<MayWait>,
+}
+
+/// The settings of a function.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Function {
+    pub(super) is_read_only: bool,
+}
+
+/// The settings of a table.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Table {
+    /// Whether transactions cannot use the table.
+    pub(super) is_plain: bool,
+    /// Whether the table is external, and its writes are logged.
+    pub(super) is_exported: bool,
+}
+
+/// The functions that may wait, and the tables on which they may.
+struct MayWait {
+    functions: BTreeSet<String>,
+    tables: BTreeSet<String>,
+}
+
+impl Declarations {
+    /// Takes the declarations from what a program prints as its manifest. A harness of tests that the program
+    /// runs in may print more around it.
+    pub(super) fn parse(printed: &str) -> io::Result<Self> {
+        let mut objects = printed.match_indices('{').filter_map(|(at, _)| {
+            Deserializer::from_str(&printed[at..]).into_iter::<Value>().next()?.ok()
+        });
+        let manifest = objects.find(|object| object["functions"].is_array()).ok_or_else(|| {
+            let why = format!("the program prints no manifest if {}=1", crate::DESCRIBE_ENV);
+            io::Error::new(io::ErrorKind::InvalidData, why)
+        })?;
+
+        let named = |list: &str| {
+            let items = manifest[list].as_array().into_iter().flatten();
+            items.filter_map(|item| Some((item["name"].as_str()?.to_owned(), item)))
+        };
+        let having = |list: &str, flag: &str| -> BTreeSet<String> {
+            named(list).filter(|(_, item)| item[flag] == true).map(|(name, _)| name).collect()
+        };
+        let functions = named("functions").map(|(name, item)| (name, Function::of(item)));
+        Ok(Self {
+            functions: Some(functions.collect()),
+            tables: Some(named("tables").map(|(name, item)| (name, Table::of(item))).collect()),
+            may_wait: Some(MayWait {
+                functions: having("functions", "waits"),
+                tables: having("tables", "watched"),
+            }),
+        })
+    }
+
+    /// The function with this name, if it exists.
+    pub(super) fn function(&self, name: &str) -> Option<Function> {
+        self.functions.as_ref().map_or(Some(Function::default()), |all| all.get(name).copied())
+    }
+
+    /// The table with this name, if it exists.
+    pub(super) fn table(&self, name: &str) -> Option<Table> {
+        self.tables.as_ref().map_or(Some(Table::default()), |all| all.get(name).copied())
+    }
+
+    /// Whether a function is declared to wait, if that is known.
+    pub(super) fn waits(&self, function: &str) -> Option<bool> {
+        self.may_wait.as_ref().map(|may_wait| may_wait.functions.contains(function))
+    }
+
+    /// Whether a table is watched, if that is known.
+    pub(super) fn is_watched(&self, table: &str) -> Option<bool> {
+        self.may_wait.as_ref().map(|may_wait| may_wait.tables.contains(table))
+    }
+}
+
+impl Function {
+    fn of(declared: &Value) -> Self {
+        Self { is_read_only: declared["read_only"] == true }
+    }
+}
+
+impl Table {
+    fn of(declared: &Value) -> Self {
+        let logs_writes =
+            matches!(declared["protocol"].as_str(), None | Some("auto" | "halfmoon-read"));
+        Self {
+            is_plain: declared["transactional"] != true,
+            is_exported: declared["store"].is_string() && logs_writes,
+        }
+    }
+}
+
+impl FakeEngine {
+    /// Declares a table. From then on, only declared tables exist. If the program's manifest has the table,
+    /// it keeps its settings. Otherwise, transactions may use it.
+    pub fn declare_table(&mut self, name: &str) {
+        self.declared.tables.get_or_insert_default().entry(name.to_owned()).or_default();
+    }
+
+    /// Declares which functions wait, and which tables are watched. Until then, the program's manifest says
+    /// so. Without a manifest, all do, and all are.
+    pub fn declare_waits(&mut self, functions: BTreeSet<String>, tables: BTreeSet<String>) {
+        self.declared.may_wait = Some(MayWait { functions, tables });
+    }
+}

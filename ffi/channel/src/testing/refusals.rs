@@ -1,0 +1,268 @@
+//! Refuses what a cluster refuses, with the same checks in the same order.
+//!
+//! A cluster has these checks in its sessions and its protocols, where they need a log. So they exist twice,
+//! and `engine/node/src/tests/refusals.rs` runs one list of programs on both.
+
+use halfmoon_wire::Refused;
+use halfmoon_wire::limits::{
+    CALLS_MAX, DEPTH_MAX, INPUT_MAX_BYTES, JOURNALS_MAX_BYTES, KEY_MAX_BYTES, TXN_READS_MAX,
+    TXN_WRITES_MAX,
+};
+use halfmoon_wire::payload::DELETION;
+use halfmoon_wire::wait::{Request, Until, child};
+
+use super::declarations::Table;
+use super::operations::OwnedOperation;
+use super::{Attempt, FakeEngine, OwnedOutcome};
+use crate::limits::TEXT_MAX_BYTES;
+use crate::many;
+use crate::message::Refusal;
+
+/// What may stand before the name of a function. The program counts as deployed in this namespace.
+const OWN_NAMESPACE: &str = "default.";
+
+/// Why an operation is refused: the code, and the reason in words.
+pub(super) struct Reason(Refusal, String);
+
+type Checked<T = ()> = Result<T, Reason>;
+
+impl Reason {
+    fn not_allowed(why: impl ToString) -> Self {
+        Self(Refusal::NotAllowed, why.to_string())
+    }
+
+    pub(super) fn journal_too_long() -> Self {
+        let text = format!(
+            "the call cannot wait: it has got more than {JOURNALS_MAX_BYTES} bytes of answers. Let it \
+             spawn a call that goes on"
+        );
+        Self(Refusal::TooLong, text)
+    }
+}
+
+impl From<Refused> for Reason {
+    fn from(refused: Refused) -> Self {
+        let code = match refused {
+            Refused::ReadOnly
+            | Refused::InTransaction
+            | Refused::ParallelInTransaction
+            | Refused::NoTransaction
+            | Refused::LoggedTable
+            | Refused::CannotWait
+            | Refused::ReservedValue
+            | Refused::CallsOutstanding => Refusal::NotAllowed,
+            Refused::NotTransactional => Refusal::NotTransactional,
+            Refused::TransactionTooLarge => Refusal::TransactionTooLarge,
+            Refused::NameTooLong | Refused::ValueTooLong => Refusal::TooLong,
+            Refused::NoSuchCall => Refusal::NoSuchCall,
+        };
+        Self(code, refused.to_string())
+    }
+}
+
+impl From<Reason> for OwnedOutcome {
+    fn from(Reason(code, mut text): Reason) -> Self {
+        while text.len() > TEXT_MAX_BYTES {
+            text.pop();
+        }
+        Self::Refused(code, text)
+    }
+}
+
+/// The name that a callee has in its program.
+pub(super) fn own_name(function: &str) -> &str {
+    function.strip_prefix(OWN_NAMESPACE).unwrap_or(function)
+}
+
+fn refuse_if(is_refused: bool, refused: Refused) -> Checked {
+    if is_refused { Err(refused.into()) } else { Ok(()) }
+}
+
+impl Attempt<'_> {
+    fn check_no_transaction(&self) -> Checked {
+        refuse_if(self.transaction.is_some(), Refused::InTransaction)
+    }
+
+    fn check_no_calls(&self) -> Checked {
+        refuse_if(self.journal.outstanding() > 0, Refused::CallsOutstanding)
+    }
+
+    /// Checks a side effect, or the start of a root.
+    fn check_effect(&self) -> Checked {
+        self.check_no_transaction()?;
+        refuse_if(self.is_read_only, Refused::ReadOnly)
+    }
+
+    /// If a transaction is open, counts an object among those that it has read.
+    fn note_read(&mut self, table: &str, key: &[u8]) -> Checked {
+        let Some(open) = &mut self.transaction else { return Ok(()) };
+        let object = (table.to_owned(), key.to_vec());
+        if !open.writes.contains_key(&object) && !open.reads.contains(&object) {
+            refuse_if(open.reads.len() == TXN_READS_MAX, Refused::TransactionTooLarge)?;
+            open.reads.insert(object);
+        }
+        Ok(())
+    }
+}
+
+impl FakeEngine {
+    /// Checks an operation before it is carried out.
+    pub(super) fn admit(&self, attempt: &mut Attempt<'_>, operation: &OwnedOperation) -> Checked {
+        match operation {
+            OwnedOperation::Read { table, key } => {
+                if table != child::TABLE {
+                    self.usable_table(attempt, table)?;
+                }
+                attempt.note_read(table, key)
+            }
+            OwnedOperation::ReadMany { table, keys } => {
+                self.usable_table(attempt, table)?;
+                let keys = many::decode_keys(keys).map_err(Reason::not_allowed)?;
+                keys.into_iter().try_for_each(|key| attempt.note_read(table, key))
+            }
+            OwnedOperation::Write { table, key, value } => {
+                self.check_write(attempt, table, key, value.as_deref())
+            }
+            OwnedOperation::Scan { table, after, .. } => {
+                self.declared_table(table)?;
+                attempt.check_no_transaction()?;
+                refuse_if(after.as_ref().map_or(0, Vec::len) > KEY_MAX_BYTES, Refused::NameTooLong)
+            }
+            OwnedOperation::TxnBegin => {
+                attempt.check_no_transaction()?;
+                attempt.check_no_calls()
+            }
+            OwnedOperation::TxnCommit | OwnedOperation::TxnAbort => {
+                attempt.check_no_calls()?;
+                refuse_if(!attempt.has_own_transaction(), Refused::NoTransaction)
+            }
+            OwnedOperation::Call { function, input }
+            | OwnedOperation::CallBegin { function, input } => {
+                self.check_call(attempt, function, input)
+            }
+            OwnedOperation::Spawn { function, input }
+            | OwnedOperation::SpawnAt { function, input, .. } => {
+                self.check_function(function)?;
+                check_input(input)?;
+                attempt.check_effect()
+            }
+            OwnedOperation::SideEffectBegin | OwnedOperation::NamedEffectBegin { .. } => {
+                attempt.check_effect()
+            }
+            OwnedOperation::Fence => attempt.check_no_transaction(),
+            OwnedOperation::Wait { request } => self.check_wait(attempt, request),
+            OwnedOperation::Join { .. }
+            | OwnedOperation::CancelChild { .. }
+            | OwnedOperation::SideEffectDone { .. }
+            | OwnedOperation::Now
+            | OwnedOperation::Random
+            | OwnedOperation::Secret { .. } => Ok(()),
+        }
+    }
+
+    fn declared_table(&self, table: &str) -> Checked<Table> {
+        self.declared.table(table).ok_or_else(|| {
+            let text = format!(
+                "table {table:?} was not declared when this call began; declare it in the \
+                 application (App::table, hm_app_table) and deploy that"
+            );
+            Reason(Refusal::UnknownTable, text)
+        })
+    }
+
+    /// A table whose objects the attempt may read or write now.
+    fn usable_table(&self, attempt: &Attempt<'_>, table: &str) -> Checked<Table> {
+        let declared = self.declared_table(table)?;
+        if declared.is_plain && attempt.transaction.is_some() {
+            let text = format!(
+                "table {table:?} is not transactional, so `update` and transactions cannot use it; declare \
+                 it as Table::new({table:?}).transactional()"
+            );
+            return Err(Reason(Refusal::NotTransactional, text));
+        }
+        Ok(declared)
+    }
+
+    fn check_write(
+        &self,
+        attempt: &Attempt<'_>,
+        table: &str,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Checked {
+        let declared = self.usable_table(attempt, table)?;
+        refuse_if(attempt.is_read_only, Refused::ReadOnly)?;
+        refuse_if(declared.is_exported && value == Some(DELETION), Refused::ReservedValue)?;
+
+        let Some(open) = &attempt.transaction else { return Ok(()) };
+        // A cluster writes a mark with each object of a watched table.
+        let objects = |table: &str| 1 + usize::from(self.declared.is_watched(table) == Some(true));
+        let written: usize = open.writes.keys().map(|(table, _)| objects(table)).sum();
+        let is_new = !open.writes.contains_key(&(table.to_owned(), key.to_vec()));
+        refuse_if(is_new && written + objects(table) > TXN_WRITES_MAX, Refused::TransactionTooLarge)
+    }
+
+    fn check_function(&self, function: &str) -> Checked {
+        self.declared.function(own_name(function)).map(drop).ok_or_else(|| {
+            let text = format!("no function {function:?} was deployed when this call began");
+            Reason(Refusal::UnknownFunction, text)
+        })
+    }
+
+    fn check_call(&self, attempt: &Attempt<'_>, function: &str, input: &[u8]) -> Checked {
+        self.check_function(function)?;
+        if self.becomes_child(function) {
+            if self.declared.waits(&attempt.instance.function) == Some(false) {
+                return Err(Reason::not_allowed(format!(
+                    "{} is declared to wait, so its caller has to be declared so, too; or spawn it",
+                    own_name(function)
+                )));
+            }
+            check_input(input)?;
+            return attempt.check_effect();
+        }
+
+        let outstanding = attempt.journal.outstanding();
+        if attempt.depth + 1 >= DEPTH_MAX {
+            let text = format!("calls are nested more than {DEPTH_MAX} deep");
+            return Err(Reason::not_allowed(text));
+        }
+        if outstanding >= CALLS_MAX {
+            let text = format!("{CALLS_MAX} calls are outstanding: join some of them first");
+            return Err(Reason::not_allowed(text));
+        }
+        check_input(input)?;
+        refuse_if(attempt.transaction.is_some() && outstanding > 0, Refused::ParallelInTransaction)
+    }
+
+    fn check_wait(&self, attempt: &Attempt<'_>, request: &[u8]) -> Checked {
+        if self.declared.waits(&attempt.instance.function) == Some(false) {
+            let text = "this function is not declared to wait (Function::waits, hm_app_waits)";
+            return Err(Reason::not_allowed(text));
+        }
+
+        let Request { conditions, .. } = Request::decode(request).map_err(Reason::not_allowed)?;
+        for Until { table, .. } in conditions.iter().filter(|until| until.table != child::TABLE) {
+            self.declared_table(table)?;
+            if self.declared.is_watched(table) == Some(false) {
+                return Err(Reason::not_allowed(format!(
+                    "table {table:?} is not watched, so no function can wait on it (Table::watched, \
+                     hm_app_watched_table)"
+                )));
+            }
+        }
+
+        attempt.check_no_transaction()?;
+        attempt.check_no_calls()?;
+        refuse_if(attempt.depth > 0, Refused::CannotWait)
+    }
+}
+
+fn check_input(input: &[u8]) -> Checked {
+    let len = input.len();
+    if len <= INPUT_MAX_BYTES {
+        return Ok(());
+    }
+    let text = format!("the input has {len} bytes; at most {INPUT_MAX_BYTES} are allowed");
+    Err(Reason(Refusal::TooLong, text))
+}
