@@ -80,6 +80,15 @@ pub struct Write {
     pub number: u64,
 }
 
+/// A segment that should be prepared ([`Log::segment_due`]).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SegmentDue {
+    /// The segment.
+    pub id: SegmentId,
+    /// How much of its file should be ready by now. Otherwise, the log may have to wait for it.
+    pub ready_bytes: u64,
+}
+
 /// A log that is being written.
 #[derive(Clone, Debug)]
 pub struct Log {
@@ -240,15 +249,20 @@ impl Log {
         if self.next.offset == 0 { self.next.segment } else { SegmentId(self.next.segment.0 + 1) }
     }
 
-    /// Returns [`Self::segment_wanted`] if it should be prepared now, because the current segment is half
-    /// full, or has no room for the next batch.
+    /// Says whether [`Self::segment_wanted`] should be prepared now, and how much of it should be ready. The
+    /// preparation begins once `begin_at` bytes of the current segment are used, which is at most half of it.
+    /// It keeps step with the log, so that it has ended when three quarters are used.
     #[must_use]
-    pub fn segment_due(&self) -> Option<SegmentId> {
-        let used = self.next.offset;
-        let left = self.config.segment_bytes.saturating_sub(used);
-        let needed = self.queue.front().map_or(0, |change| batch_bytes(change.body.len())) as u64;
-        let is_due = used == 0 || left < used || left < needed;
-        is_due.then(|| self.segment_wanted())
+    pub fn segment_due(&self, begin_at: u64) -> Option<SegmentDue> {
+        let (used, all) = (self.next.offset, self.config.segment_bytes);
+        let end_at = all - all / 4;
+        let needed = self.queue.front().map_or(0, |change| batch_bytes(change.body.len()));
+        let ready_bytes = if used == 0 || used >= end_at || !self.fits_segment(needed) {
+            all
+        } else {
+            used.checked_sub(begin_at)? * all / (end_at - begin_at)
+        };
+        Some(SegmentDue { id: self.segment_wanted(), ready_bytes })
     }
 
     /// Accepts records, or opaque entries, that follow the end of the log. `checked` describes them. If the
@@ -546,5 +560,49 @@ impl Log {
         let len = batch_bytes(body.len());
         self.next.offset += len as u64;
         len
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Scan;
+
+    const SEGMENT_BYTES: u64 = 64 * BLOCK_BYTES as u64;
+
+    /// A log that has used this many blocks of its first segment, which has 64.
+    fn log_with_blocks(blocks: u64) -> Log {
+        let (id, contents) = (LogId(1), Contents::Opaque);
+        let config = LogConfig { id, segment_bytes: SEGMENT_BYTES, contents, tail_bytes: 0 };
+        let mut log = Log::resume(config, Scan::new(config).finish().unwrap());
+        let mut out = vec![0; WRITE_MAX_BYTES];
+        while log.next.offset < blocks * BLOCK_BYTES as u64 {
+            if log.is_idle() {
+                log.mark();
+            }
+            let write = log.next_write(SegmentId(1), &mut out).unwrap();
+            log.completed(write.number);
+        }
+        log
+    }
+
+    /// How many blocks of the second segment should be ready, if its preparation begins at block 16.
+    fn ready_blocks(log: &Log) -> Option<u64> {
+        let due = log.segment_due(SEGMENT_BYTES / 4)?;
+        assert_eq!(due.id, SegmentId(2));
+        Some(due.ready_bytes / BLOCK_BYTES as u64)
+    }
+
+    #[test]
+    fn the_next_segment_keeps_step_with_the_log_and_is_ready_before_it_is_needed() {
+        let ready = [15, 16, 32, 47, 48, 64].map(|used| ready_blocks(&log_with_blocks(used)));
+        assert_eq!(ready, [None, Some(0), Some(32), Some(62), Some(64), Some(64)]);
+    }
+
+    #[test]
+    fn all_of_the_next_segment_is_due_once_a_batch_waits_for_it() {
+        let mut log = log_with_blocks(10);
+        log.append(Epoch(0), Checked::opaque(SeqNum(1)), &vec![0; 55 * BLOCK_BYTES]);
+        assert_eq!(ready_blocks(&log), Some(64));
     }
 }

@@ -1,6 +1,8 @@
 //! The helper thread does slow work that no append waits for: it prepares and recycles segment files, looks
 //! up the addresses of peers, and records whether the node has all of the state.
 
+mod queue;
+
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -15,10 +17,12 @@ use halfmoon_wire::{Epoch, NodeId, Role};
 use crate::NodeError;
 use crate::data_dir::{DataDir, Identity};
 use crate::host::{Helper, HelperEvent, LogKind, Segment};
+use crate::limits::FILL_PAUSE;
 use crate::repair;
 use crate::reserve::Reserve;
 use crate::segment_dir::SegmentDir;
 use crate::state::give_up;
+use queue::{DueBytes, TaskQueue};
 
 /// A task for the helper thread.
 enum Task {
@@ -34,6 +38,7 @@ enum Task {
 /// segments that were dropped, and one or two others.
 pub(crate) struct HelperThread {
     tasks: Option<Sender<Task>>,
+    due: Arc<DueBytes>,
     events: Receiver<HelperEvent<Arc<File>>>,
     thread: Option<JoinHandle<()>>,
     directory: DataDir,
@@ -62,6 +67,8 @@ impl HelperThread {
         wake: Arc<dyn Wake>,
     ) -> Result<Self, NodeError> {
         let (tasks, task_receiver) = channel::<Task>();
+        let due = Arc::<DueBytes>::default();
+        let mut queue = TaskQueue::new(task_receiver, due.clone());
         let (event_sender, events) = channel();
         let directory = work.directory.clone();
         let unwritten_identity = is_new.then_some(work.identity);
@@ -70,8 +77,8 @@ impl HelperThread {
         let thread = std::thread::Builder::new()
             .name("storage-helper".to_owned())
             .spawn(move || {
-                for task in task_receiver {
-                    let Some(event) = work.carry_out(task) else { continue };
+                while let Some(task) = queue.take() {
+                    let Some(event) = work.carry_out(task, &mut queue) else { continue };
                     if event_sender.send(event).is_err() {
                         return;
                     }
@@ -81,7 +88,7 @@ impl HelperThread {
             .map_err(|source| NodeError::Thread { name: "storage-helper", source })?;
 
         let (tasks, thread) = (Some(tasks), Some(thread));
-        Ok(Self { tasks, events, thread, directory, unwritten_identity })
+        Ok(Self { tasks, due, events, thread, directory, unwritten_identity })
     }
 
     fn send_task(&self, task: Task) -> Result<(), NodeError> {
@@ -97,6 +104,10 @@ impl HelperThread {
 impl Helper<Arc<File>> for HelperThread {
     fn prepare(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError> {
         self.send_task(Task::Prepare(log, id))
+    }
+
+    fn set_due(&mut self, log: LogKind, ready_bytes: u64) {
+        self.due.set(log, ready_bytes);
     }
 
     fn recycle(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError> {
@@ -142,9 +153,9 @@ impl Drop for HelperThread {
 }
 
 impl HelperWork {
-    fn carry_out(&mut self, task: Task) -> Option<HelperEvent<Arc<File>>> {
+    fn carry_out(&mut self, task: Task, queue: &mut TaskQueue) -> Option<HelperEvent<Arc<File>>> {
         match task {
-            Task::Prepare(log, id) => Some(match self.prepare(log, id) {
+            Task::Prepare(log, id) => Some(match self.prepare(log, id, queue) {
                 Ok(segment) => HelperEvent::Prepared(log, segment),
                 Err(error @ NodeError::Full { .. }) => HelperEvent::NoRoom(log, error),
                 Err(error) => HelperEvent::Failed(error),
@@ -171,7 +182,12 @@ impl HelperWork {
 
     /// Prepares a segment. If the disk is full, this releases the reserved room (`reserve.rs`) or takes a
     /// free file of the other log, and tries again. A node cannot work unless both logs have room.
-    fn prepare(&self, log: LogKind, id: SegmentId) -> Result<Segment<Arc<File>>, NodeError> {
+    fn prepare(
+        &self,
+        log: LogKind,
+        id: SegmentId,
+        queue: &mut TaskQueue,
+    ) -> Result<Segment<Arc<File>>, NodeError> {
         self.reserve.hold();
         let dir = self.dir(log);
         let other_dir = match log {
@@ -179,7 +195,15 @@ impl HelperWork {
             LogKind::StateLog => &self.log_dir,
         };
 
-        let result = dir.prepare(id, self.reserve.room_to_leave());
+        let result = dir.prepare_slowly(id, self.reserve.room_to_leave(), |file, filled| {
+            if queue.may_pause(log, filled) {
+                // Otherwise, the zeros would gather in the cache of the device, and a flush of the log would
+                // have to write all of them.
+                file.sync_data()?;
+                queue.pause(log, filled, FILL_PAUSE);
+            }
+            Ok(())
+        });
         if !matches!(result, Err(NodeError::Full { .. })) {
             return result;
         }

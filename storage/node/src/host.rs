@@ -72,6 +72,12 @@ pub trait Helper<F> {
     /// Prepares a segment for writing.
     fn prepare(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError>;
 
+    /// Says how many bytes of the log's next segment should be ready by now. The helper may take its time
+    /// while it is ahead of that. This is called before [`Helper::prepare`], and until the segment is there.
+    ///
+    /// The default implementation does nothing. It is for helpers that never pause.
+    fn set_due(&mut self, _log: LogKind, _ready_bytes: u64) {}
+
     /// Recycles the file of a segment that the log has dropped.
     fn recycle(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError>;
 

@@ -35,6 +35,7 @@ mod run;
 mod scrub;
 mod segment_dir;
 mod spare;
+mod stagger;
 mod state;
 mod views;
 

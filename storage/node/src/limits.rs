@@ -10,6 +10,10 @@ pub const SEGMENT_DEFAULT_BYTES: u64 = 64 << 20;
 pub const POOL_MAX: usize = 2;
 /// A new file for a segment is filled with zeros in writes of this size. An append may have to wait for one.
 pub const FILL_PIECE_BYTES: usize = 1 << 20;
+/// The pause after each such write, while the log does not need the file yet.
+pub const FILL_PAUSE: Duration = Duration::from_millis(20);
+/// How often such a pause checks whether the log has caught up.
+pub const FILL_CHECK_EVERY: Duration = Duration::from_millis(2);
 /// The most reads of the log from disk at the same time.
 pub const READS_MAX: usize = 8;
 /// The most requests that wait until they can read the log from disk. Further ones are told to ask another
@@ -130,8 +134,12 @@ pub const VIEW_IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 pub const APPLY_MAX: usize = 1024;
 /// Memory of the embedded database's block cache.
 pub const STORE_CACHE_BYTES: u64 = 32 << 20;
-/// Memory of one of the embedded database's two write buffers.
+/// Memory of one of the embedded database's two write buffers. Each node writes its buffers to table files a
+/// little earlier, at a size of its own.
 pub const STORE_BUFFER_BYTES: u64 = 16 << 20;
+/// The journal of the embedded database is flushed once it has gained this many bytes. A flush of the log may
+/// have to wait for that.
+pub const STORE_JOURNAL_PIECE_BYTES: u64 = 4 << 20;
 /// Bytes of the embedded database's journals on disk. It accepts no smaller limit.
 pub const STORE_JOURNAL_BYTES: u64 = 64 << 20;
 /// The embedded database keeps values from this length on apart from their keys, in files of their own.
@@ -148,7 +156,8 @@ pub const STORE_REWRITTEN_SHARE: f32 = 0.5;
 pub const STORE_GARBAGE_BYTES: u64 = 4 << 20;
 /// A large store may keep more bytes of deleted values: its size divided by this number.
 pub const STORE_GARBAGE_SHARE: u64 = 8;
-/// The pause after a merge. With it, a small store that deletes all the time is not merged all the time.
+/// The longest pause after a merge. With it, a small store that deletes all the time is not merged all the
+/// time.
 pub const STORE_MERGE_PAUSE: Duration = Duration::from_secs(10);
 /// Table files are not merged to remove deleted values if they have more bytes than this, because that would
 /// take long. They hold only the keys and the short values.

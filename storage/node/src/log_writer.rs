@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::io;
 
 use halfmoon_log::limits::{IN_FLIGHT_MAX, WRITE_MAX_BYTES};
-use halfmoon_log::{Run, SegmentId, Write};
+use halfmoon_log::{Log, Run, SegmentId, Write};
 use halfmoon_reactor::AlignedBuffer;
 use halfmoon_wire::broken;
 
 use crate::NodeError;
 use crate::disk::Disk;
 use crate::host::{Helper, LogKind, Segment};
+use crate::stagger::Stagger;
 
 /// The files of one log, and the writes to them that are under way.
 pub(crate) struct LogWriter<F> {
@@ -21,6 +22,9 @@ pub(crate) struct LogWriter<F> {
     newest: SegmentId,
     /// Whether the [`Helper`], which does slow work in the background, is preparing a segment.
     is_preparing: bool,
+    /// Whether the next segment could not be prepared. Writes to the state store then wait for it.
+    is_overdue: bool,
+    stagger: Stagger,
     /// Buffers that are not in use.
     free_buffers: Vec<AlignedBuffer>,
     /// How many more buffers may be allocated. They are allocated on demand, because a node that is never
@@ -37,12 +41,19 @@ pub(crate) struct LogWriter<F> {
 pub(crate) const TOKEN_SHIFT: u32 = 56;
 
 impl<F: Clone> LogWriter<F> {
-    pub(crate) fn new(log: LogKind, segments: Vec<Segment<F>>, flushes: bool) -> Self {
+    pub(crate) fn new(
+        log: LogKind,
+        segments: Vec<Segment<F>>,
+        flushes: bool,
+        stagger: Stagger,
+    ) -> Self {
         Self {
             log,
             newest: segments.last().map_or(SegmentId(0), |segment| segment.id),
             files: segments.into_iter().map(|segment| (segment.id, segment)).collect(),
             is_preparing: false,
+            is_overdue: false,
+            stagger,
             free_buffers: Vec::new(),
             buffers_left: IN_FLIGHT_MAX,
             writes: Vec::new(),
@@ -90,16 +101,20 @@ impl<F: Clone> LogWriter<F> {
         })
     }
 
-    /// Asks the helper to prepare a segment, unless the segment is ready, or the helper is already preparing
-    /// one.
+    /// Asks the helper for the log's next segment once that is due, and tells it how much should be ready.
     pub(crate) fn prepare_segment(
         &mut self,
-        wanted: SegmentId,
+        log: &Log,
         helper: &mut dyn Helper<F>,
     ) -> Result<(), NodeError> {
-        if wanted > self.newest && !self.is_preparing {
+        let all = log.config().segment_bytes;
+        let due = log.segment_due(self.stagger.within(all / 4..all / 2));
+        let Some(due) = due.filter(|due| due.id > self.newest) else { return Ok(()) };
+
+        helper.set_due(self.log, if self.is_overdue { all } else { due.ready_bytes });
+        if !self.is_preparing {
             self.is_preparing = true;
-            helper.prepare(self.log, wanted)?;
+            helper.prepare(self.log, due.id)?;
         }
         Ok(())
     }
@@ -107,6 +122,7 @@ impl<F: Clone> LogWriter<F> {
     /// Adds a segment that was prepared.
     pub(crate) fn add_segment(&mut self, segment: Segment<F>) {
         self.is_preparing = false;
+        self.is_overdue = false;
         self.newest = self.newest.max(segment.id);
         self.files.insert(segment.id, segment);
     }
@@ -114,6 +130,7 @@ impl<F: Clone> LogWriter<F> {
     /// Notes that the next segment could not be prepared. It is requested again later.
     pub(crate) const fn preparation_failed(&mut self) {
         self.is_preparing = false;
+        self.is_overdue = true;
     }
 
     /// Hands a segment that the log has dropped back to the helper.

@@ -13,14 +13,12 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 
-use halfmoon_transport::Wake;
 use halfmoon_wire::SeqNum;
 
 use crate::data_dir::{DataDir, Identity, sync_dir};
 use crate::host::LostState;
-use crate::state::{CellsPlace, Store, clear, is_given_up, separate_cells};
+use crate::state::{CellsPlace, Store, StoreSetup, clear, is_given_up, separate_cells};
 use crate::{KeyValue as _, NodeError};
 
 /// The directory of a store that was set aside. It is kept until the node has all of the state again.
@@ -50,7 +48,7 @@ pub(crate) fn open(
     identity: &mut Identity,
     logs: Logs,
     may_copy: impl FnOnce() -> Result<bool, NodeError>,
-    wake: &Arc<dyn Wake>,
+    setup: &StoreSetup,
 ) -> Result<OpenedStore, NodeError> {
     let path = directory.path("store");
     if logs.are_new {
@@ -58,22 +56,22 @@ pub(crate) fn open(
     }
 
     let has_all_state = identity.has_all_state;
-    let database = match open_intact_store(&path, logs, has_all_state, wake) {
+    let database = match open_intact_store(&path, logs, has_all_state, setup) {
         Err(error) if error.is_state_lost() => {
             replace_store(directory, identity, logs, may_copy, &error)?;
-            Store::open(&path, wake.clone())?
+            Store::open(&path, setup)?
         }
         Ok(store) if store.cells_place() != CellsPlace::Separated => {
             drop(store);
             directory.note_moving(identity, true)?;
             update_store(&path);
-            Store::open(&path, wake.clone())?
+            Store::open(&path, setup)?
         }
         result => result?,
     };
     directory.note_moving(identity, database.cells_place() == CellsPlace::Moved)?;
 
-    let lost_state = identity.has_lost_state.then(|| open_old_store(directory, wake));
+    let lost_state = identity.has_lost_state.then(|| open_old_store(directory, setup));
     Ok(OpenedStore { database, lost_state })
 }
 
@@ -91,14 +89,14 @@ fn open_intact_store(
     path: &Path,
     logs: Logs,
     has_all_state: bool,
-    wake: &Arc<dyn Wake>,
+    setup: &StoreSetup,
 ) -> Result<Store, NodeError> {
     if is_given_up(path) {
         let what = "a value in it does not read back".to_owned();
         return Err(NodeError::StateDamaged { path: path.to_owned(), what });
     }
 
-    let store = Store::open(path, wake.clone())?;
+    let store = Store::open(path, setup)?;
     let (found, expected) = (store.synced().entries, logs.state_trimmed);
     // If a copy is under way, it will bring what is missing.
     if has_all_state && found < expected {
@@ -162,12 +160,12 @@ pub(crate) fn remove_old_store(directory: &DataDir) -> Result<(), NodeError> {
 }
 
 /// Opens the store that was set aside, if anything in it can still be read.
-fn open_old_store(directory: &DataDir, wake: &Arc<dyn Wake>) -> LostState {
+fn open_old_store(directory: &DataDir, setup: &StoreSetup) -> LostState {
     let path = directory.path(OLD_STORE);
     if !is_given_up(&path) {
         return LostState { old_database: None };
     }
-    match Store::open(&path, wake.clone()) {
+    match Store::open(&path, setup) {
         Ok(store) => LostState { old_database: Some(Box::new(store)) },
         Err(error) => {
             tracing::debug!(%error, "the store that was set aside cannot be read");

@@ -29,7 +29,7 @@ use crate::host::Segment;
 use crate::limits::{APPLY_MAX, COPY_TURN_BYTES};
 use crate::role::check_settings;
 use crate::segment_dir::SegmentDir;
-use crate::state::{KeyValue as _, KeyValueEvent, Put, PutRule, Store};
+use crate::state::{KeyValue as _, KeyValueEvent, Put, PutRule, Store, StoreSetup};
 use crate::{NodeError, RoleConfig};
 
 const RESTORING: &str = "restoring";
@@ -143,7 +143,7 @@ impl DirectoryFiller {
         let state_dir = SegmentDir::open(directory.path("state"), config.state_segment_bytes)?;
         let state_log = LogFiles::create(state_dir, config.state_log(identity.state))?;
         let wake = Arc::new(WaitingThread(std::thread::current()));
-        let database = Store::open(&directory.path("store"), wake)?;
+        let database = Store::open(&directory.path("store"), &StoreSetup::new(config, wake))?;
 
         Ok(Restoration::Unfilled(Box::new(Self {
             directory,

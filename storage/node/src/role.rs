@@ -39,7 +39,8 @@ use crate::reads::{READ_KIND, Reads};
 use crate::refill::Refill;
 use crate::reserve::Reserve;
 use crate::segment_dir::{EmptyLog, SegmentDir};
-use crate::state::{State, StateParts, StoreFiles};
+use crate::stagger::Stagger;
+use crate::state::{State, StateParts, StoreFiles, StoreSetup};
 use crate::{Durability, NodeError, RoleConfig, Unready, repair};
 use collecting::Collecting;
 use copying::Copying;
@@ -162,7 +163,8 @@ impl<T: Transport, D: Disk<File = Arc<File>>> Role<T, D> {
             state_trimmed: state_log.log.accepted().trimmed.0,
         };
         let may_copy = || Ok(cluster::read(&*meta)?.members.nodes().len() > 1);
-        let store = repair::open(&directory, &mut identity, logs, may_copy, &wake)?;
+        let setup = StoreSetup::new(&config, wake.clone());
+        let store = repair::open(&directory, &mut identity, logs, may_copy, &setup)?;
         if store.lost_state.is_some()
             && let Err(error) = cluster::mark_lost(&*meta, config.node)
         {
@@ -219,8 +221,8 @@ impl<T: Transport, D: Disk> Role<T, D> {
             Durability::MemoryQuorum => (false, WatermarkRule::FromMemory),
         };
         let NodeParts { disk, helper, database, log, state_log, puts, .. } = parts;
-        let has_all_state = parts.has_all_state;
-        let state = StateParts { log: state_log, puts, database, flushes, has_all_state };
+        let (has_all_state, stagger) = (parts.has_all_state, Stagger::of(config.node));
+        let state = StateParts { log: state_log, puts, database, flushes, has_all_state, stagger };
 
         let core = Core {
             contact: Contact::new(log.log.accepted().promised, now),
@@ -228,7 +230,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
             refill_report: RefillReport::default(),
             readiness: Readiness::new(log.log.accepted().end, now),
             replica: Replica::new(watermark_rule, log.log),
-            log_writer: LogWriter::new(LogKind::Log, log.segments, flushes),
+            log_writer: LogWriter::new(LogKind::Log, log.segments, flushes, stagger),
             flush_times: FlushTimes::default(),
             asking_pace: Vec::new(),
             reads: Reads::default(),
@@ -585,8 +587,8 @@ impl<D: Disk> Core<D> {
         }
 
         let may_prepare = self.room.may_prepare(self.now);
-        if let Some(due) = replica.log().segment_due().filter(|_| may_prepare) {
-            log_writer.prepare_segment(due, &mut **helper)?;
+        if may_prepare {
+            log_writer.prepare_segment(replica.log(), &mut **helper)?;
         }
         self.drop_segments()?;
 

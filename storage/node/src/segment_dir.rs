@@ -188,11 +188,22 @@ impl SegmentDir {
         id: SegmentId,
         room_to_leave: u64,
     ) -> Result<Segment<Arc<File>>, NodeError> {
+        self.prepare_slowly(id, room_to_leave, |_, _| Ok(()))
+    }
+
+    /// Like [`Self::prepare`]. While a new file is filled, `pause` is called between the writes, with the
+    /// file and its length.
+    pub(crate) fn prepare_slowly(
+        &self,
+        id: SegmentId,
+        room_to_leave: u64,
+        pause: impl FnMut(&File, u64) -> io::Result<()>,
+    ) -> Result<Segment<Arc<File>>, NodeError> {
         let path = self.segment_path(id);
         if !path.exists() {
             let file = match self.free_files()?.pop() {
                 Some(free) => free,
-                None => self.make_file(id, room_to_leave)?,
+                None => self.make_file(id, room_to_leave, pause)?,
             };
             fs::rename(&file, &path)
                 .and_then(|()| sync_dir(&self.path))
@@ -230,14 +241,19 @@ impl SegmentDir {
     }
 
     /// Makes a new file full of zeros, for the segment `id`. Returns its path.
-    fn make_file(&self, id: SegmentId, room_to_leave: u64) -> Result<PathBuf, NodeError> {
+    fn make_file(
+        &self,
+        id: SegmentId,
+        room_to_leave: u64,
+        mut pause: impl FnMut(&File, u64) -> io::Result<()>,
+    ) -> Result<PathBuf, NodeError> {
         let needed = self.segment_bytes + room_to_leave;
         if room_to_leave > 0 && room(&self.path).is_some_and(|room| room < needed) {
             return Err(NodeError::Full { path: self.segment_path(id) });
         }
 
         let path = self.path.join("pool").join("new");
-        let write = || {
+        let mut write = || {
             File::create(&path)?;
             // The zeros bypass the page cache. Otherwise, all of them would reach the disk at once, and
             // appends would have to wait.
@@ -249,6 +265,9 @@ impl SegmentDir {
                 let len = usize::try_from(missing).unwrap_or(usize::MAX).min(FILL_PIECE_BYTES);
                 file.write_all(&zeros.bytes()[..len])?;
                 missing -= len as u64;
+                if missing > 0 {
+                    pause(&file, self.segment_bytes - missing)?;
+                }
             }
             file.sync_all()
         };
@@ -325,4 +344,28 @@ pub(crate) fn read_slowly(
 
     fadvise(&file, 0, None, Advice::DontNeed)?;
     Ok(Some(bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_file_is_filled_with_a_pause_between_its_pieces_and_a_free_one_without() {
+        const PIECE: u64 = FILL_PIECE_BYTES as u64;
+        let dir = tempfile::tempdir().unwrap();
+        let segments = SegmentDir::open(dir.path().to_owned(), 3 * PIECE).unwrap();
+
+        for (id, expected) in [(SegmentId(1), &[PIECE, 2 * PIECE][..]), (SegmentId(2), &[])] {
+            let mut pauses = Vec::new();
+            let note_pause = |_: &File, filled| {
+                pauses.push(filled);
+                Ok(())
+            };
+            let segment = segments.prepare_slowly(id, 0, note_pause).unwrap();
+            assert_eq!(segment.file.metadata().unwrap().len(), 3 * PIECE);
+            assert_eq!(pauses, expected);
+            segments.recycle(id).unwrap();
+        }
+    }
 }

@@ -38,6 +38,7 @@ use crate::lanes::Lanes;
 use crate::limits::{CACHE_MAX_BYTES, COPY_OVERLAY_MAX_BYTES};
 use crate::log_writer::LogWriter;
 use crate::metrics::{Metrics, add, set};
+use crate::stagger::Stagger;
 use crate::state::answer::{Pending, ValueForm, Wanted};
 use crate::state::cache::Cache;
 use crate::state::collecting::GarbageNotes;
@@ -55,8 +56,8 @@ pub(crate) use request::PeerRequest;
 pub use scan::{Page, Pair};
 pub use selection::Selection;
 pub(crate) use store::{
-    CellsPlace, DamagedFile, LoggedWrites, Store, StoreFiles, clear, damaged_files, give_up,
-    is_given_up, separate_cells, visit_contents,
+    CellsPlace, DamagedFile, LoggedWrites, Store, StoreFiles, StoreSetup, clear, damaged_files,
+    give_up, is_given_up, separate_cells, visit_contents,
 };
 
 /// The state store of one node.
@@ -121,6 +122,7 @@ pub(crate) struct StateParts<F> {
     /// Whether a write to the state log counts only once it is flushed.
     pub(crate) flushes: bool,
     pub(crate) has_all_state: bool,
+    pub(crate) stagger: Stagger,
 }
 
 /// A value in the overlay.
@@ -165,7 +167,7 @@ impl<F: Clone> State<F> {
         puts.retain(|put| put.last_entry > trimmed);
         let mut state = Self {
             log,
-            writer: LogWriter::new(LogKind::StateLog, segments, parts.flushes),
+            writer: LogWriter::new(LogKind::StateLog, segments, parts.flushes, parts.stagger),
             database,
             overlay: FxHashMap::default(),
             overlay_bytes: 0,
@@ -321,8 +323,8 @@ impl<F: Clone> State<F> {
             add(&metrics.state_write_bytes, write.len as u64);
             Some(write)
         });
-        if let Some(due) = self.log.segment_due().filter(|_| may_prepare) {
-            self.writer.prepare_segment(due, helper)?;
+        if may_prepare {
+            self.writer.prepare_segment(&self.log, helper)?;
         }
         while let Some(dropped) = self.log.drop_segment(SeqNum::MAX) {
             self.writer.hand_back(dropped, helper)?;

@@ -6,6 +6,7 @@
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
 //! durably.
 
+mod buffers;
 mod close;
 mod contents;
 mod embedded;
@@ -28,10 +29,12 @@ use std::time::Instant;
 use halfmoon_fold::Task;
 use halfmoon_transport::Wake;
 
-use crate::NodeError;
+use crate::stagger::Stagger;
 use crate::state::entry::Put;
 use crate::state::key_value::{KeyValue, KeyValueEvent, Synced};
 use crate::state::selection::Selection;
+use crate::{NodeError, RoleConfig};
+use buffers::Buffers;
 pub(crate) use contents::{LoggedWrites, damaged_files, visit_contents};
 use embedded::{Embedded, ReadTask, WriteTask};
 pub(crate) use files::{DamagedFile, StoreFiles};
@@ -48,8 +51,6 @@ pub(crate) struct Store {
     reads: Option<Sender<ReadTask>>,
     /// Tasks for the thread that reads long values, binaries and pages.
     long_reads: Option<Sender<ReadTask>>,
-    /// The thread that sends files to the disk ends when this is dropped.
-    writeback: Option<Sender<()>>,
     cells_place: CellsPlace,
     events: Receiver<KeyValueEvent>,
     threads: Vec<JoinHandle<()>>,
@@ -59,12 +60,27 @@ pub(crate) struct Store {
     embedded: Option<Embedded>,
 }
 
+/// What a store is opened with.
+#[derive(Clone)]
+pub(crate) struct StoreSetup {
+    /// The threads of the store call this after each event.
+    wake: Arc<dyn Wake>,
+    stagger: Stagger,
+}
+
+impl StoreSetup {
+    pub(crate) fn new(config: &RoleConfig, wake: Arc<dyn Wake>) -> Self {
+        Self { wake, stagger: Stagger::of(config.node) }
+    }
+}
+
 /// The name of a file that marks the store as damaged. The node begins a new store at its next start.
 const GIVEN_UP: &str = "given-up";
 
 impl Store {
-    /// Opens the database, and starts its threads. They call `wake` after each event.
-    pub(crate) fn open(path: &Path, wake: Arc<dyn Wake>) -> Result<Self, NodeError> {
+    /// Opens the database, and starts its threads.
+    pub(crate) fn open(path: &Path, setup: &StoreSetup) -> Result<Self, NodeError> {
+        let StoreSetup { wake, stagger } = setup.clone();
         let embedded = Embedded::open(path)?;
         let (synced, files, view) = (embedded.synced, embedded.files(), embedded.view.clone());
         let (writes, write_tasks) = channel();
@@ -76,20 +92,24 @@ impl Store {
 
         let merger = {
             let embedded = embedded.clone();
-            spawn("store-merge", move || merge::run(&embedded, merge_requests))?
+            spawn("store-merge", move || merge::run(&embedded, merge_requests, stagger))?
         };
-        let (writeback, stop) = channel();
+        let (writeback, new_files) = sync_channel(1);
         let sender = {
-            let keyspaces = [embedded.cells.clone(), embedded.values.clone()];
-            spawn("store-writeback", move || writeback::run(&keyspaces, &stop))?
+            let embedded = embedded.clone();
+            spawn("store-writeback", move || writeback::run(&embedded, &new_files))?
         };
         let writer = {
             let (mut embedded, wake) = (embedded.clone(), wake.clone());
             let event_sender = event_sender.clone();
             spawn("store-write", move || {
-                let mut garbage = GarbageCounter::new(merges);
+                let mut garbage = GarbageCounter::new(merges, stagger);
+                let buffers = Buffers::new(stagger, writeback);
                 for task in write_tasks {
                     report(&event_sender, &*wake, embedded.write(task, &mut garbage));
+                    if let Err(error) = buffers.empty_if_due(&mut embedded) {
+                        report(&event_sender, &*wake, Err(embedded.failed()(error)));
+                    }
                     garbage.merge_if_worthwhile(&embedded);
                 }
             })?
@@ -122,7 +142,6 @@ impl Store {
             writes: Some(writes),
             reads: Some(reads),
             long_reads: Some(long_reads),
-            writeback: Some(writeback),
             cells_place,
             events,
             threads: vec![writer, merger, reader, long_reader, sender],
@@ -164,7 +183,6 @@ impl Store {
         self.writes = None;
         self.reads = None;
         self.long_reads = None;
-        self.writeback = None;
         // Files and views keep the database open.
         self.files = StoreFiles(Vec::new());
         for thread in self.threads.drain(..) {

@@ -46,12 +46,18 @@ impl Disk for FastDisk {
 struct FastHelper {
     prepared: VecDeque<SegmentId>,
     recycled: Vec<SegmentId>,
+    /// How much of the next segment should be ready, as the helper was told last.
+    ready_bytes: Option<u64>,
 }
 
 impl Helper<()> for FastHelper {
     fn prepare(&mut self, _: LogKind, id: SegmentId) -> Result<(), NodeError> {
         self.prepared.push_back(id);
         Ok(())
+    }
+
+    fn set_due(&mut self, _: LogKind, ready_bytes: u64) {
+        self.ready_bytes = Some(ready_bytes);
     }
 
     fn recycle(&mut self, _: LogKind, id: SegmentId) -> Result<(), NodeError> {
@@ -165,6 +171,10 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
+        Self::of_node(NodeId(1))
+    }
+
+    fn of_node(node: NodeId) -> Self {
         let config = LogConfig {
             id: LogId(1),
             segment_bytes: SEGMENT_BYTES,
@@ -180,6 +190,7 @@ impl Fixture {
             database: Box::new(TestDatabase(calls.clone())),
             flushes: true,
             has_all_state: true,
+            stagger: Stagger::of(node),
         };
         Self {
             state: State::open(parts, Arc::default()).unwrap(),
@@ -312,6 +323,34 @@ fn the_state_log_is_trimmed_only_once_the_database_has_its_entries_durably() {
         assert_eq!(fixture.trimmed(), entries);
     }
     assert!(fixture.helper.recycled.len() > 4, "trimmed segments are handed back");
+}
+
+#[test]
+fn members_with_the_same_writes_prepare_their_segments_at_different_times() {
+    let writes_until_due = |node| {
+        let mut fixture = Fixture::of_node(NodeId(node));
+        while fixture.helper.ready_bytes.is_none() {
+            fixture.put_value();
+        }
+        assert!(fixture.helper.ready_bytes < Some(SEGMENT_BYTES / 2), "the helper has time");
+        fixture.put_count
+    };
+    let [first, second, third] = [1, 2, 3].map(writes_until_due);
+    assert!(first != second && second != third && first != third);
+}
+
+#[test]
+fn a_segment_that_could_not_be_prepared_is_made_without_pauses() {
+    let mut fixture = Fixture::new();
+    while fixture.helper.ready_bytes.is_none() {
+        fixture.put_value();
+    }
+
+    // The same node, but its helper finds no room.
+    let (writes, mut fixture) = (fixture.put_count, Fixture::new());
+    fixture.state.preparation_failed();
+    (0..writes).for_each(|_| fixture.put_value());
+    assert_eq!(fixture.helper.ready_bytes, Some(SEGMENT_BYTES));
 }
 
 #[test]

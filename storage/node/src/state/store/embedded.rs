@@ -20,6 +20,7 @@ use super::journals::{self, Journals};
 use super::merge::GarbageCounter;
 use super::separate::CellsPlace;
 use super::view::DatabaseView;
+use super::writeback::Brake;
 use crate::NodeError;
 use crate::limits::{
     STORE_APART_BYTES, STORE_BUFFER_BYTES, STORE_CACHE_BYTES, STORE_JOURNAL_BYTES,
@@ -49,6 +50,9 @@ pub(super) enum ReadTask {
     Selection { id: u64, selection: Selection },
 }
 
+/// A key with its new value. `None` deletes the key.
+pub(super) type Change<'a> = (&'a [u8], Option<&'a [u8]>);
+
 /// The lengths of the binaries whose hashes were checked.
 pub(super) type VerifiedBinaries = BTreeMap<[u8; 32], u64>;
 
@@ -61,6 +65,9 @@ pub(super) struct Embedded {
     /// The position up to which the log is folded. Only the writing thread's clone of this struct keeps it up
     /// to date.
     folded: SeqNum,
+    /// The bytes of keys and values that the journal has gained since its last flush. Only the writing
+    /// thread's clone counts them.
+    pub(super) unflushed_bytes: u64,
     pub(super) database: Database,
     /// The keyspace of the cells.
     pub(super) cells: Keyspace,
@@ -68,6 +75,7 @@ pub(super) struct Embedded {
     /// The keyspace of everything else.
     pub(super) values: Keyspace,
     pub(super) view: DatabaseView,
+    pub(super) brake: Brake,
 }
 
 /// The key of the *sync note*, which says how much of the node's logs the database has durably. The note also
@@ -96,11 +104,13 @@ impl Embedded {
 
     /// Opens a database whose journals are repaired.
     fn open_repaired(path: &Path, journals: &Journals) -> fjall::Result<Self> {
+        let brake = Brake::default();
         let database = Database::builder(path)
             .cache_size(STORE_CACHE_BYTES)
             .max_journaling_size(STORE_JOURNAL_BYTES)
             .manual_journal_persist(true)
             .worker_threads(1)
+            .with_compaction_filter_factories(brake.for_all_keyspaces())
             .open()?;
 
         let cells_place = CellsPlace::of(&database)?;
@@ -113,11 +123,13 @@ impl Embedded {
             path: path.to_owned(),
             synced,
             folded: synced.folded,
+            unflushed_bytes: 0,
             database,
             cells,
             cells_place,
             values,
             view: DatabaseView::default(),
+            brake,
         })
     }
 
@@ -199,12 +211,12 @@ impl Embedded {
     ) -> Result<KeyValueEvent, NodeError> {
         match task {
             WriteTask::Apply(puts) => {
-                self.apply(&puts, garbage).map_err(self.failed())?;
+                self.unflushed_bytes += self.apply(&puts, garbage).map_err(self.failed())?;
                 Ok(KeyValueEvent::Applied)
             }
             WriteTask::RunTask(task) => {
                 let Outcome { writes, result } = task.run(self).map_err(self.failed())?;
-                self.write_all(&writes, garbage).map_err(self.failed())?;
+                self.unflushed_bytes += self.write_all(&writes, garbage).map_err(self.failed())?;
                 if let TaskResult::Folded { upto, .. } = result {
                     self.folded = upto;
                 }
@@ -213,6 +225,7 @@ impl Embedded {
             }
             WriteTask::Persist { last_entry } => {
                 self.persist(last_entry)?;
+                self.unflushed_bytes = 0;
                 let synced = Synced { entries: last_entry, folded: self.folded };
                 Ok(KeyValueEvent::Persisted(synced))
             }
@@ -223,35 +236,46 @@ impl Embedded {
         }
     }
 
-    /// Writes the changes of a task of garbage collection in one batch.
-    fn write_all(&self, writes: &Writes, garbage: &mut GarbageCounter) -> fjall::Result<()> {
-        let mut batch = self.database.batch();
-        for (key, value) in writes {
-            garbage.count(self, key, value.as_deref())?;
-            match value {
-                Some(value) => batch.insert(self.keyspace(key), &**key, &**value),
-                None => batch.remove(self.keyspace(key), &**key),
-            }
-        }
-        batch.commit()
+    /// Writes the changes of a task of garbage collection. Returns their bytes.
+    fn write_all(&self, writes: &Writes, garbage: &mut GarbageCounter) -> fjall::Result<u64> {
+        let changes: Vec<_> =
+            writes.iter().map(|(key, value)| (&**key, value.as_deref())).collect();
+        self.commit(&changes, garbage)
     }
 
-    /// Writes those of the puts that take effect, in one batch.
-    fn apply(&self, puts: &[Put], garbage: &mut GarbageCounter) -> fjall::Result<()> {
-        let mut batch = self.database.batch();
+    /// Writes those of the puts that take effect. Returns their bytes.
+    fn apply(&self, puts: &[Put], garbage: &mut GarbageCounter) -> fjall::Result<u64> {
+        let mut changes = Vec::new();
         for (key, put) in winners(puts) {
-            let keyspace = self.keyspace(key);
-            let changes_nothing = match put.rule {
-                PutRule::IfNewer => keyspace.get(key)?.is_some_and(|current| !put.beats(&current)),
-                // The value is the same, and a second copy would take room until the tables are merged.
-                PutRule::Always => is_immutable(key) && keyspace.contains_key(key)?,
-            };
-            if !changes_nothing {
-                garbage.count(self, key, Some(&put.value))?;
-                batch.insert(keyspace, key, &*put.value);
+            if self.takes_effect(put)? {
+                changes.push((key, Some(&*put.value)));
             }
         }
-        batch.commit()
+        self.commit(&changes, garbage)
+    }
+
+    fn takes_effect(&self, put: &Put) -> fjall::Result<bool> {
+        let (key, keyspace) = (&*put.key, self.keyspace(&put.key));
+        Ok(match put.rule {
+            PutRule::IfNewer => keyspace.get(key)?.is_none_or(|current| put.beats(&current)),
+            // The value is the same, and a second copy would take room until the tables are merged.
+            PutRule::Always => !(is_immutable(key) && keyspace.contains_key(key)?),
+        })
+    }
+
+    /// Writes changes in one batch. Returns their bytes.
+    fn commit(&self, changes: &[Change<'_>], garbage: &mut GarbageCounter) -> fjall::Result<u64> {
+        let (mut batch, mut bytes) = (self.database.batch(), 0);
+        for (key, value) in changes.iter().copied() {
+            garbage.count(self, key, value)?;
+            bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
+            match value {
+                Some(value) => batch.insert(self.keyspace(key), key, value),
+                None => batch.remove(self.keyspace(key), key),
+            }
+        }
+        batch.commit()?;
+        Ok(bytes)
     }
 
     /// Whether a task reads a long value. If the database cannot tell, the read itself finds out why.

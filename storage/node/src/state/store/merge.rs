@@ -6,7 +6,7 @@
 //! merge once there are many.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree as _, Keyspace};
 use halfmoon_fold::key::Kind;
@@ -15,6 +15,7 @@ use super::embedded::{CHECK_EVERY, Embedded};
 use crate::limits::{
     STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES,
 };
+use crate::stagger::Stagger;
 
 /// Counts the bytes of values that were deleted, or replaced by short ones, and those of deleted notes.
 pub(super) struct GarbageCounter {
@@ -22,6 +23,7 @@ pub(super) struct GarbageCounter {
     bytes: u64,
     /// Requests a merge.
     merges: SyncSender<()>,
+    stagger: Stagger,
 }
 
 /// A new value of at most this length counts as short. Longer ones bring the database closer to its next
@@ -35,8 +37,8 @@ const READER_CHECKS_MAX: usize = 100;
 const SNAPSHOTS_BETWEEN_CHECKS: usize = 10_000;
 
 impl GarbageCounter {
-    pub(super) const fn new(merges: SyncSender<()>) -> Self {
-        Self { bytes: 0, merges }
+    pub(super) const fn new(merges: SyncSender<()>, stagger: Stagger) -> Self {
+        Self { bytes: 0, merges, stagger }
     }
 
     /// Counts the bytes by which a write shortens its entry. This has to be called before the write.
@@ -68,11 +70,11 @@ impl GarbageCounter {
     /// Requests a merge if it would free enough, both in bytes and relative to the size of the store.
     pub(super) fn merge_if_worthwhile(&mut self, embedded: &Embedded) {
         // A merge frees nothing that a view still has.
-        if self.bytes < STORE_GARBAGE_BYTES || embedded.view.is_kept() {
+        if self.bytes < self.stagger.below(STORE_GARBAGE_BYTES) || embedded.view.is_kept() {
             return;
         }
         let total = embedded.cells.disk_space() + embedded.values.disk_space();
-        if self.bytes < total / STORE_GARBAGE_SHARE {
+        if self.bytes < self.stagger.below(total / STORE_GARBAGE_SHARE) {
             return;
         }
         // If an earlier request still waits, the count is kept, and a later call tries again.
@@ -84,7 +86,9 @@ impl GarbageCounter {
 
 /// Merges the tables on request. If a merge fails, for example because the disk is full, deleted values stay
 /// until the database merges the tables by itself.
-pub(super) fn run(embedded: &Embedded, requests: Receiver<()>) {
+pub(super) fn run(embedded: &Embedded, requests: Receiver<()>, stagger: Stagger) {
+    let longest_ms = u64::try_from(STORE_MERGE_PAUSE.as_millis()).unwrap_or(u64::MAX);
+    let own_pause = Duration::from_millis(stagger.below(longest_ms));
     let mut earliest = Instant::now();
     for () in &requests {
         // One merge serves all requests that come during the pause.
@@ -100,7 +104,7 @@ pub(super) fn run(embedded: &Embedded, requests: Receiver<()>) {
                     "deleted values still take room on the disk");
             }
         }
-        earliest = Instant::now() + STORE_MERGE_PAUSE;
+        earliest = Instant::now() + own_pause;
     }
 }
 

@@ -1,21 +1,32 @@
 //! Sends the files that the embedded database writes to the disk in small steps.
 //!
 //! The database writes a file of 64 MiB into the page cache, and then flushes all of it at once. Each flush
-//! of the log would wait behind that, for hundreds of ms.
+//! of the log would wait behind that, for hundreds of ms. So a thread flushes what the files have gained,
+//! every few ms. A merge that writes faster than the disk waits for that thread ([`Brake`]).
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use fjall::{AbstractTree as _, AnyTree, Keyspace};
-use rustix::fs::{Advice, fadvise};
+use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
+use fjall::{AbstractTree as _, AnyTree, Keyspace, LsmError};
 
-/// How often the thread looks for new bytes. The database writes a few MiB in this time.
+use super::embedded::Embedded;
+use crate::limits::STORE_BUFFER_BYTES;
+
+/// How often the thread looks whether the database has begun to write files.
 const LOOK_EVERY: Duration = Duration::from_millis(30);
+
+/// The pause between two flushes of a file. A merge goes on for at most this long during a flush.
+const STEP: Duration = Duration::from_millis(5);
+
+/// With more written buffers than this that are not merged yet, merges are behind. The database begins a
+/// merge at 4, and slows writes down at 20.
+const UNMERGED_MAX: usize = 8;
 
 /// The directories of a keyspace. Each has files that are numbered in the order in which they were begun.
 const DIRECTORIES: [&str; 2] = ["tables", "blobs"];
@@ -27,17 +38,83 @@ struct Sent {
     bytes: u64,
 }
 
-/// Runs until the sender of `stop` is dropped.
-pub(super) fn run(keyspaces: &[Keyspace], stop: &Receiver<()>) {
+/// Lets merges wait for the disk. The lock is held while new bytes are flushed. It is a filter of the
+/// database's merges, because the database calls no other code of ours while it merges.
+#[derive(Clone, Default)]
+pub(super) struct Brake(Arc<Mutex<()>>);
+
+/// Chooses the filter for the merges of a keyspace, by the keyspace's name.
+type FilterChoice = dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Sync;
+
+/// The filter of one merge. It keeps every item.
+struct BrakedMerge {
+    brake: Brake,
+    /// When the merge waits for the brake the next time.
+    next_stop: Instant,
+}
+
+impl Brake {
+    pub(super) fn for_all_keyspaces(&self) -> Arc<FilterChoice> {
+        let factory: Arc<dyn Factory> = Arc::new(self.clone());
+        Arc::new(move |_| Some(factory.clone()))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ()> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Factory for Brake {
+    fn name(&self) -> &'static str {
+        "brake"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(BrakedMerge { brake: self.clone(), next_stop: Instant::now() })
+    }
+}
+
+impl CompactionFilter for BrakedMerge {
+    fn filter_item(&mut self, _: ItemAccessor<'_>, _: &Context) -> Result<Verdict, LsmError> {
+        if Instant::now() >= self.next_stop {
+            drop(self.brake.lock());
+            self.next_stop = Instant::now() + STEP;
+        }
+        Ok(Verdict::Keep)
+    }
+}
+
+/// Runs until the sender of `new_files` is dropped. A message says that the database begins a file.
+pub(super) fn run(embedded: &Embedded, new_files: &Receiver<()>) {
+    let keyspaces = [&embedded.cells, &embedded.values];
     let mut sent: BTreeMap<PathBuf, Sent> = BTreeMap::new();
-    while stop.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
+    let mut last_seen: Option<Instant> = None;
+    loop {
+        // A merge often begins a moment after a file has ended.
+        let is_busy = last_seen.is_some_and(|seen| seen.elapsed() < LOOK_EVERY);
+        let pause = if is_busy { STEP } else { LOOK_EVERY };
+        if new_files.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
+            return;
+        }
+
         for keyspace in keyspaces.iter().filter(|keyspace| writes_files(keyspace)) {
-            for directory in DIRECTORIES.map(|name| keyspace.path().join(name)) {
+            // The database is not called with the brake held, because a merge that waits may hold its locks.
+            let directories = DIRECTORIES.map(|name| keyspace.path().join(name));
+            let may_brake = !keyspaces.iter().any(|keyspace| is_behind(keyspace));
+            let _held = may_brake.then(|| embedded.brake.lock());
+            for directory in directories {
                 // A file may be gone already. The database's own flush reports all errors that matter.
                 sent.entry(directory.clone()).or_default().send_rest(&directory).ok();
             }
+            last_seen = Some(Instant::now());
         }
     }
+}
+
+/// Whether writes come faster than the database merges them. Then merges must not be slowed down.
+fn is_behind(keyspace: &Keyspace) -> bool {
+    keyspace.tree.active_memtable().size() > STORE_BUFFER_BYTES
+        || keyspace.tree.l0_run_count() > UNMERGED_MAX
 }
 
 fn writes_files(keyspace: &Keyspace) -> bool {
@@ -49,7 +126,7 @@ fn writes_files(keyspace: &Keyspace) -> bool {
 }
 
 impl Sent {
-    /// Starts the writing of what the newest file has gained. This does not wait for the disk.
+    /// Flushes what the newest file has gained.
     fn send_rest(&mut self, directory: &Path) -> io::Result<()> {
         let names = fs::read_dir(directory)?.flatten().map(|entry| entry.file_name());
         let numbers = names.filter_map(|name| name.to_str()?.parse::<u64>().ok());
@@ -60,9 +137,9 @@ impl Sent {
 
         let file = File::open(directory.join(number.to_string()))?;
         let len = file.metadata()?.len();
-        if let Some(gained) = NonZero::new(len.saturating_sub(self.bytes)) {
-            // Linux begins to write the dirty pages of the range, and drops only those that were clean.
-            fadvise(&file, self.bytes, Some(gained), Advice::DontNeed)?;
+        if len > self.bytes {
+            // If this fails, Linux reports the error to the database's handle of the file as well.
+            file.sync_data()?;
             self.bytes = len;
         }
         Ok(())
@@ -71,8 +148,33 @@ impl Sent {
 
 #[cfg(test)]
 mod tests {
-    use super::super::embedded::Embedded;
     use super::*;
+
+    #[test]
+    fn a_merge_waits_for_the_brake_and_keeps_every_value() {
+        let dir = tempfile::tempdir().unwrap();
+        // The keyspaces are created in the first round, and exist in the second.
+        for round in 1..=2 {
+            let embedded = Embedded::open(dir.path()).unwrap();
+            embedded.values.insert(format!("b{round}"), vec![7; 1 << 16]).unwrap();
+            embedded.flush(&embedded.values, || true).unwrap();
+
+            let held = embedded.brake.lock();
+            let users = || Arc::strong_count(&embedded.brake.0);
+            let users_before = users();
+            std::thread::scope(|scope| {
+                let merge = scope.spawn(|| embedded.values.major_compact().unwrap());
+                while users() == users_before && !merge.is_finished() {
+                    std::thread::yield_now();
+                }
+                assert!(!merge.is_finished());
+                drop(held);
+            });
+
+            let values = embedded.values.iter().map(|pair| pair.value().unwrap().len());
+            assert_eq!(values.collect::<Vec<_>>(), vec![1 << 16; round]);
+        }
+    }
 
     #[test]
     fn the_newest_file_of_each_kind_is_found_where_the_database_writes_it() {
