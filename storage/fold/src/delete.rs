@@ -10,7 +10,7 @@ use halfmoon_wire::{SeqNum, ValueId};
 
 use crate::binaries::{Binaries, Verdict};
 use crate::key::{self, Key, Kind};
-use crate::task::add_note;
+use crate::task::{add_note, fetch_each};
 use crate::value::{Base, BaseValue};
 use crate::{DeletedCounts, Outcome, RangeEnds, StoreContents, TaskResult, Writes};
 
@@ -82,16 +82,14 @@ impl Delete {
         writes: &mut Writes,
     ) -> Result<bool, S::Error> {
         let notes = due_notes(store, Kind::DeletionNote, &self.deletions)?;
-        for note in &notes {
-            let Some((seq, key)) = key::parse_note(note) else { continue };
-            let found = store.get(key)?;
-            let base = found.as_ref().and_then(|stored| Base::parse(stored.as_ref()).ok());
+        fetch_each(store, subjects(&notes), |key, (seq, note), found| {
+            let base = found.and_then(|stored| Base::parse(stored).ok());
             // The object may have been written again since.
             if base == Some(Base { seq: SeqNum(seq), value: BaseValue::Deleted }) {
-                writes.insert(Arc::from(key), None);
+                writes.insert(key, None);
             }
             writes.insert(note.clone(), None);
-        }
+        })?;
         Ok(notes.len() == NOTES_MAX)
     }
 
@@ -103,24 +101,21 @@ impl Delete {
         writes: &mut Writes,
     ) -> Result<bool, S::Error> {
         let notes = due_notes(store, Kind::ExpiryNote, &self.expiries)?;
-        for note in &notes {
-            let Some((until_ns, key)) = key::parse_note(note) else { continue };
+        fetch_each(store, subjects(&notes), |key, (until_ns, note), found| {
             writes.insert(note.clone(), None);
 
-            let found = store.get(key)?;
-            let kept = found.as_ref().and_then(|stored| KeptRoot::decode(stored.as_ref()).ok());
-            let Some(kept) = kept else { continue };
+            let Some(kept) = found.and_then(|stored| KeptRoot::decode(stored).ok()) else { return };
             // The result may be that of a later root with the same idempotency key, and be kept for longer.
             if kept.end.as_ref().is_none_or(|end| end.kept_until_ns > until_ns) {
-                continue;
+                return;
             }
 
-            writes.insert(Arc::from(key), None);
+            writes.insert(key, None);
             kept.stored_values(|value| {
                 let value = key::value_of(&value);
                 add_note(writes, key::note(Kind::UnnamedNote, self.folded.0, &value));
             });
-        }
+        })?;
         Ok(notes.len() == NOTES_MAX)
     }
 
@@ -131,12 +126,15 @@ impl Delete {
         writes: &mut Writes,
     ) -> Result<bool, S::Error> {
         let notes = due_notes(store, Kind::UnnamedNote, &self.unnamed)?;
+        let subjects: Vec<_> = subjects(&notes).collect();
+        let of_values =
+            store.read_each(&subjects, |store, (key, _)| self.judge_value(store, key))?;
+
         let (mut binaries, mut pieces) = (None, 0);
-        for note in &notes {
-            let Some((_, key)) = key::parse_note(note) else { continue };
+        for ((key, (_, note)), of_value) in subjects.iter().zip(of_values) {
             let verdict = match key::parse_binary(key) {
                 Some(hash) => self.judge_binary(store, &hash, &mut binaries)?,
-                None => self.judge_value(store, key)?,
+                None => of_value,
             };
 
             if verdict == Verdict::Delete {
@@ -147,7 +145,7 @@ impl Delete {
                 return Ok(true);
             }
 
-            writes.insert(note.clone(), None);
+            writes.insert(Key::clone(note), None);
             if verdict == Verdict::JudgeLater {
                 add_note(writes, key::note(Kind::UnnamedNote, self.folded.0, key));
             }
@@ -189,18 +187,20 @@ impl Delete {
         writes: &mut Writes,
     ) -> Result<bool, S::Error> {
         let notes = due_notes(store, Kind::TombstoneNote, &self.tombstones)?;
-        for note in &notes {
-            writes.insert(note.clone(), None);
-            let Some((_, about)) = key::parse_note(note) else { continue };
-            let Some((cell, tombstone)) = about.split_last_chunk::<{ key::TOMBSTONE_BYTES }>()
-            else {
-                continue;
-            };
-            // The cell may have been written again since.
-            if store.get(cell)?.is_some_and(|found| found.as_ref() == tombstone) {
-                writes.insert(Arc::from(cell), None);
-            }
-        }
+        writes.extend(notes.iter().map(|note| (note.clone(), None)));
+
+        let tombstones: Vec<_> = notes
+            .iter()
+            .filter_map(|note| {
+                key::parse_note(note)?.1.split_last_chunk::<{ key::TOMBSTONE_BYTES }>()
+            })
+            .collect();
+        // A cell may have been written again since. Its value may be large, so it is not kept.
+        let cells = store.read_each(&tombstones, |store, (cell, tombstone)| {
+            let is_unchanged = store.get(cell)?.is_some_and(|found| found.as_ref() == *tombstone);
+            Ok(is_unchanged.then(|| Key::from(*cell)))
+        })?;
+        writes.extend(cells.into_iter().flatten().map(|cell| (cell, None)));
         Ok(notes.len() == NOTES_MAX)
     }
 
@@ -227,6 +227,14 @@ fn due_notes<S: StoreContents>(
     }
     let (from, upto) = (key::note(kind, range.start, &[]), key::note(kind, range.end, &[]));
     store.keys(&from, &upto, NOTES_MAX)
+}
+
+/// The key that each note is about, with the note's `when` and the note itself.
+fn subjects(notes: &[Key]) -> impl Iterator<Item = (Key, (u64, &Key))> {
+    notes.iter().filter_map(|note| {
+        let (when, about) = key::parse_note(note)?;
+        Some((Key::from(about), (when, note)))
+    })
 }
 
 /// Deletes a stored value, or the first pieces of a binary. Returns the number of deleted pieces, which is 0

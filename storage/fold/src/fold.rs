@@ -12,7 +12,7 @@ use halfmoon_wire::{
 
 use crate::binaries::Need;
 use crate::key::{self, Key, Kind};
-use crate::task::add_note;
+use crate::task::{add_note, fetch_each};
 use crate::value::{Base, BaseValue};
 use crate::{Outcome, StoreContents, TaskResult, Writes};
 
@@ -88,12 +88,11 @@ impl Fold {
             unnamed: contents.deletion_candidates,
             first_expiry_ns: u64::MAX,
         };
-        for (key, LastWrite { seq, value }) in contents.last_writes {
-            changes.write_base(store, &key, &Base::of(seq, value.as_ref()))?;
-        }
-        for (id, root) in contents.roots {
-            changes.write_result(store, id, root)?;
-        }
+        fetch_each(store, contents.last_writes, |key, LastWrite { seq, value }, found| {
+            changes.write_base(&key, found, &Base::of(seq, value.as_ref()));
+        })?;
+        let roots = contents.roots.into_iter().map(|(id, root)| (key::result(id), root));
+        fetch_each(store, roots, |key, root, found| changes.write_result(key, found, root))?;
         changes.write_deployments(store, &contents.deployments)?;
 
         let Changes { mut writes, unnamed, first_expiry_ns } = changes;
@@ -173,19 +172,13 @@ impl Contents {
 
 impl Changes {
     /// Writes the base of an object, unless the store has this base or a newer one. That happens if the
-    /// records are folded again.
-    fn write_base<S: StoreContents>(
-        &mut self,
-        store: &S,
-        key: &Key,
-        new: &Base<'_>,
-    ) -> Result<(), S::Error> {
-        let found = store.get(key)?;
-        let old = found.as_ref().and_then(|stored| Base::parse(stored.as_ref()).ok());
+    /// records are folded again. `found` is what the store has.
+    fn write_base(&mut self, key: &Key, found: Option<&[u8]>, new: &Base<'_>) {
+        let old = found.and_then(|stored| Base::parse(stored).ok());
         if let Some(old) = old {
             if old.seq >= new.seq {
                 self.keep_value_of(key, &old);
-                return Ok(());
+                return;
             }
             if let BaseValue::Large(id) = old.value {
                 self.unnamed.insert(key::value_of_base(key, id));
@@ -197,7 +190,6 @@ impl Changes {
         if new.value == BaseValue::Deleted {
             add_note(&mut self.writes, key::note(Kind::DeletionNote, new.seq.0, key));
         }
-        Ok(())
     }
 
     /// Removes the stored value that this base names from `unnamed`, because the store will have the base.
@@ -207,16 +199,9 @@ impl Changes {
         }
     }
 
-    /// Writes the kept result of a root: its Init, and its end once that is folded.
-    fn write_result<S: StoreContents>(
-        &mut self,
-        store: &S,
-        id: InstanceId,
-        root: RootContents,
-    ) -> Result<(), S::Error> {
-        let key = key::result(id);
-        let found = store.get(&key)?;
-        let mut old = found.as_ref().and_then(|stored| KeptRoot::decode(stored.as_ref()).ok());
+    /// Writes the kept result of a root: its Init, and its end once that is folded. `found` is what the store has.
+    fn write_result(&mut self, key: Key, found: Option<&[u8]>, root: RootContents) {
+        let mut old = found.and_then(|stored| KeptRoot::decode(stored).ok());
 
         // An expired result may still be here when the next root with the same idempotency key is folded.
         let is_of_earlier_root =
@@ -241,7 +226,7 @@ impl Changes {
             (Some(old), root) => (KeptRoot { init: old.init, end: root.end }, true),
             (None, RootContents { init: Some(init), end, .. }) => (KeptRoot { init, end }, true),
             // The result of this root is not to be kept.
-            (None, RootContents { init: None, .. }) => return Ok(()),
+            (None, RootContents { init: None, .. }) => return,
         };
         kept.stored_values(|value| {
             self.unnamed.remove(&key::value_of(&value));
@@ -254,7 +239,6 @@ impl Changes {
             }
             self.writes.insert(key, Some(kept.encode().into()));
         }
-        Ok(())
     }
 
     /// Appends deployments to the *registry*, the list of all deployments. The registry is stored as several

@@ -65,8 +65,9 @@ impl Sweep {
             vec![Kind::Value as u8]
         };
         let keys = store.keys(&from, &[Kind::Value as u8 + 1], self.count)?;
-        for key in &keys {
-            if !is_named(store, key)? {
+        let are_named = store.read_each(&keys, |store, key| is_named(store, key))?;
+        for (key, is_named) in keys.iter().zip(are_named) {
+            if !is_named {
                 add_note(writes, key::note(Kind::UnnamedNote, self.folded.0, key));
             }
         }

@@ -11,16 +11,29 @@ use crate::{Delete, Fold, Sweep};
 /// The contents of a state store, as a task reads them.
 pub trait StoreContents {
     /// The bytes of a value.
-    type Value: AsRef<[u8]>;
+    type Value: AsRef<[u8]> + Send;
     /// Why the store cannot be read.
-    type Error;
+    type Error: Send;
 
     /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Self::Value>, Self::Error>;
 
     /// The keys from `from` on and below `upto`, in order, at most `max`. No values are read.
     fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> Result<Vec<Key>, Self::Error>;
+
+    /// Calls `read` for each item, and returns the results in the order of the items. A store that waits for
+    /// a disk makes several calls at the same time.
+    fn read_each<I: Sync, T: Send>(
+        &self,
+        items: &[I],
+        read: impl Fn(&Self, &I) -> Result<T, Self::Error> + Sync,
+    ) -> Result<Vec<T>, Self::Error> {
+        items.iter().map(|item| read(self, item)).collect()
+    }
 }
+
+/// The most bases or results that a task fetches together, and so holds in memory. Each has a few KiB at most.
+const FETCHED_MAX: usize = 1024;
 
 /// A piece of work for garbage collection.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -116,4 +129,21 @@ impl Task {
 /// Writes a note.
 pub(crate) fn add_note(writes: &mut Writes, note: Key) {
     writes.insert(note, Some(Arc::from([])));
+}
+
+/// Fetches the values of many keys together. Calls `visit` with each key, its item and its value, in order.
+pub(crate) fn fetch_each<S: StoreContents, I: Sync>(
+    store: &S,
+    items: impl IntoIterator<Item = (Key, I)>,
+    mut visit: impl FnMut(Key, I, Option<&[u8]>),
+) -> Result<(), S::Error> {
+    let mut items = items.into_iter().peekable();
+    while items.peek().is_some() {
+        let some: Vec<_> = items.by_ref().take(FETCHED_MAX).collect();
+        let values = store.read_each(&some, |store, (key, _)| store.get(key))?;
+        for ((key, item), value) in some.into_iter().zip(values) {
+            visit(key, item, value.as_ref().map(AsRef::as_ref));
+        }
+    }
+    Ok(())
 }

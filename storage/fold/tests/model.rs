@@ -2,6 +2,7 @@
 //! divided into folds, even if records are folded twice.
 #![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::Bound;
@@ -41,7 +42,52 @@ impl StoreContents for Store {
     }
 }
 
+/// A store that notes how it is read.
+struct Watched<'a> {
+    store: &'a Store,
+    /// The keys that were read, in the groups in which they were asked for.
+    groups: RefCell<Vec<Vec<Key>>>,
+}
+
+impl StoreContents for Watched<'_> {
+    type Value = Arc<[u8]>;
+    type Error = Infallible;
+
+    fn get(&self, key: &[u8]) -> Result<Option<Arc<[u8]>>, Infallible> {
+        self.groups.borrow_mut().push(vec![key.into()]);
+        self.store.get(key)
+    }
+
+    fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> Result<Vec<Key>, Infallible> {
+        self.store.keys(from, upto, max)
+    }
+
+    fn read_each<I: Sync, T: Send>(
+        &self,
+        items: &[I],
+        read: impl Fn(&Self, &I) -> Result<T, Infallible> + Sync,
+    ) -> Result<Vec<T>, Infallible> {
+        let before = self.groups.borrow().len();
+        let results = items.iter().map(|item| read(self, item)).collect();
+        let mut groups = self.groups.borrow_mut();
+        let together = groups.split_off(before).concat();
+        groups.push(together);
+        results
+    }
+}
+
 impl Store {
+    /// Runs a task, and writes its changes. Returns how many keys of a kind it has read at once, each time.
+    fn reads_of(&mut self, task: Task, kind: Kind) -> Vec<usize> {
+        let watched = Watched { store: self, groups: RefCell::default() };
+        let Ok(_) = task.clone().run(&watched);
+        let groups = watched.groups.into_inner();
+        self.run(task);
+
+        let count = |keys: &Vec<Key>| keys.iter().filter(|key| kind.matches(key)).count();
+        groups.iter().map(count).filter(|count| *count > 0).collect()
+    }
+
     /// A store in which each of these binaries has three pieces.
     fn with_binaries(binaries: &[u8]) -> Self {
         let mut store = Self::default();
@@ -65,8 +111,7 @@ impl Store {
 
     /// Folds records, of which the last one is at `upto`.
     fn fold(&mut self, records: &[Vec<u8>], upto: u64) {
-        let (records, upto) = (records.iter().cloned().map(Into::into).collect(), SeqNum(upto));
-        self.run(Task::Fold(Fold { records, upto, keep_results_ns: KEEP_RESULTS_NS }));
+        self.run(fold_task(records, upto));
     }
 
     /// Deletes everything that is due when the log is folded up to `folded`, and every member has folded that
@@ -155,6 +200,11 @@ impl Store {
     fn count(&self, kind: Kind) -> usize {
         self.0.keys().filter(|key| kind.matches(key)).count()
     }
+}
+
+fn fold_task(records: &[Vec<u8>], upto: u64) -> Task {
+    let (records, upto) = (records.iter().cloned().map(Into::into).collect(), SeqNum(upto));
+    Task::Fold(Fold { records, upto, keep_results_ns: KEEP_RESULTS_NS })
 }
 
 fn object_key(object: &Object) -> ObjectKey<'_> {
@@ -297,6 +347,29 @@ fn the_last_writes_of_a_log_become_the_bases_however_the_log_is_divided_into_fol
             assert_eq!(found.as_ref(), Some(expected), "seed {seed}, object {key}");
         }
     }
+}
+
+#[test]
+fn tasks_fetch_their_values_together_but_not_too_many() {
+    let mut store = Store::default();
+    let deletions: Vec<_> = (1..=100).map(|key| write(key.into(), key, None)).collect();
+    assert_eq!(store.reads_of(fold_task(&deletions, 100), Kind::Base), [100]);
+    let delete = Delete { deletions: 0..101, ..Delete::default() };
+    assert_eq!(store.reads_of(Task::Delete(delete), Kind::Base), [100]);
+
+    for key in 1..=100 {
+        store.put_value(&object(key), ValueId(1));
+    }
+    let sweep = Sweep { after: Arc::from([]), count: 100, folded: SeqNum(100) };
+    assert_eq!(store.reads_of(Task::Sweep(sweep), Kind::Base), [100]);
+    let delete = Delete { unnamed: 0..101, ..Delete::default() };
+    assert_eq!(store.reads_of(Task::Delete(delete), Kind::Base), [100]);
+    assert_eq!(store, Store::default());
+
+    let begin = |seq: u64| entry(seq, seq.into(), Some(init(seq.into(), inline(1))), Body::Init);
+    let roots: Vec<_> = (101..=1600).map(begin).collect();
+    assert_eq!(store.reads_of(fold_task(&roots, 1600), Kind::Result), [1024, 476]);
+    assert_eq!(store.count(Kind::Result), 1500);
 }
 
 #[test]

@@ -144,6 +144,9 @@ pub const STORE_JOURNAL_PIECE_BYTES: u64 = 4 << 20;
 pub const STORE_JOURNAL_BYTES: u64 = 64 << 20;
 /// The embedded database keeps values from this length on apart from their keys, in files of their own.
 pub const STORE_APART_BYTES: u32 = 4 << 10;
+/// The most short reads of the embedded database that wait for the disk at the same time. Each takes a
+/// thread. The writing thread may have as many of its own.
+pub const STORE_READERS: usize = 16;
 /// Values from this length on are read on a thread of their own, so that short reads do not wait for them.
 pub const STORE_LONG_READ_BYTES: u32 = 256 << 10;
 /// Once deleted values make up this fraction of such a file, the file is rewritten without them.

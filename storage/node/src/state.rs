@@ -2,7 +2,7 @@
 //!
 //! A write goes to the node's state log, and to a map in memory, the *overlay*. The state log has the same
 //! kind of segments as the log. When the write is flushed, it is answered, and passed on to the embedded
-//! database. A read looks in the overlay, then in a cache, and then asks the database on its thread. Readers
+//! database. A read looks in the overlay, then in a cache, and then asks the database on its threads. Readers
 //! only see durable values: a read that finds a value in the overlay waits until that is flushed.
 
 mod answer;

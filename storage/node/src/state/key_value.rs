@@ -23,6 +23,9 @@ pub struct Synced {
 
 /// An embedded database with keys and values. Each call returns at once, and [`KeyValue::next`] returns the
 /// results. The results of reads have the id that was passed in.
+///
+/// Writes and tasks end in their order. Reads overlap with them and with each other, and end in any order. A
+/// read finds every change whose event was returned before the read began, and perhaps later ones.
 pub trait KeyValue {
     /// How much was durable when the database was opened. The database may also have some later writes.
     fn synced(&self) -> Synced;

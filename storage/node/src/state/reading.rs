@@ -1,4 +1,4 @@
-//! Reads from the overlay, the cache, or the embedded database on its thread.
+//! Reads from the overlay, the cache, or the embedded database on its threads.
 //!
 //! A *base* is the value of an object where the log begins. An engine needs it if its index has no write of
 //! the object. The request names two positions: the reader's *cursor*, as of which it reads, and
@@ -75,12 +75,14 @@ impl<F: Clone> State<F> {
         let Wanted::Value { key, .. } = &pending.wanted else { return };
 
         let Some(overlaid) = self.overlay.get_mut(key) else {
-            if was_overlaid {
+            if was_overlaid && !broken!(MovedWriteMissed) {
                 // The value has moved from the overlay to the database during the read. The read may have
                 // missed it, so it is repeated.
                 return self.read(pending, lanes);
             }
-            if let Some(found) = found.as_ref().filter(|_| batch == self.applied_batches) {
+            // A write may have overtaken the read. This reader may get the older value, but no later one.
+            let is_current = batch == self.applied_batches || broken!(OvertakenReadCached);
+            if let Some(found) = found.as_ref().filter(|_| is_current) {
                 self.cache.insert(key.clone(), found.clone());
             }
             return self.answer_value(&pending, found, lanes);

@@ -1,6 +1,6 @@
-//! Runs the embedded database (fjall, an LSM tree) for the state store, on five threads: one writes, one
-//! reads short values, one does the reads that may take long, one merges table files, and one sends new files
-//! to the disk.
+//! Runs the embedded database (fjall, an LSM tree) for the state store, on threads of its own: one writes,
+//! several read short values, one does the reads that may take long, one merges table files, and one sends new
+//! files to the disk.
 //!
 //! The writing thread does not flush each write, because the state log makes writes durable. A segment of
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
@@ -13,6 +13,7 @@ mod embedded;
 mod files;
 mod journals;
 mod merge;
+mod overlap;
 mod separate;
 mod view;
 mod writeback;
@@ -21,14 +22,15 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
 use halfmoon_fold::Task;
 use halfmoon_transport::Wake;
 
+use crate::limits::STORE_READERS;
 use crate::stagger::Stagger;
 use crate::state::entry::Put;
 use crate::state::key_value::{KeyValue, KeyValueEvent, Synced};
@@ -47,7 +49,7 @@ pub(crate) struct Store {
     synced: Synced,
     /// Tasks for the writing thread. `None` once the threads have to end.
     writes: Option<Sender<WriteTask>>,
-    /// Tasks for the thread that reads short values. It passes the reads of long ones on.
+    /// Tasks for the threads that read short values. They pass the reads of long ones on.
     reads: Option<Sender<ReadTask>>,
     /// Tasks for the thread that reads long values, binaries and pages.
     long_reads: Option<Sender<ReadTask>>,
@@ -80,75 +82,92 @@ const GIVEN_UP: &str = "given-up";
 impl Store {
     /// Opens the database, and starts its threads.
     pub(crate) fn open(path: &Path, setup: &StoreSetup) -> Result<Self, NodeError> {
-        let StoreSetup { wake, stagger } = setup.clone();
         let embedded = Embedded::open(path)?;
-        let (synced, files, view) = (embedded.synced, embedded.files(), embedded.view.clone());
-        let (writes, write_tasks) = channel();
-        let (reads, read_tasks) = channel();
-        let (long_reads, long_read_tasks) = channel();
-        let cells_place = embedded.cells_place;
-        let (event_sender, events) = channel();
-        let (merges, merge_requests) = sync_channel(1);
+        let (sender, events) = channel();
+        let reports = Reports { sender, wake: setup.wake.clone() };
 
-        let merger = {
-            let embedded = embedded.clone();
-            spawn("store-merge", move || merge::run(&embedded, merge_requests, stagger))?
+        // If a thread cannot be started, the store is dropped, which ends the others.
+        let mut store = Self {
+            synced: embedded.synced,
+            writes: None,
+            reads: None,
+            long_reads: None,
+            cells_place: embedded.cells_place,
+            events,
+            threads: Vec::new(),
+            files: embedded.files(),
+            view: embedded.view.clone(),
+            embedded: Some(embedded.clone()),
         };
-        let (writeback, new_files) = sync_channel(1);
-        let sender = {
-            let embedded = embedded.clone();
-            spawn("store-writeback", move || writeback::run(&embedded, &new_files))?
-        };
-        let writer = {
-            let (mut embedded, wake) = (embedded.clone(), wake.clone());
-            let event_sender = event_sender.clone();
-            spawn("store-write", move || {
-                let mut garbage = GarbageCounter::new(merges, stagger);
-                let buffers = Buffers::new(stagger, writeback);
-                for task in write_tasks {
-                    report(&event_sender, &*wake, embedded.write(task, &mut garbage));
-                    if let Err(error) = buffers.empty_if_due(&mut embedded) {
-                        report(&event_sender, &*wake, Err(embedded.failed()(error)));
-                    }
-                    garbage.merge_if_worthwhile(&embedded);
+        store.start_readers(&embedded, &reports)?;
+        store.start_writers(embedded, reports, setup.stagger)?;
+        Ok(store)
+    }
+
+    fn start_writers(
+        &mut self,
+        mut embedded: Embedded,
+        reports: Reports,
+        stagger: Stagger,
+    ) -> Result<(), NodeError> {
+        let ((merges, merge_requests), merged) = (sync_channel(1), embedded.clone());
+        self.spawn("store-merge", move || merge::run(&merged, merge_requests, stagger))?;
+        let ((writeback, new_files), sent) = (sync_channel(1), embedded.clone());
+        self.spawn("store-writeback", move || writeback::run(&sent, &new_files))?;
+
+        let (writes, tasks) = channel();
+        self.writes = Some(writes);
+        self.spawn("store-write", move || {
+            let mut garbage = GarbageCounter::new(merges, stagger);
+            let buffers = Buffers::new(stagger, writeback);
+            for task in tasks {
+                reports.send(embedded.write(task, &mut garbage));
+                if let Err(error) = buffers.empty_if_due(&mut embedded) {
+                    reports.send(Err(embedded.failed()(error)));
                 }
-            })?
-        };
-        let reader = {
-            let (embedded, wake) = (embedded.clone(), wake.clone());
-            let (event_sender, long_reads) = (event_sender.clone(), long_reads.clone());
-            spawn("store-read", move || {
-                for task in read_tasks {
+                garbage.merge_if_worthwhile(&embedded);
+            }
+        })
+    }
+
+    fn start_readers(&mut self, embedded: &Embedded, reports: &Reports) -> Result<(), NodeError> {
+        let ((reads, tasks), (long_reads, long_tasks)) = (channel(), channel());
+        (self.reads, self.long_reads) = (Some(reads), Some(long_reads.clone()));
+
+        let tasks = Arc::new(Mutex::new(tasks));
+        for _ in 0..STORE_READERS {
+            let (embedded, reports) = (embedded.clone(), reports.clone());
+            let (tasks, long_reads) = (tasks.clone(), long_reads.clone());
+            self.spawn("store-read", move || {
+                // The lock is released before the task is carried out.
+                let take_task = || tasks.lock().ok()?.recv().ok();
+                while let Some(task) = take_task() {
                     if embedded.is_long(&task) {
                         long_reads.send(task).ok();
                     } else {
-                        report(&event_sender, &*wake, embedded.read(task, &mut BTreeMap::new()));
+                        reports.send(embedded.read(task, &mut BTreeMap::new()));
                     }
                 }
-            })?
-        };
-        let long_reader = {
-            let embedded = embedded.clone();
-            spawn("store-read-long", move || {
-                let mut verified_binaries = BTreeMap::new();
-                for task in long_read_tasks {
-                    report(&event_sender, &*wake, embedded.read(task, &mut verified_binaries));
-                }
-            })?
-        };
+            })?;
+        }
 
-        Ok(Self {
-            synced,
-            writes: Some(writes),
-            reads: Some(reads),
-            long_reads: Some(long_reads),
-            cells_place,
-            events,
-            threads: vec![writer, merger, reader, long_reader, sender],
-            files,
-            view,
-            embedded: Some(embedded),
+        let (embedded, reports) = (embedded.clone(), reports.clone());
+        self.spawn("store-read-long", move || {
+            let mut verified_binaries = BTreeMap::new();
+            for task in long_tasks {
+                reports.send(embedded.read(task, &mut verified_binaries));
+            }
         })
+    }
+
+    fn spawn(
+        &mut self,
+        name: &'static str,
+        run: impl FnOnce() + Send + 'static,
+    ) -> Result<(), NodeError> {
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(run);
+        self.threads.push(thread.map_err(|source| NodeError::Thread { name, source })?);
+        Ok(())
     }
 
     /// The files of the store, for checks on another thread.
@@ -289,23 +308,21 @@ impl Drop for Store {
     }
 }
 
-fn spawn(
-    name: &'static str,
-    run: impl FnOnce() + Send + 'static,
-) -> Result<JoinHandle<()>, NodeError> {
-    std::thread::Builder::new()
-        .name(name.to_owned())
-        .spawn(run)
-        .map_err(|source| NodeError::Thread { name, source })
+/// The way from the threads of the store to the main thread.
+#[derive(Clone)]
+struct Reports {
+    sender: Sender<KeyValueEvent>,
+    wake: Arc<dyn Wake>,
 }
 
-/// Sends the result of a task to the main thread, and wakes it.
-fn report(
-    events: &Sender<KeyValueEvent>,
-    wake: &dyn Wake,
-    result: Result<KeyValueEvent, NodeError>,
-) {
-    // The receiver is gone when the node is ending.
-    events.send(result.unwrap_or_else(KeyValueEvent::Failed)).ok();
-    wake.wake();
+impl Reports {
+    /// Sends the result of a task to the main thread, and wakes it.
+    fn send(&self, result: Result<KeyValueEvent, NodeError>) {
+        // The receiver is gone when the node is ending.
+        self.sender.send(result.unwrap_or_else(KeyValueEvent::Failed)).ok();
+        self.wake.wake();
+    }
 }
+
+#[cfg(test)]
+mod tests;

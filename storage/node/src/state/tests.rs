@@ -1,5 +1,7 @@
 //! Tests the state store with a database, a helper and a disk that the test controls.
 
+mod overlapping;
+
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -98,6 +100,8 @@ struct Calls {
     reads: Vec<u64>,
     /// The ids of all reads of pages.
     scans: Vec<u64>,
+    /// If this is set, writes wait here until the test applies them.
+    held_writes: Option<Vec<Put>>,
     events: VecDeque<KeyValueEvent>,
 }
 
@@ -116,7 +120,10 @@ impl KeyValue for TestDatabase {
     fn apply(&mut self, puts: Vec<Put>) {
         let mut calls = self.0.borrow_mut();
         calls.last_applied = puts.last().map_or(calls.last_applied, |put| put.last_entry);
-        calls.events.push_back(KeyValueEvent::Applied);
+        match &mut calls.held_writes {
+            Some(held) => held.extend(puts),
+            None => calls.events.push_back(KeyValueEvent::Applied),
+        }
     }
 
     fn persist(&mut self, last_entry: u64) {
@@ -438,9 +445,16 @@ fn a_page_says_how_far_the_log_was_folded_before_it_was_read() {
 #[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
-    broken::set(Some(Broken::CopyFoldedTooFar));
-    let test = a_page_says_how_far_the_log_was_folded_before_it_was_read;
-    let has_passed = std::panic::catch_unwind(test).is_ok();
-    broken::set(None);
-    assert!(!has_passed, "no assertion fails if pages say that the log is folded too far");
+    let overlapping = overlapping::no_reader_gets_an_older_cell_than_was_known_when_it_asked;
+    let bugs: &[(Broken, fn())] = &[
+        (Broken::CopyFoldedTooFar, a_page_says_how_far_the_log_was_folded_before_it_was_read),
+        (Broken::OvertakenReadCached, overlapping),
+        (Broken::MovedWriteMissed, overlapping),
+    ];
+    for (bug, test) in bugs {
+        broken::set(Some(*bug));
+        let has_passed = std::panic::catch_unwind(test).is_ok();
+        broken::set(None);
+        assert!(!has_passed, "no assertion fails with {bug:?}");
+    }
 }

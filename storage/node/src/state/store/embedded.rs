@@ -18,6 +18,7 @@ use halfmoon_wire::SeqNum;
 use super::files::StoreFiles;
 use super::journals::{self, Journals};
 use super::merge::GarbageCounter;
+use super::overlap;
 use super::separate::CellsPlace;
 use super::view::DatabaseView;
 use super::writeback::Brake;
@@ -245,12 +246,11 @@ impl Embedded {
 
     /// Writes those of the puts that take effect. Returns their bytes.
     fn apply(&self, puts: &[Put], garbage: &mut GarbageCounter) -> fjall::Result<u64> {
-        let mut changes = Vec::new();
-        for (key, put) in winners(puts) {
-            if self.takes_effect(put)? {
-                changes.push((key, Some(&*put.value)));
-            }
-        }
+        let winners: Vec<_> = winners(puts).into_values().collect();
+        let changes = self.read_each(&winners, |embedded, put| {
+            Ok(embedded.takes_effect(put)?.then_some((&*put.key, Some(&*put.value))))
+        })?;
+        let changes: Vec<_> = changes.into_iter().flatten().collect();
         self.commit(&changes, garbage)
     }
 
@@ -265,9 +265,9 @@ impl Embedded {
 
     /// Writes changes in one batch. Returns their bytes.
     fn commit(&self, changes: &[Change<'_>], garbage: &mut GarbageCounter) -> fjall::Result<u64> {
+        garbage.count(self, changes)?;
         let (mut batch, mut bytes) = (self.database.batch(), 0);
         for (key, value) in changes.iter().copied() {
-            garbage.count(self, key, value)?;
             bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
             match value {
                 Some(value) => batch.insert(self.keyspace(key), key, value),
@@ -445,6 +445,14 @@ impl StoreContents for Embedded {
     fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> fjall::Result<Vec<Key>> {
         let keys = self.keyspace(from).range(from..upto).take(max);
         keys.map(|pair| Ok(Arc::from(&*pair.key()?))).collect()
+    }
+
+    fn read_each<I: Sync, T: Send>(
+        &self,
+        items: &[I],
+        read: impl Fn(&Self, &I) -> fjall::Result<T> + Sync,
+    ) -> fjall::Result<Vec<T>> {
+        overlap::read_each(items, |item| read(self, item))
     }
 }
 

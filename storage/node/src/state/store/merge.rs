@@ -9,9 +9,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree as _, Keyspace};
+use halfmoon_fold::StoreContents as _;
 use halfmoon_fold::key::Kind;
 
-use super::embedded::{CHECK_EVERY, Embedded};
+use super::embedded::{CHECK_EVERY, Change, Embedded};
 use crate::limits::{
     STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES,
 };
@@ -41,29 +42,15 @@ impl GarbageCounter {
         Self { bytes: 0, merges, stagger }
     }
 
-    /// Counts the bytes by which a write shortens its entry. This has to be called before the write.
+    /// Counts the bytes by which changes shorten their entries. This has to be called before they are written.
     pub(super) fn count(
         &mut self,
         embedded: &Embedded,
-        key: &[u8],
-        new: Option<&[u8]>,
+        changes: &[Change<'_>],
     ) -> fjall::Result<()> {
-        // A note has only a key. Its deletion has that key once more.
-        if new.is_none() && Kind::NOTES.iter().any(|kind| kind.matches(key)) {
-            self.bytes += 2 * key.len() as u64;
-        }
-
-        let is_value = [Kind::Cell, Kind::Base, Kind::Result, Kind::Value, Kind::Binary]
-            .iter()
-            .any(|kind| kind.matches(key));
-        if is_value
-            && new.is_none_or(|new| new.len() <= SHORT_MAX_BYTES)
-            && let Some(old_bytes) = embedded.keyspace(key).size_of(key)?
-        {
-            let new_bytes = new.map_or(0, |new| key.len() + new.len());
-            self.bytes +=
-                (key.len() as u64 + u64::from(old_bytes)).saturating_sub(new_bytes as u64);
-        }
+        let freed =
+            embedded.read_each(changes, |embedded, change| freed_bytes(embedded, *change))?;
+        self.bytes += freed.iter().sum::<u64>();
         Ok(())
     }
 
@@ -82,6 +69,24 @@ impl GarbageCounter {
             self.bytes = 0;
         }
     }
+}
+
+/// The bytes by which a change shortens its entry, as far as they count.
+fn freed_bytes(embedded: &Embedded, (key, new): Change<'_>) -> fjall::Result<u64> {
+    // A note has only a key. Its deletion has that key once more.
+    if new.is_none() && Kind::NOTES.iter().any(|kind| kind.matches(key)) {
+        return Ok(2 * key.len() as u64);
+    }
+
+    let is_value = [Kind::Cell, Kind::Base, Kind::Result, Kind::Value, Kind::Binary]
+        .iter()
+        .any(|kind| kind.matches(key));
+    if !is_value || new.is_some_and(|new| new.len() > SHORT_MAX_BYTES) {
+        return Ok(0);
+    }
+    let Some(old_bytes) = embedded.keyspace(key).size_of(key)? else { return Ok(0) };
+    let new_bytes = new.map_or(0, |new| key.len() + new.len());
+    Ok((key.len() as u64 + u64::from(old_bytes)).saturating_sub(new_bytes as u64))
 }
 
 /// Merges the tables on request. If a merge fails, for example because the disk is full, deleted values stay

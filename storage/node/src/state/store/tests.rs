@@ -1,0 +1,93 @@
+//! Tests that reads of the embedded database overlap.
+
+use std::sync::Condvar;
+use std::time::Duration;
+
+use halfmoon_fold::StoreContents as _;
+use halfmoon_wire::NodeId;
+
+use super::overlap::{ALONE_MAX, READS_PER_THREAD_LEAST};
+use super::*;
+
+/// A place where threads wait until [`STORE_READERS`] of them are there.
+#[derive(Default)]
+struct Meeting {
+    arrived: Mutex<usize>,
+    changed: Condvar,
+}
+
+impl Meeting {
+    fn arrive(&self) {
+        *self.arrived.lock().unwrap() += 1;
+        self.changed.notify_all();
+        self.wait_for_all();
+    }
+
+    fn wait_for_all(&self) {
+        let (arrived, longest) = (self.arrived.lock().unwrap(), Duration::from_secs(60));
+        let waited =
+            self.changed.wait_timeout_while(arrived, longest, |count| *count < STORE_READERS);
+        assert!(!waited.unwrap().1.timed_out(), "too few threads read at the same time");
+    }
+}
+
+/// A thread of the store calls this after a read, and before it takes the next one.
+impl Wake for Meeting {
+    fn wake(&self) {
+        self.arrive();
+    }
+}
+
+#[test]
+fn reads_that_are_held_up_do_not_hold_up_the_next_ones() {
+    let (dir, meeting) = (tempfile::tempdir().unwrap(), Arc::<Meeting>::default());
+    let config = RoleConfig::new(dir.path().to_owned(), NodeId(1), 1);
+    let mut store = Store::open(dir.path(), &StoreSetup::new(&config, meeting.clone())).unwrap();
+    let values = store.embedded.as_ref().unwrap().values.clone();
+
+    for id in 0..STORE_READERS as u64 {
+        let key = format!("b{id}").into_bytes();
+        values.insert(&*key, id.to_le_bytes()).unwrap();
+        store.read(id, key.into());
+    }
+    meeting.wait_for_all();
+
+    for _ in 0..STORE_READERS {
+        let Some(KeyValueEvent::Value { id, value }) = store.next() else { panic!() };
+        assert_eq!(value.as_deref(), Some(&id.to_le_bytes()[..]));
+    }
+}
+
+/// Reads these numbers from a disk that is slow for the first one.
+fn read_slowly<T: Send>(
+    count: usize,
+    read: impl Fn(usize) -> fjall::Result<T> + Sync,
+) -> fjall::Result<Vec<T>> {
+    let (dir, numbers) = (tempfile::tempdir().unwrap(), Vec::from_iter(0..count));
+    Embedded::open(dir.path()).unwrap().read_each(&numbers, |_, number| {
+        if *number == 0 {
+            std::thread::sleep(ALONE_MAX);
+        }
+        read(*number)
+    })
+}
+
+#[test]
+fn slow_reads_of_the_writing_thread_overlap_and_keep_their_order() {
+    let (meeting, count) = (Meeting::default(), STORE_READERS * READS_PER_THREAD_LEAST);
+    let results = read_slowly(count, |number| {
+        if number > 0 {
+            meeting.arrive();
+        }
+        Ok(number)
+    });
+    assert_eq!(results.unwrap(), Vec::from_iter(0..count));
+}
+
+#[test]
+fn the_error_of_any_of_the_overlapping_reads_is_returned() {
+    for failing in [0, 1, 99] {
+        let read = |number| if number == failing { Err(fjall::Error::Poisoned) } else { Ok(()) };
+        assert!(read_slowly(100, read).is_err(), "read {failing}");
+    }
+}
