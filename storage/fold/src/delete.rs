@@ -6,12 +6,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use halfmoon_wire::payload::{KeptRoot, Object};
-use halfmoon_wire::{SeqNum, ValueId};
+use halfmoon_wire::{SeqNum, ValueId, broken};
 
 use crate::binaries::{Binaries, Verdict};
 use crate::key::{self, Key, Kind};
 use crate::task::{add_note, fetch_each};
-use crate::value::{Base, BaseValue};
+use crate::value::{Base, BaseValue, StampedNote};
 use crate::{DeletedCounts, Outcome, RangeEnds, StoreContents, TaskResult, Writes};
 
 /// The most notes of one kind that one task handles. The limit keeps tasks short, because other writes to the
@@ -48,13 +48,15 @@ pub struct Delete {
     pub stored_since_round: Arc<BTreeSet<ValueId>>,
     /// The log is folded up to here.
     pub folded: SeqNum,
+    /// The node's stamp. Results whose notes have it are deleted without being read (F5).
+    pub stamp: u64,
 }
 
 impl Delete {
     pub(crate) fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
-        let mut writes = Writes::new();
+        let (mut writes, mut result_bytes) = (Writes::new(), 0);
         let mut has_more = self.delete_bases(store, &mut writes)?;
-        has_more |= self.delete_results(store, &mut writes)?;
+        has_more |= self.delete_results(store, &mut writes, &mut result_bytes)?;
         has_more |= self.delete_unnamed(store, &mut writes)?;
         has_more |= self.delete_tombstones(store, &mut writes)?;
         has_more |= self.delete_needs(store, &mut writes)?;
@@ -71,7 +73,7 @@ impl Delete {
             needs: self.needs.end,
             tombstones: self.tombstones.end,
         };
-        Ok(Outcome { writes, result: TaskResult::Deleted { counts, has_more, ends } })
+        Ok(Outcome { writes, result: TaskResult::Deleted { counts, result_bytes, has_more, ends } })
     }
 
     /// Deletes the bases of deleted objects. Returns whether more may be due. The other `delete_` methods
@@ -93,24 +95,47 @@ impl Delete {
         Ok(notes.len() == NOTES_MAX)
     }
 
-    /// Deletes the results that have expired. The stored values that they name get notes, so a later task
-    /// deletes them.
+    /// Deletes the results that have expired, and adds their bytes to `result_bytes`. The stored values that
+    /// they name get notes, so a later task deletes them.
     fn delete_results<S: StoreContents>(
         &self,
         store: &S,
         writes: &mut Writes,
+        result_bytes: &mut u64,
     ) -> Result<bool, S::Error> {
         let notes = due_notes(store, Kind::ExpiryNote, &self.expiries)?;
-        fetch_each(store, subjects(&notes), |key, (until_ns, note), found| {
-            writes.insert(note.clone(), None);
-
-            let Some(kept) = found.and_then(|stored| KeptRoot::decode(stored).ok()) else { return };
-            // The result may be that of a later root with the same idempotency key, and be kept for longer.
-            if kept.end.as_ref().is_none_or(|end| end.kept_until_ns > until_ns) {
-                return;
+        let mut delete = |writes: &mut Writes, key: Key, len: u64| {
+            let bytes = key.len() as u64 + len;
+            if writes.insert(key, None).is_none() {
+                *result_bytes += bytes;
             }
+        };
 
-            writes.insert(key, None);
+        // The notes follow each other on the disk, and were just read. Their results are scattered.
+        let mut to_read = Vec::new();
+        let subjects =
+            subjects(&notes).map(|(key, (until_ns, note))| (note.clone(), (until_ns, key)));
+        fetch_each(store, subjects, |note, (until_ns, key), found| {
+            writes.insert(note, None);
+            let is_own =
+                |note: &StampedNote| note.stamp == self.stamp || broken!(ForeignStampTrusted);
+            match found.and_then(StampedNote::parse).filter(is_own) {
+                Some(stamped) => delete(writes, key, stamped.result_bytes.into()),
+                None => to_read.push((key, until_ns)),
+            }
+        })?;
+
+        fetch_each(store, to_read, |key, until_ns, found| {
+            let Some(stored) = found else { return };
+            let Ok(kept) = KeptRoot::decode(stored) else { return };
+            // The result may be that of a later root with the same idempotency key, and be kept for longer.
+            let Some(end) = kept.end.as_ref().filter(|end| end.kept_until_ns <= until_ns) else {
+                return;
+            };
+
+            // The result's own note may be another one, and must not outlast it (F5).
+            writes.insert(key::note(Kind::ExpiryNote, end.kept_until_ns, &key), None);
+            delete(writes, key, stored.len() as u64);
             kept.stored_values(|value| {
                 let value = key::value_of(&value);
                 add_note(writes, key::note(Kind::UnnamedNote, self.folded.0, &value));

@@ -13,7 +13,7 @@ use halfmoon_wire::{
 use crate::binaries::Need;
 use crate::key::{self, Key, Kind};
 use crate::task::{add_note, fetch_each};
-use crate::value::{Base, BaseValue};
+use crate::value::{Base, BaseValue, StampedNote};
 use crate::{Outcome, StoreContents, TaskResult, Writes};
 
 /// A task that folds records.
@@ -26,6 +26,8 @@ pub struct Fold {
     pub upto: SeqNum,
     /// How long results are kept, in ns.
     pub keep_results_ns: u64,
+    /// The node's stamp, for the notes of results (F5).
+    pub stamp: u64,
 }
 
 /// The effects of the records in one fold.
@@ -71,6 +73,7 @@ struct Changes {
     unnamed: BTreeSet<Key>,
     /// The earliest time at which one of the new results expires.
     first_expiry_ns: u64,
+    stamp: u64,
 }
 
 impl Fold {
@@ -87,6 +90,7 @@ impl Fold {
             writes: Writes::new(),
             unnamed: contents.deletion_candidates,
             first_expiry_ns: u64::MAX,
+            stamp: self.stamp,
         };
         fetch_each(store, contents.last_writes, |key, LastWrite { seq, value }, found| {
             changes.write_base(&key, found, &Base::of(seq, value.as_ref()));
@@ -95,7 +99,7 @@ impl Fold {
         fetch_each(store, roots, |key, root, found| changes.write_result(key, found, root))?;
         changes.write_deployments(store, &contents.deployments)?;
 
-        let Changes { mut writes, unnamed, first_expiry_ns } = changes;
+        let Changes { mut writes, unnamed, first_expiry_ns, .. } = changes;
         for key in &unnamed {
             add_note(&mut writes, key::note(Kind::UnnamedNote, self.upto.0, key));
         }
@@ -199,7 +203,8 @@ impl Changes {
         }
     }
 
-    /// Writes the kept result of a root: its Init, and its end once that is folded. `found` is what the store has.
+    /// Writes the kept result of a root: its Init, and its end once that is folded. `found` is what the store
+    /// has.
     fn write_result(&mut self, key: Key, found: Option<&[u8]>, root: RootContents) {
         let mut old = found.and_then(|stored| KeptRoot::decode(stored).ok());
 
@@ -210,6 +215,10 @@ impl Changes {
             expired.stored_values(|value| {
                 self.unnamed.insert(key::value_of(&value));
             });
+            // Its note loses the stamp. Otherwise, the new result would be deleted in its place (F5).
+            if let Some(end) = expired.end.filter(|_| !broken!(StampOutlivesResult)) {
+                add_note(&mut self.writes, key::note(Kind::ExpiryNote, end.kept_until_ns, &key));
+            }
         }
 
         // A copied result may be ahead of these records, and belong to a root that began after this end.
@@ -228,16 +237,23 @@ impl Changes {
             // The result of this root is not to be kept.
             (None, RootContents { init: None, .. }) => return,
         };
+        let mut names_values = false;
         kept.stored_values(|value| {
+            names_values = true;
             self.unnamed.remove(&key::value_of(&value));
         });
 
         if has_changed {
+            let stored = kept.encode();
             if let Some(end) = &kept.end {
-                add_note(&mut self.writes, key::note(Kind::ExpiryNote, end.kept_until_ns, &key));
+                let result_bytes = u32::try_from(stored.len()).unwrap_or(u32::MAX);
+                let stamped = StampedNote { stamp: self.stamp, result_bytes };
+                let value = if names_values { Vec::new() } else { stamped.encode() };
+                let note = key::note(Kind::ExpiryNote, end.kept_until_ns, &key);
+                self.writes.insert(note, Some(value.into()));
                 self.first_expiry_ns = self.first_expiry_ns.min(end.kept_until_ns);
             }
-            self.writes.insert(key, Some(kept.encode().into()));
+            self.writes.insert(key, Some(stored.into()));
         }
     }
 

@@ -7,13 +7,13 @@
 //!
 //! | word | meaning |
 //! |---|---|
-//! | note | a key without a value. It says what to look at later, and when |
+//! | note | a key that says what to look at later, and when |
 //! | result | what is kept of a root with an idempotency key: its Init, and how it has ended |
 //! | to name | a record, a base or a result *names* a stored value if it has the value's id. A deployment names a binary by its hash |
 //! | round | a group of items that a node deletes together, once nothing can need them any more. There are rounds of tombstones, and rounds of stored values and binaries |
 //!
-//! - F1. What a fold writes depends only on the records and the store. After a crash, the same records may be
-//!   folded again, and that changes nothing.
+//! - F1. What a fold writes depends only on the records, the store and the stamp (F5). After a crash, the
+//!   same records may be folded again, and that changes nothing.
 //! - F2. The last record that writes an object becomes the object's base. A deleted object gets a base that
 //!   says so. That base stays until every member has folded the deletion. Otherwise a member that copies the
 //!   state could bring the value back.
@@ -25,6 +25,11 @@
 //!   names it. The node waits until all such roots have ended, and all of their records are folded. Then it
 //!   deletes the value, unless something in the store names it by then. Binaries of functions are deleted in
 //!   the same way.
+//! - F5. An expired result is deleted without being read if its note has the node's current *stamp*. Such a
+//!   note promises that its key still has the result for which the note was written, and that this result
+//!   names no stored value. So a task that replaces or deletes a result also clears or deletes its note.
+//!   Copies and earlier releases replace results without doing so. Therefore a node takes a new stamp when it
+//!   starts, and when it copies a result or a note.
 //!
 //! The formats of keys and values are in `docs/formats/state.md`.
 

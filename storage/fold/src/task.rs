@@ -32,7 +32,8 @@ pub trait StoreContents {
     }
 }
 
-/// The most bases or results that a task fetches together, and so holds in memory. Each has a few KiB at most.
+/// The most bases or results that a task fetches together, and so holds in memory. Each has a few KiB at
+/// most.
 const FETCHED_MAX: usize = 1024;
 
 /// A piece of work for garbage collection.
@@ -74,6 +75,8 @@ pub enum TaskResult {
     Deleted {
         /// How much was deleted.
         counts: DeletedCounts,
+        /// The bytes of the deleted results, with their keys.
+        result_bytes: u64,
         /// Whether more may be due. Then the same task has to run again.
         has_more: bool,
         /// Where the ranges of the next task begin, once `has_more` is false.

@@ -5,7 +5,7 @@
 //!          seq u64 | 1 | value                  the object has this value
 //!          seq u64 | 2 | id u128                the object has the stored value with this id
 //! result:  the bytes of a `KeptRoot`
-//! note:    nothing
+//! note:    nothing, or for a result: stamp u64 | length of the result u32
 //! ```
 //!
 //! All integers are little-endian.
@@ -35,6 +35,26 @@ pub fn is_at_least_as_new(key: &[u8], a: &[u8], b: &[u8]) -> bool {
 #[must_use]
 pub fn expiry_ns(result: &[u8]) -> Option<u64> {
     Some(KeptRoot::decode(result).ok()?.end?.kept_until_ns)
+}
+
+/// The value of a note whose result may be deleted without being read (F5 in `lib.rs`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct StampedNote {
+    pub(crate) stamp: u64,
+    pub(crate) result_bytes: u32,
+}
+
+impl StampedNote {
+    pub(crate) fn encode(self) -> Vec<u8> {
+        [&self.stamp.to_le_bytes()[..], &self.result_bytes.to_le_bytes()].concat()
+    }
+
+    /// `None` if the note has no stamp.
+    pub(crate) fn parse(stored: &[u8]) -> Option<Self> {
+        let (stamp, len) = stored.split_first_chunk()?;
+        let result_bytes = u32::from_le_bytes(len.try_into().ok()?);
+        Some(Self { stamp: u64::from_le_bytes(*stamp), result_bytes })
+    }
 }
 
 /// The value of an object where the log begins, as it is stored.

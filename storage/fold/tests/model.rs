@@ -24,6 +24,9 @@ use halfmoon_wire::{
 /// How long results are kept. In these tests, the time of a record is its position.
 const KEEP_RESULTS_NS: u64 = 1000;
 
+/// The stamp of the node.
+const STAMP: u64 = 7;
+
 /// A state store in memory.
 #[derive(Clone, PartialEq, Debug, Default)]
 struct Store(BTreeMap<Key, Arc<[u8]>>);
@@ -132,6 +135,7 @@ impl Store {
             tombstones: all,
             stored_since_round: Arc::new(stored_since_round.iter().copied().collect()),
             folded: SeqNum(folded),
+            stamp: STAMP,
         }));
     }
 
@@ -204,7 +208,7 @@ impl Store {
 
 fn fold_task(records: &[Vec<u8>], upto: u64) -> Task {
     let (records, upto) = (records.iter().cloned().map(Into::into).collect(), SeqNum(upto));
-    Task::Fold(Fold { records, upto, keep_results_ns: KEEP_RESULTS_NS })
+    Task::Fold(Fold { records, upto, keep_results_ns: KEEP_RESULTS_NS, stamp: STAMP })
 }
 
 fn object_key(object: &Object) -> ObjectKey<'_> {
@@ -513,6 +517,72 @@ fn a_root_leaves_its_result_for_as_long_as_it_is_kept() {
     }
 }
 
+/// The task that deletes the results of a range of times, on a node with this stamp.
+fn expire(expiries: std::ops::Range<u64>, stamp: u64) -> Task {
+    Task::Delete(Delete { expiries, stamp, ..Delete::default() })
+}
+
+/// The records of a root with the id 1 that begins at this position, and has a short result.
+fn short_root(seq: u64) -> [Vec<u8>; 2] {
+    let init = Init { cursor: Some(SeqNum(seq - 1)), ..init(1, inline(0)) };
+    [entry(seq, 1, Some(init), Body::Init), finish(seq + 1, 1, inline(1))]
+}
+
+#[test]
+fn a_result_expires_without_being_read_if_its_note_has_the_stamp_of_the_node() {
+    for (stamp, reads) in [(STAMP, vec![]), (STAMP + 1, vec![1])] {
+        let mut store = Store::default();
+        store.fold(&short_root(1), 2);
+        let key = key::result(InstanceId(1));
+        let bytes = (key.len() + store.0[&key].len()) as u64;
+
+        let task = expire(0..u64::MAX, stamp);
+        let result = store.clone().run(task.clone());
+        assert!(
+            matches!(result, TaskResult::Deleted { result_bytes, .. } if result_bytes == bytes)
+        );
+        assert_eq!(store.reads_of(task, Kind::Result), reads);
+        assert_eq!(store, Store::default());
+    }
+}
+
+#[test]
+fn a_result_that_has_replaced_an_expired_one_does_not_expire_with_it() {
+    let log = [short_root(1), short_root(3)].concat();
+    for upto in [3, 4] {
+        let mut store = Store::default();
+        store.fold(&log[..2], 2);
+        store.fold(&log[2..upto], upto as u64);
+        store.delete_due(2 + KEEP_RESULTS_NS);
+        assert_eq!(store.result(1).unwrap().init.cursor, Some(SeqNum(2)));
+
+        store.fold(&log[upto..], 4);
+        store.delete_due(4 + KEEP_RESULTS_NS);
+        assert_eq!(store, Store::default());
+    }
+}
+
+#[test]
+fn a_copied_result_does_not_expire_with_the_note_of_an_earlier_one() {
+    let (mut store, mut source) = (Store::default(), Store::default());
+    store.fold(&short_root(1), 2);
+    source.fold(&short_root(3), 4);
+    store.0.extend(source.0.clone());
+
+    store.run(expire(0..3 + KEEP_RESULTS_NS, STAMP + 1));
+    assert_eq!(store, source);
+}
+
+#[test]
+fn a_stamped_note_does_not_outlast_its_result() {
+    // The time of the log has gone back, so the note of an earlier root is due after the result's own.
+    let (mut store, later) = (Store::default(), 9 + KEEP_RESULTS_NS);
+    store.0.insert(key::note(Kind::ExpiryNote, later, &key::result(InstanceId(1))), Arc::from([]));
+    store.fold(&short_root(1), 2);
+    store.run(expire(later..later + 1, STAMP));
+    assert_eq!(store, Store::default());
+}
+
 /// The records of two roots with the same idempotency key. The second one begins after the first has ended.
 fn two_roots_with_one_key() -> [Vec<u8>; 4] {
     let begin = |seq: u64| {
@@ -746,7 +816,15 @@ fn a_binary_of_very_many_pieces_is_deleted_by_several_tasks() {
 #[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
-    let bugs: [(Broken, fn()); 5] = [
+    let bugs: [(Broken, fn()); 7] = [
+        (
+            Broken::StampOutlivesResult,
+            a_result_that_has_replaced_an_expired_one_does_not_expire_with_it,
+        ),
+        (
+            Broken::ForeignStampTrusted,
+            a_copied_result_does_not_expire_with_the_note_of_an_earlier_one,
+        ),
         (Broken::EndOfEarlierRootKept, a_copied_root_does_not_get_the_end_of_an_earlier_one),
         (Broken::ResultForgotten, a_root_leaves_its_result_for_as_long_as_it_is_kept),
         (Broken::UsedBinaryDeleted, a_binary_is_deleted_once_no_function_uses_it),

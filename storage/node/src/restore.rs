@@ -192,7 +192,7 @@ impl DirectoryFiller {
 
         self.write_puts()?;
         // A fold of no records only notes the position.
-        let empty_fold = Fold { records: Vec::new(), upto: folded, keep_results_ns: 0 };
+        let empty_fold = Fold { records: Vec::new(), upto: folded, keep_results_ns: 0, stamp: 0 };
         self.database.run_task(Task::Fold(empty_fold));
         self.database.persist(0);
         self.wait_for(|event| matches!(event, KeyValueEvent::Persisted(_)))?;

@@ -165,6 +165,7 @@ impl<F: Clone> State<F> {
         }
 
         puts.retain(|put| put.last_entry > trimmed);
+        let garbage = GarbageNotes::new(&log, folded);
         let mut state = Self {
             log,
             writer: LogWriter::new(LogKind::StateLog, segments, parts.flushes, parts.stagger),
@@ -180,9 +181,7 @@ impl<F: Clone> State<F> {
             is_syncing: false,
             folded,
             durably_folded: folded,
-            // The numbers of rounds follow the folded position. So this number is higher than almost all that
-            // were used before this start, and later rounds soon pass the rest.
-            garbage: GarbageNotes { tombstone_round: folded.0, ..GarbageNotes::default() },
+            garbage,
             waiting_for_flush: BTreeMap::new(),
             database_reads: BTreeMap::new(),
             last_read: 0,

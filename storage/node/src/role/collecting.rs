@@ -291,6 +291,7 @@ impl Collecting {
         folded: SeqNum,
         stored_since_round: Option<&Arc<BTreeSet<ValueId>>>,
         last_trimmed: u64,
+        stamp: u64,
     ) -> Delete {
         let begin = self.next_ranges;
         let folded_by_all = if broken!(DeletionForgotten) { folded } else { self.folded_by_all };
@@ -325,6 +326,7 @@ impl Collecting {
             tombstones: begin.tombstones..tombstones_end,
             stored_since_round: stored_since_round.cloned().unwrap_or_default(),
             folded,
+            stamp,
         }
     }
 
@@ -372,7 +374,8 @@ impl<D: Disk> Core<D> {
         if self.collecting.cycle.must_delete {
             let (stored, last_trimmed) =
                 (self.state.stored_since_round(), self.state.last_trimmed());
-            let delete = self.collecting.delete_task(folded, stored, last_trimmed);
+            let delete =
+                self.collecting.delete_task(folded, stored, last_trimmed, self.state.stamp());
             self.begin_task(Task::Delete(delete));
         } else if self.collecting.cycle.must_sweep {
             let after = self.collecting.last_swept.clone();
@@ -552,7 +555,8 @@ impl<D: Disk> Core<D> {
 
         let keep_results_ns = self.config.keep_results.as_nanos();
         let keep_results_ns = u64::try_from(keep_results_ns).unwrap_or(u64::MAX);
-        self.begin_task(Task::Fold(Fold { records, upto, keep_results_ns }));
+        let stamp = self.state.stamp();
+        self.begin_task(Task::Fold(Fold { records, upto, keep_results_ns, stamp }));
         if must_sync {
             self.state.persist();
         }
@@ -570,7 +574,7 @@ impl<D: Disk> Core<D> {
             TaskResult::Folded { first_expiry_ns, .. } => {
                 collecting.note_new_results(first_expiry_ns)
             }
-            TaskResult::Deleted { counts, has_more, ends } => {
+            TaskResult::Deleted { counts, has_more, ends, .. } => {
                 add(&self.metrics.deleted_versions, counts.values);
                 add(&self.metrics.deleted_binaries, counts.binaries);
                 if counts.binaries > 0 {

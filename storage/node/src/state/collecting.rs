@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Key, Task, TaskResult, expiry_ns};
+use halfmoon_log::Log;
 use halfmoon_wire::{SeqNum, ValueId, broken};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::limits::STORED_SINCE_ROUND_MAX;
 use crate::state::State;
@@ -34,9 +36,21 @@ pub(super) struct GarbageNotes {
     pub(super) tombstone_round: u64,
     /// The time of the records that were folded last, in ns since 1970.
     pub(super) folded_ns: u64,
+    /// The stamp for the notes of results (F5 in `halfmoon-fold`).
+    stamp: u64,
 }
 
 impl GarbageNotes {
+    /// The notes of a node that has just read its state log back, and has folded the log up to `folded`.
+    pub(super) fn new(state_log: &Log, folded: SeqNum) -> Self {
+        // The id of a log is random, and each start adds a batch. So no other node or start has this pair.
+        let start = [state_log.config().id.0, state_log.durable().number];
+        let stamp = xxh3_64(start.map(u64::to_le_bytes).as_flattened());
+        // The numbers of rounds follow the folded position. So this number is higher than almost all that
+        // were used before this start, and later rounds soon pass the rest.
+        Self { tombstone_round: folded.0, stamp, ..Self::default() }
+    }
+
     /// Notes that a value or binary was stored. It is not deleted before the safe point has passed `at`.
     pub(super) fn note_put(&mut self, id: ValueId, at: SeqNum) {
         self.latest_put = self.latest_put.max(at);
@@ -49,7 +63,13 @@ impl GarbageNotes {
 impl<F: Clone> State<F> {
     /// Whether the database can do a task of garbage collection now.
     pub(crate) fn can_run_task(&self) -> bool {
-        !self.garbage.is_busy && self.last_applied >= self.garbage.last_copied
+        // Before the first batch of this start is durable, the next start could get the same stamp.
+        self.has_begun() && !self.garbage.is_busy && self.last_applied >= self.garbage.last_copied
+    }
+
+    /// The stamp for the next task.
+    pub(crate) const fn stamp(&self) -> u64 {
+        self.garbage.stamp
     }
 
     /// Gives a task of garbage collection to the database.
@@ -117,6 +137,12 @@ impl<F: Clone> State<F> {
     /// Writes a copied value, under the same rules as any other write. The value is durable once the state
     /// log is durable up to the returned entry.
     pub(crate) fn put_copied(&mut self, put: Put) -> u64 {
+        // The result may replace one whose note has the stamp.
+        let is_about_result = Kind::Result.matches(&put.key) || Kind::ExpiryNote.matches(&put.key);
+        if is_about_result && !broken!(StampTrustedAfterCopy) {
+            self.garbage.stamp = self.garbage.stamp.wrapping_add(1);
+        }
+
         // The sources may delete a result and its note before the copy reaches the notes.
         if Kind::Result.matches(&put.key)
             && let Some(expiry_ns) = expiry_ns(&put.value)

@@ -443,6 +443,32 @@ fn a_page_says_how_far_the_log_was_folded_before_it_was_read() {
 }
 
 #[test]
+fn the_stamp_differs_between_nodes_between_starts_and_after_a_copy() {
+    let mut fixture = Fixture::new();
+    let stamp_at_start = |log: &Log| {
+        let mut state = Fixture::new().state;
+        state.garbage = GarbageNotes::new(log, SeqNum::ZERO);
+        state.stamp()
+    };
+    let config = LogConfig { id: LogId(2), ..*fixture.state.log.config() };
+    let other_log = Log::resume(config, Scan::new(config).finish().unwrap());
+    let mut stamps = vec![fixture.state.stamp(), stamp_at_start(&other_log)];
+
+    assert!(!fixture.state.can_run_task(), "the next start would have the same stamp");
+    fixture.handle_events();
+    assert!(fixture.state.can_run_task());
+    stamps.push(stamp_at_start(&fixture.state.log));
+
+    let result = key::result(halfmoon_wire::InstanceId(1));
+    for key in [key::note(key::Kind::ExpiryNote, 1, &result), result] {
+        let (rule, value) = (PutRule::of(&key), Arc::from([]));
+        fixture.state.put_copied(Put { rule, key, value, last_entry: 0 });
+        stamps.push(fixture.state.stamp());
+    }
+    assert_eq!(std::collections::BTreeSet::from_iter(&stamps).len(), 5, "{stamps:?}");
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
     let overlapping = overlapping::no_reader_gets_an_older_cell_than_was_known_when_it_asked;
@@ -450,6 +476,10 @@ fn each_planted_bug_is_found() {
         (Broken::CopyFoldedTooFar, a_page_says_how_far_the_log_was_folded_before_it_was_read),
         (Broken::OvertakenReadCached, overlapping),
         (Broken::MovedWriteMissed, overlapping),
+        (
+            Broken::StampTrustedAfterCopy,
+            the_stamp_differs_between_nodes_between_starts_and_after_a_copy,
+        ),
     ];
     for (bug, test) in bugs {
         broken::set(Some(*bug));

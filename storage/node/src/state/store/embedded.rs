@@ -218,8 +218,10 @@ impl Embedded {
             WriteTask::RunTask(task) => {
                 let Outcome { writes, result } = task.run(self).map_err(self.failed())?;
                 self.unflushed_bytes += self.write_all(&writes, garbage).map_err(self.failed())?;
-                if let TaskResult::Folded { upto, .. } = result {
-                    self.folded = upto;
+                match result {
+                    TaskResult::Folded { upto, .. } => self.folded = upto,
+                    TaskResult::Deleted { result_bytes, .. } => garbage.count_results(result_bytes),
+                    TaskResult::Swept { .. } => {}
                 }
                 let changed = writes.into_keys().collect();
                 Ok(KeyValueEvent::TaskDone { result, changed })

@@ -42,7 +42,8 @@ impl GarbageCounter {
         Self { bytes: 0, merges, stagger }
     }
 
-    /// Counts the bytes by which changes shorten their entries. This has to be called before they are written.
+    /// Counts the bytes by which changes shorten their entries. This has to be called before they are
+    /// written.
     pub(super) fn count(
         &mut self,
         embedded: &Embedded,
@@ -52,6 +53,11 @@ impl GarbageCounter {
             embedded.read_each(changes, |embedded, change| freed_bytes(embedded, *change))?;
         self.bytes += freed.iter().sum::<u64>();
         Ok(())
+    }
+
+    /// Counts the bytes of deleted results. [`Self::count`] leaves them out, so that they are not read.
+    pub(super) const fn count_results(&mut self, bytes: u64) {
+        self.bytes += bytes;
     }
 
     /// Requests a merge if it would free enough, both in bytes and relative to the size of the store.
@@ -73,14 +79,13 @@ impl GarbageCounter {
 
 /// The bytes by which a change shortens its entry, as far as they count.
 fn freed_bytes(embedded: &Embedded, (key, new): Change<'_>) -> fjall::Result<u64> {
-    // A note has only a key. Its deletion has that key once more.
+    // A note has little more than its key. Its deletion has that key once more.
     if new.is_none() && Kind::NOTES.iter().any(|kind| kind.matches(key)) {
         return Ok(2 * key.len() as u64);
     }
 
-    let is_value = [Kind::Cell, Kind::Base, Kind::Result, Kind::Value, Kind::Binary]
-        .iter()
-        .any(|kind| kind.matches(key));
+    let is_value =
+        [Kind::Cell, Kind::Base, Kind::Value, Kind::Binary].iter().any(|kind| kind.matches(key));
     if !is_value || new.is_some_and(|new| new.len() > SHORT_MAX_BYTES) {
         return Ok(0);
     }
