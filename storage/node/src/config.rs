@@ -44,6 +44,8 @@ pub struct RoleConfig {
     /// The size of each engine's *staging region*, in bytes. The engine writes large values there before it
     /// asks the node to store them.
     pub staging_bytes: usize,
+    /// The memory of the state store's caches, in bytes.
+    pub caches_bytes: u64,
     /// When the node acknowledges data.
     pub durability: Durability,
     /// How often the node folds new records of the log into the state store.
@@ -117,6 +119,7 @@ impl RoleConfig {
             segment_bytes: crate::limits::SEGMENT_DEFAULT_BYTES,
             state_segment_bytes: crate::limits::SEGMENT_DEFAULT_BYTES,
             staging_bytes: crate::limits::STAGING_DEFAULT_BYTES,
+            caches_bytes: crate::limits::CACHES_DEFAULT_BYTES,
             durability: Durability::Flush,
             fold_every: crate::limits::FOLD_EVERY,
             keep_results: crate::limits::KEEP_RESULTS,
@@ -147,6 +150,11 @@ impl RoleConfig {
             contents: Contents::Opaque,
             tail_bytes: 0,
         }
+    }
+
+    /// The memory of each of the state store's two caches, in bytes.
+    pub(crate) const fn cache_bytes(&self) -> u64 {
+        self.caches_bytes / 2
     }
 
     /// Whether writes are flushed. Only a test turns this off.

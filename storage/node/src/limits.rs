@@ -115,8 +115,9 @@ pub const OVERLAY_MAX_BYTES: usize = 64 << 20;
 pub const DELAYED_WRITES_MAX_BYTES: usize = 16 << 20;
 /// The most reads of the state store at the same time. Further ones fail as busy.
 pub const STATE_READS_MAX: usize = 4096;
-/// The most bytes of recently read or written values that are kept for readers.
-pub const CACHE_MAX_BYTES: usize = 32 << 20;
+/// The memory of the state store's caches, unless the node is given more. One half has recently read or
+/// written values, and the other one has blocks of the embedded database.
+pub const CACHES_DEFAULT_BYTES: u64 = 64 << 20;
 /// The longest binary of a function.
 pub const BINARY_MAX_BYTES: u64 = 1 << 30;
 /// The most requests for pages of the state that wait at the same time. Further ones fail as busy.
@@ -132,8 +133,6 @@ pub const VIEW_IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// The most writes that the embedded database gets at once.
 pub const APPLY_MAX: usize = 1024;
-/// Memory of the embedded database's block cache.
-pub const STORE_CACHE_BYTES: u64 = 32 << 20;
 /// Memory of one of the embedded database's two write buffers. Each node writes its buffers to table files a
 /// little earlier, at a size of its own.
 pub const STORE_BUFFER_BYTES: u64 = 16 << 20;

@@ -165,7 +165,7 @@ fn open_old_store(directory: &DataDir, setup: &StoreSetup) -> LostState {
     if !is_given_up(&path) {
         return LostState { old_database: None };
     }
-    match Store::open(&path, setup) {
+    match Store::open(&path, &setup.with_small_cache()) {
         Ok(store) => LostState { old_database: Some(Box::new(store)) },
         Err(error) => {
             tracing::debug!(%error, "the store that was set aside cannot be read");

@@ -222,7 +222,16 @@ impl<T: Transport, D: Disk> Role<T, D> {
         };
         let NodeParts { disk, helper, database, log, state_log, puts, .. } = parts;
         let (has_all_state, stagger) = (parts.has_all_state, Stagger::of(config.node));
-        let state = StateParts { log: state_log, puts, database, flushes, has_all_state, stagger };
+        let cache_bytes = usize::try_from(config.cache_bytes()).unwrap_or(usize::MAX);
+        let state = StateParts {
+            log: state_log,
+            puts,
+            database,
+            flushes,
+            has_all_state,
+            stagger,
+            cache_bytes,
+        };
 
         let core = Core {
             contact: Contact::new(log.log.accepted().promised, now),

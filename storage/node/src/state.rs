@@ -35,7 +35,7 @@ use crate::NodeError;
 use crate::disk::Disk;
 use crate::host::{Helper, LogKind, OpenedLog, Segment};
 use crate::lanes::Lanes;
-use crate::limits::{CACHE_MAX_BYTES, COPY_OVERLAY_MAX_BYTES};
+use crate::limits::COPY_OVERLAY_MAX_BYTES;
 use crate::log_writer::LogWriter;
 use crate::metrics::{Metrics, add, set};
 use crate::stagger::Stagger;
@@ -123,6 +123,8 @@ pub(crate) struct StateParts<F> {
     pub(crate) flushes: bool,
     pub(crate) has_all_state: bool,
     pub(crate) stagger: Stagger,
+    /// The memory for recently read or written values.
+    pub(crate) cache_bytes: usize,
 }
 
 /// A value in the overlay.
@@ -172,7 +174,7 @@ impl<F: Clone> State<F> {
             database,
             overlay: FxHashMap::default(),
             overlay_bytes: 0,
-            cache: Cache::new(CACHE_MAX_BYTES),
+            cache: Cache::new(parts.cache_bytes),
             unapplied: VecDeque::new(),
             applying: Vec::new(),
             last_applied: trimmed,

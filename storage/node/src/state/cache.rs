@@ -1,16 +1,20 @@
 //! Keeps recently read or written values in memory. The oldest ones are removed first.
+//!
+//! The cache may have millions of values, and belongs to the main thread. So no operation goes through all of
+//! them, as a single hash table would when it grows.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Stored values by key, up to a number of bytes.
 pub(crate) struct Cache {
-    values: FxHashMap<Arc<[u8]>, CachedValue>,
-    /// All insertions, the oldest first. An insertion is outdated once its value is removed or replaced.
-    /// Outdated ones are cleared away lazily.
-    insertions: VecDeque<Insertion>,
+    /// The values. The hash of a key chooses its table.
+    tables: Vec<FxHashMap<Arc<[u8]>, CachedValue>>,
+    /// The keys of all values, by the numbers of their insertions.
+    insertions: BTreeMap<u64, Arc<[u8]>>,
     insertion_count: u64,
     bytes: usize,
     bytes_max: usize,
@@ -22,19 +26,18 @@ struct CachedValue {
     insertion: u64,
 }
 
-struct Insertion {
-    number: u64,
-    key: Arc<[u8]>,
-}
+/// The cache has one table for each this many bytes. So a table has a few thousand values at most.
+const TABLE_BYTES: usize = 1 << 20;
 
-/// The list of insertions may have this many outdated ones, and one more for each value in the cache.
-const OUTDATED_MAX: usize = 16;
+/// The memory that a value takes besides its key and itself: the heads of two allocations, and its places in
+/// a table and among the insertions.
+const OVERHEAD_BYTES: usize = 176;
 
 impl Cache {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
-            values: FxHashMap::default(),
-            insertions: VecDeque::new(),
+            tables: (0..=bytes_max / TABLE_BYTES).map(|_| FxHashMap::default()).collect(),
+            insertions: BTreeMap::new(),
             insertion_count: 0,
             bytes: 0,
             bytes_max,
@@ -42,7 +45,7 @@ impl Cache {
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Arc<[u8]>> {
-        self.values.get(key).map(|cached| &cached.value)
+        self.tables[self.table_of(key)].get(key).map(|cached| &cached.value)
     }
 
     /// Replaces the value of a key. A value that takes more than a quarter of the cache is not kept.
@@ -53,32 +56,29 @@ impl Cache {
         }
 
         self.insertion_count += 1;
-        let insertion = self.insertion_count;
-        self.bytes += key.len() + value.len();
-        self.insertions.push_back(Insertion { number: insertion, key: key.clone() });
-        self.values.insert(key, CachedValue { value, insertion });
+        let (insertion, table) = (self.insertion_count, self.table_of(&key));
+        self.bytes += key.len() + value.len() + OVERHEAD_BYTES;
+        self.insertions.insert(insertion, key.clone());
+        self.tables[table].insert(key, CachedValue { value, insertion });
 
-        while self.bytes > self.bytes_max {
-            let Some(oldest) = self.insertions.pop_front() else { return };
-            if is_current(&self.values, &oldest) {
-                self.remove(&oldest.key);
-            }
-        }
-        if self.insertions.len() > 2 * self.values.len() + OUTDATED_MAX {
-            self.insertions.retain(|insertion| is_current(&self.values, insertion));
+        while self.bytes > self.bytes_max
+            && let Some((_, oldest)) = self.insertions.pop_first()
+        {
+            self.remove(&oldest);
         }
     }
 
     pub(crate) fn remove(&mut self, key: &[u8]) {
-        if let Some(removed) = self.values.remove(key) {
-            self.bytes -= key.len() + removed.value.len();
+        let table = self.table_of(key);
+        if let Some(removed) = self.tables[table].remove(key) {
+            self.bytes -= key.len() + removed.value.len() + OVERHEAD_BYTES;
+            self.insertions.remove(&removed.insertion);
         }
     }
-}
 
-/// Whether the cache still has the value of this insertion.
-fn is_current(values: &FxHashMap<Arc<[u8]>, CachedValue>, insertion: &Insertion) -> bool {
-    values.get(&insertion.key).is_some_and(|cached| cached.insertion == insertion.number)
+    fn table_of(&self, key: &[u8]) -> usize {
+        usize::try_from(xxh3_64(key) % self.tables.len() as u64).expect("an index is a usize")
+    }
 }
 
 #[cfg(test)]
@@ -95,9 +95,17 @@ mod tests {
         for number in 0..500 {
             cache.insert(key(number % 50), vec![1; number as usize % 100].into());
             assert!(cache.bytes <= 1000);
-            assert!(cache.insertions.len() <= 2 * cache.values.len() + OUTDATED_MAX);
+            assert_eq!(cache.insertions.len(), cache.tables[0].len());
         }
         assert_eq!(cache.get(&key(49)).map(|value| value.len()), Some(99));
+    }
+
+    #[test]
+    fn many_empty_values_count_with_their_memory_and_spread_over_the_tables() {
+        let mut cache = Cache::new(4 * TABLE_BYTES);
+        (0..30_000).for_each(|number| cache.insert(key(number), Arc::from([])));
+        assert!(cache.get(&key(0)).is_none() && cache.get(&key(10_000)).is_some());
+        assert!(cache.tables.iter().all(|table| table.len() < TABLE_BYTES / OVERHEAD_BYTES));
     }
 
     #[test]
@@ -110,7 +118,7 @@ mod tests {
 
     #[test]
     fn values_that_are_replaced_again_and_again_stay_while_there_is_room() {
-        let mut cache = Cache::new(1000);
+        let mut cache = Cache::new(2000);
         for round in 0..100_u8 {
             for number in 0..10 {
                 cache.insert(key(number), Arc::from([round]));

@@ -1,6 +1,6 @@
 //! Runs the embedded database (fjall, an LSM tree) for the state store, on threads of its own: one writes,
-//! several read short values, one does the reads that may take long, one merges table files, and one sends new
-//! files to the disk.
+//! several read short values, one does the reads that may take long, one merges table files, and one sends
+//! new files to the disk.
 //!
 //! The writing thread does not flush each write, because the state log makes writes durable. A segment of
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
@@ -38,7 +38,7 @@ use crate::state::selection::Selection;
 use crate::{NodeError, RoleConfig};
 use buffers::Buffers;
 pub(crate) use contents::{LoggedWrites, damaged_files, visit_contents};
-use embedded::{Embedded, ReadTask, WriteTask};
+use embedded::{Embedded, ReadTask, SMALL_CACHE_BYTES, WriteTask};
 pub(crate) use files::{DamagedFile, StoreFiles};
 use merge::GarbageCounter;
 pub(crate) use separate::{CellsPlace, separate_cells};
@@ -68,11 +68,18 @@ pub(crate) struct StoreSetup {
     /// The threads of the store call this after each event.
     wake: Arc<dyn Wake>,
     stagger: Stagger,
+    /// The memory for blocks of the database.
+    cache_bytes: u64,
 }
 
 impl StoreSetup {
     pub(crate) fn new(config: &RoleConfig, wake: Arc<dyn Wake>) -> Self {
-        Self { wake, stagger: Stagger::of(config.node) }
+        Self { wake, stagger: Stagger::of(config.node), cache_bytes: config.cache_bytes() }
+    }
+
+    /// The setup for a store that is read only once, and so needs no large cache.
+    pub(crate) fn with_small_cache(&self) -> Self {
+        Self { cache_bytes: self.cache_bytes.min(SMALL_CACHE_BYTES), ..self.clone() }
     }
 }
 
@@ -82,7 +89,7 @@ const GIVEN_UP: &str = "given-up";
 impl Store {
     /// Opens the database, and starts its threads.
     pub(crate) fn open(path: &Path, setup: &StoreSetup) -> Result<Self, NodeError> {
-        let embedded = Embedded::open(path)?;
+        let embedded = Embedded::open_with_cache(path, setup.cache_bytes)?;
         let (sender, events) = channel();
         let reports = Reports { sender, wake: setup.wake.clone() };
 

@@ -198,6 +198,7 @@ impl Fixture {
             flushes: true,
             has_all_state: true,
             stagger: Stagger::of(node),
+            cache_bytes: 1 << 20,
         };
         Self {
             state: State::open(parts, Arc::default()).unwrap(),

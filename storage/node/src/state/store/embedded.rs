@@ -24,8 +24,8 @@ use super::view::DatabaseView;
 use super::writeback::Brake;
 use crate::NodeError;
 use crate::limits::{
-    STORE_APART_BYTES, STORE_BUFFER_BYTES, STORE_CACHE_BYTES, STORE_JOURNAL_BYTES,
-    STORE_LONG_READ_BYTES, STORE_REWRITTEN_SHARE, STORE_STALE_SHARE,
+    STORE_APART_BYTES, STORE_BUFFER_BYTES, STORE_JOURNAL_BYTES, STORE_LONG_READ_BYTES,
+    STORE_REWRITTEN_SHARE, STORE_STALE_SHARE,
 };
 use crate::state::entry::{
     PIECE_HEAD_BYTES, Put, PutRule, is_immutable, parse_u64, piece_key, piece_offset,
@@ -88,26 +88,34 @@ pub(super) const SYNCED_KEY: &[u8; 7] = b"!synced";
 /// ended.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(10);
 
+/// The memory for blocks of a database that is read only once.
+pub(super) const SMALL_CACHE_BYTES: u64 = 32 << 20;
+
 impl Embedded {
-    /// Repairs the journals of the database in `path`, and opens it.
+    /// Opens a database that is read only once.
     pub(super) fn open(path: &Path) -> Result<Self, NodeError> {
+        Self::open_with_cache(path, SMALL_CACHE_BYTES)
+    }
+
+    /// Repairs the journals of the database in `path`, and opens it.
+    pub(super) fn open_with_cache(path: &Path, cache_bytes: u64) -> Result<Self, NodeError> {
         let journals = journals::repair(path).map_err(NodeError::directory("read", path))?;
         if journals.cut_bytes > 0 {
             tracing::info!(store = %path.display(), bytes = journals.cut_bytes,
                 "the state store's journal ended in half a write, and was cut; the state log has it");
         }
 
-        Self::open_repaired(path, &journals).map_err(|error| match is_damage(&error) {
+        Self::open_repaired(path, &journals, cache_bytes).map_err(|error| match is_damage(&error) {
             true => NodeError::StateDamaged { path: path.to_owned(), what: error.to_string() },
             false => NodeError::store(path)(error),
         })
     }
 
     /// Opens a database whose journals are repaired.
-    fn open_repaired(path: &Path, journals: &Journals) -> fjall::Result<Self> {
+    fn open_repaired(path: &Path, journals: &Journals, cache_bytes: u64) -> fjall::Result<Self> {
         let brake = Brake::default();
         let database = Database::builder(path)
-            .cache_size(STORE_CACHE_BYTES)
+            .cache_size(cache_bytes)
             .max_journaling_size(STORE_JOURNAL_BYTES)
             .manual_journal_persist(true)
             .worker_threads(1)

@@ -59,6 +59,7 @@ fn reads_that_are_held_up_do_not_hold_up_the_next_ones() {
 }
 
 /// Reads these numbers from a disk that is slow for the first one.
+#[expect(clippy::unwrap_in_result, reason = "only the errors of `read` are tested")]
 fn read_slowly<T: Send>(
     count: usize,
     read: impl Fn(usize) -> fjall::Result<T> + Sync,
@@ -90,4 +91,13 @@ fn the_error_of_any_of_the_overlapping_reads_is_returned() {
         let read = |number| if number == failing { Err(fjall::Error::Poisoned) } else { Ok(()) };
         assert!(read_slowly(100, read).is_err(), "read {failing}");
     }
+}
+
+#[test]
+fn the_database_gets_half_of_the_memory_for_caches() {
+    let dir = tempfile::tempdir().unwrap();
+    let default = RoleConfig::new(dir.path().to_owned(), NodeId(1), 1);
+    let config = RoleConfig { caches_bytes: 1 << 30, ..default };
+    let store = Store::open(dir.path(), &StoreSetup::new(&config, Arc::<Meeting>::default()));
+    assert_eq!(store.unwrap().embedded.as_ref().unwrap().database.cache_capacity(), 1 << 29);
 }
