@@ -14,7 +14,7 @@ const SHELLS: [Shell; 3] = [Shell::Bash, Shell::Zsh, Shell::Fish];
 
 /// The settings whose defaults depend on the machine. The pages leave these defaults out, because people read
 /// them on other machines.
-const MACHINE_DEFAULTS: [&str; 2] = ["log_table_mib", "worker_memory_mib"];
+const MACHINE_DEFAULTS: [&str; 3] = ["log_table_mib", "state_cache_mib", "worker_memory_mib"];
 
 pub(crate) fn run(options: &Generate) -> anyhow::Result<ExitCode> {
     let directory = &options.directory;

@@ -8,7 +8,7 @@ use super::{parse_file, settings};
 const PAGE: &str = include_str!("../../docs/operating/settings.md");
 
 /// The settings whose default depends on the machine. The page has words for it.
-const BY_MACHINE: [&str; 2] = ["log_table_mib", "worker_memory_mib"];
+const BY_MACHINE: [&str; 3] = ["log_table_mib", "state_cache_mib", "worker_memory_mib"];
 
 /// What the page says of a setting.
 struct Row {

@@ -31,6 +31,8 @@ const PROGRESS_LINES: u32 = 30;
 /// The options of the command.
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("keep_results_s", |arg| arg.default_value("60")))]
+// Larger caches would still be filling when the trend of the memory is judged, and would look like a leak.
+#[command(mut_arg("state_cache_mib", |arg| arg.default_value("64")))]
 pub struct Arguments {
     /// Print one JSON object, with all samples.
     #[arg(long)]

@@ -23,6 +23,13 @@ const REPLACE_AFTER_S: std::ops::RangeInclusive<i64> = 0..=604_800;
 const SEGMENT_MIBS: std::ops::RangeInclusive<i64> = 1..=1024;
 /// The default size of a segment in MiB.
 const SEGMENT_MIB: u32 = 64;
+/// Allowed sizes in MiB of a storage node's caches.
+const STATE_CACHE_MIBS: std::ops::RangeInclusive<i64> = 16..=1_048_576;
+/// By default, these caches may take the machine's memory divided by this number. The share is small, because
+/// several nodes may share a machine, and the operating system caches the files of the state store, too.
+const STATE_CACHE_DIVISOR: u32 = 32;
+/// The lowest and the highest default size of these caches in MiB.
+const STATE_CACHE_DEFAULT_MIBS: (u32, u32) = (64, 4096);
 /// Allowed sizes in MiB of the log's tables, in which the sequencer and engines look up records.
 const LOG_TABLE_MIBS: std::ops::RangeInclusive<i64> = 1..=1_048_576;
 /// By default, the log's tables may take the machine's memory divided by this number.
@@ -69,6 +76,12 @@ pub struct NodeSettings {
     #[arg(long, default_value_t = SEGMENT_MIB, env = "HALFMOON_SEGMENT_MIB",
         value_parser = clap::value_parser!(u32).range(SEGMENT_MIBS))]
     pub segment_mib: u32,
+
+    /// Memory in MiB in which each storage node caches its state store [usually a thirty-second of the
+    /// machine's memory].
+    #[arg(long, default_value_t = default_state_cache_mib(), env = "HALFMOON_STATE_CACHE_MIB",
+        value_parser = clap::value_parser!(u32).range(STATE_CACHE_MIBS))]
+    pub state_cache_mib: u32,
 
     /// Memory in MiB for the tables in which the sequencer and each engine look up the log's records. When
     /// these tables are full, new invocations are refused (429), and those that have begun go on [usually a
@@ -201,6 +214,7 @@ impl NodeSettings {
             polling,
             replace_after_s,
             segment_mib,
+            state_cache_mib,
             log_table_mib,
             keep_results_s,
             collect,
@@ -226,6 +240,7 @@ impl NodeSettings {
             ("polling", json!(polling.name())),
             ("replace_after_s", json!(replace_after_s)),
             ("segment_mib", json!(segment_mib)),
+            ("state_cache_mib", json!(state_cache_mib)),
             ("log_table_mib", json!(log_table_mib)),
             ("keep_results_s", json!(keep_results_s)),
             ("collect", json!(collect)),
@@ -288,6 +303,7 @@ impl NodeSettings {
         config.polling = self.polling.polling();
         config.role.segment_bytes = u64::from(self.segment_mib) << 20;
         config.role.state_segment_bytes = config.role.segment_bytes;
+        config.role.caches_bytes = u64::from(self.state_cache_mib) << 20;
         config.role.keep_results = self.keep_results();
     }
 
@@ -338,6 +354,11 @@ impl NodeSettings {
     pub fn drain(&self) -> Duration {
         Duration::from_secs(self.drain_s.into())
     }
+}
+
+fn default_state_cache_mib() -> u32 {
+    let (least, most) = STATE_CACHE_DEFAULT_MIBS;
+    (memory::available_mib() / STATE_CACHE_DIVISOR).clamp(least, most)
 }
 
 fn default_log_table_mib() -> u32 {
@@ -466,7 +487,7 @@ mod tests {
                     --worker-memory-mib 6 --sandbox off --sandbox-read /a,/b --sandbox-write /c \
                     --metrics-dir /m --tokens /t --lane-version 3 --rdma-service-level 7 \
                     --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k --runtimes /p \
-                    --allowed-hosts a.example,b.example";
+                    --allowed-hosts a.example,b.example --state-cache-mib 17";
         let settings = Node::parse_from(command.split_whitespace()).settings;
         let flags = command.matches("--").count();
         assert_eq!(settings.named().len(), flags, "a setting is missing in this test");
