@@ -120,13 +120,6 @@ const ELSEWHERE: &[Rule] = &[
     Rule::RestoredBaseExported,
     Rule::OlderStoreAdopted,
     Rule::CallOutlivesAdoption,
-    Rule::GoneBackUnnoticed,
-    Rule::CellsUncounted,
-    Rule::UnsentIsUnknown,
-    Rule::SentIsWithdrawn,
-    Rule::UnsentPutKept,
-    // `engine/roots/src/tests/adoptions.rs`
-    Rule::GuardNotInherited,
     // `engine/roots/src/journal/tests.rs`
     Rule::JournalOfLastAttempt,
     Rule::JournalLacksWrite,
@@ -137,16 +130,6 @@ const ELSEWHERE: &[Rule] = &[
     Rule::HeirSuspends,
     Rule::RivalUnannounced,
     Rule::UnmarkBeforeWake,
-    // `engine/roots/src/schedules/plan/tests.rs`. No simulated cluster runs for days.
-    Rule::PlanByEngineClock,
-    Rule::TimesForgotten,
-    // `engine/node/src/tests/lineages.rs`, `backlogs.rs` and `webhooks.rs`
-    Rule::ScheduleSeedDrawn,
-    Rule::SecretNotKept,
-    Rule::RepeatFailsForCall,
-    Rule::MarkWaitsForRoom,
-    Rule::JoinsOtherRun,
-    Rule::KeyFreedAfterEffect,
 ];
 
 /// Plants every bug in turn, each in a process of its own, and prints what has found it. Succeeds if all bugs

@@ -24,6 +24,24 @@ pub enum Scenario {
     Contention,
 }
 
+/// A feature that some runs with functions use, besides all that each of them does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Feature {
+    /// All engines get the same events for a webhook, among forged requests.
+    Webhooks,
+    /// Secrets are removed while the roots sleep that have read them.
+    Secrets,
+    /// Promises are resolved while their function has no room.
+    Backlog,
+    /// A schedule with gaps of weeks is planned anew again and again, while clocks jump.
+    RareSchedule,
+    /// A second store is away, goes back, and has a table that is adopted.
+    SecondStore,
+}
+
+/// The chance, in millionths, that a run with functions uses a feature.
+const FEATURE_CHANCE: u64 = 200_000;
+
 /// A fault that a run injects.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Fault {
@@ -130,6 +148,8 @@ pub struct Plan {
     pub think_ns: u64,
     /// The chance, in millionths, that a client asks once more for a root that has ended.
     pub asked_later_chance: u64,
+    /// The features that clients use. A cluster with any of them begins with the newest lane version.
+    pub features: Vec<Feature>,
     /// How long nothing fails at first, in ns. A cluster takes a while to come up.
     pub settle_ns: u64,
     /// How long the phase with faults lasts after that, in ns.
@@ -141,6 +161,8 @@ pub struct Plan {
     pub every_ns: u64,
     /// Longest duration of a fault such as a cut or a pause, in ns.
     pub lasts_ns: u64,
+    /// A wall clock jumps within this range, in ns.
+    pub jumps_ns: u64,
     /// Faults that occur, each with its weight.
     pub faults: Vec<(Fault, u64)>,
     /// Whether there is only one fault, a cut that lasts until the end of the phase with faults.
@@ -228,11 +250,32 @@ impl Plan {
 
         let reuses_keys = random.chance(250_000) && scenario == Scenario::Functions;
         let plan = if reuses_keys { plan.with_expiring_keys(&mut random) } else { plan };
-        match random.below(100) {
+        let plan = match random.below(100) {
             0..5 => plan.with_one_cut(),
             5..15 => plan.with_more_faults(seed).with_slow_answers(&mut random),
             _ => plan.with_more_faults(seed),
+        };
+        if scenario == Scenario::Functions { plan.with_features(seed) } else { plan }
+    }
+
+    /// Draws the features of a run with functions.
+    fn with_features(mut self, seed: u64) -> Self {
+        use Feature::{Backlog, RareSchedule, SecondStore, Secrets, Webhooks};
+        let mut random = Random::new(seed, Concern::Plan, 800);
+        self.features = vec![Webhooks, Secrets, Backlog, RareSchedule, SecondStore];
+        self.features.retain(|_| random.chance(FEATURE_CHANCE));
+
+        // If a result expired, a repeated request would begin a new call, which needs the removed secret.
+        if self.collect.keep_results_ns < 60 * SECOND {
+            self.features.retain(|feature| *feature != Secrets);
         }
+        // Half of all faults are then jumps. They are short, since sleepers wait for a clock that is back.
+        if self.features.contains(&RareSchedule) && !self.has_one_cut {
+            let others: u64 = self.faults.iter().map(|(_, weight)| weight).sum();
+            self.faults.push((Fault::ClockJumps, others.max(1)));
+            (self.every_ns, self.jumps_ns) = (self.every_ns / 2, 2 * SECOND);
+        }
+        self
     }
 
     /// Sometimes changes the plan, so that only sequencers fail, or so that storage nodes are replaced.
@@ -425,6 +468,8 @@ impl Plan {
             sequencers: 2,
             has_one_cut: false,
             asked_later_chance: 100_000,
+            features: Vec::new(),
+            jumps_ns: 20 * SECOND,
             replacements: 0,
             resizes: false,
             meta_poll_ns: SECOND,

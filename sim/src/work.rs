@@ -6,6 +6,8 @@ pub(crate) mod functions;
 pub(crate) mod log;
 mod operations;
 mod programs;
+mod second_store;
 mod store;
 mod waits;
+mod webhook;
 mod workers;

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::rc::Rc;
 
 use halfmoon_meta::cluster::{self, Durability};
-use halfmoon_wire::NodeId;
+use halfmoon_wire::{Epoch, NodeId, Versions};
 
 use crate::check::log::LogCounts;
 use crate::check::{Judge, Violation};
@@ -271,6 +271,11 @@ impl World {
         let first_members: Vec<_> = (1..).take(plan.members).map(NodeId).collect();
         let created = cluster::create(&env.meta, CLUSTER, Durability::Flush, &first_members);
         assert!(created.is_ok(), "a cluster can be created in an empty metadata store");
+        // Otherwise a sequencer activates that version at its first poll, often after the last fault.
+        if !plan.features.is_empty() {
+            let raised = cluster::raise_version(&env.meta, Epoch(0), Versions::OURS.newest());
+            assert!(raised.is_ok(), "a new cluster can have the newest lane version");
+        }
 
         // The ids of storage nodes begin at 1, those of sequencers at 11, and those of engines at 21.
         let (mut storage, mut sequencers, mut engines) = (Vec::new(), Vec::new(), Vec::new());

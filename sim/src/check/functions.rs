@@ -24,7 +24,7 @@ use halfmoon_wire::{InstanceId, RecordKind, RecordRef, SeqNum, tag};
 
 use super::Judge;
 use super::lineage::LineageLedger;
-use super::schedule::ScheduleLedger;
+use super::schedule::{SCHEDULED, ScheduleLedger};
 use super::waits::{Finding, WaitLedger};
 use crate::shared::Shared;
 
@@ -37,6 +37,9 @@ const MONEY: &str = "money is neither made nor lost";
 const COUNT: &str = "every increment counts once";
 const READS_OWN_WRITE: &str = "an object reads as it was written last";
 const FINAL_STATE: &str = "what is left is what all roots together have done";
+
+/// The result of a webhook that has changed nothing, and asks for another delivery. No other frees its key.
+pub(crate) const PUT_OFF: &[u8] = b"503 text/plain\nnothing is done";
 
 /// What a root is asked to do. The task decides how the root's reply is judged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,14 +79,16 @@ pub(crate) struct Ledger {
     /// The runs of each root that the log has, in order, and how they have ended. `None`: the run has not
     /// ended.
     runs: BTreeMap<InstanceId, Vec<Option<End>>>,
-    /// The number of runs that have not ended.
-    unfinished: usize,
+    /// The roots that have no reply yet, and are not forgotten.
+    waiting: BTreeSet<InstanceId>,
+    /// The function of each run that has not ended.
+    unfinished: BTreeMap<InstanceId, String>,
     /// The highest time in the log, in ns since 1970.
     time_ns: u64,
     /// How long results are kept, in ns.
     keep_results_ns: u64,
     waits: WaitLedger,
-    schedule: ScheduleLedger,
+    schedules: [ScheduleLedger; SCHEDULED.len()],
     lineages: LineageLedger,
 }
 
@@ -103,8 +108,6 @@ struct Root {
     task: Task,
     /// The replies to clients, by the cursor that came with each. Different runs have different cursors.
     replies: BTreeMap<SeqNum, Vec<i64>>,
-    /// Whether the root has ended and its result is no longer kept.
-    is_forgotten: bool,
 }
 
 /// The end of a run, as its Finish record tells it.
@@ -154,11 +157,12 @@ impl Ledger {
             bank,
             roots: BTreeMap::new(),
             runs: BTreeMap::new(),
-            unfinished: 0,
+            waiting: BTreeSet::new(),
+            unfinished: BTreeMap::new(),
             time_ns: 0,
             keep_results_ns,
             waits: WaitLedger::default(),
-            schedule: ScheduleLedger::default(),
+            schedules: SCHEDULED.map(ScheduleLedger::of),
             lineages: LineageLedger::default(),
         }
     }
@@ -169,18 +173,25 @@ impl Ledger {
     }
 
     /// The ids of the roots that have no reply yet.
-    pub(crate) fn waiting(&self) -> impl Iterator<Item = InstanceId> + '_ {
-        let is_waiting = |root: &Root| root.replies.is_empty() && !root.is_forgotten;
-        self.roots.iter().filter(move |(_, root)| is_waiting(root)).map(|(id, _)| *id)
+    pub(crate) fn waiting(&self) -> impl ExactSizeIterator<Item = InstanceId> + '_ {
+        self.waiting.iter().copied()
     }
 
     /// The roots with this task that have a run in the log which has not ended, each with the number of that
     /// run.
     pub(crate) fn running(&self, task: Task) -> impl Iterator<Item = (InstanceId, usize)> + '_ {
-        self.roots.iter().filter(move |(_, root)| root.task == task).filter_map(|(id, _)| {
-            let runs = self.runs.get(id)?;
-            runs.last()?.is_none().then_some((*id, runs.len()))
-        })
+        let has_task = move |id: &&_| self.roots.get(id).is_some_and(|root| root.task == task);
+        self.unfinished.keys().filter(has_task).map(|id| (*id, self.runs[id].len()))
+    }
+
+    /// One root of this function that has a run in the log which has not ended.
+    pub(crate) fn running_one_of(&self, function: &str) -> Option<InstanceId> {
+        self.unfinished.iter().find(|(_, name)| *name == function).map(|(id, _)| *id)
+    }
+
+    /// Whether the log has the end of the last run with this id.
+    pub(crate) fn has_ended(&self, id: InstanceId) -> bool {
+        self.has_run(id) && !self.unfinished.contains_key(&id)
     }
 
     /// Whether the log has had an Init with this id.
@@ -195,15 +206,20 @@ impl Ledger {
 
     /// The number of runs in the log that have not ended, of keys in the wait table, and of schedules.
     pub(crate) fn unfinished(&self) -> usize {
-        self.unfinished + self.waits.keys() + usize::from(self.schedule.is_deployed())
+        self.unfinished.len() + self.waits.keys() + self.scheduled().count()
+    }
+
+    pub(crate) const fn time_ns(&self) -> u64 {
+        self.time_ns
     }
 
     pub(crate) const fn waits(&self) -> &WaitLedger {
         &self.waits
     }
 
-    pub(crate) const fn schedule(&self) -> &ScheduleLedger {
-        &self.schedule
+    /// The functions that have a schedule now.
+    pub(crate) fn scheduled(&self) -> impl Iterator<Item = &'static str> {
+        self.schedules.iter().filter_map(ScheduleLedger::deployed)
     }
 
     /// How many times an idempotency key was used again after its result was no longer kept.
@@ -213,15 +229,17 @@ impl Ledger {
 
     /// Notes that a client asks for a root, or that another root has started it.
     pub(crate) fn add_root(&mut self, id: InstanceId, task: Task) {
-        let (replies, is_forgotten) = (BTreeMap::new(), false);
-        self.roots.entry(id).or_insert(Root { task, replies, is_forgotten });
+        self.roots.entry(id).or_insert_with(|| {
+            self.waiting.insert(id);
+            Root { task, replies: BTreeMap::new() }
+        });
     }
 
     /// Judges the next record of the log.
     pub(crate) fn judge_record(&mut self, record: &RecordRef<'_>) {
         let before_ns = self.time_ns;
         self.time_ns = before_ns.max(record.time_ns());
-        self.schedule.note_deployment(record);
+        self.schedules.iter_mut().for_each(|schedule| schedule.note_deployment(record));
         let Ok(entry) = payload::Entry::decode(record.payload()) else { return };
         if record.kind() != RecordKind::Data {
             return;
@@ -232,15 +250,21 @@ impl Ledger {
         if is_intent && !matches!(entry.body, Body::Checkpoint { .. } | Body::Finish { .. }) {
             for init in entry.inits() {
                 self.begin_run(init.root, record.seq(), before_ns);
+                self.unfinished.insert(init.root, init.function.clone());
             }
         }
 
-        let found = self.waits.judge(record, &entry).and(self.schedule.judge(record, &entry));
-        let found = found.and(self.lineages.judge(&entry));
+        let found = self.schedules.iter_mut().try_for_each(|it| it.judge(record, &entry));
+        let found = self.waits.judge(record, &entry).and(found).and(self.lineages.judge(&entry));
         self.report_finding(found);
         if is_intent && let Body::Finish { result, point, .. } = &entry.body {
             let reply = if let Stored::Inline(bytes) = result { decode(bytes) } else { vec![] };
-            let kept_until_ns = record.time_ns().saturating_add(self.keep_results_ns);
+            let kept_until_ns = match result {
+                Stored::Inline(bytes) if bytes == PUT_OFF => 0,
+                Stored::Inline(_) | Stored::Large(_) => {
+                    record.time_ns().saturating_add(self.keep_results_ns)
+                }
+            };
             let found = self.waits.end_run(entry.instance, &reply);
             self.report_finding(found);
             self.end_run(
@@ -264,7 +288,6 @@ impl Ledger {
         };
         runs.push(None);
         self.waits.begin_run(root);
-        self.unfinished += 1;
         if !may_begin {
             self.report(ONE_RUN, format!("{root} begins a second run too early"));
         }
@@ -275,7 +298,7 @@ impl Ledger {
         match self.runs.get_mut(&root).and_then(|runs| runs.last_mut()) {
             Some(run) if run.is_none() => {
                 *run = Some(end);
-                self.unfinished -= 1;
+                self.unfinished.remove(&root);
             }
             Some(_) | None => self.report(ONE_RUN, format!("{root} ends, but is not running")),
         }
@@ -288,8 +311,8 @@ impl Ledger {
         let last = self.runs.get(&root).and_then(|runs| runs.last());
         let is_over = |end: &End| end.kept_until_ns <= self.time_ns;
         let is_forgotten = last.and_then(Option::as_ref).is_some_and(is_over);
-        if let Some(root) = self.roots.get_mut(&root) {
-            root.is_forgotten |= is_forgotten;
+        if is_forgotten {
+            self.waiting.remove(&root);
         }
         is_forgotten
     }
@@ -313,6 +336,7 @@ impl Ledger {
         }
 
         root.replies.insert(cursor, reply.to_vec());
+        self.waiting.remove(&id);
         let task = root.task;
         if root.replies.len() > runs {
             let what = format!("{id} has run {runs} times, and is told {:?}", root.replies);

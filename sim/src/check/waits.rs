@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use halfmoon_wire::payload::{Body, Entry, Status, Stored, Waited};
+use halfmoon_wire::payload::{Body, Entry, Object, Status, Stored, Waited};
 use halfmoon_wire::wait::{self, Due, State};
 use halfmoon_wire::{InstanceId, RecordRef};
 
@@ -49,7 +49,7 @@ pub(crate) struct WaitLedger {
     roots: BTreeMap<InstanceId, Root>,
     /// The values of the promises, by their roots.
     promises: BTreeMap<InstanceId, Stored>,
-    /// The keys of the wait table.
+    /// The keys of the wait table, without the plans of schedules. These stay for ever.
     keys: BTreeSet<Vec<u8>>,
     /// The number of suspensions, by their reasons.
     suspensions: BTreeMap<State, u64>,
@@ -57,7 +57,8 @@ pub(crate) struct WaitLedger {
 
 #[derive(Default)]
 struct Root {
-    is_suspended: bool,
+    /// Why the root is suspended, if it is.
+    rest: Option<State>,
     /// Whether the log has a request to cancel the root at a wait.
     is_asked: bool,
     waits: Vec<Logged>,
@@ -97,9 +98,20 @@ impl Root {
 }
 
 impl WaitLedger {
-    /// The number of keys in the wait table, without the plans of schedules. These stay for ever.
+    /// The number of keys in the wait table, without plans.
     pub(crate) fn keys(&self) -> usize {
-        self.keys.iter().filter(|key| key[0] != wait::SCHEDULE).count()
+        self.keys.len()
+    }
+
+    /// Whether a root is suspended at a wait.
+    pub(crate) fn is_waiting(&self, root: InstanceId) -> bool {
+        self.roots.get(&root).is_some_and(|root| root.rest == Some(State::Waiting))
+    }
+
+    /// Whether the promise of a root has a mark: it is resolved, and no engine has told the root yet.
+    pub(crate) fn has_mark(&self, root: InstanceId) -> bool {
+        let (table, key) = (format!("default/{PROMISES}"), root.0.to_le_bytes().to_vec());
+        self.keys.contains(&wait::mark(&Object { table, key }).key)
     }
 
     /// The roots that are listed as failed.
@@ -124,7 +136,7 @@ impl WaitLedger {
     pub(crate) fn judge(&mut self, record: &RecordRef<'_>, entry: &Entry) -> Result<(), Finding> {
         let id = entry.instance;
         let rest = self.note_writes(entry)?;
-        let is_suspended = self.roots.get(&id).is_some_and(|root| root.is_suspended);
+        let is_suspended = self.roots.get(&id).is_some_and(|root| root.rest.is_some());
         // An engine that has yet to learn of the Suspend may announce itself as a rival, in vain.
         if is_suspended != entry.body.is_wake() && entry.body != Body::Rival {
             let what = entry.body.description();
@@ -150,12 +162,12 @@ impl WaitLedger {
         } else if let Some(state) = rest {
             *self.suspensions.entry(state).or_default() += 1;
             let root = self.roots.entry(id).or_default();
-            root.is_suspended = true;
+            root.rest = rest;
             if state == State::Waiting && root.is_asked && !root.was_told() {
                 return Err((CANCEL_TOLD, format!("{id} waits, and was not told")));
             }
         } else if entry.body.is_wake() {
-            self.roots.entry(id).or_default().is_suspended = false;
+            self.roots.entry(id).or_default().rest = None;
         } else if entry.body == Body::Ask {
             self.roots.entry(id).or_default().is_asked = true;
         }
@@ -167,7 +179,7 @@ impl WaitLedger {
     fn note_writes(&mut self, entry: &Entry) -> Result<Option<State>, Finding> {
         let mut rest = None;
         for (object, value) in entry.writes() {
-            if object.table == wait::TABLE && value.is_some() {
+            if object.table == wait::TABLE && value.is_some() && object.key[0] != wait::SCHEDULE {
                 rest = Due::parse(&object.key).map(|due| due.queue.state).or(rest);
                 self.keys.insert(object.key.clone());
             } else if object.table == wait::TABLE {

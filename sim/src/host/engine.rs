@@ -51,6 +51,11 @@ pub(crate) trait Work {
     /// The log, as all engines have seen it.
     fn history(&self) -> Rc<RefCell<History>>;
 
+    /// The highest time in the log, in ns since 1970, if this work depends on it.
+    fn time_ns(&self) -> u64 {
+        0
+    }
+
     /// The number of roots that have a reply.
     fn instances(&self) -> u64 {
         0

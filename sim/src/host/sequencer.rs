@@ -135,6 +135,11 @@ impl SequencerHost {
         self.wall_ahead_ns = ahead_ns;
     }
 
+    /// Puts the machine's wall clock forward to this time, if it is behind.
+    pub(crate) fn put_wall_clock_forward(&mut self, time_ns: u64) {
+        self.wall_ahead_ns += time_ns.saturating_sub(self.clocks().wall_ns);
+    }
+
     /// Cuts the machine off from the metadata store until this time.
     pub(crate) fn cut_off_from_meta(&mut self, until: u64) {
         self.cut_off_until = until;

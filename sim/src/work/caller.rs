@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::task::Poll;
 
 use halfmoon_channel::{Data, Outcome, OutcomeOf, Refusal};
@@ -18,6 +18,10 @@ use halfmoon_wire::wait::Request;
 use halfmoon_wire::{InstanceId, many};
 
 use super::programs::decode_number;
+use crate::time::MILLI;
+
+/// The error of an attempt that does not get a secret.
+pub(super) const NO_SECRET: &str = "a secret is missing";
 
 /// One invocation, as its program sees it. The program asks for operations. The worker sends them to the
 /// engine, and brings back the answers.
@@ -27,6 +31,7 @@ pub(super) struct Caller {
     version: Version,
     executor: Executor,
     most_tries: MostTries,
+    gate: Gate,
     /// The id of the next operation.
     next_id: Cell<u64>,
     /// Operations that the worker has not sent to the engine yet.
@@ -40,10 +45,15 @@ pub(super) struct Caller {
 #[derive(Clone, Default)]
 pub(super) struct MostTries(Rc<Cell<u32>>);
 
+/// Programs may wait at the gate. It is closed for as long as it has more than one strong reference.
+pub(super) type Gate = Weak<()>;
+
 /// Why a program does not go on.
 pub(super) enum Stopped {
     /// The engine has ended the attempt.
     AttemptEnded,
+    /// The program lacks something, and asks for another attempt after a long pause.
+    Retry(String),
     /// Something has happened that never should.
     Failed(String),
 }
@@ -92,12 +102,14 @@ impl Caller {
         version: Version,
         executor: Executor,
         most_tries: MostTries,
+        gate: Gate,
     ) -> Self {
         Self {
             instance,
             version,
             executor,
             most_tries,
+            gate,
             next_id: Cell::new(1),
             asked: RefCell::default(),
             answers: RefCell::default(),
@@ -129,6 +141,23 @@ impl Caller {
 
     pub(super) async fn sleep(&self, ns: u64) {
         self.executor.sleep(ns).await;
+    }
+
+    /// Keeps the worker until the gate is open.
+    pub(super) async fn pass_gate(&self) {
+        while self.gate.strong_count() > 1 {
+            self.sleep(10 * MILLI).await;
+        }
+    }
+
+    pub(super) async fn secret(&self, name: &str) -> ProgramResult<Vec<u8>> {
+        match self.ask(Operation::Secret { name: name.to_owned() }).await? {
+            Answer::Value(value) => Ok(value),
+            Answer::Refused { code: Refusal::NotAllowed, .. } => {
+                Err(Stopped::Retry(NO_SECRET.to_owned()))
+            }
+            other => Err(unexpected(other)),
+        }
     }
 
     pub(super) async fn read(&self, table: &str, key: &[u8]) -> ProgramResult<Option<Vec<u8>>> {

@@ -1,8 +1,10 @@
 //! Clients that call functions. They send their engine the commands that its gateway would send, and judge
 //! the answers.
 
+mod features;
 mod outside;
 mod patient;
+mod stores;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,8 +14,8 @@ use std::sync::Arc;
 
 use halfmoon_protocol::intents::Owner;
 use halfmoon_roots::command::{
-    Command, Consistency, DeployFailed, Deployed, Ended, Filter, Invoke, Invoked, RootStatus,
-    State, Wait,
+    Command, Consistency, DeployBinary, DeployFailed, Deployed, Ended, Filter, Invoke, Invoked,
+    RootStatus, State, Wait,
 };
 use halfmoon_roots::ids::RandomSource;
 use halfmoon_roots::secrets::Change;
@@ -32,9 +34,10 @@ use crate::check::Judge;
 use crate::check::external::ExternalLedger;
 use crate::check::functions::{Ledger, Task, decode};
 use crate::check::log::History;
+use crate::check::schedule::BEAT;
 use crate::host::CLUSTER;
 use crate::host::engine::{EngineProcess, Work};
-use crate::plan::{Plan, Scenario};
+use crate::plan::{Feature, Plan, Scenario};
 use crate::random::{Concern, Random};
 use crate::shared::Shared;
 use crate::time::{MILLI, SECOND};
@@ -131,6 +134,8 @@ pub(crate) struct FunctionWork {
     /// Each client that has to end has a clone of this.
     clients: Rc<()>,
     most_tries: MostTries,
+    /// A client closes the [gate](super::caller::Gate) by a clone of this.
+    gate: Rc<()>,
     /// How many times an engine has begun to check what is stored at the end.
     checks: Cell<usize>,
     is_verified: Cell<bool>,
@@ -173,6 +178,7 @@ impl FunctionWork {
             is_stopped: Cell::new(false),
             clients: Rc::new(()),
             most_tries: MostTries::default(),
+            gate: Rc::new(()),
             checks: Cell::new(0),
             is_verified: Cell::new(false),
         })
@@ -504,35 +510,38 @@ impl Client {
     async fn deploy(mut self) {
         let salt = format!("{:x}", self.random.draw());
         let applications = programs::applications(&salt, self.work.is_bank_stored);
-        for application in applications.into_iter().chain([programs::beating(true, &salt)]) {
-            if application.manifest.tables.iter().any(|table| table.store.is_some()) {
-                self.set_address(&application.namespace).await;
-            }
-            loop {
-                let deploy = Box::new(application.clone());
-                let deployed: Option<Deployed> =
-                    self.ask(|reply| Command::Deploy(deploy, reply)).await;
-                match deployed {
-                    Some(Ok(_)) => break,
-                    // The store is away.
-                    Some(Err(DeployFailed::Refused(why))) if why.contains("in the store") => {}
-                    Some(Err(DeployFailed::Refused(why))) => {
-                        return self.work.report(DEPLOYED, why);
-                    }
-                    Some(Err(DeployFailed::Unavailable(_) | DeployFailed::Unsure(_))) | None => {}
-                }
-                self.engine.executor().sleep(MILLI).await;
-            }
+        let beating = programs::scheduled(BEAT, Some("* * * * * *"), &salt);
+        for application in applications.into_iter().chain([beating]) {
+            self.deploy_one(application).await;
         }
 
         self.work.is_deployed.set(true);
     }
 
-    /// Sets the secret with the address of the store.
-    async fn set_address(&mut self, namespace: &str) {
+    /// Deploys an application. The address of its store is the store's name.
+    async fn deploy_one(&mut self, application: DeployBinary) {
+        if let Some(store) = application.manifest.tables.iter().find_map(|it| it.store.as_ref()) {
+            self.change_secret(&application.namespace, store, Some(store.as_bytes())).await;
+        }
         loop {
-            let (namespace, name) = (namespace.to_owned(), programs::STORE.to_owned());
-            let change = Box::new(Change { namespace, name, value: Some(b"address".to_vec()) });
+            let deploy = Box::new(application.clone());
+            let deployed: Option<Deployed> = self.ask(|reply| Command::Deploy(deploy, reply)).await;
+            match deployed {
+                Some(Ok(_)) => return,
+                // The store is away.
+                Some(Err(DeployFailed::Refused(why))) if why.contains("in the store") => {}
+                Some(Err(DeployFailed::Refused(why))) => return self.work.report(DEPLOYED, why),
+                Some(Err(DeployFailed::Unavailable(_) | DeployFailed::Unsure(_))) | None => {}
+            }
+            self.engine.executor().sleep(MILLI).await;
+        }
+    }
+
+    /// Sets a secret, or removes it.
+    async fn change_secret(&mut self, namespace: &str, name: &str, value: Option<&[u8]>) {
+        loop {
+            let (namespace, name) = (namespace.to_owned(), name.to_owned());
+            let change = Box::new(Change { namespace, name, value: value.map(Vec::from) });
             if let Some(Ok(_)) = self.ask(|reply| Command::ChangeSecret(change, reply)).await {
                 return;
             }
@@ -609,9 +618,10 @@ impl Work for FunctionWork {
         let mut random = Random::new(self.seed, Concern::Workers, salt);
         let mut seed = [0; 32];
         seed[..8].copy_from_slice(&random.draw().to_le_bytes());
-        let awake_max = if random.chance(CROWDED_CHANCE) { 1 } else { AWAKE_MAX };
-        let workers =
-            Workers::new(process.clone(), self.judge.clone(), self.most_tries.clone(), random);
+        let has_backlog = self.plan.features.contains(&Feature::Backlog);
+        let awake_max = if random.chance(CROWDED_CHANCE) || has_backlog { 1 } else { AWAKE_MAX };
+        let (most_tries, gate) = (self.most_tries.clone(), Rc::downgrade(&self.gate));
+        let workers = Workers::new(process.clone(), self.judge.clone(), most_tries, gate, random);
 
         let shared = self.shared.clone();
         let engine = Engine::new(Parts {
@@ -649,6 +659,13 @@ impl Work for FunctionWork {
         let outsider = self.client(process, &engine, clients + 1).use_tables_from_outside();
         assert!(process.executor.spawn(outsider).is_ok(), "an engine has few clients");
 
+        for (&feature, number) in self.plan.features.iter().zip(clients + 2..) {
+            if (process.number == 0 || feature == Feature::Webhooks) && !self.is_stopped.get() {
+                let user = self.client(process, &engine, number).use_feature(feature, process.node);
+                assert!(process.executor.spawn(user).is_ok(), "an engine has few clients");
+            }
+        }
+
         let mut nudger = self.client(process, &engine, clients);
         nudger.counted = None;
         assert!(process.executor.spawn(nudger.nudge_orders()).is_ok(), "an engine has few clients");
@@ -661,14 +678,14 @@ impl Work for FunctionWork {
     }
 
     fn running(&self) -> usize {
+        let (engines, ledger) = (self.engines.borrow(), self.ledger.borrow());
         let on_engines: usize =
-            self.running_engines().iter().map(|engine| engine.unfinished()).sum();
-        let ledger = self.ledger.borrow();
-        self.clients() + ledger.waiting().count() + ledger.unfinished() + on_engines
+            engines.values().filter_map(Weak::upgrade).map(|engine| engine.unfinished()).sum();
+        self.clients() + ledger.waiting().len() + ledger.unfinished() + on_engines
     }
 
     fn describe(&self) -> String {
-        let (clients, waiting) = (self.clients(), self.ledger.borrow().waiting().count());
+        let (clients, waiting) = (self.clients(), self.ledger.borrow().waiting().len());
         let mut text = format!("{clients} clients, {waiting} roots without a reply");
         write!(text, ", {} keys in the wait table", self.ledger.borrow().waits().keys()).ok();
         for engine in self.running_engines() {
@@ -705,6 +722,10 @@ impl Work for FunctionWork {
 
     fn history(&self) -> Rc<RefCell<History>> {
         self.history.clone()
+    }
+
+    fn time_ns(&self) -> u64 {
+        self.ledger.borrow().time_ns()
     }
 
     fn instances(&self) -> u64 {

@@ -9,9 +9,10 @@ use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_wire::InstanceId;
 
 use super::caller::{Caller, Stopped};
-use super::waits;
+use super::{second_store, waits, webhook};
 use crate::check::functions::{Bank, decode};
 use crate::check::lineage::{FOUNDER, HEIR};
+use crate::check::schedule::{BEAT, RARE};
 use crate::time::MILLI;
 
 /// The accounts and counters that all roots share.
@@ -25,14 +26,18 @@ pub(super) const STORED: &str = "stored";
 /// The number of the first table for objects of workflows in that namespace, and of all such tables.
 pub(super) const FIRST_STORED: u8 = 3;
 pub(super) const OWN_TABLES: u8 = 6;
-/// The name of the secret with the address of the store.
-pub(super) const STORE: &str = "db";
 
 /// The table of accounts and counters. Transactions use it.
 const SHARED: &str = "shared";
 
 /// The function whose attempts often fail, and ask for a long pause. So do those of its callees.
 pub(super) const FLAKY: &str = "flaky-sleeper";
+
+/// The function that has only one attempt. Its workers do not die.
+pub(super) const STRICT: &str = "strict-keeper";
+
+/// The function that writes to the second store.
+pub(super) const PUT: &str = "put";
 
 /// Bytes of a long value: more than a record holds.
 const LONG_BYTES: usize = 5000;
@@ -72,6 +77,16 @@ pub(super) enum Program {
     Founder { ms: u8, is_parent: bool },
     /// Writes a counter's value between two other writes, and pauses for this many ms after each part.
     Copier { table: u8, ms: u8 },
+    /// Reads a secret of its own, and then sleeps for this many ms.
+    Keeper { ms: u8, is_strict: bool },
+    /// Waits for its promise, and then at the gate.
+    Occupier,
+    /// Waits for its promise, and then spawns a `Put` with its own id as the key.
+    Relay,
+    /// Writes an object in a table of the second store.
+    Put { table: u8, key: InstanceId },
+    /// The webhook gets a request. Only one with a `delivery` is signed.
+    Hook { event: u8, delivery: Option<u8> },
     /// Reads all counters and accounts without a transaction.
     ReadShared,
     /// Reads the object of a workflow.
@@ -112,6 +127,12 @@ impl Program {
             Self::Postpone { .. } => (DEFAULT_NAMESPACE, "postpone"),
             Self::Founder { .. } => (DEFAULT_NAMESPACE, FOUNDER),
             Self::Copier { .. } => (DEFAULT_NAMESPACE, "copier"),
+            Self::Keeper { is_strict: true, .. } => (DEFAULT_NAMESPACE, STRICT),
+            Self::Keeper { .. } => (DEFAULT_NAMESPACE, "keeper"),
+            Self::Occupier => (DEFAULT_NAMESPACE, "occupier"),
+            Self::Relay => (DEFAULT_NAMESPACE, "relay"),
+            Self::Put { .. } => (DEFAULT_NAMESPACE, PUT),
+            Self::Hook { .. } => (DEFAULT_NAMESPACE, "hook"),
             Self::ReadShared => (DEFAULT_NAMESPACE, "read-shared"),
             Self::ReadObject { table: 2, .. } => (BOKI, "read-object"),
             Self::ReadObject { .. } => (DEFAULT_NAMESPACE, "read-object"),
@@ -124,18 +145,21 @@ impl Program {
     pub(super) fn input(self) -> Vec<u8> {
         match self {
             Self::Transfer { from, to, amount } => vec![from, to, amount],
-            Self::Audit | Self::ReadShared => vec![],
+            Self::Audit | Self::ReadShared | Self::Occupier | Self::Relay => vec![],
             Self::Increment { counter }
             | Self::IncrementSlowly { counter }
             | Self::Delegate { counter } => vec![counter],
             Self::Workflow { first, second, table } => vec![first, second, table],
             Self::Sleeper { counter, table, ms, .. } => vec![counter, table, ms],
-            Self::Order { ms } | Self::Postpone { ms } => vec![ms],
+            Self::Order { ms } | Self::Postpone { ms } | Self::Keeper { ms, .. } => vec![ms],
             Self::Lister { table, ms } | Self::Copier { table, ms } => vec![table, ms],
             Self::Parent { child_ms, ms } => vec![child_ms, ms],
             Self::Founder { ms, is_parent } => vec![ms, is_parent.into()],
             Self::Listener { pause } => vec![pause],
-            Self::ReadObject { workflow, table } => object_input(workflow, table),
+            Self::ReadObject { workflow: key, table } | Self::Put { table, key } => {
+                object_input(key, table)
+            }
+            Self::Hook { event, delivery } => webhook::request(event, delivery),
             Self::WriteObject { key, table, number } => {
                 [vec![number], object_input(key, table)].concat()
             }
@@ -201,6 +225,10 @@ pub(super) fn applications(salt: &str, is_bank_stored: bool) -> Vec<DeployBinary
         {"name":"probe"},
         {"name":"copier","batched":true},
         {"name":"later"},
+        {"name":"keeper","waits":true},
+        {"name":"strict-keeper","waits":true,"max_attempts":1},
+        {"name":"occupier","waits":true},
+        {"name":"hook","webhook":{"headers":["signature"]}},
         {"name":"tick"}],"tables":[
         {"name":"promises","transactional":true,"watched":true},
         {"name":"signals","transactional":true,"watched":true}]}"#;
@@ -223,12 +251,26 @@ pub(super) fn exported_tables(is_bank_stored: bool) -> impl Iterator<Item = Stri
     [format!("{STORED}/{SHARED}"), full_own_table(FIRST_STORED)].into_iter().chain(bank)
 }
 
-/// The application with the function `beat`, which runs every second if it `is_scheduled`.
-pub(super) fn beating(is_scheduled: bool, salt: &str) -> DeployBinary {
-    let schedule = if is_scheduled { r#"{"cron":"* * * * * *","zone":"UTC"}"# } else { "null" };
-    let manifest =
-        format!(r#"{{"functions":[{{"name":"beat","waits":true,"schedule":{schedule}}}]}}"#);
-    application(DEFAULT_NAMESPACE, Protocol::Auto, &manifest, &format!("{salt}, {schedule}"))
+/// The application with one function, which has a schedule if there is an expression.
+pub(super) fn scheduled(function: &str, cron: Option<&str>, salt: &str) -> DeployBinary {
+    let schedule = cron.map(|cron| serde_json::json!({"cron": cron, "zone": "UTC"}));
+    let function = serde_json::json!({"name": function, "waits": true, "schedule": schedule});
+    let manifest = format!(r#"{{"functions":[{function}]}}"#);
+    application(DEFAULT_NAMESPACE, Protocol::Auto, &manifest, &format!("{salt}, {function}"))
+}
+
+/// The application with the tables of the second store.
+pub(super) fn with_second_store() -> DeployBinary {
+    let manifest = r#"{"functions":[{"name":"relay","waits":true},{"name":"put"}],"tables":[
+        {"name":"second-0","store":"second"},
+        {"name":"second-1","store":"second","protocol":"halfmoon-write"},
+        {"name":"second-2","store":"second","protocol":"halfmoon-write"}]}"#;
+    application(DEFAULT_NAMESPACE, Protocol::Auto, manifest, second_store::NAME)
+}
+
+/// The name of the secret that a [`Program::Keeper`] reads.
+pub(super) fn secret_name(keeper: InstanceId) -> String {
+    format!("of-{:x}", keeper.0)
 }
 
 fn application(namespace: &str, protocol: Protocol, manifest: &str, salt: &str) -> DeployBinary {
@@ -324,7 +366,15 @@ pub(super) async fn run(
         (FOUNDER, [ms, is_parent]) => waits::founder(&caller, *ms, *is_parent == 1).await?,
         (HEIR, input) => waits::heir(&caller, &decode(input)).await?,
         ("probe", []) => vec![caller.version(), caller.instance().0 as i64],
-        ("beat", _) => waits::beat(&caller).await?,
+        (BEAT, _) => waits::beat(&caller).await?,
+        (RARE, _) => vec![],
+        ("keeper" | STRICT, [ms]) => waits::keeper(&caller, *ms).await?,
+        ("occupier", []) => waits::occupier(&caller).await?,
+        ("relay", []) => waits::relay(&caller).await?,
+        (PUT, [table, key @ ..]) => {
+            caller.write(&format!("second-{table}"), key, Vec::new()).await.map(|()| vec![])?
+        }
+        ("hook", request) => return webhook::hook(&caller, request).await,
         ("copier", [table, ms]) => copier(&caller, *table, *ms).await?,
         ("read-shared", []) => read_shared(&caller).await?,
         ("read-object", [table, key @ ..]) => {
@@ -484,7 +534,8 @@ mod tests {
 
     #[test]
     fn the_function_of_every_program_is_deployed() {
-        let applications = applications("of a test", true);
+        let mut applications = applications("of a test", true);
+        applications.push(with_second_store());
         let (counter, first, second, workflow) = (0, 0, 0, InstanceId(7));
         for program in [
             Program::Transfer { from: 0, to: 1, amount: 1 },
@@ -497,6 +548,12 @@ mod tests {
             Program::Order { ms: 0 },
             Program::Founder { ms: 1, is_parent: true },
             Program::Listener { pause: 0 },
+            Program::Keeper { ms: 1, is_strict: true },
+            Program::Keeper { ms: 1, is_strict: false },
+            Program::Occupier,
+            Program::Relay,
+            Program::Put { table: 0, key: workflow },
+            Program::Hook { event: 0, delivery: None },
             Program::ReadShared,
             Program::Workflow { first, second, table: 0 },
             Program::Workflow { first, second, table: 1 },

@@ -10,6 +10,7 @@ use halfmoon_roots::stores::contract::{Action, Answer, Answering, Request, Store
 use halfmoon_roots::stores::memory::Memory;
 use halfmoon_wire::{RecordRef, SeqNum};
 
+use super::second_store::{self, SecondStore};
 use crate::check::Judge;
 use crate::check::external::ExternalLedger;
 use crate::check::waits::Finding;
@@ -24,13 +25,14 @@ const BROKEN_CHANCE: u64 = 40_000;
 /// The chance, in millionths, that a request or its answer takes long.
 const SLOW_CHANCE: u64 = 50_000;
 
-/// The one database of a run.
+/// The database of a run, and the way to a second one.
 pub(super) struct Database {
     shared: Rc<Shared>,
     judge: Judge,
     ledger: RefCell<ExternalLedger>,
     memory: Memory,
     state: RefCell<State>,
+    pub(super) second: SecondStore,
 }
 
 struct State {
@@ -58,7 +60,14 @@ impl Database {
         let random = Random::new(seed, Concern::Store, 0);
         let state = State { random, has_faults: true, away_until_ns: 0, late: BTreeMap::new() };
         let (ledger, state) = (RefCell::new(ledger), RefCell::new(state));
-        Rc::new(Self { shared, judge, ledger, memory: Memory::default(), state })
+        Rc::new(Self {
+            shared,
+            judge,
+            ledger,
+            memory: Memory::default(),
+            state,
+            second: SecondStore::default(),
+        })
     }
 
     /// Judges the next record of the log. `safe_point` is the last one that any engine has applied.
@@ -66,6 +75,7 @@ impl Database {
         // A later safe point may have been trimmed before any engine applied it.
         let safe_point = safe_point.max(self.shared.folded_by_quorum());
         self.report(self.ledger.borrow_mut().judge_record(record, safe_point));
+        self.report(self.second.judge_record(record));
     }
 
     pub(super) fn end_faults(&self) {
@@ -127,17 +137,22 @@ impl Database {
 }
 
 impl Store for Connections {
-    fn send(&self, _address: &[u8], request: Request) -> Answering {
+    fn send(&self, address: &[u8], request: Request) -> Answering {
+        let is_for_second = address == second_store::NAME.as_bytes();
         let (database, executor) = (Rc::clone(&self.database), self.executor.clone());
         Box::pin(async move {
             executor.sleep(database.draw_delay_ns()).await;
             if database.shared.now() < database.state.borrow().away_until_ns {
                 return Err(StoreError::Unavailable("the connection is refused".to_owned()));
             }
-            request.ticket.punch()?;
-            let answer = match database.accept(request) {
-                Some(request) => database.carry_out(request),
-                None => Err(StoreError::Unavailable("the connection is lost".to_owned())),
+            let answer = if is_for_second {
+                database.second.answer(request)
+            } else {
+                request.ticket.punch()?;
+                match database.accept(request) {
+                    Some(request) => database.carry_out(request),
+                    None => Err(StoreError::Unavailable("the connection is lost".to_owned())),
+                }
             };
             executor.sleep(database.draw_delay_ns()).await;
             answer

@@ -6,8 +6,10 @@ use halfmoon_wire::wait::{Request, Until, child, digest};
 
 use super::caller::{Caller, Stopped};
 use super::programs::{
-    Reply, decode_number, encode, encode_number, object_input, own_table, sized_value,
+    PUT, Program, Reply, decode_number, encode, encode_number, object_input, own_table,
+    secret_name, sized_value,
 };
+use super::second_store::ADOPTED;
 use crate::check::functions::decode;
 use crate::check::lineage::HEIR;
 use crate::check::waits::{AS_PLANNED, PROMISES, Told};
@@ -217,6 +219,12 @@ pub(super) async fn heir(caller: &Caller, input: &[i64]) -> ProgramResult<Reply>
         return Err(Stopped::Failed("an heir has another version than its founder".to_owned()));
     }
 
+    // Meanwhile, the founder's records are trimmed, and only the heir may still need the other binary.
+    if ms % 4 == 0 {
+        caller.sleep(ms.cast_unsigned() * MILLI).await;
+        caller.call(&[("read-shared", &[])]).await?;
+    }
+
     call_own_version(caller).await?;
     waits.for_promise(ms as u8).await?;
     call_own_version(caller).await?;
@@ -246,6 +254,33 @@ pub(super) async fn later(caller: &Caller, ms: u8, at: &[u8]) -> ProgramResult<R
         return Err(Stopped::Failed(format!("a start for {at_ns} begins at {now_ns}")));
     }
     if ms.is_multiple_of(2) { Ok(Vec::new()) } else { Err(Stopped::Failed(AS_PLANNED.to_owned())) }
+}
+
+/// Reads the secret that is named like its root, and waits. Returns the value of the secret.
+pub(super) async fn keeper(caller: &Caller, ms: u8) -> ProgramResult<Reply> {
+    let mut waits = Waits::of(caller);
+    let secret = caller.secret(&secret_name(caller.instance())).await?;
+    waits.for_promise(ms).await?;
+    Ok(waits.end(decode(&secret)))
+}
+
+/// If its promise is resolved in time, it takes up room until the gate is open.
+pub(super) async fn occupier(caller: &Caller) -> ProgramResult<Reply> {
+    let mut waits = Waits::of(caller);
+    if waits.for_promise(u8::MAX).await? != Waited::TimedOut {
+        caller.pass_gate().await;
+    }
+    Ok(waits.end(Vec::new()))
+}
+
+/// If its promise is resolved in time, it spawns a root that writes to the adopted table.
+pub(super) async fn relay(caller: &Caller) -> ProgramResult<Reply> {
+    let mut waits = Waits::of(caller);
+    if waits.for_promise(u8::MAX).await? != Waited::TimedOut {
+        let put = Program::Put { table: ADOPTED, key: caller.instance() };
+        caller.spawn(PUT, &put.input()).await?;
+    }
+    Ok(waits.end(Vec::new()))
 }
 
 /// Runs every second. Some runs sleep for longer than that.

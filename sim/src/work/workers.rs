@@ -17,7 +17,7 @@ use halfmoon_roots::manifest::Version;
 use halfmoon_roots::operation::{Finished, Message};
 use halfmoon_roots::value::Value;
 
-use super::caller::{Answer, Caller, MostTries, Stopped, copy_answer};
+use super::caller::{Answer, Caller, Gate, MostTries, Stopped, copy_answer};
 use super::programs;
 use crate::check::Judge;
 use crate::host::engine::EngineProcess;
@@ -49,6 +49,7 @@ pub(super) struct Workers {
     process: EngineProcess,
     judge: Judge,
     most_tries: MostTries,
+    gate: Gate,
     random: RefCell<Random>,
     /// Binaries that were fetched.
     binaries: RefCell<BTreeSet<Version>>,
@@ -76,10 +77,11 @@ impl Workers {
         process: EngineProcess,
         judge: Judge,
         most_tries: MostTries,
+        gate: Gate,
         random: Random,
     ) -> Rc<Self> {
         let (random, binaries) = (RefCell::new(random), RefCell::default());
-        Rc::new(Self { process, judge, most_tries, random, binaries })
+        Rc::new(Self { process, judge, most_tries, gate, random, binaries })
     }
 
     /// Fetches a binary when this engine runs it for the first time.
@@ -123,8 +125,9 @@ impl Host for Workers {
                 let mut random = self.random.borrow_mut();
                 let retries =
                     request.root.name() == programs::FLAKY && random.chance(RETRIES_CHANCE);
+                let dies = request.root.name() != programs::STRICT && random.chance(DIES_CHANCE);
                 (
-                    random.chance(DIES_CHANCE).then(|| random.within(1..=DIES_WITHIN_NS)),
+                    dies.then(|| random.within(1..=DIES_WITHIN_NS)),
                     retries.then(|| random.below(RETRIES_WITHIN) >> random.below(3)),
                 )
             };
@@ -155,9 +158,10 @@ impl SimWorker {
 
 impl Worker for SimWorker {
     fn invoke(&self, invocation: &Invocation<'_>) -> Result<(), WorkerLost> {
-        let (executor, most_tries) =
-            (self.workers.process.executor.clone(), self.workers.most_tries.clone());
-        let caller = Rc::new(Caller::new(invocation.instance, self.version, executor, most_tries));
+        let Workers { process, most_tries, gate, .. } = &*self.workers;
+        let (id, executor) = (invocation.instance, process.executor.clone());
+        let caller =
+            Rc::new(Caller::new(id, self.version, executor, most_tries.clone(), gate.clone()));
         let (function, input) = (invocation.function.clone(), invocation.input.bytes().to_vec());
         let program = Box::pin(programs::run(Rc::clone(&caller), function, input));
         self.running.replace(Some(RunningProgram { caller, program }));
@@ -181,6 +185,7 @@ impl Worker for SimWorker {
             return Poll::Ready(Ok(Message::Finish(match ended {
                 Ok(result) => Finished::Returned(result.into()),
                 Err(Stopped::AttemptEnded) => Finished::Unwound,
+                Err(Stopped::Retry(why)) => Finished::Retry { why, after_ms: RETRY_AFTER_MS },
                 Err(Stopped::Failed(why)) => Finished::Failed(why.into_bytes().into()),
             })));
         }

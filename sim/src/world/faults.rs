@@ -8,7 +8,7 @@ use crate::disk::{Crash, DiskProfile};
 use crate::net::Host;
 use crate::plan::Fault;
 use crate::random::RareDelay;
-use crate::time::{MILLI, SECOND};
+use crate::time::MILLI;
 
 /// Chance in a million that a call of the metadata store fails during [`Fault::MetaFails`].
 const META_TROUBLE_CHANCE: u64 = 300_000;
@@ -81,7 +81,7 @@ impl World {
             }
             Fault::ClockJumps => {
                 let index = self.chaos.index(self.plan.sequencers);
-                let ahead = self.chaos.below(20 * SECOND);
+                let ahead = self.chaos.below(self.plan.jumps_ns);
                 self.sequencers[index].set_wall_clock(ahead);
             }
         }

@@ -92,8 +92,7 @@ impl Client {
         let found = if self.random.chance(500_000) {
             *self.run_once(Program::ReadObject { workflow: key, table }).await?.first()?
         } else {
-            let (table, key) = (programs::full_own_table(table), key.0.to_le_bytes().to_vec());
-            let value = self.ask_data(|reply| DataCommand::Get(table, key, reply)).await?;
+            let value = self.get(programs::full_own_table(table), key).await?;
             decode_number(value.as_deref(), 0)
         };
 
@@ -187,8 +186,12 @@ impl Client {
         }
     }
 
-    async fn write(&mut self, table: String, objects: Vec<Object>) -> Option<()> {
+    pub(super) async fn write(&mut self, table: String, objects: Vec<Object>) -> Option<()> {
         self.ask_data(|reply| DataCommand::Write(table, objects, reply)).await.map(drop)
+    }
+
+    pub(super) async fn get(&mut self, table: String, key: InstanceId) -> Option<Option<Vec<u8>>> {
+        self.ask_data(|reply| DataCommand::Get(table, key.0.to_le_bytes().to_vec(), reply)).await
     }
 
     async fn ask_data<T>(&mut self, command: impl FnOnce(Reply<T>) -> DataCommand) -> Option<T> {

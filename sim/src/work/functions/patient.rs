@@ -10,7 +10,7 @@ use crate::check::functions::Task;
 use crate::check::waits::PROMISES;
 use crate::random::Random;
 use crate::time::MILLI;
-use crate::work::programs::{self, BANK, FIRST_STORED, Program, encode_number};
+use crate::work::programs::{self, BANK, FIRST_STORED, PUT, Program, encode_number};
 
 /// The longest pause before a client turns to the next order, in ns.
 const NUDGE_WITHIN_NS: u64 = 40 * MILLI;
@@ -70,22 +70,29 @@ impl Client {
         }
     }
 
-    /// Takes a root off the list of failed ones. Once clients begin nothing new, it also ends the schedule:
-    /// by a version without one, or by removing the function.
+    /// Takes a root off the list of failed ones, and cancels one that the second store's client has left.
+    /// Once clients begin nothing new, it also ends a schedule: by a version without one, or by removing the
+    /// function.
     async fn tidy_up(&mut self) {
         let failed: Vec<_> = self.work.ledger.borrow().waits().failed().collect();
         if let Some(&root) = self.random.pick(&failed) {
             self.ask(|reply| Command::Cancel(root, reply)).await;
         }
 
-        if self.work.is_stopped.get() && self.work.ledger.borrow().schedule().is_deployed() {
+        let left = self.work.ledger.borrow().running_one_of(PUT);
+        if let Some(root) = left.filter(|_| self.work.database.second.is_left_alone()) {
+            self.cancel(root).await;
+        }
+
+        let scheduled = self.work.ledger.borrow().scheduled().next();
+        if let Some(function) = scheduled.filter(|_| self.work.is_stopped.get()) {
             if self.random.chance(500_000) {
-                let application = Box::new(programs::beating(false, "at the end"));
+                let application = Box::new(programs::scheduled(function, None, "at the end"));
                 self.ask(|reply| Command::Deploy(application, reply)).await;
             } else {
-                let beat =
-                    FunctionName::new(DEFAULT_NAMESPACE, "beat").expect("the name keeps the rules");
-                self.ask(|reply| Command::Undeploy(beat, reply)).await;
+                let function = FunctionName::new(DEFAULT_NAMESPACE, function)
+                    .expect("the name keeps the rules");
+                self.ask(|reply| Command::Undeploy(function, reply)).await;
             }
         }
     }
@@ -102,7 +109,7 @@ impl Client {
         }
     }
 
-    async fn resolve(&mut self, order: InstanceId) -> bool {
+    pub(super) async fn resolve(&mut self, order: InstanceId) -> bool {
         let number = 1 + self.random.below(3).cast_signed();
         let (table, key) = (format!("default/{PROMISES}"), order.0.to_le_bytes().to_vec());
         let request = Box::new(Resolve { table, key, value: encode_number(number) });
@@ -125,7 +132,7 @@ impl Client {
         true
     }
 
-    async fn cancel(&mut self, order: InstanceId) -> bool {
+    pub(super) async fn cancel(&mut self, order: InstanceId) -> bool {
         // An engine that lags would cancel an earlier run.
         self.engine.log().catch_up().await.is_ok()
             && matches!(
