@@ -5,10 +5,10 @@ use std::rc::Rc;
 
 use anyhow::ensure;
 use halfmoon_client::testing::World;
+use halfmoon_host::operation::{Finished, Message, Operation};
+use halfmoon_host::value::Value;
 use halfmoon_roots::command::{Command, Ended, Invoked};
-use halfmoon_roots::operation::{Finished, Message, Operation};
 use halfmoon_roots::testing::{Scripted, TestEngine};
-use halfmoon_roots::value::Value;
 
 const MANIFEST: &[u8] = br#"{"functions":[{"name":"f"}],"tables":[{"name":"t"}]}"#;
 const VALUE_BYTES: usize = 256;

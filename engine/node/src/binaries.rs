@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::variables::{self, TRAILER_MAX_BYTES, Variables};
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::variables::{self, TRAILER_MAX_BYTES, Variables};
 use halfmoon_sandbox::{Process, Sandbox};
 
 use crate::bundles::{self, BundleError, Runnable, Runtimes};

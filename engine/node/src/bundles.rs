@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use halfmoon_roots::variables::TRAILER_MAX_BYTES;
+use halfmoon_registry::variables::TRAILER_MAX_BYTES;
 use halfmoon_sandbox::{Process, Sandbox, Script};
 use halfmoon_wire::NodeId;
 use rawzip::{CompressionMethod, ZipArchive, ZipFileHeaderRecord, ZipSliceArchive};

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use halfmoon_host::metrics::OfHost;
 use halfmoon_meta::MetaStore;
 use halfmoon_rdma::Choice;
-use halfmoon_roots::metrics::OfHost;
 use halfmoon_roots::secrets::SecretsKey;
 use halfmoon_roots::trace::Spans;
 use halfmoon_tls::Certificates;

@@ -39,21 +39,13 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
+use halfmoon_host::ids::RandomSource;
+use halfmoon_host::metrics::Metrics;
 use halfmoon_roots::command::Commands;
-use halfmoon_roots::ids::RandomSource;
-use halfmoon_roots::metrics::Metrics;
 use halfmoon_tls::Certificates;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
-
-pub use access::{AccessDenied, Caller};
-pub use deploy::{ManifestReader, ReadManifestError};
-pub use nodes::NodeLister;
-pub use peers::Peers;
-pub use sites::{AllowedHosts, OtherSite};
-
-pub use crate::lines::Lines;
 
 use self::bodies::BodyMemory;
 use self::connection::{Limits, Service};
@@ -61,6 +53,12 @@ use self::ending::EngineState;
 use self::routes::RouteSet;
 use self::tokens::Tokens;
 use crate::binaries::Binaries;
+pub use crate::lines::Lines;
+pub use access::{AccessDenied, Caller};
+pub use deploy::{ManifestReader, ReadManifestError};
+pub use nodes::NodeLister;
+pub use peers::Peers;
+pub use sites::{AllowedHosts, OtherSite};
 
 /// The most threads of the gateway.
 const THREADS_MAX: usize = 2;

@@ -10,10 +10,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use halfmoon_api::logs::{Line, LineLevel};
-use halfmoon_roots::host::Invocation;
-use halfmoon_roots::ids::fingerprint;
-use halfmoon_roots::names::FunctionName;
-use halfmoon_roots::recent::Recent;
+use halfmoon_host::Invocation;
+use halfmoon_host::ids::fingerprint;
+use halfmoon_host::recent::Recent;
+use halfmoon_registry::FunctionName;
 use halfmoon_wire::InstanceId;
 use serde::{Deserialize, Serialize};
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use halfmoon_roots::manifest::{DEPLOY_MAX_BYTES, Manifest};
-use halfmoon_roots::variables::{self, Variables};
+use halfmoon_registry::manifest::{DEPLOY_MAX_BYTES, Manifest};
+use halfmoon_registry::variables::{self, Variables};
 use halfmoon_sandbox::{Options, Process, Sandbox};
 use rustix::event::{PollFd, PollFlags, Timespec};
 

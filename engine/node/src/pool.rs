@@ -33,10 +33,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use halfmoon_channel::RunsAs;
-use halfmoon_roots::host::{DEPTH_MAX, Refused, WorkerRequest};
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::names::FunctionName;
-use halfmoon_roots::shares::Shares;
+use halfmoon_host::shares::Shares;
+use halfmoon_host::{DEPTH_MAX, Refused, WorkerRequest};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
 
 use assignments::{Assigned, Assignments, Capacity};
 use queues::{QueueKey, Queues, Waiting};

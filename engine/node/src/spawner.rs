@@ -23,7 +23,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use halfmoon_channel::{EngineSide, Inheritance};
-use halfmoon_roots::manifest::Version;
+use halfmoon_registry::manifest::Version;
 use halfmoon_sandbox::Sandbox;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 
@@ -31,7 +31,6 @@ use crate::binaries::{Binaries, Program, StoreError};
 use crate::bundles;
 use crate::descendants::WorkerMarker;
 use crate::pool::WorkerId;
-
 use census::Census;
 use child::Child;
 pub(crate) use output::Label;

@@ -46,16 +46,17 @@ use halfmoon::App;
 use halfmoon_channel::{Doorbell, EngineSide};
 use halfmoon_client::AppendRequest;
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
+use halfmoon_host::Host;
+use halfmoon_host::ids::RandomSource;
+use halfmoon_host::metrics::Metrics;
 use halfmoon_protocol::intents::Owner;
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::{Manifest, Protocol, Version};
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{
     Cancelled, Choice, Command, Consistency, DeployBinary, Ended, Filter, Invoke, Invoked, Listing,
     Resumed, RootStatus, Wait,
 };
-use halfmoon_roots::host::Host;
-use halfmoon_roots::ids::RandomSource;
-use halfmoon_roots::manifest::{Manifest, Protocol, Version};
-use halfmoon_roots::metrics::Metrics;
-use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_roots::stores::{StoreParts, memory};
 use halfmoon_roots::{Engine, Parts, Scratch, carry_out};
 use halfmoon_transport::{ExposeError, Memory, RegionId};

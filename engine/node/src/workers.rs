@@ -34,17 +34,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use halfmoon_channel::{Doorbell, Inbox, SendError};
-use halfmoon_roots::host::AcquireError;
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::metrics::Metrics;
-use halfmoon_roots::operation::Message;
-use halfmoon_roots::sync::SlotSender;
+use halfmoon_host::AcquireError;
+use halfmoon_host::metrics::Metrics;
+use halfmoon_host::operation::Message;
+use halfmoon_host::sync::SlotSender;
+use halfmoon_registry::manifest::Version;
 use halfmoon_transport::{ExposeError, Memory, RegionId};
 
 use crate::lines::{Author, Lines};
 use crate::pool::{Action, Pool, PoolConfig, Ticket, WorkerId};
 use crate::spawner::{Event, Spawner};
-
 use departure::AbandonedInvocation;
 use end::{ExitedProcess, LostWorker};
 use process::WorkerProcess;

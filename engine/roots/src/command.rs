@@ -13,6 +13,9 @@ pub use halfmoon_api::invocations::{ListedInvocation as ListedRoot, State};
 use halfmoon_api::secrets::{SecretChanged, Secrets};
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
+use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
+use halfmoon_registry::walls::Reach;
+use halfmoon_registry::{Changes, FunctionName, WebhookSpec};
 use halfmoon_wire::payload::Provenance;
 use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{InstanceId, NodeId, SeqNum};
@@ -20,14 +23,9 @@ use tokio::sync::oneshot;
 
 use crate::data::DataCommand;
 use crate::history::Known;
-use crate::manifest::{Deploy, Manifest, Protocol, Version};
-use crate::names::FunctionName;
-use crate::registry::Changes;
-use crate::secrets;
 use crate::switching::SetFailed;
 use crate::trace::Caller;
-use crate::walls::Reach;
-use crate::webhooks::{self, WebhookSpec};
+use crate::{secrets, webhooks};
 
 /// The most commands that may wait for the engine's thread. Beyond that, the gateway refuses requests with
 /// status 503.

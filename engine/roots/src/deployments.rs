@@ -8,13 +8,12 @@ use std::rc::Rc;
 use bytes::Bytes;
 use halfmoon_client::{LogError, StateError};
 use halfmoon_protocol::ops::{Base, Object, Ops as _, Written};
+use halfmoon_registry::{Applied, walls};
 use halfmoon_wire::transition::Transition;
 use halfmoon_wire::{RecordRef, SeqNum, registry};
 
 use crate::engine::Engine;
 use crate::ops::{EngineOps, OpsError};
-use crate::registry::Applied;
-use crate::walls;
 
 impl Engine {
     /// Applies a deployment record, or a change of a table. Until this engine has read the earlier

@@ -8,11 +8,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use halfmoon_client::{Executor, Log, State};
+use halfmoon_host::Host;
+use halfmoon_host::ids::RandomSource;
+use halfmoon_host::metrics::Metrics;
+use halfmoon_host::value::Value;
 use halfmoon_protocol::call::Status;
 use halfmoon_protocol::intents::{Intents, Owner, Unfinished};
 use halfmoon_protocol::payload::{self, Intent};
 use halfmoon_protocol::reservations::Reservations;
 use halfmoon_protocol::root::{self, Request, Requested};
+use halfmoon_registry::{FunctionName, Registry};
 use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{Evict, InstanceId, NodeId, RecordKind, RecordRef, SeqNum, tag};
 
@@ -20,11 +25,6 @@ use crate::command::Ended;
 use crate::data::Data;
 use crate::history::Trails;
 use crate::horizons::{Horizon, Horizons};
-use crate::host::Host;
-use crate::ids::RandomSource;
-use crate::metrics::Metrics;
-use crate::names::FunctionName;
-use crate::registry::Registry;
 use crate::roots::{
     self, EndedRoots, Origin, RestTable, Root, Streaks, Surplus, Unsuccessful, Whereabouts,
 };
@@ -40,7 +40,6 @@ use crate::switching::{self, Switches};
 use crate::tail_lease::{self, TailLease};
 use crate::takeovers::Takeovers;
 use crate::trace::Spans;
-use crate::value::Value;
 use crate::webhooks::Rates;
 
 /// The most roots that one engine may have under way. Each has a seat. When no seat is free, further requests

@@ -6,15 +6,15 @@ use std::rc::Rc;
 
 use halfmoon_api::history::{History, Step, StepKind};
 use halfmoon_api::invocations::Output;
+use halfmoon_host::ids::fingerprint;
+use halfmoon_host::recent::Recent;
 use halfmoon_protocol::{Stop, root};
+use halfmoon_registry::FunctionName;
 use halfmoon_wire::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Filter, ListedRoot, RootStatus, State};
 use crate::engine::Engine;
-use crate::ids::fingerprint;
-use crate::names::FunctionName;
-use crate::recent::Recent;
 use crate::roots::{self, Newest, Root};
 use crate::session::Halt;
 use crate::sleepers::{self, Look};

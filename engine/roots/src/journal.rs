@@ -22,12 +22,12 @@ mod recorder;
 mod tests;
 
 use halfmoon_channel::Refusal;
+use halfmoon_host::operation::Operation;
 pub(crate) use halfmoon_wire::limits::JOURNALS_MAX_BYTES;
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, Reader, Writer};
 
-use crate::operation::Operation;
 pub(crate) use kept::{CallResult, Journals, Slot};
 pub(crate) use recorder::{Recorder, Replay};
 

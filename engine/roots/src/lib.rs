@@ -5,10 +5,10 @@
 //!                          └─▶ protocols ─▶ log, state store
 //! ```
 //! Each applied record also updates what the engine knows of the cluster: the deployed functions
-//! ([`registry`]) and the unfinished roots.
+//! ([`halfmoon_registry`]) and the unfinished roots.
 //!
 //! [`Engine`] is one incarnation of an engine, and [`carry_out`] carries out what its clients ask for. The
-//! [`host`] runs functions. In `halfmoon-engine`, it runs them in worker processes. In the simulator, it runs
+//! [host](halfmoon_host) runs functions. In `halfmoon-engine`, it runs them in worker processes. In the simulator, it runs
 //! them in the engine's own thread.
 //!
 //! # Words
@@ -37,17 +37,9 @@ mod deployments;
 mod engine;
 pub mod history;
 mod horizons;
-pub mod host;
-pub mod ids;
 mod journal;
 mod listing;
-pub mod manifest;
-pub mod metrics;
-pub mod names;
-pub mod operation;
 mod ops;
-pub mod recent;
-pub mod registry;
 mod releasing;
 mod roots;
 mod scans;
@@ -56,12 +48,10 @@ mod scratch;
 mod seats;
 pub mod secrets;
 mod session;
-pub mod shares;
 mod sleepers;
 mod status;
 pub mod stores;
 mod switching;
-pub mod sync;
 mod table_keys;
 mod tail_lease;
 mod takeovers;
@@ -72,9 +62,7 @@ mod tests;
 pub mod trace;
 mod trail;
 mod tree;
-pub mod value;
-pub mod variables;
-pub mod walls;
+mod walls;
 pub mod webhooks;
 
 pub use commands::carry_out;

@@ -4,11 +4,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::InstanceId;
 
 use crate::command::{Filter, ListedRoot, Listing, State};
 use crate::engine::Engine;
-use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::roots::Root;
 use crate::sleepers;
 

@@ -16,6 +16,9 @@ use std::sync::atomic::Ordering;
 use halfmoon_client::{
     AppendRequest, Appended, BaseAnswer, Log, LogError, PendingAppend, StateError,
 };
+use halfmoon_host::metrics::count;
+use halfmoon_host::value::Value;
+use halfmoon_host::{Arena, ids};
 use halfmoon_protocol::Ops;
 use halfmoon_protocol::ops::{
     Append, AppendOutcome, Base, Cell as ProtocolCell, Object, StreamRecord, Written,
@@ -25,14 +28,9 @@ use halfmoon_protocol::reservations::FairReservation;
 use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, Tag, ValueId, WriteRank, broken, tag};
 
 use crate::engine::Engine;
-use crate::host::Arena;
-use crate::ids;
-use crate::metrics::count;
 use crate::stores::External;
 use crate::switching::WaitKind;
 use crate::tree::{Pressure, Put, Tree, UnderWay};
-use crate::value::Value;
-
 pub(crate) use error::OpsError;
 use kept::KeptResult;
 pub(crate) use posted::Pending;

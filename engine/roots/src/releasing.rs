@@ -8,6 +8,8 @@ use std::fmt::Display;
 use std::rc::Rc;
 
 use halfmoon_client::{AppendRequest, Appended, LogError};
+use halfmoon_registry::manifest::{Deploy, DropTable, Protocol, Undeploy, Version};
+use halfmoon_registry::{Claim, FunctionName, Registry, names, variables};
 use halfmoon_wire::registry::Deployment;
 use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS};
 use halfmoon_wire::{Condition, SeqNum, broken, tag};
@@ -15,10 +17,7 @@ use halfmoon_wire::{Condition, SeqNum, broken, tag};
 use crate::command::{DeployBinary, DeployFailed, Deployed, Released, Rollback, Undeployed};
 use crate::deployments::HeldSafePoint;
 use crate::engine::Engine;
-use crate::manifest::{Deploy, DropTable, Protocol, Undeploy, Version};
-use crate::names::FunctionName;
-use crate::registry::{Claim, Registry};
-use crate::{names, stores, switching, tail_lease, variables, walls};
+use crate::{stores, switching, tail_lease, walls};
 
 /// How long storing a binary may take, in ns.
 const BINARY_WITHIN_NS: u64 = 60_000_000_000;

@@ -14,6 +14,7 @@ use std::rc::Rc;
 
 use futures_util::future::join_all;
 use halfmoon_client::{CellsPage, RangePage};
+use halfmoon_host::sync::give_way;
 use halfmoon_protocol::{Protocol, Stop, Switching, TableSpec};
 use halfmoon_wire::payload::Entry;
 use halfmoon_wire::scan::{self, Page};
@@ -24,7 +25,6 @@ use crate::horizons::Horizon;
 use crate::ops::{EngineOps, OpsError};
 use crate::session::Halt;
 use crate::stores::External;
-use crate::sync::give_way;
 use crate::table_keys::{LIST_WITHIN_NS, TableKeys};
 
 /// How long an engine follows a table after its last scan, in ns.

@@ -1,7 +1,6 @@
 //! Starts the functions that have a schedule. Every engine does that, and the log lets one of them win
 //! ([`halfmoon_protocol::schedule`]). No run starts while the last one of its function has not ended.
 
-mod calendar;
 mod overdue;
 mod past;
 pub(crate) mod plan;
@@ -11,20 +10,17 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use halfmoon_api::functions::{Schedule, Schedules};
+use halfmoon_host::ids::fingerprint;
 use halfmoon_protocol::ids;
 use halfmoon_protocol::payload::{Init, Launch, Lineage, Mode, Provenance, Stored};
 use halfmoon_protocol::schedule::{self, Run};
+use halfmoon_registry::calendar::Time;
+use halfmoon_registry::{Function, FunctionName};
 use halfmoon_wire::{InstanceId, SeqNum, broken};
 
 use crate::engine::Engine;
-use crate::ids::fingerprint;
-use crate::names::FunctionName;
-use crate::registry::Function;
 use crate::session::Halt;
 use crate::sleepers::Look;
-pub(crate) use calendar::Calendar;
-use calendar::Time;
-pub use calendar::parse_time;
 use overdue::Cause;
 pub(crate) use overdue::Overdue;
 use past::Past;

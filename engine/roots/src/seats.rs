@@ -1,5 +1,5 @@
 //! The seats of an engine. A seat is the right to run a root, so the number of seats limits the roots that
-//! are under way. Functions share the seats by the rules of [`shares`](crate::shares), so that no function
+//! are under way. Functions share the seats by the rules of [`shares`](halfmoon_host::shares), so that no function
 //! takes them all.
 //!
 //! A root that rests for long gives up its seat, and takes a *bed*. Beds are shared in the same way.
@@ -7,8 +7,8 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use crate::names::FunctionName;
-use crate::shares::{Place, Shares};
+use halfmoon_host::shares::{Place, Shares};
+use halfmoon_registry::FunctionName;
 
 /// All seats of an engine, or all of its beds.
 pub(crate) struct Seats(Rc<RefCell<Shares>>);

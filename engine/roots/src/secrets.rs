@@ -14,6 +14,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use halfmoon_api::secrets::{Secret, SecretChanged, Secrets};
+use halfmoon_host::value::Value;
 use halfmoon_protocol::{Object, Stop, guarded};
 use halfmoon_wire::version::WAITING;
 use serde::{Deserialize, Serialize};
@@ -23,7 +24,6 @@ use crate::engine::Engine;
 use crate::session::Halt;
 use crate::sleepers::Look;
 use crate::tail_lease;
-use crate::value::Value;
 pub(crate) use cache::Cache;
 use key::Unopened;
 pub use key::{BadKey, SecretsKey};

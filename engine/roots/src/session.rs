@@ -19,24 +19,22 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use halfmoon_channel::{EndReason, Outcome as Answer, Refusal};
+use halfmoon_host::operation::{Finished, Message, Operation};
+use halfmoon_host::sync::{Either, first_of};
+use halfmoon_host::value::Value;
+use halfmoon_host::{AcquireError, Invocation, Worker, WorkerLost, WorkerRequest, arena_full};
 use halfmoon_protocol::batch::Batching;
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::{Attempt, HOLD_MAX_NS, Refused, Stop};
+use halfmoon_registry::{Function, FunctionName};
 use halfmoon_wire::{InstanceId, Tag};
 
 use crate::engine::Engine;
-use crate::host::{AcquireError, Invocation, Worker, WorkerLost, WorkerRequest, arena_full};
 use crate::journal::{Recorder, Slot};
-use crate::names::FunctionName;
-use crate::operation::{Finished, Message, Operation};
 use crate::ops::{EngineOps, OpsError};
-use crate::registry::Function;
-use crate::sync::{Either, first_of};
 use crate::trace::{self, Trace};
 use crate::tree::{Awaited, Pressure, Tree};
-use crate::value::Value;
-
 use answers::RecordedWorker;
 pub(crate) use batches::Wary;
 use calls::{Call, Handles};

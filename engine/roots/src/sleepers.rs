@@ -19,19 +19,20 @@ mod wakers;
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use halfmoon_host::sync::Notify;
 use halfmoon_protocol::Attempt;
 use halfmoon_protocol::suspend::{self, Asleep, Suspension};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::payload::Entry;
 use halfmoon_wire::wait::{self, Failures};
 use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
 
 use crate::engine::Engine;
 use crate::horizons::Horizon;
-use crate::manifest::Version;
-use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::ops::EngineOps;
 use crate::session::Halt;
-use crate::sync::Notify;
 use crate::table_keys::TableKeys;
 use budgets::Budgets;
 pub(crate) use callers::{Callers, keep_caller};

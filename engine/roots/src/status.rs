@@ -9,13 +9,12 @@ use halfmoon_api::status::{Holder, Log, Root, Sequencer, SequencerRole, Status};
 use halfmoon_api::tables::{self, Tables};
 use halfmoon_channel::RunsAs;
 use halfmoon_client::SequencerLane;
+use halfmoon_registry::manifest::{Deploy, Order, Prefer};
+use halfmoon_registry::{FunctionName, Release};
 use halfmoon_wire::SeqNum;
 
 use crate::command::Released;
 use crate::engine::Engine;
-use crate::manifest::{Deploy, Order, Prefer};
-use crate::names::FunctionName;
-use crate::registry::Release;
 use crate::tree::Awaited;
 use crate::{sleepers, switching};
 

@@ -41,14 +41,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use halfmoon_host::sync::Notify;
+use halfmoon_registry::{Claim, Owner};
 use halfmoon_wire::{SeqNum, broken};
 
 use crate::data::describe;
 use crate::engine::Engine;
 use crate::ops::OpsError;
-use crate::registry::Claim;
-use crate::sync::Notify;
-use contract::{Action, Answer, Owner, Request, Store, StoreError, Ticket};
+use contract::{Action, Answer, Request, Store, StoreError, Ticket};
 use link::Link;
 pub(crate) use ownership::{adopt, claim_tables};
 use progress::Progress;

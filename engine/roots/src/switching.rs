@@ -23,6 +23,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use halfmoon_host::sync::{Notify, first_of};
 use halfmoon_protocol::switching::change;
 use halfmoon_protocol::{Stop, TableSpec};
 use halfmoon_wire::transition::{LoggingPolicy, PHASES_MAX, Phase, Transition};
@@ -32,10 +33,8 @@ use halfmoon_wire::{Evict, Incarnation, NodeId, RecordRef, SeqNum, loads};
 use crate::engine::Engine;
 use crate::ops::{EngineOps, OpsError};
 use crate::session::Halt;
-use crate::sync::{Notify, first_of};
 use crate::tail_lease;
 use crate::tree::Tree;
-
 use auto::{Choices, ChosenSwitch};
 pub(crate) use meter::{Meter, TableSet, WaitKind};
 pub(crate) use show::describe;

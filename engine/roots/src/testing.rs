@@ -9,21 +9,22 @@ use std::task::{Context, Poll};
 
 use halfmoon_channel::Outcome;
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
+use halfmoon_host::ids::RandomSource;
+use halfmoon_host::operation::Message;
+use halfmoon_host::value::Value;
+use halfmoon_host::{
+    Acquiring, Arena, Host, Invocation, ValueAnswer, Worker, WorkerLost, WorkerRequest,
+};
 use halfmoon_protocol::intents::Owner;
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::{Manifest, Version};
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::{Incarnation, InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
 use crate::command::{Command, Consistency, DeployBinary, Deployed, Invoke, Wait};
-use crate::host::{
-    Acquiring, Arena, Host, Invocation, ValueAnswer, Worker, WorkerLost, WorkerRequest,
-};
-use crate::ids::RandomSource;
-use crate::manifest::{Manifest, Version};
-use crate::names::{DEFAULT_NAMESPACE, FunctionName};
-use crate::operation::Message;
 use crate::stores::StoreParts;
 use crate::stores::memory::Memory;
-use crate::value::Value;
 use crate::{Engine, Parts, Scratch, carry_out};
 
 /// The most rounds ([`TestEngine::round`]) for which a test waits for an answer.

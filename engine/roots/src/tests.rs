@@ -14,18 +14,18 @@ use std::sync::atomic::Ordering;
 
 use halfmoon_client::Limits;
 use halfmoon_client::testing::{SharedLog, World};
+use halfmoon_host::Host;
+use halfmoon_host::operation::{Finished, Message, Operation};
+use halfmoon_host::value::Value;
 use halfmoon_wire::broken::{self, Broken};
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use halfmoon_wire::{RecordKind, SeqNum, Tag};
 
 use crate::command::{Command, Ended, Invoked, Wait};
-use crate::host::Host;
-use crate::operation::{Finished, Message, Operation};
 use crate::roots::life::tests::every_event_in_every_stage_keeps_the_rules;
 use crate::schedules::plan::tests as plans;
 use crate::seats::Seat;
 use crate::testing::{Scripted, TestEngine, name};
-use crate::value::Value;
 
 /// A function that returns its input.
 fn echo(input: &Value, _messages_before: u64) -> Message {

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam_queue::ArrayQueue;
 use halfmoon_protocol::payload::Status;
 pub use halfmoon_protocol::payload::Trace;
+use halfmoon_registry::FunctionName;
 use halfmoon_wire::InstanceId;
 
 use crate::engine::Engine;
-use crate::names::FunctionName;
 use crate::session::AttemptLost;
 
 /// The most spans that may wait to be sent. Further ones are lost. So nothing else is slowed down if the

@@ -5,12 +5,12 @@
 //! several engines can be merged, and a step that was replayed is shown once.
 
 use halfmoon_api::history::StepKind;
+use halfmoon_host::value::Value;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::payload::{Provenance, Seed};
 use halfmoon_protocol::root::Identity;
 
 use crate::command::Ended;
-use crate::value::Value;
 
 /// The most steps in a trail. A longer one has the first half of them, and the latest.
 pub(crate) const STEPS_MAX: usize = 256;

@@ -8,16 +8,16 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use halfmoon_client::Executor;
+use halfmoon_host::TreeNotes;
+use halfmoon_host::sync::Notify;
+use halfmoon_host::value::Value;
 use halfmoon_protocol::ops::Object;
 use halfmoon_wire::{InstanceId, WriteRank};
 
 use crate::command::Appends;
-use crate::host::TreeNotes;
 use crate::journal::Journals;
 use crate::ops::Pending;
-use crate::sync::Notify;
 use crate::trail::Trail;
-use crate::value::Value;
 
 /// The shared state of one tree.
 #[derive(Default)]

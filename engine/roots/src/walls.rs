@@ -1,27 +1,13 @@
-//! Walls between namespaces: which functions of other namespaces a function may call or spawn.
-//!
-//! - W1. A deployment records the [`Reach`] of the token that has made it. A deployment without one reaches
-//!   everything: it was made by an older release, without a token, or with a token for all namespaces.
-//! - W2. The reach of a function is that of the deployment which has brought its version, as of the position
-//!   at which its root sees functions. A callee has its own reach, and not that of its caller.
-//! - W3. Engines of older releases ignore a reach. So it counts only for roots that begin after the record
-//!   `RECORD`, which is appended once no such engine is left.
-//!
-//! All of this is in the log. So the decision is the same in every attempt, on every engine, and after a
-//! restore.
+//! Raises the [walls between namespaces](halfmoon_registry::walls), once all nodes know of them.
 
 use std::rc::Rc;
 
 use halfmoon_client::{AppendRequest, LogError};
+use halfmoon_registry::walls::RECORD;
 use halfmoon_wire::version::WALLS;
 use halfmoon_wire::{Condition, SeqNum, broken, tag};
-use serde::{Deserialize, Serialize};
 
 use crate::engine::Engine;
-use crate::names::FunctionName;
-
-/// The payload of the registry record from which on reaches count (W3).
-pub(crate) const RECORD: &[u8] = br#"{"walls":true}"#;
 
 /// How long a deployment waits until all nodes know of walls, in ns. Nodes agree on a version within
 /// this time after the last one has started. If it passes, some of them run an older release.
@@ -30,22 +16,6 @@ pub(crate) const AGREE_WITHIN_NS: u64 = 15_000_000_000;
 pub(crate) const TRY_EVERY_NS: u64 = 200_000_000;
 /// The pause between two such tries in the background, in ns. Each one may ask the metadata store.
 const CHECK_EVERY_NS: u64 = 5_000_000_000;
-
-/// What the functions of a deployment may call and spawn, besides their own namespace. Each entry is a whole
-/// namespace (`bank`), or one function (`bank.balance`).
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Reach(pub Vec<String>);
-
-impl Reach {
-    /// Whether an entry names this function, or its namespace.
-    #[must_use]
-    pub fn includes(&self, function: &FunctionName) -> bool {
-        self.0.iter().any(|entry| match entry.split_once('.') {
-            Some(parts) => parts == (function.namespace(), function.name()),
-            None => entry == function.namespace(),
-        })
-    }
-}
 
 /// Raises the walls for a deployment that has a reach. If nodes of an older release keep them down, the
 /// deployment is made all the same, and [`raise_after_upgrade`] raises them later.

@@ -16,30 +16,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use halfmoon_channel::webhook;
+use halfmoon_host::ids;
+use halfmoon_registry::{FunctionName, WebhookSpec};
 use halfmoon_wire::SeqNum;
-use serde::{Deserialize, Serialize};
 
 use crate::command::Invoke;
 use crate::engine::Engine;
-use crate::names::FunctionName;
-use crate::{ids, tail_lease};
+use crate::tail_lease;
 
-/// The most headers that a webhook declares. Each is looked for in every request.
-const HEADERS_MAX: usize = 32;
 const SECOND_NS: u64 = 1_000_000_000;
-
-/// A webhook, as its binary declares it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct WebhookSpec {
-    /// The headers that the function gets.
-    pub headers: Vec<String>,
-    /// The header with the idempotency key, if it is not the usual one. [`Self::key_field`] may be in its
-    /// place.
-    pub key_header: Option<String>,
-    /// How many requests without a token each engine takes a second. `None`: requests need a token.
-    pub public_per_s: Option<u32>,
-}
 
 /// The answer to [`Command::FindWebhook`](crate::command::Command::FindWebhook).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,37 +42,6 @@ pub enum Found {
 /// For each public webhook, the time at which it has made up for its requests so far, in ns.
 #[derive(Default)]
 pub(crate) struct Rates(RefCell<BTreeMap<FunctionName, u64>>);
-
-impl WebhookSpec {
-    /// The path of the field in the body that has the idempotency key, if no header has it.
-    #[must_use]
-    pub fn key_field(&self) -> Option<&str> {
-        self.key_header.as_deref()?.strip_prefix(webhook::KEY_FIELD)
-    }
-
-    /// Says what is wrong with the declaration, if anything is.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.');
-        let key_header = self.key_header.iter().filter(|_| self.key_field().is_none());
-        let mut names = self.headers.iter().chain(key_header);
-        let is_bad =
-            |name: &&String| !(1..=128).contains(&name.len()) || !name.bytes().all(is_allowed);
-        if let Some(name) = names.find(is_bad) {
-            return Err(format!("{name:?} is not the name of a header"));
-        }
-        let is_bad = |path: &&str| path.len() > 128 || path.split('.').any(str::is_empty);
-        if let Some(path) = self.key_field().filter(is_bad) {
-            return Err(format!("{path:?} is not the path of a field, such as id or data.id"));
-        }
-        if self.headers.len() > HEADERS_MAX {
-            return Err(format!("it has more than {HEADERS_MAX} headers"));
-        }
-        if self.key_header.as_deref() == Some("authorization") {
-            return Err("the header authorization cannot be its key".to_owned());
-        }
-        Ok(())
-    }
-}
 
 impl Rates {
     /// Counts a request, unless it is one too many. The requests of a whole second may come at once.

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use halfmoon_protocol::ids;
-use halfmoon_roots::schedules::parse_time;
+use halfmoon_registry::calendar::parse_time;
 use halfmoon_wire::payload::{Body, Entry, Stored};
 use halfmoon_wire::{InstanceId, Reader, RecordRef, tag, wait};
 

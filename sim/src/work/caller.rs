@@ -10,8 +10,8 @@ use std::task::Poll;
 
 use halfmoon_channel::{Data, Outcome, OutcomeOf, Refusal};
 use halfmoon_client::Executor;
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::operation::{Message, Operation};
+use halfmoon_host::operation::{Message, Operation};
+use halfmoon_registry::manifest::Version;
 use halfmoon_wire::payload::Waited;
 use halfmoon_wire::scan::Page;
 use halfmoon_wire::wait::Request;

@@ -12,12 +12,12 @@ use std::fmt::Write as _;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
+use halfmoon_host::ids::RandomSource;
 use halfmoon_protocol::intents::Owner;
 use halfmoon_roots::command::{
     Command, Consistency, DeployBinary, DeployFailed, Deployed, Ended, Filter, Invoke, Invoked,
     RootStatus, State, Wait,
 };
-use halfmoon_roots::ids::RandomSource;
 use halfmoon_roots::secrets::Change;
 use halfmoon_roots::stores::StoreParts;
 use halfmoon_roots::{AWAKE_MAX, Engine, Parts, Scratch, SetFailed, carry_out};

@@ -3,9 +3,10 @@
 
 use std::rc::Rc;
 
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::{Manifest, Protocol, Version};
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::DeployBinary;
-use halfmoon_roots::manifest::{Manifest, Protocol, Version};
-use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_wire::InstanceId;
 
 use super::caller::{Caller, Stopped};

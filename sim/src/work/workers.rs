@@ -9,13 +9,13 @@ use std::task::{Context, Poll};
 
 use halfmoon_channel::Outcome;
 use halfmoon_client::{Sleep, StateError};
-use halfmoon_roots::host::{
+use halfmoon_host::operation::{Finished, Message};
+use halfmoon_host::value::Value;
+use halfmoon_host::{
     AcquireError, Acquiring, Arena, Host, Invocation, ValueAnswer, Worker, WorkerLost,
     WorkerRequest,
 };
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::operation::{Finished, Message};
-use halfmoon_roots::value::Value;
+use halfmoon_registry::manifest::Version;
 
 use super::caller::{Answer, Caller, Gate, MostTries, Stopped, copy_answer};
 use super::programs;

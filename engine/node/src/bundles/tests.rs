@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::io::Write as _;
 
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::variables;
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::variables;
 
 use super::*;
 use crate::binaries::{Binaries, Program};

@@ -13,8 +13,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::ErrorCode;
-use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
-use halfmoon_roots::walls::Reach;
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_registry::walls::Reach;
 use halfmoon_wire::limits::KEY_MAX_BYTES;
 use halfmoon_wire::payload::Provenance;
 

@@ -5,6 +5,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use axum::Extension;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, Request, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use halfmoon_api::ErrorCode;
+use halfmoon_api::functions::DeployQuery;
+use halfmoon_registry::manifest::{Manifest, ManifestError, Protocol, Version};
+use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
+use halfmoon_registry::variables::{self, Variables};
+use halfmoon_roots::command::{Command, DeployBinary, DeployFailed, Released};
+use halfmoon_roots::describe_deployment;
+
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask_until};
@@ -13,18 +26,6 @@ use super::tokens::Right;
 use super::{Context, runtimes};
 use crate::binaries::Unpacked;
 use crate::bundles::{self, BundleError, Runnable};
-use axum::Extension;
-use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, Request, State};
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
-use halfmoon_api::ErrorCode;
-use halfmoon_api::functions::DeployQuery;
-use halfmoon_roots::command::{Command, DeployBinary, DeployFailed, Released};
-use halfmoon_roots::describe_deployment;
-use halfmoon_roots::manifest::{Manifest, ManifestError, Protocol, Version};
-use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
-use halfmoon_roots::variables::{self, Variables};
 
 /// The largest function binary, in bytes.
 pub(super) const BINARY_MAX_BYTES: usize = 256 * 1024 * 1024;

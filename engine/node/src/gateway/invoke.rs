@@ -9,10 +9,11 @@ use axum::extract::{Path, Request, State};
 use axum::http::HeaderName;
 use axum::response::{IntoResponse, Response};
 use halfmoon_api::header;
+use halfmoon_host::metrics::count;
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::calendar::parse_time;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Consistency, Invoke, Invoked, Wait};
-use halfmoon_roots::metrics::count;
-use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
-use halfmoon_roots::schedules::parse_time;
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -11,14 +11,13 @@ use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
-use halfmoon_api::ErrorCode;
 use halfmoon_api::objects::{
-    self as api, AfterQuery, BATCH_MAX, BATCH_MAX_BYTES, Batch, GetQuery, Object, PAGE_MAX,
-    ScanQuery,
+    AfterQuery, BATCH_MAX, BATCH_MAX_BYTES, Batch, GetQuery, Object, PAGE_MAX, ScanQuery,
 };
+use halfmoon_api::{ErrorCode, objects as api};
+use halfmoon_registry::names;
 use halfmoon_roots::command::Command;
 use halfmoon_roots::data::{DataCommand, DataFailed, Left, Moment, Reply, Scan, Snapshot};
-use halfmoon_roots::names;
 use halfmoon_wire::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_wire::{DecodeError, Reader, Writer};
 

@@ -10,8 +10,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use halfmoon_api::ErrorCode;
 use halfmoon_api::secrets::{SecretsQuery, VALUE_MAX_BYTES};
+use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_roots::command::{Command, DeployFailed};
-use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_roots::secrets::Change;
 
 use super::access::Caller;

@@ -8,11 +8,11 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use halfmoon_api::ErrorCode;
-use halfmoon_api::tables::{self as api, AdoptQuery, ResolveQuery, SetTableQuery, TableSet};
+use halfmoon_api::tables::{AdoptQuery, ResolveQuery, SetTableQuery, TableSet};
+use halfmoon_api::{ErrorCode, tables as api};
+use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_roots::SetFailed;
 use halfmoon_roots::command::{Command, Resolve, Resolved};
-use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_wire::limits::KEY_MAX_BYTES;
 use halfmoon_wire::transition::LoggingPolicy;
 

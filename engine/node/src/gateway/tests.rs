@@ -15,11 +15,11 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use halfmoon_meta::{MetaStore, NodeEntry, nodes};
+use halfmoon_registry::manifest::Deploy;
+use halfmoon_registry::variables::Variables;
 use halfmoon_roots::command::{
     Appends, Command, Consistency, DeployFailed, Ended, Invoke, Invoked, RootStatus, Wait,
 };
-use halfmoon_roots::manifest::Deploy;
-use halfmoon_roots::variables::Variables;
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, Role, SeqNum};
 use serde_json::{Value, json};
 

@@ -18,8 +18,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
-use halfmoon_roots::names::{self, DEFAULT_NAMESPACE, FunctionName};
-use halfmoon_roots::walls::Reach;
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
+use halfmoon_registry::walls::Reach;
 use halfmoon_tls::WatchedFiles;
 
 /// The most tokens in a file. Each request is compared with all of them.

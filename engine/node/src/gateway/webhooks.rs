@@ -14,13 +14,14 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::ErrorCode;
 use halfmoon_channel::webhook;
+use halfmoon_host::metrics::count;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_registry::{FunctionName, WebhookSpec};
 use halfmoon_roots::command::{
     Appends, Command, Consistency, Ended, Invoke, Invoked, RootStatus, Wait,
 };
-use halfmoon_roots::metrics::count;
-use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_roots::trace;
-use halfmoon_roots::webhooks::{Found, WebhookSpec};
+use halfmoon_roots::webhooks::Found;
 use halfmoon_wire::{InstanceId, SeqNum};
 
 use super::access::{AccessDenied, Caller, provenance};

@@ -9,14 +9,14 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use halfmoon_channel::Doorbell;
 use halfmoon_client::{Driver, MetaDirectory, Options};
+use halfmoon_host::Host;
+use halfmoon_host::ids::RandomSource;
+use halfmoon_host::metrics::Metrics;
 use halfmoon_meta::{ClusterError, Durability, MetaStore, NodeEntry, cluster, nodes, pause};
 use halfmoon_protocol::intents::Owner;
 use halfmoon_rdma::wire;
 use halfmoon_reactor::{Reactor, SharedReactor};
 use halfmoon_roots::command::Commands;
-use halfmoon_roots::host::Host;
-use halfmoon_roots::ids::RandomSource;
-use halfmoon_roots::metrics::Metrics;
 use halfmoon_roots::{Engine, Parts, Scratch};
 use halfmoon_sandbox::Sandbox;
 use halfmoon_transport::Wake;

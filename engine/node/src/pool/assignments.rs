@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use halfmoon_channel::RunsAs;
 use halfmoon_channel::limits::{TASKS_MAX, THREADS_MAX};
-use halfmoon_roots::names::FunctionName;
-use halfmoon_roots::shares::{Place, Shares};
+use halfmoon_host::shares::{Place, Shares};
+use halfmoon_registry::FunctionName;
 
 use super::{QueueKey, Ticket};
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use halfmoon_channel::RunsAs;
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::names::FunctionName;
-use halfmoon_roots::shares::{Place, Shares};
+use halfmoon_host::shares::{Place, Shares};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
 
 use super::Ticket;
 

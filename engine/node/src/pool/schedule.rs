@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::names::FunctionName;
-use halfmoon_roots::shares::Place;
+use halfmoon_host::shares::Place;
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
 
 use super::assignments::{Assignments, Capacity};
 use super::queues::{Queue, QueueKey};

@@ -1,7 +1,7 @@
 //! Rules P8 and P9, for functions whose worker uses only one processor.
 
-use halfmoon_roots::host::DEPTH_MAX;
-use halfmoon_roots::manifest::Version;
+use halfmoon_host::DEPTH_MAX;
+use halfmoon_registry::manifest::Version;
 
 use super::queues::QueueKey;
 use super::{Pool, Worker, WorkerId, WorkerState};

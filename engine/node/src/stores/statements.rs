@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 use halfmoon_connections::describe;
+use halfmoon_registry::Owner;
 use halfmoon_roots::stores::contract::{
-    Action, Answer, Header, KEYS_MAX, Owner, Rank, Request, Row, StoreError,
+    Action, Answer, Header, KEYS_MAX, Rank, Request, Row, StoreError,
 };
 use halfmoon_wire::SeqNum;
 use halfmoon_wire::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};

@@ -9,9 +9,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Stdio;
 
 use halfmoon_connections::RUNTIME;
+use halfmoon_registry::Owner;
 use halfmoon_roots::stores::conformance;
 use halfmoon_roots::stores::contract::{
-    Action, Answer, Answering, Owner, Rank, Request, Row, Store as _, StoreError,
+    Action, Answer, Answering, Rank, Request, Row, Store as _, StoreError,
 };
 use halfmoon_wire::SeqNum;
 

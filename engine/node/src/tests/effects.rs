@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use halfmoon::{App, Function};
+use halfmoon_host::DEPTH_MAX;
+use halfmoon_registry::manifest::Protocol;
 use halfmoon_roots::command::{Invoke, Invoked, RootStatus, Wait};
-use halfmoon_roots::host::DEPTH_MAX;
-use halfmoon_roots::manifest::Protocol;
 
 use super::{Gate, Setup, TestEngine, assert_cancelled, assert_parked, keyed, returned, unkeyed};
 use crate::pool::PoolConfig;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use halfmoon::{App, Ctx, Error, Function};
 use halfmoon_client::testing::{ENGINE, INCARNATION};
+use halfmoon_registry::manifest::Version;
 use halfmoon_roots::command::{
     Cancelled, Choice, Command, Ended, Filter, Invoked, Restarted, RootStatus, State,
 };
-use halfmoon_roots::manifest::Version;
 use halfmoon_wire::{Incarnation, InstanceId, NodeId};
 use tokio::sync::oneshot;
 

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use halfmoon::{App, Function, Protocol, Table};
 use halfmoon_channel::{Refusal, RunsAs};
+use halfmoon_host::WorkerRequest;
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::Invoked;
-use halfmoon_roots::host::WorkerRequest;
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 
 use super::{BINARY, Gate, Setup, TestEngine, keyed, returned, unkeyed};
 use crate::pool::PoolConfig;

@@ -1,16 +1,16 @@
 //! Roots that an engine takes over from another one, and roots that another engine has at the same time.
 
 use halfmoon::{App, Ctx, Function};
+use halfmoon_client::testing::{ENGINE, INCARNATION, World};
+use halfmoon_registry::manifest::Protocol;
 use halfmoon_roots::command::{Consistency, Invoke, Invoked, RootStatus};
 use halfmoon_roots::describe;
-use halfmoon_roots::manifest::Protocol;
 use halfmoon_wire::{
     Incarnation, LocalId, NodeId, Origin, RecordKind, RecordRef, SeqNum, Tag, tag,
 };
 
 use super::{Gate, Setup, TestEngine, keyed, returned};
 use crate::pool::PoolConfig;
-use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 
 /// The engine that takes over from [`ENGINE`].
 const HEIR: (NodeId, Incarnation) = (NodeId(10), Incarnation(1));

@@ -1,8 +1,8 @@
 //! The answers to requests under an idempotency key.
 
 use halfmoon::App;
+use halfmoon_registry::manifest::Protocol;
 use halfmoon_roots::command::{Invoke, Invoked};
-use halfmoon_roots::manifest::Protocol;
 use halfmoon_wire::SeqNum;
 
 use super::inherited::{app, foreign_init, heir, invoke_with_wrong_input};

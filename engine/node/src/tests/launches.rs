@@ -165,7 +165,7 @@ fn a_schedule_runs_once_for_missed_times_and_not_while_the_cluster_is_paused() {
     let (reply, schedules) = oneshot::channel();
     engine.carry_out(Command::ListSchedules(reply));
     let schedule = engine.answer(schedules).unwrap().schedules.remove(0);
-    let next_ns = halfmoon_roots::schedules::parse_time(&schedule.next.unwrap()).unwrap();
+    let next_ns = halfmoon_registry::calendar::parse_time(&schedule.next.unwrap()).unwrap();
     assert!(next_ns > engine.world.log.borrow().clock_ns);
     assert_eq!(engine.end_of(schedule.last.unwrap().parse().unwrap()), returns(""));
 }

@@ -1,13 +1,13 @@
 //! The status of roots that an engine does not run.
 
+use halfmoon_client::testing::{ENGINE, INCARNATION, World};
+use halfmoon_registry::manifest::Protocol;
 use halfmoon_roots::command::{Command, RootStatus};
-use halfmoon_roots::manifest::Protocol;
 use halfmoon_wire::NodeId;
 
 use super::inherited::{app, foreign_init};
 use super::{Gate, TestEngine, keyed};
 use crate::pool::PoolConfig;
-use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 
 #[test]
 fn an_engine_that_has_not_seen_the_end_of_the_log_does_not_say_that_a_root_is_unknown() {

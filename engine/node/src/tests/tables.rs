@@ -1,8 +1,8 @@
 //! Tables that are never declared, or are declared while a root is already running.
 
 use halfmoon::App;
+use halfmoon_registry::manifest::Protocol;
 use halfmoon_roots::command::{Ended, Invoked};
-use halfmoon_roots::manifest::Protocol;
 
 use super::{BINARY, Gate, Setup, TestEngine, keyed, returned, unkeyed};
 

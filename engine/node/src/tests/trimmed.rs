@@ -1,13 +1,13 @@
 //! Engines whose log was trimmed. What the log said before is in the state store.
 
 use halfmoon::App;
+use halfmoon_client::testing::ENGINE;
+use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_roots::command::Invoked;
 use halfmoon_roots::describe;
-use halfmoon_roots::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_wire::{Incarnation, tag};
 
 use super::{BINARY, Gate, TestEngine, keyed, returned, unkeyed};
-use halfmoon_client::testing::ENGINE;
 
 /// The functions `write` and `read`, for one value.
 fn app() -> App {

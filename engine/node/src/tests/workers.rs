@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use halfmoon::{App, Function};
+use halfmoon_registry::manifest::Version;
 use halfmoon_roots::command::{Invoked, RootStatus};
-use halfmoon_roots::manifest::Version;
 
 use super::{Gate, Setup, TestEngine, keyed, returned, unkeyed};
 use crate::pool::PoolConfig;

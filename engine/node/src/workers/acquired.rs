@@ -10,14 +10,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use halfmoon_channel::{AllocError, Data, Invoke, Outcome, RunsAs, SendError, Slot};
-use halfmoon_roots::host::{
+use halfmoon_host::operation::{Message, Operation};
+use halfmoon_host::sync::{self, Notify};
+use halfmoon_host::value::Value;
+use halfmoon_host::{
     AcquireError, Acquiring, Arena, Host, Invocation, ROOM_WITHIN_NS, ValueAnswer, Worker,
     WorkerLost, WorkerRequest, arena_full,
 };
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::operation::{Message, Operation};
-use halfmoon_roots::sync::{self, Notify};
-use halfmoon_roots::value::Value;
+use halfmoon_registry::manifest::Version;
 use halfmoon_transport::{Memory, memory};
 
 use super::arena::WorkerArena;

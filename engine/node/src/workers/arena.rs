@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use halfmoon_channel::{AllocError, Buffer};
-use halfmoon_roots::host::{Arena, LentBuffer};
+use halfmoon_host::{Arena, LentBuffer};
 
 use super::Workers;
 use crate::pool::WorkerId;

@@ -10,10 +10,10 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use halfmoon_channel::{BadBuffer, Buffer, ChannelError, Data, EngineSide, SendError};
 use halfmoon_client::INLINE_PUT_BYTES;
-use halfmoon_roots::host::Arena;
-use halfmoon_roots::metrics::count;
-use halfmoon_roots::operation::{Message, Operation};
-use halfmoon_roots::value::{Loan, Value};
+use halfmoon_host::Arena;
+use halfmoon_host::metrics::count;
+use halfmoon_host::operation::{Message, Operation};
+use halfmoon_host::value::{Loan, Value};
 use halfmoon_transport::{Memory, memory};
 
 use super::{Workers, message};

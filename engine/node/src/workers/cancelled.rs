@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use halfmoon_roots::host::TreeNotes;
+use halfmoon_host::TreeNotes;
 
 use super::Workers;
 use super::departure::END_WITHIN;

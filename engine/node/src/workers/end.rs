@@ -6,8 +6,8 @@
 use std::fmt;
 
 use halfmoon_channel::SendError;
-use halfmoon_roots::host::{AcquireError, WorkerLost};
-use halfmoon_roots::metrics::count;
+use halfmoon_host::metrics::count;
+use halfmoon_host::{AcquireError, WorkerLost};
 
 use super::process::WorkerProcess;
 use super::{Admission, Workers};

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use halfmoon_channel::Buffer;
-use halfmoon_roots::operation::Message;
-use halfmoon_roots::sync::give_way;
+use halfmoon_host::operation::Message;
+use halfmoon_host::sync::give_way;
 use halfmoon_transport::{Memory, memory};
 
 use super::{Workers, message};

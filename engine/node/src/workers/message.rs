@@ -2,8 +2,8 @@
 //! `buffers` and `long_value` add them later.
 
 use halfmoon_channel::{Buffer, Data, Finish, Level, Request};
-use halfmoon_roots::operation::{Finished, Message};
-use halfmoon_roots::value::Value;
+use halfmoon_host::operation::{Finished, Message};
+use halfmoon_host::value::Value;
 
 /// A message of a worker.
 pub(super) enum WorkerMessage {

@@ -13,10 +13,10 @@ use halfmoon_api::logs::LineLevel;
 use halfmoon_channel::{
     AllocError, EndReason, EngineSide, Inbox, Level, Outcome, Request, SendError, Slot,
 };
-use halfmoon_roots::host::{TreeNotes, ValueAnswer};
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::operation::{Finished, Message, Operation};
-use halfmoon_roots::sync::Notify;
+use halfmoon_host::operation::{Finished, Message, Operation};
+use halfmoon_host::sync::Notify;
+use halfmoon_host::{TreeNotes, ValueAnswer};
+use halfmoon_registry::manifest::Version;
 use halfmoon_transport::RegionId;
 
 use super::cancelled::Unfinished;

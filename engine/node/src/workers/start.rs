@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use halfmoon_channel::{ChannelConfig, EngineSide};
 use halfmoon_client::State;
-use halfmoon_roots::host::AcquireError;
-use halfmoon_roots::manifest::Version;
-use halfmoon_roots::metrics::count;
+use halfmoon_host::AcquireError;
+use halfmoon_host::metrics::count;
+use halfmoon_registry::manifest::Version;
 
 use super::process::WorkerProcess;
 use super::{Expose, Workers};

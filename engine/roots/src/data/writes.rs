@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use futures_util::future::join_all;
 use halfmoon_api::objects::Object;
+use halfmoon_host::value::Value;
 use halfmoon_protocol::{Ops as _, Protocol, Stop, TableSpec, external, outside};
 use halfmoon_wire::version::OUTSIDE_WRITES;
 use halfmoon_wire::{SeqNum, broken, payload};
@@ -17,7 +18,6 @@ use crate::command::DeployFailed;
 use crate::engine::Engine;
 use crate::scans;
 use crate::session::Halt;
-use crate::value::Value;
 
 /// The most objects that are written at once. They share messages and flushes.
 const AT_ONCE_MAX: usize = 480;

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use halfmoon_host::value::Value;
 use halfmoon_protocol::call::{Ended, Status};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
@@ -18,7 +19,6 @@ use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, Writer, broken};
 
 use super::{JOURNALS_MAX_BYTES, Journal};
-use crate::value::Value;
 
 /// The name of an instance within its tree. Unlike the instance's id, it is the same in all runs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -4,6 +4,7 @@
 use std::pin::pin;
 use std::rc::Rc;
 
+use halfmoon_host::value::Value;
 use halfmoon_protocol::ops::{Base, Cell, Object, Value as _};
 use halfmoon_wire::{SeqNum, WriteRank, broken};
 
@@ -11,7 +12,6 @@ use super::{EngineOps, OpsError};
 use crate::stores::External;
 use crate::stores::contract::{StoreError, Ticket};
 use crate::tree::{Pressure, Put};
-use crate::value::Value;
 
 /// How often a put that waits for its store looks whether its root has to leave, in ns.
 const LOOK_EVERY_NS: u64 = 100_000_000;

@@ -5,11 +5,11 @@ use std::future::Future;
 use std::rc::Rc;
 
 use halfmoon_client::AppendRequest;
+use halfmoon_host::metrics::count;
 use halfmoon_protocol::reservations;
 use halfmoon_wire::{SeqNum, tag};
 
 use crate::engine::Engine;
-use crate::metrics::count;
 use crate::tree::{ReservationWait, Tree};
 
 /// The engine, as the reservations of one attempt use it.

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use halfmoon_client::{LentMemory, StateError, Value as ReadValue};
+use halfmoon_host::metrics::{Metrics, count};
+use halfmoon_host::value::{LandedBuffer, Value};
+use halfmoon_host::{LentBuffer, ROOM_WITHIN_NS};
 
 use super::{EngineOps, OpsError};
-use crate::host::{LentBuffer, ROOM_WITHIN_NS};
-use crate::metrics::{Metrics, count};
 use crate::scratch::Borrowed;
-use crate::value::{LandedBuffer, Value};
 
 /// The pause between two tries to find room, in ns.
 const ROOM_PAUSE_NS: u64 = 2_000_000;

@@ -8,12 +8,19 @@ use std::rc::Rc;
 
 use halfmoon_channel::limits::TEXT_MAX_BYTES;
 use halfmoon_client::LogError;
+use halfmoon_host::AcquireError;
+use halfmoon_host::metrics::count;
+use halfmoon_host::sync::{Either, first_of};
+use halfmoon_host::value::Value;
 use halfmoon_protocol::call::{self, Input, Status};
 use halfmoon_protocol::failure::Failure;
 use halfmoon_protocol::finish::{Ending, Finish};
 use halfmoon_protocol::payload::{Init, Launch, Lineage};
 use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
 use halfmoon_protocol::{Attempt, Fault, Mode, Stop};
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_registry::{Function, FunctionName};
 use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
 
 use super::ended::EndedRoot;
@@ -26,20 +33,12 @@ use super::task::circumstances;
 use super::{Acceptance, Origin, Root, note_init, surplus};
 use crate::command::{Consistency, Ended, Invoke, Invoked};
 use crate::engine::{Engine, client_end};
-use crate::host::{self, AcquireError};
 use crate::journal::{JOURNALS_MAX_BYTES, Slot};
-use crate::manifest::Version;
-use crate::metrics::count;
-use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::ops::{EngineOps, OpsError};
-use crate::registry::Function;
 use crate::session::{self, AttemptLost, Halt, Plan};
 use crate::sleepers::{self, Look};
-use crate::sync::{Either, first_of};
-use crate::tail_lease;
-use crate::trace;
 use crate::tree::Pressure;
-use crate::value::Value;
+use crate::{tail_lease, trace};
 
 /// How long callers wait until the appends of a failed attempt are answered, in ns. After that, they are told
 /// that the root goes on. This is longer than it takes to find a new sequencer.
@@ -750,12 +749,12 @@ fn after_finding_asleep(engine: &Engine, root: &Root, init: &Init) -> Next {
 fn after_no_worker(error: &AcquireError) -> Next {
     let why = error.to_string();
     match error {
-        AcquireError::Refused(host::Refused::QueueFull { .. }) => {
+        AcquireError::Refused(halfmoon_host::Refused::QueueFull { .. }) => {
             Next::After(Setback::QueueFull(why))
         }
         AcquireError::NoBinary(_) => Next::After(Setback::Outage(why)),
         AcquireError::Stopping => Next::After(Setback::Stopping),
-        AcquireError::Refused(host::Refused::TooDeep) | AcquireError::DoesNotStart(_) => {
+        AcquireError::Refused(halfmoon_host::Refused::TooDeep) | AcquireError::DoesNotStart(_) => {
             Next::After(Setback::failed(why))
         }
     }

@@ -21,7 +21,6 @@ pub(crate) mod tests;
 use halfmoon_wire::{SeqNum, broken};
 
 use super::limits::{Failures, Limits, Pause, Verdict, backoff_ns};
-use crate::host;
 
 /// How long a caller waits for a root whose attempts keep failing, in ns. After that, the caller is told of
 /// the failures. Replacing a dead worker or restarting a node takes less time, and a person can still wait
@@ -260,7 +259,7 @@ impl Life {
             }
             Setback::Outage(why) => self.pause(why, now),
             Setback::SharedWorker { why, invocations } => {
-                self.invocations_max = Some(host::fewer_invocations(invocations));
+                self.invocations_max = Some(halfmoon_host::fewer_invocations(invocations));
                 self.pause(why, now);
             }
             Setback::QueueFull(why) => return self.settle(Doubt::QueueFull { why }),

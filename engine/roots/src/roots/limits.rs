@@ -1,8 +1,9 @@
 //! Decides when a root whose attempts fail is tried again, and when it has failed too often.
 
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::{FunctionSpec, RETRY_FOR_DEFAULT_MS};
+
 use crate::engine::Engine;
-use crate::manifest::{FunctionSpec, RETRY_FOR_DEFAULT_MS};
-use crate::names::FunctionName;
 
 /// The first pause after a failure, in ns. It doubles with each failure.
 const PAUSE_FIRST_NS: u64 = 5_000_000;

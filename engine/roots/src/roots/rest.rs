@@ -10,6 +10,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use halfmoon_host::sync::{Notify, give_way};
 use halfmoon_protocol::root;
 use halfmoon_wire::{InstanceId, tag};
 use tokio::sync::oneshot;
@@ -21,7 +22,6 @@ use super::{Origin, Root};
 use crate::command::{Choice, Invoked, Resumed, Wait};
 use crate::engine::Engine;
 use crate::ops::EngineOps;
-use crate::sync::{Notify, give_way};
 use crate::tail_lease;
 use crate::tree::{Pressure, Tree};
 

@@ -13,17 +13,17 @@ use std::rc::Rc;
 use halfmoon_protocol::payload::Provenance;
 use halfmoon_protocol::root::{self, Beginning};
 use halfmoon_protocol::{Stop, ids};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::{InstanceId, SeqNum, tag};
 use tokio::sync::oneshot;
 
 use super::Root;
 use crate::command::{Appends, Consistency, Ended, Invoke, Invoked, Restarted, RootStatus, Wait};
-use crate::commands;
 use crate::engine::Engine;
-use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::ops::EngineOps;
 use crate::session::Halt;
-use crate::sleepers;
+use crate::{commands, sleepers};
 
 /// How often one invocation can be started again. This is limited, because each question about the invocation
 /// goes through all of its roots.

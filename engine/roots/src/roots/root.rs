@@ -4,9 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
+use halfmoon_host::metrics::count;
+use halfmoon_host::sync::Notify;
+use halfmoon_host::value::Value;
 use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Init, Seed};
 use halfmoon_protocol::root::{Request, Requested};
+use halfmoon_registry::FunctionName;
 use halfmoon_wire::{InstanceId, RunId, SeqNum, broken, tag};
 use tokio::sync::oneshot;
 
@@ -15,13 +19,9 @@ use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
 use crate::command::{Ended, Invoke, Invoked, Retry, Wait};
 use crate::engine::Engine;
 use crate::horizons::Horizon;
-use crate::metrics::count;
-use crate::names::FunctionName;
 use crate::seats::Seat;
-use crate::sync::Notify;
 use crate::trace;
 use crate::tree::{Awaited, Tree};
-use crate::value::Value;
 use crate::webhooks::fingerprint;
 
 /// The status of a root shows what it waits for once the wait has taken this long, in ns. Normal waits are

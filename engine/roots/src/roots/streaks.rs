@@ -4,9 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use halfmoon_registry::FunctionName;
 use halfmoon_wire::broken;
-
-use crate::names::FunctionName;
 
 /// A function is failing once so many of its attempts have failed in a row.
 pub(super) const FAILING_FROM: u32 = 1024;

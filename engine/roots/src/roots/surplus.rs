@@ -5,16 +5,16 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use halfmoon_host::metrics::count;
 use halfmoon_protocol::Attempt;
 use halfmoon_protocol::suspend::Suspension;
+use halfmoon_registry::FunctionName;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::Rest;
 
 use super::attempts::has_effects;
 use super::{Origin, Root};
 use crate::engine::Engine;
-use crate::metrics::count;
-use crate::names::FunctionName;
 use crate::ops::EngineOps;
 use crate::seats::Seats;
 use crate::session::Halt;

@@ -10,6 +10,8 @@
 
 use std::rc::Rc;
 
+use halfmoon_host::metrics::count;
+use halfmoon_host::sync::give_way;
 use halfmoon_protocol::Stop;
 use halfmoon_protocol::root::{self, Start, Started};
 use halfmoon_protocol::suspend::{Reached, Suspension};
@@ -21,11 +23,9 @@ use super::rest::{holds_for_long, is_long_rest, raise_horizon};
 use super::{Root, Whereabouts, surplus};
 use crate::command::{Invoked, Wait};
 use crate::engine::Engine;
-use crate::metrics::count;
 use crate::ops::EngineOps;
 use crate::session::Halt;
 use crate::sleepers;
-use crate::sync::give_way;
 use crate::tree::Pressure;
 
 /// A root that has held the log for less than this, in ns, is left alone, however full the log is.

@@ -3,16 +3,17 @@
 
 use std::rc::Rc;
 
+use halfmoon_host::metrics::count;
+
 use super::attempts::{self, Next, has_effects, settle};
 use super::dismiss::answer_when_leaving;
 use super::life::{Action, Circumstances, Event, Setback};
 use super::limits::Limits;
-use super::rest::is_cancelled;
+use super::rest::{self, is_cancelled};
 use super::streaks::FAILING_FROM;
-use super::{Origin, Root, invoke, rest, suspension};
+use super::{Origin, Root, invoke, suspension};
 use crate::command::Invoked;
 use crate::engine::Engine;
-use crate::metrics::count;
 
 /// Why a root's task makes no further attempt.
 #[derive(PartialEq, Eq)]

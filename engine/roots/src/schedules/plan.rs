@@ -13,12 +13,12 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
+use halfmoon_registry::calendar::{Calendar, Time};
+use halfmoon_registry::manifest::Schedule;
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, InstanceId, Reader, Writer, broken};
 
-use super::calendar::{Calendar, Time};
 use super::past::Past;
-use crate::manifest::Schedule;
 
 /// A clock counts as wrong if it was this far ahead, in ns (S1).
 const TOO_FAR_AHEAD_NS: u64 = 24 * 3600 * 1_000_000_000;

@@ -5,15 +5,15 @@ use std::cell::RefCell;
 use std::ops::Deref;
 
 use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_host::operation::Operation;
+use halfmoon_host::value::Value;
+use halfmoon_host::{ValueAnswer, Worker, WorkerLost};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::{Fault, Stop};
 use halfmoon_wire::broken;
 
 use super::{Session, Unanswered};
-use crate::host::{ValueAnswer, Worker, WorkerLost};
 use crate::journal::{Asked, Kind, Recorded, Recorder, Replay};
-use crate::operation::Operation;
-use crate::value::Value;
 
 /// A worker whose answers are recorded.
 pub(super) struct RecordedWorker {

@@ -3,14 +3,14 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use halfmoon_host::metrics::count;
+use halfmoon_host::operation::{Message, Operation};
 use halfmoon_protocol::Stop;
 use halfmoon_protocol::batch::Batching;
+use halfmoon_registry::FunctionName;
 
 use super::{AttemptLost, Halt, Plan, Session, Unanswered};
 use crate::engine::Engine;
-use crate::metrics::count;
-use crate::names::FunctionName;
-use crate::operation::{Message, Operation};
 use crate::tree::Tree;
 
 /// A batch is sent if its function has asked for nothing for this long, in ns. A function that only waits for

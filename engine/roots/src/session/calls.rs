@@ -5,25 +5,24 @@ use std::rc::Rc;
 
 use halfmoon_channel::{Outcome as Answer, Refusal};
 use halfmoon_client::{JoinHandle, TooManyTasks};
+use halfmoon_host::metrics::count;
+use halfmoon_host::value::Value;
+use halfmoon_host::{AcquireError, DEPTH_MAX, Refused, ValueAnswer, WorkerLost, fewer_invocations};
 use halfmoon_protocol::attempt::Callee;
 use halfmoon_protocol::call::{BeginCall, Ended, Envelope, Input, Outcome, Status};
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::{Attempt, Stop};
+use halfmoon_registry::{Function, FunctionName};
 use halfmoon_wire::limits::{CALLS_MAX, INPUT_MAX_BYTES};
 use halfmoon_wire::{SeqNum, broken};
 
 use super::unjoined::Unjoined;
 use super::{AttemptLost, Plan, Session, Unanswered, run, wait_and_send_init};
 use crate::engine::Engine;
-use crate::host::{AcquireError, DEPTH_MAX, Refused, ValueAnswer, WorkerLost, fewer_invocations};
 use crate::journal::{CallResult, Recorded, Slot};
-use crate::metrics::count;
-use crate::names::FunctionName;
 use crate::ops::EngineOps;
-use crate::registry::Function;
 use crate::tree::{Awaited, Tree};
-use crate::value::Value;
 
 /// The most attempts of a callee within one attempt of its caller.
 const CALLEE_ATTEMPTS_MAX: u32 = 4;

@@ -1,14 +1,14 @@
 //! The end of a webhook that declines its request (K1 and K3 in [`webhooks`](crate::webhooks)).
 
 use halfmoon_channel::webhook;
+use halfmoon_host::operation::Operation;
+use halfmoon_host::value::Value;
 use halfmoon_protocol::Mode;
 use halfmoon_protocol::call::Status;
 use halfmoon_wire::broken;
 
 use super::{AttemptLost, Session};
 use crate::engine::client_end;
-use crate::operation::Operation;
-use crate::value::Value;
 
 impl Session {
     /// Breaks the attempt off if the webhook's result must not be logged. Frees the root's key if the result

@@ -1,21 +1,20 @@
 //! The roots that a function starts: those that it spawns, and its children.
 
 use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_host::ids::fingerprint;
+use halfmoon_host::value::Value;
 use halfmoon_protocol::Mode;
 use halfmoon_protocol::call::Input;
 use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Launch, Lineage, Provenance};
 use halfmoon_protocol::root::Request;
+use halfmoon_registry::{Function, FunctionName};
 use halfmoon_wire::{InstanceId, SeqNum, broken};
 
 use super::calls::cut_text;
 use super::{AttemptLost, Plan, Session, Unanswered};
-use crate::ids::fingerprint;
 use crate::journal::Recorder;
-use crate::names::FunctionName;
-use crate::registry::Function;
 use crate::sleepers;
-use crate::value::Value;
 
 impl Session {
     /// Starts a function that no caller waits for.

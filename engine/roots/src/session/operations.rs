@@ -5,6 +5,10 @@ use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_host::metrics::count;
+use halfmoon_host::operation::Operation;
+use halfmoon_host::value::Value;
+use halfmoon_host::{ValueAnswer, WorkerLost};
 use halfmoon_protocol::attempt::{BeginTransaction, Progress, SideEffect};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::payload::Launch;
@@ -15,15 +19,10 @@ use halfmoon_wire::{broken, many, tag};
 
 use super::calls::cut_text;
 use super::{Halt, Session, Unanswered};
-use crate::host::{ValueAnswer, WorkerLost};
 use crate::journal::{Recorded, Recorder};
-use crate::metrics::count;
-use crate::operation::Operation;
 use crate::ops::OpsError;
-use crate::scans;
-use crate::secrets;
 use crate::switching::WaitKind;
-use crate::value::Value;
+use crate::{scans, secrets};
 
 /// A side effect that the function makes now.
 pub(super) struct BegunEffect {

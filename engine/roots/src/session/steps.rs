@@ -5,12 +5,12 @@ use std::rc::Rc;
 
 use halfmoon_api::history::StepKind;
 use halfmoon_client::Executor;
+use halfmoon_host::operation::Operation;
 use halfmoon_protocol::wait::Wait;
+use halfmoon_registry::FunctionName;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::{self, child};
 
-use crate::names::FunctionName;
-use crate::operation::Operation;
 use crate::trail::{Detail, ROOT, Step};
 use crate::tree::Tree;
 

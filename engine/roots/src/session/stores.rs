@@ -1,7 +1,8 @@
 //! What a session checks before its function uses an [external table](crate::stores), or a renewed one.
 
+use halfmoon_host::operation::Operation;
+
 use super::{Halt, Session};
-use crate::operation::Operation;
 use crate::ops::OpsError;
 use crate::stores::External;
 

@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 
+use halfmoon_host::value::Value;
 use halfmoon_protocol::call::Outcome;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::{INLINE_MAX_BYTES, Object, Ops as _, Stop};
@@ -15,7 +16,6 @@ use super::Halt;
 use crate::engine::Engine;
 use crate::ops::EngineOps;
 use crate::tree::Tree;
-use crate::value::Value;
 
 /// The most bytes of results that wait in the engine's memory for their callers, in one tree. Results that
 /// fit into a record do not count against this. It is enough for two results of the largest size.

@@ -1,6 +1,9 @@
 //! The waits of a function. The protocols decide the outcome of each, or suspend the root.
 
 use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_host::metrics::count;
+use halfmoon_host::value::Value;
+use halfmoon_host::{ValueAnswer, WorkerLost};
 use halfmoon_protocol::payload::Waited;
 use halfmoon_protocol::suspend::Suspension;
 use halfmoon_protocol::wait::Wait;
@@ -10,11 +13,8 @@ use halfmoon_wire::wait::{Failures, Request, Until};
 
 use super::calls::cut_text;
 use super::{AttemptLost, Session, Unanswered};
-use crate::host::{ValueAnswer, WorkerLost};
 use crate::journal::JOURNALS_MAX_BYTES;
-use crate::metrics::count;
 use crate::sleepers;
-use crate::value::Value;
 
 impl Session {
     /// Answers a wait with its outcome, unless the root is suspended.

@@ -4,11 +4,11 @@
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use halfmoon_host::sync::give_way;
 use halfmoon_wire::wait::{self, Due, State};
 
 use super::keys::list_patiently;
 use crate::engine::Engine;
-use crate::sync::give_way;
 
 /// How far an engine has counted. The counts are its metrics.
 #[derive(Default)]

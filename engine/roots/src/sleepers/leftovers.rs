@@ -4,10 +4,10 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use halfmoon_host::TreeNotes;
 use halfmoon_wire::{InstanceId, tag};
 
 use crate::engine::Engine;
-use crate::host::TreeNotes;
 
 /// The most roots that are remembered.
 const ROOTS_MAX: usize = 4096;

@@ -3,22 +3,23 @@
 
 use std::rc::Rc;
 
+use halfmoon_host::value::Value;
 use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Init, Launch};
 use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_protocol::suspend::{Reason, Woke};
 use halfmoon_protocol::{Object, Stop, watch};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::Rest;
 
 use super::Look;
 use crate::command::{Choice, Resolve, Resolved, Resumed};
 use crate::engine::Engine;
-use crate::manifest::Version;
-use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::session::Halt;
 use crate::tail_lease;
-use crate::value::Value;
 
 /// How often a request is tried while other records get in its way.
 const TRIES_MAX: u32 = 16;

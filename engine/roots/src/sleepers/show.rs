@@ -7,6 +7,8 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use halfmoon_api::status::Suspended;
 use halfmoon_protocol::{Stop, failure};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
 
@@ -15,7 +17,6 @@ use super::keys::{self, end_of};
 use crate::command::{Ended, Filter, ListedRoot, Retry, RootStatus, State};
 use crate::engine::Engine;
 use crate::listing;
-use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::roots::Limits;
 use crate::session::Halt;
 

@@ -6,8 +6,12 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
+use halfmoon_host::metrics::count;
 use halfmoon_protocol::suspend::{self, Reason, Woke};
 use halfmoon_protocol::{Stop, watch};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::wait::{self, Due, Image, Queue, Ready, Rest, State};
 use halfmoon_wire::{SeqNum, broken};
 
@@ -15,9 +19,6 @@ use super::keys::{can_be_listed, end_of, list, list_patiently};
 use super::pages::{Page, Topic};
 use super::{Look, callers, census};
 use crate::engine::Engine;
-use crate::manifest::Version;
-use crate::metrics::count;
-use crate::names::{DEFAULT_NAMESPACE, FunctionName};
 use crate::roots;
 use crate::session::Halt;
 

@@ -1,12 +1,11 @@
 //! The tests that every [`Store`] has to pass.
 
 use bytes::Bytes;
+use halfmoon_registry::Owner;
 use halfmoon_wire::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_wire::{InstanceId, SeqNum, WriteRank, scan};
 
-use super::contract::{
-    Action, Answer, Header, KEYS_MAX, Owner, Rank, Request, Row, Store, StoreError,
-};
+use super::contract::{Action, Answer, Header, KEYS_MAX, Rank, Request, Row, Store, StoreError};
 
 const FIRST: Owner = Owner { cluster: u128::MAX - 1, era: 1 };
 const SECOND: Owner = Owner { cluster: 7, era: 2 };

@@ -18,6 +18,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use halfmoon_registry::Owner;
 use halfmoon_wire::{InstanceId, SeqNum, WriteRank, broken};
 
 /// The most keys in the answer to [`Action::Keys`].
@@ -87,15 +88,6 @@ pub enum Action {
         /// The tombstones with a lower rank are deleted.
         below: Rank,
     },
-}
-
-/// The cluster that a table belongs to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Owner {
-    /// The cluster's id.
-    pub cluster: u128,
-    /// The *era* is 1 at first, and rises with each adoption. Positions of different eras are unrelated.
-    pub era: u32,
 }
 
 /// What a store knows of a table, besides its rows.

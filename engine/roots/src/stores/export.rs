@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use futures_util::future::join_all;
+use halfmoon_host::value::Value;
 use halfmoon_protocol::external::{self, EVICTIONS_MAX};
 use halfmoon_protocol::ops::{Base, Written};
 use halfmoon_protocol::{Object, Stop};
@@ -16,7 +17,6 @@ use crate::data::{batch_ops, is_log_crowded};
 use crate::ops::{EngineOps, OpsError};
 use crate::session::Halt;
 use crate::table_keys::LIST_WITHIN_NS;
-use crate::value::Value;
 
 /// The most objects of one put. A storage node sends values of up to 512 KiB without asking for room, so this
 /// also limits the memory that such values take.
@@ -198,11 +198,10 @@ mod tests {
 
     use futures_util::FutureExt as _;
     use halfmoon_client::testing::World;
+    use halfmoon_host::operation::{Finished, Message};
+    use halfmoon_registry::{Claim, Owner};
 
     use super::*;
-    use crate::operation::{Finished, Message};
-    use crate::registry::Claim;
-    use crate::stores::contract::Owner;
     use crate::testing::{Scripted, TestEngine};
 
     #[test]

@@ -4,21 +4,21 @@ use std::fmt::Display;
 use std::rc::Rc;
 
 use halfmoon_protocol::{Stop, external};
+use halfmoon_registry::manifest::{Deploy, TableDecl};
+use halfmoon_registry::{Claim, Owner, names};
 use halfmoon_wire::{SeqNum, broken, scan};
 
 use super::External;
-use super::contract::{Action, Header, Owner, Request, StoreError};
+use super::contract::{Action, Header, Request, StoreError};
 use super::export::{Outgoing, Unread};
 use super::link::Link;
 use crate::command::DeployFailed;
 use crate::data::describe;
 use crate::engine::Engine;
-use crate::manifest::{Deploy, TableDecl};
 use crate::ops::EngineOps;
-use crate::registry::Claim;
 use crate::session::Halt;
 use crate::switching::SetFailed;
-use crate::{names, scans, tail_lease};
+use crate::{scans, tail_lease};
 
 /// Makes the new external tables of a deployment in their stores. For a table that was declared before, the
 /// store is not asked. It would make an empty table if the secret named the wrong database.

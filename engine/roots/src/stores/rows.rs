@@ -3,13 +3,13 @@
 use std::ops::Range;
 
 use halfmoon_client::RangePage;
+use halfmoon_host::value::Value;
 use halfmoon_protocol::ops::{Base, Cell, Written};
 use halfmoon_wire::{SeqNum, WriteRank, broken};
 
 use super::External;
 use super::contract::{Action, Answer, KEYS_MAX, Rank, Row, StoreError, Ticket};
 use crate::ops::OpsError;
-use crate::value::Value;
 
 impl External<'_> {
     /// Reads the row that is the cell of an object.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use halfmoon_protocol::{Protocol, Stop};
+use halfmoon_registry::Claim;
 use halfmoon_wire::{SeqNum, broken};
 
 use super::External;
@@ -12,7 +13,6 @@ use super::contract::{Action, Rank, StoreError, Ticket};
 use super::link::Link;
 use crate::data::describe;
 use crate::engine::Engine;
-use crate::registry::Claim;
 use crate::session::Halt;
 
 /// How long the tombstone of an unlogged table is kept, in ns. No write is that late.

@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use halfmoon_host::value::Value;
 use halfmoon_protocol::Ops as _;
 use halfmoon_protocol::ops::{Append, Object};
 use halfmoon_protocol::switching::change;
@@ -20,7 +21,6 @@ use super::{AT_ONCE_MAX, hindrance, ops, show};
 use crate::engine::Engine;
 use crate::ops::OpsError;
 use crate::session::Halt;
-use crate::value::Value;
 
 /// The shortest pause between two reports of this engine's load, in ns.
 const REPORT_EVERY_NS: u64 = 500_000_000;

@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use halfmoon_client::{JoinHandle, ListedKeys};
+use halfmoon_host::sync::give_way;
 use halfmoon_protocol::Stop;
 use halfmoon_wire::payload::Entry;
 use halfmoon_wire::transition::Reached;
@@ -15,7 +16,6 @@ use halfmoon_wire::{RecordRef, SeqNum};
 use crate::engine::Engine;
 use crate::ops::OpsError;
 use crate::session::Halt;
-use crate::sync::give_way;
 
 /// How long the state store may take to list some objects, or the log to return a record, in ns. This only
 /// ends a wait for nodes that are gone.

@@ -2,6 +2,7 @@
 
 use halfmoon_api::tables::{self, DecidedBy, Prefer, SwitchProgress, SwitchStep, Table};
 use halfmoon_protocol::{Order, Protocol, TableSpec};
+use halfmoon_registry::manifest;
 use halfmoon_wire::loads::Load;
 use halfmoon_wire::transition::{LoggingPolicy, Phase, Switch};
 
@@ -9,7 +10,6 @@ use super::choose::{Estimate, Estimates, towards_other};
 use super::table_state::{TableState, after_switch, before_switch, changed_state};
 use super::{hindrance, pass};
 use crate::engine::Engine;
-use crate::manifest;
 
 /// The name of the protocol that a table has at the end of this phase.
 pub(super) const fn protocol_name(phase: Phase) -> &'static str {

@@ -4,16 +4,16 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
+use halfmoon_host::operation::{Finished, Message, Operation};
+use halfmoon_host::value::Value;
 use halfmoon_wire::Incarnation;
 use halfmoon_wire::version::LINEAGES;
 
 use crate::command::{Command, Filter, Invoke, Invoked, State, Wait};
-use crate::operation::{Finished, Message, Operation};
 use crate::secrets::Change;
 use crate::stores::StoreParts;
 use crate::stores::memory::Memory;
 use crate::testing::{Scripted, TestEngine};
-use crate::value::Value;
 
 const MINUTE_NS: u64 = 60_000_000_000;
 

@@ -1,10 +1,10 @@
 //! Deployments, and how long the cluster keeps their binaries.
 
+use halfmoon_registry::manifest::Version;
 use tokio::sync::oneshot;
 
 use crate::carry_out;
 use crate::command::{Command, DeployFailed, Deployed};
-use crate::manifest::Version;
 use crate::testing::{ROUNDS_MAX, TestEngine, deployment};
 
 const MANIFEST: &[u8] = br#"{"functions":[{"name":"f"}]}"#;

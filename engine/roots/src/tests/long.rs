@@ -10,6 +10,14 @@ use std::task::{Context, Poll};
 use halfmoon_channel::Outcome;
 use halfmoon_client::Limits;
 use halfmoon_client::testing::{SharedLog, World};
+use halfmoon_host::operation::{Finished, Message, Operation};
+use halfmoon_host::sync::Notify;
+use halfmoon_host::value::Value;
+use halfmoon_host::{
+    Acquiring, Arena, Host, Invocation, ValueAnswer, Worker, WorkerLost, WorkerRequest,
+};
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_wire::payload::{Body, Entry, Object, Point, Status, Stored};
 use halfmoon_wire::{InstanceId, Origin, RecordKind, RunId, SeqNum, tag};
 use tokio::sync::oneshot;
@@ -17,15 +25,7 @@ use tokio::sync::oneshot;
 use super::has_returned;
 use crate::carry_out;
 use crate::command::{Command, Invoke, Invoked, Resumed, RootStatus};
-use crate::host::{
-    Acquiring, Arena, Host, Invocation, ValueAnswer, Worker, WorkerLost, WorkerRequest,
-};
-use crate::manifest::Version;
-use crate::names::{self, DEFAULT_NAMESPACE};
-use crate::operation::{Finished, Message, Operation};
-use crate::sync::Notify;
 use crate::testing::{ROUNDS_MAX, TestEngine};
-use crate::value::Value;
 
 const MANIFEST: &[u8] = br#"{"functions":[{"name":"set"},{"name":"long","timeout_ms":600000},
     {"name":"effects","timeout_ms":600000},{"name":"stuck","max_attempts":2},

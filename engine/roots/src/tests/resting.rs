@@ -5,16 +5,16 @@ use std::sync::atomic::Ordering;
 
 use halfmoon_client::TASKS_MAX;
 use halfmoon_client::testing::World;
+use halfmoon_host::operation::{Finished, Message};
+use halfmoon_host::value::Value;
 use tokio::sync::oneshot;
 
 use super::{echo, has_returned};
 use crate::command::{Command, Invoked};
 use crate::commands::carry_out;
 use crate::engine::OWN_BEDS;
-use crate::operation::{Finished, Message};
 use crate::seats::Seat;
 use crate::testing::{Scripted, TestEngine, name};
-use crate::value::Value;
 
 /// The pause that a function asks for if its service is away, in seconds.
 const PAUSE_S: u64 = 60;

@@ -8,22 +8,21 @@ use futures_util::FutureExt as _;
 use halfmoon_api::objects::Object;
 use halfmoon_api::tables::AdoptQuery;
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
+use halfmoon_host::operation::{Finished, Message, Operation};
+use halfmoon_host::value::Value;
 use halfmoon_protocol::external::DELETION;
 use halfmoon_protocol::ops::Base;
+use halfmoon_registry::Owner;
 use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES};
 use halfmoon_wire::{Incarnation, InstanceId, SeqNum, many};
 
 use crate::command::{Command, DeployFailed, Deployed, Invoke, Invoked, Resumed, RootStatus, Wait};
 use crate::data::{DataCommand, DataFailed, Moment, Reply, Scan};
-use crate::operation::{Finished, Message, Operation};
 use crate::secrets::Change;
-use crate::stores::contract::{
-    Action, Answer, Answering, Owner, Rank, Request, Row, Store, StoreError,
-};
+use crate::stores::contract::{Action, Answer, Answering, Rank, Request, Row, Store, StoreError};
 use crate::stores::memory::Memory;
 use crate::stores::{External, StoreParts, conformance};
 use crate::testing::{Scripted, TestEngine, deployment};
-use crate::value::Value;
 use crate::{SetFailed, scans};
 
 const MANIFEST: &[u8] = br#"{"functions":[{"name":"write","max_attempts":99}],"tables":[

@@ -6,15 +6,15 @@ use std::rc::Rc;
 
 use halfmoon_channel::{Outcome, Refusal};
 use halfmoon_client::testing::World;
+use halfmoon_host::operation::{Finished, Message, Operation};
+use halfmoon_host::value::Value;
+use halfmoon_host::{Acquiring, Host, Invocation, WorkerRequest};
+use halfmoon_registry::walls::Reach;
 use halfmoon_wire::SeqNum;
 use halfmoon_wire::version::WALLS;
 
 use crate::command::{Command, DeployBinary, Deployed};
-use crate::host::{Acquiring, Host, Invocation, WorkerRequest};
-use crate::operation::{Finished, Message, Operation};
 use crate::testing::{ROUNDS_MAX, TestEngine, Watcher, deployment, name, scripted_worker};
-use crate::value::Value;
-use crate::walls::Reach;
 
 const MANIFEST: &[u8] = br#"{"functions":[{"name":"f"},{"name":"g"}]}"#;
 /// How far virtual time moves in one round while a test waits, in ns.

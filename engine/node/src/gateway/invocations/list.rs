@@ -9,8 +9,9 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::invocations::{Invocations, ListQuery, UnansweredEngine};
 use halfmoon_api::path;
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Filter, Listing, State as RootState};
-use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
 use halfmoon_roots::order;
 
 use super::Requester;

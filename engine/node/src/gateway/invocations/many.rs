@@ -12,7 +12,8 @@ use halfmoon_api::invocations::{
     ResumeQuery, ResumeVersion, Selection, ShowQuery, State as RootState,
 };
 use halfmoon_api::{ErrorAnswer, ErrorCode};
-use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 
 use super::list::{LISTED_MAX, gather};
 use super::{Requester, choice_of, is_forced, try_cancel, try_resume, try_show};

@@ -10,7 +10,8 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use halfmoon_api::ErrorCode;
 use halfmoon_api::invocations::{KeyQuery, ListQuery};
-use halfmoon_roots::names::{DEFAULT_NAMESPACE, FunctionName};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::InstanceId;
 
 use super::list::gather;

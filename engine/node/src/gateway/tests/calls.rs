@@ -3,8 +3,8 @@
 use halfmoon_api::functions::Functions;
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
+use halfmoon_registry::Changes;
 use halfmoon_roots::command::Released;
-use halfmoon_roots::registry::Changes;
 
 use super::*;
 
@@ -202,7 +202,10 @@ fn a_binary_is_deployed_with_its_manifest() {
     assert_eq!(answer.status, 200, "{}", answer.body);
 
     let json = answer.json();
-    assert_eq!(json["version"], halfmoon_roots::manifest::Version::of(b"\x7fELF code").to_string());
+    assert_eq!(
+        json["version"],
+        halfmoon_registry::manifest::Version::of(b"\x7fELF code").to_string()
+    );
     assert_eq!((&json["functions"][0]["name"], &json["cursor"]), (&json!("hello"), &json!(9)));
     assert_eq!(json["protocol"], "boki");
 

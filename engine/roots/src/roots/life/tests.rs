@@ -1,7 +1,8 @@
 //! Tries every event in every stage.
 
+use halfmoon_registry::manifest::FunctionSpec;
+
 use super::*;
-use crate::manifest::FunctionSpec;
 
 const SECOND: u64 = 1_000_000_000;
 /// The length of the histories that are tried. Two failures with their settling, and two events more, fit in.

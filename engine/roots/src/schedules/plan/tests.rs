@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::super::parse_time;
+use halfmoon_registry::calendar::parse_time;
+
 use super::*;
 
 const HOUR_NS: u64 = 3600 * 1_000_000_000;

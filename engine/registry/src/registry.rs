@@ -25,19 +25,20 @@ mod releases;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use halfmoon_protocol::{self as protocol, Mode, TableSpec, Transitions};
+use halfmoon_protocol as protocol;
+use halfmoon_protocol::{Mode, TableSpec, Transitions};
 use halfmoon_wire::registry::Deployment;
 use halfmoon_wire::transition::{Phase, Transition};
 use halfmoon_wire::{DecodeError, SeqNum, broken};
 
+use crate::calendar::Calendar;
 use crate::manifest::{
     Deploy, DropTable, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Undeploy,
     Version,
 };
 use crate::names::{self, BadName, FunctionName};
-use crate::schedules::Calendar;
 use crate::walls::Reach;
-pub(crate) use claims::Claim;
+pub use claims::{Claim, Owner};
 pub use releases::{Changes, Release};
 
 /// The most functions of a cluster. A deployment beyond that is refused.
@@ -412,13 +413,13 @@ impl Registry {
     }
 
     /// The position of a deployment that has given a function this version.
-    pub(crate) fn deployment_of(&self, name: &FunctionName, version: Version) -> Option<SeqNum> {
+    pub fn deployment_of(&self, name: &FunctionName, version: Version) -> Option<SeqNum> {
         let mut versions = self.functions.get(name)?.iter();
         versions.rfind(|(_, function)| function.version == version).map(|(seq, _)| *seq)
     }
 
     /// The position of the last deployment up to `cursor`.
-    pub(crate) fn deployment_at(&self, cursor: SeqNum) -> Option<SeqNum> {
+    pub fn deployment_at(&self, cursor: SeqNum) -> Option<SeqNum> {
         let count = self.deployments.partition_point(|seq| *seq <= cursor);
         self.deployments[..count].last().copied()
     }
@@ -442,17 +443,17 @@ impl Registry {
     }
 
     /// Notes the record at `seq` from which on reaches count.
-    pub(crate) fn raise_walls(&mut self, seq: SeqNum) {
+    pub fn raise_walls(&mut self, seq: SeqNum) {
         self.walls_from.get_or_insert(seq);
     }
 
     /// Whether reaches count for roots that begin now.
-    pub(crate) const fn has_walls(&self) -> bool {
+    pub const fn has_walls(&self) -> bool {
         self.walls_from.is_some()
     }
 
     /// Whether any deployment has a reach.
-    pub(crate) fn has_reaches(&self) -> bool {
+    pub fn has_reaches(&self) -> bool {
         !self.reaches.is_empty()
     }
 
@@ -510,7 +511,7 @@ impl Registry {
     }
 
     /// Whether this declaration renews a table (G3).
-    pub(crate) fn renews(&self, namespace: &str, table: &TableDecl) -> bool {
+    pub fn renews(&self, namespace: &str, table: &TableDecl) -> bool {
         let name = names::table(namespace, &table.name);
         self.declared(&name).is_some_and(|last| {
             let is_more = table.watched && !last.watched || table.store.is_some();
@@ -519,17 +520,17 @@ impl Registry {
     }
 
     /// Whether the table with this full name was renewed after `cursor`.
-    pub(crate) fn is_renewed_after(&self, name: &str, cursor: SeqNum) -> bool {
+    pub fn is_renewed_after(&self, name: &str, cursor: SeqNum) -> bool {
         self.renewals.get(name).is_some_and(|renewal| cursor < *renewal)
     }
 
     /// Whether any table was renewed.
-    pub(crate) fn has_renewals(&self) -> bool {
+    pub fn has_renewals(&self) -> bool {
         !self.renewals.is_empty()
     }
 
     /// Whether a table is declared, and not removed.
-    pub(crate) fn has_table(&self, name: &str) -> bool {
+    pub fn has_table(&self, name: &str) -> bool {
         self.declaration(name, SeqNum::MAX).is_some()
     }
 
@@ -546,7 +547,7 @@ impl Registry {
     }
 
     /// The names of all namespaces that have had a deployment.
-    pub(crate) fn namespaces(&self) -> impl Iterator<Item = &String> {
+    pub fn namespaces(&self) -> impl Iterator<Item = &String> {
         self.namespaces.keys()
     }
 
@@ -584,12 +585,12 @@ impl Registry {
     }
 
     /// The names of all functions, with those that are removed.
-    pub(crate) fn names(&self) -> impl Iterator<Item = &FunctionName> {
+    pub fn names(&self) -> impl Iterator<Item = &FunctionName> {
         self.functions.keys()
     }
 
     /// The functions that have a schedule, or had one in an earlier version.
-    pub(crate) fn ever_scheduled(&self) -> impl Iterator<Item = &FunctionName> {
+    pub fn ever_scheduled(&self) -> impl Iterator<Item = &FunctionName> {
         let is_scheduled = |(_, function): &(SeqNum, Function)| function.spec.schedule.is_some();
         self.functions
             .iter()

@@ -1,4 +1,4 @@
-//! The part of the registry that is about [external tables](crate::stores).
+//! The part of the registry that is about external tables.
 //!
 //! - G5. A table is external from its first declaration or its renewal on, and keeps its store. A *claim*
 //!   comes before that declaration, and names the table's owner. Each adoption makes a new claim.
@@ -11,21 +11,30 @@ use serde::{Deserialize, Serialize};
 use super::{DeployError, Registry};
 use crate::manifest::{Deploy, TableDecl};
 use crate::names;
-use crate::stores::contract::Owner;
 
 /// The most external tables of a cluster. Each engine asks their stores about each of them twice a second.
 const EXTERNAL_TABLES_MAX: usize = 1024;
 
+/// The cluster that a table belongs to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Owner {
+    /// The cluster's id.
+    pub cluster: u128,
+    /// The *era* is 1 at first, and rises with each adoption. Positions of different eras are unrelated.
+    pub era: u32,
+}
+
 /// Who owns a table in a store.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Claim {
+pub struct Claim {
     /// The table's full name.
-    pub(crate) table: String,
+    pub table: String,
     /// The name of the secret that has the store's address.
-    pub(crate) store: String,
-    pub(crate) owner: Owner,
+    pub store: String,
+    /// The cluster that the table belongs to.
+    pub owner: Owner,
     /// The position of the record.
-    pub(crate) since: SeqNum,
+    pub since: SeqNum,
 }
 
 /// The payload of a claim's record.
@@ -39,16 +48,18 @@ struct Record {
 }
 
 impl Claim {
-    pub(crate) fn namespace(&self) -> &str {
+    /// The namespace of the table.
+    pub fn namespace(&self) -> &str {
         self.table.split('/').next().unwrap_or_default()
     }
 
     /// Whether this is the claim of an adoption that has come after this position. A table begins in era 1.
-    pub(crate) fn is_adopted_after(&self, position: SeqNum) -> bool {
+    pub fn is_adopted_after(&self, position: SeqNum) -> bool {
         self.owner.era > 1 && position < self.since
     }
 
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    /// The text of the claim's record.
+    pub fn to_bytes(&self) -> Vec<u8> {
         let (claim_table, store) = (self.table.clone(), self.store.clone());
         let (cluster, era) = (format!("{:032x}", self.owner.cluster), self.owner.era);
         serde_json::to_vec(&Record { claim_table, store, cluster, era })
@@ -64,33 +75,33 @@ impl Claim {
 
 impl Registry {
     /// The last claim of a table, even if no deployment has followed it.
-    pub(crate) fn claim(&self, table: &str) -> Option<Rc<Claim>> {
+    pub fn claim(&self, table: &str) -> Option<Rc<Claim>> {
         self.claims.get(table).filter(|_| self.store_of(table) != Some(None)).cloned()
     }
 
     /// The claim of a table that is declared as external, even if the table is removed.
-    pub(crate) fn external(&self, table: &str) -> Option<Rc<Claim>> {
+    pub fn external(&self, table: &str) -> Option<Rc<Claim>> {
         self.claims.get(table).filter(|_| self.store_of(table).flatten().is_some()).cloned()
     }
 
     /// The claims of all external tables.
-    pub(crate) fn externals(&self) -> Vec<Rc<Claim>> {
+    pub fn externals(&self) -> Vec<Rc<Claim>> {
         self.claims.keys().filter_map(|table| self.external(table)).collect()
     }
 
     /// Whether any table was adopted after this position.
-    pub(crate) fn has_adoption_after(&self, position: SeqNum) -> bool {
+    pub fn has_adoption_after(&self, position: SeqNum) -> bool {
         self.claims.values().any(|claim| claim.is_adopted_after(position))
     }
 
     /// Whether any table may be external.
-    pub(crate) fn has_claims(&self) -> bool {
+    pub fn has_claims(&self) -> bool {
         !self.claims.is_empty()
     }
 
     /// The store in the declaration of a table. `None`: it may still get any store, because it was never
     /// declared, or is removed from the cluster.
-    pub(crate) fn store_of(&self, table: &str) -> Option<Option<&str>> {
+    pub fn store_of(&self, table: &str) -> Option<Option<&str>> {
         let store = self.tables.get(table)?.last()?.1.store.as_deref();
         (store.is_some() || self.has_table(table)).then_some(store)
     }
@@ -109,10 +120,7 @@ impl Registry {
     }
 
     /// Checks that a claim keeps to G5 and to the limit.
-    pub(crate) fn check_claim(
-        &self,
-        Claim { table, store, .. }: &Claim,
-    ) -> Result<(), DeployError> {
+    pub fn check_claim(&self, Claim { table, store, .. }: &Claim) -> Result<(), DeployError> {
         if self.claims.len() >= EXTERNAL_TABLES_MAX && !self.claims.contains_key(table) {
             return Err(DeployError::Full { what: "external tables", limit: EXTERNAL_TABLES_MAX });
         }

@@ -35,7 +35,7 @@ impl FunctionName {
 
     /// The function with this name, or a placeholder if its name is not known. Under the placeholder, such
     /// functions can share seats.
-    pub(crate) fn or_unknown(name: Option<&str>) -> Self {
+    pub fn or_unknown(name: Option<&str>) -> Self {
         let known = name.and_then(|name| Self::parse(name, DEFAULT_NAMESPACE).ok());
         known.unwrap_or_else(|| Self {
             namespace: DEFAULT_NAMESPACE.to_owned(),

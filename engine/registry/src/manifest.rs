@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::names::{self, BadName};
 use crate::variables::Variables;
 use crate::walls::Reach;
-use crate::webhooks::WebhookSpec;
+use crate::webhook::WebhookSpec;
 
 /// The most bytes of a manifest, and of a deployment's record.
 pub const DEPLOY_MAX_BYTES: usize = 128 * 1024;
@@ -183,16 +183,16 @@ pub struct Deploy {
 
 /// The payload of a registry record: a function is removed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Undeploy {
+pub struct Undeploy {
     /// The function's full name.
-    pub(crate) undeploy: String,
+    pub undeploy: String,
 }
 
 /// The payload of a registry record: a table is removed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct DropTable {
+pub struct DropTable {
     /// The table's full name.
-    pub(crate) drop_table: String,
+    pub drop_table: String,
 }
 
 /// The JSON in the record of a deployment.

@@ -2,6 +2,18 @@
 //!
 //! A real engine runs functions in worker processes. The simulator runs them as small programs in its own
 //! thread. Both implement [`Host`], so all other code about roots is the same for both.
+//!
+//! The modules have what an engine and its host both use.
+
+#![forbid(unsafe_code)]
+
+pub mod ids;
+pub mod metrics;
+pub mod operation;
+pub mod recent;
+pub mod shares;
+pub mod sync;
+pub mod value;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -15,12 +27,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use halfmoon_channel::{AllocError, Buffer, Data, Outcome, Refusal, RunsAs};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
 use halfmoon_transport::{Memory, RegionId};
 use halfmoon_wire::InstanceId;
 pub use halfmoon_wire::limits::DEPTH_MAX;
 
-use crate::manifest::Version;
-use crate::names::FunctionName;
 use crate::operation::Message;
 use crate::value::Value;
 
@@ -185,7 +197,7 @@ impl TreeNotes {
     }
 
     /// For how long the tree was held up in all, and among how many invocations the last time.
-    pub(crate) const fn held_up(&self) -> (Duration, usize) {
+    pub const fn held_up(&self) -> (Duration, usize) {
         (self.held_up.get(), self.held_up_among.get())
     }
 
@@ -195,7 +207,8 @@ impl TreeNotes {
         self.is_cancelled.get()
     }
 
-    pub(crate) fn note_cancelled(&self) {
+    /// Notes that the root has ended as cancelled.
+    pub fn note_cancelled(&self) {
         self.is_cancelled.set(true);
     }
 }

@@ -13,7 +13,7 @@ use halfmoon_client::NewValue;
 use halfmoon_protocol::ops;
 use halfmoon_transport::{Memory, memory};
 
-use crate::host::Arena;
+use crate::Arena;
 
 /// A value on its way through the engine.
 #[derive(Clone)]
@@ -52,7 +52,8 @@ pub struct Loan {
 }
 
 impl LandedBuffer {
-    pub(crate) const fn new(arena: Rc<dyn Arena>, buffer: Buffer, memory: Arc<dyn Memory>) -> Self {
+    /// Takes over a buffer that `arena` has lent.
+    pub const fn new(arena: Rc<dyn Arena>, buffer: Buffer, memory: Arc<dyn Memory>) -> Self {
         Self { arena, buffer, memory, is_given: Cell::new(false) }
     }
 }
@@ -122,7 +123,7 @@ impl Value {
 
     /// The value, to be sent to storage. A value that a function has written is sent from where it lies. A
     /// [`Value::Landed`] is copied first, because its buffer may be given to the worker meanwhile.
-    pub(crate) fn to_new_value(&self) -> NewValue {
+    pub fn to_new_value(&self) -> NewValue {
         match self {
             Self::Lent(loan) => loan.to_new_value(),
             Self::Bytes(_) | Self::Landed(..) => NewValue::Shared(Rc::new(self.bytes())),
@@ -131,7 +132,7 @@ impl Value {
 
     /// The value, in a form that can be put again later. A value that has landed is copied, because its
     /// buffer may be given to the worker meanwhile.
-    pub(crate) fn kept(&self) -> Self {
+    pub fn kept(&self) -> Self {
         match self {
             Self::Landed(..) => Self::Bytes(self.bytes()),
             Self::Bytes(_) | Self::Lent(_) => self.clone(),
@@ -139,7 +140,7 @@ impl Value {
     }
 
     /// Kills the worker that has written this value, because it has changed the value since then.
-    pub(crate) fn kill_owner(&self) {
+    pub fn kill_owner(&self) {
         if let Self::Lent(loan) = self {
             loan.arena.kill_broken(&"it changed a value that it had handed over");
         }

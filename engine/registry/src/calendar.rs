@@ -23,23 +23,23 @@ const SOME_TIME_NS: u64 = 1_767_225_600_000_000_000;
 
 /// A schedule that was parsed.
 #[derive(Clone, Debug)]
-pub(crate) struct Calendar {
+pub struct Calendar {
     cron: Cron,
     zone: TimeZone,
 }
 
 /// A time of a schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Time {
+pub struct Time {
     /// The time, in ns since 1970.
-    pub(super) at_ns: u64,
+    pub at_ns: u64,
     /// How far the zone's clocks are ahead of UTC then, in seconds.
-    pub(super) offset_s: i32,
+    pub offset_s: i32,
 }
 
 impl Calendar {
     /// The error says what is wrong, and where.
-    pub(crate) fn parse(Schedule { cron, zone }: &Schedule) -> Result<Self, String> {
+    pub fn parse(Schedule { cron, zone }: &Schedule) -> Result<Self, String> {
         let zone = TimeZone::get(zone.trim()).map_err(|_unknown| {
             format!("there is no time zone {zone:?}; their names are like Europe/Berlin, or UTC")
         })?;
@@ -57,7 +57,7 @@ impl Calendar {
 
     /// Checks the schedule of a new deployment. Unlike [`parse`](Self::parse), this refuses a step that is
     /// longer than its range. Earlier releases have taken such steps, and their schedules keep running.
-    pub(crate) fn check(schedule: &Schedule) -> Result<(), String> {
+    pub fn check(schedule: &Schedule) -> Result<(), String> {
         Self::parse(schedule)?;
         let cron = &schedule.cron;
         for (index, text) in fields(cron) {
@@ -75,7 +75,7 @@ impl Calendar {
 
     /// The first time after `now_ns`. A fixed time of the day also comes after the time `last` on the zone's
     /// clocks. So no time runs twice if engines disagree about the zone.
-    pub(super) fn next(&self, now_ns: u64, last: Option<Time>) -> Option<Time> {
+    pub fn next(&self, now_ns: u64, last: Option<Time>) -> Option<Time> {
         let now =
             Timestamp::from_nanosecond(now_ns.into()).ok()?.to_zoned_datetime(self.zone.clone());
         let last = last.filter(|_| self.cron.determine_job_type() == JobType::FixedTime);
@@ -97,7 +97,7 @@ impl Time {
     }
 
     /// The time by RFC 3339, as the zone's clocks show it.
-    pub(super) fn text(self) -> String {
+    pub fn text(self) -> String {
         let time = Timestamp::from_nanosecond(self.at_ns.into()).unwrap_or_default();
         let offset = jiff::tz::Offset::from_seconds(self.offset_s).unwrap_or(jiff::tz::Offset::UTC);
         time.display_with_offset(offset).to_string()

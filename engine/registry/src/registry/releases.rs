@@ -41,7 +41,7 @@ impl Registry {
     }
 
     /// A deployed function whose binary declares the table with this full name.
-    pub(crate) fn declarer(&self, table: &str) -> Option<&FunctionName> {
+    pub fn declarer(&self, table: &str) -> Option<&FunctionName> {
         let (namespace, table) = table.split_once('/')?;
         let declares = |function: &&Function| {
             let release = self.releases.get(&(namespace.to_owned(), function.version));
@@ -94,7 +94,7 @@ impl Registry {
     }
 
     /// The binaries that are unused once this function is removed.
-    pub(crate) fn unused_without(&self, function: &FunctionName, kept: usize) -> Vec<Version> {
+    pub fn unused_without(&self, function: &FunctionName, kept: usize) -> Vec<Version> {
         let after =
             |name: &FunctionName| if name == function { After::Removed } else { After::Unchanged };
         self.newly_unused(after, kept).take(UNUSED_MAX).collect()

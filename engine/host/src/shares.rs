@@ -13,8 +13,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::host::DEPTH_MAX;
-use crate::names::FunctionName;
+use halfmoon_registry::FunctionName;
+
+use crate::DEPTH_MAX;
 
 /// The number of free places, multiplied by this factor, limits the places of one function. A higher factor
 /// would leave less to others. A lower one would leave places idle when a function is alone.

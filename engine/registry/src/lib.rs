@@ -1,0 +1,21 @@
+//! What is deployed: functions, tables and their versions, as of any position in the log.
+//!
+//! A binary declares its functions and tables in a [`manifest`]. A deployment puts that into the log, and
+//! every engine builds the same [`Registry`] from these records. Nothing here does I/O or reads a clock.
+
+#![forbid(unsafe_code)]
+
+pub mod calendar;
+pub mod manifest;
+pub mod names;
+mod registry;
+pub mod variables;
+pub mod walls;
+mod webhook;
+
+pub use names::FunctionName;
+pub use registry::{
+    Applied, CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX, Changes, Claim, DeployError, Function,
+    Owner, Registry, Release,
+};
+pub use webhook::WebhookSpec;
