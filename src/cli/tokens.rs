@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use halfmoon_cluster::paths;
-use halfmoon_engine::gateway::tokens::Right;
+use halfmoon_gateway::tokens::Right;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Tokens {

@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use halfmoon_engine::gateway::tokens::{self, Grant, Right};
+use halfmoon_gateway::tokens::{self, Grant, Right};
 use serde_json::{Value, json};
 
 use crate::cli::{TokenAdd, TokenList, Tokens};

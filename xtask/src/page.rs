@@ -11,7 +11,9 @@ pub(crate) fn lint() -> anyhow::Result<Tally> {
     }
 
     let npm = |arguments: &[&str]| {
-        succeeds(Command::new("npm").args(arguments).current_dir(root().join("engine/node/page")))
+        succeeds(
+            Command::new("npm").args(arguments).current_dir(root().join("engine/gateway/page")),
+        )
     };
     let is_installed = npm(&["ci", "--ignore-scripts", "--no-audit", "--no-fund"])?;
     Ok(Tally::of(NAME, is_installed && npm(&["run", "check"])?))

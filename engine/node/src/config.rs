@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use halfmoon_gateway::tokens::Tokens;
+use halfmoon_gateway::{AllowedHosts, NodeLister};
 use halfmoon_host::metrics::OfHost;
 use halfmoon_meta::MetaStore;
 use halfmoon_rdma::Choice;
@@ -13,11 +15,8 @@ use halfmoon_roots::trace::Spans;
 use halfmoon_tls::Certificates;
 use halfmoon_transport::TrafficGauge;
 use halfmoon_wire::{NodeId, Versions};
-
-use crate::bundles::Runtimes;
-use crate::gateway::tokens::Tokens;
-use crate::gateway::{AllowedHosts, NodeLister};
-use crate::pool::PoolConfig;
+use halfmoon_workers::bundles::Runtimes;
+use halfmoon_workers::pool::PoolConfig;
 
 /// The default of [`Config::drain`]. Docker kills a container 10 s after it has asked it to stop.
 pub const DRAIN_DEFAULT: Duration = Duration::from_secs(8);

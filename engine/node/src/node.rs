@@ -15,18 +15,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use halfmoon_client::{Driver, MetaDirectory, Pace};
+use halfmoon_gateway::{Addresses, Gateway, LAST_ANSWERS_WITHIN};
 use halfmoon_rdma::Wire;
 use halfmoon_reactor::SharedReactor;
 use halfmoon_roots::command::{Command, Commands};
 use halfmoon_roots::{Engine, carry_out, dismiss};
 use halfmoon_transport::{ExposeError, Memory, RegionId, Transport as _};
+use halfmoon_workers::workers::{Expose, Workers};
 
 use crate::config::Config;
-use crate::gateway::{Addresses, Gateway, LAST_ANSWERS_WITHIN};
 use crate::status::{self, Constants, Network};
 use crate::successor::SuccessorWatch;
-use crate::workers::{Expose, Workers};
-
 use bell::WatchedBell;
 pub use error::RunError;
 use pause::PauseWatch;

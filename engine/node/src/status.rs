@@ -2,8 +2,7 @@
 
 use halfmoon_api::status::{self, Lane, Status, Transports, Worker};
 use halfmoon_transport::{PeerLane, Traffic, TransportTraffic};
-
-use crate::workers::{WorkerStatus, Workers};
+use halfmoon_workers::workers::{WorkerStatus, Workers};
 
 /// Facts that do not change while an engine runs.
 pub(crate) struct Constants {

@@ -63,12 +63,11 @@ use halfmoon_transport::{ExposeError, Memory, RegionId};
 use halfmoon_wire::broken::{self, Broken};
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::{Condition, Incarnation, InstanceId, NodeId, RunId, SeqNum, Tag, tag};
+use halfmoon_workers::binaries::Binaries;
+use halfmoon_workers::pool::{PoolConfig, WorkerId};
+use halfmoon_workers::spawner::{Event, Label, Spawner};
+use halfmoon_workers::workers::{Expose, Workers};
 use tokio::sync::oneshot;
-
-use crate::binaries::Binaries;
-use crate::pool::{PoolConfig, WorkerId};
-use crate::spawner::{Event, Label, Spawner};
-use crate::workers::{Expose, Workers};
 
 /// The most rounds that a test waits for something. After that, the test fails.
 const ROUNDS_MAX: usize = 200_000;

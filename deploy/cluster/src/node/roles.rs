@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use halfmoon_engine::gateway::NodeLister;
-use halfmoon_engine::gateway::tokens::Tokens;
+use halfmoon_gateway::NodeLister;
+use halfmoon_gateway::tokens::Tokens;
 use halfmoon_meta::{
     ClusterError, ClusterInfo, Durability, MetaError, MetaStore, NodeEntry, UntilStopped, cluster,
     nodes,

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use halfmoon_engine::gateway::AllowedHosts;
 use halfmoon_engine::sandbox;
+use halfmoon_gateway::AllowedHosts;
 use halfmoon_reactor::Polling;
 use halfmoon_sequencer::REPLACE_AFTER_S_DEFAULT;
 use halfmoon_tls::Certificates;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use halfmoon_channel::Doorbell;
 use halfmoon_reactor::{Op, SharedReactor, UserId, Watch};
+use halfmoon_workers::workers::Workers;
 
 use super::error::{RunError, system};
-use crate::workers::Workers;
 
 /// The workers' doorbell, watched by the reactor.
 pub(super) struct WatchedBell {

@@ -1,13 +1,12 @@
 //! Why an engine ends.
 
+use halfmoon_gateway::GatewayError;
 use halfmoon_meta::ClusterError;
 use halfmoon_reactor::ReactorError;
 use halfmoon_sandbox::SandboxError;
 use halfmoon_transport::{ExposeError, ListenError};
 use halfmoon_wire::NodeId;
-
-use crate::binaries::StoreError;
-use crate::gateway::GatewayError;
+use halfmoon_workers::binaries::StoreError;
 
 /// Why an engine did not start, or does not go on.
 #[derive(Debug, thiserror::Error)]

@@ -9,6 +9,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use halfmoon_channel::Doorbell;
 use halfmoon_client::{Driver, MetaDirectory, Options};
+use halfmoon_gateway::{Addresses, Context, Gateway, Peers};
 use halfmoon_host::Host;
 use halfmoon_host::ids::RandomSource;
 use halfmoon_host::metrics::Metrics;
@@ -21,22 +22,21 @@ use halfmoon_roots::{Engine, Parts, Scratch};
 use halfmoon_sandbox::Sandbox;
 use halfmoon_transport::Wake;
 use halfmoon_wire::{Incarnation, Role};
+use halfmoon_workers::binaries::Binaries;
+use halfmoon_workers::descendants::WorkerMarker;
+use halfmoon_workers::manifest_reader::SandboxedManifestReader;
+use halfmoon_workers::spawner::ThreadedSpawner;
+use halfmoon_workers::workers::Workers;
 
 use super::bell::WatchedBell;
 use super::error::{RunError, system};
 use super::pause::PauseWatch;
 use super::publication::Publication;
 use super::{Lanes, Node, WORK_MAX, nanos};
-use crate::binaries::Binaries;
 use crate::config::Config;
-use crate::descendants::WorkerMarker;
-use crate::gateway::{Addresses, Context, Gateway, Peers};
-use crate::manifest_reader::SandboxedManifestReader;
-use crate::spawner::ThreadedSpawner;
 use crate::status::Constants;
 use crate::stores;
 use crate::successor::SuccessorWatch;
-use crate::workers::Workers;
 
 /// Makes the sandbox of functions, and logs what it protects.
 pub(super) fn make_sandbox(config: &Config) -> Result<Sandbox, RunError> {

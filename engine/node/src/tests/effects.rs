@@ -6,9 +6,9 @@ use halfmoon::{App, Function};
 use halfmoon_host::DEPTH_MAX;
 use halfmoon_registry::manifest::Protocol;
 use halfmoon_roots::command::{Invoke, Invoked, RootStatus, Wait};
+use halfmoon_workers::pool::PoolConfig;
 
 use super::{Gate, Setup, TestEngine, assert_cancelled, assert_parked, keyed, returned, unkeyed};
-use crate::pool::PoolConfig;
 
 /// The function `f` calls `g` and crashes. The engine sends the Init of `f` at the call, but `g` does not
 /// wait for it.

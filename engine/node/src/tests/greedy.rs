@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use halfmoon::{App, Function, Protocol, Table};
 use halfmoon_channel::{Refusal, RunsAs};
-use halfmoon_host::WorkerRequest;
+use halfmoon_host::{Host as _, WorkerRequest};
 use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::Version;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::Invoked;
+use halfmoon_workers::pool::PoolConfig;
 
 use super::{BINARY, Gate, Setup, TestEngine, keyed, returned, unkeyed};
-use crate::pool::PoolConfig;
 
 /// The length of a large value, in bytes. A worker's memory has room for few of them.
 const LARGE: usize = 900 * 1024;
@@ -77,7 +77,7 @@ fn a_worker_is_idle_again_if_the_task_that_waited_for_it_has_gone() {
         invocations_max: None,
     };
 
-    let mut acquiring = Box::pin(workers.acquire_worker(request));
+    let mut acquiring = workers.acquire(request);
     assert!(acquiring.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     engine.until("a worker", |engine| engine.counted(|m| &m.workers_busy) == 1);
     drop(acquiring);

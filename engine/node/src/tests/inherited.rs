@@ -8,9 +8,9 @@ use halfmoon_roots::describe;
 use halfmoon_wire::{
     Incarnation, LocalId, NodeId, Origin, RecordKind, RecordRef, SeqNum, Tag, tag,
 };
+use halfmoon_workers::pool::PoolConfig;
 
 use super::{Gate, Setup, TestEngine, keyed, returned};
-use crate::pool::PoolConfig;
 
 /// The engine that takes over from [`ENGINE`].
 const HEIR: (NodeId, Incarnation) = (NodeId(10), Incarnation(1));

@@ -15,12 +15,12 @@ use halfmoon_wire::broken::Broken;
 use halfmoon_wire::payload::{Entry, Lineage};
 use halfmoon_wire::version::{LINEAGES, WAITING};
 use halfmoon_wire::{InstanceId, Origin, RecordKind, RecordRef, Tag};
+use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
 
 use super::launches::returns;
 use super::suspended::{HEIR, app_with};
 use super::{TestEngine, assert_found, assert_parked, keyed, returned};
-use crate::pool::PoolConfig;
 
 /// The UUIDs that functions have drawn, each with the function's input.
 type Drawn = Arc<Mutex<BTreeSet<(Vec<u8>, String)>>>;

@@ -4,10 +4,10 @@ use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_registry::manifest::Protocol;
 use halfmoon_roots::command::{Command, RootStatus};
 use halfmoon_wire::NodeId;
+use halfmoon_workers::pool::PoolConfig;
 
 use super::inherited::{app, foreign_init};
 use super::{Gate, TestEngine, keyed};
-use crate::pool::PoolConfig;
 
 #[test]
 fn an_engine_that_has_not_seen_the_end_of_the_log_does_not_say_that_a_root_is_unknown() {

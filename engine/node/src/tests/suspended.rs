@@ -13,10 +13,10 @@ use halfmoon_wire::broken::Broken;
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, RecordRef, tag};
+use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
 
 use super::{BINARY, Gate, TestEngine, assert_found, assert_parked, keyed, returned};
-use crate::pool::PoolConfig;
 
 pub(super) const HEIR: (NodeId, Incarnation) = (NodeId(10), Incarnation(1));
 

@@ -205,7 +205,7 @@ fn a_version_that_was_chosen_for_an_earlier_call_with_the_key_does_not_count() {
     let mut engine = TestEngine::in_world(
         halfmoon_client::testing::World::new(),
         app.clone(),
-        crate::pool::PoolConfig::for_cores(2),
+        halfmoon_workers::pool::PoolConfig::for_cores(2),
         (ENGINE, Incarnation(1)),
     );
     engine.catch_up();

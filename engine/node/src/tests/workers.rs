@@ -5,9 +5,9 @@ use std::time::Duration;
 use halfmoon::{App, Function};
 use halfmoon_registry::manifest::Version;
 use halfmoon_roots::command::{Invoked, RootStatus};
+use halfmoon_workers::pool::PoolConfig;
 
 use super::{Gate, Setup, TestEngine, keyed, returned, unkeyed};
-use crate::pool::PoolConfig;
 
 /// A function that waits at the gate for longer than its time limit. If it has an input, it writes first.
 fn hanging(gate: &Gate) -> App {

@@ -1,0 +1,239 @@
+//! Handles deployments: receives a binary, gets its manifest, and passes both to the main thread. The
+//! manifest lists the binary's functions and tables.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Extension;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, Request, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use halfmoon_api::ErrorCode;
+use halfmoon_api::functions::DeployQuery;
+use halfmoon_registry::manifest::{Manifest, ManifestError, Protocol, Version};
+use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
+use halfmoon_registry::variables;
+use halfmoon_roots::command::{Command, DeployBinary, DeployFailed, Released};
+use halfmoon_roots::describe_deployment;
+use halfmoon_workers::binaries::Unpacked;
+use halfmoon_workers::bundles::{self, BundleError, Runnable};
+use halfmoon_workers::manifest_reader::ReadManifestError;
+
+use super::access::Caller;
+use super::answer::{self, Problem};
+use super::ask::{Unanswered, ask_until};
+use super::bodies::{BodyMemory, ReceivedBody};
+use super::tokens::Right;
+use super::{Context, runtimes};
+
+/// The largest function binary, in bytes.
+pub(super) const BINARY_MAX_BYTES: usize = 256 * 1024 * 1024;
+/// The hint for a client whose upload is not a function binary. Most often, it has sent the wrong file.
+const HINT: &str = "a function binary is an executable whose main ends with halfmoon::serve(app), \
+    or in C with hm_serve(app)";
+/// How long the whole deployment may take.
+pub(super) const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
+
+/// A file that is removed when this is dropped.
+struct TemporaryBinary(PathBuf);
+
+pub(super) async fn deploy(
+    State(context): State<Arc<Context>>,
+    Extension(body_memory): Extension<BodyMemory>,
+    Extension(caller): Extension<Caller>,
+    query: Result<Query<DeployQuery>, QueryRejection>,
+    request: Request,
+) -> Response {
+    let Ok(Query(query)) = query else {
+        return Problem::bad_request("the query does not parse")
+            .hint(
+                "POST /v1/deploy?namespace=NAME&protocol=NAME&without_transactions=true&prune=true",
+            )
+            .into_response();
+    };
+    let namespace = query.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
+    if let Err(denied) = caller.check_namespace(namespace) {
+        return Problem::from(denied).into_response();
+    }
+
+    match try_deploy(&context, &caller, query, &body_memory, request).await {
+        Ok(response) => response,
+        Err(problem) => problem.into_response(),
+    }
+}
+
+async fn try_deploy(
+    context: &Context,
+    caller: &Caller,
+    query: DeployQuery,
+    body_memory: &BodyMemory,
+    request: Request,
+) -> Result<Response, Problem> {
+    let deadline = Instant::now() + DEPLOY_WITHIN;
+    let parameters =
+        Query::<Vec<(String, String)>>::try_from_uri(request.uri()).unwrap_or_default();
+    let headers = request.headers().clone();
+    // The binary is read before the names in the query are checked, because many clients read no answer
+    // before they have sent everything.
+    let received = tokio::time::timeout_at(deadline.into(), receive(body_memory, request)).await;
+    let ReceivedBody { mut bytes, reserved: _reserved } = match received {
+        Ok(received) => received?,
+        Err(_) => return Err(Problem::bad_request("the binary did not arrive in time")),
+    };
+
+    let namespace = query.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    names::check(&namespace).map_err(Problem::bad_request)?;
+    let protocol = query.protocol.map(|protocol| parse_protocol(protocol.as_str())).transpose()?;
+    let env = parameters.iter().filter(|(name, _)| name == "env").map(|(_, value)| value.as_str());
+    bytes.extend(variables::trailer(env).map_err(Problem::bad_request)?);
+
+    let binary: Arc<[u8]> = bytes.into();
+    let version = Version::of(&binary);
+    let (printed, unpacked) = if bundles::is_bundle(&binary) {
+        let (printed, unpacked) = describe_bundle(context, Arc::clone(&binary), &headers).await?;
+        (printed, Some(unpacked))
+    } else {
+        (describe_executable(context, Arc::clone(&binary)).await?, None)
+    };
+
+    let mut manifest = parse_manifest(&printed)?;
+    manifest.functions.iter_mut().for_each(|spec| spec.interpreted = unpacked.is_some());
+    if manifest.public_webhook().is_some() {
+        caller.check_right(Right::Publish)?;
+    }
+    if query.without_transactions {
+        manifest.tables.iter_mut().for_each(|table| table.transactional = false);
+    }
+
+    let (reach, prune) = (caller.reach(), query.prune);
+    let deploy = DeployBinary { namespace, protocol, reach, manifest, version, binary, prune };
+    let command = |reply| Command::Deploy(Box::new(deploy), reply);
+    let released = ask_until(context, deadline, command).await.map_err(Unanswered::of_change)??;
+    if let Some(unpacked) = unpacked {
+        let binaries = context.binaries.clone();
+        if let Ok(Err(error)) = blocking(move || binaries.store_unpacked(version, &unpacked)).await
+        {
+            tracing::warn!(%error, "a bundle is not kept, so its first call fetches it");
+        }
+    }
+    Ok(answer_with(released))
+}
+
+/// The answer to a deployment or a rollback that is made.
+pub(super) fn answer_with(released: Released) -> Response {
+    let cursor = released.cursor;
+    let mut response = answer::document(StatusCode::OK, &describe_deployment(released));
+    response.headers_mut().insert(answer::CURSOR, cursor.0.into());
+    response
+}
+
+impl From<DeployFailed> for Problem {
+    fn from(failed: DeployFailed) -> Self {
+        match failed {
+            DeployFailed::Refused(why) => Self::new(ErrorCode::DeployRefused, why),
+            DeployFailed::Unavailable(why) => Self::unavailable(why),
+            DeployFailed::Unsure(why) => Self::unsure_of_change(why),
+        }
+    }
+}
+
+fn parse_protocol(name: &str) -> Result<Protocol, Problem> {
+    Protocol::of_name(name).ok_or_else(|| {
+        let known: Vec<&str> = Protocol::ALL.iter().map(|(name, _)| *name).collect();
+        Problem::bad_request(format!("there is no protocol {name:?}")).hint(known.join(", "))
+    })
+}
+
+/// Receives an executable or a bundle.
+async fn receive(body_memory: &BodyMemory, request: Request) -> Result<ReceivedBody, Problem> {
+    let received = body_memory.read(request, BINARY_MAX_BYTES).await;
+    let body = received.map_err(|problem| {
+        let is_too_large = *problem.code() == ErrorCode::TooLarge;
+        if is_too_large { problem.hint("strip the binary of debug information") } else { problem }
+    })?;
+    if !body.bytes.starts_with(b"\x7fELF") && !bundles::is_bundle(&body.bytes) {
+        return Err(Problem::bad_request(
+            "the body is not an executable (ELF), and not a bundle (zip)",
+        )
+        .hint(format!("{HINT}; curl sends one with --data-binary @FILE")));
+    }
+    Ok(body)
+}
+
+/// Returns what an executable prints as its manifest.
+async fn describe_executable(context: &Context, binary: Arc<[u8]>) -> Result<Vec<u8>, Problem> {
+    let path = context.binaries.scratch().join(format!("deploy-{:032x}", context.random.draw()));
+    let (reader, variables) = (Arc::clone(&context.manifest_reader), variables::of(&binary));
+    let read = move || reader.read_manifest(&TemporaryBinary::write(path, &binary)?.0, variables);
+    blocking(read).await?.map_err(|error| {
+        if matches!(error, ReadManifestError::Overloaded(_)) {
+            return Problem::unavailable(error.to_string());
+        }
+        Problem::bad_request(format!("the binary does not describe itself: {error}")).hint(HINT)
+    })
+}
+
+/// Unpacks a bundle, and returns what it prints as its manifest. `headers` are those of the deployment.
+async fn describe_bundle(
+    context: &Context,
+    bundle: Arc<[u8]>,
+    headers: &HeaderMap,
+) -> Result<(Vec<u8>, Unpacked), Problem> {
+    let refused =
+        |error: BundleError| Problem::bad_request(format!("the bundle is refused: {error}"));
+    let (binaries, variables) = (context.binaries.clone(), variables::of(&bundle));
+    let unpack = move || {
+        let unpacked = binaries.unpack(&bundle)?;
+        Ok((Runnable::open(&unpacked.0, &binaries.runtimes)?, unpacked))
+    };
+    let (runnable, unpacked) = blocking(unpack).await?.map_err(refused)?;
+    runtimes::check_peers(context, &runnable.runtime, headers).await.map_err(refused)?;
+
+    let reader = Arc::clone(&context.manifest_reader);
+    let read = move || Ok((reader.read_manifest_of_bundle(&runnable, variables)?, unpacked));
+    blocking(read).await?.map_err(|error| match error {
+        ReadManifestError::Overloaded(_) => Problem::unavailable(error.to_string()),
+        ReadManifestError::Failed { status, stderr } => {
+            Problem::bad_request(format!("the bundle ended with {status}:\n{stderr}"))
+        }
+        ReadManifestError::Start(_) | ReadManifestError::Timeout(_) => {
+            Problem::bad_request(format!("the bundle does not start: {error}"))
+        }
+    })
+}
+
+/// Does work that blocks on a thread of its own.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Problem> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|_| Problem::unavailable("the engine is stopping"))
+}
+
+fn parse_manifest(printed: &[u8]) -> Result<Manifest, Problem> {
+    Manifest::parse(printed).map_err(|error| {
+        let why = format!("the binary's description of its functions cannot be used: {error}");
+        let problem = Problem::bad_request(why);
+        // If the output is not even JSON, the file is probably not a function binary.
+        let is_not_json = matches!(error, ManifestError::Json(_));
+        if is_not_json { problem.hint(HINT) } else { problem }
+    })
+}
+
+impl TemporaryBinary {
+    fn write(path: PathBuf, binary: &[u8]) -> Result<Self, ReadManifestError> {
+        halfmoon_workers::binaries::write_executable(&path, binary)
+            .map_err(ReadManifestError::Start)?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for TemporaryBinary {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_file(&self.0) {
+            tracing::warn!(%error, path = %self.0.display(), "cannot remove a temporary binary");
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Lists the invocations of all engines.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use halfmoon_api::invocations::{Invocations, ListQuery, UnansweredEngine};
+use halfmoon_api::path;
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_roots::command::{Command, Filter, Listing, State as RootState};
+use halfmoon_roots::order;
+
+use super::Requester;
+use super::naming::ids_beginning_with;
+use crate::Context;
+use crate::answer::{self, Problem};
+use crate::ask::ask_for_list;
+use crate::peers::{PeerAnswer, PeerError};
+
+/// The most invocations in a list, unless the request has a limit of its own.
+const LISTED_DEFAULT: usize = 100;
+/// The highest limit that a request may have.
+pub(super) const LISTED_MAX: usize = 1000;
+
+/// The states that a request can name.
+const STATES: [RootState; 7] = [
+    RootState::Running,
+    RootState::Waiting,
+    RootState::Retrying,
+    RootState::Parked,
+    RootState::Failed,
+    RootState::Cancelled,
+    RootState::Succeeded,
+];
+
+pub(crate) async fn list(
+    State(context): State<Arc<Context>>,
+    query: Result<Query<ListQuery>, QueryRejection>,
+    requester: Requester,
+) -> Response {
+    match try_list(&context, query, &requester).await {
+        Ok(response) => response,
+        Err(problem) => problem.into_response(),
+    }
+}
+
+async fn try_list(
+    context: &Context,
+    query: Result<Query<ListQuery>, QueryRejection>,
+    requester: &Requester,
+) -> Result<Response, Problem> {
+    let Query(query) = query.map_err(|error| {
+        Problem::bad_request(error.body_text())
+            .hint("GET /v1/invocations?state=parked,retrying&function=NAME&limit=100")
+    })?;
+    Ok(answer::document(StatusCode::OK, &gather(context, &query, requester).await?))
+}
+
+/// Lists the invocations of all engines that a caller may see. Another engine gets only those of this one.
+pub(super) async fn gather(
+    context: &Context,
+    query: &ListQuery,
+    requester: &Requester,
+) -> Result<Invocations, Problem> {
+    let mut filter = parse_filter(query)?;
+    filter.namespaces = requester.caller.namespaces().map(<[_]>::to_vec);
+
+    let is_from_peer =
+        context.peers.is_from_peer(&requester.headers).map_err(Problem::unavailable)?;
+    // Suspended invocations belong to no engine, so the one that the client has asked lists them.
+    filter.with_suspended = !is_from_peer;
+
+    let own_list =
+        ask_for_list(context, |reply| Command::List(filter.clone().into(), reply)).await?;
+    let Listing { mut listed, mut more, mut unfinished, trouble } = own_list;
+    if let Some(why) = trouble {
+        return Err(Problem::unavailable(format!(
+            "the suspended invocations cannot be listed: {why}"
+        )));
+    }
+    if is_from_peer {
+        return Ok(Invocations { invocations: listed, more, unanswered: Vec::new() });
+    }
+
+    // If an engine does not answer, its invocations are missing from the list. The log says how many
+    // unfinished ones it has, and the client is told this number.
+    unfinished.remove(&context.peers.own_number());
+    filter.states.retain(|state| *state != RootState::Waiting);
+    if filter.states.is_empty() {
+        return Ok(Invocations { invocations: listed, more, unanswered: Vec::new() });
+    }
+    let answers = context.peers.ask_all(&path_of(&filter, query), &requester.headers).await;
+    let mut unanswered = Vec::new();
+    for PeerAnswer { peer, reply } in answers.map_err(Problem::unavailable)? {
+        let engine = peer.engine.0;
+        let unfinished_there = unfinished.remove(&engine).unwrap_or(0);
+        match reply.and_then(|reply| reply.parse::<Invocations>()) {
+            Ok(peer_list) => {
+                listed.extend(peer_list.invocations);
+                more |= peer_list.more;
+            }
+            // The log has no unfinished invocations of this engine, so the client need not know of it.
+            Err(PeerError::NotRunning) if unfinished_there == 0 => {}
+            Err(why) => unanswered.push(unanswered_engine(engine, &why, unfinished_there)),
+        }
+    }
+    for (engine, unfinished_there) in unfinished {
+        unanswered.push(unanswered_engine(engine, &PeerError::NotRunning, unfinished_there));
+    }
+
+    listed.sort_by(order);
+    more |= listed.len() > filter.limit;
+    listed.truncate(filter.limit);
+    Ok(Invocations { invocations: listed, more, unanswered })
+}
+
+fn unanswered_engine(engine: u32, why: &dyn Display, unfinished: u64) -> UnansweredEngine {
+    UnansweredEngine { engine, why: why.to_string(), unfinished }
+}
+
+fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
+    query.states.iter().try_for_each(check_state)?;
+    let states = match query.states.as_slice() {
+        [] if query.id.is_some() => STATES.to_vec(),
+        // All invocations that have not ended.
+        [] => vec![RootState::Running, RootState::Waiting, RootState::Retrying, RootState::Parked],
+        states => states.to_vec(),
+    };
+
+    let limit = query.limit.unwrap_or(LISTED_DEFAULT);
+    if !(1..=LISTED_MAX).contains(&limit) {
+        return Err(Problem::bad_request(format!(
+            "limit: {limit} is not allowed, only 1 to {LISTED_MAX}"
+        )));
+    }
+
+    let function = match query.function.as_deref() {
+        Some(name) => {
+            let name = FunctionName::parse(name, DEFAULT_NAMESPACE);
+            Some(name.map_err(Problem::bad_request)?)
+        }
+        None => None,
+    };
+    let ids = query.id.as_deref().map(ids_beginning_with).transpose()?;
+    Ok(Filter { states, function, namespaces: None, ids, limit, with_suspended: false })
+}
+
+fn check_state(state: &RootState) -> Result<(), Problem> {
+    if STATES.contains(state) {
+        return Ok(());
+    }
+    let known = STATES.map(|known| known.to_string()).join(", ");
+    Err(Problem::bad_request(format!("state: {:?} is not known", state.as_str())).hint(known))
+}
+
+/// The path by which another engine is asked for the same list.
+fn path_of(filter: &Filter, query: &ListQuery) -> String {
+    let wanted = STATES.into_iter().filter(|state| filter.states.contains(state));
+    let states = wanted.map(|state| state.to_string()).collect::<Vec<_>>().join(",");
+    let mut path = format!("{}?limit={}&state={states}", path::INVOCATIONS, filter.limit);
+    if let Some(function) = &filter.function {
+        path.extend(["&function=", &function.to_string()]);
+    }
+    if let Some(digits) = &query.id {
+        path.extend(["&id=", digits]);
+    }
+    path
+}

@@ -1,0 +1,189 @@
+//! Resumes or cancels the invocations of a function, or those in some states.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use halfmoon_api::invocations::{
+    CancelQuery, Handled, HandledInvocation, Invocation, Invocations, ListQuery, Progress,
+    ResumeQuery, ResumeVersion, Selection, ShowQuery, State as RootState,
+};
+use halfmoon_api::{ErrorAnswer, ErrorCode};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+
+use super::list::{LISTED_MAX, gather};
+use super::{Requester, choice_of, is_forced, try_cancel, try_resume, try_show};
+use crate::Context;
+use crate::answer::{self, Problem};
+
+/// The most invocations that one request handles at once. Each may need a request to another engine, and
+/// this leaves half of those to other clients.
+const AT_ONCE_MAX: usize = 32;
+/// After this time, a request begins with no further invocations. The client is told that there are more.
+const BEGIN_WITHIN: Duration = Duration::from_secs(10);
+
+/// How often an invocation is resumed while its state changes, and the pause between two tries. A root that
+/// was woken runs on an engine within that time.
+const RESUME_TRIES_MAX: u32 = 5;
+const RESUME_PAUSE: Duration = Duration::from_millis(50);
+
+/// What is done to each invocation.
+#[derive(Clone)]
+enum Act {
+    Resume(Option<ResumeVersion>),
+    Cancel { force: bool },
+}
+
+pub(crate) async fn resume_many(
+    State(context): State<Arc<Context>>,
+    selection: Result<Query<Selection>, QueryRejection>,
+    query: Result<Query<ResumeQuery>, QueryRejection>,
+    requester: Requester,
+) -> Result<Response, Problem> {
+    let Query(ResumeQuery { version }) =
+        query.map_err(|error| Problem::bad_request(error.body_text()))?;
+    choice_of(version.as_ref())?;
+
+    let mut query = list_query(selection, &requester)?;
+    if query.states.is_empty() {
+        query.states = vec![RootState::Retrying, RootState::Parked];
+    }
+    handle_all(&context, &query, Act::Resume(version), &requester).await
+}
+
+pub(crate) async fn cancel_many(
+    State(context): State<Arc<Context>>,
+    selection: Result<Query<Selection>, QueryRejection>,
+    query: Result<Query<CancelQuery>, QueryRejection>,
+    requester: Requester,
+) -> Result<Response, Problem> {
+    let act = Act::Cancel { force: is_forced(query)? };
+    handle_all(&context, &list_query(selection, &requester)?, act, &requester).await
+}
+
+fn list_query(
+    selection: Result<Query<Selection>, QueryRejection>,
+    requester: &Requester,
+) -> Result<ListQuery, Problem> {
+    let Query(Selection { states, function }) =
+        selection.map_err(|error| Problem::bad_request(error.body_text()))?;
+    match &function {
+        Some(name) => {
+            let name =
+                FunctionName::parse(name, DEFAULT_NAMESPACE).map_err(Problem::bad_request)?;
+            requester.caller.check_namespace(name.namespace())?;
+        }
+        None if states.is_empty() => {
+            return Err(Problem::bad_request("the request names neither a function nor a state")
+                .hint("?function=NAME&state=parked"));
+        }
+        None => {}
+    }
+    Ok(ListQuery { states, function, id: None, limit: Some(LISTED_MAX) })
+}
+
+async fn handle_all(
+    context: &Arc<Context>,
+    query: &ListQuery,
+    act: Act,
+    requester: &Requester,
+) -> Result<Response, Problem> {
+    let began = Instant::now();
+    let Invocations { invocations, more, unanswered } = gather(context, query, requester).await?;
+
+    let mut handled = Handled { invocations: Vec::new(), more, unanswered };
+    for (round, some) in invocations.chunks(AT_ONCE_MAX).enumerate() {
+        if round > 0 && began.elapsed() >= BEGIN_WITHIN {
+            handled.more = true;
+            break;
+        }
+
+        let start = |id: &str, state: &RootState| {
+            let (context, requester) = (Arc::clone(context), requester.clone());
+            tokio::spawn(handle(context, id.to_owned(), state.clone(), act.clone(), requester))
+        };
+        let tasks: Vec<_> =
+            some.iter().map(|listed| (&listed.id, start(&listed.id, &listed.state))).collect();
+        for (id, task) in tasks {
+            let stopped = |_| Some(Problem::unsure_of_change("this engine is stopping").error);
+            let error = task.await.unwrap_or_else(stopped);
+            handled.invocations.push(HandledInvocation { id: id.clone(), error });
+        }
+    }
+    Ok(answer::document(StatusCode::OK, &handled))
+}
+
+/// Resumes or cancels one invocation, which was listed with this state. Returns the error, if there is one.
+async fn handle(
+    context: Arc<Context>,
+    id: String,
+    listed_as: RootState,
+    act: Act,
+    requester: Requester,
+) -> Option<halfmoon_api::Problem> {
+    match act {
+        Act::Resume(version) if matches!(listed_as, RootState::Retrying | RootState::Parked) => {
+            resume_failed(&context, &id, version, &requester).await
+        }
+        Act::Resume(version) => {
+            error_of(try_resume(&context, &id, version, &requester).await).await
+        }
+        Act::Cancel { force } => error_of(try_cancel(&context, &id, force, &requester).await).await,
+    }
+}
+
+/// Resumes an invocation that had failed when it was listed. Its next attempt may have begun since. That is
+/// no error if the attempt has ended the invocation, or got past the failure.
+async fn resume_failed(
+    context: &Context,
+    id: &str,
+    version: Option<ResumeVersion>,
+    requester: &Requester,
+) -> Option<halfmoon_api::Problem> {
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        let error = error_of(try_resume(context, id, version.clone(), requester).await).await?;
+        let is_last = tries == RESUME_TRIES_MAX;
+        match progress_of(context, id, requester).await {
+            Some(Progress::Finished { .. } | Progress::Waiting { .. }) => return None,
+            Some(Progress::Running { trouble: None, .. })
+                if is_last && error.code == ErrorCode::NotParked =>
+            {
+                return None;
+            }
+            Some(Progress::Running { .. } | Progress::Retrying { .. }) if !is_last => {
+                tokio::time::sleep(RESUME_PAUSE).await;
+            }
+            Some(_) | None => return Some(error),
+        }
+    }
+}
+
+async fn progress_of(context: &Context, id: &str, requester: &Requester) -> Option<Progress> {
+    let shown = try_show(context, id, ShowQuery::default(), requester).await.ok()?;
+    let body = shown.status().is_success().then(|| shown.into_body())?;
+    // The body is in memory already.
+    let body = axum::body::to_bytes(body, usize::MAX).await.ok()?;
+    serde_json::from_slice(&body).ok().map(|Invocation { progress, .. }| progress)
+}
+
+async fn error_of(answer: Result<Response, Problem>) -> Option<halfmoon_api::Problem> {
+    match answer {
+        Ok(response) if response.status().is_success() => None,
+        Ok(response) => {
+            // The body is in memory already.
+            let status = response.status();
+            let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
+            let parsed = serde_json::from_slice::<ErrorAnswer>(&body.unwrap_or_default());
+            let other =
+                |_| Problem::new(ErrorCode::Unknown, format!("its engine answered {status}")).error;
+            Some(parsed.map_or_else(other, |answer| answer.error))
+        }
+        Err(problem) => Some(problem.error),
+    }
+}
