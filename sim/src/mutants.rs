@@ -120,11 +120,11 @@ const ELSEWHERE: &[Rule] = &[
     Rule::RestoredBaseExported,
     Rule::OlderStoreAdopted,
     Rule::CallOutlivesAdoption,
-    // `engine/roots/src/journal/tests.rs`
+    // `engine/roots/src/base/journal/tests.rs`
     Rule::JournalOfLastAttempt,
     Rule::JournalLacksWrite,
     Rule::JournalHasLostBatch,
-    // `engine/roots/src/sleepers/budgets.rs`
+    // `engine/roots/src/calls/sleepers/budgets.rs`
     Rule::FailureRewarded,
     // `engine/node/src/tests/suspended.rs`
     Rule::HeirSuspends,

@@ -1,6 +1,7 @@
 //! `cargo xtask tidy`: checks the rules of this repository that the compiler does not check.
 
 mod docs;
+mod floors;
 mod licence;
 mod packages;
 mod source;
@@ -47,6 +48,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
         violations.extend(text::check(file));
         if file.path.ends_with(".rs") {
             violations.extend(source::check(file));
+            violations.extend(floors::check(file));
         }
     }
     violations.extend(docs::check(&metadata, &files)?);

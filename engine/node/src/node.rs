@@ -19,7 +19,7 @@ use halfmoon_gateway::{Addresses, Gateway, LAST_ANSWERS_WITHIN};
 use halfmoon_rdma::Wire;
 use halfmoon_reactor::SharedReactor;
 use halfmoon_roots::command::{Command, Commands};
-use halfmoon_roots::{Engine, carry_out, dismiss};
+use halfmoon_roots::{Engine, carry_out};
 use halfmoon_transport::{ExposeError, Memory, RegionId, Transport as _};
 use halfmoon_workers::workers::{Expose, Workers};
 
@@ -307,7 +307,7 @@ impl Node {
         // Tasks keep each other's shared data alive, so all of them are dropped together. Only then is it
         // known how far each root has come, so that its callers can be told whether it may have had effects.
         self.engine.executor().clear();
-        dismiss(&self.engine, why);
+        self.engine.dismiss(why);
         self.commands.close(why);
 
         self.driver.close();

@@ -11,6 +11,15 @@
 //! [host](halfmoon_host) runs functions. In `halfmoon-engine`, it runs them in worker processes. In the simulator, it runs
 //! them in the engine's own thread.
 //!
+//! # Floors
+//! The code has three floors. Each may use only those below it, and only this top level names [`Engine`].
+//!
+//! | floor | has |
+//! |---|---|
+//! | `calls` | roots, their sessions with workers, sleepers, schedules and webhooks |
+//! | `tables` | scans, switches, exports, requests for objects, and deployments |
+//! | `base` | the log, the state store, the registry, secrets, stores, and the operations of the protocols |
+//!
 //! # Words
 //! The glossary in `ARCHITECTURE.md` has most words. This package uses a few more:
 //!
@@ -30,46 +39,24 @@
 
 #![forbid(unsafe_code)]
 
+mod base;
+mod calls;
 pub mod command;
-mod commands;
-pub mod data;
-mod deployments;
 mod engine;
-pub mod history;
-mod horizons;
-mod journal;
-mod listing;
-mod ops;
-mod releasing;
-mod roots;
-mod scans;
-pub mod schedules;
-mod scratch;
-mod seats;
-pub mod secrets;
-mod session;
-mod sleepers;
 mod status;
-pub mod stores;
-mod switching;
-mod table_keys;
-mod tail_lease;
-mod takeovers;
+mod tables;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
-pub mod trace;
-mod trail;
-mod tree;
-mod walls;
-pub mod webhooks;
 
-pub use commands::carry_out;
-pub use engine::{AWAKE_MAX, Engine, Parts};
-pub use listing::order;
-pub use roots::dismiss;
-pub use scratch::Scratch;
+pub use base::scratch::Scratch;
+pub use base::tail_lease::{TAIL_LEASE_NS, TailLease};
+pub use base::{Parts, secrets, stores, trace};
+pub use calls::listing::order;
+pub use calls::{AWAKE_MAX, history, webhooks};
+pub use command::carry_out;
+pub use engine::Engine;
 pub use status::{describe, describe_deployment};
-pub use switching::SetFailed;
-pub use tail_lease::{TAIL_LEASE_NS, TailLease};
+pub use tables::data;
+pub use tables::switching::SetFailed;

@@ -13,10 +13,12 @@ use halfmoon_registry::manifest::{Deploy, Order, Prefer};
 use halfmoon_registry::{FunctionName, Release};
 use halfmoon_wire::SeqNum;
 
+use crate::base::Base;
+use crate::base::tree::Awaited;
+use crate::calls::{Calls, sleepers};
 use crate::command::Released;
 use crate::engine::Engine;
-use crate::tree::Awaited;
-use crate::{sleepers, switching};
+use crate::tables::switching;
 
 /// It is a problem if a member is this far behind the log, in ns. A busy disk catches up sooner.
 const BEHIND_NS: u64 = 3_000_000_000;
@@ -70,8 +72,8 @@ pub fn describe_deployment(released: Released) -> Deployment {
 }
 
 /// The versions whose binaries are kept. The latest deployment comes first.
-pub(crate) fn versions(engine: &Engine) -> Versions {
-    let registry = engine.registry.borrow();
+pub(crate) fn versions(base: &Base) -> Versions {
+    let registry = base.registry.borrow();
     let describe = |Release { seq, deploy, replaces }: &Release| {
         let Deploy { namespace, version, bytes, time_s, manifest, .. } = deploy;
         let has_version = |name: &String| {
@@ -103,8 +105,8 @@ pub(crate) fn versions(engine: &Engine) -> Versions {
 }
 
 /// The functions in their current versions.
-pub(crate) fn functions(engine: &Engine) -> Functions {
-    let registry = engine.registry.borrow();
+pub(crate) fn functions(base: &Base) -> Functions {
+    let registry = base.registry.borrow();
     let functions = registry.functions().map(|function| Function {
         name: function.name.to_string(),
         version: function.version.to_string(),
@@ -120,83 +122,84 @@ pub(crate) fn functions(engine: &Engine) -> Functions {
 }
 
 /// The declared tables.
-pub(crate) fn tables(engine: &Engine) -> Tables {
-    let declared: Vec<_> = engine.registry.borrow().tables().collect();
-    Tables { tables: declared.iter().map(|table| switching::describe(engine, table)).collect() }
+pub(crate) fn tables(base: &Base) -> Tables {
+    let declared: Vec<_> = base.registry.borrow().tables().collect();
+    Tables { tables: declared.iter().map(|table| switching::describe(base, table)).collect() }
 }
 
 /// The sequencers that this engine knows, and whether there are lanes to them.
-fn sequencers(engine: &Engine) -> Vec<Sequencer> {
+fn sequencers(base: &Base) -> Vec<Sequencer> {
     let describe = |lane: &SequencerLane| Sequencer {
         node: lane.node.0,
         role: if lane.is_active { SequencerRole::Active } else { SequencerRole::Standby },
         connected: lane.is_up,
     };
-    engine.log.sequencers().iter().map(describe).collect()
+    base.log.sequencers().iter().map(describe).collect()
 }
 
 /// How long the log is, and which root keeps it from being trimmed.
-fn log(engine: &Engine) -> Log {
-    let stats = engine.log.stats();
+fn log(calls: &Calls) -> Log {
+    let stats = calls.base.log.stats();
     Log {
         records: stats.records,
         bytes: stats.bytes,
         safe_point_age_ms: stats.safe_point_age_ns / 1_000_000,
-        held_by: holder(engine),
+        held_by: holder(calls),
     }
 }
 
 /// The unfinished root that keeps the safe point where it is. `None` if no root that is known here does so.
 /// Other engines may have roots that are not in the log yet.
-fn holder(engine: &Engine) -> Option<Holder> {
-    let roots = engine.roots.borrow();
-    let here = roots.values().map(|root| (root.horizon.get(), root.id, engine.me.engine));
-    let oldest_in_log = engine.intents.borrow().oldest();
+fn holder(calls: &Calls) -> Option<Holder> {
+    let roots = calls.roots.borrow();
+    let here = roots.values().map(|root| (root.horizon.get(), root.id, calls.base.me.engine));
+    let oldest_in_log = calls.base.intents.borrow().oldest();
     let oldest_in_log = oldest_in_log.map(|(id, root)| (root.horizon, id, root.owner.engine));
 
     let (horizon, id, node) = here.chain(oldest_in_log).min()?;
-    if horizon > engine.log.safe_point() {
+    if horizon > calls.base.log.safe_point() {
         return None;
     }
 
     let function = roots.get(&id).and_then(|root| root.function.borrow().clone());
-    let function = function.or_else(|| engine.requested(id).map(|requested| requested.function));
+    let function =
+        function.or_else(|| calls.base.requested(id).map(|requested| requested.function));
     Some(Holder { id: id.to_string(), function, engine: node.0 })
 }
 
 /// What is wrong with this engine, or with its lanes to other nodes.
-fn problems(engine: &Engine, stalled: u64) -> Vec<String> {
-    let me = engine.me.engine;
+fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
+    let me = calls.base.me.engine;
     let mut problems = Vec::new();
-    if engine.stopping.get() {
+    if calls.base.is_draining() {
         problems.push(format!("engine {me} is stopping"));
-    } else if !engine.log.is_open() {
+    } else if !calls.base.log.is_open() {
         problems.push(format!("engine {me} waits for a sequencer"));
-    } else if !engine.is_caught_up() {
+    } else if !calls.base.is_caught_up() {
         problems.push(format!("engine {me} has not seen the end of the log yet"));
     }
 
-    let sequencers = engine.log.sequencers().into_iter().filter(|lane| !lane.is_up);
+    let sequencers = calls.base.log.sequencers().into_iter().filter(|lane| !lane.is_up);
     problems.extend(sequencers.map(|lane| format!("sequencer {} cannot be reached", lane.node)));
     let (lost, mut behind) =
-        (engine.log.members_without_lane(), engine.log.members_behind(BEHIND_NS));
+        (calls.base.log.members_without_lane(), calls.base.log.members_behind(BEHIND_NS));
     behind.retain(|node| !lost.contains(node));
     problems.extend(lost.iter().map(|node| format!("storage node {node} cannot be reached")));
     problems.extend(behind.iter().map(|node| format!("storage node {node} is behind the log")));
-    problems.extend(engine.log.unreachable_forwarder().map(|(node, address)| {
+    problems.extend(calls.base.log.unreachable_forwarder().map(|(node, address)| {
         format!("engine {me} cannot reach its forwarder, engine {node} at {address}")
     }));
-    problems.extend(engine.secrets_problem.borrow().clone());
+    problems.extend(calls.base.secrets.problem.borrow().clone());
 
-    let parked = engine.roots.borrow().values().filter(|root| root.parked().is_some()).count();
+    let parked = calls.roots.borrow().values().filter(|root| root.parked().is_some()).count();
     if parked > 0 {
         problems.push(format!("engine {me} has parked calls ({parked})"));
     }
-    for function in engine.streaks.borrow().failing(engine.executor.now_ns()) {
+    for function in calls.streaks.borrow().failing(calls.base.now_ns()) {
         problems.push(format!("attempts of {function} keep failing"));
     }
-    problems.extend(engine.overdue.problems());
-    problems.extend(crate::stores::problems(engine));
+    problems.extend(calls.overdue.problems());
+    problems.extend(crate::base::stores::problems(&calls.base));
     if stalled > 0 {
         problems.push(format!(
             "engine {me} has calls that wait for the log or the state store ({stalled})"
@@ -208,19 +211,20 @@ fn problems(engine: &Engine, stalled: u64) -> Vec<String> {
 /// Describes an engine. Its workers, its transports and its settings are left for the host to add.
 #[must_use]
 pub fn describe(engine: &Engine) -> Status {
-    let roots = engine.roots.borrow();
+    let calls = &*engine.calls;
+    let roots = calls.roots.borrow();
     let listed = roots.values().take(LISTED_MAX).map(|root| Root {
         id: root.id.to_string(),
         function: root.function.borrow().clone(),
         attempts: root.attempts.get(),
         cursor: root.horizon.get().0,
         parked: root.parked(),
-        trouble: root.trouble(engine.executor.now_ns()),
+        trouble: root.trouble(calls.base.now_ns()),
     });
 
     let (mut waiting_for_workers, mut stalled) = (BTreeMap::new(), 0);
     for root in roots.values() {
-        match root.long_wait(engine.executor.now_ns()) {
+        match root.long_wait(calls.base.now_ns()) {
             Some((_, Awaited::Store)) => stalled += 1,
             Some((_, Awaited::Worker { .. } | Awaited::WorkerOfCallee)) => {
                 let function = root.function.borrow().clone().unwrap_or_default();
@@ -231,24 +235,25 @@ pub fn describe(engine: &Engine) -> Status {
     }
 
     Status {
-        problems: problems(engine, stalled),
+        problems: problems(calls, stalled),
         waiting_for_workers,
-        node: engine.me.engine.0,
-        incarnation: engine.me.incarnation.0,
-        epoch: engine.log.epoch().0,
-        open: engine.log.is_open(),
-        sequencers: sequencers(engine),
-        applied: engine.log.applied().0,
-        committed: engine.log.committed().0,
-        safe_point: engine.log.safe_point().0,
-        log: log(engine),
-        unanswered_appends: engine.log.unanswered() as u64,
+        node: calls.base.me.engine.0,
+        incarnation: calls.base.me.incarnation.0,
+        epoch: calls.base.log.epoch().0,
+        open: calls.base.log.is_open(),
+        sequencers: sequencers(&calls.base),
+        applied: calls.base.log.applied().0,
+        committed: calls.base.log.committed().0,
+        safe_point: calls.base.log.safe_point().0,
+        log: log(calls),
+        unanswered_appends: calls.base.log.unanswered() as u64,
         unfinished_roots: roots.len() as u64,
-        unfinished_roots_of_cluster: engine.intents.borrow().len() as u64 + sleepers::total(engine),
-        takeovers: engine.takeovers.borrow().show(),
+        unfinished_roots_of_cluster: calls.base.intents.borrow().len() as u64
+            + sleepers::total(calls),
+        takeovers: calls.takeovers.borrow().show(),
         roots: listed.collect(),
-        suspended: Some(sleepers::counts(engine)),
-        stopping: engine.stopping.get(),
+        suspended: Some(sleepers::counts(calls)),
+        stopping: calls.base.is_draining(),
         ..Status::default()
     }
 }

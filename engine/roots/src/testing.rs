@@ -22,9 +22,9 @@ use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::{Incarnation, InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
+use crate::base::stores::StoreParts;
+use crate::base::stores::memory::Memory;
 use crate::command::{Command, Consistency, DeployBinary, Deployed, Invoke, Wait};
-use crate::stores::StoreParts;
-use crate::stores::memory::Memory;
 use crate::{Engine, Parts, Scratch, carry_out};
 
 /// The most rounds ([`TestEngine::round`]) for which a test waits for an answer.

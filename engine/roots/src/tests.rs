@@ -21,10 +21,10 @@ use halfmoon_wire::broken::{self, Broken};
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use halfmoon_wire::{RecordKind, SeqNum, Tag};
 
+use crate::calls::roots::life::tests::every_event_in_every_stage_keeps_the_rules;
+use crate::calls::schedules::plan::tests as plans;
+use crate::calls::seats::Seat;
 use crate::command::{Command, Ended, Invoked, Wait};
-use crate::roots::life::tests::every_event_in_every_stage_keeps_the_rules;
-use crate::schedules::plan::tests as plans;
-use crate::seats::Seat;
 use crate::testing::{Scripted, TestEngine, name};
 
 /// A function that returns its input.
@@ -55,7 +55,7 @@ impl TestEngine {
     fn trim_all(&mut self) -> SeqNum {
         let end = self.world.log.borrow().records.len() as u64;
         self.world.log.borrow_mut().trim(end + 1);
-        self.until("the trim", |engine| engine.inner.log.start().0 == end);
+        self.until("the trim", |engine| engine.inner.base.log.start().0 == end);
         SeqNum(end)
     }
 
@@ -73,7 +73,8 @@ fn has_returned(outcome: &Invoked) -> bool {
 fn a_function_with_as_many_roots_as_it_may_have_leaves_room_for_others() {
     let mut engine = TestEngine::with_echo();
     // Takes all seats that `f` can get.
-    let seats: Vec<Seat> = std::iter::from_fn(|| engine.inner.seats.find(&name("f"))).collect();
+    let seats: Vec<Seat> =
+        std::iter::from_fn(|| engine.inner.calls.seats.find(&name("f"))).collect();
     let Invoked::Overloaded(why) = engine.invoke("f") else { panic!("f has no seat left") };
     assert!(why.contains(&format!("{} of them of f", seats.len())), "{why}");
     assert!(has_returned(&engine.invoke("g")));
@@ -123,7 +124,7 @@ fn the_engine_refuses_a_call_and_a_spawn_whose_input_is_too_long() {
         let invoke = engine.request("f", excess);
         let outcome = engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
         let Invoked::Ended { appends, .. } = outcome else { panic!("{outcome:?}") };
-        assert_eq!(engine.inner.metrics.calls_total.load(Ordering::Relaxed), started, "calls");
+        assert_eq!(engine.inner.base.metrics.calls_total.load(Ordering::Relaxed), started, "calls");
         assert_eq!(appends.steps, 0, "spawns");
     }
 }

@@ -5,7 +5,6 @@ use std::thread;
 
 use halfmoon::{App, Function};
 use halfmoon_roots::command::{Command, Commands, Invoked};
-use halfmoon_roots::dismiss;
 use tokio::sync::oneshot;
 
 use super::{Gate, TestEngine, keyed, returned, unkeyed};
@@ -36,7 +35,7 @@ impl TestEngine {
     fn end(&self) {
         self.workers.stop();
         self.inner.executor().clear();
-        dismiss(&self.inner, "it ends");
+        self.inner.dismiss("it ends");
     }
 }
 

@@ -9,10 +9,10 @@ use halfmoon_host::value::Value;
 use halfmoon_wire::Incarnation;
 use halfmoon_wire::version::LINEAGES;
 
+use crate::base::secrets::Change;
+use crate::base::stores::StoreParts;
+use crate::base::stores::memory::Memory;
 use crate::command::{Command, Filter, Invoke, Invoked, State, Wait};
-use crate::secrets::Change;
-use crate::stores::StoreParts;
-use crate::stores::memory::Memory;
 use crate::testing::{Scripted, TestEngine};
 
 const MINUTE_NS: u64 = 60_000_000_000;
@@ -106,7 +106,8 @@ pub(super) fn whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing
     let (ids, mut functions): (Vec<_>, Vec<_>) = engine.parked().into_iter().unzip();
     functions.sort();
     assert_eq!(functions, ["child", "missed", "start", "write", "write", "write"]);
-    let writes = |engine: &TestEngine| engine.inner.metrics.writes_total.load(Ordering::Relaxed);
+    let writes =
+        |engine: &TestEngine| engine.inner.base.metrics.writes_total.load(Ordering::Relaxed);
     assert_eq!(writes(&engine), 1, "the run of `to-come`");
 
     ids.iter().for_each(|id| engine.resume(id.parse().unwrap()));

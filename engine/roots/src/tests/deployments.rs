@@ -15,7 +15,7 @@ const SLOW_ROUNDS: usize = 50;
 pub(super) fn a_late_deployment_is_refused() {
     for is_late in [false, true] {
         let mut engine = TestEngine::with_echo();
-        let before = engine.inner.log.applied();
+        let before = engine.inner.base.log.applied();
         for node in 0..3 {
             engine.world.node(node).slow = SLOW_ROUNDS;
         }

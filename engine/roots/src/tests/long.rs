@@ -244,7 +244,7 @@ impl TestEngine {
         self.until("the end of its attempts", |_| {
             answer.try_recv().is_ok_and(|answer| matches!(answer, Invoked::Parked { .. }))
         });
-        *self.inner.roots.borrow().keys().next().unwrap()
+        *self.inner.calls.roots.borrow().keys().next().unwrap()
     }
 
     pub(super) fn resume(&mut self, id: InstanceId) {
@@ -349,7 +349,7 @@ fn a_parked_invocation_does_not_hold_the_log_back() {
 
     host.open();
     engine.resume(id);
-    engine.until("the end", |engine| engine.inner.roots.borrow().is_empty());
+    engine.until("the end", |engine| engine.inner.calls.roots.borrow().is_empty());
     let status = engine.ask(|reply| Command::Status(id, reply));
     let RootStatus::Ended { ended, .. } = status else { panic!("{status:?}") };
     assert_eq!(ended, crate::command::Ended::Returned(b"in".to_vec().into()));
@@ -365,14 +365,14 @@ fn the_version_chosen_by_a_resume_stays_after_its_record_is_trimmed() {
     host.dies_at_once.set(true);
     engine.resume(id);
     engine.until("the end of its attempts", |engine| {
-        engine.inner.roots.borrow()[&id].parked().is_some()
+        engine.inner.calls.roots.borrow()[&id].parked().is_some()
     });
     engine.pass_and_trim();
 
     host.dies_at_once.set(false);
     host.open();
     engine.resume(id);
-    engine.until("the end", |engine| engine.inner.roots.borrow().is_empty());
+    engine.until("the end", |engine| engine.inner.calls.roots.borrow().is_empty());
     assert_eq!(host.version.get(), Some(Version::of(b"mended")));
 }
 
@@ -417,10 +417,10 @@ fn the_end_of_a_call_whose_key_has_expired_answers_no_later_call() {
 
     let invoke = Invoke { id, keyed: true, ..engine.request("set", b"in") };
     let (reply, mut answer) = oneshot::channel();
-    crate::roots::invoke(&engine.inner, invoke, reply);
+    crate::calls::roots::invoke(&engine.inner.calls, invoke, reply);
     engine.until("a second attempt", |engine| {
         assert_eq!(answer.try_recv().ok(), None);
-        engine.inner.metrics.attempts_total.load(Ordering::Relaxed) > 1
+        engine.inner.base.metrics.attempts_total.load(Ordering::Relaxed) > 1
     });
 
     engine.world.log.borrow_mut().trim(4);

@@ -10,10 +10,10 @@ use halfmoon_host::value::Value;
 use tokio::sync::oneshot;
 
 use super::{echo, has_returned};
+use crate::calls::OWN_BEDS;
+use crate::calls::seats::Seat;
+use crate::carry_out;
 use crate::command::{Command, Invoked};
-use crate::commands::carry_out;
-use crate::engine::OWN_BEDS;
-use crate::seats::Seat;
 use crate::testing::{Scripted, TestEngine, name};
 
 /// The pause that a function asks for if its service is away, in seconds.
@@ -43,26 +43,27 @@ fn with_resting(count: usize) -> TestEngine {
 #[test]
 fn a_resting_root_takes_neither_a_seat_nor_a_task() {
     let room_for_tasks = |engine: TestEngine| {
-        let spawn = || engine.inner.executor.spawn(async {}).is_ok();
+        let spawn = || engine.inner.base.executor.spawn(async {}).is_ok();
         (0..TASKS_MAX).take_while(|_| spawn()).count()
     };
 
     let engine = with_resting(100);
-    assert_eq!((engine.inner.seats.taken(), engine.inner.resting()), (0, 100));
+    assert_eq!((engine.inner.calls.seats.taken(), engine.inner.resting()), (0, 100));
     assert_eq!(room_for_tasks(engine), room_for_tasks(with_resting(0)));
 }
 
 #[test]
 fn a_root_whose_rest_is_over_waits_for_a_seat_unless_it_is_resumed() {
     let mut engine = with_resting(3);
-    let seats: Vec<Seat> = std::iter::from_fn(|| engine.inner.seats.find(&name("f"))).collect();
+    let seats: Vec<Seat> =
+        std::iter::from_fn(|| engine.inner.calls.seats.find(&name("f"))).collect();
     engine.pass(2 * PAUSE_S);
     assert_eq!(engine.inner.resting(), 3);
 
     // The second attempt of a root is its last one.
-    let id = *engine.inner.roots.borrow().keys().next().unwrap();
+    let id = *engine.inner.calls.roots.borrow().keys().next().unwrap();
     engine.resume(id);
-    let attempts = |engine: &TestEngine| engine.inner.roots.borrow()[&id].attempts.get();
+    let attempts = |engine: &TestEngine| engine.inner.calls.roots.borrow()[&id].attempts.get();
     engine.until("the attempt of the resumed root", |engine| attempts(engine) == 2);
     assert_eq!(engine.inner.unfinished(), 3);
 
@@ -74,13 +75,13 @@ fn a_root_whose_rest_is_over_waits_for_a_seat_unless_it_is_resumed() {
 fn a_function_with_very_many_resting_roots_leaves_room_for_others() {
     let mut engine = TestEngine::with_echo();
     let (f, g) = (name("f"), name("g"));
-    let mut beds: Vec<Seat> = std::iter::from_fn(|| engine.inner.beds.find(&f)).collect();
+    let mut beds: Vec<Seat> = std::iter::from_fn(|| engine.inner.calls.beds.find(&f)).collect();
     let Invoked::Overloaded(why) = engine.invoke("f") else { panic!("too many roots rest") };
     assert!(why.contains("262144 invocations of f are parked"), "{why}");
 
     // The engine inherits as many again.
-    beds.extend((0..beds.len()).map(|_| engine.inner.beds.take(&f)));
-    beds.extend((1..OWN_BEDS).map(|_| engine.inner.beds.take(&g)));
+    beds.extend((0..beds.len()).map(|_| engine.inner.calls.beds.take(&f)));
+    beds.extend((1..OWN_BEDS).map(|_| engine.inner.calls.beds.take(&g)));
     assert!(has_returned(&engine.invoke("g")));
 
     drop(beds);
@@ -101,7 +102,7 @@ pub(super) fn a_failing_function_makes_no_quick_attempts() {
     // Makes calls at once. Each is attempted until its caller has waited long enough.
     let attempts = |engine: &mut TestEngine, function, calls| {
         let total =
-            |engine: &TestEngine| engine.inner.metrics.attempts_total.load(Ordering::Relaxed);
+            |engine: &TestEngine| engine.inner.base.metrics.attempts_total.load(Ordering::Relaxed);
         let before = total(engine);
         let call = |_| {
             let (invoke, (reply, answer)) = (engine.request(function, b"away"), oneshot::channel());

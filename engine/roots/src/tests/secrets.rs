@@ -7,8 +7,8 @@ use halfmoon_client::testing::World;
 use halfmoon_wire::version::WAITING;
 
 use super::echo;
+use crate::base::secrets::{Change, reveal};
 use crate::command::Command;
-use crate::secrets::{Change, reveal};
 use crate::testing::{Scripted, TestEngine};
 
 fn start() -> TestEngine {
@@ -26,7 +26,7 @@ fn set(engine: &mut TestEngine, name: &str, value: Option<&str>) {
 
 fn assert_revealed(engine: &mut TestEngine, expected: Option<&str>) {
     let inner = Rc::clone(&engine.inner);
-    let revealed = engine.world.run(async move { reveal(&inner, "default", "db").await });
+    let revealed = engine.world.run(async move { reveal(&inner.base, "default", "db").await });
     assert_eq!(revealed.ok().unwrap().ok(), expected.map(Vec::from));
 }
 

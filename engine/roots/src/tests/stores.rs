@@ -16,14 +16,17 @@ use halfmoon_registry::Owner;
 use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES};
 use halfmoon_wire::{Incarnation, InstanceId, SeqNum, many};
 
+use crate::SetFailed;
+use crate::base::secrets::Change;
+use crate::base::stores::contract::{
+    Action, Answer, Answering, Rank, Request, Row, Store, StoreError,
+};
+use crate::base::stores::memory::Memory;
+use crate::base::stores::{External, StoreParts, conformance};
 use crate::command::{Command, DeployFailed, Deployed, Invoke, Invoked, Resumed, RootStatus, Wait};
-use crate::data::{DataCommand, DataFailed, Moment, Reply, Scan};
-use crate::secrets::Change;
-use crate::stores::contract::{Action, Answer, Answering, Rank, Request, Row, Store, StoreError};
-use crate::stores::memory::Memory;
-use crate::stores::{External, StoreParts, conformance};
+use crate::tables::data::{DataCommand, DataFailed, Moment, Reply, Scan};
+use crate::tables::scans;
 use crate::testing::{Scripted, TestEngine, deployment};
-use crate::{SetFailed, scans};
 
 const MANIFEST: &[u8] = br#"{"functions":[{"name":"write","max_attempts":99}],"tables":[
     {"name":"log","store":"db"},{"name":"cells","store":"db","protocol":"halfmoon-write"},
@@ -174,7 +177,8 @@ impl Cluster {
         }
         let engine = &mut self.engine;
         engine.world.kill_sequencer();
-        engine.world.log.borrow_mut().places_max = Some(engine.inner.log.places().taken * 5 / 4);
+        engine.world.log.borrow_mut().places_max =
+            Some(engine.inner.base.log.places().taken * 5 / 4);
         engine.world.start_sequencer();
     }
 
@@ -208,7 +212,9 @@ impl Cluster {
     /// The keys of the table `log` for which the cluster has a value.
     fn in_cluster(&mut self) -> Vec<Vec<u8>> {
         let engine = Rc::clone(&self.engine.inner);
-        let list = async move { scans::list_log(&engine, LOG, &b""[..]..b"z", SeqNum::MAX).await };
+        let list = async move {
+            scans::list_log(&engine.base, &engine.scans, LOG, &b""[..]..b"z", SeqNum::MAX).await
+        };
         self.engine.world.run(list).unwrap().keys
     }
 
@@ -232,9 +238,9 @@ impl Cluster {
     }
 
     fn until_problem(&mut self, table: &str, is_there: bool) {
-        let claim = self.engine.inner.registry.borrow().external(table).unwrap();
+        let claim = self.engine.inner.base.registry.borrow().external(table).unwrap();
         self.engine
-            .until("news", |engine| engine.inner.stores.problem(&claim).is_some() == is_there);
+            .until("news", |engine| engine.inner.base.stores.problem(&claim).is_some() == is_there);
     }
 }
 
@@ -320,14 +326,15 @@ pub(super) fn a_scan_finds_an_object_that_moves_meanwhile() {
     cluster.database.holds_lists.set(true);
     let engine = Rc::clone(&cluster.engine.inner);
     let (table, found) =
-        (engine.registry.borrow().declared(LOG).unwrap(), Rc::new(Cell::new(None)));
+        (engine.base.registry.borrow().declared(LOG).unwrap(), Rc::new(Cell::new(None)));
 
     let keys = Rc::clone(&found);
     let list = async move {
-        let listed = scans::list(&engine, &table, &b""[..]..b"z", SeqNum::MAX).await;
+        let listed =
+            scans::list(&engine.base, &engine.scans, &table, &b""[..]..b"z", SeqNum::MAX).await;
         keys.set(Some(listed.unwrap().keys.len()));
     };
-    cluster.engine.inner.executor.spawn(list).unwrap();
+    cluster.engine.inner.base.executor.spawn(list).unwrap();
     cluster.engine.world.rounds(20);
     cluster.tend(LOG);
 
@@ -346,7 +353,8 @@ pub(super) fn a_reader_gets_nothing_that_is_newer_than_its_cursor() {
         [(b"a", written, false), (b"a", written.prev(), true), (b"b", written.prev(), true)]
     {
         let engine = Rc::clone(&cluster.engine.inner);
-        let read = async move { External::of(&engine, LOG).unwrap().exported(key, cursor).await };
+        let read =
+            async move { External::of(&engine.base, LOG).unwrap().exported(key, cursor).await };
         let found = cluster.engine.world.run(read).unwrap();
         assert_eq!(matches!(found, Base::TooOld), is_too_old);
     }
@@ -375,7 +383,7 @@ fn a_call_is_suspended_while_the_store_is_away() {
     let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
     assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
     cluster.engine.until("the suspension", |engine| {
-        let suspensions = engine.inner.metrics.suspensions_total.load(Ordering::Relaxed);
+        let suspensions = engine.inner.base.metrics.suspensions_total.load(Ordering::Relaxed);
         suspensions > 0 && engine.inner.least_horizon().is_none()
     });
 }
@@ -413,7 +421,7 @@ pub(super) fn a_call_whose_write_was_not_sent_is_not_set_aside() {
         cluster.fill_log();
         cluster.engine.until("the suspension", |engine| {
             engine.world.now_ns += 5_000_000;
-            engine.inner.metrics.suspensions_total.load(Ordering::Relaxed) > 0
+            engine.inner.base.metrics.suspensions_total.load(Ordering::Relaxed) > 0
         });
 
         cluster.database.connections.set(Connections::Open);
@@ -454,7 +462,7 @@ pub(super) fn a_store_that_has_gone_back_is_refused() {
     let mut cluster = cluster.started_again(FIRST.cluster);
     for table in [LOG, CELLS] {
         let engine = Rc::clone(&cluster.engine.inner);
-        let read = async move { External::of(&engine, table).unwrap().get_cell(b"a").await };
+        let read = async move { External::of(&engine.base, table).unwrap().get_cell(b"a").await };
         let error = cluster.engine.world.run(read).err().expect("an old value is read");
         assert!(error.to_string().contains("gone back"), "{error}");
         assert!(matches!(cluster.try_put(table, "a", Some(b"3")), Err(DataFailed::Refused(_))));
@@ -682,7 +690,7 @@ fn a_dropped_table_is_renewed_and_earlier_calls_do_not_use_it() {
         assert!(matches!(answer, Invoked::Ended { .. }), "{answer:?}");
         assert_eq!(cluster.objects(LOG), ["called=log"]);
 
-        let table = cluster.engine.inner.registry.borrow().declared(LOG).unwrap();
+        let table = cluster.engine.inner.base.registry.borrow().declared(LOG).unwrap();
         assert_eq!(
             [table.is_external, table.watched],
             ["store", "watched"].map(|it| more.contains(it))

@@ -97,7 +97,7 @@ impl Cluster {
                 return;
             }
             // Time passes quickly only while no append is under way.
-            if self.engine.inner.log.unanswered() == 0 {
+            if self.engine.inner.base.log.unanswered() == 0 {
                 self.engine.world.now_ns += JUMP_NS;
             }
             self.engine.round();
@@ -160,7 +160,7 @@ pub(super) fn a_later_deployment_does_not_change_the_reach_of_a_root_that_has_be
     assert_eq!(cluster.run("shop.f", "call:bank.f"), "shop.f refused");
     let replaced = cluster.deploy("shop", b"second", None);
 
-    let registry = cluster.engine.inner.registry.borrow();
+    let registry = cluster.engine.inner.base.registry.borrow();
     let first = registry.function(&name("shop.f"), narrow).unwrap();
     let reaches_bank =
         |cursor| registry.reach(first, cursor).is_none_or(|reach| reach.includes(&name("bank.f")));
@@ -178,12 +178,12 @@ pub(super) fn a_reach_counts_once_no_engine_of_an_older_release_is_left() {
     assert_eq!(cluster.run("shop.f", "call:bank.f"), "shop.f bank.f", "as on an older engine");
 
     cluster.engine.world.set_version(WALLS);
-    cluster.until(|engine| engine.inner.registry.borrow().has_walls());
+    cluster.until(|engine| engine.inner.base.registry.borrow().has_walls());
     assert_eq!(cluster.run("shop.f", "call:bank.f"), "shop.f refused");
     assert_eq!(cluster.run("f", "call:bank.f"), "f bank.f", "it was deployed without a reach");
 
     // An older engine may have made the first attempts of a root that began before.
-    let registry = cluster.engine.inner.registry.borrow();
+    let registry = cluster.engine.inner.base.registry.borrow();
     let function = registry.function(&name("shop.f"), deployed).unwrap();
     assert_eq!(registry.reach(function, deployed), None);
 }

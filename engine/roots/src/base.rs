@@ -1,0 +1,262 @@
+//! The lowest floor: what all work on an engine needs. That is the log, the state store, what is deployed,
+//! and the operations that the protocols ask for.
+
+pub(crate) mod backoff;
+mod deployments;
+mod ended;
+pub(crate) mod horizons;
+pub(crate) mod journal;
+mod look;
+pub(crate) mod meter;
+mod not_done;
+pub(crate) mod ops;
+pub(crate) mod scratch;
+pub mod secrets;
+pub mod stores;
+pub(crate) mod tail_lease;
+pub mod trace;
+pub(crate) mod trail;
+pub(crate) mod tree;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use halfmoon_client::{Executor, Log, State};
+use halfmoon_host::Host;
+use halfmoon_host::ids::RandomSource;
+use halfmoon_host::metrics::Metrics;
+use halfmoon_protocol::intents::{Intents, Owner};
+use halfmoon_protocol::reservations::Reservations;
+use halfmoon_protocol::root::{self, Requested};
+use halfmoon_registry::Registry;
+use halfmoon_wire::version::LINEAGES;
+use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
+
+use deployments::Deployments;
+pub use ended::Ended;
+pub(crate) use ended::client_end;
+use horizons::{Horizon, Horizons};
+pub(crate) use look::Look;
+use meter::Meter;
+pub use not_done::DeployFailed;
+use scratch::Scratch;
+use secrets::{Keyring, SecretsKey};
+use stores::{StoreParts, Stores};
+use tail_lease::TailLease;
+use trace::Spans;
+
+/// How often an engine asks at the least whether an upgrade has ended, in ns.
+const UPGRADE_CHECK_NS: u64 = 1_000_000_000;
+/// How long a command waits until all nodes speak a lane version, in ns. Nodes agree on a version within
+/// this time after the last one has started. If it passes, some of them run an older release.
+pub(crate) const AGREE_WITHIN_NS: u64 = 15_000_000_000;
+/// The pause between two looks while a command waits for that, in ns.
+pub(crate) const TRY_EVERY_NS: u64 = 200_000_000;
+
+/// What all tasks of an engine share.
+pub(crate) struct Base {
+    // What the engine was given: see `Parts`.
+    pub(crate) me: Owner,
+    pub(crate) executor: Executor,
+    pub(crate) log: Log,
+    pub(crate) state: State,
+    pub(crate) host: Rc<dyn Host>,
+    scratch: Scratch,
+    pub(crate) clock_ns: Box<dyn Fn() -> u64>,
+    spans: Option<Arc<Spans>>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) random: Arc<RandomSource>,
+
+    // What the applied log says.
+    pub(crate) registry: RefCell<Registry>,
+    pub(crate) deployments: Deployments,
+    /// The unfinished roots of the cluster, and which engine has each.
+    pub(crate) intents: RefCell<Intents>,
+    /// The queues of the transactions that want to change the same objects.
+    reservations: Rc<RefCell<Reservations>>,
+
+    // How much of the log the engine knows, and from where on it needs the log.
+    /// Whether the engine has applied the log up to the tail that the log had when the engine started.
+    caught_up: Cell<bool>,
+    /// Says whether the engine has recently applied the log up to its tail.
+    pub(crate) lease: TailLease,
+    horizons: Rc<Horizons>,
+    /// Whether the engine begins no more roots, because it is about to end.
+    pub(crate) stopping: Cell<bool>,
+
+    // What operations need besides.
+    pub(crate) secrets: Keyring,
+    /// The stores of external tables.
+    pub(crate) stores: Stores,
+    /// What functions do with tables.
+    pub(crate) meter: Meter,
+}
+
+/// What a new engine is given.
+pub struct Parts {
+    /// The engine's number, and its incarnation.
+    pub me: Owner,
+    /// Runs the engine's tasks.
+    pub executor: Executor,
+    /// The log.
+    pub log: Log,
+    /// The state store.
+    pub state: State,
+    /// Runs functions.
+    pub host: Rc<dyn Host>,
+    /// Memory for large values that are read before there is a worker.
+    pub scratch: Scratch,
+    /// Counters of the engine.
+    pub metrics: Arc<Metrics>,
+    /// Random numbers.
+    pub random: Arc<RandomSource>,
+    /// The machine's clock, in ns since 1970.
+    pub clock_ns: Box<dyn Fn() -> u64>,
+    /// Where spans go, if invocations are traced.
+    pub spans: Option<Arc<Spans>>,
+    /// How many earlier versions of each function this engine's deployments keep for a rollback.
+    pub versions_kept: usize,
+    /// No root of a function is woken while this many of its roots have seats, or wait for one. Usually
+    /// [`AWAKE_MAX`](crate::AWAKE_MAX).
+    pub awake_max: usize,
+    /// The key with which secrets are encrypted. Without one, no secret is set or read here.
+    pub secrets_key: Option<SecretsKey>,
+    /// What external tables need.
+    pub stores: StoreParts,
+}
+
+impl Base {
+    pub(crate) fn new(parts: Parts) -> Self {
+        Self {
+            me: parts.me,
+            executor: parts.executor,
+            log: parts.log,
+            state: parts.state,
+            host: parts.host,
+            scratch: parts.scratch,
+            clock_ns: parts.clock_ns,
+            spans: parts.spans,
+            metrics: parts.metrics,
+            random: parts.random,
+
+            registry: RefCell::default(),
+            deployments: Deployments::new(parts.versions_kept),
+            intents: RefCell::default(),
+            reservations: Rc::default(),
+            caught_up: Cell::new(false),
+            lease: TailLease::default(),
+            horizons: Rc::default(),
+            stopping: Cell::new(false),
+            secrets: Keyring::new(parts.secrets_key),
+            stores: Stores::new(parts.stores),
+            meter: Meter::default(),
+        }
+    }
+
+    /// The time of the engine's own clock, which never goes back, in ns.
+    pub(crate) fn now_ns(&self) -> u64 {
+        self.executor.now_ns()
+    }
+
+    /// Waits a moment for a lane version to become active. `what` needs that version.
+    pub(crate) async fn require_version(
+        &self,
+        version: u16,
+        what: &str,
+    ) -> Result<(), DeployFailed> {
+        let until_ns = self.executor.now_ns() + AGREE_WITHIN_NS;
+        let mut tries = 0;
+        while !self.log.is_version_active(version) {
+            if self.executor.now_ns() >= until_ns {
+                return Err(DeployFailed::Refused(format!(
+                    "{what} only once all nodes speak lane version {version}; `halfmoon node list` shows \
+                     which ones do not"
+                )));
+            }
+            self.executor.sleep(self.backoff_ns(tries).min(TRY_EVERY_NS)).await;
+            tries += 1;
+        }
+        Ok(())
+    }
+
+    /// Asks for the active lane version until it is the one with lineages. The first pauses are short,
+    /// because a new cluster gets that version a moment after its start.
+    pub(crate) async fn wait_for_upgrade(self: Rc<Self>) {
+        let mut tries = 0;
+        while !self.log.is_version_active(LINEAGES) {
+            self.executor.sleep(self.backoff_ns(tries).min(UPGRADE_CHECK_NS)).await;
+            tries = tries.saturating_add(1);
+        }
+    }
+
+    /// Whether all nodes are known to speak the version [`LINEAGES`].
+    pub(crate) fn has_lineages(&self) -> bool {
+        self.log.lane_version() >= LINEAGES
+    }
+
+    /// Whether the engine has applied the log up to the tail that the log had when the engine started.
+    pub(crate) fn is_caught_up(&self) -> bool {
+        self.caught_up.get()
+    }
+
+    /// Whether the engine begins no more roots.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.stopping.get()
+    }
+
+    /// Applies a record to the reservations. The claims and steps of other engines change which transaction
+    /// comes next here.
+    pub(crate) fn apply_to_reservations(&self, record: RecordRef<'_>) {
+        // Claims are short-lived. Those that were made before this engine caught up have expired.
+        if !self.caught_up.get() {
+            return;
+        }
+        let now_ns = self.executor.now_ns();
+        if let Err(error) = self.reservations.borrow_mut().apply(self.me.engine, record, now_ns) {
+            tracing::error!(seq = %record.seq(), %error, "a claim does not parse");
+        }
+    }
+
+    /// The horizon of a root, if the root is unfinished and belongs to this engine.
+    pub(crate) fn own_horizon(&self, id: InstanceId) -> Option<SeqNum> {
+        let intents = self.intents.borrow();
+        intents.find(id).filter(|root| root.owner == self.me).map(|root| root.horizon)
+    }
+
+    /// What an unfinished root was requested to run, as the log has it.
+    pub(crate) fn requested(&self, id: InstanceId) -> Option<Requested> {
+        let init = self.intents.borrow().find(id)?.init;
+        self.log.with_cached(init, |record| root::requested(id, record.payload())).flatten()
+    }
+
+    /// Keeps the log from being trimmed from this position on, until the returned horizon is dropped.
+    pub(crate) fn hold(&self, from: SeqNum) -> Horizon {
+        self.horizons.hold(from)
+    }
+
+    /// The position from which on this engine needs the log. Its reports name this as its safe point. `None`
+    /// if the engine has no unfinished root, and deploys nothing.
+    pub(crate) fn least_horizon(&self) -> Option<SeqNum> {
+        let intents = self.intents.borrow();
+        // This covers the roots that the engine has not taken up yet.
+        let of_intents = if intents.is_empty() { None } else { intents.least_horizon(self.me) };
+        [self.horizons.least(), of_intents].into_iter().flatten().min()
+    }
+
+    /// The pause after this many failures in a row, in ns.
+    pub(crate) fn backoff_ns(&self, failures: u32) -> u64 {
+        backoff::backoff_ns(failures, self.random.draw())
+    }
+
+    /// Puts the [least horizon](Self::least_horizon) into the engine's next reports to the sequencer.
+    pub(crate) fn report_least_horizon(&self) {
+        self.log.set_least_horizon(self.least_horizon());
+    }
+}
+
+/// Whether half of the log's places are taken. The other half is for functions.
+pub(crate) fn is_log_crowded(base: &Base) -> bool {
+    let places = base.log.places();
+    places.taken >= places.max / 2
+}

@@ -1,0 +1,185 @@
+//! The *trail* of a root: what its functions have done on this engine, and when. It is only for people. The
+//! log cannot tell them: it lacks the log-free operations, and is trimmed within seconds.
+//!
+//! Each instance numbers its steps in the same way in every attempt, on every engine. So the trails of
+//! several engines can be merged, and a step that was replayed is shown once.
+
+use halfmoon_api::history::StepKind;
+use halfmoon_host::value::Value;
+use halfmoon_protocol::ops::Value as _;
+use halfmoon_protocol::payload::{Provenance, Seed};
+use halfmoon_protocol::root::Identity;
+
+use crate::base::Ended;
+
+/// The most steps in a trail. A longer one has the first half of them, and the latest.
+pub(crate) const STEPS_MAX: usize = 256;
+/// The most bytes that a step says of its subject.
+const DETAIL_MAX_BYTES: usize = 160;
+/// The most bytes of an input that are shown.
+pub(crate) const INPUT_SHOWN_MAX_BYTES: usize = 16 * 1024;
+
+/// The place of the root among the instances of its tree.
+pub(crate) const ROOT: u64 = 0;
+
+/// What one engine has seen of a root, until the root has left it.
+#[derive(Default)]
+pub(crate) struct Trail {
+    /// `None` before the first attempt.
+    pub(crate) request: Option<Requested>,
+    steps: Vec<Step>,
+    /// The number of all steps, with those that were cut out.
+    count: usize,
+    /// The number of the first step of the root's own function that was not noted yet.
+    pub(crate) next_of_root: u32,
+}
+
+/// What a root was asked, and by whom.
+#[derive(Clone)]
+pub(crate) struct Requested {
+    pub(crate) seed: Option<Seed>,
+    pub(crate) provenance: Provenance,
+    /// The beginning of the input.
+    pub(crate) input: Vec<u8>,
+    pub(crate) input_len: usize,
+}
+
+/// Something that a function has done.
+pub(crate) struct Step {
+    pub(crate) kind: StepKind,
+    pub(crate) detail: Detail,
+    /// The time of the executor's clock, in ns.
+    pub(crate) at_ns: u64,
+    pub(crate) depth: u32,
+    /// The place of the step's instance in its tree.
+    pub(crate) instance: u64,
+    /// The number of the step in its instance. A failure has that of its attempt, and an end has 0.
+    pub(crate) number: u32,
+}
+
+/// The beginning of a text, which need not be UTF-8.
+#[derive(Default)]
+pub(crate) struct Detail {
+    bytes: Vec<u8>,
+    is_cut: bool,
+}
+
+impl Trail {
+    /// Notes that an attempt of the root begins.
+    pub(crate) fn begin_attempt(&mut self, identity: &Identity, input: &Value) {
+        match &mut self.request {
+            Some(request) => request.seed = identity.seed,
+            None => {
+                let provenance = identity.provenance.clone();
+                self.request = Some(Requested::new(identity.seed, provenance, input));
+            }
+        }
+    }
+
+    pub(crate) fn push(&mut self, step: Step) {
+        match self.count.checked_sub(STEPS_MAX) {
+            None => self.steps.push(step),
+            Some(beyond) => self.steps[STEPS_MAX / 2 + beyond % (STEPS_MAX / 2)] = step,
+        }
+        self.count += 1;
+    }
+
+    /// Notes that an attempt of the root has failed.
+    pub(crate) fn note_failure(&mut self, attempt: u32, why: &str, at_ns: u64) {
+        let (kind, detail) = (StepKind::Failure, Detail::of(&[why.as_bytes()]));
+        self.push(Step { kind, detail, at_ns, depth: 0, instance: ROOT, number: attempt });
+    }
+
+    /// Notes how the root has ended.
+    pub(crate) fn note_end(&mut self, ended: &Ended, at_ns: u64) {
+        let detail = match ended {
+            Ended::Returned(_) => Detail::default(),
+            Ended::Failed(error) => Detail::of(&[b"failed: ", error.as_bytes()]),
+            Ended::Cancelled => Detail::of(&[b"cancelled"]),
+        };
+        self.push(Step { kind: StepKind::End, detail, at_ns, depth: 0, instance: ROOT, number: 0 });
+    }
+
+    /// The steps, the oldest first.
+    pub(crate) fn steps(&self) -> impl DoubleEndedIterator<Item = &Step> {
+        let (first, latest) = self.steps.split_at(self.steps.len().min(STEPS_MAX / 2));
+        let (newer, older) =
+            latest.split_at(self.count.saturating_sub(STEPS_MAX) % (STEPS_MAX / 2));
+        first.iter().chain(older).chain(newer)
+    }
+
+    /// Whether steps were cut out.
+    pub(crate) const fn is_cut(&self) -> bool {
+        self.count > STEPS_MAX
+    }
+
+    /// Whether the root's function has returned a result.
+    pub(crate) fn has_succeeded(&self) -> bool {
+        self.steps().next_back().is_some_and(|last| {
+            (&last.kind, last.depth) == (&StepKind::End, 0) && last.detail.is_empty()
+        })
+    }
+
+    /// The bytes that the trail has outside of itself.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let of_request =
+            self.request.as_ref().map_or(0, |Requested { provenance, input, .. }| {
+                provenance.key.len() + provenance.caller.len() + input.len()
+            });
+        let of_details: usize = self.steps.iter().map(|step| step.detail.bytes.capacity()).sum();
+        of_request + of_details + self.steps.capacity() * size_of::<Step>()
+    }
+}
+
+impl Requested {
+    pub(crate) fn new(seed: Option<Seed>, provenance: Provenance, input: &Value) -> Self {
+        let (input_len, whole) = (input.len_bytes(), input.bytes());
+        let input = whole[..input_len.min(INPUT_SHOWN_MAX_BYTES)].to_vec();
+        Self { seed, provenance, input, input_len }
+    }
+}
+
+impl Detail {
+    /// These parts, one after the other.
+    pub(crate) fn of(parts: &[&[u8]]) -> Self {
+        let mut detail = Self::default();
+        detail.add(parts);
+        detail
+    }
+
+    pub(crate) fn add(&mut self, parts: &[&[u8]]) {
+        let (wanted, room) =
+            (parts.iter().map(|part| part.len()).sum(), DETAIL_MAX_BYTES - self.bytes.len());
+        self.is_cut |= wanted > room;
+        self.bytes.reserve(room.min(wanted));
+        for part in parts {
+            let room = DETAIL_MAX_BYTES - self.bytes.len();
+            self.bytes.extend_from_slice(&part[..part.len().min(room)]);
+        }
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    pub(crate) fn to_text(&self) -> String {
+        String::from_utf8_lossy(&self.bytes).into_owned() + if self.is_cut { "…" } else { "" }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_trail_has_its_first_steps_and_its_latest_in_order() {
+        let mut trail = Trail::default();
+        for count in 1..=1000 {
+            trail.note_failure(count, &"x".repeat(count as usize), 0);
+            let wanted = (1..=count).filter(|number| *number <= 128 || number + 128 > count);
+            assert!(trail.steps().map(|step| step.number).eq(wanted), "{count}");
+            assert_eq!(trail.is_cut(), count > 256);
+        }
+        assert_eq!(trail.steps().last().unwrap().detail.to_text(), "x".repeat(160) + "…");
+    }
+}

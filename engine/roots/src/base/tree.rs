@@ -1,0 +1,307 @@
+//! A *tree* is a root with all calls below it. This file has the state that all attempts in one tree share on
+//! this engine: what the tree waits for, and which of its effects may still be under way.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use halfmoon_client::Executor;
+use halfmoon_host::TreeNotes;
+use halfmoon_host::sync::Notify;
+use halfmoon_host::value::Value;
+use halfmoon_protocol::ops::Object;
+use halfmoon_wire::{InstanceId, WriteRank};
+
+use crate::base::journal::Journals;
+use crate::base::ops::Pending;
+use crate::base::trail::Trail;
+
+/// The shared state of one tree.
+#[derive(Default)]
+pub(crate) struct Tree {
+    /// Notified when a callee has to log something. The root's Init has to be in the log before that.
+    pub(crate) need_init: Notify,
+    pub(crate) notes: Rc<TreeNotes>,
+    /// The tree's appends so far.
+    pub(crate) appends: Cell<Appends>,
+    /// Whether the tree may have effects that are not in the log: a write to a cell, a side effect, or the
+    /// start of a detached root.
+    has_unlogged_effects: Cell<bool>,
+    /// Other ids under which the state store may have the result of the call with the root's key.
+    pub(crate) other_ids: RefCell<Vec<InstanceId>>,
+    /// The bytes of large results that wait in memory until their callers join them.
+    pub(crate) result_bytes: Cell<usize>,
+    /// When the root got its present horizon, in ns. Since then, the log could not be trimmed beyond it.
+    held_since_ns: Cell<u64>,
+    /// What the root has to do because it holds a log that fills up.
+    pub(crate) pressure: Cell<Pressure>,
+    /// A put to an external table has a clone of this until it has looked whether it can be withdrawn. The
+    /// attempt is not ended before that, because the outcome of the put would be unknown then.
+    pub(crate) respites: Rc<()>,
+    /// Whether the root has started a child, in this run or an earlier one.
+    pub(crate) has_children: Cell<bool>,
+    /// Whether a function has asked to change something, or a callee was not run because it had ended.
+    pub(crate) may_have_changed: Cell<bool>,
+    /// Whether the tree has started over because the log has refused a batch.
+    pub(crate) has_lost_batch: Cell<bool>,
+    /// The answers that the functions have got.
+    pub(crate) journals: Rc<RefCell<Journals>>,
+    /// What the functions have done, for people.
+    pub(crate) trail: RefCell<Trail>,
+    waits: Rc<Waits>,
+    reservation_waits: Rc<ReservationWaits>,
+    /// Appends whose answers no attempt waits for any more. They may still get into the log. Their number is
+    /// limited, because the log takes only so many appends without an answer.
+    unanswered: RefCell<Vec<Pending>>,
+    /// Puts of cells that no quorum has acknowledged. They may take effect at any time, whether an attempt
+    /// still waits for them or not. Only the newest put of each object is kept: once it is acknowledged, the
+    /// older ones cannot change the cell any more.
+    puts: RefCell<BTreeMap<Object, Put>>,
+    /// Set if this is no tree of a root, but a batch of a table's switch: the bytes of large values that the
+    /// batch may still read.
+    pub(crate) batch_room: Cell<Option<usize>>,
+}
+
+/// Appends of one root's tree, by kind.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Appends {
+    /// Inits that are records of their own, and not part of a step.
+    pub init: u64,
+    /// Steps other than fences.
+    pub steps: u64,
+    /// Empty steps.
+    pub fences: u64,
+    /// Finish records.
+    pub finish: u64,
+}
+
+impl Appends {
+    /// The number of all appends.
+    #[must_use]
+    pub const fn total(&self) -> u64 {
+        self.init + self.steps + self.fences + self.finish
+    }
+}
+
+/// What a root has to do because it holds a log that fills up.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(crate) enum Pressure {
+    #[default]
+    None,
+    /// The root makes a checkpoint as soon as it can.
+    Checkpoint,
+    /// The root leaves the engine at once.
+    Leave,
+}
+
+/// A write to a cell.
+#[derive(Clone)]
+pub(crate) struct Put {
+    /// The rank of this write among all writes to the cell.
+    pub(crate) rank: WriteRank,
+    /// `None` if the cell is deleted.
+    pub(crate) value: Option<Value>,
+}
+
+/// The operations that the log or the state store has not answered.
+#[derive(Default)]
+struct Waits {
+    /// When each operation began, in ns, and what it waits for. The key is the operation's serial number, so
+    /// the oldest one comes first.
+    since_ns: RefCell<BTreeMap<u64, (u64, Awaited)>>,
+    next_number: Cell<u64>,
+}
+
+/// What an operation waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Awaited {
+    /// An answer of the log or the state store.
+    Store,
+    /// A worker for the root's function, which may run this many invocations at once; 0 means any number.
+    Worker { concurrency: u32 },
+    /// A worker for a callee.
+    WorkerOfCallee,
+}
+
+/// A guard for an operation that has no answer yet. Dropping it notes that the operation is over.
+pub(crate) struct UnderWay {
+    waits: Rc<Waits>,
+    number: u64,
+}
+
+impl Drop for UnderWay {
+    fn drop(&mut self) {
+        self.waits.since_ns.borrow_mut().remove(&self.number);
+    }
+}
+
+/// The time for which the tree has waited to reserve objects that other transactions change, too. It does not
+/// count towards the time limits of functions.
+#[derive(Default)]
+struct ReservationWaits {
+    /// The number of waits now.
+    waiting: Cell<u32>,
+    /// Since when there has been at least one wait.
+    since_ns: Cell<u64>,
+    /// The time of all earlier waits. Waits at the same time count once.
+    total_ns: Cell<u64>,
+}
+
+/// A wait for a reservation. It ends when this is dropped.
+pub(crate) struct ReservationWait {
+    waits: Rc<ReservationWaits>,
+    executor: Executor,
+}
+
+impl Drop for ReservationWait {
+    fn drop(&mut self) {
+        let ReservationWaits { waiting, since_ns, total_ns } = &*self.waits;
+        waiting.set(waiting.get() - 1);
+        if waiting.get() == 0 {
+            let waited_ns = self.executor.now_ns().saturating_sub(since_ns.get());
+            total_ns.set(total_ns.get() + waited_ns);
+        }
+    }
+}
+
+impl Tree {
+    /// Begins a wait for a reservation.
+    pub(crate) fn begin_reservation_wait(&self, executor: &Executor) -> ReservationWait {
+        let (waits, executor) = (Rc::clone(&self.reservation_waits), executor.clone());
+        if waits.waiting.replace(waits.waiting.get() + 1) == 0 {
+            waits.since_ns.set(executor.now_ns());
+        }
+        ReservationWait { waits, executor }
+    }
+
+    /// How long the tree has waited for reservations in all, in ns.
+    pub(crate) fn reservation_waits_ns(&self, now_ns: u64) -> u64 {
+        self.reservation_waits.total_ns.get() + self.present_reservation_wait_ns(now_ns)
+    }
+
+    /// How long the present wait for a reservation has lasted, in ns; 0 if there is none.
+    pub(crate) fn present_reservation_wait_ns(&self, now_ns: u64) -> u64 {
+        let ReservationWaits { waiting, since_ns, .. } = &*self.reservation_waits;
+        if waiting.get() == 0 { 0 } else { now_ns.saturating_sub(since_ns.get()) }
+    }
+
+    /// Notes that an operation of the log or the store begins.
+    pub(crate) fn begin_operation(&self, now_ns: u64) -> UnderWay {
+        self.begin_wait(now_ns, Awaited::Store)
+    }
+
+    /// Notes that the tree begins to wait for something.
+    pub(crate) fn begin_wait(&self, now_ns: u64, awaited: Awaited) -> UnderWay {
+        let waits = Rc::clone(&self.waits);
+        let number = waits.next_number.get();
+        waits.next_number.set(number + 1);
+        waits.since_ns.borrow_mut().insert(number, (now_ns, awaited));
+        UnderWay { waits, number }
+    }
+
+    /// How long the oldest operation has had no answer, in ns.
+    pub(crate) fn longest_wait_ns(&self, now_ns: u64) -> u64 {
+        let since_ns = self.waits.since_ns.borrow();
+        since_ns.first_key_value().map_or(0, |(_, (since, _))| now_ns.saturating_sub(*since))
+    }
+
+    /// What the tree has waited for since `before_ns` or longer, and since when. The log and the state store
+    /// come first, because workers may be taken by functions that wait for them.
+    pub(crate) fn awaited_since(&self, before_ns: u64) -> Option<(u64, Awaited)> {
+        let all = self.waits.since_ns.borrow();
+        let mut long = all.values().take_while(|(since_ns, _)| *since_ns <= before_ns);
+        long.clone()
+            .find(|(_, awaited)| *awaited == Awaited::Store)
+            .or_else(|| long.next())
+            .copied()
+    }
+
+    /// Notes that the tree may have effects that are not in the log.
+    pub(crate) fn note_effect(&self) {
+        self.has_unlogged_effects.set(true);
+    }
+
+    pub(crate) fn has_unlogged_effects(&self) -> bool {
+        self.has_unlogged_effects.get()
+    }
+
+    /// Notes that the root has another horizon from now on.
+    pub(crate) fn note_new_horizon(&self, now_ns: u64) {
+        self.held_since_ns.set(now_ns);
+        self.pressure.set(Pressure::None);
+    }
+
+    /// When the root got its present horizon, in ns.
+    pub(crate) fn held_since_ns(&self) -> u64 {
+        self.held_since_ns.get()
+    }
+
+    /// Notes that a put begins. Returns the unfinished put that the object had before.
+    pub(crate) fn begin_put(
+        &self,
+        object: &Object,
+        rank: WriteRank,
+        value: Option<Value>,
+    ) -> Option<Put> {
+        let mut puts = self.puts.borrow_mut();
+        match puts.get(object) {
+            Some(newest) if newest.rank >= rank => Some(newest.clone()),
+            Some(_) | None => puts.insert(object.clone(), Put { rank, value }),
+        }
+    }
+
+    /// Notes that a quorum has acknowledged a put, and with it all older ones.
+    pub(crate) fn end_put(&self, object: &Object, rank: WriteRank) {
+        let mut puts = self.puts.borrow_mut();
+        if puts.get(object).is_some_and(|newest| newest.rank <= rank) {
+            puts.remove(object);
+        }
+    }
+
+    /// One of the puts that no quorum has acknowledged, if there is one.
+    pub(crate) fn unfinished_put(&self) -> Option<(Object, Put)> {
+        let puts = self.puts.borrow();
+        puts.first_key_value().map(|(object, put)| (object.clone(), put.clone()))
+    }
+
+    /// The number of objects with a put that no quorum has acknowledged.
+    pub(crate) fn unfinished_puts(&self) -> usize {
+        self.puts.borrow().len()
+    }
+
+    /// Keeps an append that no attempt waits for any more.
+    pub(crate) fn keep_append(&self, pending: Pending) {
+        self.unanswered.borrow_mut().push(pending);
+    }
+
+    /// Forgets the appends that were answered meanwhile. Don't call this while a task waits in
+    /// [`settled`](Self::settled): the task would not be woken.
+    pub(crate) fn prune(&self) {
+        self.forget_answered(&mut Context::from_waker(Waker::noop()));
+    }
+
+    /// Whether all appends from [`keep_append`](Self::keep_append) are answered, as of the last
+    /// [`prune`](Self::prune).
+    pub(crate) fn is_settled(&self) -> bool {
+        self.unanswered.borrow().is_empty()
+    }
+
+    /// Waits until all appends from [`keep_append`](Self::keep_append) are answered.
+    pub(crate) async fn settled(&self) {
+        std::future::poll_fn(|context| self.poll_unanswered(context)).await;
+    }
+
+    fn poll_unanswered(&self, context: &mut Context<'_>) -> Poll<()> {
+        self.forget_answered(context);
+        if self.is_settled() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Forgets the appends that are answered. Each remaining append wakes the task of `context` when its
+    /// answer comes.
+    fn forget_answered(&self, context: &mut Context<'_>) {
+        let mut unanswered = self.unanswered.borrow_mut();
+        unanswered.retain_mut(|pending| Pin::new(&mut pending.append).poll(context).is_pending());
+    }
+}

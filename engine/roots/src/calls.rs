@@ -1,0 +1,374 @@
+//! The top floor: the calls on one engine, and what each applied record of the log changes for them.
+
+pub mod history;
+pub(crate) mod listing;
+pub(crate) mod messages;
+pub(crate) mod requests;
+pub(crate) mod roots;
+pub(crate) mod schedules;
+pub(crate) mod seats;
+mod session;
+pub(crate) mod sleepers;
+mod takeovers;
+pub mod webhooks;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use halfmoon_host::metrics::Metrics;
+use halfmoon_host::value::Value;
+use halfmoon_protocol::intents::{Owner, Unfinished};
+use halfmoon_protocol::payload::{self, Intent};
+use halfmoon_protocol::root::{self, Request};
+use halfmoon_registry::FunctionName;
+use halfmoon_wire::{Evict, InstanceId, NodeId, RecordRef, SeqNum, tag};
+
+use crate::base::Base;
+use crate::tables::scans::Scans;
+use history::Trails;
+use roots::{EndedRoots, Origin, RestTable, Root, Streaks, Surplus, Unsuccessful, Whereabouts};
+use schedules::Overdue;
+use seats::{Seat, Seats};
+use session::Wary;
+use sleepers::Sleepers;
+use takeovers::Takeovers;
+use webhooks::Rates;
+
+/// The most roots that one engine may have under way. Each has a seat. When no seat is free, further requests
+/// are refused.
+const ROOTS_MAX: usize = 16 * 1024;
+/// The log has a limited number of *places*: each record takes one for each of its tags. One in this many
+/// places is kept for roots that have begun.
+const LOG_RESERVE: u64 = 8;
+/// The beds of an engine: for roots that are parked, or wait long for their next attempt. A function that has
+/// its share of them gets no further requests. If it is alone, its share is 262,144.
+const BEDS: usize = 384 * 1024;
+/// A function may have this many beds, even if others have taken all. They may have inherited their roots.
+pub(crate) const OWN_BEDS: usize = 256;
+/// The usual value of [`Parts::awake_max`](crate::Parts::awake_max). It is enough to keep all workers busy.
+pub const AWAKE_MAX: usize = 1024;
+
+/// The calls on one engine.
+pub(crate) struct Calls {
+    pub(crate) base: Rc<Base>,
+    scans: Rc<Scans>,
+    /// See [`Parts::awake_max`](crate::Parts::awake_max).
+    awake_max: usize,
+
+    // The roots here.
+    /// The roots that have begun here, and are attempted or rest.
+    pub(crate) roots: RefCell<BTreeMap<InstanceId, Rc<Root>>>,
+    /// The seats of the roots. A root gives up its seat while it is parked, or waits long for its next
+    /// attempt.
+    pub(crate) seats: Seats,
+    /// The beds of the roots that have given up their seats.
+    pub(crate) beds: Seats,
+    /// The roots that are between attempts.
+    pub(crate) rest_table: RestTable,
+    /// Roots that this engine has to run and that wait for a seat, by their function. They were inherited,
+    /// or started by a step of this engine, or their rest is over.
+    to_take_up: RefCell<BTreeMap<FunctionName, VecDeque<InstanceId>>>,
+    /// How the queued roots are suspended if they are too many.
+    pub(crate) surplus: Surplus,
+    /// Set while the cluster is paused: the inherited roots, which are left alone until then.
+    paused: RefCell<Option<Vec<InstanceId>>>,
+    /// The suspended roots of the cluster.
+    pub(crate) sleepers: Sleepers,
+    /// The schedules whose planned time has passed without a run.
+    pub(crate) overdue: Overdue,
+    /// The latest roots that have ended, with their results.
+    pub(crate) ended_roots: RefCell<EndedRoots>,
+    /// The latest roots that failed or were cancelled, for lists.
+    pub(crate) unsuccessful: RefCell<Unsuccessful>,
+    /// The functions whose attempts fail here.
+    pub(crate) streaks: RefCell<Streaks>,
+    /// How many requests public webhooks have had here.
+    pub(crate) webhook_rates: Rates,
+    /// The functions that do not read ahead for a while.
+    pub(crate) wary: Wary,
+    /// What the latest roots have done here.
+    pub(crate) trails: RefCell<Trails>,
+
+    // The end of this engine, and of others.
+    /// An engine that goes on with roots of this one, once this engine is evicted.
+    pub(crate) heir: Cell<Option<NodeId>>,
+    /// What this engine has taken over from evicted engines.
+    pub(crate) takeovers: RefCell<Takeovers>,
+}
+
+impl Calls {
+    pub(crate) fn new(base: Rc<Base>, scans: Rc<Scans>, awake_max: usize) -> Self {
+        // An earlier incarnation may have counted, too.
+        let Metrics {
+            parked,
+            suspended_waiting,
+            suspended_retrying,
+            suspended_parked,
+            failed_unnoticed,
+            ..
+        } = &*base.metrics;
+        for gauge in
+            [parked, suspended_waiting, suspended_retrying, suspended_parked, failed_unnoticed]
+        {
+            gauge.store(0, Ordering::Relaxed);
+        }
+
+        Self {
+            base,
+            scans,
+            awake_max,
+            roots: RefCell::default(),
+            seats: Seats::new(ROOTS_MAX),
+            beds: Seats::new(BEDS),
+            rest_table: RestTable::default(),
+            heir: Cell::new(None),
+            takeovers: RefCell::default(),
+            ended_roots: RefCell::default(),
+            unsuccessful: RefCell::default(),
+            streaks: RefCell::default(),
+            webhook_rates: Rates::default(),
+            wary: Wary::default(),
+            trails: RefCell::default(),
+            to_take_up: RefCell::default(),
+            surplus: Surplus::default(),
+            paused: RefCell::default(),
+            sleepers: Sleepers::default(),
+            overdue: Overdue::default(),
+        }
+    }
+
+    /// Pauses this engine: it wakes no root, follows no schedule, and leaves inherited roots alone. Call this
+    /// before the first turn. Requests of clients are carried out as always.
+    pub(crate) fn pause(&self) {
+        self.paused.borrow_mut().get_or_insert_default();
+    }
+
+    /// Ends the pause.
+    pub(crate) fn end_pause(&self) {
+        for root in self.paused.take().unwrap_or_default() {
+            self.take_up_inherited(root);
+        }
+        self.sleepers.changed.notify();
+    }
+
+    /// Whether the engine is paused.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.paused.borrow().is_some()
+    }
+
+    /// The time of the sequencer's clock, if this engine may wake roots and start scheduled ones now.
+    pub(crate) fn time_to_wake_ns(&self) -> Option<u64> {
+        self.base.log.sequencer_time_ns().filter(|_| !self.base.is_draining() && !self.is_paused())
+    }
+
+    /// Whether functions run, here or on another engine.
+    pub(crate) fn are_running(&self) -> bool {
+        !self.is_quiet() || self.base.intents.borrow().len() > self.beds.taken()
+    }
+
+    /// Whether no function runs here: every root is parked, or waits for its next attempt. An engine that
+    /// stops leaves such roots to other engines.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.roots.borrow().values().all(|root| root.is_resting())
+    }
+
+    /// Applies a record of the tag *intent*: roots begin, go on after a checkpoint, are suspended, or end.
+    pub(crate) fn apply_intent(&self, record: RecordRef<'_>) {
+        let origin = record.origin();
+        let owner = Owner { engine: origin.engine, incarnation: origin.incarnation };
+        match payload::intent(record.payload()) {
+            Ok(Intent::Inits(roots)) => {
+                for root in roots {
+                    let mut intents = self.base.intents.borrow_mut();
+                    intents.note_init(root, owner, record.horizon(), record.seq());
+                    drop(intents);
+                    self.note_init(root, owner, record);
+                }
+            }
+            Ok(Intent::Checkpoint { root, began }) => {
+                let (horizon, init) = (record.horizon(), record.seq());
+                let unfinished = Unfinished::new(owner, horizon, began, init);
+                self.base.intents.borrow_mut().note_checkpoint(root, unfinished);
+                self.note_init(root, owner, record);
+            }
+            Ok(end @ (Intent::Finish(root) | Intent::Suspend(root))) => {
+                self.sleepers.note_end_of_run(root, matches!(end, Intent::Finish(_)));
+                self.base.intents.borrow_mut().note_finish(root);
+                let took_ns = self.takeovers.borrow_mut().ends(root, self.base.executor.now_ns());
+                self.update_takeover_metrics(took_ns);
+                if let Some(root) = self.roots.borrow().get(&root) {
+                    root.note_finish(self);
+                }
+            }
+            Err(error) => {
+                tracing::error!(seq = %record.seq(), %error, "an intent record does not parse");
+            }
+        }
+    }
+
+    /// Handles the Init of a root, which belongs to `owner` from here on.
+    fn note_init(&self, root: InstanceId, owner: Owner, record: RecordRef<'_>) {
+        let known = self.roots.borrow().get(&root).cloned();
+        // What is remembered under this id is of an earlier call with the same key. But a root that has just
+        // answered here may get its Init only now.
+        if known.as_ref().is_none_or(|known| known.end().is_none()) {
+            self.ended_roots.borrow_mut().forget_call_with_key(root);
+            self.unsuccessful.borrow_mut().forget(root);
+        }
+
+        if let Some(known) = known {
+            roots::note_init(&self.base, &known);
+        } else if owner == self.base.me {
+            let function = root::requested(root, record.payload()).map(|known| known.function);
+            self.take_up_later(root, FunctionName::or_unknown(function.as_deref()));
+        }
+    }
+
+    /// Applies an Evict record. If this engine is an heir, it takes over roots of the evicted engine.
+    pub(crate) fn apply_evict(&self, evict: Evict, seq: SeqNum) {
+        let mut moved = self.base.intents.borrow_mut().note_evict(&evict);
+        tracing::info!(
+            engine = %evict.engine,
+            incarnation = %evict.incarnation,
+            heirs = ?evict.heirs.iter().map(|(heir, _)| heir.0).collect::<Vec<_>>(),
+            roots = moved.len(),
+            "an engine is evicted"
+        );
+
+        if (evict.engine, evict.incarnation) == (self.base.me.engine, self.base.me.incarnation) {
+            self.heir.set(evict.heirs.first().map(|(heir, _)| *heir));
+        }
+        if evict.heirs.contains(&(self.base.me.engine, self.base.me.incarnation)) {
+            moved.retain(|root| self.base.own_horizon(*root).is_some());
+            let inherited = moved.len() as u64;
+            self.base.metrics.roots_taken_over_total.fetch_add(inherited, Ordering::Relaxed);
+            let now_ns = self.base.executor.now_ns();
+            let took_ns = self.takeovers.borrow_mut().begins(evict, seq, &moved, now_ns);
+            self.update_takeover_metrics(took_ns);
+            match &mut *self.paused.borrow_mut() {
+                Some(left_alone) => left_alone.extend(moved),
+                None => moved.into_iter().for_each(|root| self.take_up_inherited(root)),
+            }
+        }
+    }
+
+    /// Updates the metrics of takeovers. If a takeover is over now, `took_ns` is the time that it took.
+    fn update_takeover_metrics(&self, took_ns: Option<u64>) {
+        let unfinished = self.takeovers.borrow().unfinished();
+        self.base.metrics.roots_taken_over_unfinished.store(unfinished, Ordering::Relaxed);
+        if let Some(took_ns) = took_ns {
+            self.base.metrics.taken_over(Duration::from_nanos(took_ns));
+        }
+    }
+
+    fn take_up_inherited(&self, root: InstanceId) {
+        let function = self.base.requested(root).map(|known| known.function);
+        self.take_up_later(root, FunctionName::or_unknown(function.as_deref()));
+    }
+
+    /// Queues a root that this engine is to run. No task here runs it yet.
+    pub(crate) fn take_up_later(&self, root: InstanceId, function: FunctionName) {
+        self.to_take_up.borrow_mut().entry(function).or_default().push_back(root);
+    }
+
+    /// The number of a function's roots that wait for a seat.
+    pub(crate) fn queued(&self, function: &FunctionName) -> usize {
+        self.to_take_up.borrow().get(function).map_or(0, VecDeque::len)
+    }
+
+    /// Begins the queued roots. Those that find no seat stay queued, because a root under way takes a task
+    /// for itself and one for each of its calls.
+    pub(crate) fn take_up_roots(self: &Rc<Self>) {
+        if self.to_take_up.borrow().is_empty() {
+            return;
+        }
+
+        let functions: Vec<FunctionName> = self.to_take_up.borrow().keys().cloned().collect();
+        for function in functions {
+            while let Some(seat) = self.seats.find(&function) {
+                let next =
+                    self.to_take_up.borrow_mut().get_mut(&function).and_then(VecDeque::pop_front);
+                let Some(id) = next else { break };
+                if !self.take_up(id, seat) {
+                    self.to_take_up.borrow_mut().entry(function).or_default().push_front(id);
+                    return;
+                }
+            }
+            if let Some(queue) = self.to_take_up.borrow_mut().get_mut(&function) {
+                self.surplus.suspend(self, &function, queue);
+            }
+        }
+        self.to_take_up.borrow_mut().retain(|_, waiting| !waiting.is_empty());
+    }
+
+    /// Starts a task for a queued root, if it still needs one. Returns false if there is no room for it.
+    fn take_up(self: &Rc<Self>, id: InstanceId, seat: Seat) -> bool {
+        let known = self.roots.borrow().get(&id).cloned();
+        if let Some(root) = known {
+            // A task may still run the root here, or will when its rest is over. When the task ends, it sees
+            // that the root is this engine's, and goes on with it.
+            if root.whereabouts.get() != Whereabouts::Queue {
+                return true;
+            }
+            let is_started = roots::start_task(self, &root);
+            if is_started {
+                root.seat.replace(Some(seat));
+            }
+            return is_started;
+        }
+
+        // Without a horizon, the root has ended meanwhile, or belongs to another engine.
+        let Some(horizon) = self.base.own_horizon(id) else { return true };
+        let root = Root::new(id, Origin::Log, self.base.hold(horizon), self.base.executor.now_ns());
+        root.seat.replace(Some(seat));
+        roots::begin(self, &root)
+    }
+
+    /// Starts a root in a namespace that logs nothing. No caller waits for it.
+    pub(crate) fn start_unlogged(self: &Rc<Self>, id: InstanceId, request: Request<Value>) {
+        let horizon = self.base.log.applied();
+        let function = FunctionName::or_unknown(Some(&request.function));
+        let (origin, now_ns) = (Origin::Request(Box::new(request)), self.base.executor.now_ns());
+        let root = Root::new(id, origin, self.base.hold(horizon), now_ns);
+        // The root is not refused, because no engine would start it later.
+        root.seat.replace(Some(self.seats.take(&function)));
+        if !roots::begin(self, &root) {
+            tracing::warn!(root = %id, "an unlogged root is lost: too many tasks run here");
+        }
+    }
+
+    /// Finds a seat for another root of this function, or says why there is none.
+    pub(crate) fn find_seat(
+        &self,
+        id: InstanceId,
+        function: &FunctionName,
+    ) -> Result<Seat, String> {
+        let places = self.base.log.places();
+        // The last places in the log are for roots that have begun, here or on another engine, so that these
+        // can end.
+        let has_begun = || self.base.log.tag_len(tag::step(id)) > 0;
+        let max_for_new = places.max - places.max / LOG_RESERVE;
+        if places.taken >= max_for_new && !has_begun() {
+            return Err(format!(
+                "the log is full: {} of {} places are taken; new invocations are refused",
+                places.taken, places.max
+            ));
+        }
+
+        let resting = self.beds.of(function);
+        if resting >= OWN_BEDS && !self.beds.has_room_for(function) {
+            let what = "resume or cancel them: `halfmoon invocations` lists them";
+            return Err(format!(
+                "{resting} invocations of {function} are parked here, or wait to be tried again; {what}"
+            ));
+        }
+
+        self.seats.find(function).ok_or_else(|| {
+            let (all, own) = (self.seats.taken(), self.seats.of(function));
+            format!("{all} invocations are under way here, {own} of them of {function}")
+        })
+    }
+}

@@ -1,0 +1,211 @@
+//! Questions and requests about one root. Such a root may have failed and been started again. Each restart
+//! makes a new root, and the request applies to the *newest root* of the invocation.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use halfmoon_protocol::Stop;
+use halfmoon_protocol::root::{self, Cancel};
+use halfmoon_wire::{InstanceId, tag};
+use tokio::sync::oneshot;
+
+use crate::base::ops::EngineOps;
+use crate::base::tree::Tree;
+use crate::base::{Base, Look, client_end};
+use crate::calls::messages::{Cancelled, Choice, Invoke, Resumed, RootStatus};
+use crate::calls::roots::{self, Newest};
+use crate::calls::{Calls, sleepers};
+
+/// How long the sequencer may take to say where the log ends, in ns. After that, a question about a root is
+/// answered with "cannot tell now". This is less than the gateway waits.
+const TAIL_WITHIN_NS: u64 = 5_000_000_000;
+
+/// How often a request to resume a root looks whether the root's suspension is over, in ns.
+const CHANGED_CHECK_NS: u64 = 5_000_000;
+
+/// The id under which the log already has the call with this key, if it has one.
+pub(crate) fn known_id(base: &Base, invoke: &Invoke) -> Option<InstanceId> {
+    invoke.known_ids.iter().copied().find(|id| base.log.tag_len(tag::step(*id)) > 0)
+}
+
+/// The state of a root, whether it was started again or not. If this engine does not know it, the log and the
+/// state store are asked.
+pub(crate) async fn status_of_root(calls: &Rc<Calls>, id: InstanceId) -> RootStatus {
+    if let Some(status) = status_here(calls, id) {
+        return status;
+    }
+
+    // If the answer is "unknown", the client may send the root again. So the engine gives that answer only
+    // once it has seen the end of the log.
+    if !calls.base.is_caught_up() {
+        return RootStatus::Unavailable(
+            "the engine has not seen the end of the log yet".to_owned(),
+        );
+    }
+
+    if calls.base.log.tag_len(tag::step(id)) == 0 {
+        let until_ns = calls.base.now_ns() + TAIL_WITHIN_NS;
+        match calls.base.executor.timeout_at(until_ns, calls.base.log.catch_up()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => return RootStatus::Unavailable(error.to_string()),
+            Err(late) => {
+                return RootStatus::Unavailable(format!("the log did not say its end: {late}"));
+            }
+        }
+    }
+
+    if let Some(status) = status_here(calls, id) {
+        return status;
+    }
+
+    // The look holds the log. So if the root is suspended after it, the log still shows that.
+    let look = Look::new(&calls.base);
+    if calls.base.intents.borrow().find(id).is_none() {
+        match look.find(id).await {
+            Ok(Some(asleep)) => return sleepers::status(&calls.base, &asleep.image),
+            Ok(None) => {}
+            Err(stop) => return RootStatus::Unavailable(stop.to_string()),
+        }
+    }
+
+    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::new(Tree::default()));
+    let end = root::find_end(&ops, id).await;
+    let is_logged = calls.base.log.tag_len(tag::step(id)) > 0;
+    match end {
+        Ok(Some(end)) => {
+            let ended = client_end(end.status, &end.result);
+            RootStatus::Ended { ended, cursor: end.point.cursor }
+        }
+        // The log has steps of the root and no Finish, so it is running.
+        Ok(None) | Err(Stop::Fault(_)) if is_logged => unfinished_status(&calls.base, id),
+        Ok(None) => match sleepers::find_failure(&calls.base, id).await {
+            Ok(Some(image)) => sleepers::status(&calls.base, &image),
+            Ok(None) => remembered(calls, id, true).unwrap_or(RootStatus::Unknown),
+            Err(stop) => RootStatus::Unavailable(stop.to_string()),
+        },
+        Err(stop) => RootStatus::Unavailable(stop.to_string()),
+    }
+}
+
+/// The name of a root's function. If this engine does not know it, the log is asked.
+pub(crate) async fn function_of(calls: &Rc<Calls>, id: InstanceId) -> Option<String> {
+    let running = calls.roots.borrow().get(&id).and_then(|root| root.function.borrow().clone());
+    let remembered = || calls.ended_roots.borrow().find(id)?.function.clone();
+    if let Some(function) = running.or_else(remembered) {
+        return Some(function);
+    }
+
+    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::new(Tree::default()));
+    if let Some(beginning) = root::beginning(&ops, id).await.ok()? {
+        return Some(beginning.init.function);
+    }
+    let image = match Look::new(&calls.base).find(id).await.ok()? {
+        Some(asleep) => asleep.image,
+        None => sleepers::find_failure(&calls.base, id).await.ok()??,
+    };
+    Some(image.init.function)
+}
+
+/// The state of a root that is unfinished in the log, and that has no task here.
+fn unfinished_status(base: &Base, id: InstanceId) -> RootStatus {
+    let owner = base.intents.borrow().find(id).map(|root| root.owner);
+    let function = base.requested(id).map(|requested| requested.function);
+    match owner {
+        Some(owner) if owner != base.me => RootStatus::Elsewhere { engine: owner.engine, function },
+        // This engine will take up the root.
+        Some(_) => RootStatus::Running { function, attempts: 0, here: true, trouble: None },
+        None => RootStatus::Running { function, attempts: 0, here: false, trouble: None },
+    }
+}
+
+/// Makes the next attempt of the newest root of the invocation `id`, if this engine has that root, or if
+/// it is suspended.
+pub(crate) async fn resume(calls: &Rc<Calls>, id: InstanceId, choice: Option<Choice>) -> Resumed {
+    let Newest { id, status, .. } = roots::newest_root(calls, id).await;
+    if let RootStatus::Unavailable(why) = status {
+        return Resumed::Unavailable(why);
+    }
+
+    loop {
+        let root = calls.roots.borrow().get(&id).cloned();
+        let Some(root) = root else { return sleepers::resume(&calls.base, id, choice).await };
+        if !root.is_being_changed.replace(true) {
+            let resumed = roots::resume(calls, &root, choice).await;
+            root.is_being_changed.set(false);
+            return resumed;
+        }
+        calls.base.executor.sleep(CHANGED_CHECK_NS).await;
+    }
+}
+
+/// Logs a request to cancel the newest root of the invocation `id`, if that root exists and has not ended.
+/// An invocation that has ended is no longer listed as failed.
+pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) -> Cancelled {
+    let Newest { id, status, .. } = roots::newest_root(calls, asked).await;
+    match status {
+        RootStatus::Unknown => return Cancelled::Unknown,
+        RootStatus::Unavailable(why) => return Cancelled::Unavailable(why),
+        ended @ RootStatus::Ended { .. } => {
+            for id in BTreeSet::from([asked, id]) {
+                if let Err(stop) = sleepers::dismiss_failure(&calls.base, id).await {
+                    return Cancelled::Unavailable(stop.to_string());
+                }
+            }
+            return Cancelled::Ended(ended);
+        }
+        RootStatus::Running { .. }
+        | RootStatus::Waiting { .. }
+        | RootStatus::Retrying(_)
+        | RootStatus::Elsewhere { .. }
+        | RootStatus::Parked { .. } => {}
+    }
+
+    let how = match sleepers::cancel(&calls.base, id, force).await {
+        Ok(how) => how,
+        Err(why) => return Cancelled::Unavailable(why),
+    };
+
+    let root = calls.roots.borrow().get(&id).cloned();
+    if let Some(root) = root.filter(|_| how == Cancel::AtOnce) {
+        return Cancelled::Asked(Some(root.note_cancel(calls)));
+    }
+    if calls.base.own_horizon(id).is_none() {
+        return Cancelled::Asked(None);
+    }
+    let (reply, end) = oneshot::channel();
+    sleepers::keep_caller(calls, id, reply);
+    Cancelled::Asked(Some(end))
+}
+
+/// How a root has ended, if this engine remembers that. `has_key` says whether the root has to be one with an
+/// idempotency key, or one without.
+fn remembered(calls: &Calls, id: InstanceId, has_key: bool) -> Option<RootStatus> {
+    let ended_roots = calls.ended_roots.borrow();
+    let root = ended_roots.find(id).filter(|root| root.has_key == has_key)?;
+    Some(RootStatus::Ended { ended: root.ended.clone(), cursor: root.cursor })
+}
+
+/// The state of a root, if this engine knows it without reading the log.
+fn status_here(calls: &Calls, id: InstanceId) -> Option<RootStatus> {
+    let Some(root) = calls.roots.borrow().get(&id).cloned() else {
+        // The key of a remembered root may belong to a later call by now. So the log comes first for those.
+        return remembered(calls, id, false);
+    };
+
+    let function = root.function.borrow().clone();
+    let attempts = root.attempts.get();
+    if let Some(error) = root.parked() {
+        let function = function.unwrap_or_default();
+        return Some(RootStatus::Parked { function, attempts, error });
+    }
+
+    // The caller may have its answer while the end is still being logged. That answer stands.
+    if let Some((ended, cursor)) = root.end() {
+        return Some(RootStatus::Ended { ended, cursor });
+    }
+    if let Some(retry) = root.retry(calls.base.now_ns()) {
+        return Some(RootStatus::Retrying(retry));
+    }
+    let trouble = root.trouble(calls.base.now_ns());
+    Some(RootStatus::Running { function, attempts, here: true, trouble })
+}

@@ -1,0 +1,768 @@
+//! One attempt of a root: how it is prepared, started and run, and how the root's end is logged.
+//!
+//! Each function here that returns [`Next`] handles one possible outcome of an attempt, and says what follows
+//! from it.
+
+use std::pin::pin;
+use std::rc::Rc;
+
+use halfmoon_channel::limits::TEXT_MAX_BYTES;
+use halfmoon_client::LogError;
+use halfmoon_host::AcquireError;
+use halfmoon_host::metrics::count;
+use halfmoon_host::sync::{Either, first_of};
+use halfmoon_host::value::Value;
+use halfmoon_protocol::call::{self, Input, Status};
+use halfmoon_protocol::failure::Failure;
+use halfmoon_protocol::finish::{Ending, Finish};
+use halfmoon_protocol::payload::{Init, Launch, Lineage};
+use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
+use halfmoon_protocol::{Attempt, Fault, Mode, Stop};
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_registry::{Function, FunctionName};
+use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
+
+use super::ended::EndedRoot;
+use super::life::Setback;
+use super::limits::Failures;
+use super::rest::wait_for_forced_cancel;
+use super::restart::{hand_callers_on, started_after};
+use super::suspension::{HOLDS_LOG, hand_over_callers, wait_until_pressed};
+use super::task::circumstances;
+use super::{Acceptance, Origin, Root, note_init, surplus};
+use crate::base::journal::{JOURNALS_MAX_BYTES, Slot};
+use crate::base::ops::{EngineOps, Halt, OpsError};
+use crate::base::tree::Pressure;
+use crate::base::{Base, Ended, Look, client_end, tail_lease, trace};
+use crate::calls::messages::{Consistency, Invoke, Invoked};
+use crate::calls::session::{self, AttemptLost, Plan};
+use crate::calls::{Calls, sleepers};
+
+/// How long callers wait until the appends of a failed attempt are answered, in ns. After that, they are told
+/// that the root goes on. This is longer than it takes to find a new sequencer.
+const SETTLE_WITHIN_NS: u64 = 2_000_000_000;
+
+/// How often the end of the log is asked for before a request is refused, while further callers join it.
+const LOOKS_AT_KEY_MAX: usize = 4;
+
+/// The most bytes of a journal in the first attempt of a function that does not wait.
+const FIRST_JOURNAL_MAX_BYTES: usize = 16 * 1024;
+
+/// What follows for a root when one of its attempts is over.
+pub(super) enum Next {
+    /// This engine has no more to do for the root.
+    Done,
+    /// The attempt has not reached the root's end. The root's life decides what follows.
+    After(Setback),
+}
+
+/// Waits until all appends of the root's attempts are answered. Only then is it known which of them are in
+/// the log. If that takes long, the callers are told that the root goes on.
+pub(super) async fn settle(base: &Base, root: &Root) {
+    let until_ns = base.now_ns() + SETTLE_WITHIN_NS;
+    if base.executor.timeout_at(until_ns, root.tree.settled()).await.is_err() {
+        root.answer(&Invoked::Running);
+        root.tree.settled().await;
+        // This answer is not final, so callers that come later must not get it.
+        root.answered.take();
+    }
+}
+
+/// Finds out what a client's request is to run, and where in the log it starts. The error is the answer to
+/// the callers.
+pub(super) async fn prepare(base: &Rc<Base>, root: &Root) -> Result<(), Invoked> {
+    let (invoke, fingerprint) = match root.origin.replace(Origin::Log) {
+        Origin::Client { invoke, fingerprint } => (*invoke, fingerprint),
+        prepared @ (Origin::Request(_) | Origin::Log) => {
+            root.origin.replace(prepared);
+            return Ok(());
+        }
+    };
+
+    let span = trace::Open::request(base, invoke.caller, root.id, &invoke.function);
+    catch_up_for_request(base, &invoke).await?;
+    root.horizon.set(base.log.applied());
+    let function = find_function(base, root, &invoke).await?;
+    if invoke.webhook.is_some() && invoke.webhook != function.spec.webhook {
+        return Err(Invoked::Unavailable("the webhook was changed a moment ago".to_owned()));
+    }
+
+    let mode = base.registry.borrow().mode(function.name.namespace());
+    if invoke.start_at_ns.is_some() && (mode != Mode::Halfmoon || !sleepers::can_be_listed(base)) {
+        return Err(Invoked::CannotDelay);
+    }
+
+    let request = Request {
+        function: function.name.to_string(),
+        version: function.version.0,
+        input: Input { fingerprint, value: Value::from(invoke.input) },
+        mode,
+        keyed: invoke.keyed,
+        read_only: function.spec.read_only,
+        trace: span.as_ref().and_then(trace::Open::place),
+        launch: invoke.start_at_ns.map_or(Launch::Plain, Launch::Delayed),
+        provenance: invoke.provenance,
+        lineage: Lineage::default(),
+    };
+    root.origin.replace(Origin::Request(Box::new(request)));
+    root.span.set(span.map(Box::new));
+    Ok(())
+}
+
+/// Waits until this engine has seen as much of the log as a client's request needs.
+async fn catch_up_for_request(base: &Rc<Base>, invoke: &Invoke) -> Result<(), Invoked> {
+    let is_linearizable = invoke.consistency == Consistency::Linearizable;
+    if is_linearizable || invoke.cursor > base.log.applied() {
+        tail_lease::renew(base).await.map_err(unavailable)?;
+    }
+
+    // Any other request sees all that was committed until a moment before it came.
+    if !base.lease.is_fresh(base.now_ns()) {
+        tail_lease::renew(base).await.map_err(unavailable)?;
+    }
+
+    // Clients only get cursors that are in the log. So a cursor beyond the tail must come from another log.
+    if invoke.cursor > base.log.applied() {
+        return Err(Invoked::BeyondTail { cursor: invoke.cursor, tail: base.log.applied() });
+    }
+    Ok(())
+}
+
+/// The function as it is deployed where the root starts. If there is none, it may have been deployed through
+/// another engine a moment ago. So the root then starts at the end of the log.
+async fn find_function(base: &Rc<Base>, root: &Root, invoke: &Invoke) -> Result<Function, Invoked> {
+    let name = &invoke.function;
+    let find = || base.registry.borrow().function(name, root.horizon.get()).cloned();
+    if let Some(function) = find() {
+        return Ok(function);
+    }
+
+    tail_lease::renew(base).await.map_err(unavailable)?;
+    root.horizon.set(base.log.applied());
+    if let Some(function) = find() {
+        return Ok(function);
+    }
+
+    // A request that is repeated after its function was removed gets the answer of its call. The log has that
+    // call's version, so the request needs none.
+    let removed = base.registry.borrow().last_version(name).filter(|_| invoke.keyed).cloned();
+    if let Some(removed) = removed
+        && Box::pin(is_in_cluster(base, root.id))
+            .await
+            .map_err(|stop| Invoked::Unavailable(stop.to_string()))?
+    {
+        return Ok(Function { version: Version::NONE, ..removed });
+    }
+    Err(Invoked::Unknown(base.registry.borrow().similar_names(name)))
+}
+
+/// Whether the log has a root, or the state store has its image or its result.
+pub(super) async fn is_in_cluster(base: &Rc<Base>, id: InstanceId) -> Result<bool, Halt> {
+    let look = Look::new(base);
+    Ok(base.log.tag_len(tag::step(id)) > 0
+        || look.find(id).await?.is_some()
+        || root::find_end(&look.ops, id).await?.is_some())
+}
+
+fn unavailable(error: LogError) -> Invoked {
+    Invoked::Unavailable(error.to_string())
+}
+
+/// Makes one attempt.
+pub(super) async fn attempt(calls: &Rc<Calls>, root: &Rc<Root>) -> Next {
+    let attempt = match start(calls, root).await {
+        Ok(attempt) => attempt,
+        Err(next) => return next,
+    };
+
+    match Box::pin(run(calls, root, attempt)).await {
+        Ok(ending) => end(calls, root, ending).await,
+        Err(AttemptLost::Stop(stop)) => after_stop(calls, root, stop).await,
+        Err(AttemptLost::Declined(ended)) => {
+            let (cursor, appends) = (root.horizon.get(), root.tree.appends.get());
+            root.answer(&Invoked::Ended { ended, cursor, appends });
+            Next::Done
+        }
+        Err(AttemptLost::NoWorker(error)) => after_no_worker(&error),
+        Err(AttemptLost::Outage(why)) => Next::After(Setback::Outage(why)),
+        Err(AttemptLost::Failed(error)) => Box::pin(after_failure(calls, root, error, None)).await,
+        Err(AttemptLost::SharedWorker { why, invocations }) => {
+            Next::After(Setback::SharedWorker { why, invocations })
+        }
+        Err(AttemptLost::Retry { error, after_ns }) => {
+            Box::pin(after_failure(calls, root, error, after_ns)).await
+        }
+    }
+}
+
+/// Decides what follows if the function has failed. It may have done so before its attempt has learned that
+/// an earlier request with the same key has begun the call. Such a failure is not that call's.
+async fn after_failure(
+    calls: &Rc<Calls>,
+    root: &Root,
+    error: String,
+    after_ns: Option<u64>,
+) -> Next {
+    let failed = Next::After(Setback::Failed { error, after_ns });
+    if !root.is_keyed || root.attempts_logged_run(&calls.base) || broken!(RepeatFailsForCall) {
+        return failed;
+    }
+
+    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::clone(&root.tree));
+    match root::start(ops, next_start(&calls.base, root)).await {
+        Ok(Started::Run(mut attempt)) if Some(attempt.identity().run) == root.run.get() => {
+            match attempt.stop_if_root_has_ended().await {
+                Ok(()) => failed,
+                Err(stop) => after_stop(calls, root, stop).await,
+            }
+        }
+        Ok(_) => Next::After(Setback::StartOver),
+        Err(stop) => after_stop(calls, root, stop).await,
+    }
+}
+
+/// Ends a cancelled root between attempts, without running its function.
+pub(super) async fn end_cancelled(calls: &Rc<Calls>, root: &Rc<Root>) -> Next {
+    settle(&calls.base, root).await;
+    let next = match start(calls, root).await {
+        Ok(attempt) => match Box::pin(attempt.cancel_without_running()).await {
+            Ok(ending) => end(calls, root, ending).await,
+            Err(stop) => after_stop(calls, root, stop).await,
+        },
+        Err(next) => next,
+    };
+
+    // A cancelled root must end, so it is never parked. Any failure counts as an outage, and is retried
+    // without a limit.
+    if let Next::After(Setback::Fault(why) | Setback::Failed { error: why, .. }) = next {
+        return Next::After(Setback::Outage(why));
+    }
+    next
+}
+
+/// Starts an attempt, which has run nothing yet. The error says what follows if there is nothing to attempt.
+async fn start(calls: &Rc<Calls>, root: &Rc<Root>) -> Result<Box<Attempt<EngineOps>>, Next> {
+    root.run.set(None);
+    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::clone(&root.tree));
+    match root::start(ops, next_start(&calls.base, root)).await {
+        Ok(Started::Run(attempt)) => {
+            *root.function.borrow_mut() = Some(attempt.identity().function.clone());
+            carry_over_failures(calls, root, &attempt.carried().failures);
+            let identity = attempt.identity();
+            root.tree.trail.borrow_mut().begin_attempt(identity, attempt.input());
+            root.horizon.set(identity.horizon);
+            root.run.set(Some(identity.run));
+            root.has_key.set(identity.seed.map_or(root.is_keyed, |seed| seed.has_key));
+            Ok(attempt)
+        }
+        Ok(Started::Ended(ended)) => Err(answer_with_end(calls, root, ended).await),
+        Ok(Started::Nothing) => Err(Next::Done),
+        Err(stop) => Err(after_stop(calls, root, stop).await),
+    }
+}
+
+/// How an attempt of a root starts now.
+pub(super) fn next_start(base: &Base, root: &Root) -> Start<Value> {
+    let cursor = root.horizon.get();
+    // The first attempt begins where the function was looked up, so its request is up to date.
+    let is_first = root.attempts.get() <= 1;
+    let request = match &*root.origin.borrow() {
+        Origin::Request(request) if is_first => Some(Request::clone(request)),
+        Origin::Request(request) => Some(as_deployed(base, cursor, Request::clone(request))),
+        Origin::Client { .. } | Origin::Log => None,
+    };
+
+    let seed = request.as_ref().and_then(|request| root.seed_at(base, cursor, request.keyed));
+    Start { root: root.id, cursor, seed, request }
+}
+
+/// Takes over the failures with which a root was woken, in its first attempt on this engine.
+fn carry_over_failures(calls: &Calls, root: &Root, carried: &wait::Failures) {
+    if carried.attempts == 0 || root.attempts.get() > 1 {
+        return;
+    }
+    root.attempts.update(|own| own + carried.attempts);
+
+    if carried.count > 0 {
+        let for_ns =
+            calls.base.log.sequencer_time_ns().unwrap_or(0).saturating_sub(carried.first_ns);
+        let failures = Failures::carried_over(carried.count, for_ns, calls.base.now_ns());
+        let circumstances = circumstances(calls, root);
+        root.life.borrow_mut().carry_over(failures, carried.error.clone(), circumstances);
+    }
+}
+
+/// Changes a request to the version of the function that is deployed at `cursor`. A root without effects may
+/// start over long after its request came. The binary of the original version may be deleted by then.
+fn as_deployed(base: &Base, cursor: SeqNum, request: Request<Value>) -> Request<Value> {
+    let name = FunctionName::parse(&request.function, DEFAULT_NAMESPACE).ok();
+    let registry = base.registry.borrow();
+    let deployed = name.and_then(|name| registry.function(&name, cursor));
+    match deployed.filter(|_| !broken!(OldBinaryAsked)) {
+        Some(Function { version, spec, .. }) => {
+            let lineage = Lineage { declared_at: None, ..request.lineage };
+            Request { version: version.0, read_only: spec.read_only, lineage, ..request }
+        }
+        None => request,
+    }
+}
+
+/// Handles an attempt that has ended: answers the callers, and then logs the end.
+async fn end(calls: &Rc<Calls>, root: &Rc<Root>, ending: Ending<EngineOps>) -> Next {
+    let Ending { outcome, finish } = ending;
+
+    // Cancelled callees and earlier attempts may have left puts that are not acknowledged.
+    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::clone(&root.tree));
+    if finish.is_some()
+        && let Err(error) = ops.complete_puts().await
+    {
+        return after_error(&error);
+    }
+
+    let is_answered = reply(calls, root, &outcome.ended, Source::Attempt);
+    let Some(mut finish) = finish else { return Next::Done };
+    if !is_answered {
+        list_if_failed(calls, root, &outcome.ended, &mut finish);
+        finish.keep_result();
+    }
+
+    // A root that is cancelled may not have run, and then does not know of its children.
+    if outcome.ended.status == Status::Cancelled && sleepers::can_be_listed(&calls.base) {
+        root.tree.has_children.set(true);
+    }
+    log_end(calls, root, finish, is_answered).await
+}
+
+/// Logs and lists the error of a function whose caller does not wait, because nobody else learns of it.
+fn list_if_failed(
+    calls: &Calls,
+    root: &Root,
+    end: &call::Ended<Value>,
+    finish: &mut Finish<EngineOps>,
+) {
+    if end.status != Status::Failed || calls.sleepers.callers.borrow().wait_for(root.id) {
+        return;
+    }
+
+    let (function, error) = (root.function_name(), end.result.bytes());
+    let error = String::from_utf8_lossy(&error[..error.len().min(TEXT_MAX_BYTES)]);
+    let attempts = root.attempts.get();
+    let failure = Failure { engine: calls.base.me.engine, attempts, error: error.to_string() };
+    if finish.list_as(failure, sleepers::can_be_listed(&calls.base)) {
+        tracing::warn!(root = %root.id, %function, ?error, "a call has failed, and nobody waits for it");
+    }
+}
+
+/// Runs the root's function on a worker.
+async fn run(
+    calls: &Rc<Calls>,
+    root: &Root,
+    mut attempt: Box<Attempt<EngineOps>>,
+) -> Result<Ending<EngineOps>, AttemptLost> {
+    if root.requested.borrow().is_none() {
+        let function = attempt.identity().function.clone();
+        let fingerprint = attempt.fingerprint();
+        root.requested.replace(Some(Requested { function, fingerprint }));
+    }
+    // The attempt may belong to a run whose Init has come before it.
+    if has_init(&calls.base, root) {
+        note_init(&calls.base, root);
+    }
+
+    // The function is removed. The append of the Init finds the earlier call with this key.
+    if attempt.identity().version == Version::NONE.0 {
+        Box::pin(attempt.ensure_init()).await.map_err(AttemptLost::Stop)?;
+    }
+
+    let function = choose_function(&calls.base, root, &mut attempt).await?;
+    if root.wants_acceptance() {
+        // The caller gets the id, and may ask for the result much later.
+        attempt.keep_result();
+        match attempt.ensure_init().await {
+            Ok(_) => root.accept(),
+            Err(Stop::Cancelled) => {
+                return attempt.finish_cancelled().await.map_err(AttemptLost::Stop);
+            }
+            Err(stop) => return Err(AttemptLost::Stop(stop)),
+        }
+    }
+
+    if let Launch::Delayed(at_ns) = attempt.identity().launch {
+        let suspension = sleepers::suspension(&calls.base, &attempt, wait::Failures::default());
+        return Err(start_over(Box::pin(attempt.delay(at_ns, suspension)).await));
+    }
+
+    let slot =
+        begin_journals(&calls.base, root, &attempt, &function).await.map_err(AttemptLost::Stop)?;
+    if root.tree.pressure.get() == Pressure::Leave && surplus::has_not_begun(&calls.base, root) {
+        return Err(start_over(Box::pin(surplus::give_way(&calls.base, root, *attempt)).await));
+    }
+
+    let plan = Plan {
+        function,
+        slot,
+        is_version_chosen: root.is_version_chosen.get(),
+        callers: Rc::default(),
+        attempt_number: root.attempts.get(),
+        positions: root.positions.get(),
+        invocations_max: root.life.borrow().invocations_max(),
+        is_last: root.life.borrow().retry_plan().is_some_and(|plan| plan.is_last),
+        trace: None,
+    };
+
+    // The future is large. Pinned here, it is not copied.
+    let ran = pin!(session::run(calls, &root.tree, plan, attempt));
+    let must_end = first_of(wait_for_forced_cancel(&calls.base, root), wait_until_pressed(root));
+    match first_of(ran, must_end).await {
+        Either::Left(ran) => ran,
+        // The session is dropped, which ends its worker.
+        Either::Right(Either::Left(())) => Err(AttemptLost::Stop(Stop::Cancelled)),
+        Either::Right(Either::Right(())) if surplus::has_not_begun(&calls.base, root) => {
+            Err(start_over(Ok(())))
+        }
+        Either::Right(Either::Right(())) => Err(AttemptLost::Failed(HOLDS_LOG.to_owned())),
+    }
+}
+
+/// The end of an attempt that has tried to suspend its root. If that has not stopped it, the root starts
+/// over.
+fn start_over(suspended: Result<(), Halt>) -> AttemptLost {
+    AttemptLost::Stop(suspended.err().unwrap_or(Stop::RunLost))
+}
+
+/// Prepares the journals of a root's tree for an attempt. Returns the root's slot, unless the root can never
+/// be suspended with journals.
+async fn begin_journals(
+    base: &Base,
+    root: &Root,
+    attempt: &Attempt<EngineOps>,
+    function: &Function,
+) -> Result<Option<Slot>, Halt> {
+    let (identity, woken) = (attempt.identity(), &attempt.carried().journals);
+    if identity.mode != Mode::Halfmoon || (identity.seed.is_none() && !function.spec.waits) {
+        return Ok(None);
+    }
+
+    let owner = base.intents.borrow().find(root.id).map(|unfinished| unfinished.owner);
+    let is_rival = owner.is_some_and(|owner| owner != base.me) && !broken!(RivalUnannounced);
+    if is_rival && base.log.tag_len(tag::rivals(identity.run)) == 0 {
+        Box::pin(attempt.announce_rival()).await?;
+    }
+
+    // Few roots fail. So the first attempt copies no long values, unless it is the only one.
+    let is_first = root.attempts.get() <= 1 && woken.is_empty() && function.spec.max_attempts != 1;
+    let max_bytes =
+        if is_first && !function.spec.waits { FIRST_JOURNAL_MAX_BYTES } else { JOURNALS_MAX_BYTES };
+    let begun = root.tree.journals.borrow_mut().begin_attempt(identity.run, woken, max_bytes);
+    begun.map_err(|source| Fault::Corrupt { seq: identity.horizon, source })?;
+    Ok(Some(Slot::ROOT))
+}
+
+/// Chooses the version of the function that a root runs, and the positions in the log as of which the root
+/// sees other functions and tables. Usually, the root's Init decides both, whatever was deployed since. An
+/// operator who resumes the root can choose the version that is deployed at that time instead.
+async fn choose_function(
+    base: &Base,
+    root: &Root,
+    attempt: &mut Attempt<EngineOps>,
+) -> Result<Function, AttemptLost> {
+    if base.log.tag_len(tag::resume(root.id)) > 0 {
+        let chosen = root::chosen_version(attempt).await.map_err(AttemptLost::Stop)?;
+        attempt.note_chosen_version(chosen);
+    }
+
+    let (identity, chosen_at) = (attempt.identity(), attempt.chosen_version());
+    root.is_version_chosen.set(chosen_at.is_some());
+    root.positions.set(attempt.positions());
+
+    let gone = || AttemptLost::Failed(format!("{} is not deployed any more", identity.function));
+    let name =
+        FunctionName::parse(&identity.function, DEFAULT_NAMESPACE).map_err(|_bad_name| gone())?;
+
+    let registry = base.registry.borrow();
+    let declared = registry.function(&name, root.positions.get().declared_at);
+    let own = registry.function_in(&name, Version(identity.version));
+    // A root that is resumed after its function was removed has only its own version.
+    let function = if chosen_at.is_some() { declared.or(own) } else { own.or(declared) };
+    function.cloned().ok_or_else(gone)
+}
+
+/// Answers the callers with an end that the log has. An earlier attempt has reached this end, or an attempt
+/// on another engine has. If the root has failed and was started again, the callers wait for the new root
+/// instead.
+async fn answer_with_end(calls: &Rc<Calls>, root: &Root, end: call::Ended<Value>) -> Next {
+    if end.status != Status::Returned {
+        match Box::pin(follow_restart(calls, root)).await {
+            Ok(true) => return Next::Done,
+            Ok(false) => {}
+            Err(Stop::Ops(error)) => return after_error(&error),
+            // The root's kept result was deleted a moment ago.
+            Err(Stop::SnapshotTooOld) => return Next::After(Setback::StartOver),
+            Err(stop) => return Next::After(Setback::failed(stop)),
+        }
+    }
+
+    reply(calls, root, &end, Source::Log);
+    Next::Done
+}
+
+/// Hands the callers of a root on, if another root was started in its place. Returns whether one was.
+async fn follow_restart(calls: &Rc<Calls>, root: &Root) -> Result<bool, Halt> {
+    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::clone(&root.tree));
+    let Some(beginning) = root::beginning(&ops, root.id).await? else {
+        let has_expired = root.is_keyed && root.is_from_client;
+        return if has_expired { Err(Stop::SnapshotTooOld) } else { Ok(false) };
+    };
+
+    // The key may have expired a moment ago, and belong to a later call now.
+    if root.is_other_request(&beginning.init) {
+        return Err(Stop::SnapshotTooOld);
+    }
+
+    // The call may be known under another form of its key, so the id is taken from the Init.
+    let next = started_after(calls, beginning.init.root, Some(&beginning)).await?;
+    let Some(next) = next else { return Ok(false) };
+    hand_callers_on(calls, root, &beginning, next).await?;
+    Ok(true)
+}
+
+/// Where the end of a root comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// An attempt here has just reached the end.
+    Attempt,
+    /// The log or the state store has the end.
+    Log,
+}
+
+/// Answers the callers with the root's end. Returns whether any caller still waited.
+fn reply(calls: &Calls, root: &Root, end: &call::Ended<Value>, source: Source) -> bool {
+    let ended = client_end(end.status, &end.result);
+    count(&calls.base.metrics.roots_finished_total);
+    if matches!(ended, Ended::Failed(_)) {
+        count(&calls.base.metrics.roots_failed_total);
+    }
+    if end.status == Status::Cancelled {
+        root.tree.notes.note_cancelled();
+    }
+    // A client that passes this cursor with its next request sees all that the root wrote to the log. Cells
+    // need no such bound: a later read gets the latest value.
+    let cursor = end.point.cursor;
+    let has_key = root.has_key.get();
+    let is_kept =
+        has_key && (source == Source::Log || calls.base.log.tag_len(tag::step(root.id)) > 0);
+    if !is_kept {
+        let function = root.function.borrow().clone();
+        let ended = EndedRoot { id: root.id, function, ended: ended.clone(), cursor, has_key };
+        calls.ended_roots.borrow_mut().note(ended);
+    }
+    calls.unsuccessful.borrow_mut().note(root, &ended);
+    if source == Source::Attempt {
+        root.tree.trail.borrow_mut().note_end(&ended, calls.base.now_ns());
+    }
+    root.answer(&Invoked::Ended { ended, cursor, appends: root.tree.appends.get() })
+}
+
+/// Logs the end of a root, and tries again until that succeeds. The function is not run again, because its
+/// end might differ from what the callers were told. `is_answered` says whether a caller has got the end.
+async fn log_end(
+    calls: &Rc<Calls>,
+    root: &Rc<Root>,
+    mut finish: Finish<EngineOps>,
+    is_answered: bool,
+) -> Next {
+    let mut outages = 0;
+    let appended = loop {
+        match append_finish(calls, root, &mut finish).await {
+            Err(Stop::Ops(error))
+                if error.is_outage() && (!is_answered || has_init(&calls.base, root)) =>
+            {
+                outages += 1;
+                tracing::info!(root = %root.id, outages, %error, "the end of a root is not logged yet");
+                calls.base.executor.sleep(calls.base.backoff_ns(outages)).await;
+            }
+            appended => break appended,
+        }
+    };
+
+    match appended {
+        Ok(()) | Err(Stop::RunLost | Stop::Ended(_)) => Next::Done,
+        // Either another engine has finished the root and its records are trimmed, or the root never began.
+        // In both cases, there is nothing to start over.
+        Err(Stop::RootGone) => {
+            let next = after_trim(calls, root).await;
+            if matches!(next, Next::After(Setback::StartOver)) { Next::Done } else { next }
+        }
+        Err(stop) => {
+            if !has_init(&calls.base, root) {
+                return Next::Done;
+            }
+            after_stop(calls, root, stop).await
+        }
+    }
+}
+
+/// Appends the Finish of a root, after deleting the objects of its children (H3 in the protocols).
+async fn append_finish(
+    calls: &Rc<Calls>,
+    root: &Root,
+    finish: &mut Finish<EngineOps>,
+) -> Result<(), Halt> {
+    if root.tree.has_children.get() && !broken!(ChildrenNotForgotten) {
+        Box::pin(sleepers::forget_children(calls, root.id, finish.horizon())).await?;
+    }
+    finish.append().await?;
+
+    // The wait table lists the root from now on.
+    if finish.is_listed() {
+        calls.unsuccessful.borrow_mut().forget(root.id);
+    }
+    Ok(())
+}
+
+/// Decides what follows if the protocols have stopped an attempt.
+async fn after_stop(calls: &Rc<Calls>, root: &Root, stop: Halt) -> Next {
+    match stop {
+        Stop::RunLost => Next::After(Setback::StartOver),
+        Stop::Ended(ended) => answer_with_end(calls, root, *ended).await,
+        Stop::Cancelled => after_cancel(calls, root).await,
+        Stop::Asleep => {
+            hand_over_callers(calls, root);
+            Next::Done
+        }
+        Stop::RootGone | Stop::SnapshotTooOld => after_trim(calls, root).await,
+        Stop::Ops(error) if error.is_trimmed() => after_trim(calls, root).await,
+        Stop::Fault(fault) => Next::After(Setback::Fault(describe_fault(root, &fault))),
+        Stop::KeyReused => Box::pin(after_other_request(&calls.base, root)).await,
+        Stop::Refused(refused) => Next::After(Setback::failed(refused)),
+        Stop::Ops(error) => after_error(&error),
+    }
+}
+
+/// Decides what follows if an attempt has found that its key belongs to another request. That may be out of
+/// date for a caller that has joined since: the key may have expired, and the caller may know of a later call
+/// with this very request. So the end of the log is looked at once more.
+async fn after_other_request(base: &Rc<Base>, root: &Root) -> Next {
+    for _ in 0..LOOKS_AT_KEY_MAX {
+        let callers = root.waiters.borrow().len();
+        if let Err(error) = base.log.catch_up().await {
+            return Next::After(Setback::Outage(error.to_string()));
+        }
+        if root.waiters.borrow().len() <= callers {
+            break;
+        }
+    }
+
+    let ops = EngineOps::new(Rc::clone(base), Rc::clone(&root.tree));
+    let beginning = root::beginning(&ops, root.id).await.ok().flatten();
+    if beginning.is_some_and(|beginning| !root.is_other_request(&beginning.init)) {
+        return Next::After(Setback::StartOver);
+    }
+    root.answer(&Invoked::KeyReused);
+    Next::Done
+}
+
+/// Decides what follows after an error of the log or the state store.
+fn after_error(error: &OpsError) -> Next {
+    if error.is_outage() {
+        Next::After(Setback::Outage(error.to_string()))
+    } else if matches!(error, OpsError::Adopted(_) | OpsError::Renewed(_)) {
+        Next::After(Setback::Fault(error.to_string()))
+    } else {
+        Next::After(Setback::failed(error))
+    }
+}
+
+/// Describes a fault, for the person who has to look at the parked root. If the root runs a different version
+/// from the one that it began with, that is probably the cause. The text then also says what to do.
+fn describe_fault(root: &Root, fault: &Fault) -> String {
+    let differs = matches!(fault, Fault::NotDeterministic { .. } | Fault::OtherSideEffect { .. });
+    if root.is_version_chosen.get() && differs {
+        return format!(
+            "{fault}: the version that is deployed now does something else than the one that this \
+             invocation began with. Resume it with version=recorded, or cancel it"
+        );
+    }
+    fault.to_string()
+}
+
+/// Decides what follows if an operation has found a request to cancel the root. If the root has an Init, the
+/// next attempt logs its end as cancelled. Without an Init, the root is over now, because no attempt can log
+/// anything after the request.
+async fn after_cancel(calls: &Rc<Calls>, root: &Root) -> Next {
+    settle(&calls.base, root).await;
+    if root.life.borrow().has_finish() || has_init(&calls.base, root) {
+        return Next::After(Setback::StartOver);
+    }
+
+    let point = call::Point { cursor: root.horizon.get(), counter: 0 };
+    let result = Value::from(Vec::new());
+    reply(calls, root, &call::Ended { status: Status::Cancelled, result, point }, Source::Attempt);
+    Next::Done
+}
+
+/// Decides what follows if the log has trimmed what the attempt needs. Usually, another attempt has ended the
+/// root meanwhile.
+async fn after_trim(calls: &Rc<Calls>, root: &Root) -> Next {
+    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::clone(&root.tree));
+    if let Err(error) = calls.base.log.catch_up().await {
+        return Next::After(Setback::Outage(error.to_string()));
+    }
+
+    let reloaded = match Look::new(&calls.base).find(root.id).await {
+        Ok(Some(asleep)) => return after_finding_asleep(calls, root, &asleep.image.init),
+        Ok(None) => root::reload(&ops, root.id, root.run.get()).await,
+        Err(stop) => Err(stop),
+    };
+
+    match reloaded {
+        Ok(Reload::Ended(ended)) => answer_with_end(calls, root, ended).await,
+        Ok(Reload::StartOver) => {
+            root.horizon.set(calls.base.log.applied());
+            Next::After(Setback::StartOver)
+        }
+        Err(Stop::Ops(error)) if error.is_outage() => {
+            Next::After(Setback::Outage(error.to_string()))
+        }
+        // The root's kept result was deleted a moment ago.
+        Err(Stop::SnapshotTooOld) => Next::After(Setback::StartOver),
+        Err(stop) => Next::After(Setback::Fault(stop.to_string())),
+    }
+}
+
+/// Handles a root that was suspended so long ago that its records are trimmed. `init` is from its image.
+fn after_finding_asleep(calls: &Calls, root: &Root, init: &Init) -> Next {
+    if root.is_other_request(init) {
+        root.answer(&Invoked::KeyReused);
+    } else {
+        hand_over_callers(calls, root);
+    }
+    Next::Done
+}
+
+/// Decides what follows if an attempt has found no worker.
+fn after_no_worker(error: &AcquireError) -> Next {
+    let why = error.to_string();
+    match error {
+        AcquireError::Refused(halfmoon_host::Refused::QueueFull { .. }) => {
+            Next::After(Setback::QueueFull(why))
+        }
+        AcquireError::NoBinary(_) => Next::After(Setback::Outage(why)),
+        AcquireError::Stopping => Next::After(Setback::Stopping),
+        AcquireError::Refused(halfmoon_host::Refused::TooDeep) | AcquireError::DoesNotStart(_) => {
+            Next::After(Setback::failed(why))
+        }
+    }
+}
+
+/// Whether the root has left any trace. The answer is only reliable once all appends are answered.
+pub(super) fn has_effects(base: &Base, root: &Root) -> bool {
+    let may_get_init = root.acceptance.get() == Acceptance::Asked;
+    has_init(base, root) || root.tree.has_unlogged_effects() || may_get_init
+}
+
+/// Whether the log has an Init of the root.
+pub(super) fn has_init(base: &Base, root: &Root) -> bool {
+    base.intents.borrow().find(root.id).is_some()
+}

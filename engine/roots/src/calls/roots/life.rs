@@ -1,0 +1,422 @@
+//! The life of a root on an engine: when it is attempted, when it rests, and when the engine gives it up.
+//! Events and the time go in, and actions come out. Nothing here waits, or knows the engine.
+//!
+//! ```text
+//!            ┌────────────── its time has come, or it is resumed ──────────────┐
+//!            ▼                                                                 │
+//!           due ──▶ attempting ──── a short pause will do ───────────────▶ resting
+//!                      │    └────▶ settling ──── the root has effects ─────────┘
+//!                      ▼               └──────── it has none ──▶ given up
+//!                    ended
+//! ```
+//!
+//! - L1. Only a root that has left no trace is given up. That is known once all of its appends are answered.
+//! - L2. Only failures of the function count towards its limits. An outage never parks a root.
+//! - L3. A root whose Finish is in the log is neither parked nor given up. Its next attempt finds the result.
+//! - L4. Only time ends the pause after an outage. A cancelled root would otherwise try without a pause.
+
+#[cfg(test)]
+pub(crate) mod tests;
+
+use halfmoon_wire::{SeqNum, broken};
+
+use super::limits::{Failures, Limits, Pause, Verdict};
+use crate::base::backoff::backoff_ns;
+
+/// How long a caller waits for a root whose attempts keep failing, in ns. After that, the caller is told of
+/// the failures. Replacing a dead worker or restarting a node takes less time, and a person can still wait
+/// that long.
+pub(crate) const CALLER_TIMEOUT_NS: u64 = 5_000_000_000;
+/// How often a root may start over in a row before this counts as a failure. A root starts over when an
+/// attempt on another engine was faster. If that happens so many times in a row, there is a bug somewhere.
+const FRESH_STARTS_MAX: u32 = 64;
+
+/// The life of one root.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Life {
+    stage: Stage,
+    tally: Tally,
+    /// Why the last attempt broke off; `None` if no attempt has.
+    trouble: Option<String>,
+    /// The most invocations in the worker of the next attempt; `None` means any number. The root gets a limit
+    /// if its worker dies while that worker runs several invocations.
+    invocations_max: Option<usize>,
+}
+
+/// Where a root is in its life. `has_finish` says whether the log has got the root's Finish since the last
+/// attempt began.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+enum Stage {
+    /// An attempt is to begin as soon as it can.
+    #[default]
+    Due,
+    /// An attempt is under way.
+    Attempting { has_finish: bool },
+    /// An attempt has broken off. What follows depends on which of its appends are in the log.
+    Settling { has_finish: bool, after: Doubt },
+    /// The root waits for the end of trouble that is not the function's fault.
+    Paused { until_ns: u64 },
+    /// The function has failed, and the root waits for its next attempt.
+    Retrying { at_ns: u64 },
+    /// The root waits until a person resumes or cancels it.
+    Parked { error: String },
+    /// The engine has no more to do for the root.
+    Left,
+}
+
+/// Trouble for which a root is given up, unless it has effects.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Doubt {
+    QueueFull { why: String },
+    Failed { error: String, verdict: Verdict },
+}
+
+/// What a root's attempts have met since it began, or was last resumed. Each kind of trouble has its own
+/// limit or pause.
+#[derive(Clone, Default, Debug)]
+struct Tally {
+    failures: Failures,
+    /// `None` before the first failure.
+    retry: Option<RetryPlan>,
+    /// How often the root has started over since its last Init.
+    fresh_starts: u32,
+    /// The position of the Init from which `fresh_starts` counts.
+    init: Option<SeqNum>,
+    /// Attempts in a row that were cut short by an outage.
+    outages: u32,
+}
+
+/// How a root that has failed is tried again. If it fails until a limit is reached, it is parked.
+#[derive(Clone, Debug)]
+pub(super) struct RetryPlan {
+    /// Why the last attempt failed.
+    pub(super) error: String,
+    /// When the time limit for retries is reached, in ns; `None` if only the number of attempts is limited.
+    pub(super) end_ns: Option<u64>,
+    /// Whether the root is parked if the next attempt fails.
+    pub(super) is_last: bool,
+}
+
+/// Something that happens to a root.
+#[derive(Clone, Debug)]
+pub(super) enum Event {
+    /// The attempt has not reached the root's end.
+    BrokeOff(Setback, Circumstances),
+    /// All appends of the root are answered, so it is known whether the root has left a trace.
+    Settled { has_effects: bool, circumstances: Circumstances },
+    /// It is this time now, in ns.
+    Time(u64),
+    /// A person has resumed the root.
+    Resumed,
+    /// The log has a request to cancel the root.
+    Cancelled,
+    /// The log has the root's Finish, or a Suspend.
+    Finished,
+}
+
+/// Why an attempt has not reached the root's end.
+#[derive(Clone, Debug)]
+pub(super) enum Setback {
+    /// The root starts over at once, with another attempt. None of its attempts has failed.
+    StartOver,
+    /// The function or its worker failed. After too many failures, or too long a time, the root is given up
+    /// or parked. `after_ns` is the pause that the function asks for.
+    Failed { error: String, after_ns: Option<u64> },
+    /// The log, the state store or the pool of workers cannot serve now. This is not the function's fault, so
+    /// it does not count as a failure.
+    Outage(String),
+    /// The attempt's worker failed while it ran this many invocations. Another invocation may be to blame, so
+    /// this does not count as a failure either.
+    SharedWorker { why: String, invocations: usize },
+    /// The queue for workers is full.
+    QueueFull(String),
+    /// The engine is stopping, and begins no more attempts.
+    Stopping,
+    /// Every attempt would fail like this one, so the root is parked, and a person has to look at it.
+    Fault(String),
+}
+
+impl Setback {
+    /// A failure after which the function asks for no particular pause.
+    pub(super) fn failed(error: impl ToString) -> Self {
+        Self::Failed { error: error.to_string(), after_ns: None }
+    }
+}
+
+/// What the decision after a setback depends on, besides the root's life.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Circumstances {
+    pub(super) now_ns: u64,
+    /// The limits that the root's function declares now.
+    pub(super) limits: Limits,
+    /// Whether that function is [failing](super::streaks).
+    pub(super) is_failing: bool,
+    /// The position of the root's last Init, if the log has one.
+    pub(super) init: Option<SeqNum>,
+    /// Spreads the next attempts of roots that failed together.
+    pub(super) random: u128,
+}
+
+/// What the engine has to do after an event, besides what the root's new stage says.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Action {
+    /// Wait until all appends of the root are answered, and then report [`Event::Settled`].
+    Settle,
+    /// Tell the callers that the root is tried again.
+    TellRetrying,
+    /// Tell the callers that the root is parked for this error.
+    TellParked(String),
+    /// Tell the callers that the root is given up for this error.
+    GiveUp(String),
+    /// Tell the callers that the engine has no room, for this reason.
+    Refuse(String),
+    /// Tell the callers that the engine stops.
+    Stop,
+}
+
+impl Life {
+    /// Begins an attempt, if one is due. Returns whether it is.
+    pub(super) fn begin_attempt(&mut self) -> bool {
+        let is_due = self.is_due();
+        if is_due {
+            self.stage = Stage::Attempting { has_finish: false };
+        }
+        is_due
+    }
+
+    /// Takes over the failures with which the root was woken. `error` is that of the last one.
+    pub(super) fn carry_over(&mut self, failures: Failures, error: String, now: Circumstances) {
+        let (end_ns, is_last) =
+            (failures.end_ns(now.limits), failures.is_last(now.now_ns, now.limits));
+        self.trouble = Some(error.clone());
+        (self.tally.failures, self.tally.retry) =
+            (failures, Some(RetryPlan { error, end_ns, is_last }));
+    }
+
+    /// The number of failures in a row, and for how long they have gone on, in ns.
+    pub(super) fn failures(&self, now_ns: u64) -> (u32, u64) {
+        (self.tally.failures.count(), self.tally.failures.duration_until(now_ns))
+    }
+
+    /// Takes the root to its next stage. An event that means nothing in the present stage changes nothing.
+    pub(super) fn next(&mut self, event: Event) -> Option<Action> {
+        match (event, &mut self.stage) {
+            (Event::BrokeOff(setback, circumstances), Stage::Attempting { .. }) => {
+                return self.after_setback(setback, circumstances);
+            }
+            (Event::Settled { has_effects, circumstances }, Stage::Settling { after, .. }) => {
+                let after = after.clone();
+                return self.after_settling(after, has_effects, circumstances);
+            }
+            (
+                Event::Finished,
+                Stage::Attempting { has_finish } | Stage::Settling { has_finish, .. },
+            ) => *has_finish = !broken!(FinishUnnoticed),
+            (
+                Event::Time(now_ns),
+                Stage::Paused { until_ns: at_ns } | Stage::Retrying { at_ns },
+            ) if *at_ns <= now_ns => self.stage = Stage::Due,
+            (Event::Cancelled, Stage::Paused { .. }) if broken!(CancelEndsPause) => {
+                self.stage = Stage::Due;
+            }
+            (Event::Cancelled | Event::Finished, Stage::Retrying { .. } | Stage::Parked { .. }) => {
+                self.stage = Stage::Due;
+            }
+            (Event::Resumed, Stage::Retrying { .. } | Stage::Parked { .. }) => {
+                (self.stage, self.tally) = (Stage::Due, Tally::default());
+            }
+            (Event::Resumed, Stage::Due | Stage::Attempting { .. } | Stage::Paused { .. }) => {
+                self.tally = Tally::default();
+            }
+            // The limit that the last failure has reached does not count any more.
+            (Event::Resumed, Stage::Settling { after, .. }) => {
+                if let Doubt::Failed { verdict, .. } = after {
+                    *verdict = Verdict::Again(0);
+                }
+                self.tally = Tally::default();
+            }
+            (
+                Event::BrokeOff(..)
+                | Event::Settled { .. }
+                | Event::Time(_)
+                | Event::Resumed
+                | Event::Cancelled
+                | Event::Finished,
+                _,
+            ) => {}
+        }
+        None
+    }
+
+    fn after_setback(&mut self, setback: Setback, now: Circumstances) -> Option<Action> {
+        match setback {
+            Setback::StartOver if self.tally.may_start_over(now.init) => self.stage = Stage::Due,
+            Setback::StartOver => {
+                return self.after_failure("it was started over too often".to_owned(), None, now);
+            }
+            Setback::Failed { error, after_ns } => return self.after_failure(error, after_ns, now),
+            Setback::Outage(why) if broken!(OutageIsFailure) => {
+                return self.after_failure(why, None, now);
+            }
+            Setback::Outage(why) => self.pause(why, now),
+            Setback::SharedWorker { why, invocations } => {
+                self.invocations_max = Some(halfmoon_host::fewer_invocations(invocations));
+                self.pause(why, now);
+            }
+            Setback::QueueFull(why) => return self.settle(Doubt::QueueFull { why }),
+            Setback::Stopping => return self.leave(Action::Stop),
+            Setback::Fault(_) if self.has_finish() => self.stage = Stage::Due,
+            Setback::Fault(error) => return self.park(error),
+        }
+        None
+    }
+
+    fn after_failure(
+        &mut self,
+        error: String,
+        after_ns: Option<u64>,
+        now: Circumstances,
+    ) -> Option<Action> {
+        let failures = &mut self.tally.failures;
+        let usual = if now.is_failing { Pause::Long } else { Pause::Growing };
+        let pause = after_ns.map_or(usual, Pause::Asked);
+        let verdict = failures.note(now.now_ns, pause, now.limits, now.random);
+        self.tally.outages = 0;
+        self.trouble = Some(error.clone());
+
+        match verdict {
+            // The next attempt comes soon, so the callers get no answer yet.
+            Verdict::Again(at_ns) if failures.duration_until(at_ns) <= CALLER_TIMEOUT_NS => {
+                self.retry(error, at_ns, now.limits);
+                None
+            }
+            Verdict::Again(_) | Verdict::Over => self.settle(Doubt::Failed { error, verdict }),
+        }
+    }
+
+    fn after_settling(
+        &mut self,
+        after: Doubt,
+        has_effects: bool,
+        now: Circumstances,
+    ) -> Option<Action> {
+        if self.has_finish() {
+            (self.stage, self.tally) = (Stage::Due, Tally::default());
+            return None;
+        }
+
+        // If the root has no effects, the client can safely send its request again. So such a root is given
+        // up now. If its function declares a number of attempts, it is given up only when a limit is reached.
+        let has_effects = has_effects && !broken!(GivenUpWithEffects);
+        let goes_on = has_effects || now.limits.counts_attempts();
+        match after {
+            Doubt::QueueFull { why } if has_effects => {
+                self.pause(why, now);
+                None
+            }
+            Doubt::QueueFull { why } => self.leave(Action::Refuse(why)),
+            Doubt::Failed { error, verdict: Verdict::Again(at_ns) } if goes_on => {
+                self.retry(error, at_ns, now.limits);
+                Some(Action::TellRetrying)
+            }
+            Doubt::Failed { error, verdict: Verdict::Over } if has_effects => self.park(error),
+            Doubt::Failed { error, .. } => self.leave(Action::GiveUp(error)),
+        }
+    }
+
+    fn settle(&mut self, after: Doubt) -> Option<Action> {
+        self.stage = Stage::Settling { has_finish: self.has_finish(), after };
+        Some(Action::Settle)
+    }
+
+    fn pause(&mut self, why: String, now: Circumstances) {
+        self.tally.outages = self.tally.outages.saturating_add(1);
+        self.trouble = Some(why);
+        let until_ns = now.now_ns + backoff_ns(self.tally.outages, now.random);
+        self.stage = Stage::Paused { until_ns };
+    }
+
+    fn retry(&mut self, error: String, at_ns: u64, limits: Limits) {
+        let failures = &self.tally.failures;
+        let (end_ns, is_last) = (failures.end_ns(limits), failures.is_last(at_ns, limits));
+        self.tally.retry = Some(RetryPlan { error, end_ns, is_last });
+        self.stage = if self.has_finish() { Stage::Due } else { Stage::Retrying { at_ns } };
+    }
+
+    fn park(&mut self, error: String) -> Option<Action> {
+        (self.stage, self.tally) = (Stage::Parked { error: error.clone() }, Tally::default());
+        Some(Action::TellParked(error))
+    }
+
+    fn leave(&mut self, action: Action) -> Option<Action> {
+        self.stage = Stage::Left;
+        Some(action)
+    }
+
+    /// Whether an attempt is to begin as soon as it can.
+    pub(super) fn is_due(&self) -> bool {
+        self.stage == Stage::Due
+    }
+
+    /// Whether the log has got the root's Finish since the present attempt began.
+    pub(super) const fn has_finish(&self) -> bool {
+        matches!(
+            self.stage,
+            Stage::Attempting { has_finish: true } | Stage::Settling { has_finish: true, .. }
+        )
+    }
+
+    /// Whether the root has failed, and waits for its next attempt or is parked.
+    pub(super) const fn is_resting(&self) -> bool {
+        matches!(self.stage, Stage::Retrying { .. } | Stage::Parked { .. })
+    }
+
+    /// When the next attempt is due, in ns, if the root waits for a time.
+    pub(super) const fn due_ns(&self) -> Option<u64> {
+        match self.stage {
+            Stage::Paused { until_ns: at_ns } | Stage::Retrying { at_ns } => Some(at_ns),
+            Stage::Due
+            | Stage::Attempting { .. }
+            | Stage::Settling { .. }
+            | Stage::Parked { .. }
+            | Stage::Left => None,
+        }
+    }
+
+    /// The error for which the root is parked, if it is.
+    pub(super) fn parked(&self) -> Option<&str> {
+        let Stage::Parked { error } = &self.stage else { return None };
+        Some(error)
+    }
+
+    /// How the root is tried again; `None` before its first failure, and once it is parked.
+    pub(super) const fn retry_plan(&self) -> Option<&RetryPlan> {
+        self.tally.retry.as_ref()
+    }
+
+    /// Why the last attempt broke off; `None` if no attempt has.
+    pub(super) fn trouble(&self) -> Option<&str> {
+        self.trouble.as_deref()
+    }
+
+    /// The most invocations in the worker of the next attempt; `None` means any number.
+    pub(super) const fn invocations_max(&self) -> Option<usize> {
+        self.invocations_max
+    }
+}
+
+impl Tally {
+    /// Counts that a root starts over. `init` is the position of its last Init. Returns false if it has
+    /// started over too often.
+    ///
+    /// Each new Init resets the count. An attempt on another engine makes a checkpoint now and then, and each
+    /// checkpoint has an Init. The root then starts over here, which is normal.
+    fn may_start_over(&mut self, init: Option<SeqNum>) -> bool {
+        if init != self.init {
+            self.init = init;
+            self.fresh_starts = 0;
+        }
+        self.fresh_starts += 1;
+        self.fresh_starts <= FRESH_STARTS_MAX
+    }
+}

@@ -1,0 +1,250 @@
+//! The time between the attempts of a root. A root that has failed *rests*: it waits for its next attempt,
+//! longer after each failure. If it fails too often, it is parked: it rests until a person resumes or cancels
+//! it.
+//!
+//! A root that rests for long is usually [suspended](super::suspension). Until then, it has no task between
+//! its attempts. It is a row in a table, which is ordered by the time at which
+//! the engine has to look at the root. One task serves the table.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use halfmoon_host::sync::{Notify, give_way};
+use halfmoon_protocol::root;
+use halfmoon_wire::{InstanceId, tag};
+use tokio::sync::oneshot;
+
+use super::attempts::has_effects;
+use super::life::Event;
+use super::root::Whereabouts;
+use super::{Origin, Root};
+use crate::base::ops::EngineOps;
+use crate::base::tree::{Pressure, Tree};
+use crate::base::{Base, tail_lease};
+use crate::calls::Calls;
+use crate::calls::messages::{Choice, Invoked, Resumed, Wait};
+
+/// A root whose next attempt is farther off than this, in ns, frees its seat.
+const LONG_REST_NS: u64 = 1_000_000_000;
+/// How often the engine checks whether the log has a request to cancel a resting root, in ns. Another engine
+/// may have logged the request, and then failed to tell this one.
+const CHECK_EVERY_NS: u64 = 10_000_000_000;
+/// How long a resting root may *hold* the log at one position, in ns: the log cannot be trimmed beyond the
+/// root's horizon. After that, the root's last checkpoint is moved to the end of the log. This time is longer
+/// than for running roots, because an engine may have very many resting ones.
+const HOLD_RESTING_MAX_NS: u64 = 600_000_000_000;
+/// How long an attempt under way may take to notice that its root is cancelled, in ns. After that, its worker
+/// is killed.
+const CANCEL_WITHIN_NS: u64 = 5_000_000_000;
+/// The most rows that are looked at before other tasks get their turn.
+const ROWS_AT_ONCE_MAX: usize = 256;
+
+/// The roots that are between attempts.
+#[derive(Default)]
+pub(crate) struct RestTable {
+    /// Each root, after the time at which it is looked at next, in ns.
+    rows: RefCell<BTreeSet<(u64, InstanceId)>>,
+    /// Tells the table's task that another row is the first.
+    has_new_first: Notify,
+}
+
+impl RestTable {
+    /// Gives a root a row, or moves the row that it has.
+    pub(super) fn put(&self, root: &Root, look_ns: u64) {
+        let mut rows = self.rows.borrow_mut();
+        if let Whereabouts::Table { look_ns } =
+            root.whereabouts.replace(Whereabouts::Table { look_ns })
+        {
+            rows.remove(&(look_ns, root.id));
+        }
+
+        if rows.first().is_none_or(|(first_ns, _)| look_ns < *first_ns) {
+            self.has_new_first.notify();
+        }
+        rows.insert((look_ns, root.id));
+    }
+
+    /// The time of the first row, in ns.
+    fn first_ns(&self) -> Option<u64> {
+        self.rows.borrow().first().map(|(look_ns, _)| *look_ns)
+    }
+
+    /// Removes the first row, if its time has come.
+    fn pop(&self, now_ns: u64) -> Option<InstanceId> {
+        self.first_ns().filter(|look_ns| *look_ns <= now_ns)?;
+        self.rows.borrow_mut().pop_first().map(|(_, id)| id)
+    }
+}
+
+/// Serves the table of resting roots, for as long as the engine lives.
+pub(crate) async fn serve(calls: Rc<Calls>) {
+    let (table, executor) = (&calls.rest_table, &calls.base.executor);
+    loop {
+        for id in std::iter::from_fn(|| table.pop(executor.now_ns())).take(ROWS_AT_ONCE_MAX) {
+            let root = calls.roots.borrow().get(&id).cloned();
+            if let Some(root) = root {
+                look_at(&calls, &root);
+            }
+        }
+
+        let has_new_first = table.has_new_first.notified();
+        match table.first_ns() {
+            Some(look_ns) if look_ns <= executor.now_ns() => give_way().await,
+            Some(look_ns) => executor.timeout_at(look_ns, has_new_first).await.unwrap_or(()),
+            None => has_new_first.await,
+        }
+    }
+}
+
+/// Puts a root into the table, when its task has no more to do for now.
+pub(super) fn begin(calls: &Calls, root: &Root) {
+    let now_ns = calls.base.now_ns();
+    if is_long_rest(&calls.base, root) {
+        root.seat.replace(Some(calls.beds.take(&root.function_name())));
+        forget_logged_request(&calls.base, root);
+    }
+    look_again(calls, root, now_ns);
+}
+
+/// Whether a root is parked, or waits for an attempt that is far off.
+pub(super) fn is_long_rest(base: &Base, root: &Root) -> bool {
+    let (life, now_ns) = (root.life.borrow(), base.now_ns());
+    life.is_resting() && life.due_ns().is_none_or(|due_ns| due_ns > now_ns + LONG_REST_NS)
+}
+
+/// Whether it is time to move a resting root to the end of the log.
+pub(super) fn holds_for_long(base: &Base, root: &Root) -> bool {
+    let since_ns = root.tree.held_since_ns().max(root.raised_ns.get());
+    base.now_ns().saturating_sub(since_ns) >= HOLD_RESTING_MAX_NS
+}
+
+/// Frees the memory of a root's request, if the log has that very request.
+fn forget_logged_request(base: &Base, root: &Root) {
+    let logged = base.requested(root.id);
+    if logged.is_some() && logged == *root.requested.borrow() {
+        root.origin.replace(Origin::Log);
+    }
+}
+
+fn look_again(calls: &Calls, root: &Root, now_ns: u64) {
+    let due_ns = root.life.borrow().due_ns().unwrap_or(u64::MAX);
+    calls.rest_table.put(root, due_ns.min(now_ns + CHECK_EVERY_NS));
+}
+
+/// Looks at a root whose row was just removed. It gets a task if there is something to do for it.
+fn look_at(calls: &Rc<Calls>, root: &Rc<Root>) {
+    let now_ns = calls.base.now_ns();
+    if is_cancelled(&calls.base, root) {
+        root.note(&calls.base, Event::Cancelled);
+    }
+
+    // Somebody may wait for a root that was resumed, cancelled or ended. So it waits for no seat.
+    if root.life.borrow().is_due() {
+        root.seat.replace(Some(calls.seats.take(&root.function_name())));
+    }
+
+    root.note(&calls.base, Event::Time(now_ns));
+    let must_move = holds_for_long(&calls.base, root) || root.tree.pressure.get() > Pressure::None;
+    let life = root.life.borrow();
+    let needs_task = life.is_due() || life.is_resting() && must_move;
+    drop(life);
+    if !needs_task {
+        return look_again(calls, root, now_ns);
+    }
+
+    let has_seat = root.seat.borrow().as_ref().is_some_and(|seat| seat.is_of(&calls.seats));
+    if !has_seat || !super::start_task(calls, root) {
+        root.whereabouts.set(Whereabouts::Queue);
+        calls.take_up_later(root.id, root.function_name());
+    }
+}
+
+/// Tries to move a resting root to the end of the log, so that more of the log can be trimmed. A root without
+/// effects starts over there. Any other root gets a copy of its last checkpoint there.
+pub(super) async fn raise_horizon(base: &Rc<Base>, root: &Root) {
+    // This may fail to move the horizon. It is then not tried again at once.
+    root.raised_ns.set(base.now_ns());
+
+    root.tree.prune();
+    if root.tree.is_settled() && !has_effects(base, root) {
+        root.horizon.set(base.log.applied());
+        root.tree.note_new_horizon(base.now_ns());
+        return;
+    }
+
+    let ops = EngineOps::new(Rc::clone(base), Rc::clone(&root.tree));
+    match root::renew(ops, root.id).await {
+        Ok(true) => {}
+        Ok(false) => tracing::info!(root = %root.id, "a resting invocation holds the log back"),
+        Err(error) => {
+            tracing::info!(root = %root.id, %error, "a resting invocation holds the log back")
+        }
+    }
+}
+
+/// Whether the log has a request to cancel the root.
+pub(super) fn is_cancelled(base: &Base, root: &Root) -> bool {
+    base.log.tag_len(tag::cancel(root.id)) > 0
+}
+
+/// Returns once the root is cancelled and an attempt under way has had time to notice that.
+pub(super) async fn wait_for_forced_cancel(base: &Base, root: &Root) {
+    root.cancel.notified().await;
+    base.executor.sleep(CANCEL_WITHIN_NS).await;
+}
+
+impl Root {
+    /// Notes that the log has a request to cancel the root. The receiver gets the answer with the root's end.
+    pub(crate) fn note_cancel(&self, calls: &Calls) -> oneshot::Receiver<Invoked> {
+        let (reply, end) = oneshot::channel();
+        self.wait(Wait::Result, reply);
+        self.cancel.notify();
+        self.wake(calls, Event::Cancelled);
+        end
+    }
+
+    /// Notes that the root's Finish is in the log. If another engine has written it, the next attempt here
+    /// finds the result.
+    pub(crate) fn note_finish(&self, calls: &Calls) {
+        self.wake(calls, Event::Finished);
+    }
+
+    /// Notes an event that may end the root's rest. If it does, the root gets a task at once.
+    fn wake(&self, calls: &Calls, event: Event) {
+        self.note(&calls.base, event);
+        if self.whereabouts.get() != Whereabouts::Task && self.life.borrow().is_due() {
+            calls.rest_table.put(self, 0);
+        }
+    }
+}
+
+/// Makes the next attempt of a root start now. `choice` is the version that the attempt runs. The default is
+/// the version that is deployed now.
+pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice>) -> Resumed {
+    if root.parked().is_none() && root.life.borrow().retry_plan().is_none() {
+        return Resumed::Runs;
+    }
+    // Deployments that went through another engine a moment ago count, too.
+    if let Err(error) = tail_lease::renew(&calls.base).await {
+        return Resumed::Unavailable(error.to_string());
+    }
+
+    // The last attempt failed with the deployments that it saw. A later deployment may have fixed the cause.
+    let choice = choice.unwrap_or(Choice::Current);
+    let changes_version = match choice {
+        Choice::Current => calls.base.deployments.last.get() > root.positions.get().earliest(),
+        Choice::Recorded => root.is_version_chosen.get(),
+    };
+    if changes_version {
+        // The choice goes into the log, so that an engine that takes the root over runs the same version.
+        let ops = EngineOps::new(Rc::clone(&calls.base), Rc::new(Tree::default()));
+        let is_current = choice == Choice::Current;
+        if let Err(stop) = root::choose_version(&ops, root.id, is_current).await {
+            return Resumed::Unavailable(stop.to_string());
+        }
+    }
+
+    root.wake(calls, Event::Resumed);
+    Resumed::Yes
+}

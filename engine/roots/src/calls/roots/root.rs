@@ -1,0 +1,421 @@
+//! The state of one root, and of the callers that wait for it.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use halfmoon_host::metrics::count;
+use halfmoon_host::sync::Notify;
+use halfmoon_host::value::Value;
+use halfmoon_protocol::lineage::Positions;
+use halfmoon_protocol::payload::{Init, Seed};
+use halfmoon_protocol::root::{Request, Requested};
+use halfmoon_registry::FunctionName;
+use halfmoon_wire::{InstanceId, RunId, SeqNum, broken, tag};
+use tokio::sync::oneshot;
+
+use super::attempts::has_init;
+use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
+use crate::base::horizons::Horizon;
+use crate::base::tree::{Awaited, Tree};
+use crate::base::{Base, Ended, trace};
+use crate::calls::messages::{Invoke, Invoked, Retry, Wait};
+use crate::calls::seats::Seat;
+use crate::calls::webhooks::fingerprint;
+
+/// The status of a root shows what it waits for once the wait has taken this long, in ns. Normal waits are
+/// far shorter.
+const WAITS_SHOWN_NS: u64 = 1_000_000_000;
+
+/// Where a root comes from.
+pub(crate) enum Origin {
+    /// A client's request. Its function has not been looked up yet.
+    Client {
+        invoke: Box<Invoke>,
+        /// The fingerprint of its input.
+        fingerprint: u128,
+    },
+    /// A complete request: that of a client, or of a function here, in a namespace that logs nothing.
+    Request(Box<Request<Value>>),
+    /// The log, which has the root's Init. The root was inherited, or started by a detached call.
+    Log,
+}
+
+/// What serves a root at present.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Whereabouts {
+    /// The root has a task.
+    Task,
+    /// The root has a row in the table of resting roots, with this time.
+    Table { look_ns: u64 },
+    /// The root needs a task, and waits for a seat.
+    Queue,
+}
+
+/// Whether a root is sure to run to its end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Acceptance {
+    /// The root may still be given up, if it has no effects.
+    Open,
+    /// An Init may be on its way to the log, because a caller has stopped waiting ([`keep`](super::keep)).
+    Asked,
+    /// The log has the root's Init, and callers were told so.
+    Given,
+}
+
+/// A root that is unfinished here.
+pub(crate) struct Root {
+    // What the root runs.
+    pub(crate) id: InstanceId,
+    /// Where the root comes from.
+    pub(super) origin: RefCell<Origin>,
+    /// The name of the root's function. Unless a client's request has begun the root, this is `None` until
+    /// the first attempt starts.
+    pub(crate) function: RefCell<Option<String>>,
+    /// The function, and the fingerprint of the input. Unless a client's request has begun the root, this is
+    /// `None` until the first attempt runs.
+    pub(super) requested: RefCell<Option<Requested>>,
+    /// The run of the present attempt, or of the last one; `None` before the first has begun.
+    pub(super) run: Cell<Option<RunId>>,
+    /// Whether an attempt here was seen to belong to a run with an Init, or the root has come from the log.
+    is_logged: Cell<bool>,
+    /// The position at which the last attempt was to begin if the log had no Init, and its seed for that
+    /// case. `None` before the first attempt with a request.
+    own_seed: Cell<Option<(SeqNum, Option<Seed>)>>,
+    /// Whether a later call may have the root's id, because the id comes from an idempotency key. This is
+    /// true as long as it is not known.
+    pub(super) has_key: Cell<bool>,
+    /// The positions in the log as of which the root sees functions and tables.
+    pub(super) positions: Cell<Positions>,
+    /// Whether a person has resumed the root with the version of its function that was deployed at
+    /// `positions`. Otherwise, it runs the version that it began with.
+    pub(super) is_version_chosen: Cell<bool>,
+
+    // What the root takes up on this engine.
+    /// From this position on, the root needs the log, so the engine does not let it be trimmed. This is the
+    /// root's initial cursor. Before the first attempt has read the log, it may be an earlier position.
+    pub(crate) horizon: Horizon,
+    /// When the engine last tried to raise the horizon of the resting root, in ns.
+    pub(super) raised_ns: Cell<u64>,
+    /// The root's seat, or its bed while it is parked or rests for more than a second.
+    pub(crate) seat: RefCell<Option<Seat>>,
+    pub(crate) whereabouts: Cell<Whereabouts>,
+    /// The span of the client's request, if that is traced.
+    pub(super) span: Cell<Option<Box<trace::Open>>>,
+    /// What the attempts of the root and of its callees share.
+    pub(crate) tree: Rc<Tree>,
+
+    // The attempts.
+    /// When the root began on this engine, in ns.
+    pub(crate) began_ns: u64,
+    /// The number of the root's attempts that this engine has begun.
+    pub(crate) attempts: Cell<u32>,
+    /// Whether the root is attempted or rests, and what its attempts have met.
+    pub(super) life: RefCell<Life>,
+    /// Tells the present attempt that the log has a request to cancel the root.
+    pub(super) cancel: Notify,
+    /// Tells the present attempt that the root holds a log which fills up.
+    pub(super) pressed: Notify,
+    /// Whether the root is being suspended or resumed. The one waits for the other.
+    pub(crate) is_being_changed: Cell<bool>,
+    /// Whether the root has left this engine because it was suspended.
+    pub(super) has_slept: Cell<bool>,
+
+    // The callers.
+    /// Callers without an answer, and what each waits for.
+    pub(super) waiters: RefCell<Vec<(Wait, oneshot::Sender<Invoked>)>>,
+    /// Requests with the root's key and another input. They wait until the log says which request the key
+    /// belongs to.
+    pub(super) other_inputs: RefCell<Vec<(Invoke, oneshot::Sender<Invoked>)>>,
+    /// The answer that the callers got. A caller that asks again before the Finish is committed gets the
+    /// same.
+    pub(super) answered: RefCell<Option<Invoked>>,
+    /// Whether the root is sure to run to its end.
+    pub(super) acceptance: Cell<Acceptance>,
+    /// Whether the root's id comes from an idempotency key, as far as this engine knows.
+    pub(super) is_keyed: bool,
+    /// Whether a client's request has begun the root here. As long as the log has nothing of such a root, the
+    /// root is only needed while a client waits for it.
+    pub(super) is_from_client: bool,
+}
+
+/// How a request relates to the root that has the same idempotency key.
+pub(super) enum KeyUse {
+    /// The root runs this very request.
+    Same,
+    /// The log says that the key belongs to another request.
+    Reused,
+    /// The request has to wait. Either the log does not say yet which request the key belongs to, or the root
+    /// has yet to notice that the key does not belong to its own request.
+    Unknown,
+}
+
+impl Root {
+    pub(crate) fn new(id: InstanceId, origin: Origin, horizon: Horizon, now_ns: u64) -> Rc<Self> {
+        let (requested, is_keyed) = match &origin {
+            Origin::Client { invoke, fingerprint } => {
+                let function = invoke.function.to_string();
+                (Some(Requested { function, fingerprint: *fingerprint }), invoke.keyed)
+            }
+            Origin::Request(request) => (None, request.keyed),
+            Origin::Log => (None, true),
+        };
+
+        let tree = Rc::<Tree>::default();
+        tree.note_new_horizon(now_ns);
+        if let Origin::Client { invoke, .. } = &origin {
+            // The state store may have the result of this call under another id.
+            let others = invoke.known_ids.iter().copied().filter(|other| *other != id);
+            tree.other_ids.replace(others.collect());
+        }
+
+        let positions = Positions::all(horizon.get());
+        let function = requested.as_ref().map(|requested| requested.function.clone());
+        let is_from_client = matches!(origin, Origin::Client { .. });
+        Rc::new(Self {
+            id,
+            origin: RefCell::new(origin),
+            function: RefCell::new(function),
+            requested: RefCell::new(requested),
+            run: Cell::new(None),
+            is_logged: Cell::new(!is_from_client),
+            own_seed: Cell::new(None),
+            has_key: Cell::new(is_keyed),
+            positions: Cell::new(positions),
+            is_version_chosen: Cell::new(false),
+
+            horizon,
+            raised_ns: Cell::new(0),
+            seat: RefCell::default(),
+            whereabouts: Cell::new(Whereabouts::Task),
+            span: Cell::new(None),
+            tree,
+
+            began_ns: now_ns,
+            attempts: Cell::new(0),
+            life: RefCell::default(),
+            cancel: Notify::default(),
+            pressed: Notify::default(),
+            is_being_changed: Cell::new(false),
+            has_slept: Cell::new(false),
+
+            waiters: RefCell::default(),
+            other_inputs: RefCell::default(),
+            answered: RefCell::default(),
+            acceptance: Cell::new(Acceptance::Open),
+            is_keyed,
+            is_from_client,
+        })
+    }
+
+    /// The seed for an attempt that begins at `cursor`, if the log has no Init. `None`: some node does not
+    /// know seeds.
+    ///
+    /// Attempts at one position get the same seed, so they belong to one run: the Init of an earlier attempt
+    /// may still be on its way to the log. At a later position, only the time is new.
+    pub(super) fn seed_at(&self, base: &Base, cursor: SeqNum, has_key: bool) -> Option<Seed> {
+        let earlier = match self.own_seed.get() {
+            Some((position, seed)) if position == cursor => return seed,
+            Some((_, seed)) => seed,
+            None => None,
+        };
+
+        let seed = base.log.sequencer_time_ns().map(|began_ns| {
+            let secret = earlier.map_or_else(|| base.random.draw(), |seed| seed.secret);
+            Seed { secret, began_ns, has_key }
+        });
+        self.own_seed.set(Some((cursor, seed)));
+        seed
+    }
+
+    /// Notes an event in the root's life. Returns what has to be done.
+    pub(super) fn note(&self, base: &Base, event: Event) -> Option<Action> {
+        let mut life = self.life.borrow_mut();
+        let was_parked = life.parked().is_some();
+        let action = life.next(event);
+
+        let is_parked = life.parked().is_some();
+        if is_parked && !was_parked {
+            count(&base.metrics.roots_parked_total);
+            count(&base.metrics.parked);
+        } else if was_parked && !is_parked {
+            base.metrics.parked.fetch_sub(1, Ordering::Relaxed);
+        }
+        action
+    }
+
+    /// Whether no function runs for the root: it is parked, or waits for its next attempt.
+    pub(crate) fn is_resting(&self) -> bool {
+        self.life.borrow().is_resting() || self.whereabouts.get() == Whereabouts::Queue
+    }
+
+    /// The error for which the root is parked; `None` if it is not.
+    pub(crate) fn parked(&self) -> Option<String> {
+        self.life.borrow().parked().map(str::to_owned)
+    }
+
+    /// The function towards whose share the root counts.
+    pub(super) fn function_name(&self) -> FunctionName {
+        FunctionName::or_unknown(self.function.borrow().as_deref())
+    }
+
+    /// Adds a caller, which gets the answer that `wait` names.
+    pub(super) fn wait(&self, wait: Wait, reply: oneshot::Sender<Invoked>) {
+        self.waiters.borrow_mut().push((wait, reply));
+    }
+
+    /// Answers the callers. Returns whether one of them still waited.
+    pub(super) fn answer(&self, outcome: &Invoked) -> bool {
+        self.answered.replace(Some(outcome.clone()));
+        let mut has_caller = false;
+        for (_, reply) in self.waiters.take() {
+            // A caller that has gone needs no answer.
+            has_caller |= reply.send(outcome.clone()).is_ok();
+        }
+        has_caller
+    }
+
+    /// Gives the callers an answer that is not final, so callers that come later do not get it.
+    pub(super) fn tell(&self, state: &Invoked) {
+        self.answer(state);
+        self.answered.take();
+    }
+
+    /// Answers the callers that only wait until the root is sure to run.
+    pub(super) fn accept(&self) {
+        self.acceptance.set(Acceptance::Given);
+        let mut waiters = self.waiters.borrow_mut();
+        for (_, reply) in waiters.extract_if(.., |(wait, _)| *wait == Wait::Accepted) {
+            reply.send(Invoked::Accepted).ok();
+        }
+    }
+
+    /// Whether the root needs an Init, so that a caller can be told that it is sure to run.
+    pub(super) fn wants_acceptance(&self) -> bool {
+        self.acceptance.get() == Acceptance::Asked
+            || self.waiters.borrow().iter().any(|(wait, _)| *wait == Wait::Accepted)
+    }
+
+    /// Whether the attempts here belong to a run whose Init is in the log (K2 in `webhooks`).
+    pub(super) fn attempts_logged_run(&self, base: &Base) -> bool {
+        has_init(base, self) && (self.is_logged.get() || broken!(JoinsOtherRun))
+    }
+
+    /// Notes if the log has the Init of the present attempt's run. After a checkpoint, it may be trimmed.
+    pub(super) fn note_if_logged(&self, base: &Base) {
+        let is_logged = |run| base.log.tag_len(tag::init(run)) > 0;
+        self.is_logged.update(|known| known || self.run.get().is_some_and(is_logged));
+    }
+
+    /// Why the root has not ended yet, as far as this engine knows. Other transactions may change the same
+    /// objects, the log or the state store may owe an answer, no worker may be free, or the last attempt may
+    /// have broken off.
+    pub(crate) fn trouble(&self, now_ns: u64) -> Option<String> {
+        let reserved_ns = self.tree.present_reservation_wait_ns(now_ns);
+        if reserved_ns >= WAITS_SHOWN_NS {
+            let reserved_s = reserved_ns / 1_000_000_000;
+            return Some(format!(
+                "other transactions change the same objects: the invocation has waited {reserved_s} s for \
+                 its turn"
+            ));
+        }
+
+        let Some((since_ns, awaited)) = self.long_wait(now_ns) else {
+            return self.life.borrow().trouble().map(str::to_owned);
+        };
+        Some(match awaited {
+            Awaited::Store => {
+                let waits_s = (now_ns - since_ns) / 1_000_000_000;
+                format!("the log or the state store has not answered for {waits_s} s")
+            }
+            Awaited::Worker { concurrency: 0 } => "waits for a worker".to_owned(),
+            Awaited::Worker { concurrency } => {
+                format!(
+                    "waits for a worker: the limit of `{}` is {concurrency}",
+                    self.function_name()
+                )
+            }
+            Awaited::WorkerOfCallee => {
+                "waits for a worker, for a function that it calls".to_owned()
+            }
+        })
+    }
+
+    /// What the root has waited for longer than is normal, and since when.
+    pub(crate) fn long_wait(&self, now_ns: u64) -> Option<(u64, Awaited)> {
+        self.tree.awaited_since(now_ns.checked_sub(WAITS_SHOWN_NS)?)
+    }
+
+    /// How the root ended, if its caller was told so.
+    pub(crate) fn end(&self) -> Option<(Ended, SeqNum)> {
+        let answered = self.answered.borrow();
+        let Some(Invoked::Ended { ended, cursor, .. }) = &*answered else { return None };
+        Some((ended.clone(), *cursor))
+    }
+
+    /// How the root is tried again, if its attempts fail.
+    pub(crate) fn retry(&self, now_ns: u64) -> Option<Retry> {
+        let life = self.life.borrow();
+        let RetryPlan { error, end_ns, .. } = life.retry_plan()?;
+        let ms_until = |at_ns: u64| at_ns.saturating_sub(now_ns) / 1_000_000;
+        Some(Retry {
+            function: self.function.borrow().clone(),
+            attempts: self.attempts.get(),
+            error: error.clone(),
+            next_in_ms: life.due_ns().map(ms_until),
+            ends_in_ms: end_ns.map(ms_until),
+        })
+    }
+
+    /// Like [`retry`](Self::retry), but `None` if the next attempt comes so soon that a caller can wait for
+    /// it.
+    pub(super) fn far_retry(&self, now_ns: u64) -> Option<Retry> {
+        let retry = self.retry(now_ns)?;
+        retry.next_in_ms.is_some_and(|ms| ms > CALLER_TIMEOUT_NS / 1_000_000).then_some(retry)
+    }
+
+    /// How a request with the root's idempotency key relates to the root.
+    pub(super) fn key_use(&self, base: &Base, wanted: &Requested) -> KeyUse {
+        let own = self.requested.borrow();
+        let is_own = own.as_ref().is_some_and(|own| own == wanted);
+
+        match base.requested(self.id) {
+            Some(logged) if logged != *wanted => KeyUse::Reused,
+            // The key belongs to the wanted request, but this root runs another one. The root ends once it
+            // notices that, and the request waits until then.
+            Some(_) if own.is_some() && !is_own => KeyUse::Unknown,
+            Some(_) => KeyUse::Same,
+            None if is_own => KeyUse::Same,
+            None => KeyUse::Unknown,
+        }
+    }
+
+    /// Whether the root was requested to run something else than this Init says.
+    pub(super) fn is_other_request(&self, init: &Init) -> bool {
+        let is_other =
+            |own: &Requested| own.function != init.function || own.fingerprint != init.fingerprint;
+        self.requested.borrow().as_ref().is_some_and(is_other)
+    }
+
+    /// Whether only its clients needed the root, and none of them waits any more.
+    pub(super) fn is_abandoned(&self) -> bool {
+        let waiters = self.waiters.borrow();
+        !self.is_keyed
+            && self.acceptance.get() == Acceptance::Open
+            && self.is_from_client
+            && waiters.iter().all(|(_, reply)| reply.is_closed())
+    }
+}
+
+impl Origin {
+    /// The origin of a root that a client's request begins.
+    pub(super) fn client(invoke: Invoke) -> Self {
+        Self::Client { fingerprint: fingerprint(&invoke), invoke: Box::new(invoke) }
+    }
+}
+
+/// What a client's request asks for.
+pub(super) fn requested(invoke: &Invoke) -> Requested {
+    let function = invoke.function.to_string();
+    Requested { function, fingerprint: fingerprint(invoke) }
+}

@@ -1,0 +1,218 @@
+//! Takes the roots that rest off this engine, so that they need no memory and do not hold the log.
+//!
+//! A root that rests for long is suspended, if its journals are known to be whole. Otherwise it stays, and
+//! holds the log until a later attempt gets further. If the log fills up before that, the engine gives way in
+//! two steps, which both come before any request is refused:
+//!
+//! - When the log is half full, the roots that hold it are asked for a checkpoint.
+//! - When it is three quarters full, their attempts are ended, and they are suspended. A root whose journals
+//!   are not whole is *set aside*: it is parked, and can only be cancelled.
+
+use std::rc::Rc;
+
+use halfmoon_host::metrics::count;
+use halfmoon_host::sync::give_way;
+use halfmoon_protocol::Stop;
+use halfmoon_protocol::root::{self, Start, Started};
+use halfmoon_protocol::suspend::{Reached, Suspension};
+use halfmoon_wire::wait::{Failures, Rest};
+use halfmoon_wire::{SeqNum, broken};
+
+use super::attempts::settle;
+use super::rest::{holds_for_long, is_long_rest, raise_horizon};
+use super::{Root, Whereabouts, surplus};
+use crate::base::Base;
+use crate::base::ops::{EngineOps, Halt};
+use crate::base::tree::Pressure;
+use crate::calls::messages::{Invoked, Wait};
+use crate::calls::{Calls, sleepers};
+
+/// A root that has held the log for less than this, in ns, is left alone, however full the log is.
+const HELD_MIN_NS: u64 = 2_000_000_000;
+
+/// An attempt is not ended while it has waited this long for a worker, the log or the state store, in ns.
+/// That is not the function's fault.
+const OUTAGE_AFTER_NS: u64 = 1_000_000_000;
+
+/// The error of an attempt that is ended because the log fills up.
+pub(super) const HOLDS_LOG: &str =
+    "the invocation has kept the log from being trimmed until it was nearly full";
+
+/// Presses the roots that hold a log which fills up. Call this a few times a second.
+pub(crate) fn relieve_log(calls: &Calls) {
+    let places = calls.base.log.places();
+    let pressure = match places.taken.saturating_mul(4).checked_div(places.max) {
+        None | Some(0..2) => Pressure::None,
+        Some(2) => Pressure::Checkpoint,
+        Some(3..) => Pressure::Leave,
+    };
+    calls.surplus.is_pressed.set(pressure > Pressure::None);
+    if pressure == Pressure::None {
+        return;
+    }
+
+    let (start, now_ns) = (calls.base.log.start().0, calls.base.now_ns());
+    let middle = SeqNum(start + calls.base.log.applied().0.saturating_sub(start) / 2);
+    for root in calls.roots.borrow().values().filter(|root| root.horizon.get() <= middle) {
+        let tree = &root.tree;
+        // A root that waits for its first worker loses nothing if it leaves at once.
+        let is_queued = !root.is_resting() && surplus::has_not_begun(&calls.base, root);
+        let pressure = if is_queued { Pressure::Leave } else { pressure };
+        let is_to_blame = tree.longest_wait_ns(now_ns) < OUTAGE_AFTER_NS
+            && tree.present_reservation_wait_ns(now_ns) == 0;
+        let is_old = now_ns.saturating_sub(tree.held_since_ns()) >= HELD_MIN_NS;
+        let is_news = tree.pressure.get() < pressure || pressure == Pressure::Leave;
+        if !(is_old && is_news && (is_queued || is_to_blame)) {
+            continue;
+        }
+
+        tree.pressure.set(pressure);
+        if root.whereabouts.get() == Whereabouts::Task {
+            root.pressed.notify();
+        } else if root.life.borrow().is_resting() {
+            calls.rest_table.put(root, 0);
+        }
+    }
+}
+
+/// Returns once the attempt of a root has to end, because the root holds a log that is nearly full.
+pub(super) async fn wait_until_pressed(root: &Root) {
+    loop {
+        root.pressed.notified().await;
+        let has_respite = Rc::strong_count(&root.tree.respites) > 1;
+        if root.tree.pressure.get() == Pressure::Leave && !has_respite {
+            return;
+        }
+    }
+}
+
+/// Lets a root that rests leave this engine, or at least hold less of the log. Returns whether it has left.
+pub(super) async fn leave_or_move(calls: &Rc<Calls>, root: &Rc<Root>) -> bool {
+    let pressure = || root.tree.pressure.get();
+    let has_callers = || root.waiters.borrow().iter().any(|(_, reply)| !reply.is_closed());
+    let wants_to_leave =
+        pressure() > Pressure::None || (is_long_rest(&calls.base, root) && !has_callers());
+    if !root.life.borrow().is_resting() || root.is_being_changed.replace(true) {
+        return false;
+    }
+
+    let mut has_left = wants_to_leave && suspend(calls, root, Journals::Whole).await;
+    if !has_left && (pressure() > Pressure::None || holds_for_long(&calls.base, root)) {
+        raise_horizon(&calls.base, root).await;
+        has_left = pressure() == Pressure::Leave && give_up(calls, root).await;
+    }
+    root.is_being_changed.set(false);
+    has_left
+}
+
+/// Gets rid of a root that cannot be suspended as it is. Returns whether it has left.
+async fn give_up(calls: &Rc<Calls>, root: &Rc<Root>) -> bool {
+    let owner = calls.base.intents.borrow().find(root.id).map(|unfinished| unfinished.owner);
+    if owner.is_none_or(|owner| owner == calls.base.me) {
+        return suspend(calls, root, Journals::Any).await;
+    }
+
+    // The root's own engine goes on with it.
+    root.answer(&Invoked::Running);
+    root.note(&calls.base, super::life::Event::Finished);
+    true
+}
+
+/// Which journals a root may be suspended with.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Journals {
+    Whole,
+    /// The root is set aside, unless its journals are whole.
+    Any,
+}
+
+/// Suspends a root that rests, if it belongs to this engine. Returns whether it is suspended.
+async fn suspend(calls: &Rc<Calls>, root: &Rc<Root>, allowed: Journals) -> bool {
+    // The tasks of aborted callees hand in their journals when they are dropped.
+    give_way().await;
+    root.tree.prune();
+    if !root.tree.is_settled() {
+        settle(&calls.base, root).await;
+    }
+
+    let mut result = try_suspend(&calls.base, root, Journals::Whole).await;
+    if result.is_ok() && allowed == Journals::Any {
+        result = try_suspend(&calls.base, root, Journals::Any).await;
+    }
+    match result {
+        Ok(()) => false,
+        Err(Stop::Asleep) => {
+            count(&calls.base.metrics.suspensions_total);
+            calls.sleepers.leftovers.borrow_mut().remember(root.id, &root.tree.notes);
+            hand_over_callers(calls, root);
+            true
+        }
+        Err(stop) => {
+            tracing::info!(root = %root.id, %stop, "a resting invocation is not suspended yet");
+            false
+        }
+    }
+}
+
+/// Stops with [`Stop::Asleep`] if the root is suspended, and returns if it cannot be.
+async fn try_suspend(base: &Rc<Base>, root: &Rc<Root>, allowed: Journals) -> Result<(), Halt> {
+    let Some((rest, mut failures)) = rest_of(base, root) else { return Ok(()) };
+    let unfinished = base.intents.borrow().find(root.id).copied();
+    let Some(unfinished) = unfinished.filter(|unfinished| unfinished.owner == base.me) else {
+        return Ok(());
+    };
+
+    let has_seen_all = !unfinished.has_unseen_attempts || broken!(HeirSuspends);
+    let is_whole = |(_, reached): &(_, Reached)| has_seen_all || reached.is_before_step;
+    let (rest, journals, reached) = match (
+        allowed,
+        root.tree.journals.borrow().of_failed().filter(is_whole),
+    ) {
+        (Journals::Whole, Some((journals, reached))) => (rest, journals, Some(reached)),
+        (Journals::Whole, None) => return Ok(()),
+        (Journals::Any, _) => {
+            failures.error = format!(
+                "it is set aside: {HOLDS_LOG}, and it is not known how far its attempts have come. It can \
+                 only be cancelled. Its last error: {}",
+                failures.error
+            );
+            tracing::error!(root = %root.id, error = failures.error, "parked");
+            (Rest::SetAside, Vec::new(), None)
+        }
+    };
+
+    let ops = EngineOps::new(Rc::clone(base), Rc::clone(&root.tree));
+    ops.complete_puts().await.map_err(Stop::Ops)?;
+    let start = Start { root: root.id, cursor: SeqNum::ZERO, seed: None, request: None };
+    let Started::Run(attempt) = root::start(ops, start).await? else { return Ok(()) };
+    let suspension = Suspension { journals, ..sleepers::suspension(base, &attempt, failures) };
+    Box::pin(attempt.suspend_idle(rest, suspension, reached)).await
+}
+
+/// What a root rests for, by the sequencer's clock. `None`: it does not rest, or some node knows no Suspend.
+fn rest_of(base: &Base, root: &Root) -> Option<(Rest, Failures)> {
+    let (here_ns, now_ns) = (base.now_ns(), base.log.sequencer_time_ns()?);
+    let (life, attempts) = (root.life.borrow(), root.attempts.get());
+    if let Some(error) = life.parked() {
+        return Some((
+            Rest::Parked,
+            Failures { attempts, error: error.to_owned(), ..Failures::default() },
+        ));
+    }
+
+    let due_ns = life.due_ns().filter(|_| life.is_resting())?;
+    let (count, for_ns) = life.failures(here_ns);
+    let (first_ns, error) = (now_ns.saturating_sub(for_ns), life.retry_plan()?.error.clone());
+    let at_ns = now_ns + due_ns.saturating_sub(here_ns);
+    Some((Rest::Retrying { at_ns }, Failures { attempts, count, first_ns, error }))
+}
+
+/// Lets the callers of a root that is suspended wait without it.
+pub(super) fn hand_over_callers(calls: &Calls, root: &Root) {
+    root.has_slept.set(true);
+    root.accept();
+    for (wait, reply) in root.waiters.take() {
+        debug_assert_eq!(wait, Wait::Result);
+        sleepers::keep_caller(calls, root.id, reply);
+    }
+}

@@ -1,0 +1,91 @@
+//! The latest roots that failed or were cancelled, so that `halfmoon invocations` can list them.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use halfmoon_wire::InstanceId;
+
+use super::Root;
+use crate::base::Ended;
+use crate::calls::messages::{ListedRoot, State};
+
+/// How many roots each engine remembers. These are enough to notice a bad release, and the log has all
+/// others.
+const REMEMBERED_MAX: usize = 1024;
+/// The most bytes of an error that are kept.
+const ERROR_MAX_BYTES: usize = 1024;
+
+/// A root that failed or was cancelled.
+struct UnsuccessfulRoot {
+    id: InstanceId,
+    state: State,
+    function: Option<String>,
+    attempts: u32,
+    error: Option<String>,
+    began_ns: u64,
+}
+
+/// The latest roots that failed or were cancelled.
+#[derive(Default)]
+pub(crate) struct Unsuccessful {
+    /// The roots, the oldest first.
+    latest: VecDeque<UnsuccessfulRoot>,
+    /// Their ids. Each Init in the log is looked up here.
+    ids: BTreeSet<InstanceId>,
+}
+
+impl Unsuccessful {
+    /// Notes a root that has ended, if it failed or was cancelled.
+    pub(super) fn note(&mut self, root: &Root, ended: &Ended) {
+        self.forget(root.id);
+        let (state, error) = match ended {
+            Ended::Returned(_) => return,
+            Ended::Failed(error) => (State::Failed, Some(cut_error(error))),
+            Ended::Cancelled => (State::Cancelled, None),
+        };
+        self.ids.insert(root.id);
+        self.latest.push_back(UnsuccessfulRoot {
+            id: root.id,
+            state,
+            function: root.function.borrow().clone(),
+            attempts: root.attempts.get(),
+            error,
+            began_ns: root.began_ns,
+        });
+        if self.latest.len() > REMEMBERED_MAX
+            && let Some(oldest) = self.latest.pop_front()
+        {
+            self.ids.remove(&oldest.id);
+        }
+    }
+
+    /// Forgets a root, because it was restarted, or because a later call has its id now.
+    pub(crate) fn forget(&mut self, id: InstanceId) {
+        if self.ids.remove(&id) {
+            self.latest.retain(|root| root.id != id);
+        }
+    }
+
+    /// All remembered roots, for a list.
+    pub(crate) fn listed(&self, engine: u32, now_ns: u64) -> impl Iterator<Item = ListedRoot> {
+        self.latest.iter().map(move |root| ListedRoot {
+            id: root.id.to_string(),
+            state: root.state.clone(),
+            function: root.function.clone(),
+            age_ms: now_ns.saturating_sub(root.began_ns) / 1_000_000,
+            attempts: root.attempts,
+            error: root.error.clone(),
+            next_in_ms: None,
+            ends_in_ms: None,
+            engine,
+        })
+    }
+}
+
+/// The beginning of an error, if the whole error is too long.
+fn cut_error(error: &str) -> String {
+    let mut end = error.len().min(ERROR_MAX_BYTES);
+    while !error.is_char_boundary(end) {
+        end -= 1;
+    }
+    error[..end].to_owned()
+}

@@ -1,0 +1,234 @@
+//! The answers of a session to its function. Each goes into the [journal](crate::base::journal). After a root was
+//! woken, they come from there first.
+
+use std::cell::RefCell;
+use std::ops::Deref;
+
+use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_host::operation::Operation;
+use halfmoon_host::value::Value;
+use halfmoon_host::{ValueAnswer, Worker, WorkerLost};
+use halfmoon_protocol::ops::Value as _;
+use halfmoon_protocol::{Fault, Stop};
+use halfmoon_wire::broken;
+
+use super::{Session, Unanswered};
+use crate::base::journal::{Asked, Kind, Recorded, Recorder, Replay};
+
+/// A worker whose answers are recorded.
+pub(super) struct RecordedWorker {
+    worker: Box<dyn Worker>,
+    /// `None` if the instance needs no journal.
+    recorder: RefCell<Option<Recorder>>,
+}
+
+impl Deref for RecordedWorker {
+    type Target = dyn Worker;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.worker
+    }
+}
+
+impl RecordedWorker {
+    pub(super) const fn new(worker: Box<dyn Worker>, recorder: Option<Recorder>) -> Self {
+        Self { worker, recorder: RefCell::new(recorder) }
+    }
+
+    /// Ends the journal.
+    pub(super) fn into_inner(self) -> Box<dyn Worker> {
+        self.worker
+    }
+
+    /// Uses the recorder, if there is one.
+    pub(super) fn journal<T>(&self, with: impl FnOnce(&mut Recorder) -> T) -> Option<T> {
+        self.recorder.borrow_mut().as_mut().map(with)
+    }
+
+    /// Answers an operation.
+    pub(super) fn reply(&self, id: u64, answer: &Answer<'_>) -> Result<(), WorkerLost> {
+        #[expect(clippy::wildcard_enum_match_arm, reason = "no other answer has an entry")]
+        self.journal(|recorder| match *answer {
+            Answer::Done => recorder.record(Some(Recorded::Done)),
+            Answer::Absent => recorder.record(Some(Recorded::Absent)),
+            Answer::Committed => recorder.record(Some(Recorded::Committed)),
+            Answer::Time(time_ns) => recorder.record(Some(Recorded::Time(time_ns))),
+            Answer::Instance(id) => recorder.record(Some(Recorded::Instance(id))),
+            Answer::Refused { code, text } if code != Refusal::ArenaFull => {
+                recorder.record(Some(Recorded::Refused(code, text)));
+            }
+            Answer::Conflict => recorder.forget_transaction(),
+            _ => {}
+        });
+        self.worker.reply(id, answer)
+    }
+
+    /// Answers an operation with a value. Returns false if the function has no room for it. A read is then
+    /// not recorded, because the function may repeat it.
+    pub(super) fn reply_value(
+        &self,
+        id: u64,
+        value: &Value,
+        kind: ValueAnswer,
+    ) -> Result<bool, WorkerLost> {
+        let mut recorder = self.recorder.borrow_mut();
+        let Some(recorder) = recorder.as_mut().filter(|recorder| recorder.asked().is_some()) else {
+            return self.worker.reply_value(id, value, kind);
+        };
+
+        // The bytes are taken first, because the worker may get the buffer in which they lie.
+        let bytes = recorder.has_room_for(value.len_bytes()).then(|| value.bytes());
+        let has_room = self.worker.reply_value(id, value, kind);
+        if has_room != Ok(false) || recorder.asked() != Some(Kind::Read) {
+            recorder.record(bytes.as_deref().map(|bytes| match kind {
+                ValueAnswer::Value => Recorded::Value(bytes),
+                ValueAnswer::CalleeFailed => Recorded::CalleeFailed(bytes),
+            }));
+        }
+        has_room
+    }
+}
+
+impl Session {
+    /// Answers an operation from the journal with which the instance was woken. Returns false if the
+    /// operation has to be carried out.
+    pub(super) fn replay(&mut self, id: u64, operation: &Operation) -> Result<bool, Unanswered> {
+        let effect_name = self.begun_effect.as_ref().and_then(|begun| begun.name.as_deref());
+        let replay = self.worker.journal(|recorder| {
+            let asked = Asked::of(operation, effect_name);
+            let replay = recorder.ask(asked, self.plan.is_version_chosen);
+            if replay == Replay::New && may_have_effect(operation, recorder) {
+                recorder.begin_effect();
+            }
+            (replay, asked)
+        });
+
+        // A draw has no entry, so it does not show how far the function has come.
+        if self.is_replaying && !self.has_entries_ahead() && !matches!(operation, Operation::Random)
+        {
+            let is_last_entry = matches!(replay, Some((Replay::Entry(_), _)));
+            if !(is_last_entry && self.repeats_wait()) {
+                self.is_replaying = false;
+                self.worker.end_replay();
+            }
+        }
+
+        match replay {
+            None | Some((Replay::New, _) | (_, None)) => Ok(false),
+            Some((_, Some(Asked { kind: Kind::Read, .. }))) if broken!(ReplayReadsAgain) => {
+                Ok(false)
+            }
+            Some((_, Some(Asked { kind: Kind::Write, .. }))) if broken!(ReplayWritesAgain) => {
+                Ok(false)
+            }
+            Some((Replay::Entry(entry), Some(asked))) => {
+                if asked.kind == Kind::Call
+                    && matches!(Recorder::answer_in(&entry), Some(Recorded::Instance(_)))
+                {
+                    self.tree.has_children.set(true);
+                }
+                let is_answered = self.reply_recorded(id, &entry)?;
+                if is_answered && matches!(asked.kind, Kind::Call | Kind::Spawn) {
+                    self.note_replayed_call();
+                }
+                Ok(is_answered)
+            }
+            Some((Replay::Differs { number, recorded }, Some(asked))) => {
+                let now = match asked.kind == recorded {
+                    true => "one with other names",
+                    false => asked.kind.description(),
+                };
+                Err(differs(number, recorded, now).into())
+            }
+        }
+    }
+
+    /// Whether the journal with which the instance was woken has entries that were not replayed yet.
+    pub(super) fn has_entries_ahead(&self) -> bool {
+        self.worker.journal(|recorder| recorder.has_entries_ahead()).unwrap_or(false)
+    }
+
+    /// Whether the root was suspended at a wait. Then its function had come up to the operation that follows
+    /// its journal.
+    pub(super) fn repeats_wait(&self) -> bool {
+        let carried = self.attempt.carried();
+        !carried.journals.is_empty() && carried.failures.attempts == 0
+    }
+
+    /// Gives the function the answer in an entry. Returns false for a call, whose result is kept elsewhere.
+    fn reply_recorded(&self, id: u64, entry: &[u8]) -> Result<bool, WorkerLost> {
+        let reply = |answer| self.worker.reply(id, &answer);
+        let reply_value = |bytes: &[u8], kind| {
+            self.worker.reply_value(id, &bytes.to_vec().into(), kind).map(drop)
+        };
+
+        match Recorder::answer_in(entry) {
+            None | Some(Recorded::Begun) => return Ok(false),
+            Some(Recorded::Done) => reply(Answer::Done),
+            Some(Recorded::Absent) => reply(Answer::Absent),
+            Some(Recorded::Committed) => reply(Answer::Committed),
+            Some(Recorded::Time(time_ns)) => reply(Answer::Time(time_ns)),
+            Some(Recorded::Instance(id)) => reply(Answer::Instance(id)),
+            Some(Recorded::Refused(code, text)) => reply(Answer::Refused { code, text }),
+            Some(Recorded::Value(bytes)) => reply_value(bytes, ValueAnswer::Value),
+            Some(Recorded::CalleeFailed(bytes)) => reply_value(bytes, ValueAnswer::CalleeFailed),
+        }?;
+        Ok(true)
+    }
+
+    /// Checks that a function which ends has done all that its journal has.
+    pub(super) fn check_replayed(&self) -> Result<(), crate::base::ops::Halt> {
+        let left_out =
+            self.worker.journal(|recorder| recorder.left_out(self.plan.is_version_chosen));
+        match left_out.flatten() {
+            Some((number, recorded)) => Err(differs(number, recorded, "the end of the instance")),
+            None => Ok(()),
+        }
+    }
+
+    /// Notes in the journal how far the attempt has come in the log.
+    pub(super) fn note_reached(&self) {
+        if self.attempt.batched_writes() == 0 {
+            self.worker.journal(Recorder::end_batch);
+        }
+        if self.is_root() {
+            let reached = self.attempt.reached(self.begun_effect.is_some());
+            self.worker.journal(|recorder| recorder.note_reached(reached));
+        }
+    }
+}
+
+/// Whether an operation may have an effect before it has an entry.
+const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
+    match operation {
+        Operation::Write { .. } => !recorder.is_in_transaction(),
+        Operation::TxnCommit
+        | Operation::TxnAbort
+        | Operation::Spawn { .. }
+        | Operation::SpawnAt { .. }
+        | Operation::SideEffectDone { .. }
+        | Operation::Wait { .. } => true,
+        Operation::Read { .. }
+        | Operation::ReadMany { .. }
+        | Operation::Scan { .. }
+        | Operation::CancelChild { .. }
+        | Operation::TxnBegin
+        | Operation::Call { .. }
+        | Operation::CallBegin { .. }
+        | Operation::Join { .. }
+        | Operation::SideEffectBegin
+        | Operation::NamedEffectBegin { .. }
+        | Operation::Fence
+        | Operation::Now
+        | Operation::Random
+        | Operation::Secret { .. } => false,
+    }
+}
+
+fn differs(number: u32, recorded: Kind, now: &'static str) -> crate::base::ops::Halt {
+    Stop::Fault(Fault::NotDeterministic {
+        place: number.into(),
+        recorded: recorded.description(),
+        now,
+    })
+}

@@ -1,0 +1,425 @@
+//! Calls of an attempt. Each callee runs in a task of its own, and on a worker of its own.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_client::{JoinHandle, TooManyTasks};
+use halfmoon_host::metrics::count;
+use halfmoon_host::value::Value;
+use halfmoon_host::{AcquireError, DEPTH_MAX, Refused, ValueAnswer, WorkerLost, fewer_invocations};
+use halfmoon_protocol::attempt::Callee;
+use halfmoon_protocol::call::{BeginCall, Ended, Envelope, Input, Outcome, Status};
+use halfmoon_protocol::finish::Ending;
+use halfmoon_protocol::ops::Value as _;
+use halfmoon_protocol::{Attempt, Stop};
+use halfmoon_registry::{Function, FunctionName};
+use halfmoon_wire::limits::{CALLS_MAX, INPUT_MAX_BYTES};
+use halfmoon_wire::{SeqNum, broken};
+
+use super::unjoined::Unjoined;
+use super::{AttemptLost, Plan, Session, Unanswered, run, wait_and_send_init};
+use crate::base::journal::{CallResult, Recorded, Slot};
+use crate::base::ops::EngineOps;
+use crate::base::tree::{Awaited, Tree};
+use crate::calls::Calls;
+
+/// The most attempts of a callee within one attempt of its caller.
+const CALLEE_ATTEMPTS_MAX: u32 = 4;
+/// The most bytes that the inputs of a function's running callees may have in the engine. A further call
+/// waits until earlier callees have ended. It is enough for eight inputs of the largest size.
+const INPUTS_HELD_MAX_BYTES: usize = 64 * 1024 * 1024;
+
+type CalleeHandle = JoinHandle<Result<Unjoined, AttemptLost>>;
+
+/// A call that was begun and not joined.
+pub(super) enum Call {
+    Live(LiveCall),
+    /// The callee had ended before the root was suspended.
+    Replayed(CallResult),
+}
+
+/// A call of the present run.
+pub(super) enum LiveCall {
+    /// The callee runs, as far as the caller knows. `number` is its number in [`Handles`].
+    Runs { number: u32, input_bytes: usize },
+    /// The callee has ended.
+    Ended(Box<Unjoined>),
+}
+
+/// The tasks of the callees under way, by the number that the caller's protocol gives each call. If the
+/// caller's attempt ends, it drops this, and the tasks end.
+#[derive(Default)]
+pub(super) struct Handles(BTreeMap<u32, CalleeHandle>);
+
+impl Drop for Handles {
+    fn drop(&mut self) {
+        self.0.values().for_each(JoinHandle::abort);
+    }
+}
+
+impl Session {
+    /// Calls a function, and waits for its end.
+    pub(super) async fn call(
+        &mut self,
+        id: u64,
+        function: &str,
+        input: Value,
+    ) -> Result<(), Unanswered> {
+        match self.begin_call(id, function, input).await? {
+            Some(call) => self.join(id, call).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Begins a call, and does not wait for its end. The function will join the call by the id of this
+    /// request.
+    pub(super) async fn call_later(
+        &mut self,
+        id: u64,
+        function: &str,
+        input: Value,
+    ) -> Result<(), Unanswered> {
+        if let Some(call) = self.begin_call(id, function, input).await? {
+            self.callees.insert(id, call);
+            self.worker.reply(id, &Answer::Done)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the end of a call that was begun.
+    pub(super) async fn join_begun(&mut self, id: u64, call: u64) -> Result<(), Unanswered> {
+        match self.callees.remove(&call) {
+            Some(call) => self.join(id, call).await,
+            None => Ok(self.refuse(id, Refusal::NoSuchCall, "no such call is outstanding")?),
+        }
+    }
+
+    /// The callee as it was declared at this position. Returns `None` if there is no such function, or if it
+    /// is out of reach; the function is told so.
+    pub(super) fn callee(
+        &self,
+        id: u64,
+        function: &str,
+        declared_at: SeqNum,
+    ) -> Result<Option<Function>, WorkerLost> {
+        let Plan { function: caller, positions, .. } = &self.plan;
+        let home = caller.name.namespace();
+        let Ok(name) = FunctionName::parse(function, home) else {
+            return self.refuse_unknown(id, function).map(|()| None);
+        };
+
+        // The reach is checked first, so that the answer does not tell which functions others have.
+        let registry = self.calls.base.registry.borrow();
+        if name.namespace() != home
+            && registry
+                .reach(caller, positions.spawns_at)
+                .is_some_and(|reach| !reach.includes(&name))
+        {
+            let text = format!(
+                "{} may not call {function}: the token that has deployed it does not reach there. \
+                 An administrator can allow that: halfmoon token add --calls {function}",
+                caller.name
+            );
+            return self.refuse(id, Refusal::NotAllowed, cut_text(&text)).map(|()| None);
+        }
+
+        match registry.function(&name, declared_at) {
+            Some(callee) => Ok(Some(callee.clone())),
+            None => self.refuse_unknown(id, function).map(|()| None),
+        }
+    }
+
+    /// Begins a call. Returns `None` if the call is refused, or starts a child; the function is told so.
+    async fn begin_call(
+        &mut self,
+        id: u64,
+        function: &str,
+        input: Value,
+    ) -> Result<Option<Call>, Unanswered> {
+        let slot = self.worker.journal(|recorder| recorder.next_callee()).flatten();
+        if let Some(result) = slot.and_then(|slot| self.tree.journals.borrow().woken_result(slot)) {
+            self.note_begun(slot);
+            self.note_replayed_call();
+            self.tree.may_have_changed.set(true);
+            return Ok(Some(Call::Replayed(result)));
+        }
+
+        let declared_at = self.plan.positions.declared_at;
+        let Some(callee) = self.callee(id, function, declared_at)? else { return Ok(None) };
+        if callee.spec.waits {
+            return Box::pin(self.start_child(id, &callee, input)).await.map(|()| None);
+        }
+
+        // Another attempt would nest its calls just as deeply. So the attempt goes on, and the function gets
+        // an error that it can handle.
+        if self.plan.callers.len() + 1 >= DEPTH_MAX {
+            let text = Refused::TooDeep.to_string();
+            self.refuse(id, Refusal::NotAllowed, &text)?;
+            return Ok(None);
+        }
+
+        if self.callees.len() >= CALLS_MAX {
+            let text = format!("{CALLS_MAX} calls are outstanding: join some of them first");
+            self.refuse(id, Refusal::NotAllowed, &text)?;
+            return Ok(None);
+        }
+
+        if self.refuses_input(id, &input)? {
+            return Ok(None);
+        }
+        self.make_room_for_input(input.len_bytes()).await?;
+
+        count(&self.calls.base.metrics.calls_total);
+        let input = Input { value: input, fingerprint: 0 };
+        let name = callee.name.to_string();
+        let begun = self.attempt.begin_call(&name, input, callee.spec.read_only).await?;
+        self.note_begun(slot);
+        Ok(Some(Call::Live(match begun {
+            BeginCall::Recorded(outcome) => {
+                self.tree.may_have_changed.set(true);
+                note_end(&self.tree, slot, &outcome);
+                LiveCall::Ended(Box::new(Unjoined::in_memory(&self.tree, outcome)))
+            }
+            BeginCall::Run(envelope) => self.spawn_callee(callee, slot, *envelope)?,
+        })))
+    }
+
+    /// Counts a call of an earlier run, so that later callees get other names (N1 in the protocols).
+    pub(super) fn note_replayed_call(&mut self) {
+        if !broken!(ReplayedCallsUncounted) {
+            self.attempt.note_replayed_call();
+        }
+    }
+
+    /// Notes in the journal that a call was begun, if the callee has a slot of its own.
+    fn note_begun(&self, slot: Option<Slot>) {
+        if slot.is_some() {
+            self.worker.journal(|recorder| recorder.record(Some(Recorded::Begun)));
+            self.note_reached();
+        }
+    }
+
+    /// Refuses an input that is too long. Returns whether it did.
+    pub(super) fn refuses_input(&self, id: u64, input: &Value) -> Result<bool, WorkerLost> {
+        // An earlier release may attempt a tree without a seed, too, and it takes any value as an input. All
+        // attempts have to get the same answer.
+        let len = input.len_bytes();
+        if len <= INPUT_MAX_BYTES || self.attempt.identity().seed.is_none() {
+            return Ok(false);
+        }
+        let text = format!("the input has {len} bytes; at most {INPUT_MAX_BYTES} are allowed");
+        self.refuse(id, Refusal::TooLong, &text).map(|()| true)
+    }
+
+    /// Waits for the oldest callees to end, until there is room for an input of `len` bytes.
+    async fn make_room_for_input(&mut self, len: usize) -> Result<(), Unanswered> {
+        while self.input_bytes + len > INPUTS_HELD_MAX_BYTES {
+            let running = self
+                .callees
+                .iter()
+                .find(|(_, call)| matches!(call, Call::Live(LiveCall::Runs { .. })));
+            let oldest = running.map(|(id, _)| *id).and_then(|id| self.callees.remove_entry(&id));
+            let Some((id, Call::Live(oldest))) = oldest else { break };
+            let ended = self.wait_for_end(oldest).await?;
+            self.callees.insert(id, Call::Live(LiveCall::Ended(Box::new(ended))));
+        }
+        Ok(())
+    }
+
+    /// Runs a callee in a task of its own.
+    fn spawn_callee(
+        &mut self,
+        callee: Function,
+        slot: Option<Slot>,
+        mut envelope: Envelope<Value>,
+    ) -> Result<LiveCall, Unanswered> {
+        let earlier_id = slot.and_then(|slot| self.tree.journals.borrow().woken_id(slot));
+        envelope.known_as = earlier_id.unwrap_or(envelope.known_as);
+
+        let mut callers = Vec::clone(&self.plan.callers);
+        callers.push(self.plan.function.name.clone());
+        let plan = Plan {
+            function: callee,
+            slot,
+            is_version_chosen: self.plan.is_version_chosen,
+            callers: Rc::new(callers),
+            attempt_number: 1,
+            positions: self.plan.positions,
+            invocations_max: None,
+            is_last: false,
+            trace: self.plan.trace,
+        };
+
+        let (number, input_bytes) = (envelope.call, envelope.input.len_bytes());
+        let (calls, tree) = (Rc::clone(&self.calls), Rc::clone(&self.tree));
+        let task = async move {
+            let callee = envelope.instance;
+            let outcome = run_callee(Rc::clone(&calls), Rc::clone(&tree), plan, envelope).await?;
+            note_end(&tree, slot, &outcome);
+            Ok(Unjoined::keep(&calls.base, &tree, callee, outcome).await)
+        };
+        let handle = self.calls.base.executor.spawn(task).map_err(|error: TooManyTasks| {
+            Unanswered::Attempt(AttemptLost::Outage(error.to_string()))
+        })?;
+        self.handles.0.insert(number, handle);
+        self.input_bytes += input_bytes;
+        Ok(LiveCall::Runs { number, input_bytes })
+    }
+
+    /// Waits for the end of a call, and answers the function with it.
+    async fn join(&mut self, id: u64, call: Call) -> Result<(), Unanswered> {
+        let outcome = match call {
+            Call::Live(call) => self.wait_for_callee(call).await?,
+            Call::Replayed(CallResult { has_failed, bytes }) => {
+                let kind = if has_failed { ValueAnswer::CalleeFailed } else { ValueAnswer::Value };
+                return Ok(self.worker.reply_value(id, &Value::Bytes(bytes), kind).map(drop)?);
+            }
+        };
+        let mut ended = self.attempt.join_calls(vec![outcome]).await?;
+        let Some(Ended { status, result, .. }) = ended.pop() else { return Ok(()) };
+        match status {
+            Status::Returned => {
+                self.worker.reply_value(id, &result, ValueAnswer::Value)?;
+            }
+            Status::Failed => {
+                self.worker.reply_value(id, &result, ValueAnswer::CalleeFailed)?;
+            }
+            Status::Parked | Status::Cancelled => {
+                self.refuse(id, Refusal::CalleeParked, "the callee was parked")?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the outcome of a callee.
+    pub(super) async fn wait_for_callee(
+        &mut self,
+        call: LiveCall,
+    ) -> Result<Outcome<Value>, Unanswered> {
+        let ended = self.wait_for_end(call).await?;
+        Ok(ended.take(&self.calls.base, &self.tree).await?)
+    }
+
+    /// Waits for the end of a callee. Meanwhile, a root sends its Init if a callee needs that.
+    async fn wait_for_end(&mut self, call: LiveCall) -> Result<Unjoined, Unanswered> {
+        let (number, input_bytes) = match call {
+            LiveCall::Ended(ended) => return Ok(*ended),
+            LiveCall::Runs { number, input_bytes } => (number, input_bytes),
+        };
+
+        let is_root = self.is_root();
+        // The handle stays among the others while this waits. So the callee ends, too, if this wait is
+        // dropped.
+        let Some(handle) = self.handles.0.get_mut(&number) else {
+            let why = "a call was joined twice".to_owned();
+            return Err(Unanswered::Attempt(AttemptLost::Failed(why)));
+        };
+        let joined = if is_root {
+            wait_and_send_init(&self.tree, &mut self.attempt, handle).await?
+        } else {
+            handle.await
+        };
+
+        self.handles.0.remove(&number);
+        self.input_bytes -= input_bytes;
+        match joined {
+            Ok(outcome) => outcome.map_err(Unanswered::Attempt),
+            Err(aborted) => Err(Unanswered::Attempt(AttemptLost::Failed(aborted.to_string()))),
+        }
+    }
+
+    fn refuse_unknown(&self, id: u64, function: &str) -> Result<(), WorkerLost> {
+        let text = format!("no function {function:?} was deployed when this call began");
+        self.refuse(id, Refusal::UnknownFunction, cut_text(&text))
+    }
+}
+
+/// Keeps the result of a callee among the journals, if the callee has a slot there.
+fn note_end(tree: &Tree, slot: Option<Slot>, outcome: &Outcome<Value>) {
+    if let Some(slot) = slot {
+        tree.journals.borrow_mut().note_end(slot, &outcome.ended);
+    }
+}
+
+/// Attempts a callee until it ends or has failed too often.
+async fn run_callee(
+    calls: Rc<Calls>,
+    tree: Rc<Tree>,
+    mut plan: Plan,
+    envelope: Envelope<Value>,
+) -> Result<Outcome<Value>, AttemptLost> {
+    let call = envelope.call;
+    let mut full_queues = 0;
+    loop {
+        let why = match attempt_callee(&calls, &tree, &plan, envelope.clone()).await {
+            Err(AttemptLost::Stop(Stop::Ended(ended))) => {
+                tree.may_have_changed.set(true);
+                return Ok(Outcome { call, ended: *ended, transaction: None });
+            }
+            Err(AttemptLost::Failed(why)) => why,
+            Err(AttemptLost::SharedWorker { why, invocations }) => {
+                let invocations_max = fewer_invocations(invocations);
+                tracing::info!(
+                    function = %plan.function.name,
+                    invocations_max,
+                    why,
+                    "calling again, with fewer others in its process"
+                );
+                plan.invocations_max = Some(invocations_max);
+                calls.base.executor.sleep(calls.base.backoff_ns(1)).await;
+                continue;
+            }
+            // The caller may have begun more calls than the queue for workers holds. This is not a failure,
+            // so the callee waits and tries again.
+            Err(AttemptLost::NoWorker(AcquireError::Refused(Refused::QueueFull { .. }))) => {
+                let _wait = tree.begin_wait(calls.base.now_ns(), Awaited::WorkerOfCallee);
+                full_queues += 1;
+                calls.base.executor.sleep(calls.base.backoff_ns(full_queues)).await;
+                continue;
+            }
+            result => return result,
+        };
+
+        let attempt = plan.attempt_number;
+        if attempt >= CALLEE_ATTEMPTS_MAX {
+            return Err(AttemptLost::Failed(why));
+        }
+        tracing::info!(function = %plan.function.name, attempt, why, "calling again");
+        calls.base.executor.sleep(calls.base.backoff_ns(attempt)).await;
+        plan.attempt_number += 1;
+    }
+}
+
+/// Makes one attempt of a callee.
+async fn attempt_callee(
+    calls: &Rc<Calls>,
+    tree: &Rc<Tree>,
+    plan: &Plan,
+    envelope: Envelope<Value>,
+) -> Result<Outcome<Value>, AttemptLost> {
+    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::clone(tree));
+    let attempt = match Attempt::callee(ops, envelope).await.map_err(AttemptLost::Stop)? {
+        Callee::Ended(outcome) => {
+            tree.may_have_changed.set(true);
+            return Ok(outcome);
+        }
+        Callee::Run(attempt) => attempt,
+    };
+    let Ending { outcome, finish } = Box::pin(run(calls, tree, plan.clone(), attempt)).await?;
+    if let Some(mut finish) = finish {
+        // The Finish of a callee only saves work if the caller is attempted again. So nothing waits for the
+        // append.
+        calls.base.executor.spawn(async move { finish.append().await.is_ok() }).map(drop).ok();
+    }
+    Ok(outcome)
+}
+
+/// The beginning of a text, if the whole text is too long for an answer to a function.
+pub(super) fn cut_text(text: &str) -> &str {
+    let mut end = text.len().min(halfmoon_channel::limits::TEXT_MAX_BYTES);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    &text[..end]
+}

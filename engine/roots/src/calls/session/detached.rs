@@ -1,0 +1,124 @@
+//! The roots that a function starts: those that it spawns, and its children.
+
+use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_host::ids::fingerprint;
+use halfmoon_host::value::Value;
+use halfmoon_protocol::Mode;
+use halfmoon_protocol::call::Input;
+use halfmoon_protocol::lineage::Positions;
+use halfmoon_protocol::payload::{Launch, Lineage, Provenance};
+use halfmoon_protocol::root::Request;
+use halfmoon_registry::{Function, FunctionName};
+use halfmoon_wire::{InstanceId, SeqNum, broken};
+
+use super::callees::cut_text;
+use super::{AttemptLost, Plan, Session, Unanswered};
+use crate::base::journal::Recorder;
+use crate::calls::sleepers;
+
+impl Session {
+    /// Starts a function that no caller waits for.
+    pub(super) async fn spawn(
+        &mut self,
+        id: u64,
+        function: &str,
+        input: Value,
+        launch: Launch,
+    ) -> Result<(), Unanswered> {
+        let spawns_at = self.spawns_at(function);
+        let Some(callee) = self.callee(id, function, spawns_at)? else { return Ok(()) };
+        let lineage = Positions { spawns_at, ..self.plan.positions }.passed_on(launch);
+        self.start_root(id, &callee, input, launch, lineage).await
+    }
+
+    /// The position as of which a spawned function is looked up (N3 in the protocols).
+    ///
+    /// A release may have removed the function, together with its use by the spawner. The spawner's old code
+    /// still needs it, and finds it in its own deployment. If the spawner is removed, too, it does not. So a
+    /// loop ends once its functions are removed.
+    fn spawns_at(&self, function: &str) -> SeqNum {
+        let Plan { function: own, callers, positions, .. } = &self.plan;
+        let registry = self.calls.base.registry.borrow();
+        let exists = |name| registry.function(name, positions.spawns_at).is_some();
+
+        let name = FunctionName::parse(function, own.name.namespace());
+        let is_left_behind = name.as_ref().is_ok_and(|name| !exists(name))
+            && exists(callers.first().unwrap_or(&own.name));
+        if is_left_behind { positions.declared_at } else { positions.spawns_at }
+    }
+
+    /// Answers the call of a function that waits: it becomes a child, and the caller gets its id.
+    pub(super) async fn start_child(
+        &mut self,
+        id: u64,
+        callee: &Function,
+        input: Value,
+    ) -> Result<(), Unanswered> {
+        if !self.plan.function.spec.waits {
+            let text = format!(
+                "{} is declared to wait, so its caller has to be declared so, too; or spawn it",
+                callee.name
+            );
+            return Ok(self.refuse(id, Refusal::NotAllowed, cut_text(&text))?);
+        }
+
+        self.tree.has_children.set(true);
+        self.worker.journal(Recorder::begin_effect);
+        let launch = Launch::ChildOf(self.attempt.identity().root);
+        self.start_root(id, callee, input, launch, self.plan.positions.passed_on(launch)).await
+    }
+
+    async fn start_root(
+        &mut self,
+        id: u64,
+        callee: &Function,
+        input: Value,
+        launch: Launch,
+        mut lineage: Lineage,
+    ) -> Result<(), Unanswered> {
+        if self.refuses_input(id, &input)? {
+            return Ok(());
+        }
+        lineage.declared_at.take_if(|_| broken!(DetachedSeesNewest));
+        lineage.caused_at.take_if(|_| broken!(GuardNotInherited));
+        if launch != Launch::Plain {
+            self.check_lane_version()?;
+        }
+
+        let bytes = input.bytes();
+        let mode = self.attempt.identity().mode;
+        let function = self.plan.callers.first().unwrap_or(&self.plan.function.name);
+        let caller = format!("call {} of {function}", self.attempt.identity().root);
+        let request = Request {
+            function: callee.name.to_string(),
+            version: callee.version.0,
+            input: Input { fingerprint: fingerprint(&bytes), value: Value::Bytes(bytes) },
+            mode,
+            keyed: false,
+            read_only: callee.spec.read_only,
+            trace: self.plan.trace,
+            launch,
+            provenance: Provenance { key: Vec::new(), caller, at_ns: (self.calls.base.clock_ns)() },
+            lineage,
+        };
+
+        let root = self.attempt.call_detached(request.clone()).await?;
+        self.steps.note_started(&callee.name, root);
+        if mode == Mode::Unlogged {
+            // Nothing is in the log, so no other engine starts the root.
+            self.tree.note_effect();
+            self.calls.start_unlogged(root, request);
+        }
+        Ok(self.worker.reply(id, &Answer::Instance(root.0))?)
+    }
+
+    /// Cancels a child at its next wait. That is no step, because it does no harm to repeat it.
+    pub(super) async fn cancel_child(&self, id: u64, child: u128) -> Result<(), Unanswered> {
+        let _under_way = self.tree.begin_operation(self.calls.base.now_ns());
+        let parent = self.attempt.identity().root;
+        match sleepers::cancel_child(&self.calls.base, parent, InstanceId(child)).await {
+            Ok(()) => Ok(self.worker.reply(id, &Answer::Done)?),
+            Err(why) => Err(Unanswered::Attempt(AttemptLost::Outage(why))),
+        }
+    }
+}

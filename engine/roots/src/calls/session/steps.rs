@@ -1,0 +1,188 @@
+//! Notes the steps of one attempt in the [trail](crate::base::trail) of its root.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use halfmoon_api::history::StepKind;
+use halfmoon_client::Executor;
+use halfmoon_host::operation::Operation;
+use halfmoon_protocol::wait::Wait;
+use halfmoon_registry::FunctionName;
+use halfmoon_wire::InstanceId;
+use halfmoon_wire::wait::{self, child};
+
+use crate::base::trail::{Detail, ROOT, Step};
+use crate::base::tree::Tree;
+
+/// The steps of one attempt.
+pub(super) struct Steps {
+    tree: Rc<Tree>,
+    executor: Executor,
+    /// The place of the instance in its tree.
+    instance: u64,
+    depth: u32,
+    /// The number of steps that the function has begun.
+    count: Cell<u32>,
+    /// The steps before this number are in the trail, because an earlier attempt has made them.
+    first_new: u32,
+    /// What the open transaction writes, if one is open.
+    transaction: RefCell<Option<Detail>>,
+    /// Whether the last transaction has met a conflict, so that the next one is the same step.
+    is_rerun: Cell<bool>,
+    /// Whether the function has begun a side effect, and has not sent its result.
+    is_in_effect: Cell<bool>,
+}
+
+impl Steps {
+    pub(super) fn new(tree: &Rc<Tree>, executor: &Executor, instance: u64, depth: usize) -> Self {
+        Self {
+            tree: Rc::clone(tree),
+            executor: executor.clone(),
+            instance,
+            depth: u32::try_from(depth).unwrap_or(u32::MAX),
+            count: Cell::new(0),
+            first_new: if instance == ROOT { tree.trail.borrow().next_of_root } else { 0 },
+            transaction: RefCell::default(),
+            is_rerun: Cell::new(false),
+            is_in_effect: Cell::new(false),
+        }
+    }
+
+    /// Counts an operation, and notes it unless a journal has answered it. Transactions, waits and the starts
+    /// of roots are noted later, when more is known of them.
+    pub(super) fn note_asked(&self, operation: &Operation, is_replayed: bool) {
+        // A side effect may ask for a secret.
+        let is_secret = matches!(operation, Operation::Secret { .. });
+        if is_secret || self.is_part_of_transaction(operation, is_replayed) {
+            return;
+        }
+
+        let is_in_effect = self.is_in_effect.take();
+        let object = |table: &String, key: &[u8]| Detail::of(&[table.as_bytes(), b"/", key]);
+        let step = match operation {
+            Operation::Read { table, .. } if table == child::TABLE => return,
+            Operation::Read { table, key } => Some((StepKind::Read, object(table, key))),
+            Operation::ReadMany { table, .. } => Some((StepKind::Read, object(table, b"*"))),
+            Operation::Write { table, key, value } => {
+                let kind = if value.is_some() { StepKind::Write } else { StepKind::Delete };
+                Some((kind, object(table, key)))
+            }
+            Operation::Scan { table, prefix, .. } => Some((StepKind::Scan, object(table, prefix))),
+            Operation::Call { function, .. } | Operation::CallBegin { function, .. } => {
+                Some((StepKind::Call, Detail::of(&[function.as_bytes()])))
+            }
+            Operation::SideEffectDone { .. } if is_in_effect => return,
+            Operation::SideEffectBegin | Operation::SideEffectDone { .. } => {
+                Some((StepKind::SideEffect, Detail::default()))
+            }
+            Operation::NamedEffectBegin { name } => {
+                Some((StepKind::SideEffect, Detail::of(&[name])))
+            }
+            Operation::TxnBegin if self.is_rerun.take() => return,
+            Operation::TxnBegin
+            | Operation::Spawn { .. }
+            | Operation::SpawnAt { .. }
+            | Operation::Wait { .. } => None,
+            Operation::TxnCommit
+            | Operation::TxnAbort
+            | Operation::Join { .. }
+            | Operation::CancelChild { .. }
+            | Operation::Fence
+            | Operation::Secret { .. }
+            | Operation::Now
+            | Operation::Random => return,
+        };
+
+        self.count.update(|count| count.saturating_add(1));
+        if let Some((kind, detail)) = step.filter(|_| !is_replayed) {
+            self.note(kind, detail);
+        }
+    }
+
+    /// Follows the transaction that an operation begins, or belongs to. Returns whether one was open.
+    fn is_part_of_transaction(&self, operation: &Operation, is_replayed: bool) -> bool {
+        let mut transaction = self.transaction.borrow_mut();
+        let Some(writes) = &mut *transaction else {
+            *transaction = matches!(operation, Operation::TxnBegin).then(Detail::default);
+            return false;
+        };
+
+        if let Operation::Write { table, key, .. } = operation {
+            let before: &[u8] = if writes.is_empty() { b"writes " } else { b", " };
+            writes.add(&[before, table.as_bytes(), b"/", key]);
+        } else if matches!(operation, Operation::TxnCommit | Operation::TxnAbort) && is_replayed {
+            *transaction = None;
+        } else if matches!(operation, Operation::TxnAbort) {
+            *writes = Detail::of(&[b"given up"]);
+        }
+        true
+    }
+
+    /// Notes that the function was told to make the side effect that it has asked for.
+    pub(super) fn note_effect_runs(&self) {
+        self.is_in_effect.set(true);
+    }
+
+    /// Notes that a run of a transaction's body has ended. `runs_again` says whether another one follows.
+    pub(super) fn note_transaction(&self, runs_again: bool) {
+        self.is_rerun.set(runs_again);
+        if let Some(writes) = self.transaction.take().filter(|_| !runs_again) {
+            self.note(StepKind::Transaction, writes);
+        }
+    }
+
+    /// Notes that the function has started a root.
+    pub(super) fn note_started(&self, function: &FunctionName, root: InstanceId) {
+        self.note(StepKind::Spawn, Detail::of(&[format!("{function} as {root}").as_bytes()]));
+    }
+
+    /// Notes what the function waits for.
+    pub(super) fn note_wait(&self, Wait { conditions, deadline_ns }: &Wait) {
+        let mut detail = Detail::default();
+        let deadline = deadline_ns.and_then(|ns| {
+            jiff::Timestamp::from_second((ns / 1_000_000_000).try_into().ok()?).ok()
+        });
+        if let Some(deadline) = deadline {
+            detail.add(&[format!("until {deadline}").as_bytes()]);
+        }
+
+        for (object, _) in conditions {
+            detail.add(&[if detail.is_empty() { b"for " } else { b", or for " }]);
+            match object.key.last_chunk().filter(|_| object.table == wait::TABLE) {
+                Some(child) => {
+                    let child = InstanceId(u128::from_be_bytes(*child));
+                    detail.add(&[format!("its child {child}").as_bytes()]);
+                }
+                None => {
+                    let table = object.table.rsplit('/').next().unwrap_or_default();
+                    detail.add(&[table.as_bytes(), b"/", &object.key]);
+                }
+            }
+        }
+        self.note(StepKind::Wait, detail);
+    }
+
+    /// Notes that the function of a callee has ended.
+    pub(super) fn note_end_of_callee(&self, function: &FunctionName, has_failed: bool) {
+        let how: &[u8] = if has_failed { b" failed" } else { b"" };
+        self.push(StepKind::End, Detail::of(&[function.name().as_bytes(), how]), 0);
+    }
+
+    /// Notes the step that was counted last.
+    fn note(&self, kind: StepKind, detail: Detail) {
+        let count = self.count.get();
+        if count <= self.first_new {
+            return;
+        }
+        if self.instance == ROOT {
+            self.tree.trail.borrow_mut().next_of_root = count;
+        }
+        self.push(kind, detail, count - 1);
+    }
+
+    fn push(&self, kind: StepKind, detail: Detail, number: u32) {
+        let Self { instance, depth, .. } = *self;
+        let at_ns = self.executor.now_ns();
+        self.tree.trail.borrow_mut().push(Step { kind, detail, at_ns, depth, instance, number });
+    }
+}

@@ -1,0 +1,108 @@
+//! The waits of a function. The protocols decide the outcome of each, or suspend the root.
+
+use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_host::metrics::count;
+use halfmoon_host::value::Value;
+use halfmoon_host::{ValueAnswer, WorkerLost};
+use halfmoon_protocol::payload::Waited;
+use halfmoon_protocol::suspend::Suspension;
+use halfmoon_protocol::wait::Wait;
+use halfmoon_protocol::{Object, Stop};
+use halfmoon_wire::limits::{KEY_MAX_BYTES, SHORT_SLEEP_NS};
+use halfmoon_wire::wait::{Failures, Request, Until};
+
+use super::callees::cut_text;
+use super::{AttemptLost, Session, Unanswered};
+use crate::base::journal::JOURNALS_MAX_BYTES;
+use crate::calls::sleepers;
+
+impl Session {
+    /// Answers a wait with its outcome, unless the root is suspended.
+    pub(super) async fn wait(&mut self, id: u64, request: &Value) -> Result<(), Unanswered> {
+        let Some(wait) = self.parse_wait(id, request)? else { return Ok(()) };
+        self.attempt.check_may_wait().map_err(Stop::Refused)?;
+        self.steps.note_wait(&wait);
+
+        let until_ns = wait.deadline_ns.filter(|_| wait.conditions.is_empty());
+        let left_ns = until_ns.unwrap_or(u64::MAX).saturating_sub(self.sequencer_time_ns()?);
+        if (1..SHORT_SLEEP_NS).contains(&left_ns) {
+            self.calls.base.executor.sleep(left_ns).await;
+        }
+
+        // No put of an earlier attempt may be left to this engine.
+        self.attempt.ops().complete_puts().await.map_err(Stop::Ops)?;
+        let now_ns = self.sequencer_time_ns()?;
+        let rest = sleepers::suspension(&self.calls.base, &self.attempt, Failures::default());
+        let suspension = || {
+            let journals = self.worker.journal(|recorder| recorder.encode_at_wait()).flatten()?;
+            Some(Suspension { journals, ..rest.clone() })
+        };
+
+        let waited = self.attempt.wait(&wait, now_ns, suspension).await;
+        if let Err(Stop::Asleep) = waited {
+            count(&self.calls.base.metrics.suspensions_total);
+        }
+        Ok(self.reply_waited(id, waited?)?)
+    }
+
+    /// Ends the attempt as an outage unless all nodes can read the records of waits, children and scans.
+    pub(super) fn check_lane_version(&self) -> Result<(), Unanswered> {
+        self.sequencer_time_ns().map(drop)
+    }
+
+    fn sequencer_time_ns(&self) -> Result<u64, Unanswered> {
+        let why =
+            "no function waits, scans or reads many objects until all nodes speak lane version 7";
+        let outage = || Unanswered::Attempt(AttemptLost::Outage(why.to_owned()));
+        self.calls.base.log.sequencer_time_ns().ok_or_else(outage)
+    }
+
+    /// Parses what the function waits for. Returns `None` if that is refused; the function is told so.
+    fn parse_wait(&self, id: u64, request: &Value) -> Result<Option<Wait>, WorkerLost> {
+        let refuse =
+            |text: &str| self.refuse(id, Refusal::NotAllowed, cut_text(text)).map(|()| None);
+        if !self.plan.function.spec.waits {
+            return refuse("this function is not declared to wait (Function::waits, hm_app_waits)");
+        }
+
+        let bytes = request.bytes();
+        let request = match Request::decode(&bytes) {
+            Ok(request) => request,
+            Err(error) => return refuse(&error.to_string()),
+        };
+
+        let mut conditions = Vec::new();
+        for Until { table, key, seen } in request.conditions {
+            match self.readable(table, key) {
+                Some((spec, key)) if spec.watched && key.len() <= KEY_MAX_BYTES => {
+                    conditions.push((Object { table: spec.name, key: key.to_vec() }, seen));
+                }
+                Some(_) => {
+                    return refuse(&format!(
+                        "table {table:?} is not watched, so no function can wait on it (Table::watched, \
+                         hm_app_watched_table)"
+                    ));
+                }
+                None => return self.refuse_undeclared(id, table).map(|()| None),
+            }
+        }
+        Ok(Some(Wait { conditions, deadline_ns: request.deadline_ns }))
+    }
+
+    fn reply_waited(&self, id: u64, waited: Waited) -> Result<(), WorkerLost> {
+        match waited {
+            Waited::Changed(index) => {
+                self.worker.reply_value(id, &vec![index].into(), ValueAnswer::Value).map(drop)
+            }
+            Waited::TimedOut => self.worker.reply(id, &Answer::Absent),
+            Waited::Cancelled => self.refuse(id, Refusal::Cancelled, "the call is cancelled"),
+            Waited::TooLong => {
+                let text = format!(
+                    "the call cannot wait: it has got more than {JOURNALS_MAX_BYTES} bytes of answers. Let \
+                     it spawn a call that goes on"
+                );
+                self.refuse(id, Refusal::TooLong, &text)
+            }
+        }
+    }
+}

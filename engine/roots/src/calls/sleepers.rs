@@ -1,0 +1,121 @@
+//! The suspended roots of the cluster, or *sleepers*. They are objects of the [wait table](wait), and belong
+//! to no engine. Every engine wakes them, so an engine that dies needs no takeover for them.
+//!
+//! An engine's memory does not grow with their number. It has the table's keys that the log still has
+//! (`keys`), one page of each queue (`pages`), and counts (`census`).
+
+mod budgets;
+mod callers;
+mod census;
+mod children;
+mod failures;
+mod keys;
+mod leftovers;
+mod pages;
+mod requests;
+mod show;
+mod wakers;
+
+use std::cell::RefCell;
+
+use halfmoon_host::sync::Notify;
+use halfmoon_protocol::Attempt;
+use halfmoon_protocol::suspend::Suspension;
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_wire::payload::Entry;
+use halfmoon_wire::wait::{self, Failures};
+use halfmoon_wire::{InstanceId, RecordRef};
+
+use crate::base::Base;
+use crate::base::ops::EngineOps;
+use crate::tables::table_keys::TableKeys;
+use budgets::Budgets;
+pub(crate) use callers::{Callers, keep_caller};
+use census::Census;
+pub(crate) use children::{cancel_child, forget_children};
+pub(crate) use failures::{dismiss_failure, find_failure};
+pub(crate) use keys::can_be_listed;
+use leftovers::Leftovers;
+use pages::{Pages, Topic};
+pub(crate) use requests::{cancel, resolve, resume};
+pub(crate) use show::{counts, list, status, total};
+pub(crate) use wakers::serve;
+
+/// What an engine knows of the sleepers.
+#[derive(Default)]
+pub(crate) struct Sleepers {
+    keys: TableKeys,
+    pages: RefCell<Pages>,
+    budgets: RefCell<Budgets>,
+    census: RefCell<Census>,
+    pub(crate) callers: RefCell<Callers>,
+    pub(crate) leftovers: RefCell<Leftovers>,
+    /// Tells the task that wakes roots that there may be something to do.
+    pub(crate) changed: Notify,
+}
+
+impl Sleepers {
+    /// Applies a record that writes to the wait table.
+    pub(crate) fn apply(&self, base: &Base, record: RecordRef<'_>) {
+        let Ok(entry) = Entry::decode(record.payload()) else { return };
+        let is_own = record.origin().engine == base.me.engine;
+
+        for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE) {
+            let (key, exists) = (&object.key[..], value.is_some());
+            if matches!(key.first(), Some(&(wait::IMAGE | wait::FAILURE))) {
+                self.keys.note(key, exists, record.seq());
+            }
+            if !matches!(
+                key.first(),
+                Some(&(wait::CHILD | wait::DUE | wait::MARK | wait::READY | wait::WATCH))
+            ) {
+                continue;
+            }
+            self.keys.note(key, exists, record.seq());
+            self.pages.borrow_mut().note(key, exists, is_own, record.time_ns());
+            self.census.borrow_mut().note(base, key, exists);
+            if exists && let Some(due) = wait::Due::parse(key) {
+                self.budgets.borrow_mut().note_end_of_run(due.root, Some(due.queue.state));
+            }
+        }
+        self.changed.notify();
+    }
+
+    /// For how long the most overdue root should have been woken, by its time or by a write. Roots that are
+    /// held back on purpose do not count.
+    fn late_ns(&self, now_ns: u64) -> u64 {
+        let (pages, budgets) = (self.pages.borrow(), self.budgets.borrow());
+        let is_held_back =
+            |topic| matches!(topic, Topic::Times(queue) if budgets.holds_back(queue));
+        let pages = pages.all.iter().filter(|(topic, _)| !is_held_back(**topic));
+        let first_ns = pages.filter_map(|(_, page)| page.first_ns()).min();
+        now_ns.saturating_sub(first_ns.unwrap_or(u64::MAX))
+    }
+
+    /// Notes that a root has ended, or was suspended. Its callers here may have to be told.
+    pub(crate) fn note_end_of_run(&self, root: InstanceId, has_finished: bool) {
+        if has_finished {
+            self.budgets.borrow_mut().note_end_of_run(root, None);
+        }
+        if self.callers.borrow_mut().note_end_of_run(root) {
+            self.changed.notify();
+        }
+    }
+}
+
+/// What this engine adds to the image of an attempt's root, except for the journals.
+pub(crate) fn suspension(
+    base: &Base,
+    attempt: &Attempt<EngineOps>,
+    failures: Failures,
+) -> Suspension {
+    let (registry, identity) = (base.registry.borrow(), attempt.identity());
+    let name = FunctionName::parse(&identity.function, DEFAULT_NAMESPACE).ok();
+    // A detached root may run a binary that was replaced before it began.
+    let own = name.and_then(|name| registry.deployment_of(&name, Version(identity.version)));
+    let seen = attempt.deployments().filter_map(|position| registry.deployment_at(position));
+    let needs = own.into_iter().chain(seen).collect();
+    Suspension { engine: base.me.engine, needs, journals: Vec::new(), failures }
+}

@@ -1,0 +1,43 @@
+//! What a parent does to its children, besides waiting for them.
+
+use std::rc::Rc;
+
+use halfmoon_protocol::{Stop, detached};
+use halfmoon_wire::wait::child;
+use halfmoon_wire::{InstanceId, SeqNum};
+
+use super::keys::{end_of, list};
+use super::requests;
+use crate::base::ops::Halt;
+use crate::base::{Base, Look};
+use crate::calls::Calls;
+
+/// Logs a request to cancel a root at its next wait, if it is a child of `parent` that has not ended.
+pub(crate) async fn cancel_child(
+    base: &Rc<Base>,
+    parent: InstanceId,
+    child: InstanceId,
+) -> Result<(), String> {
+    let look = Look::new(base);
+    let is_running = detached::is_running_child(&look.ops, parent, child, look.at()).await;
+    if is_running.map_err(|stop| stop.to_string())? {
+        requests::cancel(base, child, false).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the objects of all children of a root that is about to end. `horizon` is its initial cursor.
+pub(crate) async fn forget_children(
+    calls: &Rc<Calls>,
+    parent: InstanceId,
+    horizon: SeqNum,
+) -> Result<(), Halt> {
+    let mut from = child::object(parent, &[]).key;
+    let end = end_of(&from);
+    while from != end {
+        let page = list(calls, &from, &end).await.map_err(Stop::Ops)?;
+        detached::forget_children(&Look::new(&calls.base).ops, &page.keys, horizon).await?;
+        from = page.end;
+    }
+    Ok(())
+}

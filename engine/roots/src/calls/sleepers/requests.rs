@@ -1,0 +1,135 @@
+//! The requests of people and clients that may concern a suspended root: to cancel it, to resume it, or to
+//! resolve a promise.
+
+use std::rc::Rc;
+
+use halfmoon_host::value::Value;
+use halfmoon_protocol::lineage::Positions;
+use halfmoon_protocol::payload::{Init, Launch};
+use halfmoon_protocol::root::{self, Cancel};
+use halfmoon_protocol::suspend::{Reason, Woke};
+use halfmoon_protocol::{Object, Stop, watch};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_wire::InstanceId;
+use halfmoon_wire::wait::Rest;
+
+use crate::base::ops::Halt;
+use crate::base::{Base, Look, tail_lease};
+use crate::calls::messages::{Choice, Resolve, Resolved, Resumed};
+
+/// How often a request is tried while other records get in its way.
+const TRIES_MAX: u32 = 16;
+
+/// Logs a request to cancel a root, whether it is suspended or not. A function that waits is told at a wait,
+/// unless `force` is set. Returns how the root is cancelled.
+pub(crate) async fn cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Cancel, String> {
+    for _ in 0..TRIES_MAX {
+        if let Some(how) = try_cancel(base, id, force).await.map_err(|stop| stop.to_string())? {
+            return Ok(how);
+        }
+    }
+    Err("the invocation was woken or suspended at each try".to_owned())
+}
+
+/// `None`: the root was woken or suspended meanwhile.
+async fn try_cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Option<Cancel>, Halt> {
+    let how_for = |init: Option<&Init>| match init {
+        Some(Init { launch: Launch::Delayed(_), .. }) => Cancel::AtOnce,
+        Some(init) if !force && waits(base, init) => Cancel::AtWait,
+        Some(_) | None => Cancel::AtOnce,
+    };
+
+    let look = Look::new(base);
+    let Some(asleep) = look.find(id).await? else {
+        let beginning = root::beginning(&look.ops, id).await?;
+        let how = how_for(beginning.as_ref().map(|beginning| &beginning.init));
+        return Ok(root::cancel(&look.ops, id, how, look.at()).await?.then_some(how));
+    };
+
+    let can_run = !matches!(asleep.image.rest, Rest::SetAside | Rest::Delayed { .. });
+    let how = how_for(can_run.then_some(&asleep.image.init));
+    let reason = if how == Cancel::AtWait { Reason::Asked } else { Reason::Cancelled };
+    Ok((look.wake(base, asleep, reason).await? == Woke::Yes).then_some(how))
+}
+
+/// Whether the function that a root began with is declared to wait.
+fn waits(base: &Base, init: &Init) -> bool {
+    let registry = base.registry.borrow();
+    let name = FunctionName::parse(&init.function, DEFAULT_NAMESPACE).ok();
+    let function = name.and_then(|name| registry.function_in(&name, Version(init.version)));
+    function.is_some_and(|function| function.spec.waits)
+}
+
+/// Makes the next attempt of a suspended root start now. `choice` is the version that the attempt runs.
+pub(crate) async fn resume(base: &Rc<Base>, id: InstanceId, choice: Option<Choice>) -> Resumed {
+    // Deployments that went through another engine a moment ago count, too.
+    if let Err(error) = tail_lease::renew(base).await {
+        return Resumed::Unavailable(error.to_string());
+    }
+    try_resume(base, id, choice).await.unwrap_or_else(|stop| Resumed::Unavailable(stop.to_string()))
+}
+
+async fn try_resume(
+    base: &Rc<Base>,
+    id: InstanceId,
+    choice: Option<Choice>,
+) -> Result<Resumed, Halt> {
+    let (look, last_deployment) = (Look::new(base), base.deployments.last.get());
+    let Some(asleep) = look.find(id).await? else { return Ok(Resumed::NotHere) };
+    let image = &asleep.image;
+    match image.rest {
+        Rest::Waiting { .. } | Rest::Delayed { .. } | Rest::Queued { .. } => {
+            return Ok(Resumed::Runs);
+        }
+        Rest::Failed => return Ok(Resumed::NotHere),
+        Rest::SetAside => return Ok(Resumed::SetAside),
+        Rest::Retrying { .. } | Rest::Parked => {}
+    }
+
+    let current = match choice.unwrap_or(Choice::Current) {
+        Choice::Current => (last_deployment > Positions::of(image).earliest()).then_some(true),
+        Choice::Recorded => Some(false),
+    };
+    Ok(match look.wake(base, asleep, Reason::Resumed { current }).await? {
+        Woke::Yes => Resumed::Yes,
+        Woke::Early | Woke::Lost => Resumed::Unavailable(
+            "the next attempt has just begun; send the request again".to_owned(),
+        ),
+    })
+}
+
+/// Gives a promise a value, unless it has one.
+pub(crate) async fn resolve(base: &Rc<Base>, request: Resolve) -> Resolved {
+    let Resolve { table, key, value } = request;
+    // The table may have been deployed a moment ago, and the promise may have been deleted.
+    if let Err(error) = tail_lease::renew(base).await {
+        return Resolved::Unavailable(error.to_string());
+    }
+    match base.registry.borrow().declared(&table) {
+        None => return Resolved::UnknownTable,
+        Some(declared) if !declared.watched => return Resolved::NotWatched,
+        Some(_) => {}
+    }
+
+    let (promise, value) = (Object { table, key }, Value::from(value));
+    for _ in 0..TRIES_MAX {
+        let look = Look::new(base);
+        match watch::resolve(&look.ops, &promise, &value, look.at()).await {
+            Ok(watch::Resolved::At(cursor)) => return Resolved::Yes { cursor },
+            Ok(watch::Resolved::Before(first)) => {
+                let is_same = first.value.is_some_and(|first| first.bytes() == value.bytes());
+                return if is_same {
+                    Resolved::Yes { cursor: first.seq }
+                } else {
+                    Resolved::Otherwise
+                };
+            }
+            Ok(watch::Resolved::Again) => {}
+            Err(Stop::Ops(error)) => return Resolved::Unsure(error.to_string()),
+            Err(stop) => return Resolved::Unavailable(stop.to_string()),
+        }
+    }
+    Resolved::Unavailable("other writes of the object came first each time".to_owned())
+}

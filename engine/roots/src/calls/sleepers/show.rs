@@ -1,0 +1,231 @@
+//! Describes suspended roots to people: what each one waits for, and until when.
+
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::join_all;
+use halfmoon_api::status::Suspended;
+use halfmoon_protocol::{Stop, failure};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_wire::InstanceId;
+use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
+
+use super::keys::{self, end_of};
+use crate::base::ops::Halt;
+use crate::base::{Base, Ended, Look};
+use crate::calls::messages::{Filter, ListedRoot, Retry, RootStatus, State};
+use crate::calls::roots::Limits;
+use crate::calls::{Calls, listing};
+
+/// The most images that are read at once for a list. Each may have some MiB.
+const IMAGES_AT_ONCE: usize = 16;
+
+/// The most bytes of a key that are shown.
+const KEY_SHOWN_MAX: usize = 64;
+
+/// The state of the root with this image.
+pub(crate) fn status(base: &Base, image: &Image) -> RootStatus {
+    let (function, failures) = (image.init.function.clone(), &image.carried.failures);
+    let (attempts, error) = (failures.attempts, failures.error.clone());
+    let now_ns = base.log.sequencer_time_ns().unwrap_or(image.now_ns);
+    let ms_until = |at_ns: u64| at_ns.saturating_sub(now_ns) / 1_000_000;
+
+    match &image.rest {
+        Rest::Waiting { objects, deadline_ns } => {
+            let objects: Vec<String> = objects.iter().map(describe_object).collect();
+            let what = match (&objects[..], deadline_ns) {
+                ([], Some(_)) => "sleeps".to_owned(),
+                ([], None) => "waits until it is cancelled".to_owned(),
+                _ => format!("waits for {}", objects.join(" or ")),
+            };
+            RootStatus::Waiting { function, what, next_in_ms: deadline_ns.map(ms_until) }
+        }
+        Rest::Delayed { at_ns } => {
+            let what = "waits for its start".to_owned();
+            RootStatus::Waiting { function, what, next_in_ms: Some(ms_until(*at_ns)) }
+        }
+        Rest::Queued { .. } => {
+            let what = "waits until others of its function have ended".to_owned();
+            RootStatus::Waiting { function, what, next_in_ms: None }
+        }
+        Rest::Failed => {
+            RootStatus::Ended { ended: Ended::Failed(error), cursor: image.declared_at }
+        }
+        Rest::Retrying { at_ns } => {
+            let end_ns = limits(base, &function).end_ns(failures.first_ns);
+            let (next_in_ms, ends_in_ms) = (Some(ms_until(*at_ns)), end_ns.map(ms_until));
+            RootStatus::Retrying(Retry {
+                function: Some(function),
+                attempts,
+                error,
+                next_in_ms,
+                ends_in_ms,
+            })
+        }
+        Rest::Parked | Rest::SetAside => RootStatus::Parked { function, attempts, error },
+    }
+}
+
+fn limits(base: &Base, function: &str) -> Limits {
+    let name = FunctionName::parse(function, DEFAULT_NAMESPACE);
+    name.map_or(Limits::of(None), |name| Limits::declared(base, &name))
+}
+
+fn describe_object(object: &halfmoon_protocol::Object) -> String {
+    if let Some(child) = object.key.last_chunk().filter(|_| object.table == wait::TABLE) {
+        return format!("its child {}", InstanceId(u128::from_be_bytes(*child)));
+    }
+    let shown = &object.key[..object.key.len().min(KEY_SHOWN_MAX)];
+    format!("{:?} in {}", String::from_utf8_lossy(shown), object.table)
+}
+
+/// How many roots of the cluster are suspended.
+pub(crate) fn counts(calls: &Calls) -> Suspended {
+    let metrics = &calls.base.metrics;
+    let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
+    Suspended {
+        waiting: metrics.suspended_waiting.load(Ordering::Relaxed),
+        retrying: metrics.suspended_retrying.load(Ordering::Relaxed),
+        parked: metrics.suspended_parked.load(Ordering::Relaxed),
+        failed: metrics.failed_unnoticed.load(Ordering::Relaxed),
+        paused: calls.is_paused(),
+        counted: calls.sleepers.census.borrow().is_complete(),
+        backlog_ms: calls.sleepers.late_ns(now_ns) / 1_000_000,
+    }
+}
+
+/// The number of all suspended roots. It is not 0 while they are being counted, because clients take that to
+/// mean that all calls have ended.
+pub(crate) fn total(calls: &Calls) -> u64 {
+    let Suspended { waiting, retrying, parked, counted, .. } = counts(calls);
+    let is_counting = !counted && keys::can_be_listed(&calls.base);
+    (waiting + retrying + parked).max(is_counting.into())
+}
+
+/// The suspended roots that pass a filter: one more than its limit, if there are that many. Parked roots are
+/// chosen first, and within a function those that are due first.
+pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter) -> Result<Vec<ListedRoot>, Halt> {
+    if let Some(ids) = filter.ids.as_ref().filter(|_| keys::can_be_listed(&calls.base)) {
+        return list_by_ids(calls, filter, ids).await;
+    }
+
+    let mut chosen = Vec::new();
+    for state in
+        [wait::State::Parked, wait::State::Failed, wait::State::Retrying, wait::State::Waiting]
+    {
+        if filter.states.contains(&listed_state(state)) && keys::can_be_listed(&calls.base) {
+            choose(calls, filter, state, &mut chosen).await?;
+        }
+    }
+    chosen.truncate(filter.limit + 1);
+
+    let mut listed = Vec::new();
+    for some in chosen.chunks(IMAGES_AT_ONCE) {
+        let look = Look::new(&calls.base);
+        let find = async |due: &Due| match due.queue.state {
+            wait::State::Failed => failure::find(&look.ops, due.root, look.at()).await,
+            wait::State::Waiting | wait::State::Retrying | wait::State::Parked => {
+                look.find(due.root).await
+            }
+        };
+        for found in join_all(some.iter().map(find)).await {
+            listed.extend(found?.map(|asleep| describe(&calls.base, &asleep.image)));
+        }
+    }
+    Ok(listed)
+}
+
+/// The suspended roots with these ids that pass a filter: one more than its limit, if there are that many.
+async fn list_by_ids(
+    calls: &Rc<Calls>,
+    filter: &Filter,
+    ids: &RangeInclusive<u128>,
+) -> Result<Vec<ListedRoot>, Halt> {
+    let mut listed = Vec::new();
+    for kind in [wait::IMAGE, wait::FAILURE] {
+        let key_of = |id: &u128| [&[kind], &id.to_be_bytes()[..]].concat();
+        let (mut from, end) = (key_of(ids.start()), end_of(&key_of(ids.end())));
+        while from < end {
+            let page = keys::list(calls, &from, &end).await.map_err(Stop::Ops)?;
+            from = page.end;
+            for id in page.keys.iter().filter_map(|key| key.last_chunk()) {
+                let (look, id) = (Look::new(&calls.base), InstanceId(u128::from_be_bytes(*id)));
+                let found = match kind {
+                    wait::IMAGE => look.find(id).await?,
+                    _ => failure::find(&look.ops, id, look.at()).await?,
+                };
+                let root = found.map(|asleep| describe(&calls.base, &asleep.image));
+                listed.extend(root.filter(|root| listing::passes(filter, root)));
+                if listed.len() > filter.limit {
+                    return Ok(listed);
+                }
+            }
+        }
+    }
+    Ok(listed)
+}
+
+/// Adds the keys of the roots in one state that pass a filter, until there are more than its limit.
+async fn choose(
+    calls: &Calls,
+    filter: &Filter,
+    state: wait::State,
+    chosen: &mut Vec<Due>,
+) -> Result<(), Halt> {
+    let names: Vec<FunctionName> = calls.base.registry.borrow().names().cloned().collect();
+    let names = names.iter().filter(|name| filter.includes(name));
+    let wanted: std::collections::BTreeSet<_> =
+        names.map(|name| Queue::of(state, &name.to_string())).collect();
+
+    let mut from = vec![wait::DUE, state as u8];
+    let end = end_of(&from);
+    while from < end && chosen.len() <= filter.limit {
+        let Some(first) = calls.sleepers.pages.borrow().skip_deleted(state, from) else { break };
+        let page = keys::list(calls, &first, &end).await.map_err(Stop::Ops)?;
+        from = page.end;
+        for due in page.keys.iter().filter_map(|key| Due::parse(key)) {
+            if wanted.contains(&due.queue) {
+                chosen.push(due);
+            } else {
+                from = from.max(end_of(&due.queue.prefix()));
+            }
+        }
+    }
+    Ok(())
+}
+
+const fn listed_state(state: wait::State) -> State {
+    match state {
+        wait::State::Waiting => State::Waiting,
+        wait::State::Retrying => State::Retrying,
+        wait::State::Parked => State::Parked,
+        wait::State::Failed => State::Failed,
+    }
+}
+
+fn describe(base: &Base, image: &Image) -> ListedRoot {
+    // A detached root has no time in its seed.
+    let began_ns = image.init.seed.map(|seed| seed.began_ns.max(image.init.provenance.at_ns));
+    let began_ns = began_ns.filter(|began_ns| *began_ns > 0);
+    let now_ns = base.log.sequencer_time_ns().unwrap_or(0);
+    let mut listed = ListedRoot {
+        id: image.init.root.to_string(),
+        state: listed_state(image.due().queue.state),
+        function: Some(image.init.function.clone()),
+        age_ms: now_ns.saturating_sub(began_ns.unwrap_or(image.now_ns)) / 1_000_000,
+        attempts: image.carried.failures.attempts,
+        error: Some(image.carried.failures.error.clone()),
+        engine: image.engine.0,
+        ..ListedRoot::default()
+    };
+
+    let status = status(base, image);
+    if let RootStatus::Waiting { what, next_in_ms, .. } = status {
+        (listed.error, listed.next_in_ms) = (Some(what), next_in_ms);
+    } else if let RootStatus::Retrying(retry) = status {
+        (listed.next_in_ms, listed.ends_in_ms) = (retry.next_in_ms, retry.ends_in_ms);
+    }
+    listed
+}

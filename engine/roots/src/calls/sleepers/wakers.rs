@@ -1,0 +1,294 @@
+//! Wakes the roots whose time has come, and those that watch an object with a mark. An engine wakes a root
+//! only while the root's function has room here. So a backlog stays on disk, in a queue of that function.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::join_all;
+use halfmoon_host::metrics::count;
+use halfmoon_protocol::suspend::{self, Reason, Woke};
+use halfmoon_protocol::{Stop, watch};
+use halfmoon_registry::FunctionName;
+use halfmoon_registry::manifest::Version;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_wire::wait::{self, Due, Image, Queue, Ready, Rest, State};
+use halfmoon_wire::{SeqNum, broken};
+
+use super::keys::{can_be_listed, end_of, list, list_patiently};
+use super::pages::{Page, Topic};
+use super::{callers, census};
+use crate::base::ops::Halt;
+use crate::base::{Base, Look};
+use crate::calls::{Calls, roots};
+
+/// The most keys of one page on which an engine acts at once.
+const UNDER_WAY_MAX: usize = 64;
+
+/// The most watchers of one object that are woken at once.
+const WATCHERS_AT_ONCE: usize = 16;
+
+/// How soon the engine looks again if a function has no room, or the engine is not ready, in ns.
+const SOON_NS: u64 = 10_000_000;
+
+/// How often the engine looks at the least, in ns. Its idea of the sequencer's time may change at any moment.
+const LOOK_EVERY_NS: u64 = 250_000_000;
+
+/// The functions by the hashes of their names, as far as they were looked up.
+type Names = BTreeMap<u64, FunctionName>;
+
+/// Wakes roots for as long as the engine lives.
+pub(crate) async fn serve(calls: Rc<Calls>) {
+    let (sleepers, executor) = (&calls.sleepers, &calls.base.executor);
+    while !calls.base.is_caught_up() {
+        executor.sleep(SOON_NS).await;
+    }
+    executor.spawn_reserved(survey(Rc::clone(&calls))).map(drop).ok();
+
+    let (mut names, mut tidy_ns) = (Names::new(), 0);
+    loop {
+        if executor.now_ns() >= tidy_ns {
+            tidy_ns = executor.now_ns() + LOOK_EVERY_NS;
+            sleepers.keys.trim(calls.base.log.start());
+            sleepers.callers.borrow_mut().prune();
+            sleepers.leftovers.borrow_mut().stop_cancelled(&calls.base);
+            roots::relieve_log(&calls);
+            if let Some(now_ns) = calls.time_to_wake_ns() {
+                let late_s = sleepers.late_ns(now_ns) / 1_000_000_000;
+                calls.base.metrics.wake_backlog_seconds.store(late_s, Ordering::Relaxed);
+            }
+        }
+
+        callers::tell(&calls);
+        let pause_ns = act_on_pages(&calls, &mut names);
+        let until_ns = tidy_ns.min(executor.now_ns().saturating_add(pause_ns));
+        executor.timeout_at(until_ns, sleepers.changed.notified()).await.ok();
+    }
+}
+
+/// Finds the queues that had roots before this engine started, and then counts the roots.
+async fn survey(calls: Rc<Calls>) {
+    while !can_be_listed(&calls.base) {
+        calls.base.executor.sleep(LOOK_EVERY_NS).await;
+    }
+
+    let sleepers = &calls.sleepers;
+    sleepers.pages.borrow_mut().of(Topic::Marks);
+    sleepers.changed.notify();
+
+    let times = (vec![wait::DUE], vec![wait::DUE, State::Parked as u8]);
+    for (mut from, end) in [times, (vec![wait::READY], end_of(&[wait::READY]))] {
+        while from < end {
+            let page = list_patiently(&calls, &from, &end).await;
+            from = page.end;
+            for topic in page.keys.iter().filter_map(|key| Topic::of(key)) {
+                sleepers.pages.borrow_mut().of(topic);
+                from = from.max(end_of(&topic.prefix()));
+            }
+            sleepers.changed.notify();
+        }
+    }
+
+    sleepers.pages.borrow_mut().are_all_found = true;
+    census::run(calls).await;
+}
+
+/// Starts a task for each key whose time has come, as far as there is room. Returns the time until there may
+/// be more to do, in ns.
+fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
+    let Some(now_ns) = calls.time_to_wake_ns() else { return u64::MAX };
+    let mut pause_ns = u64::MAX;
+    let mut budgets = calls.sleepers.budgets.borrow_mut();
+
+    for (topic, page) in &mut calls.sleepers.pages.borrow_mut().all {
+        if let Some((from, end)) = page.begin_fill()
+            && calls.base.executor.spawn(fill(Rc::clone(calls), *topic, from.clone(), end)).is_err()
+        {
+            page.fill(&from, None, calls.base.me.engine, now_ns);
+        }
+
+        let (room, allowance) = match *topic {
+            Topic::Times(queue) => {
+                let allowance = budgets.allowance(queue, calls.base.now_ns());
+                (room_in(calls, queue.function, names), allowance)
+            }
+            Topic::Ready(function) => (room_in(calls, function, names), usize::MAX),
+            Topic::Marks => (usize::MAX, usize::MAX),
+        };
+        let max = room.min(UNDER_WAY_MAX).saturating_sub(page.under_way).min(allowance);
+        let ripe = page.take_ripe(now_ns, max, calls.base.random.draw() as usize);
+        pause_ns = pause_ns.min(match ripe.next_ns {
+            Some(next_ns) if next_ns > now_ns => next_ns - now_ns,
+            Some(_) => SOON_NS,
+            None => u64::MAX,
+        });
+
+        for key in ripe.keys {
+            if let Some(due) = Due::parse(&key) {
+                budgets.spend(due);
+            }
+            if calls.base.executor.spawn(act(Rc::clone(calls), *topic, key.clone())).is_err() {
+                page.finish(&key, |_| now_ns + LOOK_EVERY_NS);
+            }
+        }
+    }
+
+    pause_ns
+}
+
+/// How many more roots may be woken now, of the function whose name has this hash.
+fn room_in(calls: &Calls, hash: u64, names: &mut Names) -> usize {
+    let function = names.entry(hash).or_insert_with(|| {
+        let registry = calls.base.registry.borrow();
+        let hash_of = |name: &FunctionName| Queue::of(State::Waiting, &name.to_string()).function;
+        let found = registry.names().find(|name| hash_of(name) == hash);
+        found.cloned().unwrap_or_else(|| FunctionName::or_unknown(None))
+    });
+    room_for(calls, function)
+}
+
+/// How many more roots of a function may be woken now.
+fn room_for(calls: &Calls, function: &FunctionName) -> usize {
+    let awake = calls.seats.of(function) + calls.queued(function);
+    if calls.seats.has_room_for(function) { calls.awake_max.saturating_sub(awake) } else { 0 }
+}
+
+async fn fill(calls: Rc<Calls>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
+    let listed = list_patiently(&calls, &from, &end).await;
+    let (me, now_ns) = (calls.base.me.engine, calls.base.log.sequencer_time_ns().unwrap_or(0));
+    calls.sleepers.pages.borrow_mut().of(topic).fill(&from, Some(listed), me, now_ns);
+    calls.sleepers.changed.notify();
+}
+
+/// Acts on a key. If that succeeds, a record deletes the key, and so takes it off its page.
+async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>) {
+    let result = match (Due::parse(&key), Ready::parse(&key)) {
+        (Some(due), _) => wake_at_time(&calls.base, due).await,
+        (None, Some(ready)) => wake_ready(&calls.base, ready).await,
+        (None, None) => clear_mark(&calls, &key).await,
+    };
+    if let Err(stop) = &result {
+        tracing::info!(%stop, "a suspended call is not woken yet");
+    }
+
+    let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
+    let pause_ns = |tries| if result.is_ok() { SOON_NS } else { calls.base.backoff_ns(tries) };
+    calls.sleepers.pages.borrow_mut().of(topic).finish(&key, |tries| now_ns + pause_ns(tries));
+    calls.sleepers.changed.notify();
+}
+
+async fn wake_at_time(base: &Rc<Base>, due: Due) -> Result<(), Halt> {
+    let look = Look::new(base);
+    match look.find(due.root).await?.filter(|asleep| asleep.image.due() == due) {
+        Some(asleep) => look.wake(base, asleep, Reason::Due).await.map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Wakes a ready root, unless it was woken meanwhile, and then deletes its key (V3 in the protocols).
+async fn wake_ready(base: &Rc<Base>, ready: Ready) -> Result<(), Halt> {
+    let (look, key) = (Look::new(base), wait::object(ready.key()));
+    let Some(marked) = watch::marked_at(&look.ops, &key, look.at()).await? else { return Ok(()) };
+    if let Some(asleep) = look.find(ready.root).await?.filter(|asleep| asleep.since < marked)
+        && !broken!(ReadyNotWoken)
+    {
+        look.wake(base, asleep, Reason::Changed).await?;
+    }
+    watch::unmark(&look.ops, &key, look.at()).await
+}
+
+/// Wakes the roots that were suspended before a mark, and then deletes the mark (V2 in the protocols).
+async fn clear_mark(calls: &Rc<Calls>, key: &[u8]) -> Result<(), Halt> {
+    let mark = wait::object(key.to_vec());
+    let marked_at = async |look: &Look| watch::marked_at(&look.ops, &mark, look.at()).await;
+    let Some(marked) = marked_at(&Look::new(&calls.base)).await? else { return Ok(()) };
+    if broken!(UnmarkBeforeWake) {
+        let look = Look::new(&calls.base);
+        watch::unmark(&look.ops, &mark, look.at()).await?;
+    }
+
+    let mut from = wait::watchers(key);
+    let end = end_of(&from);
+    while from != end {
+        let page = list(calls, &from, &end).await.map_err(Stop::Ops)?;
+        for keys in page.keys.chunks(WATCHERS_AT_ONCE) {
+            for is_told in join_all(keys.iter().map(|key| tell_watcher(calls, key, marked))).await {
+                if !is_told? {
+                    return Ok(());
+                }
+            }
+        }
+        from = page.end;
+    }
+
+    let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
+    calls.sleepers.pages.borrow_mut().of(Topic::Marks).note_told(key, now_ns);
+    let look = Look::new(&calls.base);
+    if marked_at(&look).await? == Some(marked) {
+        watch::unmark(&look.ops, &mark, look.at()).await?;
+    }
+    Ok(())
+}
+
+/// Wakes the root that watches by this key, if it was suspended before the position `marked`. If its function
+/// has no room, or has ready roots, it becomes ready (V3 in the protocols). Returns false if that is not
+/// possible yet, because some node does not know such roots.
+async fn tell_watcher(calls: &Rc<Calls>, key: &[u8], marked: SeqNum) -> Result<bool, Halt> {
+    let (look, Some(root)) = (Look::new(&calls.base), wait::watcher(key)) else { return Ok(true) };
+    let Some(asleep) = look.find(root).await?.filter(|asleep| asleep.since < marked) else {
+        return Ok(true);
+    };
+
+    let function = FunctionName::parse(&asleep.image.init.function, DEFAULT_NAMESPACE);
+    let ready = Topic::Ready(asleep.image.due().queue.function);
+    let has_ready =
+        calls.sleepers.pages.borrow().all.get(&ready).and_then(Page::first_ns).is_some();
+    if !has_ready && !function.is_ok_and(|function| room_for(calls, &function) == 0) {
+        return look.wake(&calls.base, asleep, Reason::Changed).await.map(|_| true);
+    }
+
+    if !calls.base.has_lineages() || broken!(MarkWaitsForRoom) {
+        return Ok(false);
+    }
+    let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
+    watch::make_ready(&look.ops, &asleep, key.to_vec(), now_ns).await.map(|()| true)
+}
+
+impl Look {
+    /// Wakes a root that this look has found.
+    pub(super) async fn wake(
+        &self,
+        base: &Base,
+        mut asleep: suspend::Asleep,
+        reason: Reason,
+    ) -> Result<Woke, Halt> {
+        if let Rest::Delayed { .. } = asleep.image.rest {
+            take_deployed_version(base, &mut asleep.image, self.at());
+        }
+
+        let woke = Box::pin(suspend::wake(&self.ops, asleep, reason)).await?;
+        if woke == Woke::Yes {
+            count(&base.metrics.wakes_total);
+        }
+        Ok(woke)
+    }
+}
+
+/// Lets a root whose function has not begun run what is deployed at the position `at`. If the function is
+/// removed, its attempts fail.
+fn take_deployed_version(base: &Base, image: &mut Image, at: SeqNum) {
+    let registry = base.registry.borrow();
+    let name = FunctionName::parse(&image.init.function, DEFAULT_NAMESPACE).ok();
+    match name.and_then(|name| registry.function(&name, at)) {
+        Some(function) => {
+            (image.init.version, image.init.read_only) =
+                (function.version.0, function.spec.read_only)
+        }
+        None => image.init.version = Version::NONE.0,
+    }
+    // The call was still decided on when it was started (N4 in the protocols).
+    if base.has_lineages() && !broken!(GuardNotInherited) {
+        image.init.lineage.caused_at.get_or_insert(image.declared_at);
+    }
+    (image.declared_at, image.chosen_version) = (at, None);
+}

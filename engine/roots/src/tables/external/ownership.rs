@@ -1,0 +1,187 @@
+//! How a cluster becomes the owner of an external table: by its first deployment, or by an adoption.
+
+use std::fmt::Display;
+use std::rc::Rc;
+
+use halfmoon_protocol::{Stop, external};
+use halfmoon_registry::manifest::{Deploy, TableDecl};
+use halfmoon_registry::{Claim, Owner, names};
+use halfmoon_wire::{SeqNum, broken, scan};
+
+use super::export::{Outgoing, Unread};
+use crate::base::ops::{EngineOps, Halt, describe};
+use crate::base::stores::External;
+use crate::base::stores::contract::{Action, Header, Request, StoreError};
+use crate::base::stores::link::Link;
+use crate::base::{Base, DeployFailed, tail_lease};
+use crate::tables::releasing;
+use crate::tables::scans::{self, Scans};
+use crate::tables::switching::SetFailed;
+
+/// Makes the new external tables of a deployment in their stores. For a table that was declared before, the
+/// store is not asked. It would make an empty table if the secret named the wrong database.
+pub(crate) async fn claim_tables(base: &Rc<Base>, deploy: &Deploy) -> Result<(), DeployFailed> {
+    let mut foreign = Vec::new();
+    for TableDecl { name, store, .. } in &deploy.manifest.tables {
+        let (Some(store), table) = (store, names::table(&deploy.namespace, name)) else { continue };
+        let is_new = base.registry.borrow().store_of(&table).is_none();
+        if is_new && !claim(base, &table, store).await? {
+            foreign.push(table);
+        }
+    }
+
+    if foreign.is_empty() {
+        return Ok(());
+    }
+    Err(DeployFailed::Refused(format!(
+        "another cluster owns these tables in their store: {}. Use another database or namespace, or take \
+         each over with `halfmoon table adopt`, and deploy again",
+        foreign.join(", ")
+    )))
+}
+
+/// Makes a table unless its store has it, and logs who owns it. Returns whether that is this cluster.
+async fn claim(base: &Rc<Base>, table: &str, store: &str) -> Result<bool, DeployFailed> {
+    let owner = Owner { cluster: base.stores.parts.cluster, era: 1 };
+    let own = Claim { table: table.into(), store: store.into(), owner, since: SeqNum::ZERO };
+    let request = Request::new(table, owner, Action::Create);
+    let answer = Link::new(own.namespace(), store).send(base, request).await;
+    let refused =
+        |error| DeployFailed::Refused(format!("table {table} in the store {store}: {error}"));
+    let found = answer.map_err(refused)?.header.owner;
+
+    // An adoption needs this record to find the store.
+    releasing::log_claim(base, &Claim { owner: found, ..own }).await?;
+    Ok(found.cluster == owner.cluster)
+}
+
+/// Makes this cluster the owner of a table (E11). Returns the era. An adoption that has broken off can be
+/// repeated, and one that is complete changes nothing. A store that lacks writes, or the whole table, is
+/// adopted only if the caller `accepts_loss` (E12).
+pub(crate) async fn adopt(
+    base: &Rc<Base>,
+    scans: &Scans,
+    table: &str,
+    accepts_loss: bool,
+) -> Result<u32, SetFailed> {
+    tail_lease::renew(base).await.map_err(|error| SetFailed::Unavailable(error.to_string()))?;
+    let Some(claim) = base.registry.borrow().claim(table) else {
+        let declared = base.registry.borrow().declared(table).ok_or(SetFailed::Unknown)?;
+        return Err(SetFailed::Refused(format!("table {} is not in a store", declared.name)));
+    };
+
+    let link = Link::new(claim.namespace(), &claim.store);
+    let adoption = Adoption { table: External { base, claim }, link };
+    let known = adoption.table.claim.owner;
+    let look = if accepts_loss { Action::Create } else { Action::Look };
+    let mut header = match adoption.send(known, look).await {
+        Ok(header) => header,
+        Err(StoreError::Unavailable(why)) => return Err(SetFailed::Unavailable(why)),
+        Err(error) => return Err(SetFailed::Refused(error.to_string())),
+    };
+
+    let is_older = adoption.is_older(header).await?;
+    if is_older && !accepts_loss {
+        return Err(SetFailed::Refused(
+            "the database is older than the cluster, and lacks writes that the cluster no longer has. \
+             Restore a later state of the database, or an earlier backup of the cluster. To go on without \
+             these writes, add --accept-loss"
+                .to_owned(),
+        ));
+    }
+
+    let cluster = base.stores.parts.cluster;
+    if header.owner.cluster != cluster || is_older {
+        // No cluster has this id, so nobody uses the table until the adoption is complete.
+        let heir = Owner { cluster: !cluster, era: header.owner.era };
+        header = adoption.send(header.owner, Action::Transfer(heir)).await.map_err(unsure)?;
+        let broken_off = |stop| unsure(describe(&stop));
+        adoption.drain(scans, header).await.map_err(broken_off)?;
+        if is_older {
+            adoption.table.note_exports(header.exports).await.map_err(broken_off)?;
+        }
+
+        let owner = Owner { cluster, era: heir.era.max(known.era).saturating_add(1) };
+        header = adoption.send(heir, Action::Transfer(owner)).await.map_err(unsure)?;
+    }
+
+    let claim = Claim { owner: header.owner, ..Claim::clone(&adoption.table.claim) };
+    match releasing::log_claim(base, &claim).await {
+        Ok(()) => Ok(header.owner.era),
+        Err(
+            DeployFailed::Refused(why) | DeployFailed::Unavailable(why) | DeployFailed::Unsure(why),
+        ) => Err(unsure(why)),
+    }
+}
+
+struct Adoption<'a> {
+    /// The table, with the owner that the log names.
+    table: External<'a>,
+    link: Link,
+}
+
+impl Adoption<'_> {
+    async fn send(&self, owner: Owner, action: Action) -> Result<Header, StoreError> {
+        let request = Request::new(&self.table.claim.table, owner, action);
+        Ok(self.link.send(self.table.base, request).await?.header)
+    }
+
+    /// Whether the store lacks something that the cluster has seen there.
+    async fn is_older(&self, header: Header) -> Result<bool, SetFailed> {
+        let exports = self.table.noted_exports().await;
+        let exports = exports.map_err(|stop| SetFailed::Unavailable(describe(&stop)))?;
+        let is_older = header.exports < exports || header.owner.era < self.table.claim.owner.era;
+        Ok(is_older && !broken!(OlderStoreAdopted))
+    }
+
+    /// Exports and evicts all that the cluster has of the table. `header` names the heir.
+    async fn drain(&self, scans: &Scans, header: Header) -> Result<(), Halt> {
+        let External { base, claim } = &self.table;
+        let mut range = scan::range(&[], None);
+        while !range.is_empty() && !broken!(AdoptedUndrained) {
+            let left = &range.start[..]..&range.end[..];
+            let page = scans::list_log(base, scans, &claim.table, left, SeqNum::MAX).await;
+            let page = page.map_err(Stop::Ops)?;
+
+            let mut keys = Unread::new(page.keys);
+            while !keys.is_empty() {
+                self.drain_some(&mut keys, header).await?;
+            }
+            range.start = page.end;
+        }
+        Ok(())
+    }
+
+    async fn drain_some(&self, keys: &mut Unread, header: Header) -> Result<(), Halt> {
+        let External { base, claim } = &self.table;
+        let failed = |error: StoreError| Stop::Ops(self.table.error(&error));
+        let overtaken = || failed(StoreError::Unavailable("the table has changed".to_owned()));
+
+        // Once another adoption is complete, the cluster has new writes. They must stay.
+        let held = base.hold(base.log.applied());
+        if base.registry.borrow().claim(&claim.table).as_ref() != Some(claim) {
+            return Err(overtaken());
+        }
+        let read = async |ops: &EngineOps, object| {
+            let written = external::in_cluster(ops, &object, held.get()).await?;
+            Ok(written.map(|written| Outgoing { object, written, is_last: true }))
+        };
+        let outgoing = self.table.read_some(keys, read).await?;
+
+        // The store has all that is below its floor, and may have pruned a later deletion.
+        let (era, floor) = (claim.owner.era, header.floor);
+        let may_lack = |outgoing: &&Outgoing| {
+            (era, outgoing.written.seq) >= (header.owner.era, floor) || broken!(DrainedBelowFloor)
+        };
+        let rows = outgoing.iter().filter(may_lack).map(|outgoing| outgoing.row(era)).collect();
+        let put = Action::Put { rows, as_of: floor, is_export: true };
+        let exports = self.send(header.owner, put).await.map_err(failed)?.exports;
+
+        let is_done = self.table.evict(&outgoing, exports, held.get(), true).await?;
+        if is_done { Ok(()) } else { Err(overtaken()) }
+    }
+}
+
+fn unsure(why: impl Display) -> SetFailed {
+    SetFailed::Unsure(format!("the adoption has broken off: {why}"))
+}

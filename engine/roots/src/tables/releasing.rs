@@ -1,0 +1,290 @@
+//! Appends the records that change which functions there are: deployments, rollbacks and removals.
+//!
+//! Each record is checked against the registry as of some position. So its append is conditional: no other
+//! record of the registry may have come since. That also makes a rollback safe without storing its binary
+//! again, because only such a record can name the binary as unused.
+
+use std::fmt::Display;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use halfmoon_client::{AppendRequest, Appended, LogError};
+use halfmoon_registry::manifest::{Deploy, DropTable, Manifest, Protocol, Undeploy, Version};
+use halfmoon_registry::walls::Reach;
+use halfmoon_registry::{Changes, Claim, FunctionName, Registry, names, variables};
+use halfmoon_wire::registry::Deployment;
+use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS};
+use halfmoon_wire::{Condition, SeqNum, broken, tag};
+
+use super::external;
+use crate::base::Base;
+use crate::base::{DeployFailed, tail_lease};
+use crate::tables::{switching, walls};
+
+/// How long storing a binary may take, in ns.
+const BINARY_WITHIN_NS: u64 = 60_000_000_000;
+/// The most tries to append a record. A try fails if another record of the registry gets into the log first.
+const TRIES_MAX: u32 = 16;
+
+/// A request to make a binary's functions available.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DeployBinary {
+    /// The namespace of the binary's functions and tables.
+    pub namespace: String,
+    /// The protocol that the client asks for. Without one, an existing namespace keeps its protocol, and a
+    /// new one gets `auto`.
+    pub protocol: Option<Protocol>,
+    /// The reach of the client's token; `None` means everything.
+    pub reach: Option<Reach>,
+    /// The manifest of the binary.
+    pub manifest: Manifest,
+    /// The hash of the binary.
+    pub version: Version,
+    /// The bytes of the binary.
+    pub binary: Arc<[u8]>,
+    /// Whether the functions that the binary leaves behind are removed.
+    pub prune: bool,
+}
+
+/// A request to deploy an earlier version again, and to remove the functions that it leaves behind.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Rollback {
+    /// The namespace that has had the version.
+    pub namespace: String,
+    /// The first hexadecimal digits of the version, in lower case.
+    pub version: String,
+    /// The reach of the client's token; `None` means everything.
+    pub reach: Option<Reach>,
+    /// Whether the client's token may deploy public webhooks.
+    pub may_publish: bool,
+}
+
+/// The answer to a deployment.
+pub type Deployed = Result<Released, DeployFailed>;
+
+/// A deployment that is in the log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Released {
+    /// The position of its record.
+    pub cursor: SeqNum,
+    /// What the record says.
+    pub deploy: Deploy,
+    /// How it has changed the functions.
+    pub changes: Changes,
+}
+
+/// The answer to [`Command::Undeploy`]: a position at which the function is removed. `None` if there has
+/// never been such a function.
+pub type Undeployed = Result<Option<SeqNum>, DeployFailed>;
+
+/// A record of the registry that is about to be appended.
+struct Record {
+    text: Vec<u8>,
+    /// The binaries that it names as unused.
+    unused: Vec<Version>,
+}
+
+/// Makes a binary's functions available: stores the binary, and then appends the deployment to the log.
+pub(crate) async fn deploy(base: Rc<Base>, binary: DeployBinary) -> Deployed {
+    let DeployBinary { namespace, protocol, reach, manifest, version, binary, prune } = binary;
+    if !base.deployments.are_known() {
+        tail_lease::renew(&base).await.map_err(unavailable)?;
+    }
+
+    let wanted = Deploy {
+        namespace,
+        version,
+        bytes: binary.len() as u64,
+        protocol: Protocol::default(),
+        reach,
+        time_s: None,
+        removes: Vec::new(),
+        env: variables::of(&binary),
+        manifest,
+    };
+    prepare_for(&base, &wanted, prune).await?;
+
+    // Once the safe point has passed the position at which a binary was stored, storage nodes may delete the
+    // binary, unless it is deployed. The hold fails if the engine is evicted. The log then refuses the
+    // deployment.
+    let held = base.hold(base.log.applied());
+    let deadline_ns = base.now_ns() + BINARY_WITHIN_NS;
+    base.state
+        .put_binary(version.0, &binary, held.get(), deadline_ns)
+        .await
+        .map_err(|error| unavailable(format!("cannot store the binary: {error}")))?;
+
+    let horizon = if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.get() };
+    release(&base, horizon, prune, |registry| {
+        let protocol = protocol.or(registry.namespace(&wanted.namespace)).unwrap_or_default();
+        Ok(Deploy { protocol, ..wanted.clone() })
+    })
+    .await
+}
+
+/// Deploys a version again whose binary is kept.
+pub(crate) async fn roll_back(base: Rc<Base>, rollback: Rollback) -> Deployed {
+    // Deployments that went through another engine a moment ago count, too.
+    tail_lease::renew(&base).await.map_err(unavailable)?;
+    let wanted = kept_deployment(&base.registry.borrow(), &rollback)?;
+    prepare_for(&base, &wanted, true).await?;
+
+    let rollback = Rollback { version: wanted.version.to_string(), ..rollback };
+    release(&base, SeqNum::MAX, true, |registry| kept_deployment(registry, &rollback)).await
+}
+
+/// Removes a function, unless it is removed already.
+pub(crate) async fn undeploy(base: Rc<Base>, function: FunctionName) -> Undeployed {
+    tail_lease::renew(&base).await.map_err(unavailable)?;
+    if base.registry.borrow().function(&function, SeqNum::MAX).is_none() {
+        return Ok(base.registry.borrow().last_version(&function).map(|_| base.log.applied()));
+    }
+    base.require_version(REMOVALS, "functions are removed").await?;
+
+    let text = serde_json::to_vec(&Undeploy { undeploy: function.to_string() }).map_err(refused)?;
+    let appended = append_to_registry(&base, SeqNum::MAX, |registry| {
+        let unused = registry.unused_without(&function, base.deployments.versions_kept);
+        Ok((Record { text: text.clone(), unused }, ()))
+    });
+    appended.await.map(|(cursor, ())| Some(cursor))
+}
+
+/// Removes a table, unless the binary of a deployed function declares it. Returns that function.
+pub(crate) async fn remove_table(
+    base: &Base,
+    table: &str,
+) -> Result<Option<FunctionName>, DeployFailed> {
+    let declarer = base.registry.borrow().declarer(table).cloned();
+    if declarer.is_some() || !base.registry.borrow().has_table(table) {
+        return Ok(declarer);
+    }
+
+    let text = serde_json::to_vec(&DropTable { drop_table: table.to_owned() }).map_err(refused)?;
+    let appended = append_to_registry(base, SeqNum::MAX, |registry| {
+        if registry.declarer(table).is_some() {
+            return Err(unavailable("a deployment has just declared the table"));
+        }
+        Ok((Record { text: text.clone(), unused: Vec::new() }, ()))
+    });
+    appended.await.map(|_| None)
+}
+
+/// Logs who owns an external table.
+pub(crate) async fn log_claim(base: &Base, claim: &Claim) -> Result<(), DeployFailed> {
+    let appended = append_to_registry(base, SeqNum::MAX, |registry| {
+        registry.check_claim(claim).map_err(refused)?;
+        Ok((Record { text: claim.to_bytes(), unused: Vec::new() }, ()))
+    });
+    appended.await.map(drop)
+}
+
+/// Makes the cluster ready for a deployment.
+async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<(), DeployFailed> {
+    if let Some((version, what)) = deploy.manifest.needs() {
+        base.require_version(version, what).await?;
+    }
+    if !deploy.env.is_empty() {
+        base.require_version(SEEDS, "variables are deployed").await?;
+    }
+    let renews = |table| base.registry.borrow().renews(&deploy.namespace, table);
+    if deploy.manifest.tables.iter().any(renews) {
+        base.require_version(LINEAGES, "a dropped table is declared in another way").await?;
+    }
+    if prune {
+        base.require_version(REMOVALS, "functions are removed").await?;
+    }
+    if deploy.reach.is_some() {
+        walls::raise_for_deployment(base).await.map_err(unavailable)?;
+    }
+
+    if deploy.manifest.tables.iter().any(|table| table.store.is_some()) {
+        external::claim_tables(base, deploy).await?;
+    }
+
+    // A table may have to be switched before transactions can use it, and the switch may wait for the
+    // safe point to move on. So the tables are made ready before the deployment holds the safe point.
+    for table in deploy.manifest.tables.iter().filter(|table| table.transactional) {
+        let table = names::table(&deploy.namespace, &table.name);
+        switching::ready_for_transactions(base, &table).await.map_err(unavailable)?;
+    }
+    Ok(())
+}
+
+/// Appends the deployment that `wanted` makes for the registry as it is then.
+async fn release(
+    base: &Base,
+    horizon: SeqNum,
+    prune: bool,
+    wanted: impl Fn(&Registry) -> Result<Deploy, DeployFailed>,
+) -> Deployed {
+    let appended = append_to_registry(base, horizon, |registry| {
+        let wanted = wanted(registry)?;
+        let changes = registry.changes(&wanted);
+        let removes = if prune { changes.left_behind.clone() } else { Vec::new() };
+        let deploy = Deploy { time_s: Some((base.clock_ns)() / 1_000_000_000), removes, ..wanted };
+
+        registry.check(&deploy).map_err(refused)?;
+        let text = deploy.to_bytes().map_err(refused)?;
+        let unused = registry.unused_after(&deploy, base.deployments.versions_kept);
+        Ok((Record { text, unused }, (deploy, changes)))
+    });
+    appended.await.map(|(cursor, (deploy, changes))| Released { cursor, deploy, changes })
+}
+
+/// Appends the record that `make` returns. If another record comes first, `make` is asked again. Returns
+/// the position, and what `make` has returned beside the record.
+async fn append_to_registry<T>(
+    base: &Base,
+    horizon: SeqNum,
+    make: impl Fn(&Registry) -> Result<(Record, T), DeployFailed>,
+) -> Result<(SeqNum, T), DeployFailed> {
+    for _ in 0..TRIES_MAX {
+        let after = base.log.applied();
+        let (Record { text, unused }, made) = make(&base.registry.borrow())?;
+        let unused = unused.into_iter().map(|version| version.0).collect();
+        let request = AppendRequest {
+            horizon,
+            conditions: &[Condition::NothingAfter { tag: tag::registry(), after }],
+            tags: &[tag::registry()],
+            payload: &Deployment { unused, text: &text }.encode(),
+        };
+
+        match base.log.append(&request).await {
+            Ok(Appended::At(seq)) => return Ok((seq, made)),
+            Ok(Appended::Conflict { .. }) => {}
+            Ok(other) => return Err(unavailable(format!("the log refused it: {other:?}"))),
+            Err(error @ LogError::Unknown) => {
+                return Err(DeployFailed::Unsure(error.to_string()));
+            }
+            Err(error) => return Err(unavailable(error)),
+        }
+    }
+    Err(unavailable("other deployments came first each time"))
+}
+
+/// The deployment that a rollback asks for, with the reach of the rollback.
+fn kept_deployment(registry: &Registry, rollback: &Rollback) -> Result<Deploy, DeployFailed> {
+    let Rollback { namespace, version, reach, may_publish } = rollback;
+    let mut fitting = registry.releases().map(|release| &release.deploy).filter(|deploy| {
+        deploy.namespace == *namespace && deploy.version.to_string().starts_with(version)
+    });
+    match (fitting.next(), fitting.next()) {
+        (Some(deploy), None) if !may_publish && deploy.manifest.public_webhook().is_some() => Err(
+            refused("this version has a public webhook, so the token needs the right `publish`"),
+        ),
+        (Some(deploy), None) => Ok(Deploy { reach: reach.clone(), ..deploy.clone() }),
+        (Some(_), Some(_)) => Err(refused(format!("several versions begin with {version}"))),
+        (None, _) => Err(refused(format!(
+            "the namespace {namespace} keeps no version {version}; `halfmoon versions` lists those that are \
+             kept"
+        ))),
+    }
+}
+
+fn unavailable(why: impl Display) -> DeployFailed {
+    DeployFailed::Unavailable(why.to_string())
+}
+
+fn refused(why: impl Display) -> DeployFailed {
+    DeployFailed::Refused(why.to_string())
+}
